@@ -6,7 +6,7 @@
 //! silent node loses its claim.
 //!
 //! ```text
-//! free ─request─► reserved: the last holder's leases end, a barrier is appended ─grant─► held, under the barrier's index
+//! free ─request─► reserved: the last holder's leases end, a barrier is appended ─grant─► held at the barrier's index
 //!  ▲                                                                                     │ renewed every second
 //!  └───────────── released by its holder, or not renewed for `EXPIRY` ◄──────────────────┘
 //! ```
@@ -85,13 +85,13 @@ impl ClaimTable {
     }
 
     /// Whether holders from the previous term may still renew their claims.
-    fn is_early(&self, now: Instant) -> bool {
+    fn in_grace_period(&self, now: Instant) -> bool {
         self.term.is_none_or(|(_, grace_end)| now < grace_end)
     }
 
     /// Handles a node's request to run an app, and reserves the claim if it is free.
     pub fn request(&mut self, app: &str, who: Who, address: &str, now: Instant) -> ClaimResponse {
-        let is_early = self.is_early(now);
+        let in_grace_period = self.in_grace_period(now);
         let before = match self.claims.get_mut(app) {
             Some(claim) if claim.who == who && claim.renewed.is_some() => {
                 claim.renewed = Some(now);
@@ -107,7 +107,7 @@ impl ClaimTable {
             // A node whose reservation was never granted has had no leases.
             Some(claim) if claim.number.is_none() && claim.renewed.is_some() => claim.before,
             Some(claim) => Some(claim.who.node),
-            None if is_early => return ClaimResponse::Early,
+            None if in_grace_period => return ClaimResponse::Early,
             None => None,
         };
         let claim = Claim { who, number: None, renewed: Some(now), address: address.to_owned(), before };
@@ -130,16 +130,16 @@ impl ClaimTable {
 
     /// Renews a holder's claim.
     pub fn renew(&mut self, app: &str, who: Who, number: u64, address: &str, now: Instant) -> Renewal {
-        let is_early = self.is_early(now);
+        let in_grace_period = self.in_grace_period(now);
         let evicted = match self.claims.get_mut(app) {
             Some(claim) if claim.who == who && claim.number == Some(number) => {
                 claim.renewed = Some(now);
                 return Renewal::Held { evicted: None };
             }
-            Some(claim) if is_early && claim.number.is_some_and(|other| other < number) => {
+            Some(claim) if in_grace_period && claim.number.is_some_and(|other| other < number) => {
                 Some(claim.who.node)
             }
-            None if is_early => None,
+            None if in_grace_period => None,
             _ => return Renewal::Lost,
         };
         let (number, renewed) = (Some(number), Some(now));

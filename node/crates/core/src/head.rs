@@ -106,7 +106,7 @@ impl Head {
             return self.reject(Rejection::BrokenRun);
         }
         (self.last, self.checksum) = (entry.index, Some(checksum));
-        self.runs.moved_to(entry.index);
+        self.runs.on_commit(entry.index);
         if self.is_verified() || !is_own {
             self.source = HeadSource::Log;
         }

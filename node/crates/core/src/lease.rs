@@ -8,8 +8,8 @@
 //! - The table grants only while it is *open*: this node leads, and no proposal of the database is in flight. A lease
 //!   names its *head*, the database's last entry at that time. The writer begins once its own node has that entry.
 //! - A holder keeps its lease for as long as its process runs, as in SQLite. While others wait, the leader sends
-//!   liveness probes to the holder's node ([`LeaseTable::holder_to_probe`]). The holder loses the lease if no probe succeeds
-//!   within a timeout, as when its app is stopped, or sooner if its node is dead. Where a limit is set
+//!   liveness probes to the holder's node ([`LeaseTable::holder_to_probe`]). The holder loses the lease if no probe
+//!   succeeds within a timeout, as when its app is stopped, or sooner if its node is dead. Where a limit is set
 //!   ([`LeaseTimeouts::progress`]), only progress counts. If a former holder still sends its transaction, its token is
 //!   refused.
 //! - SQLite requests the lock in short attempts, with backoff between them. A writer whose attempt has ended has a

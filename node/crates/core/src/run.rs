@@ -138,7 +138,7 @@ impl Runs {
 
     /// Notes that a transaction was applied, so that the database's last entry is `last`. A run on another base becomes
     /// void.
-    pub(crate) fn moved_to(&mut self, last: u64) {
+    pub(crate) fn on_commit(&mut self, last: u64) {
         self.open = self.open.filter(|run| run.base == last);
     }
 
@@ -203,7 +203,7 @@ mod tests {
                         && self.runs.is_complete(&candidate, last)
                     {
                         self.last = index;
-                        self.runs.moved_to(index);
+                        self.runs.on_commit(index);
                         self.large = Some((index, last.id));
                     }
                 }
@@ -212,7 +212,7 @@ mod tests {
                         Candidate { index, term, base: *base, lease_term: *lease_term, is_chained: false };
                     if validate(self.last, &candidate) == Verdict::Apply {
                         self.last = index;
-                        self.runs.moved_to(index);
+                        self.runs.on_commit(index);
                     }
                 }
                 Entry::Void(id) => self.runs.void(*id),
@@ -346,7 +346,7 @@ mod tests {
         assert!(!runs.part(&entry, &part(id(2), 4, 50)));
         runs.void(id(2));
         runs.new_term(3);
-        runs.moved_to(7);
+        runs.on_commit(7);
         let last = LastPart {
             id: id(1),
             before: PartTotals { parts: 2, pages: 4, fills: 2 },
@@ -367,7 +367,7 @@ mod tests {
         assert!(!runs.is_complete(&Candidate { lease_term: 4, term: 4, ..entry }, &last));
 
         for end in [
-            |runs: &mut Runs| runs.moved_to(8),
+            |runs: &mut Runs| runs.on_commit(8),
             |runs: &mut Runs| runs.new_term(4),
             |runs: &mut Runs| runs.void(id(1)),
         ] {

@@ -25,7 +25,7 @@ use tracing::trace;
 /// instead of waiting.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node whose replica lags by more entries requests no lease, as other writers would wait for it to catch up.
-const MAX_BEHIND: usize = 256;
+const MAX_REPLICA_LAG: usize = 256;
 /// How much longer than requested a session waits for the leader's response, as the leader may be far away.
 /// Apps wait longer than that for their node (`vfs/src/gate/client.rs`).
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(1);
@@ -160,7 +160,7 @@ impl Transition<'_> {
         reserves: bool,
     ) -> oneshot::Receiver<Result<Grant, Refusal>> {
         let (reply, grant) = oneshot::channel();
-        if let Some(refusal) = self.unwritable() {
+        if let Some(refusal) = self.write_refusal() {
             self.actions.push(WriteAction::SendGrant(reply, Err(refusal)));
             return grant;
         }
@@ -301,11 +301,11 @@ impl Transition<'_> {
         if page_size != expected {
             return Err(ProposalError::WrongPageSize { found: page_size, expected });
         }
-        self.unwritable().map_or(Ok(()), |refusal| Err(ProposalError::Unavailable(refusal)))
+        self.write_refusal().map_or(Ok(()), |refusal| Err(ProposalError::Unavailable(refusal)))
     }
 
     /// Why this database can't be written on this node, if so.
-    pub(crate) fn unwritable(&self) -> Option<Refusal> {
+    pub(crate) fn write_refusal(&self) -> Option<Refusal> {
         let name = &self.database.name;
         if self.replica.is_dropped {
             return Some(Refusal::new(RefusalCode::NotFound, format!("{name} was dropped; close it")));
@@ -318,19 +318,19 @@ impl Transition<'_> {
     }
 
     /// When the admitted app was notified of its commit, which ended its lease.
-    fn committed_since(&self) -> Option<Instant> {
+    fn commit_notified_at(&self) -> Option<Instant> {
         let (admitted, (publisher, since)) = (self.writers.admitted.as_ref()?, self.replica.publisher?);
         (admitted.session == publisher).then_some(since)
     }
 
     /// The app that is writing: it was admitted, and has a valid lease.
     pub(crate) fn writing(&self) -> Option<&Admitted> {
-        self.writers.admitted.as_ref().filter(|it| !it.is_revoked && self.committed_since().is_none())
+        self.writers.admitted.as_ref().filter(|it| !it.is_revoked && self.commit_notified_at().is_none())
     }
 
     /// The admitted app, if it is stalled, so that other writers shouldn't wait for it.
-    fn stalled(&self) -> Option<&Admitted> {
-        let is_slow = self.committed_since().is_some_and(|since| self.elapsed(since) > PUBLISH_TIMEOUT);
+    fn stalled_app(&self) -> Option<&Admitted> {
+        let is_slow = self.commit_notified_at().is_some_and(|since| self.elapsed(since) > PUBLISH_TIMEOUT);
         self.writers.admitted.as_ref().filter(|admitted| admitted.is_revoked || is_slow)
     }
 
@@ -351,11 +351,11 @@ impl Transition<'_> {
         if self.use_prefetch(session) {
             return;
         }
-        let stalled = self.stalled().map(|admitted| self.local_writer(admitted.session, admitted.since));
+        let stalled = self.stalled_app().map(|admitted| self.local_writer(admitted.session, admitted.since));
         let Some(waiter) = self.writers.waiters.get_mut(&session) else { return };
         self.writers.last_ticket += 1;
         waiter.ticket = self.writers.last_ticket;
-        waiter.is_parked = stalled.is_some() || self.replica.queued > MAX_BEHIND;
+        waiter.is_parked = stalled.is_some() || self.replica.queued > MAX_REPLICA_LAG;
         waiter.is_requested = false;
         if waiter.is_parked {
             let cause = match stalled {
@@ -401,7 +401,7 @@ impl Transition<'_> {
         }
         // There is only one lease, so any older lease of a local app has ended.
         self.cancel_prefetch(|prefetch| prefetch.route.is_some());
-        if self.committed_since().is_none()
+        if self.commit_notified_at().is_none()
             && let Some(admitted) = self.writers.admitted.as_mut()
             && !self.pending.as_ref().is_some_and(|it| it.session == admitted.session && it.is_commit())
         {
@@ -437,12 +437,12 @@ impl Transition<'_> {
         // After a repair, the leader's replica may be ahead of its head. A new lease would have the same head.
         let would_repeat =
             route.lessor == self.node && self.replica.head.is_some_and(|at| at.head.last == lease.head);
-        if is_wanted && let Some(refusal) = self.unwritable() {
+        if is_wanted && let Some(refusal) = self.write_refusal() {
             self.writers.received = None;
             if let Some(waiter) = self.writers.waiters.remove(&session) {
                 self.refuse(waiter.reply, refusal);
             }
-        } else if !is_wanted || last > lease.head && !would_repeat || self.stalled().is_some() {
+        } else if !is_wanted || last > lease.head && !would_repeat || self.stalled_app().is_some() {
             // The session is gone, another writer has committed since the grant, or a local app is stalled.
             self.writers.received = None;
             self.return_lease(route, false);

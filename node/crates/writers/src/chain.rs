@@ -207,7 +207,7 @@ impl Transition<'_> {
         while let Some(&Link { id, index: Some(index), .. }) = self.pipeline.chain.links.front() {
             let outcome = match self.replica.fenced {
                 _ if index <= self.replica.published => Outcome::Committed(index),
-                Some(_) => self.unpublishable(index),
+                Some(_) => self.unpublishable_outcome(index),
                 None => return,
             };
             let chain = &mut self.pipeline.chain;

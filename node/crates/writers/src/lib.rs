@@ -10,7 +10,7 @@
 //! | `admission`, `prefetch` | the sessions of this node | which of them may write now |
 //! | `lessor` | on the leader: the lease, and the proposal in flight | whose turn it is, on all nodes |
 //! | `pending` | the transaction that an app here has sent | its outcome |
-//! | `pipeline`, `chain` | pipelined sessions, and their unpublished transactions | whose turn it is under their shared lease; their outcomes |
+//! | `pipeline`, `chain` | pipelined sessions, unpublished transactions | turns under a shared lease; outcomes |
 //! | `sequencer` | on the leader: proposals of a shared lease | their order and bases |
 //! | `liveness` | | when to probe the lease holder, and how to describe it to waiting apps |
 //!
@@ -228,7 +228,7 @@ impl Transition<'_> {
     /// admitted, because the delay may be this node's own.
     pub fn poll(&mut self) {
         if (self.replica.is_dropped || self.replica.retired.is_some())
-            && let Some(refusal) = self.unwritable()
+            && let Some(refusal) = self.write_refusal()
         {
             for waiter in std::mem::take(&mut self.writers.waiters).into_values() {
                 self.refuse(waiter.reply, refusal.clone());

@@ -287,7 +287,7 @@ impl Transition<'_> {
     pub fn report_unpublishable(&mut self) {
         let pending = self.pending.as_ref().filter(|pending| pending.is_commit());
         if let Some(index) = pending.and_then(|pending| self.commit_index(pending.id)) {
-            self.finish_pending(self.unpublishable(index));
+            self.finish_pending(self.unpublishable_outcome(index));
         }
         self.complete_links();
     }
@@ -316,7 +316,7 @@ impl Transition<'_> {
     }
 
     /// The outcome of a transaction that has committed, on a replica that is fenced.
-    pub(crate) fn unpublishable(&self, index: u64) -> Outcome {
+    pub(crate) fn unpublishable_outcome(&self, index: u64) -> Outcome {
         Outcome::Unknown(format!(
             "it is committed at index {index}, but {} is fenced on this node",
             self.database.name

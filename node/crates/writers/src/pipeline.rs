@@ -332,7 +332,7 @@ impl Transition<'_> {
         if self.pipeline.is_idle() {
             return false;
         }
-        let unwritable = self.unwritable();
+        let unwritable = self.write_refusal();
         if let Some(refusal) = &unwritable {
             self.refuse_queued(refusal, |_| true);
         }

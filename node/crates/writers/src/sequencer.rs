@@ -39,8 +39,8 @@ pub struct SharedProposal {
 }
 
 impl Transition<'_> {
-    /// Queues a proposal. Once the receiver gets a base, the proposal is in flight, and must go to Raft. The caller must
-    /// [`poll`](Self::poll) at the deadline.
+    /// Queues a proposal. Once the receiver gets a base, the proposal is in flight, and must go to Raft. The caller
+    /// must [`poll`](Self::poll) at the deadline.
     pub fn sequence(&mut self, proposal: SharedProposal) -> oneshot::Receiver<Result<Base, ProposalError>> {
         let (reply, base) = oneshot::channel();
         self.poll_sequencer();

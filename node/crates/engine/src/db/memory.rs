@@ -1,10 +1,11 @@
 //! Limits the memory that reads use for long values.
 //!
 //! SQLite copies an entire value into memory before its reader gets the first byte. So concurrent requests that read
-//! long values are throttled: a thread that called [`throttle_long_values`] waits inside SQLite's allocator until the long values
-//! of this process fit into `BUDGET`. A thread that already holds a long value may allocate up to `MAX_HELD` without
-//! waiting; otherwise two threads could deadlock. One slow client delays other requests by at most
-//! `SLOW_CLIENT_TIMEOUT`, and a queue of clients by at most `MAX_WAIT`; after that, the limit rises to `CEILING`.
+//! long values are throttled: a thread that called [`throttle_long_values`] waits inside SQLite's allocator until the
+//! long values of this process fit into `BUDGET`. A thread that already holds a long value may allocate up to
+//! `MAX_BYTES_PER_THREAD` without waiting; otherwise two threads could deadlock. One slow client delays other requests
+//! by at most `SLOW_CLIENT_TIMEOUT`, and a queue of clients by at most `MAX_WAIT`; after that, the limit rises to
+//! `CEILING`.
 //!
 //! `install` turns off SQLite's memory statistics, as they make SQLite call its allocator under a process-wide lock.
 
@@ -23,7 +24,7 @@ const BUDGET: usize = 128 << 20;
 /// Replaces `BUDGET` while slow clients hold long values.
 const CEILING: usize = 1 << 30;
 /// Bytes of long values that one thread may hold: enough for a 256 MiB value and a result computed from it.
-const MAX_HELD: usize = 520 << 20;
+const MAX_BYTES_PER_THREAD: usize = 520 << 20;
 /// How long a thread waits without any long value being freed before `CEILING` applies.
 const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a thread waits in total before `CEILING` applies. Shorter than the usual `timeout` of a request.
@@ -127,7 +128,7 @@ fn budget_applies(now: Instant, began: Instant, freed: Option<Instant>) -> bool 
 /// Whether a thread that holds `held` bytes may allocate `bytes` more. `None` means that it must wait.
 fn may_allocate(bytes: usize, held: usize, total: usize, budget_applies: bool) -> Option<bool> {
     if held > 0 {
-        return Some(held + bytes <= MAX_HELD);
+        return Some(held + bytes <= MAX_BYTES_PER_THREAD);
     }
     let limit = if budget_applies { BUDGET } else { CEILING };
     (total == 0 || total + bytes <= limit).then_some(true)

@@ -1,5 +1,4 @@
-//! Tracks a database's state after the last applied entry, and how far the published and the durable state lag behind
-//! it.
+//! Tracks a database's state after the last applied entry, and how far its published and durable states lag.
 //!
 //! ```text
 //! durable ──── in the database file, synced ─────┐ checkpoint

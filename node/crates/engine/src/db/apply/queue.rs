@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use tokio::sync::oneshot;
 
 /// The maximum size of the entries that are queued while a repair runs, in bytes.
-const MAX_HELD: usize = 64 << 20;
+const MAX_HELD_BYTES: usize = 64 << 20;
 
 #[derive(Debug)]
 pub(crate) enum Work {
@@ -127,10 +127,10 @@ impl Queue {
         last
     }
 
-    /// Releases the hold if an entry of this size would take the queue beyond `MAX_HELD`. The held entries are then
-    /// skipped, and the next repair attempt requests a newer state.
+    /// Releases the hold if an entry of this size would take the queue beyond `MAX_HELD_BYTES`. The held entries are
+    /// then skipped, and the next repair attempt requests a newer state.
     pub(crate) fn limit_hold(&mut self, index: u64, bytes: usize) {
-        if self.hold.is_some_and(|hold| index > hold) && self.bytes + bytes > MAX_HELD {
+        if self.hold.is_some_and(|hold| index > hold) && self.bytes + bytes > MAX_HELD_BYTES {
             self.hold = None;
         }
     }

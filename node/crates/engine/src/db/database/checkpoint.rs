@@ -63,7 +63,7 @@ struct Checkpoint<'a> {
     is_backfilled: bool,
     /// Whether the snapshot contains an installed state. The log index doesn't show this, as a later repair may end at
     /// the same entry.
-    has_installed: bool,
+    has_installed_state: bool,
 }
 
 impl Database {
@@ -139,7 +139,7 @@ impl Database {
             salts,
             frame,
             is_backfilled: false,
-            has_installed: true,
+            has_installed_state: true,
         };
         // Dirty pages stay dirty, as the hashes written to the side file are those of the installed state.
         let done = self.context.wait_flushed(index, CHECKPOINT_TIMEOUT)
@@ -182,7 +182,7 @@ impl Database {
     }
 
     /// Starts the checkpoint that the WAL's length calls for, if any.
-    pub(super) fn watch_wal(self: &Arc<Self>, state: &mut State) {
+    pub(super) fn start_due_checkpoint(self: &Arc<Self>, state: &mut State) {
         let Ok(region0) = self.storage.holder().region(0) else { return };
         let Some(header) = wal_index::read_header(region0) else { return };
         let (backfilled, file_pages) = (wal_index::backfilled(region0), state.applied.durable().pages);
@@ -259,7 +259,7 @@ impl<'a> Checkpoint<'a> {
             salts: header.salts,
             frame: header.max_frame,
             is_backfilled: wal_index::backfilled(region0) >= header.max_frame,
-            has_installed: applied.installed().is_some(),
+            has_installed_state: applied.installed().is_some(),
         }))
     }
 
@@ -275,8 +275,8 @@ impl<'a> Checkpoint<'a> {
         let index = position.index;
         let before = self.database.state().applied.durable();
         // A repair clears the file's corruption mark, even if the repair changed no page.
-        let clears_mark = before.stamp.mark.is_some() && self.has_installed;
-        let finish = || if self.has_installed { self.remove_installed(index) } else { Ok(()) };
+        let clears_mark = before.stamp.mark.is_some() && self.has_installed_state;
+        let finish = || if self.has_installed_state { self.remove_installed(index) } else { Ok(()) };
         if before.position == position && self.is_backfilled && !clears_mark {
             return finish().map(|()| true);
         }

@@ -61,7 +61,7 @@ impl Database {
     pub(in crate::db) fn begin_term(self: &Arc<Self>, term: u64) {
         let state = &mut *self.state();
         self.step(state, |path| path.on_term(term));
-        self.follow_head(state);
+        self.sync_head_locked(state);
     }
 
     /// Dispatches the next committed transaction.

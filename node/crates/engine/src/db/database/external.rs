@@ -4,9 +4,9 @@
 //!   original files open, but apps that open the database by name no longer reach them. So the database gets new files
 //!   ([`crate::db::repair::rebuild`]), and the old `Database` is *retired*.
 //! - *Written.* The wal-index header is compared with that of the last publication every two seconds, and before
-//!   frames are appended or copied out. If it differs, `Wal::repair_index` restores it. If the database file has changed
-//!   without a checkpoint, all its pages are verified. Pages that were changed in place in the WAL are found by the
-//!   scrub, or are overwritten. All these changes fence the database, and the repair overwrites them.
+//!   frames are appended or copied out. If it differs, `Wal::repair_index` restores it. If the database file has
+//!   changed without a checkpoint, all its pages are verified. Pages that were changed in place in the WAL are found by
+//!   the scrub, or are overwritten. All these changes fence the database, and the repair overwrites them.
 
 use super::{Database, scrub};
 use crate::db::DbError;

@@ -28,10 +28,10 @@ impl Database {
     /// Loads the current head, and checks the replica against it. No entry may be dispatched to the database
     /// concurrently.
     pub(in crate::db) fn sync_head(self: &Arc<Self>) {
-        self.follow_head(&mut self.state());
+        self.sync_head_locked(&mut self.state());
     }
 
-    pub(super) fn follow_head(self: &Arc<Self>, state: &mut State) {
+    pub(super) fn sync_head_locked(self: &Arc<Self>, state: &mut State) {
         let head = self.context.heads().current(self.id);
         state.apply.set_head(head);
         self.check_head(state);

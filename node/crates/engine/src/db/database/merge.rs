@@ -11,7 +11,7 @@ use crate::db::apply::commit::{Commit, Unpublished};
 use crate::db::storage::side_file::Record;
 
 /// A batch ends once it has this many bytes, as the database's state stays locked while its pages are hashed.
-const MAX_BYTES: usize = 1 << 20;
+const MAX_BATCH_BYTES: usize = 1 << 20;
 
 impl Worker {
     /// Publishes a transaction together with those queued behind it. Returns false if it must be published alone.
@@ -23,17 +23,17 @@ impl Worker {
             return false;
         }
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        let mut advanced = (first.index(), state.advance_by(&self.database.storage, first));
+        let mut advanced = (first.index(), state.verify_and_advance(&self.database.storage, first));
         // A transaction that fails, or is already in the files, ends the batch, and is handled after the batch is
         // published.
         let last = loop {
             let (_, Ok(Some(entry))) = advanced else { break Some(advanced) };
             bytes += entry.body().len();
             batch.push(entry);
-            let Some(next) = (bytes < MAX_BYTES).then(|| state.apply.pop_mergeable()).flatten() else {
+            let Some(next) = (bytes < MAX_BATCH_BYTES).then(|| state.apply.pop_mergeable()).flatten() else {
                 break None;
             };
-            advanced = (next.index(), state.advance_by(&self.database.storage, &next));
+            advanced = (next.index(), state.verify_and_advance(&self.database.storage, &next));
         };
         self.database.update_backlog(&mut state);
         drop(state);

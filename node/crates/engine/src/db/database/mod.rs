@@ -8,7 +8,8 @@
 //! ```
 //!
 //! One lock, held only briefly, protects the state; the worker and checkpoints do their file I/O outside it. The
-//! components ([`quire_node_writers`], `super::apply`, [`super::repair`], [`super::storage`]) don't depend on this module.
+//! components ([`quire_node_writers`], `super::apply`, [`super::repair`], [`super::storage`]) don't depend on this
+//! module.
 //!
 //! | purpose | modules |
 //! |---|---|
@@ -86,7 +87,7 @@ impl State {
     }
 
     /// Verifies a committed transaction and advances the applied state, unless the replica is fenced.
-    fn advance_by(&mut self, storage: &Storage, commit: &Commit) -> Advanced {
+    fn verify_and_advance(&mut self, storage: &Storage, commit: &Commit) -> Advanced {
         if self.health.is_fenced() {
             return Ok(None);
         }

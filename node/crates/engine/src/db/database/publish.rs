@@ -54,7 +54,7 @@ impl Database {
             let index = entry.index();
             state.apply.clear_publishing();
             self.record_publish_result(state, index, Ok(()));
-            self.watch_wal(state);
+            self.start_due_checkpoint(state);
             self.wake(state);
         }
         is_seen
@@ -72,7 +72,7 @@ impl Database {
         if files.may_sync() || !matches!(self.storage.try_lock_gate(), Ok(true)) {
             return false;
         }
-        let advanced = state.advance_by(&self.storage, commit);
+        let advanced = state.verify_and_advance(&self.storage, commit);
         let published = match &advanced {
             Ok(Some(entry)) => Some(self.applier().apply_with(files, entry)),
             _ => None,
@@ -84,7 +84,7 @@ impl Database {
             }
             None => drop(self.finish_unless_publishable(state, commit.index(), advanced)),
         }
-        self.watch_wal(state);
+        self.start_due_checkpoint(state);
         true
     }
 
@@ -94,7 +94,7 @@ impl Database {
 
     /// Verifies a transaction and advances the applied state. Returns the transaction if it must be published.
     pub(super) fn advance(self: &Arc<Self>, state: &mut State, commit: &Commit) -> Option<Unpublished> {
-        let advanced = state.advance_by(&self.storage, commit);
+        let advanced = state.verify_and_advance(&self.storage, commit);
         self.finish_unless_publishable(state, commit.index(), advanced)
     }
 

@@ -58,7 +58,7 @@ impl Database {
 
     /// Handles a page that doesn't match its hash. Blocks.
     pub fn report_corrupt_page(self: &Arc<Self>, page: PageNo, index: u64) {
-        let kept = match self.keep_unproven() {
+        let kept = match self.save_unproven_copy() {
             Ok(kept) => kept.map(|kept| format!("; {kept}")).unwrap_or_default(),
             Err(error) => format!("; it can't be kept: {error}"),
         };

@@ -84,7 +84,7 @@ impl Database {
     }
 
     /// Saves a copy of an unproven replica's file, as it may contain deliberate changes by its owner. Blocks.
-    pub(super) fn keep_unproven(&self) -> Result<Option<KeptFile>, DbError> {
+    pub(super) fn save_unproven_copy(&self) -> Result<Option<KeptFile>, DbError> {
         let history = self.state().applied.unproven();
         match history {
             None | Some(FileHistory::Unwritten) => Ok(None),

@@ -37,7 +37,7 @@ impl Worker {
                 }
                 WorkerStep::Yield => return,
                 WorkerStep::Drained => {
-                    self.database.watch_wal(&mut state);
+                    self.database.start_due_checkpoint(&mut state);
                     // The replica has caught up, so waiting writers may proceed.
                     return self.database.step(&mut state, |path| {
                         path.unpark();

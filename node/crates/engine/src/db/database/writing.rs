@@ -1,5 +1,5 @@
-//! Runs the write path ([`quire_node_writers`]): gives it the replica's position and the time, and performs its actions.
-//! Events that also affect the apply queue have their own methods here.
+//! Runs the write path ([`quire_node_writers`]): gives it the replica's position and the time, and performs its
+//! actions. Events that also affect the apply queue have their own methods here.
 
 use super::{Database, State};
 use crate::db::apply::parts;

@@ -99,7 +99,7 @@ impl Registry {
 
         let files = opened.as_ref().map_or(Files::None, |database| Files::Open(database.clone()));
         lock(&self.slots).put(id, arrival(files));
-        self.moved.notify_all();
+        self.files_released.notify_all();
         opened
     }
 
@@ -150,7 +150,7 @@ impl Registry {
             .arriving()
             .any(|(_, arrival)| matches!(arrival.files, Files::Busy) && is_relevant(arrival))
         {
-            slots = blocking::wait_timeout(&self.slots, &self.moved, slots, FILES_POLL_INTERVAL);
+            slots = blocking::wait_timeout(&self.slots, &self.files_released, slots, FILES_POLL_INTERVAL);
         }
         slots
     }
@@ -162,7 +162,7 @@ impl Registry {
         let page_size = quire_vfs::format::PageSize::DEFAULT;
         let arrival = Arrival { database: DbDescriptor { id, name: name.to_owned(), page_size }, files };
         lock(&self.slots).put(id, Slot::Arriving(arrival));
-        self.moved.notify_all();
+        self.files_released.notify_all();
     }
 
     /// Removes an arriving database that was never admitted.

@@ -86,7 +86,7 @@ impl Closed {
     }
 
     /// Handles an entry without opening the database. Returns false if the entry needs the database's files.
-    pub(super) fn try_absorb(&mut self, entry: &Entry) -> bool {
+    pub(super) fn try_handle_without_files(&mut self, entry: &Entry) -> bool {
         match entry {
             Entry::Transaction(logged) | Entry::Part(logged) => {
                 logged.position.index <= self.durable.position.index

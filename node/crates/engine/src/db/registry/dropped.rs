@@ -126,7 +126,7 @@ impl Registry {
 
     fn forget_dropped(&self, slots: &mut Slots, id: DbId) {
         slots.remove(id);
-        self.moved.notify_all();
+        self.files_released.notify_all();
     }
 
     /// Claims the creation of a dropped database's successor. If there is no successor, forgets the dropped database.
@@ -148,7 +148,7 @@ impl Registry {
     pub(crate) fn wait_dropped(&self) {
         let mut slots = lock(&self.slots);
         while slots.dropped().next().is_some() {
-            slots = blocking::wait_timeout(&self.slots, &self.moved, slots, FILES_POLL_INTERVAL);
+            slots = blocking::wait_timeout(&self.slots, &self.files_released, slots, FILES_POLL_INTERVAL);
         }
     }
 }

@@ -90,7 +90,7 @@ pub struct Registry {
     began: Instant,
     slots: Mutex<Slots>,
     /// Notified when a thread has finished with the files of a dropped or arriving database.
-    moved: Condvar,
+    files_released: Condvar,
     /// Tombstones of dropped databases that the stored manifest may name.
     tombstones: Mutex<Vec<Tombstone>>,
 }
@@ -109,9 +109,9 @@ impl Registry {
         parts::sweep(directory)?;
         let _ = context.boot.set(Boot::of(directory));
         let (directory, slots) = (directory.to_owned(), Mutex::default());
-        let (moved, tombstones) = (Condvar::new(), Mutex::default());
+        let (files_released, tombstones) = (Condvar::new(), Mutex::default());
         let began = clock::now();
-        Ok(Registry { directory, context, limits, began, slots, moved, tombstones })
+        Ok(Registry { directory, context, limits, began, slots, files_released, tombstones })
     }
 
     pub(crate) fn node_id(&self) -> u64 {
@@ -223,7 +223,10 @@ impl Registry {
             return database.dispatch(entry, head);
         }
         let can_stay_closed = |closed: &mut Closed| closed.failure.is_none() && closed.matches(head);
-        if slots.closed(id).is_some_and(|closed| can_stay_closed(closed) && closed.try_absorb(&entry)) {
+        if slots
+            .closed(id)
+            .is_some_and(|closed| can_stay_closed(closed) && closed.try_handle_without_files(&entry))
+        {
             return;
         }
         slots.mark_used(id);

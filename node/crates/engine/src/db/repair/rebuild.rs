@@ -88,7 +88,7 @@ impl Rebuild<'_> {
         sync_dir(&path).map_err(DbError::io(&path, "syncing its directory"))?;
         std::fs::rename(&part, &path).map_err(DbError::io(&path, "completing it"))?;
         if self.storage.ensure_in_place().is_err() && !missing.is_empty() {
-            put_aside(self.storage.path())?;
+            move_replacement_aside(self.storage.path())?;
         }
         if let Ok(region0) = self.storage.holder().region(0)
             && !self.storage.holder().has_lost_index()
@@ -211,7 +211,7 @@ pub(in crate::db) fn copy(database: &Path) -> Result<(), DbError> {
 }
 
 /// Moves a file aside if it is another SQLite database that has replaced the database file.
-fn put_aside(database: &Path) -> Result<(), DbError> {
+fn move_replacement_aside(database: &Path) -> Result<(), DbError> {
     let mut head = [0; 16];
     // This isn't the file that the node has locked, so closing it drops no POSIX locks.
     let is_database = File::open(database).and_then(|file| file.read_exact_at(&mut head, 0)).is_ok();

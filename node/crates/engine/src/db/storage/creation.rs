@@ -33,7 +33,7 @@ pub(crate) fn create_files(
     page_size: PageSize,
 ) -> Result<Durable, DbError> {
     let (image, hashes, mut durable) = empty_state(position, page_size);
-    put_aside(path, &image)?;
+    move_existing_files_aside(path, &image)?;
     let mut file = File::create(path).map_err(DbError::io(path, "creating it"))?;
     file.write_all(&image).map_err(DbError::io(path, "writing it"))?;
     file.sync_all().map_err(DbError::io(path, "syncing it"))?;
@@ -93,7 +93,7 @@ pub fn import_file(
             remove_if_there(&file).map_err(DbError::io(&file, "removing it"))?;
         }
     }
-    put_aside(path, &empty_database(size))?;
+    move_existing_files_aside(path, &empty_database(size))?;
     let rename = || {
         // Use the group and mode that a new file in this directory gets.
         let reference = File::create(path)?.metadata()?;
@@ -160,7 +160,7 @@ pub(crate) fn move_aside(file: &Path) -> Result<PathBuf, DbError> {
 
 /// Moves aside any files at the database's paths, as they don't belong to the cluster. Empty files and empty databases,
 /// which an interrupted creation leaves, aren't kept.
-fn put_aside(path: &Path, empty: &[u8]) -> Result<(), DbError> {
+fn move_existing_files_aside(path: &Path, empty: &[u8]) -> Result<(), DbError> {
     let aside = |file: &Path| -> Result<(), DbError> {
         let Ok(metadata) = file.metadata() else { return Ok(()) };
         let has_size_of_empty = metadata.len() == empty.len() as u64;

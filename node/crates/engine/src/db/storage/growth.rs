@@ -1,5 +1,5 @@
-//! Keeps the WAL short: decides when to request a checkpoint, when to copy all of a long WAL so that the next writer can
-//! restart it, and when to report a reader that prevents that. No I/O.
+//! Keeps the WAL short: decides when to request a checkpoint, when to copy all of a long WAL so that the next writer
+//! can restart it, and when to report a reader that prevents that. No I/O.
 
 use quire_vfs::format::wal_index::IndexHeader;
 use quire_vfs::format::{FrameNo, PageSize};

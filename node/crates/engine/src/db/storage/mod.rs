@@ -3,9 +3,9 @@
 //!
 //! | module | |
 //! |---|---|
-//! | `wal`, [`side_file`], `files` | the WAL; `NAME.db-quire`: durable index, page hashes, publications; the lock on both |
+//! | `wal`, [`side_file`], `files` | the WAL; `NAME.db-quire`: durable index, hashes, publications; their lock |
 //! | `pages` | reads pages from the WAL and the file, and runs SQLite's checkpoint |
-//! | `growth`, [`feed_watermark`] | when a WAL needs a checkpoint; the change feed's progress, for which checkpoints wait |
+//! | `growth`, [`feed_watermark`] | when a WAL needs a checkpoint; how far the change feed lets it go |
 //! | `identity`, [`stamp`] | whether the paths still name the open files; who has written the database file |
 //! | `incoming`, `behind` | `NAME.db-incoming`, a state from another node; `NAME.db-behind`, marks missing entries |
 //! | [`creation`] | the files of a new database |

@@ -59,7 +59,7 @@ const SCRUB_OFFSET: u64 = 1536;
 const SCRUB_SIZE: usize = 20;
 const RING_OFFSET: u64 = 2048;
 const RING_STRIDE: u64 = 128;
-const RING_SIZE: usize = 60;
+const RING_RECORD_SIZE: usize = 60;
 /// How many publications are recorded.
 pub(crate) const RING_LEN: u64 = 16;
 const HASHES_OFFSET: u64 = 4096;
@@ -259,8 +259,8 @@ fn decode_slot(bytes: &[u8]) -> Option<(u64, Durable)> {
     Some((u64_at(bytes, 0), Durable { position, target, checksum, pages: u32_at(bytes, 48), stamp }))
 }
 
-fn encode_record(sequence: u64, record: &Record) -> [u8; RING_SIZE] {
-    let mut out = [0; RING_SIZE];
+fn encode_record(sequence: u64, record: &Record) -> [u8; RING_RECORD_SIZE] {
+    let mut out = [0; RING_RECORD_SIZE];
     out[0..8].copy_from_slice(&sequence.to_le_bytes());
     out[8..16].copy_from_slice(&record.publication.index.to_le_bytes());
     out[16..24].copy_from_slice(&record.base.to_le_bytes());
@@ -273,7 +273,7 @@ fn encode_record(sequence: u64, record: &Record) -> [u8; RING_SIZE] {
 }
 
 fn decode_record(bytes: &[u8]) -> Option<(u64, Record)> {
-    let bytes = bytes.get(..RING_SIZE).filter(|b| is_sealed(b) && u64_at(b, 0) > 0)?;
+    let bytes = bytes.get(..RING_RECORD_SIZE).filter(|b| is_sealed(b) && u64_at(b, 0) > 0)?;
     let (mut txn, mut salts) = (TxnId::default(), Salts::default());
     txn.0.copy_from_slice(&bytes[24..40]);
     salts.0.copy_from_slice(&bytes[40..48]);

@@ -234,8 +234,8 @@ impl Wal {
         WalHeader::decode(&bytes).map_or(0, |(last, _)| last.checkpoint_seq.wrapping_add(1))
     }
 
-    /// Writes `pages` as frames and enters them into the hash tables. Nothing is visible before [`Wal::publish`] gets the
-    /// header that this returns.
+    /// Writes `pages` as frames and enters them into the hash tables. Nothing is visible before [`Wal::publish`] gets
+    /// the header that this returns.
     pub(crate) fn prepare<'a>(
         &mut self,
         holder: &Holder,

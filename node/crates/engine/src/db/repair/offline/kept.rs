@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 /// The separator between the database's name and the tag in a copy's file name.
 const INFIX: &str = ".db.found-";
 /// The suffix of a copy that is incomplete or unchecked.
-const PART: &str = "-part";
+const PARTIAL_SUFFIX: &str = "-part";
 
 /// A copy that was set aside, in `/status`.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
@@ -49,8 +49,8 @@ impl fmt::Display for KeptFile {
 /// The name of the database that a file is a copy of. Partial copies and SQLite's auxiliary files don't count.
 fn database_of(file: &str) -> Option<&str> {
     let (database, tag) = file.rsplit_once(INFIX)?;
-    let is_copy =
-        !tag.contains(".db") && ![PART, "-wal", "-shm", "-journal"].iter().any(|end| tag.ends_with(end));
+    let is_copy = !tag.contains(".db")
+        && ![PARTIAL_SUFFIX, "-wal", "-shm", "-journal"].iter().any(|end| tag.ends_with(end));
     is_copy.then_some(database)
 }
 
@@ -94,14 +94,14 @@ fn keep_copy(
 ) -> Result<Option<PathBuf>, DbError> {
     let path = beside(holder.path(), &format!(".found-{tag}"));
     let rename = |part: &Path| std::fs::rename(part, &path).and_then(|()| sync_dir(&path));
-    let part = beside(&path, PART);
+    let part = beside(&path, PARTIAL_SUFFIX);
     let is_kept = path.exists() || with_checked_copy(&part, write, rename)? != Integrity::Corrupt;
     Ok(is_kept.then_some(path))
 }
 
 /// Whether the first `pages` of the database file pass the integrity check.
 pub(crate) fn is_intact(holder: &Holder, size: PageSize, pages: u32) -> Result<bool, DbError> {
-    let part = beside(holder.path(), &format!(".found-check{PART}"));
+    let part = beside(holder.path(), &format!(".found-check{PARTIAL_SUFFIX}"));
     Ok(with_checked_copy(&part, |part| copy(holder, size, pages, None, part), |_| Ok(()))?
         == Integrity::Intact)
 }
