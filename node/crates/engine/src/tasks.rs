@@ -43,7 +43,7 @@ async fn follow_leadership(node: Arc<Node>) {
     }
 }
 
-/// Waits until everything that the log held as committed at the start is applied.
+/// Marks the node as ready once the entries that were committed at startup are applied.
 async fn become_ready(node: Arc<Node>) {
     let status = node.raft_status();
     if let Some(index) = status.committed_index {

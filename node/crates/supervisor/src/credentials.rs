@@ -65,7 +65,7 @@ fn swap_limits(thread: u32, new: Option<libc::rlimit>) -> nix::Result<libc::rlim
         let done = unsafe { libc::prlimit(thread as i32, libc::RLIMIT_NOFILE, new, &raw mut before) };
         Errno::result(done).map(|_| before)
     };
-    // In a container, root lacks the capability for processes of other users.
+    // In a container, root may lack the capability to change the limits of other users' processes.
     swap().or_else(|error| as_user_of(thread, None, || Ok(swap()?)).map_err(|_| error))
 }
 
@@ -96,8 +96,9 @@ fn can_raise_limits() -> bool {
 
 impl Supervisor {
     /// Handles a change of `RLIMIT_NOFILE`; `new` and `old` are addresses in the program. A hard limit below the
-    /// reserved descriptor range would keep databases from opening. So unless the supervisor can raise it again, the
-    /// hard limit is clamped to that range. The soft limit, which the kernel enforces, is set as requested.
+    /// reserved descriptor range would keep databases from opening. So unless the supervisor can raise hard limits
+    /// later, the new hard limit is kept at the end of that range. The soft limit, which the kernel enforces, is set as
+    /// requested.
     pub(super) fn set_limit(&self, notification: &Notification<'_>, new: u64, old: u64) -> SyscallReply {
         let (thread, needed) = (notification.thread(), u64::from(self.numbers.lowest().end));
         let mut limits = [[0; 8]; 2];
@@ -116,8 +117,8 @@ impl Supervisor {
         SyscallReply::Done(0)
     }
 
-    /// Warns if a program switches to a user who can't reach the databases. To that user, they would seem to be
-    /// missing.
+    /// Warns if a program switches to a user who can't reach the databases. The databases would appear missing to that
+    /// user.
     pub(super) fn check_user(&self, notification: &Notification<'_>, user: u32) -> SyscallReply {
         notification.yield_listener();
         let databases = &self.settings.databases;

@@ -1,8 +1,8 @@
 //! Connects one process to one database: passes the system calls of the program's SQLite to the shim's own
 //! [`Connection`].
 //!
-//! SQLite takes each kernel lock once for all connections of a process, and only one of them can write at a time. So
-//! one shim connection is enough for the whole process.
+//! SQLite takes each kernel lock once for all connections of a process, and only one of those connections can write at
+//! a time. So one shim connection is enough for the whole process.
 //!
 //! | SQLite's lock of `-shm` | handling |
 //! |---|---|
@@ -56,7 +56,8 @@ const DMS_LOCK: i64 = 8;
 const WRITER_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
 const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// After a writer was denied the write lock, the writers of its process are refused at once for this long, or until the
-/// next commit. SQLite holds a mutex of all connections during a lock call, so readers wait with the writer.
+/// next commit. During a lock call, SQLite holds a mutex that all connections share, so a waiting writer blocks
+/// readers.
 const BUSY_BACKOFF: Duration = Duration::from_millis(80);
 /// How long a transaction waits for the WAL to be checkpointed. SQLite stops retrying a read lock after 9 s.
 const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -107,7 +108,7 @@ struct WalWrite {
     range: Range<u64>,
     /// The written bytes, if they are a WAL header or a frame header.
     head: [u8; HEADER_SIZE],
-    /// The reply once the write is done; until then, the pending action.
+    /// `Ok` has the reply once the write is done; until then, `Err` has the pending action.
     progress: Result<SyscallReply, Action>,
 }
 
@@ -173,8 +174,8 @@ impl SupervisedDb {
         self.has_unintercepted_wal.store(true, Relaxed);
     }
 
-    /// Locks the state. Another thread may hold it until a commit reaches a quorum, so this yields the listener before
-    /// it blocks.
+    /// Locks the state. Another thread may hold the lock until a commit reaches a quorum, so yield the listener before
+    /// blocking.
     fn state_for(&self, notification: &Notification<'_>) -> MutexGuard<'_, State> {
         try_lock(&self.state).unwrap_or_else(|| {
             notification.yield_listener();
@@ -285,7 +286,7 @@ impl SupervisedDb {
         if !is_reading || !process.has_wal(&open.database) || self.has_unintercepted_wal.load(Relaxed) {
             return SyscallReply::Fail(EAGAIN);
         }
-        // SQLite doesn't take a lock that it holds: the call was restarted, or the last unlock was lost.
+        // SQLite never requests a lock that it holds. If WRITE is held, the call was restarted or the unlock was lost.
         let is_held = lock(&open.locks).is_writing();
         let Some(mut state) = (if is_held { Some(lock(&self.state)) } else { self.wait_for_writer() }) else {
             return SyscallReply::Fail(EAGAIN);
@@ -420,7 +421,7 @@ impl SupervisedDb {
         if is_allowed { SyscallReply::Continue } else { SyscallReply::Fail(EIO) }
     }
 
-    /// A writer's sync succeeds without being run, as the Raft log makes commits durable.
+    /// A writer's fsync returns success without syncing, as the Raft log makes commits durable.
     pub(super) fn sync_wal(&self, notification: &Notification<'_>) -> SyscallReply {
         if self.state_for(notification).connection.is_writing() {
             SyscallReply::Done(0)
@@ -455,8 +456,8 @@ impl State {
         if self.refused.is_some_and(|(at, header)| at.elapsed() < BUSY_BACKOFF && header == self.header()) {
             return Err(EAGAIN);
         }
-        // A child that was forked since has a copy of the gate file, and would keep its lock if the program and the
-        // supervisor were killed.
+        // Reopen the gate file if the program may have forked. The child would have a copy of the descriptor, and would
+        // keep the lock if the program and the supervisor were killed.
         if self.gate_lock_installed_at.take_if(|newest| *newest != last_pid()).is_some() {
             self.connection.close_gate_lock();
         }

@@ -78,7 +78,7 @@ pub trait ManagedDirectory: Send + Sync {
     ) -> Result<io::Result<()>, DirectoryError>;
 }
 
-/// A path in a system call: the descriptor that it is relative to, and its address.
+/// A path argument of a system call: its `dirfd`, and the address of the path string.
 type PathArgument = (u64, u64);
 
 /// Translates a path argument of a thread's call into a path that is valid in the supervisor.
@@ -192,8 +192,8 @@ impl Supervisor {
         })
     }
 
-    /// Refuses a second link to a replicated database below the directory. `cp -r` makes one, and the copy would
-    /// share its content with the original.
+    /// Refuses a second link to a replicated database below the directory. `cp -r` creates such a link, and the copy
+    /// would share its content with the original.
     pub(super) fn link(
         &self,
         notification: &Notification<'_>,

@@ -78,7 +78,7 @@ const MAX_CACHED_THREADS: usize = 4096;
 const THREAD_CACHE_TTL: Duration = Duration::from_millis(1);
 /// The maximum number of distinct warnings to print.
 const MAX_WARNINGS: usize = 64;
-/// The error for a database that can't be opened. After any other error, SQLite opens the file read-only instead, and
+/// The errno for a database that can't be opened. After any errno but `EISDIR`, SQLite retries the open read-only, and
 /// the connection can never write.
 const CANT_OPEN: i32 = libc::EISDIR;
 

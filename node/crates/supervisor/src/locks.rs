@@ -1,9 +1,9 @@
 //! Tracks the locks that a program holds through one descriptor of a wal-index, and finds locks that the program has
 //! failed to release. This module does no I/O.
 //!
-//! Until the supervisor has received a call, a signal can interrupt it. If the handler lacks `SA_RESTART`, the call
-//! then fails with `EINTR`, and SQLite doesn't retry an unlock. Locks that block others are held by the supervisor, so
-//! it can release them on the program's behalf:
+//! A signal can interrupt a call that the supervisor hasn't received yet. If the handler lacks `SA_RESTART`, the call
+//! then fails with `EINTR`, and SQLite doesn't retry an unlock. So the supervisor itself holds the locks that block
+//! others, and releases them on the program's behalf:
 //!
 //! | lock | the unlock was lost if |
 //! |---|---|
@@ -11,8 +11,8 @@
 //! | WRITE, otherwise | no reader slot that the transaction can have used is held any more |
 //! | a reader slot, exclusively | it is still held: SQLite keeps it for a few instructions |
 //!
-//! These states also occur briefly in a healthy program. They count only after [`GRACE_TICKS`], and only if a call was
-//! interrupted since the lock was taken.
+//! These states also occur briefly in a healthy program. So an unlock counts as lost only after [`GRACE_TICKS`], and
+//! only if a call was interrupted since the lock was taken.
 
 use quire_vfs::format::wal_index::READ_MARK_COUNT;
 

@@ -3,7 +3,8 @@
 //!
 //! A process may have both the extension and another SQLite. For each database, whichever opens it first determines the
 //! handling. If the extension is first, the kernel opens the database's files, and the node's locks keep the other
-//! SQLite from writing. Otherwise the supervisor opens all of its files, so that every write to the WAL needs a grant.
+//! SQLite from writing. Otherwise the supervisor opens all of the database's files, so that every write to the WAL
+//! needs a grant.
 
 use super::credentials::as_user_of;
 use super::database::{AttachError, SupervisedDb};

@@ -260,7 +260,7 @@ impl Process {
         lock(&self.tracked).values().filter_map(awaiting).collect()
     }
 
-    /// Whether the process has a copy of a database's gate lock.
+    /// Whether the process has a duplicate of the descriptor of a database's gate lock.
     pub(super) fn has_gate(&self, database: &Arc<SupervisedDb>) -> bool {
         lock(&self.tracked)
             .values()

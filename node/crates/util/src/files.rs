@@ -21,7 +21,7 @@ pub fn sync_dir(file: &Path) -> io::Result<()> {
     File::open(file.parent().unwrap_or(Path::new(".")))?.sync_all()
 }
 
-/// Removes a file, if it exists; returns whether it did.
+/// Removes a file, if it exists; returns whether it existed.
 pub fn remove_if_there(path: &Path) -> io::Result<bool> {
     match std::fs::remove_file(path) {
         Ok(()) => Ok(true),

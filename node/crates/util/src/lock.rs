@@ -1,4 +1,5 @@
-//! Locks mutexes, ignoring poisoning. A panic under a lock ends either the node or only the request that caused it.
+//! Locks mutexes, ignoring poisoning. Poisoning adds nothing here: a panic either stops the whole node, or fails only
+//! the request that caused it.
 
 use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
 

@@ -1,8 +1,8 @@
 //! Creates or replaces an ordinary database file. The new file is written as `FILE.partial`; until it is complete,
 //! `FILE` stays unchanged.
 //!
-//! A WAL or a rollback journal beside the old file belongs to the old file. SQLite would apply it to the new file, too.
-//! So SQLite first merges it into the old file, and then a single rename replaces the old database.
+//! A WAL or a rollback journal beside the old file belongs to the old file. SQLite would wrongly apply it to the new
+//! file. So the journal is first merged into the old file, and then a single rename replaces the old database.
 
 use crate::files::{beside, remove_if_there};
 use rusqlite::{Connection, ErrorCode, OpenFlags};
@@ -25,7 +25,7 @@ pub fn partial(file: &Path) -> PathBuf {
 /// Opens `FILE.partial`, keeping the content of any earlier attempt. The file is locked while it is open.
 pub fn open_partial(file: &Path) -> io::Result<File> {
     let path = partial(file);
-    // The old file may be private, so keep other users from reading its replacement until that gets the old mode.
+    // The old file may be private, so keep the new file private until it gets the old file's mode.
     let mode = if file.exists() { 0o600 } else { 0o666 };
     let options = File::options().read(true).write(true).create(true).truncate(false).mode(mode).clone();
     loop {
@@ -38,7 +38,7 @@ pub fn open_partial(file: &Path) -> io::Result<File> {
                 return Err(io::Error::new(io::ErrorKind::ResourceBusy, why));
             }
         }
-        // The command that held the lock may have finished and renamed it meanwhile.
+        // The command that held the lock may have finished and renamed the file meanwhile.
         let opened_metadata = opened.metadata()?;
         if path.metadata().is_ok_and(|at_path| {
             (at_path.dev(), at_path.ino()) == (opened_metadata.dev(), opened_metadata.ino())

@@ -1,5 +1,5 @@
 //! Reads text as UTF-8, as SQLite expects. Windows' tools begin a file with a byte-order mark, and PowerShell's `>`
-//! writes UTF-16. A byte-order mark is stripped, and UTF-16 with such a mark is converted, as is any encoding that the
+//! writes UTF-16. This module strips a byte-order mark, and converts UTF-16 with such a mark, or any encoding that the
 //! caller names. Everything else stays unchanged, as in SQLite's shell.
 //!
 //! [`read`] does the same for the node's own files, which must be valid text.

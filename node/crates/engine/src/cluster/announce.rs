@@ -57,7 +57,7 @@ fn announce_reason(
     match listed {
         Some(listed) if listed != me => Some(AnnounceReason::Address),
         Some(_) if wants_vote && !is_voter => Some(AnnounceReason::Vote),
-        // A node that its own log doesn't list as a member is still catching up, or has lost its leader, too.
+        // This includes a node that its own log doesn't list yet: it may lose its leader while catching up.
         _ => silent.then_some(AnnounceReason::Silence),
     }
 }
@@ -84,7 +84,7 @@ pub struct DuplicateNode {
 
 /// Keeps this node's entry in the membership correct, for as long as the node runs. Fails if the node must stop.
 pub async fn run(node: Arc<Node>) -> Result<(), DuplicateNode> {
-    // Check before campaigning: without a leader, no node would reject a duplicate, and it might be elected.
+    // Check before campaigning: without a leader, no node would reject a duplicate, which might then be elected.
     node.raft().set_may_campaign(false);
     if let Some(address) = membership::find_running_original(&node, node.id(), &node.peer).await {
         return Err(stop_duplicate(&node, address));
@@ -242,7 +242,7 @@ async fn learn_address(node: &Arc<Node>, address: &str) {
     }
 }
 
-/// Keeps a duplicate of a running member from acting for it while it stops, and returns the error to stop with.
+/// Keeps this node, a duplicate, from acting as the real member during shutdown. Returns the error to exit with.
 fn stop_duplicate(node: &Node, address: String) -> DuplicateNode {
     let error = DuplicateNode { id: node.id(), address };
     node.raft().set_may_campaign(false);

@@ -115,7 +115,7 @@ async fn open_when_ready(
             database.storage.request_repair();
             // The new files may need a repair as well.
             (deadline, repair_deadline) = (now + OPEN_TIMEOUT, now + REPAIR_TIMEOUT);
-        // An app that holds up the replay has to reconnect to learn the outcome of its commit.
+        // Don't wait for a replay that an app blocks: that app must be able to reconnect to learn its commit's outcome.
         } else if database.has_offline_change() || database.is_unproven() && !database.is_blocked_by_app() {
             if now >= check_deadline {
                 let why = database.unreadable().unwrap_or_default();
@@ -144,7 +144,7 @@ async fn open_when_ready(
     Ok(database)
 }
 
-/// Creates a database on all nodes, or finds one that is just being created. Returns its id and page size.
+/// Creates a database on all nodes, unless it exists or is being created concurrently. Returns its id and page size.
 pub async fn create(
     node: &Arc<Node>,
     name: &str,

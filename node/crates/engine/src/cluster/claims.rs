@@ -23,7 +23,7 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between attempts of a standby node.
 const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between attempts while another command on the same node holds the claim.
+/// Interval between attempts while another `quire run` on the same node holds the claim.
 const HOLDER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay after a failed attempt.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -35,7 +35,7 @@ const MAX_CATCH_UP_WAITS: u32 = 5;
 /// Timeout for the last holder's proposals to reach Raft.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The refusal for a connection that the leader doesn't let write.
+/// The error message for a connection that may not write because its claim is invalid.
 pub(crate) const NO_VALID_CLAIM: &str =
     "the leader has no valid claim for this instance of the app; try again";
 
@@ -202,7 +202,8 @@ impl Claim {
                 }
                 PeerResponse::Claim { node_id, address, .. } => {
                     self.set(ClaimState::StandsBy { node: node_id, address });
-                    // A command that restarts its app has just given up its claim, so poll faster to give it priority.
+                    // When `quire run` restarts its app, this node's old claim is about to end. Poll faster than the
+                    // other nodes, so that the app stays here.
                     if node_id == Some(self.node.id()) { HOLDER_POLL_INTERVAL } else { STANDBY_POLL_INTERVAL }
                 }
                 PeerResponse::Refused(why) => return self.refuse(&why),
@@ -229,8 +230,8 @@ impl Claim {
         }
     }
 
-    /// Records that the claim is lost. A command that is still on standby never learned that it held the claim, so it
-    /// stays on standby and the claim is requested again.
+    /// Records that the claim is lost. If `quire run` is still on standby, it never learned that it held the claim, so
+    /// it stays on standby and the claim is requested again.
     fn lose(&mut self, why: &str) {
         if let Some(number) = self.number.take() {
             self.node.claims.lose(number);

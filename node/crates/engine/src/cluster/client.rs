@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Timeout for one attempt at one node.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for the leader's read index. The leader may be dead, and this node its successor.
+/// Timeout for the leader's read index. It is short, as the leader may be dead and this node may succeed it.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why the leader did not serve a request.
@@ -52,7 +52,7 @@ impl Attempts {
         Some(self.deadline.saturating_duration_since(Instant::now())).filter(|left| !left.is_zero())
     }
 
-    /// The result, if a response is definite.
+    /// Returns the result if the response is final. Otherwise records why the attempt failed.
     pub(super) fn definite_result(&mut self, response: PeerResponse) -> Option<Result<u64, LeaderError>> {
         self.why = match response {
             PeerResponse::Index(index) => return Some(Ok(index)),

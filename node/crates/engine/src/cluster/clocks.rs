@@ -14,12 +14,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The longest interval between comparisons with other nodes. It is shorter at first, as responses are inexact while
+/// The longest interval between clock comparisons. The interval starts shorter, as responses are inexact while
 /// nodes start.
 const MAX_COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 /// Slower responses are ignored, as the time that they report may be off by half the round trip.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How often this node checks whether its clock was set.
+/// How often this node checks whether its system clock was stepped.
 const STEP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Clocks that differ by no more than this many milliseconds aren't corrected.
 const SKEW_TOLERANCE_MS: i64 = 500;
@@ -96,7 +96,7 @@ async fn compare(node: &Arc<Node>, stored: Option<u64>) {
 fn correction(others: &[Difference], before: Option<i64>, log: Option<i64>) -> Option<i64> {
     match *others {
         [] => None,
-        // With two clocks, either may be wrong, so the earlier correction stays, unless the log is ahead of it.
+        // With two clocks, either may be wrong, so keep the previous correction, unless the log's time is later.
         [other] => match before.filter(|before| log.is_none_or(|log| log - before <= SKEW_TOLERANCE_MS)) {
             Some(before) if (other.ahead - before).abs() <= SKEW_TOLERANCE_MS => Some(before),
             _ if other.ahead.abs() <= SKEW_TOLERANCE_MS => Some(0),

@@ -3,7 +3,7 @@
 //! 1. The leader notifies all members. For the next seconds, their writers wait longer for a lease, even without a busy
 //!    timeout.
 //! 2. The leader stops granting leases, and waits briefly for the open transactions.
-//! 3. It hands over. The writers that wait turn to the new leader.
+//! 3. The leader hands over. Waiting writers request their leases from the new leader.
 
 use super::{PeerRequest, PeerResponse, call};
 use crate::node::Node;
@@ -47,7 +47,7 @@ pub(crate) async fn try_hand_over(node: &Arc<Node>, to: NodeId) -> Result<(), Ha
     Ok(node.consensus().hand_over(Some(to)).await.map(drop)?)
 }
 
-/// Transfers the leadership on request. A transaction that stays open is then refused.
+/// Transfers the leadership on request. A transaction that is still open after [`DRAIN_TIMEOUT`] is refused.
 pub(super) async fn hand_over(node: &Arc<Node>, to: Option<NodeId>) -> Result<NodeId, RaftError> {
     if node.leadership().leading().is_err() || to == Some(node.id()) {
         return node.consensus().hand_over(to).await;

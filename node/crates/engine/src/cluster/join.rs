@@ -27,7 +27,7 @@ const KEY_MISMATCH_HINT: &str = "; does it have a different cluster key, or was 
 /// Minimum interval between log lines about the same condition.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A node can neither join a cluster nor start one.
+/// Why a node can neither join a cluster nor bootstrap one.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterJoinError {
     /// The node has a cluster, and `--join` names this address of a different cluster.
@@ -47,7 +47,7 @@ pub enum ClusterJoinError {
         /// Its reason.
         why: String,
     },
-    /// `--join` resolves to more nodes than are to start the cluster.
+    /// `--join` resolves to more addresses than `--bootstrap-expect` allows.
     #[error(
         "--join names {found} addresses, and --bootstrap-expect is {expect}: name only the nodes that start the cluster"
     )]
@@ -57,7 +57,7 @@ pub enum ClusterJoinError {
         /// The value of `--bootstrap-expect`.
         expect: usize,
     },
-    /// Two of the nodes that are to start the cluster have the same id.
+    /// Two of the bootstrapping nodes have the same id.
     #[error("another node, at {raft_addr}, has the node id {node_id}, too")]
     DuplicateId {
         /// The id.
@@ -73,7 +73,7 @@ pub enum ClusterJoinError {
         /// Its response.
         response: Box<PeerResponse>,
     },
-    /// The nodes that are to start the cluster are configured with these archives.
+    /// The bootstrapping nodes are configured with different archives.
     #[error("the nodes have different archives, {0:?}: give them the same --archive")]
     DifferentArchives(BTreeSet<String>),
     /// The `start` function of [`bootstrap`] failed.
@@ -83,8 +83,8 @@ pub enum ClusterJoinError {
 
 /// Joins the cluster of any of `addresses`; tries until the cluster accepts or refuses this node.
 ///
-/// The node has been accepted as soon as a leader sends it anything. From then on it must not request to join: if it
-/// was removed meanwhile, it would add itself back. `announce.rs` handles later changes.
+/// The node has been accepted as soon as it receives any message from a leader. From then on it must not request to
+/// join: a node that was removed meanwhile would add itself back. `announce.rs` handles later changes.
 ///
 /// The node takes no part in Raft until it is admitted. It requests admission first, as its id may belong to a voter
 /// whose disk was lost.
@@ -106,8 +106,9 @@ pub async fn join_cluster(
 }
 
 /// Checks `--join` on a node that has a cluster already. Usually the addresses are of its own cluster, as the flag
-/// stays in the configuration. But a node that has started a cluster of its own would run alone, while its owner thinks
-/// that it is a member of the other cluster. Only a node with another key certainly belongs to another cluster.
+/// stays in the configuration. But a node that has started a cluster of its own would run alone, while its operator
+/// believes that it has joined the other cluster. Only a key mismatch proves that an address belongs to another
+/// cluster.
 pub async fn check_join_flag(node: &Arc<Node>, addresses: &[String]) -> Result<(), ClusterJoinError> {
     let own = &node.peer.raft_addr;
     let is_alone = node.raft_status().voters == [node.id()].into();
@@ -218,8 +219,8 @@ async fn request_join_at(
 ///
 /// The voters of the first membership vote with empty logs. So each is admitted before that membership exists, and only
 /// if none of the others has a cluster: a node that has lost its disk finds a peer with a cluster, and joins instead.
-/// The node that starts the cluster waits until all are admitted, so that no first voter is a former member with a lost
-/// disk.
+/// The node that starts the cluster waits until all are admitted, so that no initial voter is a former member that has
+/// lost its disk.
 pub async fn bootstrap<E: Into<Box<dyn Error + Send + Sync>>>(
     node: &Arc<Node>,
     addresses: &[String],

@@ -4,18 +4,18 @@
 //! - **Acquire** gets its response when the lease is granted, or the wait is over. The node retries across elections
 //!   for as long as the session waits, and releases a lease that arrives too late.
 //! - **Propose** is sent once, to the node that granted the lease, and never again: the lease ends with its
-//!   term. A refusal is definite, and so is an error before the request was sent. If the outcome is unknown,
-//!   **Settle** has the leader stop the transaction and everything else under that lease, and then append a
-//!   barrier: what isn't in the log before the barrier never will be.
+//!   term. A refusal is definite, and so is an error before the request was sent. If the outcome is unknown, **Settle**
+//!   makes the leader reject the transaction and all others under that lease, and then append a barrier: what isn't in
+//!   the log before the barrier never will be.
 //! - **Release** may be lost: the lease then ends with the session's next attempt, or by timeout. After a commit the
 //!   node sends no Release, as the lessor sees the commit itself.
 //! - The next lease may come with the response to a Propose (`writers/src/prefetch.rs`). If that response is lost, the
 //!   lease ends as if its Release had been lost.
-//! - **Probe** goes the other way: the leader checks with the node of a lease's holder whether the holder is alive
-//!   (`writers/src/liveness.rs`). An earlier version refuses it, which counts as a failed probe.
+//! - **Probe** goes the other way: the leader asks the lease holder's node whether the holder is alive
+//!   (`writers/src/liveness.rs`). A node of an earlier version refuses the request, which counts as a failed probe.
 //!
-//! No response carries the outcome itself: this node learns it from its own log. So the leader notifies the members that
-//! request leases of each commit at once (`Raft::notify_eagerly`).
+//! No response carries the outcome itself: this node learns it from its own log. So the leader sends each commit
+//! notification immediately to members that request leases (`Raft::notify_eagerly`).
 
 pub(crate) mod message;
 mod proposal;
@@ -105,7 +105,7 @@ async fn handle(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseR
             });
             let response = loop {
                 match tokio::time::timeout_at(deadline.into(), &mut lease).await {
-                    // Checked only now, as the request may have waited for long.
+                    // Check the claim after the grant, as it may have expired while the request waited.
                     Ok(Ok(Ok(lease))) if !claims::allows(node, claim) => {
                         database.write_path(|path| path.release_remote(from, lease.token, false));
                         break LeaseResponse::refused(claims::NO_VALID_CLAIM);
@@ -207,7 +207,7 @@ pub(crate) enum ProbeFailure {
     NoResponse,
 }
 
-/// Checks with the node of a lease's holder whether it is alive.
+/// Asks the lease holder's node whether the holder is alive.
 pub(crate) async fn probe(
     node: &Node,
     database: DbId,
@@ -378,7 +378,7 @@ pub(crate) async fn settle(
 /// dispatched, and ends the app's wait if none contained it. Also ends the lease `token`, if known.
 pub(crate) async fn conclude(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, token: Option<u64>) {
     let mut logged_at = None::<Instant>;
-    // Ends early if the log shows the fate.
+    // The loop ends early if the log reveals the outcome.
     while database.write_path(|path| path.is_pending(id)) {
         match settle(node, database, token, id).await {
             Ok(index) => {

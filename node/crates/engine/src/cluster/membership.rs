@@ -37,8 +37,8 @@ pub(crate) async fn join(node: &Arc<Node>, id: NodeId, peer: Peer, voter: bool) 
     Ok(())
 }
 
-/// Whether a node with an empty directory may join under this id. It may not if the id has had entries or a
-/// vote, as the node has lost both with its disk.
+/// Checks whether a node with an empty directory may join under this id. Fails if a member with this id is a voter or
+/// has stored entries, as the node has then lost its log and its votes.
 pub(crate) async fn may_join(node: &Arc<Node>, id: NodeId, peer: Peer) -> Result<(), RaftError> {
     let raft = node.raft();
     // Any node that knows the id as a voter can refuse without the leader: the id is still a voter, or has been removed
@@ -121,7 +121,7 @@ pub(crate) async fn serve_announce(
     }
     raft.record_peer_address(id, &peer.raft_addr);
     if !raft.confirm_member(id).await? {
-        // Report `NotMember` only to a former member: another cluster may use the same key.
+        // Report `NotMember` only to a former member. The sender may belong to another cluster with the same key.
         return Ok(if raft.is_abandoned(id) || committed.is_some_and(|at| raft.has_entry(at)) {
             PeerResponse::NotMember
         } else {
@@ -143,7 +143,8 @@ pub(crate) async fn serve_announce(
     Ok(PeerResponse::Index(0))
 }
 
-/// The address of a member that seems to have moved, if another process with its id still responds there.
+/// Checks a member that seems to have moved. Returns its old address if another process with its id still responds
+/// there.
 pub(super) async fn find_running_original(node: &Arc<Node>, id: NodeId, moved: &Peer) -> Option<String> {
     let mut status = node.raft_status();
     let listed = status.peers.remove(&id)?.raft_addr;
@@ -152,7 +153,7 @@ pub(super) async fn find_running_original(node: &Arc<Node>, id: NodeId, moved: &
         return None;
     }
     match call_address(node, &listed, &PeerRequest::Hello, PROBE_TIMEOUT).await.ok()? {
-        // A node that only advertises another name responds at both addresses.
+        // A node that has only changed its advertised address responds at both, and is not a duplicate.
         PeerResponse::Hello { node_id, raft_addr, .. } if node_id == id && raft_addr != moved.raft_addr => {
             Some(listed)
         }
@@ -262,8 +263,8 @@ pub async fn remove(node: &Arc<Node>, id: NodeId, timeout: Duration) -> Result<(
     Err(attempts.into_error())
 }
 
-/// Transfers leadership to `to`, or else to the best candidate among the voters. With `wait`, returns
-/// when this node knows the new leader, else when the old leader does.
+/// Transfers leadership to `to`, or else to the best candidate among the voters. With `wait`, returns once this node
+/// knows the new leader; otherwise, once the old leader has confirmed the transfer.
 pub async fn step_down(
     node: &Arc<Node>,
     to: Option<NodeId>,

@@ -48,8 +48,8 @@ pub enum PeerRequest {
     },
     /// Append an entry that does nothing. For the leader; returns its index.
     Barrier,
-    /// Requests the entry that a node must have applied to read what the leader would. For the leader; returns
-    /// that index.
+    /// Requests the index that a node must apply before its reads are as current as the leader's. For the leader;
+    /// returns that index.
     ReadIndex {
         /// Whether a quorum must confirm the leader.
         confirm: bool,
@@ -89,7 +89,7 @@ pub enum PeerRequest {
         /// The member to remove.
         node_id: NodeId,
     },
-    /// Lends the sender's vote, as it is about to stop and the receiver can't write without it. For the
+    /// Lends the sender's vote, as it is about to stop and the receiver alone is not a majority. For the
     /// leader.
     LendVote {
         /// The sender's id.
@@ -109,7 +109,7 @@ pub enum PeerRequest {
         session: u64,
         /// The app's name.
         app: String,
-        /// The app's address while it runs there.
+        /// The app's address while it runs on the sender.
         address: String,
         /// The number of the claim to renew; `None` requests a new claim.
         number: Option<u64>,
@@ -133,7 +133,7 @@ pub enum PeerRequest {
     RotateKey(RotationStep),
     /// Checks whether the disks have free space and aren't stalled. For any node; returns a dummy index.
     HasRoom,
-    /// Announces a leadership transfer. For any node; returns a dummy index if it is fit to lead.
+    /// Announces a leadership transfer. For any node; returns a dummy index if the receiver is fit to lead.
     ExpectTransfer,
     /// Waits until the archive has everything up to this entry. For the leader; returns the entry.
     AwaitArchive {
@@ -142,8 +142,8 @@ pub enum PeerRequest {
     },
     /// Requests the state of uploads to the archive. For the leader; returns [`PeerResponse::Report`].
     Archive,
-    /// Checks whether a follower could take over the uploads at the entry `from`. Returns the milliseconds since it
-    /// has read the archive's record; `u64::MAX` if it can't read it now.
+    /// Checks whether a follower could take over the uploads at the entry `from`. Returns the milliseconds since the
+    /// follower last read the archive's record, or `u64::MAX` if it can't read the record now.
     ReadsArchive {
         /// The first log index to upload.
         from: u64,
@@ -211,7 +211,7 @@ pub enum PeerResponse {
 }
 
 impl PeerRequest {
-    /// The node that a request names as its sender, if it names one. It must be the real sender.
+    /// The sender's id as stated in the request, if any. The receiver checks it against the authenticated peer.
     pub(crate) fn claimed_sender(&self) -> Option<NodeId> {
         match self {
             PeerRequest::Join { node_id, .. }

@@ -14,7 +14,7 @@ use tracing::debug;
 
 /// How often a member is polled until it has responded.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of polls after which all members are polled again, as a restart may rename one.
+/// The number of polls after which all members are polled again, as a member may restart under a new name.
 const REFRESH_POLLS: u64 = 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -48,7 +48,7 @@ pub struct Absent {
     pub doubt: Option<String>,
 }
 
-/// Searches for a transaction in all databases or in `only` one. `base` is the entry that it was written on, if
+/// Searches for a transaction in the database `only`, or else in all databases. `base` is the transaction's base, if
 /// known.
 pub async fn find(node: &Arc<Node>, only: Option<DbId>, id: TxnId, base: Option<u64>) -> TxnOutcome {
     let search = || {

@@ -1,6 +1,6 @@
 //! On the leader: a node that has lost its disk joins under a new id, and replaces its former member.
 //!
-//! The former member is identified by the same Raft address, or else as the only member with the same name. It is
+//! The former member is the one with the same Raft address, or else the only one with the same name. It is
 //! removed only if it doesn't respond, and the other voters form a quorum without it. So a wrong guess loses no commit:
 //! the member learns that it was removed when it returns.
 

@@ -53,7 +53,7 @@ pub(crate) fn progress(node: &Node) -> Value {
     })
 }
 
-/// Whether this node has applied what its log held at the start, and the log has all that the node had acknowledged.
+/// Whether this node has applied the entries that its log held at startup, and has lost no entry that it acknowledged.
 pub fn is_ready(node: &Node) -> bool {
     node.is_ready() && node.raft().rollback_reason().is_none() && node.restoring.borrow().is_none()
 }

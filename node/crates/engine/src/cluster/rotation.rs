@@ -52,7 +52,7 @@ pub async fn rotate(node: &Arc<Node>) -> Result<u64, LeaderError> {
     Ok(generation)
 }
 
-/// The members, as a quorum confirms them.
+/// The current members, confirmed by a quorum.
 async fn current_members(node: &Arc<Node>) -> Result<BTreeSet<NodeId>, LeaderError> {
     let index = call_leader(node, PeerRequest::ReadIndex { confirm: true }, PHASE_TIMEOUT).await?;
     let behind = |_| LeaderError::Unavailable("this node is behind: try another one".into());
@@ -60,7 +60,7 @@ async fn current_members(node: &Arc<Node>) -> Result<BTreeSet<NodeId>, LeaderErr
     Ok(node.raft_status().peers.into_keys().collect())
 }
 
-/// Sends a request to all members. Retries, as the last phase closes the connection that its request came by.
+/// Sends a request to all members. Retries, as the last phase closes the connection that carries the request.
 async fn call_all(
     node: &Arc<Node>,
     members: &BTreeSet<NodeId>,

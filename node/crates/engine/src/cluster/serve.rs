@@ -24,7 +24,7 @@ pub async fn handle(node: &Arc<Node>, from: NodeId, request: PeerRequest) -> Pee
     if let Some(other) = request.claimed_sender().filter(|&id| id != from) {
         return PeerResponse::Refused(format!("node {from} can't send a request on behalf of node {other}"));
     }
-    // A removed node may not know it yet. Only the leader knows the newest members.
+    // A removed node may not know of its removal yet. Only the leader checks, as only it knows the newest members.
     let status = node.raft_status();
     let leads = status.leader == Some(node.id());
     if leads && request.is_for_members() && from != node.id() && !status.peers.contains_key(&from) {
@@ -42,7 +42,7 @@ pub(super) async fn serve(node: &Arc<Node>, request: PeerRequest) -> PeerRespons
     try_serve(node, request).await.unwrap_or_else(|refusal| refusal)
 }
 
-/// Why this node would have to pass the leadership on again, if so.
+/// Why this node would have to give up the leadership right after receiving it, or `None` if it is fit to lead.
 fn unfit_to_lead(node: &Node) -> Option<String> {
     if !node.is_ready() || node.is_stopping() {
         return Some("it is starting or stopping".into());
@@ -138,8 +138,8 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             }));
         }
         PeerRequest::CreateDatabase { name, page_size } => {
-            let no_size = || PeerResponse::Refused(format!("{page_size} is not a valid page size"));
-            let page_size = PageSize::new(page_size).ok_or_else(no_size)?;
+            let invalid_size = || PeerResponse::Refused(format!("{page_size} is not a valid page size"));
+            let page_size = PageSize::new(page_size).ok_or_else(invalid_size)?;
             quire_node_util::name::check(&name).map_err(|why| PeerResponse::Refused(why.to_string()))?;
             Command::CreateDatabase { name, page_size }
         }
@@ -166,7 +166,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         Err(ProposeError::TooLarge { size, limit }) => {
             Err(PeerResponse::Refused(format!("the entry has {size} bytes, and the limit is {limit}")))
         }
-        // These entries may be appended twice, so the caller can try again after an unknown fate.
+        // Appending these entries twice is harmless, so the caller can retry after an unknown outcome.
         Err(error) => Err(PeerResponse::Unavailable(error.to_string())),
     }
 }

@@ -1,8 +1,8 @@
 //! Changes the cluster's settings ([`quire_node_core::settings`]): on request, and for this node's flags.
 //!
-//! A node of an earlier version stops at a settings entry. So the first such entry is proposed only when every member
-//! has confirmed that it can read them, and from then on no earlier version may join. Until then, each node uses its
-//! own flags, and the leader writes no chained entries, which an earlier version can't read either.
+//! A node of an earlier version shuts down when it reads a settings entry. So the first such entry is proposed only
+//! when every member has confirmed that it can read them, and from then on no earlier version may join. Until then,
+//! each node uses its own flags, and the leader writes no chained entries, which an earlier version can't read either.
 
 use super::client::{ATTEMPT_TIMEOUT, LeaderError, call, call_address, call_leader, read_index};
 use super::message::{PeerRequest, PeerResponse};
@@ -28,7 +28,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Has the leader append a change, and waits until it is in effect on this node.
+/// Sends a change to the leader, and waits until the change is in effect on this node.
 pub async fn change(node: &Arc<Node>, change: SettingChange) -> Result<(), LeaderError> {
     let index = call_leader(node, PeerRequest::Configure(change), CHANGE_TIMEOUT).await?;
     let late =

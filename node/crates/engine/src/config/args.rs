@@ -1,4 +1,4 @@
-//! Flags of `quire node`, as typed.
+//! The raw flags of `quire node`, before validation.
 
 use clap::Args;
 use serde::{Deserialize, Deserializer};
@@ -10,7 +10,7 @@ use std::path::PathBuf;
 #[error("give HOST:PORT, such as 127.0.0.1:4001")]
 pub struct InvalidAddress;
 
-/// Parses an address to listen on, whose host may be a name. IPv4 is preferred, as other nodes connect by it.
+/// Parses an address to listen on, whose host may be a name. IPv4 is preferred, as other nodes connect over IPv4.
 pub fn parse_listen_addr(text: &str) -> Result<SocketAddr, InvalidAddress> {
     let found = text.to_socket_addrs().map(Iterator::collect::<Vec<_>>).unwrap_or_default();
     let first = found.iter().find(|address| address.is_ipv4()).or(found.first());
@@ -196,7 +196,7 @@ pub struct NodeArgs {
 }
 
 impl NodeArgs {
-    /// Takes settings from `file` that neither flags nor the environment have.
+    /// Falls back to `file` for settings that neither the flags nor the environment provide.
     pub fn or(self, file: NodeArgs) -> NodeArgs {
         let either = |given: Vec<String>, other| if given.is_empty() { other } else { given };
         macro_rules! with_options {

@@ -1,12 +1,12 @@
-//! An invitation to a cluster: one word with all that a new node needs. `quire invite` makes it, `--join`
-//! takes it.
+//! An invitation to a cluster: a single token with everything that a new node needs. `quire invite` prints it, and
+//! `--join` accepts it.
 //!
 //! ```text
-//! quire- BASE64            of RFC 4648 for URLs, without padding:
+//! quire- BASE64            URL-safe (RFC 4648), without padding:
 //!     0   u8               version, 1
 //!     1   32 bytes         the cluster's key
 //!     33  u32              CRC-32 of all other bytes: detects a truncated or mistyped invitation
-//!     37  text             Raft addresses of the cluster's nodes, with a comma between two
+//!     37  text             Raft addresses of the cluster's nodes, separated by commas
 //! ```
 //!
 //! Version 2 is for a key that was rotated. Instead of the 32 bytes, it has a u16 length and the key's file.
@@ -63,7 +63,7 @@ fn read(bytes: &[u8]) -> Option<Invitation> {
 }
 
 impl Invitation {
-    /// Encodes the invitation as one word. It contains the key, and so is a secret.
+    /// Encodes the invitation as a single token. It contains the key, and so is a secret.
     pub fn encode(&self) -> String {
         let (key, addresses) = (self.key.encode(), self.addresses.join(","));
         let head = match key.len() {

@@ -1,4 +1,4 @@
-//! A node's validated configuration. [`args`] has the settings as typed.
+//! A node's validated configuration. [`args`] has the raw flags.
 
 pub mod args;
 pub mod invitation;
@@ -71,13 +71,13 @@ pub struct Config {
     pub open_limits: OpenLimits,
     /// Bytes of log that a purge keeps.
     pub log_retain_bytes: u64,
-    /// Bytes that are scrubbed per second; 0: none.
+    /// Bytes that are scrubbed per second; 0 disables scrubbing.
     pub scrub_bytes_per_second: u64,
     /// Interval from the end of a database's scrub to the start of its next one.
     pub scrub_interval: Duration,
     /// The configured number of threads for HTTP.
     pub http_threads: usize,
-    /// The file with the users of HTTP; `None` disables authentication.
+    /// The file that lists the HTTP users; `None` disables authentication.
     pub auth: Option<PathBuf>,
     /// The PEM files of the certificate chain and of its private key.
     pub https: Option<(PathBuf, PathBuf)>,
@@ -95,7 +95,7 @@ pub struct Config {
     pub archive_log_bytes: u64,
     /// How long the last node of a cluster to stop may take to finish its uploads.
     pub archive_stop: Duration,
-    /// Bytes of the feed that are kept.
+    /// Size limit of the change feed, in bytes.
     pub changes_bytes: u64,
 }
 
@@ -138,7 +138,7 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// The scheme of URLs of this cluster's HTTP.
+    /// The URL scheme of this cluster's HTTP API.
     pub fn http_scheme(&self) -> &'static str {
         if self.https.is_some() { "https" } else { "http" }
     }
@@ -212,7 +212,7 @@ impl Config {
             silence: parse_timeout("--stopped-timeout-ms", args.stopped_timeout_ms)?
                 .unwrap_or(LeaseTimeouts::default().silence),
         };
-        let most = within(1..=65_536, "--max-open-databases", args.max_open_databases.unwrap_or(256))?;
+        let max_open = within(1..=65_536, "--max-open-databases", args.max_open_databases.unwrap_or(256))?;
         let idle = within(100..=86_400_000, "--idle-timeout-ms", args.idle_timeout_ms.unwrap_or(300_000))?;
         let part_kib = within(1..=32_768, "--part-kib", args.part_kib.unwrap_or(PART_BYTES >> 10))?;
         let processors = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
@@ -264,7 +264,7 @@ impl Config {
                 queue_bytes: args.queue_mib.unwrap_or(64).clamp(1, 4096) << 20,
                 lease_timeout,
             },
-            open_limits: OpenLimits { max_open: most, idle_timeout: Duration::from_millis(idle) },
+            open_limits: OpenLimits { max_open, idle_timeout: Duration::from_millis(idle) },
             log_retain_bytes: mib("--log-retain-mib", 0..=1 << 20, args.log_retain_mib, 64)?,
             scrub_bytes_per_second: mib("--scrub-rate-mib", 0..=4096, args.scrub_rate_mib, 4)?,
             scrub_interval: Duration::from_secs(args.scrub_pause_s.unwrap_or(3600).into()),
@@ -288,7 +288,7 @@ pub fn host_name() -> Option<String> {
     Some(std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?.trim().to_owned())
 }
 
-/// Fails unless a name needs no quoting anywhere, and can't be taken for an id.
+/// Fails unless a name needs no quoting anywhere, and can't be mistaken for a node id.
 pub(crate) fn check_node_name(name: &str) -> Result<(), ConfigError> {
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     let is_valid = is_plain && name.len() <= 253 && !name.bytes().all(|byte| byte.is_ascii_digit());

@@ -1,7 +1,7 @@
 //! The gate for the node's own writers: SQL over HTTP, loads, imports and undo.
 //!
 //! Such a writer has a `Session` and the gate lock, as an app has. Its thread runs the session itself, without the
-//! socket: it gets a free turn without waking Raft's thread, and hashes its own pages.
+//! socket: the thread takes an uncontended lease without waking Raft's thread, and hashes its own pages.
 
 use super::reads;
 use super::session::{Session, SessionError};
@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
-/// A database that the node itself is to write.
+/// A database that the node itself writes to.
 #[derive(Clone, Debug)]
 pub struct WriteTarget {
     pub(crate) node: Arc<Node>,
@@ -39,7 +39,8 @@ impl WriteTarget {
         WriteTarget { node, database, last_commit: Arc::default() }
     }
 
-    /// The log index of the last commit of its connections. The database's own index may be another writer's.
+    /// The log index of the last commit through this target's connections. The database's latest index may belong to
+    /// another writer.
     pub fn last_commit(&self) -> Option<u64> {
         Some(self.last_commit.load(Relaxed)).filter(|index| *index > 0)
     }

@@ -1,5 +1,5 @@
-//! Handles large transactions in a session: it proposes each part, and responds once the database has taken it
-//! from the log. So at most one part of a session is in memory, and a slow cluster slows its app.
+//! Handles large transactions in a session: the session proposes each part, and responds once the database has received
+//! that part from the log. So at most one part of a session is in memory, and a slow cluster slows its app.
 //!
 //! A transaction takes effect only by its Commit. So a failed part is a definite refusal, even if it may be
 //! in the log.
@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
 
-/// Timeout for notifying the leader that a large transaction was abandoned. If that fails, the leader voids it by
-/// itself.
+/// Timeout for notifying the leader that a large transaction was abandoned. If the request fails, the leader voids the
+/// transaction on its own.
 const VOID_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A large transaction that has sent parts, but has not committed.
@@ -27,8 +27,8 @@ pub(super) struct Unfinished {
     pub(super) omitted: u32,
 }
 
-/// Removes pages from a Commit or Part that the database already has in the same form, as VACUUM and SQLite's
-/// backup API write many of them. Returns how many were removed.
+/// Removes unchanged pages from a Commit or Part; VACUUM and SQLite's backup API write many such pages. Returns how
+/// many were removed.
 pub(super) fn omit_known_pages(message: &mut BytesMut, known: &[PageNo]) -> Result<u32, FormatError> {
     if known.is_empty() {
         return Ok(0);

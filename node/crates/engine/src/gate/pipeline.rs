@@ -24,7 +24,7 @@ const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A session's state in the pipeline.
 #[derive(Debug, Default)]
 pub(super) struct Pipelined {
-    /// The token of its turn, as far as the app knows.
+    /// The token of the turn that the app believes it holds.
     pub turn: Option<u64>,
     /// When the first failed attempt since the session's last turn began, and when the latest attempt failed.
     refused: Option<(Instant, Instant)>,
@@ -97,7 +97,7 @@ impl Session {
     }
 
     /// Prepares a turn for the parts of a large transaction, which need a committed base. Returns the session and the
-    /// token of the shared lease, under which they are proposed.
+    /// token of the shared lease under which the parts are proposed.
     pub(super) async fn drain(
         &self,
         database: &Arc<Database>,
@@ -111,7 +111,7 @@ impl Session {
             return Err(ProposalError::PredecessorMissing);
         }
         let (session, route) = check()?;
-        // The lessor ends an abandoned large transaction with its lease.
+        // Close the lease to other writers: the lessor voids an abandoned large transaction when its lease ends.
         database.write_path(|path| path.close_shared_lease(route.lease.token));
         Ok((session, route.lease.token))
     }
@@ -150,7 +150,7 @@ impl Session {
         Ok(decided)
     }
 
-    /// Waits for the outcome of a transaction that was submitted to this node, or to an earlier process of it.
+    /// Waits for the outcome of a transaction that was submitted to this node, possibly before a restart.
     pub(super) async fn await_transaction(&self, database: &Arc<Database>, base: u64, id: TxnId) -> Decided {
         if let Some(decided) = database.write_path(|path| path.watch_link(self.id, id)) {
             return self.await_link(decided).await;
@@ -168,7 +168,7 @@ impl Session {
         }
     }
 
-    /// Finds the outcome of a transaction that is not in the chain, from the log.
+    /// Searches the log for the outcome of a transaction that is not in the pipeline's chain.
     async fn find_outcome(&self, database: &Arc<Database>, base: u64, id: TxnId) -> Outcome {
         let mut is_settled = false;
         let index = loop {

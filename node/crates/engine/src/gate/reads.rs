@@ -64,7 +64,7 @@ async fn wait_for_goal(
             None => Confirmed { at: requested_at, index },
         },
         ReadGoal::Age(_) | ReadGoal::Newest => {
-            // On the heap, as this future is large, and would be part of every session.
+            // Box this large future, which would otherwise be part of every session's future.
             let got = Box::pin(confirmed::get(&node, read_index, since));
             match timeout_at(deadline, got).await {
                 Ok(confirmed) => {
@@ -84,7 +84,7 @@ async fn wait_for_goal(
         let text = format!("{} was dropped; close it", database.name);
         return Err(Refusal::new(RefusalCode::NotFound, text));
     }
-    // While the database gets new files, its entries wait elsewhere.
+    // During a file rebuild, new entries don't reach this instance of the database.
     if let Some(why) = database.storage.retired() {
         return Err(Refusal::new(RefusalCode::NotFound, format!("{why}; close it, and open it again")));
     }

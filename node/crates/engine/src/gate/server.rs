@@ -1,4 +1,4 @@
-//! The socket. Its mode is 0600 by default: only the node's own user may connect; with a group, 0660.
+//! Listens on the gate's socket. Its mode is 0600, so only the node's user may connect, or 0660 with `--socket-group`.
 
 use super::historical::ViewSource;
 use super::{session, wire};
@@ -32,11 +32,11 @@ pub enum SocketError {
     Access(#[from] AccessError),
 }
 
-/// Binds the socket, and replaces one that a dead node has left: the lock on the data directory shows that no
-/// other node runs.
+/// Binds the socket, replacing any stale socket file. That is safe, as the lock on the data directory guarantees that
+/// no other node is running.
 pub fn bind(path: &Path, access: &Access) -> Result<UnixListener, SocketError> {
     let io = |error: io::Error| SocketError::Io { path: path.to_owned(), error };
-    // Bound under another name first, so that no process can connect before it has the right mode.
+    // Bind under a temporary name, so that no process can connect before the socket has the right mode.
     let hidden = path.with_extension("sock-new");
     let _ = std::fs::remove_file(&hidden);
     let listener = UnixListener::bind(SocketPath::new(&hidden).map_err(io)?.as_path()).map_err(io)?;

@@ -33,7 +33,7 @@ use tracing::{debug, trace};
 
 /// The first message must come within this time.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// A message that has begun must be complete within this time.
+/// Timeout for the rest of a message, once its first bytes have arrived.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A session that requests the lease again within this time is retrying the same transaction.
 pub(super) const RETRY_WINDOW: Duration = Duration::from_secs(1);
@@ -44,7 +44,7 @@ const CLAIM_TIMEOUT: Duration = Duration::from_millis(500);
 const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Bytes that are allocated for the next message; enough for most transactions.
 const BUFFER_CAPACITY: usize = 9 << 10;
-/// The longest wait in the queue.
+/// The longest time that one request waits for a lease, a turn or a fresh read.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(10);
 
 /// Why a connection ended.
@@ -63,7 +63,7 @@ pub(crate) enum SessionError {
     Report(serde_json::Error),
 }
 
-/// Reads messages; buffered, so that waiting for one can be interrupted.
+/// Reads messages into a buffer, so that waiting for the next message is cancel-safe.
 pub(super) struct Inbox {
     stream: Box<dyn AsyncRead + Send + Sync + Unpin>,
     buffer: BytesMut,
@@ -71,7 +71,7 @@ pub(super) struct Inbox {
 }
 
 impl Inbox {
-    /// The next message without its length; `None` at the end of the connection.
+    /// The next message without its length prefix; `None` at the end of the connection.
     pub(super) async fn next(&mut self) -> Result<Option<BytesMut>, SessionError> {
         loop {
             if let Some(prefix) = self.buffer.first_chunk::<4>() {
@@ -108,7 +108,7 @@ pub(super) struct Session {
     attempts: (u32, Instant),
     /// The entry that the session last committed, and when.
     committed: Option<(u64, Instant)>,
-    /// The time between that commit and its next request for the lease; `None` if another app has written in
+    /// The time between that commit and the session's next lease request; `None` if another app has written in
     /// between, or if this app runs on one node at a time.
     idle_time: Option<Duration>,
     /// Whether the session has reserved its turn before reading. If so, `idle_time` ends at that request.
@@ -141,7 +141,8 @@ impl Session {
         }
     }
 
-    /// A session of the node's own, whose methods are called directly: it receives no message, and drops what is sent.
+    /// Creates an in-process session for the node's own writers. Its methods are called directly: it receives no
+    /// messages, and discards what it sends.
     pub(super) fn of_node(node: Arc<Node>) -> Session {
         Session::new(node.new_session(), node, SimplexStream::new_unsplit(1), tokio::io::sink())
     }
@@ -179,8 +180,8 @@ impl Session {
     }
 }
 
-/// Serves a connection, given by its two directions, to its end. `pid` is the app's process, if it is visible
-/// here.
+/// Serves a connection, given as its read and write halves, until it closes. `pid` is the app's process, if it is
+/// visible here.
 pub(crate) async fn run(
     (stream, out): (
         impl AsyncRead + Send + Sync + Unpin + 'static,
@@ -239,11 +240,11 @@ impl Session {
         Ok(())
     }
 
-    /// Serves a connection that wants to run an app which runs on one node at a time.
+    /// Serves a connection that requests an app's claim (`quire run --single`), and reports each change of its state.
     async fn claim(&mut self, app: String, address: String) -> Result<(), SessionError> {
         let mut claim = Claim::new(self.node.clone(), self.id, app, address);
         let mut state = claim.state();
-        let mut keeping = Box::pin(claim.acquire_and_renew());
+        let mut renewing = Box::pin(claim.acquire_and_renew());
         let mut is_over = false;
         loop {
             let now = state.borrow_and_update().clone();
@@ -252,7 +253,7 @@ impl Session {
                 return Ok(());
             }
             tokio::select! {
-                () = &mut keeping => is_over = true,
+                () = &mut renewing => is_over = true,
                 _ = state.changed() => {}
                 message = self.inbox.next() => return match message? {
                     None => Ok(()),
@@ -394,7 +395,8 @@ impl Session {
         if let Some(why) = self.node.disk_full() {
             return Err(Refusal::new(RefusalCode::Full, why));
         }
-        // Its commit would hold the lease until it times out, while writers on healthy nodes wait.
+        // With a stalled disk, the app's commit would hold the lease until it times out, while writers on healthy nodes
+        // wait.
         if let Some(why) = self.node.disk_stalled() {
             let why = format!("the disk of node {} is stalled: {why}", self.node.id());
             return Err(Refusal::new(RefusalCode::Unavailable, why));
@@ -461,8 +463,8 @@ impl Session {
         }
     }
 
-    /// Checks that a message has a transaction, or the last part of one, and returns its id. A last part is corrected
-    /// for the pages that were left out of the earlier ones.
+    /// Checks that a message has a transaction, or the last part of one, and returns its id. In a last part, subtracts
+    /// the pages that were omitted from earlier parts.
     pub(super) fn check_commit(&self, message: &mut BytesMut) -> Result<TxnId, SessionError> {
         if message.len() < COMMIT_PREFIX + HEADER_SIZE {
             return Err(SessionError::Order("a Commit without a transaction"));
@@ -504,7 +506,7 @@ impl Session {
         Ok(outcome)
     }
 
-    /// Proposes the transaction in a message, or the part of one, and waits for its outcome. The outcome comes from the
+    /// Proposes the transaction or part in `message`, and waits for its outcome. The outcome comes from the
     /// database, unless the entry was certainly not appended. `writer` is a session that also wants the next lease.
     pub(super) async fn propose(
         &self,

@@ -1,9 +1,9 @@
-//! Takes over changes that were made to a database file while no node ran (`crate::db::repair::offline`): as one new
-//! transaction, on all nodes, if they were provably made on top of the last commit. Otherwise the node sets the
-//! changed file aside, and repairs its replica.
+//! Replicates changes that were made to a database file while no node ran (`crate::db::repair::offline`). They become
+//! one new transaction, if they were provably made on top of the last commit. Otherwise the node sets the changed file
+//! aside, and repairs its replica.
 //!
-//! A session of the node's own writes the transaction, as an app would. The applier publishes it, as for an
-//! app that ends before it could.
+//! An in-process session commits the transaction, as an app would. The applier publishes it, as it does for an app that
+//! exits before publishing.
 
 use super::session::{Session, SessionError};
 use crate::cluster;
@@ -99,8 +99,8 @@ async fn take_over(node: &Arc<Node>, database: &Arc<Database>) {
     }
 }
 
-/// Keeps a copy of the changed file, and fences the database. If that fails, the repair tries again before it
-/// overwrites anything.
+/// Keeps a copy of the changed file, and fences the database. If the copy fails, the repair retries it before
+/// overwriting anything.
 async fn set_aside(database: &Arc<Database>, why: &str) {
     let task_database = database.clone();
     let outcome = match database.context.on_thread(move || task_database.keep_offline_change()).await {
@@ -137,11 +137,11 @@ async fn commit_offline_change(
         FileChange::Doubtful(why) => return Ok(Attempt::Impossible(why.into())),
         FileChange::Pages(pages, db_size) => (pages, db_size),
     };
-    let (bytes, most) =
+    let (bytes, limit) =
         (pages.len() as u64 * u64::from(database.page_size.get()), session.node.max_transaction());
-    if bytes > most {
+    if bytes > limit {
         return Ok(Attempt::Impossible(format!(
-            "the change has {bytes} bytes, and the limit is {most} (--max-transaction-mib)"
+            "the change has {bytes} bytes, and the limit is {limit} (--max-transaction-mib)"
         )));
     }
     let task_database = database.clone();

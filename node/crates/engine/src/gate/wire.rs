@@ -1,8 +1,8 @@
 //! The node's end of an app's connection, registered with epoll for reading only.
 //!
-//! When the app reads a message, the kernel wakes every waiter that is registered for writing. So a node would be
-//! woken for nothing after each message that it sends, in the middle of a commit. It registers for writing
-//! only when the socket is full, by a second registration.
+//! When the app reads a message, the kernel wakes every waiter that is registered for writing. That would cause a
+//! spurious wakeup after each message that the node sends, in the middle of a commit. So the node adds a second
+//! registration, for writing, only once the socket's buffer is full.
 
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv, send};

@@ -2,8 +2,8 @@
 //! idle. All changed databases are checkpointed periodically, and whenever a restart would have to replay much of the
 //! log. After each round, this module stores the manifest, and purges the log up to the manifest's position.
 //!
-//! A checkpoint that couldn't begin is retried after a delay. A failed checkpoint isn't retried before its delay ends,
-//! even on request, as causes such as a full disk persist.
+//! A blocked checkpoint is retried after a delay, or earlier on request. A failed checkpoint isn't retried before its
+//! delay ends, even on request, as causes such as a full disk persist.
 
 use crate::db::DbError;
 use crate::db::database::Database;
@@ -161,7 +161,7 @@ pub async fn run(node: Arc<Node>, requests: mpsc::UnboundedReceiver<DbId>) {
     }
 }
 
-/// Moves the manifest forward to what all databases have in their files.
+/// Advances the manifest to the last position that is durable in all databases.
 pub fn store_manifest(node: &Node) {
     if let Err(error) = node.machine().store_manifest() {
         error!("can't write the manifest: {error}");
@@ -196,7 +196,7 @@ fn consumed_index(node: &Node) -> u64 {
 }
 
 /// Checkpoints all databases, and stores the manifest. Waits for readers and other checkpoints until the deadline.
-/// The error names the first database that was left out. Blocks.
+/// The error names the first database that wasn't checkpointed. Blocks.
 pub(crate) fn checkpoint_all(node: &Node, deadline: std::time::Instant) -> Result<(), CheckpointError> {
     let mut result = Ok(());
     for database in node.registry().open_databases() {

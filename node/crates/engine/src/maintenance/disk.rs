@@ -1,7 +1,7 @@
 //! Monitors a node's disks. While one is full or stalled, the node admits no writers and isn't ready. A leader hands
 //! over to a voter whose disks work, and remains a lagging member until its own disks recover.
 //!
-//! The log and the databases may be on different disks. The log reports by itself whether it has free space
+//! The log and the databases may be on different disks. The log itself reports whether it has free space
 //! ([`quire_raft::Raft::log_growth_error`]; purged segments count as free space), and which batch it is writing. The
 //! databases' disk is probed. A disk is *stalled* while the same batch or probe is unfinished for too many checks in a
 //! row. Unlike a clock, that count doesn't advance while the process is paused.
@@ -19,7 +19,8 @@ use tracing::{debug, info, warn};
 
 /// How often a node checks its disks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// A disk is stalled after half of the commit timeout, so that a commit outlasts the failover, but no sooner than this.
+/// Lower bound of the stall timeout, which is otherwise half of the commit timeout, so that the failover ends before a
+/// pending commit times out.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between probes of the databases' disk.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,9 +45,10 @@ impl Unfinished {
     }
 }
 
-/// Returns why the databases in a directory have no free space. Blocks while their file system takes no writes.
+/// Probes the databases' disk, and returns an error message if it is full. Blocks while the file system is stalled.
 fn probe(databases: &Path) -> Option<String> {
-    // The smallest write: it needs no space and no sync. The operations that matter report their own errors.
+    // Setting a timestamp is the smallest write: it needs no space and no sync. Ignore errors, as real writes report
+    // theirs.
     let _ =
         File::open(databases).and_then(|dir| dir.set_times(FileTimes::new().set_accessed(SystemTime::now())));
     let left = quire_node_util::limits::free_disk_bytes(databases).ok()?;
@@ -96,7 +98,7 @@ async fn hand_over_on_faults(node: &Arc<Node>) {
     loop {
         sleep(CHECK_INTERVAL).await;
         let leads = node.raft_status().state == ServerState::Leader;
-        // Small transactions may still fit in, while larger ones are refused.
+        // Hand over even if small transactions still fit on the disk, as larger ones are refused.
         let Some(why) = node.disk_fault().filter(|_| leads) else {
             logged = false;
             continue;

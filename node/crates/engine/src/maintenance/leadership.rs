@@ -1,5 +1,5 @@
 //! Moves the leadership to where the writes are, and away from nodes that the setting `leader` excludes. A commit on
-//! the leader takes one round trip, and one on a follower two.
+//! the leader takes one round trip, and a commit on a follower takes two.
 
 use crate::cluster::handover::try_hand_over;
 use crate::config::leader::LeaderPolicy;
@@ -21,7 +21,7 @@ const DOMINANT_SHARE: u64 = 90;
 /// The delay before a failed transfer to a preferred node is retried. Each attempt may delay writers.
 const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
-/// The commits of each node in one term, since some time.
+/// Counts each node's commits in one measurement window, within one term.
 #[derive(Debug)]
 struct Window {
     term: u64,

@@ -12,8 +12,9 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The voters that must remain after a removal. A smaller cluster tolerates no failure, so a removal gains nothing, and
-/// the dead member might still return. In such a cluster, a learner may also be a voter that has lent its vote.
+/// The minimum number of voters that must remain after a removal. A smaller cluster tolerates no failure, so a removal
+/// gains nothing, and the dead member might still return. In such a cluster, a learner may also be a voter that has
+/// lent its vote.
 const MIN_VOTERS: usize = 3;
 
 /// Samples the log's progress, for as long as the node runs.

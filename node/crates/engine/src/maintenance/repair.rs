@@ -55,7 +55,7 @@ enum RepairError {
     Files(DbError),
 }
 
-/// Why other nodes don't send a database. If they fail for different reasons, the greatest variant is reported.
+/// Why no other node sent a database. If the nodes fail for different reasons, the last variant in this order wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Obstacle {
     Refused,
@@ -107,7 +107,7 @@ impl Obstacle {
     }
 }
 
-/// Repairs databases as they are fenced, and gives new files to those that have lost theirs, until the node stops.
+/// Repairs databases as they are fenced, and rebuilds files that were deleted or replaced, until the node stops.
 pub async fn repair(node: Arc<Node>, mut requests: mpsc::UnboundedReceiver<DbId>) {
     let under_repair: Arc<Mutex<BTreeSet<DbId>>> = Arc::default();
     let handover = Arc::new(Handover::default());
@@ -147,7 +147,7 @@ async fn repair_one(node: &Arc<Node>, id: DbId, handover: &Handover) {
             if let Err(error) = handover.transfer_if_slow(node, None, rebuilt).await {
                 error!(%id, "can't rebuild the database's files: {error}");
             }
-            // The program that removed the files may still be running.
+            // Back off, as the program that removed the files may still be running.
             sleep(MIN_BACKOFF).await;
             continue;
         }
@@ -362,7 +362,7 @@ enum ScrubError {
     Task(JoinError),
 }
 
-/// Scrubs a database to its end if it is due, and continues an interrupted scrub, also after a restart. Returns false
+/// Scrubs a whole database if a scrub is due, or resumes an interrupted scrub, even after a restart. Returns false
 /// if the scrub must resume later, after a repair.
 async fn scrub_one(database: &Arc<Database>, pace: Duration, period: Duration) -> Result<bool, ScrubError> {
     let mark = database.with_health(Health::scrub_mark);

@@ -1,5 +1,5 @@
-//! On the leader: voids abandoned large transactions. A *run* is the sequence of one such transaction's parts. While
-//! it is open, no node can purge the log past its first part.
+//! On the leader: voids abandoned large transactions. A *run* is the sequence of one such transaction's parts. While a
+//! run is open, no node can purge the log past its first part.
 //!
 //! The writer's node voids the run when its app gives up, but that node may be gone.
 

@@ -1,13 +1,13 @@
 //! Verifies heads that were seeded from this node's replicas at an upgrade ([`quire_node_core::head`]).
 //!
-//! Earlier versions could leave a replica without a commit, and not notice. The next commit under another node's lease
-//! reveals such a replica. But a database may be idle, or this node may lead. So the node polls all members for the
-//! state of their replicas, which every version reports at the start of a transfer. The state with the most votes wins;
-//! a tie goes to the later state, as a stale replica lacks a commit. A decision needs votes from a majority of the
-//! voters, so that one stale replica never decides.
+//! In earlier versions, a replica could miss a commit unnoticed. The next commit under another node's lease
+//! reveals such a replica. But that commit may never come: the database may be idle, or this node may lead. So the node
+//! polls all members for the state of their replicas, which every version reports at the start of a transfer. The state
+//! with the most votes wins; a tie goes to the later state, as a stale replica lacks a commit. A decision needs votes
+//! from a majority of the voters, so that one stale replica never decides.
 //!
 //! A leader of an earlier version doesn't notice that it is outvoted, and its next commits would overrule all other
-//! replicas. So that leader is first requested to step down.
+//! replicas. Such a leader is therefore asked to step down first.
 
 use crate::cluster::{self, PeerRequest};
 use crate::node::Node;
@@ -117,7 +117,7 @@ async fn try_verify_head(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) 
     let voters: Vec<_> = votes.iter().filter(|(member, _)| status.voters.contains(member)).collect();
     let has_majority = 2 * voters.len() > status.voters.len();
     let (state, _) = winner(&votes).filter(|_| has_majority || all_responded && accepts_abstentions)?;
-    // The votes are comparable if the log has no entry of this database between them.
+    // The votes are comparable if the log has no entry for this database between the positions at which they were cast.
     timeout(VOTE_TIMEOUT, node.wait_dispatched(until)).await.ok()?;
     if let Some(leader) = leader.filter(|leader| votes.get(leader).is_some_and(|vote| *vote != state))
         && !node.context().heads().is_written_after(id, since)

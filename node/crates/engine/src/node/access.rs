@@ -71,7 +71,7 @@ pub enum AccessError {
         /// Its group id.
         group: u32,
     },
-    /// The data directory contains a file of root's that the node can't open.
+    /// The data directory contains a root-owned file that the node can't open.
     #[error(
         "{}: it belongs to root, and this node runs as user {user}, who may not open it; run as root: chown -R {user} {}",
         file.display(), data_dir.display()
@@ -154,7 +154,7 @@ impl Access {
     }
 
     /// Whether a directory is shared with its group, as Kubernetes' `fsGroup` sets up a volume: it is
-    /// set-group-ID and writable for that group. Its owner is root then.
+    /// set-group-ID and writable for that group. Such a directory is owned by root.
     pub fn is_group_volume(path: &Path) -> bool {
         std::fs::metadata(path).is_ok_and(|metadata| metadata.mode() & 0o2070 == 0o2070)
             && access(path, AccessFlags::W_OK).is_ok()
@@ -175,8 +175,8 @@ impl Access {
         Ok(())
     }
 
-    /// Refuses a data directory of another user, if one of the two is root, as each would leave files that
-    /// the other can't open. If root has always run the node, the directory is root's, whoever owns it.
+    /// Refuses to mix root and another user in one data directory, as root creates files that the other user can't
+    /// open. If root has always run the node, the directory counts as root's, whoever owns it.
     pub fn check_user(data_dir: &Path) -> Result<(), AccessError> {
         let directory = std::fs::metadata(data_dir).map_err(failed(data_dir))?;
         let user = geteuid();
@@ -203,8 +203,8 @@ impl Access {
         Ok(())
     }
 
-    /// Gives the group access to the databases: it may pass through `data_dir`, and new files in `db_dir`
-    /// belong to it.
+    /// Gives the group access to the databases: its members may traverse `data_dir`, and new files in `db_dir` belong
+    /// to the group.
     pub fn share(&self, data_dir: &Path, db_dir: &Path) -> Result<(), AccessError> {
         let Some(gid) = self.group else { return Ok(()) };
         if !Access::is_group_volume(data_dir) {

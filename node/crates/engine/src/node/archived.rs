@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tracing::warn;
 
-/// Uploads count as stalled if a transaction has waited this long without any upload. One part may take
-/// minutes.
+/// Uploads count as stalled if a transaction has waited this long without any upload. The timeout is long, as uploading
+/// one part may take minutes.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How long the delay of the last upload is shown.
@@ -50,7 +50,8 @@ pub struct ArchiveStatus {
     pub error: Option<String>,
     /// The node that has found the fault.
     pub(crate) failed_on: Option<u64>,
-    /// Whether the archive has a different history than the cluster. No historical state is read from it then.
+    /// Whether the archive has a different history than the cluster. If so, no historical views are served from the
+    /// archive.
     pub foreign: bool,
     /// The latest commit time that this node has found in the archive, in milliseconds since 1970.
     #[serde(skip)]
@@ -59,7 +60,7 @@ pub struct ArchiveStatus {
     pub gaps: u64,
     /// The current number of gaps in the databases' archived histories.
     pub holes: usize,
-    /// Since when the archive lacks the first pages of a database, in milliseconds since 1970.
+    /// Since when the archive has lacked the initial snapshot of a database, in milliseconds since 1970.
     #[serde(skip)]
     lacks_since: Option<u64>,
     #[serde(skip)]
@@ -83,7 +84,7 @@ pub struct ArchiveStatus {
     failures: u64,
 }
 
-/// Commits that this node had applied at one time, and that the archive's record has lacked ever since.
+/// Commits that this node had applied at the time `since`, and that the archive's record still lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Backlog {
     /// The last entry and the name of each database, by its id.
@@ -97,7 +98,7 @@ struct Backlog {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Fault {
     why: String,
-    /// The last dispatched entry at the time of the failure. Once it is archived, the fault is over.
+    /// The last dispatched entry at the time of the failure. Once that entry is archived, the fault is cleared.
     until: u64,
     /// Whether a write to the archive has succeeded since the failure.
     is_over: bool,
@@ -134,7 +135,7 @@ impl ArchiveStatus {
     }
 
     /// Records that the archive has everything up to this entry, if this node uploads. `None` means that the archive
-    /// lacks the first pages of a database.
+    /// lacks the initial snapshot of a database.
     pub fn record_archived(&mut self, index: Option<u64>) {
         self.index = index.or(self.index);
         let since = self.lacks_since.unwrap_or_else(unix_millis);
@@ -147,8 +148,9 @@ impl ArchiveStatus {
         (self.index, self.fault, self.delayed, self.lacks_since) = (index, None, None, None);
     }
 
-    /// Compares the archive's record with this node's own log, so that it needn't trust the leader. `archived` returns
-    /// the last entry of a database in the record, and `missing` has the databases that have later entries.
+    /// Compares the archive's record with this node's own log, so that the node needn't trust the leader's report.
+    /// `archived` returns the last entry of a database in the record, and `missing` has the databases that have later
+    /// entries.
     pub fn audit(
         &mut self,
         archived: impl Fn(u64) -> u64,
@@ -275,7 +277,7 @@ impl Seen {
     }
 }
 
-/// Whether the node of a directory has seen this archive before.
+/// Whether the node with this data directory has seen the archive at `url` before.
 pub(crate) fn is_known(directory: &Path, url: &str) -> bool {
     std::fs::read_to_string(marker_path(directory)).is_ok_and(|stored| stored.trim_end() == url)
 }
@@ -354,8 +356,8 @@ impl ArchiveState {
         self.update(|status| status.progressed_at = Some(Instant::now()));
     }
 
-    /// Records a failed attempt. `dispatched` is the last committed entry, and `waits` the commit time of the first
-    /// one that the archive lacks.
+    /// Records a failed attempt. `dispatched` is the last committed entry, and `waits` is the commit time of the first
+    /// entry that the archive lacks.
     pub fn record_failure(&self, why: String, dispatched: u64, waits: Option<u64>) {
         self.update(|status| {
             status.failures += 1;
@@ -419,7 +421,7 @@ impl ArchiveState {
         lock(&self.seen).may_begin()
     }
 
-    /// Records that a new archive has begun. Returns whether there was one before.
+    /// Records that a new archive has begun. Returns whether this node had seen an archive at this URL before.
     pub fn record_new_archive(&self) -> bool {
         self.record_seen(&mut lock(&self.seen))
     }

@@ -24,10 +24,11 @@ struct LocalClaims {
 }
 
 impl Claims {
-    /// Records that this node leads in this term. If it is the only member, no other node can have a claim.
+    /// Records that this node leads in this term. New claims wait until earlier ones have expired, unless this node is
+    /// the only member.
     pub(crate) fn begin(&self, term: u64, is_alone: bool) {
-        let early = if is_alone { Duration::ZERO } else { EXPIRY };
-        lock(&self.table).begin(term, clock::now() + early);
+        let grant_delay = if is_alone { Duration::ZERO } else { EXPIRY };
+        lock(&self.table).begin(term, clock::now() + grant_delay);
     }
 
     /// The leader's table, in the term in which this node leads.

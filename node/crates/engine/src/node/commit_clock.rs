@@ -1,9 +1,9 @@
 //! The commit clock: records when transactions were committed. A log entry contains its commit time. Entries of
 //! earlier versions don't, and get the time at which this node reads them from the log.
 //!
-//! Times never go back, so a time that is a day ahead would stop the commit clock for a day. So the node follows its
-//! wall clock only while the wall clock doesn't jump. A jump is accepted once the clocks of other nodes confirm it
-//! (`cluster::clocks`).
+//! Commit times are monotonic, so one timestamp that is a day ahead would stall the commit clock for a day. The node
+//! therefore follows its wall clock only as long as that clock doesn't jump. A jump is accepted once the clocks of
+//! other nodes confirm it (`cluster::clocks`).
 
 use crate::runtime::clock::{self, unix_millis};
 use quire_node_util::lock::lock;
@@ -18,7 +18,7 @@ const SAMPLE_INTERVAL_MS: u64 = 50;
 /// Clock skew above which a warning is logged, in milliseconds, and the minimum interval between warnings.
 const SKEW_WARNING_MS: u64 = 5000;
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// A jump of the wall clock by more than this many milliseconds means that the clock was set.
+/// A jump of the wall clock by more than this many milliseconds means that the clock was stepped.
 const STEP_THRESHOLD_MS: u64 = 500;
 
 /// The commit times of the latest transactions, in milliseconds since 1970. They never go back.
@@ -27,7 +27,8 @@ pub struct CommitClock(Mutex<ClockState>);
 
 #[derive(Debug, Default)]
 struct ClockState {
-    /// Sampled log indexes with their commit times. Entries between two samples are up to [`SAMPLE_INTERVAL_MS`] later.
+    /// Sampled log indexes with their commit times. An unsampled entry committed at most [`SAMPLE_INTERVAL_MS`] after
+    /// the preceding sample.
     samples: VecDeque<(u64, u64)>,
     last: u64,
     /// The time of the last transaction, advanced by the time elapsed since.
@@ -43,7 +44,7 @@ impl ClockState {
     fn now(&self) -> u64 {
         match (self.compared, self.log) {
             (Some(compared), _) => compared.now(),
-            // The log's time continues until the first comparison.
+            // Until the first comparison, never run ahead of the time that is extrapolated from the log.
             (None, Some(log)) => unix_millis().min(log.now()),
             (None, None) => unix_millis(),
         }
@@ -62,7 +63,7 @@ impl SteadyClock {
         SteadyClock { began: clock::now(), time }
     }
 
-    /// This node's wall clock, read once, so that setting it doesn't spoil a comparison.
+    /// Starts at the current wall-clock time. A later step of the wall clock doesn't affect a running comparison.
     pub(crate) fn read() -> SteadyClock {
         SteadyClock::starting_at(unix_millis())
     }
@@ -119,14 +120,14 @@ impl CommitClock {
         lock(&self.0).log.map(SteadyClock::now)
     }
 
-    /// Whether this node's clock has been compared with others, and wasn't set since then.
+    /// Whether this node's clock has been compared with others, and hasn't been stepped since.
     pub(crate) fn is_compared(&self) -> bool {
         let state = lock(&self.0);
         let expected = unix_millis().saturating_add_signed(state.behind);
         state.compared.is_some() && state.now().abs_diff(expected) <= STEP_THRESHOLD_MS
     }
 
-    /// Corrects this node's clock, which is this many milliseconds behind most others.
+    /// Corrects this node's clock, which is `behind` milliseconds behind the majority of nodes.
     pub(crate) fn correct(&self, own: SteadyClock, behind: i64) {
         let mut state = lock(&self.0);
         state.compared = Some(SteadyClock::starting_at(own.now().saturating_add_signed(behind)));

@@ -1,12 +1,12 @@
-//! Keeps confirmed positions: at some instant, a quorum confirmed its leader (Raft's ReadIndex), which had
-//! committed up to that position. A replica that has everything up to there has everything that was committed
-//! before that instant. No clock but this node's own monotonic one is needed.
+//! Batches and caches Raft ReadIndex requests. A *confirmed position* is the leader's commit index at an instant when a
+//! quorum confirmed its leadership. A replica that has applied that index has every commit from before that instant.
+//! Only this node's monotonic clock is needed.
 //!
 //! A confirmation takes a round trip from the leader to a quorum, and on a follower one more to the leader.
-//! It serves all readers whose requests arrived before it began. The next round begins when the last one has ended, or
-//! after `ROUND_INTERVAL` if the nodes are far apart. So many readers cost little more than one, and none waits much
-//! longer than for a round of its own. A read that permits an older state uses the last round, if that is
-//! recent enough.
+//! One such round serves all readers that arrived before the round began. The next round begins when the last one has
+//! ended, or after `ROUND_INTERVAL` if the nodes are far apart. Thus many readers cost little more than one, and no
+//! reader waits much longer than one round. A read that permits an older state uses the last round, if that is recent
+//! enough.
 
 use crate::node::Node;
 use futures_util::future::BoxFuture;
@@ -93,8 +93,8 @@ impl Confirmations {
     }
 }
 
-/// The index that a replica needs to have everything that is committed now. Fails if the leader refuses, or if
-/// no leader confirms one before the deadline.
+/// The index that a replica must apply to see everything that is committed now. Fails if the leader refuses, or if no
+/// leader confirms an index before the deadline.
 pub async fn newest(
     node: &Arc<Node>,
     read_index: ReadIndexFn,

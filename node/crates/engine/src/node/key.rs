@@ -1,5 +1,5 @@
-//! The cluster key of a running node. A rotation (`cluster::rotation`) stores it as `DIR/cluster.key`, also if
-//! `--cluster-key` names another file, which may be read-only and so outdated.
+//! The cluster key of a running node. A rotation (`cluster::rotation`) stores the new key as `DIR/cluster.key`, even if
+//! `--cluster-key` names another file. That file may be read-only, so it keeps the old key.
 
 use crate::node::Node;
 use quire_node_util::files::replace_file;

@@ -42,7 +42,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
-/// How long the manifest waits for the log to flush the entry that it names.
+/// How long a manifest write waits for the log to flush the entries that the manifest depends on.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The first version of the protocol between nodes whose snapshots have heads.
@@ -84,7 +84,7 @@ pub struct Machine {
     registry: Arc<Registry>,
     context: Arc<Context>,
     state: Mutex<State>,
-    /// Permits one writer of the manifest at a time, while entries are still dispatched.
+    /// Serializes manifest writes, without blocking the dispatch of entries.
     storing: Mutex<()>,
     dispatched: watch::Sender<Option<u64>>,
     /// Modified only while `state` is locked.
@@ -135,7 +135,7 @@ impl Machine {
         Ok(machine)
     }
 
-    /// Continues with the manifest's heads, or with seeds if it has none.
+    /// Loads the heads from the manifest. If the manifest has none, seeds them from this node's replicas.
     fn restore_heads(&self, state: &State) {
         let table = state.manifest.heads.clone().unwrap_or_else(|| self.seeds(state.dispatched));
         self.replace_heads(state, table);
@@ -333,8 +333,8 @@ impl Machine {
         }
         let membership = state.memberships.iter().rev().find(|(at, _)| *at <= position.index);
         let membership = membership.map_or(&state.manifest.membership, |(_, bytes)| bytes);
-        // A dropped database whose files are still in use stays in the manifest, which is older than the
-        // entry that drops it.
+        // A dropped database whose files are still in use stays in the manifest's list of databases, as the manifest's
+        // position precedes the drop.
         let is_gone = |gone: &&Dropped| databases.iter().all(|db| db.database.id != gone.id);
         let dropped = state.dropped.iter().filter(|gone| gone.by.is_none_or(|by| by > position.index));
         let dropped = dropped.filter(is_gone).cloned().collect();

@@ -44,7 +44,7 @@ use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{Semaphore, watch};
 
 /// Maximum number of lease requests that a node sends to the leader at a time; further requests queue locally. The
-/// limit is below a connection's number of streams, which proposals need, too.
+/// limit is below a connection's stream limit, so that streams remain for proposals.
 const MAX_LEASE_REQUESTS: usize = 160;
 
 /// Maximum bytes of pages in one entry while no voter is far away.
@@ -89,7 +89,7 @@ pub struct Node {
     pub(crate) claims: Claims,
     pub(crate) apps: LocalApps,
     archive: ArchiveState,
-    /// Whether everything that the log had at the start was applied.
+    /// Whether all entries that were in the log at startup are applied.
     pub(crate) ready: watch::Sender<bool>,
     /// The progress of a new cluster's first node in restoring its archive; `None` if no restore is pending.
     pub restoring: watch::Sender<Option<String>>,
@@ -114,12 +114,12 @@ pub struct Node {
     pub(crate) incarnation: u64,
     /// The next session's id.
     sessions: AtomicU64,
-    /// Permits for requests to the leader that wait for a lease there.
+    /// Limits the lease requests in flight to the leader.
     pub(crate) lease_permits: Semaphore,
 }
 
 impl Node {
-    /// Makes a node of these running parts.
+    /// Creates a node from its running components.
     pub fn new(parts: Parts) -> Arc<Node> {
         let Config { raft_adv_addr, http_adv_addr, data_dir, node_id, node_name, .. } = &parts.config;
         parts.settings.refresh();
@@ -189,7 +189,8 @@ impl Node {
     }
 
     /// Bytes of pages in one message of an app, and thus in one log entry. Commits of other databases wait behind each
-    /// entry, so entries are small, unless a voter is far away: then a large transaction would need many round trips.
+    /// entry, so entries are small. If a voter is far away they are larger, as a large transaction would otherwise need
+    /// many round trips.
     pub(crate) fn part_bytes(&self) -> u32 {
         let max_bytes = if self.is_far(|_| true) { u32::MAX } else { NEARBY_PART_BYTES };
         self.limits().part_bytes.min(max_bytes)
@@ -234,12 +235,12 @@ impl Node {
         self.sessions.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Waits until everything that the log had at the start was applied.
+    /// Waits until all entries that were in the log at startup are applied.
     pub async fn wait_ready(&self) {
         let _ = self.ready.subscribe().wait_for(|ready| *ready).await;
     }
 
-    /// Whether everything that the log had at the start was applied.
+    /// Whether all entries that were in the log at startup are applied.
     pub fn is_ready(&self) -> bool {
         *self.ready.borrow()
     }

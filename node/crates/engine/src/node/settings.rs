@@ -22,7 +22,7 @@ use tokio::sync::{RwLock, watch};
 pub struct NodeSettings {
     path: PathBuf,
     flags: SettingValues,
-    /// Flags that have changed, until the log has them.
+    /// Flags that have changed since the last start, and are not in the log yet.
     changed: Mutex<SettingValues>,
     cluster: watch::Receiver<ClusterSettings>,
     effective: watch::Sender<SharedSettings>,
@@ -96,7 +96,8 @@ impl NodeSettings {
         self.effective.send_if_modified(|effective| std::mem::replace(effective, now.clone()) != now);
     }
 
-    /// Requests an entry with settings, if the log has none. It proves that all members can read chained entries, too.
+    /// Requests a settings entry, if the log has none. Such an entry proves that all members can read chained entries,
+    /// too.
     pub(crate) fn request_chained_entries(&self) {
         self.wants_chained_entries.send_if_modified(|wants| !std::mem::replace(wants, true));
     }
@@ -122,10 +123,11 @@ impl NodeSettings {
         self.refresh();
     }
 
-    /// Stores the flags, unless the log lacks a change. Blocks.
+    /// Stores the flags, unless a changed flag is not in the log yet. Blocks.
     pub(crate) fn store(&self) -> io::Result<()> {
         let before = read(&self.path);
-        // A start without a flag doesn't make its old value count as a change.
+        // Keep the stored values of omitted flags, so that passing the same value again later doesn't count as a
+        // change.
         let mut flags = before.clone().unwrap_or_default();
         flags.extend(self.flags.clone());
         if !lock(&self.changed).is_empty() || before.as_ref() == Some(&flags) {

@@ -39,7 +39,7 @@ pub(crate) fn sleep(time: Duration) {
     std::thread::sleep(time);
 }
 
-/// Takes a lock that may be held for long.
+/// Takes a lock that another thread may hold for a long time.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     simulated!(lock(mutex));
     lock::lock(mutex)

@@ -70,7 +70,8 @@ pub trait Consensus: Debug + Send + Sync + 'static {
     fn read_barrier(&self, timeout: Duration) -> BoxFuture<'_, Result<u64, RaftError>>;
     /// Opens a bulk stream to a member.
     fn open_bulk(&self, to: NodeId) -> BoxFuture<'static, Result<Box<dyn Frames>, RequestError>>;
-    /// On the leader: briefly sends a member each entry and commit at once instead of in batches.
+    /// On the leader: for a short time, sends each entry and commit notification to a member immediately, without
+    /// batching.
     fn notify_eagerly(&self, member: NodeId);
     /// Why the log refuses proposals, while the disk is full.
     fn disk_full(&self) -> Option<String>;

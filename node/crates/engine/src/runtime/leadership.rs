@@ -11,7 +11,7 @@ use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// The reason that a leader without a quorum gives.
+/// The error message of a leader that has lost its quorum.
 pub const NO_QUORUM: &str = "the leader does not hear from a quorum";
 
 /// How long after its announcement a leadership transfer is expected.
@@ -25,7 +25,7 @@ pub struct Leadership {
     applied_term: AtomicU64,
     /// Why this node is out of service, if its cluster has removed it.
     removed: Mutex<Option<String>>,
-    /// The commits of each node's apps since they were last counted.
+    /// The number of commits by each node's apps since the last `take_commits`.
     commits: Mutex<BTreeMap<NodeId, u64>>,
     /// When the leader last announced a transfer.
     transfer_announced: Mutex<Option<Instant>>,
@@ -38,7 +38,7 @@ impl Leadership {
         let _ = self.status.set(status);
     }
 
-    /// Notes that this node was removed from its cluster, or that it is a member after all.
+    /// Records that this node was removed from its cluster. `None` clears that state.
     pub(crate) fn set_removed(&self, why: Option<String>) {
         *lock(&self.removed) = why;
     }
@@ -86,8 +86,8 @@ impl Leadership {
         self.applied_term.load(Ordering::SeqCst)
     }
 
-    /// On the leader: whether a member has responded to a heartbeat within the liveness timeout. `since` counts as a
-    /// response. False for nodes that aren't members.
+    /// On the leader: whether a member has responded to a heartbeat within the liveness timeout. The last response is
+    /// assumed to be no earlier than `since`. False for nodes that aren't members.
     pub(crate) fn has_heard_from(&self, node: u64, since: Instant) -> bool {
         let Some(status) = self.status.get() else { return false };
         let status = status.borrow();

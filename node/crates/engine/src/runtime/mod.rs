@@ -1,4 +1,4 @@
-//! The engine's environment: clocks, blocking threads, the machine's boots, and Raft. The simulation replaces each.
+//! The engine's environment: clocks, blocking threads, reboot detection, and Raft. The simulation replaces each.
 
 pub(crate) mod blocking;
 pub(crate) mod boot;

@@ -3,8 +3,8 @@
 //! ```text
 //! receiver → source
 //!   request  0  u8 1, u8 version 1, u16 0, u32 number of hashes
-//!            8  u64 database id, u64 entry that the state must contain at least
-//!   hashes   u64 each, in page order, in as many frames as it takes; 0: the page is not there
+//!            8  u64 database id, u64 minimum log index of the state
+//!   hashes   u64 each, in page order, in as many frames as it takes; 0: the receiver lacks the page
 //! source → receiver
 //!   state    0  u8 2, 3 × 0, u32 page size
 //!            8  u64 term, u64 leader, u64 index, u64 as-of, u64 checksum, u32 pages, u32 pages that differ

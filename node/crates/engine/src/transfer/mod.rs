@@ -50,8 +50,8 @@ pub(crate) enum TransferError {
     Stopping,
 }
 
-/// Fetches a database's state as of the entry `at_least` or later from `peer`, and installs it. Returns the entry up to
-/// which the database is complete then.
+/// Fetches a database's state as of the entry `at_least` or later from `peer`, and installs it. Returns the log index
+/// up to which the installed database is complete.
 pub(crate) async fn get(
     consensus: &dyn Consensus,
     database: &Arc<Database>,

@@ -29,7 +29,7 @@ const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Repair,
-    /// This node's log hasn't reached the state yet, so it is checked against the head later.
+    /// Installing a Raft snapshot. This node's log hasn't reached the offered state, so the head check comes later.
     Snapshot,
 }
 
@@ -96,8 +96,8 @@ async fn check(
     Err(TransferError::Refused { peer, why })
 }
 
-/// Gets a database's state from `peer`, with at least the entry `at_least`. For a fenced database, this node
-/// hashes its files, and later entries wait; otherwise it uses the hashes in memory.
+/// Gets a database's state from `peer`, with at least the entry `at_least`. For a fenced database, this node rehashes
+/// the files and holds back later entries; otherwise it uses the page hashes in memory.
 pub(super) async fn receive(
     consensus: &dyn Consensus,
     database: &Arc<Database>,
@@ -135,8 +135,8 @@ pub(super) async fn receive(
         task_database.save_copy_if_outvoted(&view)?;
         let read = fenced || !view.consistent;
         let mut hashes = if read { view.read_hashes() } else { view.hashes.clone() };
-        // Request the dirty pages again: the file may lack them, and the received pages must also lead to the new state
-        // from the file alone.
+        // Request the dirty pages again: they may be only in the WAL, and the database file plus the received pages
+        // must yield the new state.
         for page in &view.dirty {
             hashes.get_mut(page.0 as usize - 1).into_iter().for_each(|hash| *hash = 0);
         }

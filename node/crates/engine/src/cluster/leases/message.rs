@@ -6,7 +6,7 @@
 //!   8 u64 database                                      1 Leased   8 u64 token · 16 u64 term · 24 u64 head
 //!   1 Acquire  16 u64 session · 24 u64 ticket           2 Refused  code of the refusal · 8 message, UTF-8
 //!              32 u64 incarnation · 40 u32 wait in ms   3 Done     8 u64 index, or 0
-//!              44 u32 attempts before
+//!              44 u32 earlier attempts
 //!   2 Propose  16 u64 token · 24 an entry               4 Unknown  8 message
 //!   3 Release  flags 1: linger · 16 u64 token           5 NotLeader
 //!   4 Settle   16 u64 token · 24 u64 incarnation · 32 [u8;16] transaction
@@ -62,11 +62,11 @@ pub(crate) enum LeaseRequest {
     Propose {
         database: DbId,
         token: u64,
-        /// The session that wants the next lease with the response, and the ticket of that attempt.
+        /// Prefetches the next lease with the response: the session that wants it, and the ticket of that attempt.
         ahead: Option<(SessionId, u64)>,
         command: Bytes,
     },
-    /// Proposes a pipelined transaction. The lease outlasts it, and the leader sets its base.
+    /// Proposes a pipelined transaction. The lease stays valid afterwards, and the leader sets the transaction's base.
     ProposeLink {
         database: DbId,
         token: u64,

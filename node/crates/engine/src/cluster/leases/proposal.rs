@@ -74,7 +74,7 @@ pub(super) async fn serve_link(
     let proposal =
         async move { propose_link_locally(&task_node, &task_database, holder, after, command).await };
     respond(node, proposal, || {
-        // Only a new request for the lease is checked against the state of the disk.
+        // Only a new lease request checks the disk, so report contention to make the holder give up its lease.
         let is_failing = node.disk_full().is_some() || node.disk_stalled().is_some();
         LeaseResponse::Linked {
             is_contended: is_failing || database.write_path(|path| path.is_lease_contended()),
@@ -147,7 +147,7 @@ async fn propose_locally(
         .await
     {
         Ok(_) => {
-            // Applying the entry ends the proposal. While the files are being rebuilt, the entry waits, so end it here.
+            // Applying the entry ends the proposal. A file rebuild delays the entry, so end the proposal here.
             if let Some(proposal) = proposal.filter(|_| database.storage.retired().is_some()) {
                 database.write_path(|path| path.end_proposal(proposal));
             }
@@ -168,8 +168,8 @@ async fn propose_locally(
     }
 }
 
-/// Ends the lessor's wait for a proposal that Raft has, once it is in the log or never will be. It leaves the
-/// lease unchanged, as the writer may have sent a later part of the transaction by then.
+/// Ends the lessor's wait for a proposal that has reached Raft, once the proposal is in the log or never will be.
+/// Leaves the lease unchanged, as the writer may have sent a later part of the transaction by then.
 async fn end_when_decided(node: Arc<Node>, database: Arc<Database>, proposal: u64) {
     // A later term ends the wait as well.
     while database.write_path(|path| path.is_in_flight(proposal)) {
@@ -186,9 +186,9 @@ async fn end_when_decided(node: Arc<Node>, database: Arc<Database>, proposal: u6
     }
 }
 
-/// Proposes an entry for an app of this node, through its lessor. `writer` is the session, with the time from
-/// its last commit to its lease request. If the session writes transactions back to back, a lessor on another node
-/// sends the next lease with its response.
+/// Proposes an entry for an app of this node, through its lessor. `writer` is the session and its idle time, from its
+/// last commit to its lease request. If the session writes transactions back to back, a lessor on another node sends
+/// the next lease with its response.
 pub(crate) async fn propose(
     node: &Arc<Node>,
     database: &Arc<Database>,
@@ -211,7 +211,7 @@ pub(crate) async fn propose(
         command: Bytes::new(),
     };
     let response = match send(node, route, request(ahead), &command).await {
-        // An older node doesn't grant leases ahead.
+        // A lessor of an earlier version doesn't support lease prefetch.
         Err(Failure::Request(RequestError::PeerTooOld)) => send(node, route, request(None), &command).await,
         response => response,
     };
@@ -270,7 +270,7 @@ pub(crate) async fn follow_up(
 #[derive(Debug)]
 enum Failure {
     Request(RequestError),
-    /// The lessor may be dead; the log shows the fate.
+    /// Another node leads, and the lessor may be dead. The log will show the outcome.
     Replaced,
     Malformed,
 }

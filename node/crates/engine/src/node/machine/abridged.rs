@@ -1,8 +1,8 @@
-//! Sends entries in fewer bytes ([`quire_node_core::abridged`]): a database that was forked from another database, or
-//! restored from its backup, shares most pages with that source database, which the other nodes have, too.
+//! Deduplicates pages in replicated entries ([`quire_node_core::abridged`]): a database that was forked from another
+//! database, or restored from its backup, shares most pages with that source database, which the other nodes have, too.
 //!
 //! The leader finds shared pages by their hashes. The receiver reads them without a lock, so they may have changed:
-//! Raft compares the digest of the completed append, and the leader sends the full append if it differs.
+//! Raft compares the digest of the completed append, and the leader resends the full append on a mismatch.
 
 use super::Machine;
 use crate::db::database::Database;

@@ -1,15 +1,17 @@
 //! Fetches and installs the databases of a Raft snapshot. The snapshot is the manifest, which only names them. Their
 //! pages are streamed from the leader ([`crate::transfer`]), in the state that they have by then.
 //!
-//! 1. Databases that the snapshot doesn't name are dropped. Those that it names and this node lacks are *arriving* from
-//!    then on, which `/status` and `/readyz` report (`db/registry/arriving.rs`).
+//! 1. Databases that the snapshot doesn't name are dropped. Those that it names and this node lacks are marked as
+//!    *arriving*, which `/status` and `/readyz` report (`db/registry/arriving.rs`).
 //! 2. Each database in turn fetches its state, and installs it as a repair does (`db/repair/install.rs`). The files of an
-//!    arriving database are created first. So a node that fetches thousands of databases keeps no more open than usual.
-//! 3. Once a database has its state, apps may open it and entries are dispatched to it. Earlier, they would find it empty.
+//!    arriving database are created first. So a node that fetches thousands of databases keeps no more of them open
+//!    than usual.
+//! 3. Once a database has its state, apps may open it and entries are dispatched to it. Before that, apps would find it
+//!    empty.
 //! 4. Once all databases have their state, the manifest is installed, with the heads.
 //!
 //! If the snapshot is abandoned, some databases are ahead of this node's log. That is safe: their state was committed,
-//! and it stays in a synced file until the database file has it.
+//! and stays in a synced staging file until it is checkpointed into the database file.
 //!
 //! One database doesn't delay the others, or this node's vote. If it can't get its state, because of a
 //! stalled app or of corruption, it is left behind: fenced, and repaired later (`db/database/lag.rs`).
@@ -136,8 +138,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Handles the result of fetching a database's state as of `at`: the database has it, is left behind, or
-    /// is tried again.
+    /// Handles the result of fetching a database's state as of `at`. A failure is returned for a retry until
+    /// [`FETCH_TIMEOUT`] has passed; then the database is left behind.
     async fn handle_fetch_result(
         &self,
         id: DbId,
@@ -170,8 +172,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Fetches a database's state as of `at_least` or later, and installs it. Returns the entry up to which
-    /// the database is complete then.
+    /// Fetches a database's state as of `at_least` or later, and installs it. Returns the log index up to which the
+    /// installed database is complete.
     async fn fetch_one(
         self: &Arc<Self>,
         consensus: &Arc<dyn Consensus>,
@@ -212,7 +214,7 @@ impl Machine {
     }
 
     /// Fetches a state and installs it. If entries were applied meanwhile, fetches the difference to a newer state.
-    /// Returns the entry up to which the database is complete then.
+    /// Returns the log index up to which the installed database is complete.
     async fn install_one(
         &self,
         consensus: &dyn Consensus,
@@ -244,8 +246,8 @@ impl Machine {
         Err(FetchError::Failed("the replica changed before each attempt to install the state".into()))
     }
 
-    /// Continues without a database's state up to `last`: the database is fenced, also after a restart, until
-    /// a repair has fetched it.
+    /// Continues without a database's state up to `last`: the database stays fenced, even across restarts, until a
+    /// repair has fetched the state.
     async fn leave_behind(&self, id: DbId, name: &str, last: u64, why: &str) -> io::Result<()> {
         warn!(database = name, "database not received with this snapshot; continuing with the others: {why}");
         if let Some(database) = self.registry.prepared(id).or_else(|| self.registry.get(id)) {
