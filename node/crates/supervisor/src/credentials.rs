@@ -12,8 +12,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// The numbers in a line of `/proc/PID/status`.
-fn numbers<'a>(status: &'a str, name: &str) -> impl Iterator<Item = &'a str> {
+/// The values in the line `name` of `/proc/PID/status`.
+fn status_values<'a>(status: &'a str, name: &str) -> impl Iterator<Item = &'a str> {
     status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default().split_whitespace()
 }
 
@@ -27,7 +27,8 @@ pub(super) fn as_user_of<T: Send>(
         return run();
     }
     let status = std::fs::read_to_string(format!("/proc/{thread}/status"))?;
-    let ids = |name| numbers(&status, name).filter_map(|id| id.parse().ok()).collect::<Vec<libc::gid_t>>();
+    let ids =
+        |name| status_values(&status, name).filter_map(|id| id.parse().ok()).collect::<Vec<libc::gid_t>>();
     // The last of the four ids is the filesystem id.
     let (user, group, groups) = (user.or(ids("Uid:").pop()), ids("Gid:").pop(), ids("Groups:"));
     let (Some(user @ 1..), Some(group)) = (user, group) else { return run() };
@@ -87,8 +88,8 @@ pub(super) fn with_descriptor_limit(
 fn can_raise_limits() -> bool {
     const CAP_SYS_RESOURCE: u64 = 1 << 24;
     let read = |file| std::fs::read_to_string(file).unwrap_or_default();
-    let effective =
-        numbers(&read("/proc/self/status"), "CapEff:").find_map(|set| u64::from_str_radix(set, 16).ok());
+    let effective = status_values(&read("/proc/self/status"), "CapEff:")
+        .find_map(|set| u64::from_str_radix(set, 16).ok());
     // The capability counts only in the initial user namespace, which maps all ids.
     effective.is_some_and(|set| set & CAP_SYS_RESOURCE != 0)
         && read("/proc/self/uid_map").contains("4294967295")
@@ -100,7 +101,7 @@ impl Supervisor {
     /// later, the new hard limit is kept at the end of that range. The soft limit, which the kernel enforces, is set as
     /// requested.
     pub(super) fn set_limit(&self, notification: &Notification<'_>, new: u64, old: u64) -> SyscallReply {
-        let (thread, needed) = (notification.thread(), u64::from(self.numbers.lowest().end));
+        let (thread, needed) = (notification.thread(), u64::from(self.reserved_fds.lowest().end));
         let mut limits = [[0; 8]; 2];
         let read = notification.read(new, limits.as_flattened_mut());
         let [soft, hard] = limits.map(u64::from_ne_bytes);

@@ -147,7 +147,7 @@ impl Condition<'_> {
 }
 
 /// Builds the filter for a program whose databases use these descriptor ranges.
-pub(super) fn filter(numbers: &ReservedFds, extras: Extras) -> Vec<sock_filter> {
+pub(super) fn filter(reserved_fds: &ReservedFds, extras: Extras) -> Vec<sock_filter> {
     /// Read-only opens are not intercepted.
     const WRITES: u32 = (libc::O_ACCMODE | libc::O_CREAT) as u32;
     const OPEN_FILES: &[c_int] = &[libc::RLIMIT_NOFILE as c_int];
@@ -166,15 +166,15 @@ pub(super) fn filter(numbers: &ReservedFds, extras: Extras) -> Vec<sock_filter> 
         }
         program.extend(body);
     };
-    let reserved = Condition::Within(0, numbers);
+    let reserved = Condition::Within(0, reserved_fds);
     intercept(FIRST_ARG_FD_CALLS, &[reserved]);
     intercept(
         &[libc::SYS_fcntl],
         &[reserved, Condition::OneOf(1, &[&LOCK_COMMANDS[..], &DUP_COMMANDS].concat())],
     );
     intercept(&[libc::SYS_ioctl], &[reserved, Condition::OneOf(1, &CLONE_IOCTLS)]);
-    intercept(&THIRD_ARG_FD_CALLS, &[Condition::Within(2, numbers)]);
-    intercept(&[libc::SYS_close_range], &[Condition::AtLeast(1, numbers.lowest().start)]);
+    intercept(&THIRD_ARG_FD_CALLS, &[Condition::Within(2, reserved_fds)]);
+    intercept(&[libc::SYS_close_range], &[Condition::AtLeast(1, reserved_fds.lowest().start)]);
     intercept(&[libc::SYS_openat], &[Condition::AnyBit(2, WRITES)]);
     intercept(&[libc::SYS_openat2], &[]);
     intercept(&[libc::SYS_prlimit64], &[Condition::OneOf(1, OPEN_FILES), Condition::AnyBit(2, u32::MAX)]);
@@ -298,10 +298,10 @@ mod tests {
     /// A signal can make any intercepted call fail, which used to break `unlink` of unrelated files.
     #[test]
     fn optional_calls_are_intercepted_only_on_request() {
-        let numbers = ReservedFds::below(1024).unwrap();
+        let reserved_fds = ReservedFds::below(1024).unwrap();
         for is_wanted in [false, true] {
             let program =
-                filter(&numbers, Extras { renames: is_wanted, users: is_wanted, handlers: is_wanted });
+                filter(&reserved_fds, Extras { renames: is_wanted, users: is_wanted, handlers: is_wanted });
             for call in [
                 libc::SYS_unlinkat,
                 RENAMEAT,

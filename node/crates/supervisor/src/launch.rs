@@ -122,7 +122,8 @@ pub fn attach() -> io::Result<bool> {
     // SAFETY: `prepare_command` left this socket open for this process, and nothing else uses it.
     let socket = unsafe { UnixStream::from_raw_fd(number) };
     let limit = u32::try_from(getrlimit(Resource::RLIMIT_NOFILE)?.1).unwrap_or(u32::MAX);
-    let install_result = numbers(limit).and_then(|numbers| install(&filter(&numbers, extras)));
+    let install_result =
+        reserved_fds_below(limit).and_then(|reserved_fds| install(&filter(&reserved_fds, extras)));
     let (words, listener) = match &install_result {
         Ok(installed) => {
             ([0, limit, u32::from(installed.is_interruptible)], Some(installed.listener.as_raw_fd()))
@@ -137,7 +138,7 @@ pub fn attach() -> io::Result<bool> {
     Ok(listener.is_some())
 }
 
-fn numbers(limit: u32) -> io::Result<ReservedFds> {
+fn reserved_fds_below(limit: u32) -> io::Result<ReservedFds> {
     ReservedFds::below(limit.into()).ok_or_else(|| Errno::EMFILE.into())
 }
 
@@ -164,5 +165,5 @@ pub(super) fn receive(socket: &UnixStream) -> io::Result<Option<(Installed, Rese
     // SAFETY: a new descriptor that nothing else owns.
     let listener = unsafe { OwnedFd::from_raw_fd(listener) };
     let installed = Installed { listener, is_interruptible: word(2) != 0 };
-    Ok(Some((installed, numbers(word(1))?)))
+    Ok(Some((installed, reserved_fds_below(word(1))?)))
 }

@@ -102,7 +102,7 @@ pub struct SupervisorSettings {
 }
 
 struct Supervisor {
-    numbers: ReservedFds,
+    reserved_fds: ReservedFds,
     settings: SupervisorSettings,
     links: Links,
     processes: Mutex<HashMap<u32, Arc<Process>>>,
@@ -125,9 +125,9 @@ impl Launch {
     pub fn supervise(self, failed: impl FnOnce(Unsupported) + Send + 'static) {
         let Launch(socket, settings) = self;
         std::thread::spawn(move || match launch::receive(&socket) {
-            Ok(Some((installed, numbers))) => {
+            Ok(Some((installed, reserved_fds))) => {
                 drop(socket);
-                let supervisor = Supervisor::new(numbers, settings);
+                let supervisor = Supervisor::new(reserved_fds, settings);
                 Dispatcher::new(installed, move |notification| supervisor.reply_to(notification)).serve();
             }
             Ok(None) => {}
@@ -137,10 +137,10 @@ impl Launch {
 }
 
 impl Supervisor {
-    fn new(numbers: ReservedFds, settings: SupervisorSettings) -> Arc<Supervisor> {
+    fn new(reserved_fds: ReservedFds, settings: SupervisorSettings) -> Arc<Supervisor> {
         let (processes, threads, warnings) = Default::default();
         let links = Links::new(&settings.links);
-        Arc::new(Supervisor { numbers, settings, links, processes, threads, warnings })
+        Arc::new(Supervisor { reserved_fds, settings, links, processes, threads, warnings })
     }
 
     /// Handles a call. Returns `None` if the reply was already sent.
@@ -215,7 +215,7 @@ impl Supervisor {
         if let Some(cached) = processes.get(&pid) {
             return Ok(cached.clone()); // Another thread has just registered it.
         }
-        let process = Arc::new(Process::new(notification, pid, self.numbers.clone())?);
+        let process = Arc::new(Process::new(notification, pid, self.reserved_fds.clone())?);
         processes.insert(pid, process.clone());
         let (supervisor, watched, dispatcher) =
             (self.clone(), process.clone(), notification.dispatcher().clone());

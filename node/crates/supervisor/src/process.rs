@@ -65,7 +65,7 @@ pub(super) enum TrackedFd {
 
 pub(super) struct Process {
     pub(super) pid: u32,
-    numbers: ReservedFds,
+    reserved_fds: ReservedFds,
     /// The process's `/proc/PID/mem`. Reads fail once the process has exec'd another program.
     memory: File,
     tracked: Mutex<HashMap<u32, TrackedFd>>,
@@ -198,12 +198,13 @@ impl Process {
     pub(super) fn new(
         notification: &Notification<'_>,
         pid: u32,
-        numbers: ReservedFds,
+        reserved_fds: ReservedFds,
     ) -> io::Result<Process> {
         let memory = File::open(format!("/proc/{}/mem", notification.thread()))?;
         let (supervisor_end, program_end) = UnixStream::pair()?;
         let (tracked, databases, opening) = Default::default();
-        let process = Process { pid, numbers, memory, tracked, databases, opening, tether: supervisor_end };
+        let process =
+            Process { pid, reserved_fds, memory, tracked, databases, opening, tether: supervisor_end };
         process.install_fd(notification, TrackedFd::Tether, |number| {
             notification.add_fd(program_end.as_fd(), number)
         })?;
@@ -307,7 +308,7 @@ impl Process {
         };
         // The program's own opens take the lowest free number, and could take the chosen one before `add_fd` runs. So
         // search from the top of a range that the program hasn't reached, or else of the highest range.
-        let ranges = self.numbers.ranges().iter();
+        let ranges = self.reserved_fds.ranges().iter();
         let unreached = ranges.clone().filter(|range| is_free(&range.start));
         let mut error = Errno::EMFILE;
         for number in unreached.chain(ranges.rev()).filter_map(|range| range.clone().rev().find(is_free)) {

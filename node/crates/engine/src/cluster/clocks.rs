@@ -36,7 +36,7 @@ struct Difference {
 /// Keeps the node's time correct for as long as it runs.
 pub async fn run(node: Weak<Node>) {
     let stored = match node.upgrade() {
-        Some(node) => last_date(&node).await,
+        Some(node) => last_commit_time(&node).await,
         None => return,
     };
     let (mut next, mut interval) = (Instant::now(), STEP_POLL_INTERVAL);
@@ -56,7 +56,7 @@ pub async fn run(node: Weak<Node>) {
 
 /// The time of the last applied transaction in the log. After a clean stop, that transaction isn't replayed, so the
 /// commit clock lacks its time.
-async fn last_date(node: &Node) -> Option<u64> {
+async fn last_commit_time(node: &Node) -> Option<u64> {
     for index in (1..=node.dispatched_index()).rev().take(MAX_SEARCHED_ENTRIES) {
         let entry = node.raft().entries(index, index + 1).await.ok()?.pop()?;
         if let Payload::Command(command) = entry.payload

@@ -24,10 +24,10 @@ const CHECKPOINT_ALL_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the node checks the size of its log, and checks for readers that prevent checkpoints.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of idle databases that are checkpointed per poll, which bounds their share of the disk.
-const MAX_IDLE: usize = 8;
+const MAX_IDLE_PER_POLL: usize = 8;
 /// If a restart would have to read more log than this, in bytes, all changed databases are checkpointed at
 /// once.
-const MAX_REPLAY: u64 = 256 << 20;
+const MAX_REPLAY_BYTES: u64 = 256 << 20;
 /// The delay after a checkpoint that a reader or another checkpoint has prevented.
 const BLOCKED_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The retry delay after a failed checkpoint. It is long because causes such as a full disk persist.
@@ -35,7 +35,7 @@ const FAILED_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// How long checkpoints on request wait for readers and other checkpoints, for all databases together.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum bytes of log that are kept for the change feed.
-const MAX_FEED: u64 = 1 << 30;
+const MAX_FEED_LOG_BYTES: u64 = 1 << 30;
 
 /// A requested checkpoint of all databases, or the log purge after it, failed.
 #[derive(Debug, thiserror::Error)]
@@ -137,8 +137,8 @@ pub async fn run(node: Arc<Node>, requests: mpsc::UnboundedReceiver<DbId>) {
                 }
                 let durable = node.machine().durable_position().map_or(0, |position| position.index);
                 let mut due = node.registry().open_databases();
-                if node.raft().bytes_after(durable) <= MAX_REPLAY {
-                    due = due.into_iter().filter(|database| database.needs_idle_checkpoint()).take(MAX_IDLE).collect();
+                if node.raft().bytes_after(durable) <= MAX_REPLAY_BYTES {
+                    due = due.into_iter().filter(|database| database.needs_idle_checkpoint()).take(MAX_IDLE_PER_POLL).collect();
                 }
                 if due.is_empty() {
                     continue;
@@ -190,8 +190,11 @@ fn consumed_index(node: &Node) -> u64 {
     };
     let max_bytes = node.config().archive_log_bytes;
     let archived = node.archive().status().map(|status| up_to("the archive", status.recorded, max_bytes));
-    let feed =
-        node.context().feed_watermark.get().map(|feed| up_to("the change feed", feed.synced(), MAX_FEED));
+    let feed = node
+        .context()
+        .feed_watermark
+        .get()
+        .map(|feed| up_to("the change feed", feed.synced(), MAX_FEED_LOG_BYTES));
     archived.into_iter().chain(feed).min().unwrap_or(u64::MAX)
 }
 

@@ -42,7 +42,7 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 /// The longest interval between checks for databases that are due for a scrub.
 const SCRUB_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// A scrub records its progress after this many pieces.
-const RECORD_EVERY: u32 = 4;
+const PIECES_PER_SCRUB_MARK: u32 = 4;
 
 /// An attempt at a repair failed.
 #[derive(Debug, thiserror::Error)]
@@ -391,7 +391,7 @@ async fn scrub_one(database: &Arc<Database>, pace: Duration, period: Duration) -
         };
         from = next;
         pieces += 1;
-        if pieces % RECORD_EVERY == 0 {
+        if pieces % PIECES_PER_SCRUB_MARK == 0 {
             record(ScrubMark { next: Some(from), ..mark }).await?;
         }
     }

@@ -28,7 +28,7 @@ use tracing::{error, info, warn};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 /// How many databases are verified before the list of unverified heads is refreshed.
-const BATCH: usize = 64;
+const DATABASES_PER_BATCH: usize = 64;
 /// Timeout for a replica to catch up, and for a member to respond.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Members that refuse to vote for this long have no usable replica, so the others decide without a majority.
@@ -58,7 +58,7 @@ pub(crate) async fn verify(node: Arc<Node>) {
         if due.is_empty() {
             sleep(RETRY_BACKOFF).await;
         }
-        for id in due.into_iter().take(BATCH) {
+        for id in due.into_iter().take(DATABASES_PER_BATCH) {
             let first = attempts.get(&id).map_or_else(clock::now, |(first, _)| *first);
             if try_verify_head(&node, id, clock::since(first) >= ABSTENTION_TIMEOUT).await.is_some() {
                 attempts.remove(&id);

@@ -395,7 +395,7 @@ impl StateMachine for Machine {
     }
 
     fn restore_abridged(&self, abridged: &Bytes, max: usize) -> Option<Bytes> {
-        self.completed(abridged, max)
+        self.complete_abridged(abridged, max)
     }
 
     fn wait_for_capacity(&self) -> BoxFuture<'static, ()> {

@@ -197,8 +197,8 @@ impl Node {
     }
 
     /// See [`Raft::is_far`]. Simulated nodes, which don't measure distances, count as far.
-    pub(crate) fn is_far(&self, is_meant: impl Fn(NodeId) -> bool) -> bool {
-        self.parts.raft.as_ref().is_none_or(|raft| raft.is_far(is_meant))
+    pub(crate) fn is_far(&self, is_selected: impl Fn(NodeId) -> bool) -> bool {
+        self.parts.raft.as_ref().is_none_or(|raft| raft.is_far(is_selected))
     }
 
     /// This node's databases.

@@ -51,7 +51,7 @@ impl Machine {
     }
 
     /// Restores a command that another node has abridged.
-    pub(super) fn completed(&self, abridged: &Bytes, max: usize) -> Option<Bytes> {
+    pub(super) fn complete_abridged(&self, abridged: &Bytes, max: usize) -> Option<Bytes> {
         abridged::complete(abridged.clone(), max, |id| self.registry.get(id))
     }
 }
@@ -111,11 +111,11 @@ mod tests {
         let command = fill(3, 3, &changed).encode();
         let abridged = machine.abridged(&command).unwrap();
         assert!(abridged.len() < 4 * PageSize::DEFAULT.bytes(), "{}", abridged.len());
-        assert_eq!(machine.completed(&abridged, command.len()).unwrap(), command);
-        assert_eq!(machine.completed(&abridged, command.len() - 1), None, "too long");
+        assert_eq!(machine.complete_abridged(&abridged, command.len()).unwrap(), command);
+        assert_eq!(machine.complete_abridged(&abridged, command.len() - 1), None, "too long");
         for cut in 0..abridged.len() {
             assert_ne!(
-                machine.completed(&abridged.slice(..cut), command.len()),
+                machine.complete_abridged(&abridged.slice(..cut), command.len()),
                 Some(command.clone()),
                 "{cut}"
             );
