@@ -138,7 +138,11 @@ pub async fn run(node: Arc<Node>, requests: mpsc::UnboundedReceiver<DbId>) {
                 let durable = node.machine().durable_position().map_or(0, |position| position.index);
                 let mut due = node.registry().open_databases();
                 if node.raft().bytes_after(durable) <= MAX_REPLAY_BYTES {
-                    due = due.into_iter().filter(|database| database.needs_idle_checkpoint()).take(MAX_IDLE_PER_POLL).collect();
+                    due = due
+                        .into_iter()
+                        .filter(|database| database.needs_idle_checkpoint())
+                        .take(MAX_IDLE_PER_POLL)
+                        .collect();
                 }
                 if due.is_empty() {
                     continue;
