@@ -16,10 +16,10 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 const ENTRIES_MISSING: &str =
     "it is in the log, but this node lacks the entries that determine whether it committed; try another node";
 const NO_TRANSACTIONS_READ: &str = "this node has read none of the database's transactions since its start; give \
-    the entry that it was written on (base), or try another node";
+    the transaction's base index (base), or try another node";
 const DROPPED: &str =
     "the database was dropped meanwhile, so the outcomes of its transactions are no longer known";
-const TOO_OLD: &str = "this node doesn't remember all transactions that came after the entry that it was written on; \
+const TOO_OLD: &str = "this node doesn't remember all transactions since this transaction's base index; \
      try another node";
 
 /// The outcome of a transaction.
@@ -65,7 +65,9 @@ pub async fn find(node: &Arc<Node>, only: Option<DbId>, id: TxnId, base: Option<
             Err(_) => Some("the cluster did not respond in time".into()),
         },
         None if node.registry().ids().is_empty() => None,
-        None => Some("it is not in this node's log so far; name its database (db) for certainty".into()),
+        None => {
+            Some("it is not in this node's log so far; give its database (db) for a definite answer".into())
+        }
     };
     match search() {
         TxnOutcome::Absent(absent) => {

@@ -136,7 +136,7 @@ pub async fn propose_flags(node: Arc<Node>) {
         cluster.mark_unchanged();
         let task_node = node.clone();
         if let Ok(Err(error)) = spawn_blocking(move || task_node.settings().store()).await {
-            warn!("the flags can't be stored, so the next start doesn't notice if they change: {error}");
+            warn!("can't store the flags, so the next start may not detect changes to them: {error}");
         }
         if next_change(&node).is_none() {
             tokio::select! {

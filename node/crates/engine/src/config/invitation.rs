@@ -39,7 +39,7 @@ pub enum InvitationError {
     #[error("the invitation is corrupt or truncated; copy all of what `quire invite` printed")]
     Corrupt,
     /// Several invitations were given, with different keys.
-    #[error("the invitations are of different clusters")]
+    #[error("the invitations belong to different clusters")]
     DifferentClusters,
 }
 

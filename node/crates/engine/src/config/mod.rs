@@ -173,7 +173,7 @@ impl Config {
             Some(text) if is_address(&text) => Ok(text),
             Some(text) => Err(bad(flag, format!("{text:?} is not HOST:PORT"))),
             None if bound.ip().is_unspecified() => {
-                Err(bad(flag, format!("needed, since others can't connect to {bound}")))
+                Err(bad(flag, format!("required, as other hosts can't connect to {bound}")))
             }
             None => Ok(bound.to_string()),
         };
@@ -217,7 +217,7 @@ impl Config {
         let part_kib = within(1..=32_768, "--part-kib", args.part_kib.unwrap_or(PART_BYTES >> 10))?;
         let processors = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
         let is_pair = args.http_cert.is_some() == args.http_key.is_some();
-        ensure(is_pair, "--http-cert", "certificate and key (--http-key) go together")?;
+        ensure(is_pair, "--http-cert", "must be given together with --http-key")?;
         let http_allow_origin = args.http_allow_origin.iter().map(|site| site.trim_end_matches('/'));
         let http_allow_origin: Vec<String> = http_allow_origin.map(str::to_ascii_lowercase).collect();
         for site in &http_allow_origin {

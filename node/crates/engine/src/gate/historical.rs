@@ -82,7 +82,7 @@ impl Session {
 
 async fn read(view: Arc<HistoricalView>, page: PageNo) -> Result<Response, Refusal> {
     if page.0 == 0 || page.0 > view.pages() {
-        return Err(Refusal::new(RefusalCode::Invalid, format!("the database had no page {page} then")));
+        return Err(Refusal::new(RefusalCode::Invalid, format!("this historical view has no page {page}")));
     }
     let failed = |why: String| Refusal::new(RefusalCode::Unavailable, why);
     let image = spawn_blocking(move || view.image(page)).await;

@@ -69,7 +69,9 @@ pub async fn serve(listener: UnixListener, node: Arc<Node>, views: Arc<dyn ViewS
             continue;
         }
         let Ok(permit) = permits.clone().try_acquire_owned() else {
-            warn!("more than {MAX_SESSIONS} connections to the gate; one refused");
+            warn!(
+                "refused an app's connection: the gate has reached its limit of {MAX_SESSIONS} connections"
+            );
             continue;
         };
         let id = node.new_session();

@@ -83,7 +83,7 @@ impl RepairError {
                 format!("{self}; check the disk of {disk}: the node retries automatically")
             }
             _ if was_disk_full => format!(
-                "{self}. Nothing is lost: free space on the disk of {disk}, and restart the node, whose log has the rest"
+                "{self}. Nothing is lost: free space on the disk of {disk}, and restart the node to replay its log"
             ),
             RepairError::Alone => format!("{self}; {backup}"),
             RepairError::Failed(_, Obstacle::Transient) => format!("{self}; the node tries again"),

@@ -222,7 +222,7 @@ impl Machine {
     fn dispatch(&self, state: &mut State, entry: Committed) -> Result<(), DbError> {
         let Committed { position, payload } = entry;
         if self.context.heads().is_contradicted_by(position) {
-            warn!(%position, "the log differs from the one that the last snapshot was made of");
+            warn!(%position, "the log differs from the log that the last snapshot was based on");
             self.replace_heads(state, self.seeds(state.dispatched));
         }
         self.begin_term(position.term);

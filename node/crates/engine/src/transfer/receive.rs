@@ -127,7 +127,10 @@ pub(super) async fn receive(
             Ok(view) => view,
             // SQLite can't open the file, or a checkpoint was interrupted: all pages are needed.
             Err(DbError::Sqlite { error, .. }) if task_database.unreadable().is_some() => {
-                warn!(database = task_database.name, "getting all pages: {error}");
+                warn!(
+                    database = task_database.name,
+                    "can't read the local replica; fetching all pages: {error}"
+                );
                 return Ok((staging, Vec::new(), task_database.with_applied(Applied::last), true));
             }
             Err(error) => return Err(error),
