@@ -47,7 +47,7 @@ impl RequestHandler for PeerHandler {
                 return serve_sql(node, sql, from, &request).await.encode();
             }
             if forward::is_consent_request(&request) {
-                // A node that is starting has no open requests of an earlier run.
+                // A node that is still starting has no pending requests, so it refuses consent.
                 return sql.map_or_else(Bytes::new, |sql| sql.consent(from, &request));
             }
             if leases::is_lease_request(&request) {

@@ -269,7 +269,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
         );
     }
     let registry = Arc::new(Registry::new(&dir.join("db"), context.clone(), keep)?);
-    // A former --socket-group has access to the directory until its mode is set again.
+    // The group of an earlier --socket-group keeps access to the directory until `share` resets its mode below.
     Access::check(registry.directory(), is_group_volume || config.socket_group.is_some())?;
     access.share(&dir, registry.directory())?;
     let machine = {
@@ -308,7 +308,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     tokio::spawn(repair::scrub(node.clone()));
     tokio::spawn(repair::watch(node.clone()));
     tokio::spawn(takeover::run(node.clone(), requests.changed));
-    // Databases that were found changed or corrupt when they were opened.
+    // Log the databases that were found changed or corrupt when they were opened.
     for database in node.registry().open_databases().iter().filter(|database| database.fenced().is_some()) {
         warn!(database = database.name, "fenced: {}", database.fenced().unwrap_or_default());
     }
@@ -480,7 +480,7 @@ fn cluster_key(config: &Config) -> Result<ClusterKey, NodeError> {
             "this key and the invitation belong to different clusters; use an empty data directory".into();
         return Err(NodeError::Identity { path, reason });
     }
-    // After a join with an outdated invitation was refused, the stored key is outdated too: replace it.
+    // An earlier join may have stored the key of an outdated invitation, and been refused. Use the newer key.
     match &config.invitation_key {
         Some(invited) if invited.generation() > key.generation() => {
             let path = config.data_dir.join(key::KEY_FILE);

@@ -21,7 +21,7 @@ const PATHS: [&str; 11] = [
     "/rotate-key",
 ];
 
-/// A request's line in the log. It is written on drop, so that it is logged even if the client disconnects first.
+/// A request's line in the audit log. It is written on drop, so that it is logged even if the client disconnects.
 pub(super) struct AuditRecord {
     /// Set only if the password was correct.
     user: Option<String>,

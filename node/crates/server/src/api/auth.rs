@@ -6,7 +6,7 @@
 //!   the same time.
 //! - Hashes are slow by design, so correct passwords are cached. Two checks run at a time and a few more may
 //!   wait; other requests are told to retry later. That bounds the CPU time of unauthenticated clients.
-//! - After many failures, a client's passwords aren't checked for a while, right or wrong
+//! - After many failed logins, a client is throttled: for a while, even a correct password isn't checked
 //!   (`api/throttle.rs`).
 
 use super::throttle::Throttle;
@@ -147,7 +147,8 @@ impl Auth {
         if all(user) { Authorization::Allowed } else { Authorization::Denied }
     }
 
-    /// The user of a request with these headers, if its password is right, and the sender's permissions.
+    /// Returns the authenticated user's name (`None` if the credentials are missing or wrong), and the request's
+    /// permissions.
     pub(crate) async fn user_and_permissions(
         &self,
         from: IpAddr,
@@ -246,7 +247,7 @@ pub fn hash(password: &str) -> Result<String, argon2::password_hash::Error> {
     Argon2::default().hash_password(password.as_bytes()).map(|hash| hash.to_string())
 }
 
-/// Whether `perms` satisfies `required`, which may list alternatives: `one or another`.
+/// Whether `perms` satisfies `required`, which may list alternatives, such as `status or leader-ops`.
 fn grants(perms: &HashSet<String>, required: &str) -> bool {
     required.split(" or ").any(|perm| perms.contains(perm))
 }

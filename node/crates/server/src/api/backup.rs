@@ -4,9 +4,9 @@
 //!
 //! `docs/http.md` has the parameters.
 //!
-//! The headers `x-quire-size` (bytes before compression, where known), `x-quire-index` and `x-quire-checksum`
-//! describe the backup, and `x-quire-at` has the time of a historical state. No backup is sent for longer than six
-//! hours. An incomplete body ends with a broken connection, so that the client notices.
+//! The headers `x-quire-size` (bytes before compression, where known), `x-quire-index` and `x-quire-checksum` describe
+//! the backup, and `x-quire-at` has the time of a historical state. Sending a backup may take at most six hours. If the
+//! body can't be completed, the connection is aborted, so that the client notices.
 
 use super::Params;
 use super::common::{self, Api, ApiState};
@@ -45,7 +45,7 @@ use tracing::{info, warn};
 
 /// Timeout for the node to apply everything that was committed before the request.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Free disk space that a compacted copy leaves for the node's own writes.
+/// The disk space that must remain free for the node's own writes after a vacuumed copy is made.
 const DISK_RESERVE_BYTES: u64 = 64 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -201,7 +201,7 @@ pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> Ht
     let (owned_origin, owned_options, staging) = (origin.clone(), options.clone(), api.staging.clone());
     let stop = Stop::after(sink::MAX_DURATION);
     let cancel = stop.cancel_on_drop();
-    // The threads keep the permit, even if the client disconnects.
+    // The blocking task holds the permit until it ends, even if the client disconnects.
     let opened = spawn_blocking(move || {
         open(&owned_origin, &owned_options, &staging, &stop).map(|opened| (opened, permit))
     })
@@ -222,7 +222,7 @@ pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> Ht
     Ok((headers, body).into_response())
 }
 
-/// The database, with everything that was committed before the request.
+/// Opens the database. Unless `skip_catch_up` is set, first waits for all commits made before the request.
 async fn open_current(api: &Arc<Api>, name: &str, skip_catch_up: bool) -> Result<Arc<Database>, Refused> {
     let node = &api.node;
     if !skip_catch_up {

@@ -49,7 +49,7 @@ const FLUSH_THRESHOLD: Duration = Duration::from_millis(100);
 
 pub(super) async fn changes(State(api): ApiState, params: Params, headers: HeaderMap) -> Response {
     let values = ValueFormat { exact: params.flag("exact"), blob_array: params.flag("blob_array") };
-    // Earlier versions ignore these parameters, so a client needs to know that they were understood.
+    // Earlier versions ignore `exact`, so a header tells the client that this node has understood it.
     let exact = values.exact.then_some([("x-quire-exact", "true")]);
     if params.get("to").is_none() {
         return (exact, Box::pin(live::follow(api, &params, &headers, values)).await).into_response();
@@ -101,7 +101,7 @@ struct OutputOptions {
     /// Whether the last line reports the entry after which the changes begin.
     reports_start: bool,
     values: ValueFormat,
-    /// A requested table that didn't exist is not an error.
+    /// Whether to accept a requested table that didn't exist, instead of failing.
     allows_missing: bool,
 }
 

@@ -1,6 +1,6 @@
-//! `/console/`: a page to see the cluster, browse databases and run SQL. Its files are in the binary. It
-//! loads nothing from other sites, and uses this API like any client. `docs/console.md` says what it can do,
-//! `console/main.js` how it is made.
+//! `/console/`: a web page to view the cluster, browse databases and run SQL. Its files are embedded in the binary. It
+//! loads nothing from other sites, and uses this API like any client. `docs/console.md` describes its features, and
+//! `console/main.js` its structure.
 //!
 //! **The Content-Security-Policy** allows scripts, styles and images only from this node, and images also
 //! from `blob:` URLs. It forbids inline scripts and styles, frames, forms, and parsing strings as HTML
@@ -14,9 +14,9 @@
 //! send. The other console only puts that text into its editor, and asks the user first unless the link came
 //! from a member (`console/failover.js`).
 //!
-//! **A refused request** of the page gets no `WWW-Authenticate` if it came with a password: the browser would
-//! prompt for a new password each time that a user lacks a permission. `/console/session` tells the page what
-//! the user may do.
+//! **A 401 response** to the page has no `WWW-Authenticate` header if the request had a password: the browser would
+//! otherwise prompt for a new password whenever the user lacks a permission. `/console/session` tells the page what the
+//! user may do.
 
 use super::auth::Authorization;
 use super::common::ApiState;
@@ -32,7 +32,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 
 macro_rules! files {
     ($($name:literal)*) => {
-        /// The files beside the page, by name.
+        /// The console's static files other than `index.html`, by name.
         const FILES: &[(&str, &str)] = &[$(($name, include_str!(concat!("../../../../console/", $name)))),*];
     };
 }
@@ -54,7 +54,7 @@ pub(super) fn is_request_with_credentials(headers: &HeaderMap) -> bool {
 pub(super) async fn page(State(api): ApiState) -> Response {
     let mut policy = POLICY.to_owned();
     for address in addresses(&api.node) {
-        // Policies can't name IPv6 addresses, so the browser won't request those.
+        // A Content-Security-Policy can't name IPv6 addresses, so the browser won't contact such members.
         let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | ':' | '/');
         if address.chars().all(is_plain) {
             policy += &format!(" {address}/console/");

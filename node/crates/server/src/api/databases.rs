@@ -1,9 +1,9 @@
 //! `/db/list`, `/db/create` and `/db/drop`: lists, creates and drops databases.
 //!
 //! `GET /db/list` returns `{"databases": [{"name", "id", "page_size", "pages", "bytes", "index", "fenced"},
-//! …]}`, by name. `POST /db/create?db=NAME&page_size=N` creates one on all nodes, whichever node receives the
-//! request; 409 if the name is taken. `POST /db/drop?db=NAME` drops it on all nodes; with `id=N` only if it
-//! has that id.
+//! …]}`, sorted by name. `POST /db/create?db=NAME&page_size=N` creates a database on all nodes, whichever node receives
+//! the request; 409 if the name is taken. `POST /db/drop?db=NAME` drops a database on all nodes; with `id=N`, only if
+//! it has that id.
 
 use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};

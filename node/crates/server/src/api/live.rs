@@ -1,9 +1,9 @@
 //! `GET /db/changes` without `to`: the rows that transactions change, as it happens. The node needs a change
 //! feed of the database (`--changes`).
 //!
-//! `from=INDEX` is the last entry that the reader has, 0 if it has none; without it, the response begins with
-//! the next change. The header `x-quire-epoch` identifies the cluster's history; a reader sends it back as
-//! `epoch` ([`super::position`]).
+//! `from=INDEX` is the last entry that the reader has received, or 0 if none. Without `from`, the response begins with
+//! the next change. The header `x-quire-epoch` identifies the cluster's history; a reader sends it back as `epoch`
+//! ([`super::position`]).
 //!
 //! The lines are those of [`super::changes`]. A line with `index` alone means that there is nothing more up
 //! to that entry. Such a line is sent when a reader has caught up after changes of other tables, and every
@@ -205,7 +205,7 @@ async fn begin(
     let now = node.dispatched_index();
     let missing = || format!("there is no database {name}");
     let id = catalog::find(&node, &name).await?.ok_or_else(missing)?;
-    // A database has no changes before the entry that has created it.
+    // A database has no changes before the entry that created it, whose index is the database's id.
     let from = match from.max(last) {
         None => now.max(id.0),
         Some(0) => id.0,
@@ -286,7 +286,7 @@ impl Lines {
         self.send(&line, index)
     }
 
-    /// Ends the stream with an error that a retry would get again.
+    /// Ends the stream with a permanent error.
     fn fail(&mut self, status: StatusCode, why: &str) -> io::Result<()> {
         self.send(json!({ "error": why, "status": status.as_u16() }).to_string().as_bytes(), None)?;
         self.has_failed = true;
@@ -357,7 +357,7 @@ impl FeedStream {
                 Err(error) => break error,
             }
         };
-        // A client that doesn't read gets no error.
+        // Don't wait to deliver the error to a client that has stopped reading.
         let _ = chunks.try_send(Err(failed));
     }
 

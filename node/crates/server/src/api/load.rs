@@ -42,7 +42,7 @@ pub(super) async fn load(State(api): ApiState, params: Params, request: Request)
     serve(api, params, request, false).await
 }
 
-/// `POST /boot`: in rqlite, a SQLite file for a cluster with one node. In Quire it works like any load of a file.
+/// `POST /boot`: in rqlite, loads a SQLite file into a single-node cluster. Here it works like any load of a file.
 pub(super) async fn boot(State(api): ApiState, params: Params, request: Request) -> HttpResult {
     let members = api.node.raft_status().peers.len();
     if members > 1 {
@@ -56,7 +56,7 @@ pub(super) async fn boot(State(api): ApiState, params: Params, request: Request)
 
 async fn serve(api: Arc<Api>, params: Params, request: Request, is_boot: bool) -> HttpResult {
     let name = common::database_name(&params)?;
-    // Refuses before the body is sent, if the cluster can't write.
+    // Without a leader, reject the request before the client sends the body.
     if leader::is_election_overdue(&api.node) {
         return Err(Refused::unavailable("leader not found"));
     }
@@ -72,7 +72,7 @@ async fn serve(api: Arc<Api>, params: Params, request: Request, is_boot: bool) -
     }
 }
 
-/// The id of a database that could not be repaired, and its fault. The load drops and recreates it.
+/// The id of a database that could not be repaired, and the reason. The load drops and recreates the database.
 type Unrepairable = (DbId, String);
 
 /// Finds the existing database of this name, if any.

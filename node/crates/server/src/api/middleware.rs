@@ -1,6 +1,6 @@
 //! Runs before every route: origin checks, authorization, the audit log, a timeout, and OPTIONS.
 //!
-//! It is plain code instead of tower layers, as each layer costs every request a copy of its route and two
+//! The checks are plain code instead of tower layers, as each layer costs every request a clone of its route and two
 //! allocations.
 
 use super::audit::AuditRecord;
@@ -78,7 +78,7 @@ impl Middleware {
     /// The response, if the request must not reach its route: a rejection, or the reply to OPTIONS.
     async fn intercept(&self, request: &Parts, is_allowed: bool) -> Option<Response> {
         let Parts { method, uri, headers, extensions, .. } = request;
-        // Reject DNS rebinding on a node without users, and cross-site writes whichever user is logged in.
+        // Reject DNS rebinding if the node has neither users nor TLS. Reject cross-site writes for any user.
         let has_untrusted_host = || origin::has_untrusted_host(uri, headers, |name| self.is_own_host(name));
         if !is_allowed && !self.is_rebinding_safe && has_untrusted_host() {
             return Some(error(StatusCode::FORBIDDEN, origin::UNKNOWN_HOST));

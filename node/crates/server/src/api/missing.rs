@@ -6,7 +6,8 @@ use crate::sql::request::Kind;
 use crate::sql::service::{Call, Reply};
 use serde_json::{Value, json};
 
-/// Queries this node's replica, and then the leader, as the replica may lack a table that was just created.
+/// Returns the tables in `names` that don't exist. If the local replica lacks any of them, checks again at the leader's
+/// state, as the replica may lag behind a table's creation.
 pub(super) async fn tables(api: &Api, database: &str, names: &[String]) -> Result<Vec<String>, Refused> {
     if names.is_empty() || query(api, database, names, "none").await.is_ok_and(|missing| missing.is_empty()) {
         return Ok(Vec::new());

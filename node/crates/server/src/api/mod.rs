@@ -84,10 +84,10 @@ use serde_json::{Value, json};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-/// The rqlite version that clients get.
+/// The version that is reported to rqlite clients.
 pub(crate) const RQLITE_VERSION: &str = concat!("v10.0.0-quire-", env!("CARGO_PKG_VERSION"));
 
-/// The routes. [`middleware`] handles requests before them.
+/// Builds the router. Requests pass through [`middleware`] first.
 fn routes(api: Arc<Api>) -> Router {
     let sql = |kind| move |api: ApiState, request: Request| sql::serve(api, kind, request);
     Router::new()

@@ -1,9 +1,8 @@
-//! Protects against cross-site request forgery: a browser that is logged in to the console adds the name and
-//! password to the requests of any page. So requests that may change something are checked for the page that
-//! has sent them.
+//! Protects against cross-site request forgery. A browser that is logged in to the console adds the user's credentials
+//! to the requests of any page, so the origin of every request that may change something is checked.
 //!
-//! Browsers identify that page's site in `Sec-Fetch-Site`, older ones in `Origin`, and pages can't set
-//! either. Other clients send neither.
+//! Browsers identify the sending page's site in `Sec-Fetch-Site`, or in `Origin` if they are older. Pages can't set
+//! either header, and other clients send neither.
 //!
 //! A page can also make its own host name resolve to the node's address (DNS rebinding), so that the browser
 //! treats it as same-origin. The page has no password, but a node without users requires none. A node without
@@ -17,7 +16,7 @@ use std::net::{IpAddr, Ipv6Addr};
 pub(super) const CROSS_SITE: &str = "a page of another site sent this request; only \
          this node's pages may, and a proxy must preserve the Host header";
 
-/// The error for a browser that uses another host name than the node's.
+/// The error for a browser that uses a host name other than the node's own.
 pub(super) const UNKNOWN_HOST: &str = "this node has no users (--auth), and so serves pages only under its own names: use its IP \
      address, localhost, or the host of --http-adv-addr";
 

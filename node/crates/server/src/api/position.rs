@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// Timeout for the leader to confirm a position that this node has yet to reach.
+/// Timeout for the leader to confirm a position that this node has not reached yet.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The id of the current epoch, if the history has one.
@@ -36,12 +36,12 @@ pub(super) async fn check(node: &Arc<Node>, from: u64, epoch: Option<&str>) -> R
     node.settings().cluster().borrow().lost_entry_reason(from).map_or(Ok(()), |why| Err(gone(&why)))
 }
 
-/// The part of [`check`] that needs the epoch in which the position was read.
+/// The part of [`check`] that compares the reader's epoch with the cluster's history.
 pub(super) async fn check_epoch(node: &Arc<Node>, from: u64, epoch: Option<&str>) -> Result<(), Refused> {
     let Some(epoch) = epoch.filter(|epoch| !epoch.is_empty()) else { return Ok(()) };
     let foreign = || node.settings().cluster().borrow().foreign_entry_reason(epoch, from);
     if foreign().is_some() {
-        // This node may have yet to apply the entry that begins the epoch.
+        // This node may not have applied the entry that begins the epoch yet, so catch up and check again.
         let deadline = Instant::now() + CONFIRM_TIMEOUT;
         let applied = timeout_at(deadline, node.wait_dispatched(newest(node, deadline).await?)).await;
         applied.map_err(|_| Refused::unavailable("this node is too far behind to check the position"))?;

@@ -32,7 +32,7 @@ impl IntoResponse for RevertError {
     }
 }
 
-/// Runs a job, and reruns it whenever its checks need the history of more keys. Also returns the index of its commit.
+/// Runs a job, and reruns it whenever its checks need the history of more keys. Also returns the commit's log index.
 pub(super) async fn run<T: Send + 'static>(
     api: &Api,
     permit: &LoadPermit,

@@ -22,7 +22,7 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
-    /// Called before the request's first check, so that no reload is missed.
+    /// Call this before the request is first authorized, so that no reload of the users file is missed.
     pub(super) fn of(auth: &Arc<Auth>, request: &Parts) -> Credentials {
         let password = request.headers.get(header::AUTHORIZATION).cloned();
         Credentials {
@@ -50,7 +50,7 @@ impl Credentials {
     }
 
     async fn revoked(mut self) {
-        // The sender lives as long as `auth`.
+        // The channel never closes, as `self.auth` owns its sender.
         while self.reloads.changed().await.is_ok() {
             match self.auth.check(self.from, &self.headers, self.required_permissions).await {
                 Authorization::Allowed => {}

@@ -1,6 +1,5 @@
-//! Accepts connections for HTTP/1, with or without TLS. It bounds the number of connections, and the time for
-//! a handshake and for a request's head. Certificate, key and users are read again when their files change,
-//! or at SIGHUP.
+//! Accepts HTTP/1 connections, with or without TLS. Limits the number of connections, and the time for a TLS handshake
+//! and for a request's headers. The certificate, key and users are reloaded when their files change, or on SIGHUP.
 
 use super::auth::Auth;
 use super::middleware::Middleware;
@@ -138,7 +137,7 @@ fn read(cert: &Path, key: &Path) -> Result<Arc<ServerConfig>, TlsError> {
     Ok(Arc::new(config))
 }
 
-/// The number of connections that leaves enough descriptors for the log, databases and other nodes.
+/// The connection limit, chosen to leave enough file descriptors for the log, the databases and other nodes.
 fn connection_limit() -> usize {
     const RESERVED_FDS: u64 = 512;
     // Use at most half of the remaining descriptors: a reader or a writer may need files for its request.
@@ -164,7 +163,7 @@ pub(crate) async fn serve(
                 continue;
             }
         };
-        // A smaller reserve than for apps, so that an operator can still request the status.
+        // HTTP needs fewer spare descriptors than apps do, so that an operator can still request the status.
         let has_descriptor = quire_node_util::limits::leaves_descriptors(&stream, 8);
         let Some(permit) = permits.clone().try_acquire_owned().ok().filter(|_| has_descriptor) else {
             debug!("refused an HTTP connection: {limit} are open, or too few file descriptors are left");

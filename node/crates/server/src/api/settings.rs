@@ -1,7 +1,7 @@
 //! `/config`: the cluster's settings.
 //!
-//! `GET` returns all keys with the values in effect on this node. `POST` with `{"key":"KEY","value":"VALUE"}`
-//! changes one on all nodes, and returns the same; a value of `null` unsets it.
+//! `GET` returns all keys with the values in effect on this node. `POST` with `{"key":"KEY","value":"VALUE"}` changes a
+//! setting on all nodes, and responds like `GET`; a value of `null` unsets the setting.
 
 use super::common::ApiState;
 use super::refused::HttpResult;

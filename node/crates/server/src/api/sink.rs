@@ -27,7 +27,7 @@ pub(super) const MAX_DURATION: Duration = Duration::from_secs(6 * 60 * 60);
 enum Frame {
     Chunk(Bytes),
     Failed(String),
-    /// The end of the body. If the sink is dropped without it, the connection is aborted to signal
+    /// The end of the body. If the sink is dropped before it sends this frame, the connection is aborted to signal
     /// truncation.
     End,
 }

@@ -21,7 +21,7 @@ static BODY_MEMORY: Semaphore = Semaphore::const_new(MAX_BODIES_KIB);
 pub(super) async fn serve(State(api): ApiState, kind: Kind, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let query = parts.uri.query().unwrap_or_default().to_owned();
-    // A body's memory is accounted for until the response.
+    // The body counts against the memory budget until the response is built.
     let mut permit = None;
     let (text, body) = if parts.method == Method::GET {
         let bad = |why| failed(StatusCode::BAD_REQUEST, why, false);
@@ -63,7 +63,7 @@ pub(super) fn is_text(headers: &HeaderMap) -> bool {
     kind.is_some_and(|kind| kind.trim_start().to_ascii_lowercase().starts_with("text/plain"))
 }
 
-/// A body's share of the memory budget for all bodies, until it is dropped.
+/// A body's share of the memory budget. Dropping the permit releases the share.
 pub(super) type BodyPermit = Option<tokio::sync::SemaphorePermit<'static>>;
 
 /// Receives a body, with a timeout.

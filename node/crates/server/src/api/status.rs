@@ -21,7 +21,7 @@ use serde_json::{Map, Value, json};
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-/// How long `/readyz?sync` waits by default for this node to have the leader's state.
+/// The default timeout for `/readyz?sync` to wait for this node to catch up with the leader.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 /// Default timeout for another node to respond: for `/nodes`, and for the leader in `/readyz`.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,7 +55,7 @@ enum ProbeError {
     TimedOut { address: String, timeout: Duration },
 }
 
-/// Whether the node serves: 200, or 503 and what is missing.
+/// Reports whether the node is ready: 200, or 503 with the checks that failed.
 ///
 /// A leader counts only if a quorum confirms it now: if the other nodes are paused or disconnected, Raft
 /// still shows this node, or the old leader, as leading.
@@ -126,8 +126,8 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
     Ok((code, lines.join("\n") + "\n").into_response())
 }
 
-/// The leader's committed index, if a quorum confirms the leader. Without a leader, only callers with `sync`
-/// wait for one.
+/// Returns the leader's commit index, once a quorum confirms the leader. If there is no leader, fails at once unless
+/// `waits_for_leader` is set.
 async fn confirmed(
     node: &Arc<Node>,
     waits_for_leader: bool,
@@ -272,8 +272,8 @@ fn raft(status: &RaftStatus) -> Value {
     })
 }
 
-/// The members of the cluster, and whether this node reaches them; with `details`, the state of their
-/// databases, and with `ver=2` also of the cluster's apps.
+/// Lists the cluster's members, and whether this node can reach them. `details` adds the state of their databases; with
+/// `ver=2`, it also adds the state of the cluster's apps.
 pub(super) async fn nodes(State(api): ApiState, params: Params) -> HttpResult {
     let node = &api.node;
     let timeout = params.duration("timeout")?.unwrap_or(PROBE_TIMEOUT);
@@ -316,7 +316,7 @@ fn app_statuses(members: &[Value]) -> Vec<AppStatus> {
     apps::statuses(&members.iter().filter_map(report).collect())
 }
 
-/// A member in `/nodes`.
+/// Probes a member, and returns its entry for `/nodes`.
 pub(super) async fn probe(
     node: &Arc<Node>,
     status: &RaftStatus,

@@ -1,11 +1,11 @@
 //! Slows down clients that send wrong passwords. Sans-io: the time is an argument.
 //!
-//! Each pair of an address and a name has an allowance of failures that recovers with time, and so has each
-//! address for all names together. When an allowance is used up, no password is checked until it permits one
-//! more failure. A pair's failures don't affect other users at the same address, or the same user elsewhere.
+//! Failed logins are limited by token buckets (allowances): one for each pair of address and user name, and one for
+//! each address. While a bucket is empty, no password is checked until the bucket permits another failure. A pair's
+//! bucket doesn't affect other users at the same address, or the same user elsewhere.
 //!
-//! An address is an IPv4 address or an IPv6 network of 64 bits. Memory is bounded: if there are too many
-//! entries, the fully recovered entries are removed, and if that is not enough, all entries.
+//! An address is an IPv4 address or an IPv6 /64 network. Memory is bounded: if there are too many buckets, the full
+//! ones are removed, and if that is not enough, all of them.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -67,7 +67,7 @@ impl Throttle {
         let network = network(from);
         for (key, allowance) in [((network, Some(name_digest)), PER_USER), ((network, None), PER_ADDRESS)] {
             let refilled_at = self.refilled_at.entry(key).or_insert(now);
-            // Checks that were running when the allowance was used up don't count further.
+            // Cap the penalty: checks that were already running when the allowance ran out don't extend the wait.
             let limit = now + allowance.refill_interval * allowance.burst;
             *refilled_at = ((*refilled_at).max(now) + allowance.refill_interval).min(limit);
         }

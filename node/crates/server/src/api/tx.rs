@@ -6,7 +6,7 @@
 //! | `/tx/ID/execute`, `query`, `request` | POST | as `/db/…`, within it |
 //! | `/tx/ID/commit`, `/tx/ID/rollback` | POST | ends it |
 //!
-//! A transaction belongs to the node that has begun it, which may be any node.
+//! A transaction can begin on any node, and all its requests must go to that node.
 
 use super::common::ApiState;
 use super::refused::{HttpResult, Refused};

@@ -26,7 +26,7 @@ const MAX_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 const MIN_RATE: u64 = 64 << 10;
 /// Chunks buffered between the network and the disk.
 const MAX_BUFFERED_CHUNKS: usize = 8;
-/// How long the rest of a refused body is read, so that the client gets the reason.
+/// How long the rest of a refused body is read and discarded, so that the client can receive the error.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Counts a load against this node's limit until its last thread has ended, even if the client disconnects.

@@ -36,7 +36,7 @@ use tempfile::TempDir;
 
 /// The first bytes of a gzip stream.
 pub(crate) const GZIP: [u8; 2] = [0x1f, 0x8b];
-/// A load needs this many times the file's size in addition to the staged file: in the log, in the WAL, and in the
+/// Besides the staged file, a load needs this multiple of the file's size: one copy each in the log, the WAL and the
 /// database file.
 const SPACE_FACTOR: u64 = 3;
 /// The number of bytes written between checks of free disk space.
@@ -123,12 +123,12 @@ pub(crate) fn check_space_to_stage(staging: &Path, bytes: u64) -> Result<(), Loa
     check_space(staging, bytes.saturating_mul(SPACE_FACTOR + 1))
 }
 
-/// Refuses a file that doesn't fit on the disk of `path` as a database's content.
+/// Fails if the disk of `path` lacks the space to load `bytes` bytes into a database.
 pub fn check_space_to_copy(path: &Path, bytes: u64) -> Result<(), LoadError> {
     check_space(path, SPACE_FACTOR.saturating_mul(bytes))
 }
 
-/// A file that may grow as long as the disk has space to load it.
+/// A file whose writes fail once the disk would lack the space to load it.
 #[derive(Debug)]
 struct StagingFile {
     file: File,
@@ -287,7 +287,7 @@ pub(crate) struct Ready {
     pub written: Option<ScriptResult>,
 }
 
-/// Prepares a file that can replace a database, with this page size, if one is given.
+/// Turns a staged upload into a SQLite file that can replace a database. Converts it to `page_size`, if given.
 pub(crate) fn prepare(staged: Staged, page_size: Option<PageSize>, stop: &Stop) -> Result<Ready, LoadError> {
     let kind = staged.kind()?;
     let Staged { dir, path, bytes } = staged;
@@ -368,14 +368,14 @@ fn check_header(path: &Path, bytes: u64) -> Result<PageSize, LoadError> {
 /// Runs `PRAGMA quick_check` on a file.
 pub fn check_pages(connection: &mut Connection, stop: &Stop) -> Result<(), LoadError> {
     stop.watch(connection).map_err(sqlite("checking the file"))?;
-    // CHECK constraints may need functions of the app.
+    // Skip CHECK constraints, as they may call functions that only the app defines.
     let ignore = connection.pragma_update(None, "ignore_check_constraints", true);
     ignore.map_err(sqlite("checking the file"))?;
     let result = connection.query_row("PRAGMA quick_check(1)", [], |row| row.get::<_, String>(0));
     match result {
         Ok(result) if result == "ok" => Ok(()),
         Ok(result) => {
-            // Unreferenced pages don't mean that rows are lost.
+            // Unreferenced pages lose no rows, so suggest a repair.
             let hint =
                 if result.contains("never used") { "; VACUUM in SQLite's shell repairs it" } else { "" };
             Err(LoadError::Corrupt(format!("corrupt: {}{hint}", result.replace('\n', " "))))
@@ -384,7 +384,7 @@ pub fn check_pages(connection: &mut Connection, stop: &Stop) -> Result<(), LoadE
             Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
                 Err(LoadError::Corrupt(format!("corrupt: {error}")))
             }
-            // The schema needs functions, collations or modules of the app.
+            // The schema needs functions, collations or modules that only the app defines.
             Some(ErrorCode::Unknown) => {
                 tracing::warn!("the file being loaded can't be checked completely: {error}");
                 Ok(())
@@ -479,7 +479,7 @@ pub(crate) fn apply_script(
     Ok(ScriptResult::of(&to))
 }
 
-/// The outcome of a transaction that has failed with this error.
+/// Classifies the SQLite error of a failed write, using the gate's responses.
 pub(super) fn write_failure(error: &rusqlite::Error, responses: GateResponses) -> LoadError {
     match (responses.outcome, responses.refusal) {
         (Some(Outcome::Unknown(why)), _) => LoadError::Unknown(why),

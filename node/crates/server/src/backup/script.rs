@@ -103,7 +103,7 @@ struct AuthorizerLog {
 pub(crate) fn run(connection: &mut Connection, script: impl Read, stop: &Stop) -> Result<(), ScriptError> {
     let failed = |what| move |error| ScriptError::Transaction { what, error };
     let log: Arc<Mutex<AuthorizerLog>> = Arc::default();
-    // Scripts insert rows in any order.
+    // Turn foreign keys off, as a script may insert children before their parents.
     connection.execute_batch("PRAGMA foreign_keys=OFF; BEGIN IMMEDIATE").map_err(failed("beginning"))?;
     let shared_log = log.clone();
     let authorize = move |context: AuthContext<'_>| authorize_action(&context.action, &mut lock(&shared_log));

@@ -83,7 +83,7 @@ pub fn schema(line: &mut Json, pair: &Pair) {
     line.end_object();
 }
 
-/// Writes the columns of a table. For each column, `origin` adds the source of its values.
+/// Writes a table's columns. `origin` is called for each column, to add where the column's values come from.
 fn write_definition(line: &mut Json, key: &str, table: Option<&Table>, origin: impl Fn(&mut Json, usize)) {
     line.key(key);
     let Some(table) = table else { return line.null() };

@@ -8,10 +8,10 @@
 //! after  = before + the next transaction
 //! ```
 //!
-//! A node needs the same data to restart, so that data is always available, and checkpoints wait until the feed has
-//! read it ([`quire_node_engine::db::storage::feed_watermark`]). But databases have priority: if a feed misses an entry
-//! or falls too far behind, it discards its stored changes and restarts from the current state. Clients that request
-//! older changes get an error.
+//! The node needs the same data to recover after a restart, so the data is always available. Checkpoints wait until the
+//! feed has read it ([`quire_node_engine::db::storage::feed_watermark`]). But databases have priority: if a feed misses
+//! an entry or falls too far behind, it discards its stored changes and restarts from the current state. Clients that
+//! request older changes get an error.
 //!
 //! | module | what it does |
 //! |---|---|

@@ -169,8 +169,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Skips to `first`, the log's first entry. The node was down for a long time, and received databases from
-    /// another node instead of the earlier entries.
+    /// Skips to `first`, the log's first entry. The earlier entries are missing if the node was down for a long time,
+    /// and received its databases by state transfer instead.
     async fn skip_purged(&mut self, first: u64) -> io::Result<()> {
         let next = self.next;
         warn!("the change feeds restart: the log was purged from entry {next} on before it was read");

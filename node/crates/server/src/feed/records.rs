@@ -48,8 +48,8 @@ impl Events {
         self.record.index
     }
 
-    /// Adds all changes of a transaction that has written these pages. The rows of renamed tables may take about
-    /// `rename_view_limit()` bytes; it is called only if a table was renamed.
+    /// Adds all changes of a transaction that wrote the pages in `written`. `rename_view_limit()` returns the
+    /// approximate size limit for the rows of renamed tables; it is called only if a table was renamed.
     pub(super) fn compare(
         &mut self,
         changed: &mut ChangeTracker,

@@ -68,7 +68,7 @@ fn old_name(record: &FeedRecord) -> Option<String> {
     let event = serde_json::Deserializer::from_slice(&record.events).into_iter::<Schema>().next()?.ok()?;
     // SQLite stores `CREATE TABLE name`, without other words between them.
     let name = words(&event.before).nth(2).map(Word::name)?;
-    // A name with quotes in it isn't one word.
+    // A name that contains quotes isn't parsed as one word, so its old name is unknown.
     Some(name).filter(|_| !record.table.contains(['"', '\'', '`']))
 }
 

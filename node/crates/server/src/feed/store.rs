@@ -180,8 +180,9 @@ impl Feeds {
                     *all.gaps.entry(id).or_default() += 1;
                     warn!(%id, from, "{GAP_MESSAGE} in the change feed; restarting the feed");
                 }
-                // After a gap, the feed may have skipped the transactions that were read since. Entries of other
-                // databases don't count: a reader that has the last transaction has missed nothing.
+                // After a gap or a switch, the feed may have skipped transactions that were read from the log, so it
+                // begins after them. Entries of other databases don't count: a reader that has this database's last
+                // transaction has missed nothing.
                 let has_skipped = all.gaps.contains_key(&id) || all.switched.contains(&id);
                 let read = all.last_read.get(&id).copied().unwrap_or_default().max(all.purged);
                 FeedLog::begin(id, &directory, if has_skipped { from.max(read) } else { from })
@@ -203,7 +204,7 @@ impl Feeds {
         self.remove(id);
     }
 
-    /// Discards the feed of a database, as it is turned on or off. Its readers get a gap.
+    /// Discards a database's feed because the feed is being turned on or off. Its readers get a gap.
     pub(super) fn reset(&self, id: DbId) {
         let mut all = lock(&self.all);
         all.switched.insert(id);
@@ -296,8 +297,8 @@ impl Feeds {
         self.make_space(None);
     }
 
-    /// Removes the oldest files until the rest fit within the limit, together with the bytes of a database's
-    /// `unfinished` transaction. Returns false if that transaction is too large.
+    /// Removes the oldest files until the remaining files, plus the bytes of a database's `unfinished` transaction, fit
+    /// within the limit. Returns false if that transaction is too large.
     fn make_space(&self, unfinished: Option<(DbId, u64)>) -> bool {
         let all: Vec<_> = lock(&self.all).logs.values().cloned().collect();
         let (writing_database, unfinished) = unfinished.map_or((None, 0), |(id, bytes)| (Some(id), bytes));

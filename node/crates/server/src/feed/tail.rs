@@ -164,7 +164,7 @@ impl Tail {
     /// Resumes at the bookmark of an earlier tail that stopped after the same entry.
     pub(super) fn seek(&mut self, bookmark: Bookmark) -> io::Result<()> {
         let FeedLookup::In(segment, _) = self.log.after(self.index) else { return Ok(()) };
-        // The bookmark doesn't apply if the last transaction ended its file, or if nothing was read yet.
+        // The bookmark doesn't apply if the next changes are in a later file, or if nothing was read yet.
         if bookmark.file == segment.first && bookmark.offset >= HEADER {
             let file = open(&self.log, segment, bookmark.offset)?;
             (self.file, self.at) = (Some((segment.first, file)), bookmark.offset);

@@ -84,12 +84,12 @@ impl BatchItem {
         LocalResults { json, output, began: self.began, error, index }
     }
 
-    /// The request's entry in a consent request that is prepared before the request runs, so without results.
+    /// This request's item in a consent request that is built before the request runs, and so has no results.
     fn consent_without_results(&self) -> Option<(Origin, Option<LocalResults>)> {
         self.job.origin.map(|origin| (origin, None))
     }
 
-    /// The request's entry in a consent request, with its results if they are small enough to send.
+    /// This request's item in a consent request. It includes the results if they are small enough to send.
     fn consent_with_results(&self) -> Option<(Origin, Option<LocalResults>)> {
         if !self.has_started {
             return None;
@@ -136,7 +136,7 @@ pub(super) struct BatchRunner<'a> {
     writer: &'a Writer,
     /// The write connection, if one is open.
     pub(super) open: Option<WriteConnection>,
-    /// The transaction size limit when the connection was opened. A connection reads the limit only on open.
+    /// The transaction size limit that applied when the connection was opened. A connection never rereads it.
     max_transaction: Option<u64>,
 }
 
@@ -163,7 +163,7 @@ impl<'a> BatchRunner<'a> {
         self.run_shared(batch);
     }
 
-    /// The connection, opened if necessary, without an open transaction.
+    /// Returns the write connection, and opens a new one if necessary. The connection has no open transaction.
     fn open(&mut self) -> Result<&WriteConnection, ConnectError> {
         let is_usable =
             |open: &mut WriteConnection| open.connection.is_autocommit() && is_reusable(&open.connection);
@@ -351,7 +351,7 @@ impl<'a> BatchRunner<'a> {
                     }
                 }
                 Err(error) if i == 0 => return item.fail(error),
-                // The statements before it stay committed.
+                // The earlier statements of the request stay committed.
                 Err(WriteError::TimedOut(why)) => {
                     let message = format!("timeout: {why}; only the statements with a result were run");
                     item.error = Some(RequestFailure::Error(message));
@@ -485,7 +485,7 @@ impl WriteConnection {
     ) -> Result<WriteConnection, ConnectError> {
         let (mut connection, gate_log) = open_writer(&settings.node, database)?;
         let guard = Guard::install(&mut connection, settings.foreign_keys)?;
-        // The caller retries by itself, which lets it report the gate's reason.
+        // No busy timeout: the caller does the retrying, so that it can report why the gate refused.
         connection.busy_timeout(Duration::ZERO)?;
         Ok(WriteConnection { connection, guard, gate_log, nesting: RefCell::default() })
     }

@@ -37,8 +37,8 @@ pub(crate) fn open_reader(database: &Database) -> Result<Connection, ConnectErro
     Ok(connection)
 }
 
-/// Whether a connection that was opened earlier can still read the database. A loaded file may have another
-/// text encoding, which SQLite doesn't change in an open connection.
+/// Whether a connection that was opened earlier can still read the database. A load may have changed the database's
+/// text encoding, and an open SQLite connection can't follow that change.
 pub(crate) fn is_reusable(connection: &Connection) -> bool {
     let probe = || connection.prepare_cached("SELECT 1 FROM sqlite_schema LIMIT 0")?.exists(());
     // Other errors are ignored, as the next statement will report them.

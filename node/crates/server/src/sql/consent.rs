@@ -14,8 +14,8 @@
 //!   node knows the ids of the transactions and their results, and the log shows which one committed
 //!   (`cluster/outcome.rs`).
 //!
-//! So a write takes effect at most once. Its outcome is unknown only if no leader is elected in time, or this
-//! node lacks the entries. The leader's own requests take the same path.
+//! So a write takes effect at most once. Its outcome is unknown only if no leader is elected in time, or this node
+//! lacks the log entries. Requests that the leader itself receives use the same protocol.
 
 use super::forward::{ConsentRequest, decode_consent};
 use super::request::Request;
@@ -71,22 +71,22 @@ struct PendingEntry {
 /// A node's consents for one request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Consents {
-    /// The transactions that the node consented to. There are several if the leader had to try again, or the
-    /// request needs several.
+    /// The transactions that the node consented to. There are several if the leader retried the request, or if the
+    /// request spans several transactions.
     pub transactions: Vec<TxnId>,
     /// The results that the request will have if the last of `transactions` commits.
     pub results: Option<WriteResults>,
 }
 
 impl PendingRequests {
-    /// Request numbers start at a random value, so that those of an earlier process don't match.
+    /// Request numbers start at a random value, so that they don't collide with those of an earlier process.
     pub(crate) fn new() -> std::io::Result<PendingRequests> {
         let mut start = [0; 8];
         getrandom::fill(&mut start).map_err(|error| std::io::Error::other(error.to_string()))?;
         Ok(PendingRequests { next_number: AtomicU64::new(u64::from_le_bytes(start)), open: Mutex::default() })
     }
 
-    /// Registers a request to the leader.
+    /// Registers a request that is about to be sent to `leader`.
     pub(crate) fn register(self: &Arc<Self>, leader: NodeId) -> PendingRequest {
         let number = self.next_number.fetch_add(1, Relaxed);
         lock(&self.open).insert(number, PendingEntry { leader, consents: Consents::default() });
@@ -120,7 +120,7 @@ impl PendingRequests {
     }
 }
 
-/// A request that this node waits for. Dropping it revokes further consent.
+/// A request whose response this node waits for. Once it is dropped, the node refuses consent for the request.
 #[derive(Debug)]
 pub(crate) struct PendingRequest {
     pending: Arc<PendingRequests>,

@@ -29,7 +29,7 @@ pub(crate) fn execute(connection: &Connection, sql: &CStr) -> Result<(), Failed>
                     code = ffi::sqlite3_step(statement);
                 }
             }
-            // Read before the statement is finalized, which may set another error.
+            // Read the error before finalizing the statement, which may overwrite it.
             let (offset, message) = (ffi::sqlite3_error_offset(handle), ffi::sqlite3_errmsg(handle));
             let message = CStr::from_ptr(message).to_string_lossy().into_owned();
             ffi::sqlite3_finalize(statement);

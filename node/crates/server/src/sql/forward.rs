@@ -10,9 +10,9 @@
 //! consent response
 //!           magic 0x12 · for each request that is no longer waited for: number u64
 //! ```
-//! Numbers are little-endian. The kind is 0 for execute, 1 for query and 2 for request; text is 1 for plain
-//! SQL. The query is that of the client's URL; its timeouts are ignored. The leader requests consent from
-//! each node that sent a request with a number ([`super::consent`]).
+//! Numbers are little-endian. `kind` is 0 for execute, 1 for query and 2 for request; `text` is 1 for plain SQL.
+//! `query` is the query string of the client's URL; timeouts in it are ignored. The leader requests consent from each
+//! node that sent a numbered request ([`super::consent`]).
 
 use super::request::Kind;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -69,7 +69,7 @@ pub(crate) enum ForwardResponse {
 }
 
 impl Forward {
-    /// The encoded request. Requests have numbers since version 2 of the protocol between nodes.
+    /// Encodes the request as a message. A numbered request needs version 2 of the protocol between nodes.
     pub(super) fn message(&self) -> Message {
         let since = if self.number.is_some() { 2 } else { 1 };
         Message { since, body: vec![self.encode()] }
@@ -146,7 +146,7 @@ impl ForwardResponse {
     }
 }
 
-/// Sent by the leader to a node before it proposes a transaction with requests of that node.
+/// Sent by the leader to a node, before the leader proposes a transaction that contains that node's requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ConsentRequest {
     pub id: TxnId,

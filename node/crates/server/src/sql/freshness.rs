@@ -52,7 +52,7 @@ async fn open_or_create(
     let opened = tokio::select! {
         biased;
         opened = opening => opened,
-        // Only the leader knows databases that are new to this node.
+        // A database that this node doesn't know can only be looked up through the leader.
         () = leader::wait_election_overdue(node), if node.registry().id_of(name).is_none() => {
             return Err(Reply::unavailable(NO_LEADER));
         }
@@ -68,7 +68,7 @@ async fn open_or_create(
     }
 }
 
-/// Waits until this node can serve a read at its level.
+/// Waits until this node can serve a read at the requested consistency level.
 pub(super) async fn wait_until_fresh(
     context: RequestContext<'_>,
     database: &Arc<Database>,

@@ -2,9 +2,9 @@
 //! compiles each action (`sqlite3_set_authorizer`), and calls the progress handler every few thousand
 //! instructions to check whether to continue (`sqlite3_progress_handler`).
 //!
-//! Only the node begins and ends transactions, as it groups requests into them. No client may use other
-//! files, extensions, or settings of the process. A setting of the connection would affect later requests, so
-//! it is permitted only if the connection is closed after the request (`SqlOrigin::Exclusive`).
+//! Only the node begins and ends transactions, as it groups requests into them. Clients may not access other files,
+//! load extensions, or change process-wide settings. A connection-level setting would affect later requests, so it is
+//! permitted only if the connection is closed after the request (`SqlOrigin::Exclusive`).
 
 use super::nesting::is_internal_savepoint;
 use super::run::UNBALANCED_TRANSACTION;
@@ -79,7 +79,7 @@ struct State {
     denial: Mutex<Option<String>>,
     /// Whether a new connection enforces foreign keys.
     foreign_keys: bool,
-    /// Whether the open transaction, if any, enforces foreign keys. SQLite ignores changes within a transaction.
+    /// The `foreign_keys` setting of the open transaction, if any. SQLite ignores changes to it within a transaction.
     pinned_foreign_keys: Mutex<Option<bool>>,
     /// The value of `foreign_keys` that the last statement tried to set, if that was denied.
     denied_foreign_keys: Mutex<Option<bool>>,
@@ -147,8 +147,8 @@ impl Guard {
         *lock(&self.0.last_switch) = Some((FOREIGN_KEYS.into(), on));
     }
 
-    /// Returns an error message if the last statement set a pragma from `SWITCHES` to a non-default value. At
-    /// the end of a request, no statement is left for the pragma to affect.
+    /// Returns an error message if the last statement set a pragma from `SWITCHES` to a non-default value. Called at
+    /// the end of a request, when no statement is left for the pragma to affect.
     pub(crate) fn ineffective_pragma(&self) -> Option<String> {
         let last_switch = lock(&self.0.last_switch).take();
         let (name, _) = last_switch.filter(|(name, on)| *on != self.default_value(name))?;
@@ -252,7 +252,7 @@ const FOREIGN_KEYS_HINT: &str = ", or start the nodes with --foreign-keys";
 const SWITCHES: [&str; 4] =
     [FOREIGN_KEYS, "case_sensitive_like", "ignore_check_constraints", "recursive_triggers"];
 
-/// The switch that a statement sets, with its value.
+/// The switch that `action` sets, with its new value.
 fn switch(action: &AuthAction<'_>) -> Option<(String, bool)> {
     let AuthAction::Pragma { pragma_name, pragma_value: Some(value) } = action else { return None };
     let name = SWITCHES.iter().find(|name| name.eq_ignore_ascii_case(pragma_name))?;

@@ -1,6 +1,6 @@
 //! Runs transactions over several requests. Each one has a thread and a connection. While it is open, it
-//! holds the database's lease, like an app between `BEGIN IMMEDIATE` and `COMMIT`, so all other writers wait.
-//! To bound that wait, a transaction is rolled back after an idle timeout, or at its deadline.
+//! holds the database's lease, like an app between `BEGIN IMMEDIATE` and `COMMIT`, so all other writers wait. To bound
+//! that wait, a transaction is rolled back after an idle timeout, or at its deadline.
 
 use super::batch::{BeginError, CommitResult, WriteConnection};
 use super::ffi;
@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// Limit for open transactions, including those that are beginning.
+/// The maximum number of open transactions, including those that are still waiting to begin.
 const MAX_OPEN: usize = 64;
 /// Delay between attempts to begin.
 const BEGIN_RETRY_DELAY: Duration = Duration::from_millis(5);
@@ -28,8 +28,8 @@ const BEGIN_RETRY_DELAY: Duration = Duration::from_millis(5);
 #[derive(Debug)]
 enum Command {
     Run(Arc<Request>, Cancellation, oneshot::Sender<Result<Vec<u8>, TransactionError>>),
-    /// Commits. The thread sets the flag first, so that the caller can detect an attempt even without a
-    /// reply.
+    /// Commits. The thread sets the flag before it tries, so that a caller that gets no reply can tell whether the
+    /// commit was attempted.
     Commit(Arc<AtomicBool>, oneshot::Sender<Result<Option<u64>, TransactionError>>),
     Rollback(oneshot::Sender<Result<Option<u64>, TransactionError>>),
 }
@@ -148,7 +148,7 @@ impl Transactions {
     }
 }
 
-/// Unregisters a transaction when its thread ends, also by a panic.
+/// Unregisters a transaction when its thread ends, even if the thread panics.
 struct Registration(Arc<Transactions>, String);
 
 impl Drop for Registration {

@@ -132,7 +132,7 @@ impl Json {
         self.is_after_key = true;
     }
 
-    // Writing to a vector can't fail, and neither strings nor numbers can be unrepresentable in JSON.
+    // Writing to a vector can't fail, and JSON can represent every string and integer.
     fn quote(&mut self, text: &str) {
         let _ = serde_json::to_writer(&mut self.out, text);
     }

@@ -64,5 +64,5 @@ pub mod writer;
 pub(crate) const MAX_RESULT_BYTES: usize = 32 << 20;
 /// Limit for a request body, in bytes.
 pub(crate) const MAX_BODY: usize = 64 << 20;
-/// Threads of this name may panic without terminating the node.
+/// The name of threads that serve requests. A panic in such a thread doesn't terminate the node.
 pub const THREAD: &str = "quire-http";

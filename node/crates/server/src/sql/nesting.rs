@@ -2,8 +2,8 @@
 //!
 //! Scripts and requests run inside a transaction that the node opens, and that several requests may share. A
 //! client's `BEGIN` therefore becomes a savepoint, `COMMIT` releases it, and `ROLLBACK` rolls back to it. So
-//! the result is the same as with real transactions in SQLite's shell. SQLite itself only gets the node's
-//! savepoints.
+//! the result is the same as with real transactions in SQLite's shell. SQLite never runs the client's transaction
+//! control statements, only the node's savepoints.
 
 use super::request::Statement;
 use super::run::is_single_statement;
@@ -60,7 +60,7 @@ impl TxnEffect {
             words.next_if(|word| word.is("savepoint"));
         }
         let name = words.next().map(Word::name);
-        // SQLite will report the error.
+        // Trailing words are a syntax error, which is left for SQLite to report.
         if words.next().is_some() {
             return None;
         }
@@ -96,7 +96,7 @@ pub(crate) struct Nesting {
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NestingError {
-    /// The rest of an aborted transaction must not be committed alone.
+    /// The transaction was aborted. Its remaining statements must not run, as they would commit on their own.
     #[error("the transaction was rolled back by an error: its remaining statements are not run")]
     Aborted,
     #[error("no such savepoint: {0}")]

@@ -17,9 +17,9 @@ const LINEARIZABLE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) enum Level {
     /// Reads the local replica, which may be stale.
     None,
-    /// The leader's state, without a confirmation.
+    /// Reads the leader's state, without confirming its leadership with a quorum.
     Weak,
-    /// The leader's state, after a quorum has confirmed it.
+    /// Reads the leader's state, after a quorum has confirmed its leadership.
     Linearizable,
     /// The state after a barrier entry has been committed to the log.
     Strong,
@@ -33,7 +33,7 @@ pub(crate) struct Options {
     pub output: Output,
     /// Run all statements in one transaction.
     pub transaction: bool,
-    /// Respond at once, write later.
+    /// Queue the write, and respond before it runs.
     pub queue: bool,
     /// Respond once the queued write has been executed.
     pub wait: bool,
@@ -53,7 +53,7 @@ pub(crate) struct Options {
     pub freshness_strict: bool,
     /// Timeout for a quorum to confirm the leader.
     pub linearizable_timeout: Duration,
-    /// Each statement of a plain text has a result of its own.
+    /// Return a separate result for each statement of a plain-text body.
     pub split: bool,
     pub database: String,
     /// Read the state at this point in time.

@@ -2,8 +2,8 @@
 //! order, in batches. The queue is only in this node's memory, and is lost if the node stops; errors go to
 //! the log.
 //!
-//! A batch is first tried as one transaction. If that succeeds, each request has the same effect as if it had
-//! run alone. Otherwise nothing was changed, and they are retried one by one.
+//! A batch is first tried as one transaction. If that succeeds, each request has the same effect as if it had run
+//! alone. Otherwise the transaction changes nothing, and the requests are retried one by one.
 
 use super::options::Options;
 use super::request::{Kind, Output, Request, Statement};
@@ -163,7 +163,7 @@ impl From<WriteOutcome> for WriteStatus {
     }
 }
 
-/// Whether a successful request has the same effect in a shared transaction.
+/// Whether a request, if it succeeds, has the same effect in a shared transaction as on its own.
 fn can_share_transaction(request: &Request) -> bool {
     let can_share = |s: &Statement| !needs_own_connection(&s.sql) && !reads_connection_state(&s.sql);
     !request.transaction && request.db_timeout.is_none() && request.statements.iter().all(can_share)
@@ -218,7 +218,7 @@ async fn drain_queue(
         let mut unbatched = 0;
         while !batch.is_empty() {
             let Some(service) = service.upgrade() else { return };
-            // Deferred foreign keys would not be checked between the requests.
+            // With foreign keys on, don't merge requests: deferred constraints would not be checked between them.
             let is_unbatched = unbatched > 0 || service.settings.foreign_keys;
             let count = if is_unbatched { 1 } else { batch_len(batch.iter().map(|q| &*q.request)) };
             let requests: Vec<&Request> = batch.iter().take(count).map(|q| &*q.request).collect();

@@ -39,7 +39,7 @@ const MAX_READERS: usize = 16;
 const MAX_SLOW_READERS: usize = 64;
 /// A read that has waited for its client for this long releases its permit, so that another read can start.
 const SLOW_CLIENT_THRESHOLD: Duration = Duration::from_millis(100);
-/// How long a client may read nothing.
+/// A client that reads nothing for this long is disconnected.
 const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of requests that wait for a connection.
 const MAX_WAITING: usize = 4096;
@@ -165,7 +165,7 @@ fn attach_stop(shared: &Shared, stop: &Arc<AtomicBool>) -> bool {
     !state.is_cancelled
 }
 
-/// Ends the read when this is dropped.
+/// Cancels the read when dropped.
 #[derive(Debug)]
 struct CancelGuard(Shared);
 
@@ -365,7 +365,7 @@ impl Readers {
         let is_complete = Arc::new(AtomicBool::new(false));
         let sent = is_complete.clone();
         self.reader_pool.submit(move || {
-            // The request may have waited for this thread.
+            // The client may have disconnected while the request waited for this thread.
             if lock(&shared).is_cancelled {
                 return;
             }
@@ -403,8 +403,8 @@ impl Readers {
             if pooled.connection.is_autocommit() {
                 lock(&readers.idle).push(PooledConnection { used: Instant::now(), ..pooled });
             }
-            // Sent last, so that the client's next request finds the connection idle and the duration
-            // recorded.
+            // Send the last chunk only now, so that the client's next request finds the connection in the idle pool and
+            // this read's duration recorded.
             if let Some((stream, mut json)) = last {
                 stream.end(&mut json);
             }
@@ -433,7 +433,8 @@ fn is_write(pooled: &PooledConnection, request: &Request, source: &Source) -> bo
     let writes = request.statements.iter().any(|s| match pooled.connection.prepare_cached(&s.sql) {
         Ok(statement) => !statement.readonly(),
         Err(rusqlite::Error::Empty) => false,
-        // The leader has no tables either, and would create the database only to report the same error.
+        // The database doesn't exist yet. Treated as a write, the request would make the leader create the database,
+        // only to report the same error.
         Err(rusqlite::Error::SqlInputError { error, .. } | rusqlite::Error::SqliteFailure(error, _))
             if matches!(source, Source::Empty) && error.code == rusqlite::ErrorCode::Unknown =>
         {

@@ -10,12 +10,12 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
-/// A job that has waited for this long gets another thread. A thread that has run one job for longer counts
-/// as busy.
+/// A job that has waited for this long gets another thread. A thread that has run one job for longer than this is not
+/// expected to finish soon.
 const MAX_QUEUE_DELAY: Duration = Duration::from_millis(1);
 /// An idle thread ends after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Limit for the pool's size.
+/// The maximum number of threads.
 const MAX_THREADS: usize = 512;
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -108,7 +108,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Starts a thread for a job that has waited too long. Returns false if the queue is empty.
+    /// Adds a worker if the oldest job has waited too long. Returns false if the queue is empty.
     fn check_backlog(self: &Arc<Self>) -> bool {
         let mut state = lock(&self.state);
         let Some((since, _)) = state.jobs.front() else {

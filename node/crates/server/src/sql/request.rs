@@ -2,7 +2,7 @@
 //!
 //! A body is a JSON array. Each item is a statement: `"SQL"`, or `["SQL", v1, …]`, or `["SQL", {"name": v}]`.
 //! A value is a number as in SQL, a bool (0 or 1 in SQLite), a string, null, or an array of bytes, which is a
-//! BLOB. No tree is built, so a body needs about as much memory as its strings, however it is nested.
+//! BLOB. No JSON tree is built, so parsing needs about as much memory as the body's strings, at any nesting depth.
 
 use super::words::exceeds_in_list_limit;
 use crate::sql::splitter;
@@ -85,7 +85,7 @@ pub(crate) struct Output {
     pub blob_array: bool,
     /// Returns values as stored, whatever type their columns declare.
     pub exact: bool,
-    /// Names columns that come from a table `table.column`.
+    /// Names each column that comes from a table as `table.column`.
     pub qualify_columns: bool,
     /// Includes the log index.
     pub raft_index: bool,
@@ -194,7 +194,7 @@ fn check_sql(sql: &str) -> Result<(), SqlTextError> {
     if sql.contains('\0') {
         return Err(SqlTextError::Nul);
     }
-    // SQLite allocates 200 bytes for each item before anything can interrupt it.
+    // SQLite allocates 200 bytes for each item of an `IN` list, before the statement can be interrupted.
     if sql.len() > 2 * MAX_IN_ITEMS && exceeds_in_list_limit(sql, MAX_IN_ITEMS) {
         return Err(SqlTextError::LongInLists);
     }

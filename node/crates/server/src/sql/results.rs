@@ -1,5 +1,5 @@
-//! The results of a write request. They stay typed on the node that ran it; only those of a remote leader
-//! arrive as JSON text, which is the protocol between nodes.
+//! The results of a write request. They are structured values on the node that ran the request. Results from a remote
+//! leader arrive as JSON text, as the protocol between nodes specifies.
 
 use super::json::Json;
 use super::request::Output;
@@ -15,7 +15,7 @@ const INDEX_PLACEHOLDER: u64 = u64::MAX;
 /// The results of a request that ran on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LocalResults {
-    /// The response up to the result of the last statement.
+    /// The JSON response so far: it ends after the last statement's result, with `results` still open.
     pub(super) json: Json,
     pub(super) output: Output,
     pub(super) began: Instant,

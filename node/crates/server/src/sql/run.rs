@@ -144,13 +144,13 @@ impl Runner<'_> {
             self.run_single(statement, &mut ResultWriter { json, sink, began })
         } else {
             let depth = self.nesting.borrow().depth();
-            // Results that may be undone must not be sent yet.
+            // Buffer the results instead of streaming them, as each statement's result replaces the previous one.
             let sink = &mut BoundedSink(MAX_RESULT_BYTES);
             let ran = self.run_multiple(statement, &mut ResultWriter { json, sink, began });
             // The rest of the text doesn't run, so roll back the transactions that the text has opened.
             if ran.is_err() {
                 let undo = self.nesting.borrow_mut().undo(depth);
-                // SQLite may have ended the whole transaction.
+                // Ignore errors: SQLite may already have rolled back the whole transaction.
                 let _ = self.connection.execute_batch(&undo);
             }
             ran
@@ -187,8 +187,8 @@ impl Runner<'_> {
         }
     }
 
-    /// If the denied statement sets `foreign_keys`, sets it on its behalf and returns true. SQLite ignores
-    /// the pragma within a transaction, even if only the node has begun one.
+    /// If the authorizer denied a `PRAGMA foreign_keys`, applies the setting through SQLite's C API and returns true.
+    /// The pragma itself has no effect within a transaction, even if only the node has begun one.
     fn try_switch_foreign_keys(&self) -> bool {
         let Some(on) = self.guard.take_denied_foreign_keys() else { return false };
         let may_switch =
@@ -201,8 +201,8 @@ impl Runner<'_> {
         is_done
     }
 
-    /// Runs several statements in one text, and returns the result of the last one. The statements are passed
-    /// to SQLite one at a time, as it would otherwise copy the remaining text for each of them.
+    /// Runs a text of several statements, and writes the result of the last one. The statements are passed to SQLite
+    /// one at a time, as SQLite would otherwise copy the remaining text for each of them.
     fn run_multiple(&self, statement: &Statement, out: &mut ResultWriter<'_>) -> Result<(), Failure> {
         self.nesting.borrow().check_not_aborted()?;
         let mut used = 0;
@@ -381,7 +381,7 @@ impl Runner<'_> {
                 }
                 out.json.key(&column.name);
             }
-            // The index is one of the statement's own columns.
+            // This can't fail, as `i` is the index of one of the statement's columns.
             let value = row.get_ref(i).unwrap_or(ValueRef::Null);
             self.write_value(&column.kind, value, out)?;
         }
@@ -398,7 +398,7 @@ impl Runner<'_> {
         let ResultWriter { json, sink, .. } = out;
         let kind = if self.output.exact { &ColumnKind::Plain } else { kind };
         let text = match (kind, value) {
-            // Many parsers reject a response with a number that is too large for them.
+            // Write infinities as strings, as many JSON parsers reject a number that is too large for them.
             (_, ValueRef::Real(value)) if !self.output.exact => infinity(value).map(str::to_owned),
             (ColumnKind::Time, ValueRef::Text(text)) => {
                 std::str::from_utf8(text).ok().and_then(time::normalize)
@@ -504,7 +504,8 @@ fn columns(statement: &rusqlite::Statement<'_>, output: &Output) -> Vec<Column> 
     columns
 }
 
-/// Binds a statement's parameters: by position, from `used` on, or by name.
+/// Binds a statement's parameters, by position or by name. `used` counts the positional values that earlier statements
+/// have consumed.
 fn bind(
     statement: &mut rusqlite::Statement<'_>,
     params: &[Param],

@@ -1,9 +1,9 @@
 //! Handles requests for SQL: finds the database and the leader, waits for fresh data, and runs or queues the
 //! request.
 //!
-//! Writes run on the leader. Other nodes forward the request, and retry it as long as it certainly had no
-//! effect and there is time. Reads run here: a node that doesn't lead asks the leader which entry it must
-//! have applied (Raft's read index), so that results never cross the network twice.
+//! Writes run on the leader. Other nodes forward the request, and retry it until its deadline as long as it certainly
+//! had no effect. Reads run locally: a follower asks the leader which entry it must have applied (Raft's read index),
+//! so that results never cross the network twice.
 
 use super::consent::{self, Origin, PendingRequest, PendingRequests, RequestOutcome};
 use super::forward::{ConsentRequest, Forward, ForwardResponse, encode_consent};
@@ -45,7 +45,7 @@ use tracing::debug;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a short request to the leader, long enough for an election.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// rqlite's error without a leader.
+/// rqlite's error message for when there is no leader.
 pub(super) const NO_LEADER: &str = "leader not found";
 /// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(30);
@@ -109,14 +109,14 @@ impl Reply {
         Reply::Failed { status: 503, message: message.into(), retry: true }
     }
 
-    /// The error of a writing request. It is also in the results, as some clients only look for errors there.
+    /// The error reply to a write. The error is repeated in `results`, as some clients look only there.
     fn write_error_reply(options: &Options, message: &str) -> Reply {
         let mut json = super::run::begin(&options.output);
         super::run::write_error(&mut json, message);
         Reply::request_error(json, message)
     }
 
-    /// The error of a request as a whole, beside its results, in rqlite's form.
+    /// A reply in rqlite's form, with the results in `json` and a top-level `error` for the request as a whole.
     pub(super) fn request_error(mut json: super::json::Json, message: &str) -> Reply {
         super::run::end(&mut json, &Default::default(), Some(message), Instant::now(), None);
         Reply::Results(json.out.into())
@@ -127,7 +127,7 @@ impl Reply {
 #[derive(Debug)]
 pub(crate) struct Served {
     pub reply: Reply,
-    /// The HTTP address of the node that produced it, if that is another node.
+    /// The HTTP address of the node that produced the reply, if that is another node.
     pub by: Option<String>,
 }
 
@@ -444,7 +444,7 @@ impl Service {
         Served { reply: outcome.into_reply(context.options), by }
     }
 
-    /// Runs a request on the leader. Also returns the leader's HTTP address if another node responded.
+    /// Runs a write on the leader, with retries. Also returns the leader's HTTP address if the leader is another node.
     pub(super) async fn write(&self, context: RequestContext<'_>) -> (WriteOutcome, Option<String>) {
         let RequestContext { node, options, request, deadline, .. } = context;
         let mut tries = 0;
@@ -529,8 +529,8 @@ impl Service {
         }
     }
 
-    /// Forwards a request to the leader. `None` if the leader is too old for numbered requests, in which case
-    /// the request did not run.
+    /// Forwards a request to the leader. Returns `None` if the leader's version doesn't support numbered requests; the
+    /// request then did not run.
     async fn forward(
         &self,
         context: RequestContext<'_>,

@@ -57,7 +57,7 @@ impl Splitter {
     pub fn feed(&mut self, byte: u8) -> bool {
         match self.lex {
             Lex::Word if is_word(byte) => {
-                // No keyword is longer.
+                // Truncate the word, as no relevant keyword is longer than this.
                 if self.word.len() < 16 {
                     self.word.push(byte.to_ascii_lowercase());
                 }

@@ -1,4 +1,4 @@
-//! The threads that serve HTTP, each with a runtime of its own. A connection stays on one of them.
+//! The threads that serve HTTP, each with its own single-threaded runtime. A connection stays on one thread.
 //!
 //! A multi-threaded runtime would be slower: a response from Raft or a writer wakes one thread, which wakes
 //! another one to look for work. That hand-off costs about as much as a read.

@@ -89,9 +89,9 @@ impl<'a> Iterator for Words<'a> {
     }
 }
 
-/// Whether a request with this statement needs a connection of its own, without a transaction around it,
-/// because it can't run in one or would affect later requests. A false negative makes the guard deny the
-/// statement; a false positive only makes the request slower.
+/// Whether a request with this statement needs a connection of its own, in autocommit mode: the statement can't run in
+/// a transaction, or would affect later requests. A false negative makes the guard deny the statement; a false positive
+/// only makes the request slower.
 pub(crate) fn needs_own_connection(sql: &str) -> bool {
     let mut words = Words(sql.as_bytes()).peekable();
     let mut previous: Option<Word<'_>> = None;

@@ -40,15 +40,14 @@ struct State {
     is_running: bool,
     /// The queue length at which to wake the thread; `None` while the thread is not waiting.
     wake_at: Option<usize>,
-    /// The last batch that was responded to.
+    /// The last batch whose clients got their responses.
     last_batch: LastBatch,
     backoff: WaitBackoff,
     /// Whether no more requests will come.
     is_closed: bool,
 }
 
-/// A batch that was responded to. Its clients may send their next requests before the thread checks the
-/// queue.
+/// A batch whose clients got their responses. They may send their next requests before the thread checks the queue.
 #[derive(Clone, Copy, Debug, Default)]
 struct LastBatch {
     requests: usize,
@@ -117,7 +116,7 @@ impl WriteQueue {
         }
         state.bytes += size;
         state.jobs.push_back((job, size));
-        // A busy thread needn't be woken, as it checks the queue by itself, which saves a system call.
+        // Wake the thread only if it is waiting. A busy thread checks the queue by itself, so this saves a system call.
         if state.wake_at.is_some_and(|wake_at| state.jobs.len() >= wake_at) {
             state.wake_at = None;
             drop(state);
@@ -126,7 +125,7 @@ impl WriteQueue {
         Ok(())
     }
 
-    /// Records that a batch of this many requests is about to be responded to.
+    /// Records the size of a batch, just before its responses are sent.
     pub(super) fn record_responses(&self, requests: usize) {
         let mut state = lock(&self.state);
         state.last_batch = LastBatch { requests, already_queued: state.jobs.len() };

@@ -12,7 +12,7 @@
 //! - Some failures end the whole transaction: an interrupt at `db_timeout`, a full disk, `ON CONFLICT
 //!   ROLLBACK`. No response has been sent at that point, so the batch runs again. The failed statement is
 //!   skipped, and reports its recorded error.
-//! - If a client stops waiting for its request, the request is interrupted in the same way, and doesn't run again.
+//! - If a client stops waiting, its request is interrupted in the same way, and doesn't run again.
 //! - A statement that can't run in a transaction, or would affect later requests, gets a connection of its
 //!   own, which is closed after it.
 //! - Clients get responses only after the outcome is known. If the commit was refused for a transient reason,
@@ -44,7 +44,7 @@ pub(crate) struct Job {
     pub exclusive: bool,
     /// When the request times out.
     pub deadline: Instant,
-    /// The node that must consent before the request commits.
+    /// The node that must consent before the request commits, and that node's number for the request.
     pub origin: Option<Origin>,
     /// Set once the client stops waiting for the request.
     pub cancellation: Cancellation,
@@ -111,9 +111,9 @@ impl WriteError {
 pub(crate) struct WriterSettings {
     pub node: Weak<Node>,
     pub foreign_keys: bool,
-    /// Notified of each commit.
+    /// The counters that each commit updates.
     pub stats: Arc<super::stats::Stats>,
-    /// The requests that this node waits for.
+    /// The write requests whose responses this node waits for.
     pub pending: Arc<PendingRequests>,
     /// Sends consent requests to other nodes.
     pub runtime: Handle,
@@ -139,7 +139,8 @@ impl Writer {
 
     /// Whether the writer is idle, and only the caller and the writer's own thread hold references to it.
     pub(crate) fn is_unused(self: &Arc<Self>) -> bool {
-        // Count the references first, as a caller with a reference may still submit a request.
+        // Count the references before checking the queue, as any other holder of a reference may still submit a
+        // request.
         let references = Arc::strong_count(self);
         self.queue.idle_threads().is_some_and(|threads| references == 1 + threads)
     }

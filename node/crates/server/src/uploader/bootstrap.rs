@@ -8,8 +8,8 @@
 //! 5. Record that entry as the archive's last one.
 //! 6. Install the files as a Raft snapshot at that entry. Other members fetch it as they do any snapshot.
 //!
-//! The directory counts as empty until step 6, so a restart after a crash repeats the steps. `--restore-from` skips the
-//! steps that write to the archive.
+//! The data directory counts as empty until step 6, so a restart after a crash repeats the steps. `--restore-from`
+//! skips the steps that write to the archive.
 
 use super::lineage::writer;
 use super::upload::Batch;
@@ -196,7 +196,7 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
     }
 
     let mut manifest = old.clone();
-    // Until the restore is complete, the old cluster may still return.
+    // Keep the old cluster's voter count, as that cluster may still return until the restore is complete.
     let old_voters = old.writer.as_ref().map_or(voters, |writer| writer.voters);
     manifest.claim(epochs.clone(), ArchiveWriter { voters: old_voters, ..writer(node) });
     if archive.manifest().await? != stored_manifest {

@@ -30,7 +30,7 @@ const NEW_ARCHIVE_ADVICE: &str =
 /// Describes this process as the archive's writer.
 pub(super) fn writer(node: &Node) -> ArchiveWriter {
     let read = |name| std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default();
-    // Only one process in a boot can hold this file's lock.
+    // The lock file's identity and the boot id identify this process, as only one process can hold the lock.
     let (device, inode) =
         node.config().data_dir.join("lock").metadata().map_or((0, 0), |found| (found.dev(), found.ino()));
     ArchiveWriter {
@@ -223,8 +223,8 @@ async fn check_file(node: &Node, folder: Folder, file: File) -> Result<(), Archi
     }
 }
 
-/// Whether the database's head and the log are consistent with this state. The log is purged only up to what the
-/// archive had at an earlier verification, unless the log has outgrown its limit.
+/// Whether the database's head and the log agree that the database had this checksum at entry `index`. A purged entry
+/// is accepted: unless the log outgrew its limit, it is purged only up to what the archive had when it was verified.
 async fn is_consistent(
     node: &Node,
     name: &str,

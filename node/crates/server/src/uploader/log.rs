@@ -20,7 +20,7 @@ fn failed(index: u64) -> impl Fn(&dyn std::fmt::Display) -> ArchiveError {
     move |why| ArchiveError::Node(format!("log entry {index}: {why}"))
 }
 
-/// The pages of a large transaction's part.
+/// Reads the part of a large transaction that is in log entry `index`, and returns its pages.
 pub(crate) async fn part(node: &Node, index: u64) -> Result<Bytes, ArchiveError> {
     let failed = failed(index);
     let entries = node.raft().entries(index, index + 1).await.map_err(|error| failed(&error))?;
@@ -33,9 +33,9 @@ pub(crate) async fn part(node: &Node, index: u64) -> Result<Bytes, ArchiveError>
     }
 }
 
-/// Applies the log's transactions up to entry `through` to a view. Reads the log after entry `recorded`, the manifest's
-/// index before the view was looked up. Returns false if the log can't supply all of the transactions; the caller must
-/// then wait for the archive.
+/// Applies the log's transactions up to entry `through` to a view. Reading starts after entry `recorded`, which was the
+/// manifest's index before the view was looked up. Returns false if the log can't supply all of the transactions; the
+/// caller must then wait for the archive.
 pub(super) async fn add_recent(
     view: &mut HistoricalView,
     node: &Node,
@@ -98,7 +98,7 @@ pub(super) async fn local_pages(view: &HistoricalView, node: &Node) -> Option<Lo
     let database = registry.get(registry.id_of(view.database())?)?;
     let is_small =
         database.pages() <= MAX_HASHED_PAGES && node.raft().bytes_after(view.index) <= MAX_LOG_BYTES;
-    // A database that was created later is another incarnation.
+    // A database created after the view's entry is a different database with the same name.
     if !is_small || database.page_size != view.page_size() || database.id.0 > view.index {
         return None;
     }

@@ -26,13 +26,14 @@ const MAX_CLOCK_STEP_MS: u64 = 3_600_000;
 
 impl Uploader<'_> {
     pub(super) async fn run_maintenance(&mut self) -> Result<(), ArchiveError> {
-        // Once the queue is empty, report the last entry at once: a historical read may be waiting for it.
+        // Rate-limit maintenance only while uploads are pending. Once they are done, report the last archived entry at
+        // once, as a historical read may be waiting for it.
         if self.maintained_at.elapsed() < POLL_INTERVAL && !self.waiting.is_empty() {
             return Ok(());
         }
         self.maintained_at = Instant::now();
         self.poll_snapshot_uploads().await?;
-        // Without a database's snapshot, its later files are useless.
+        // Report no progress while a database lacks its first snapshot, as its later files are useless without it.
         let index = self.states.values().all(|state| state.has_base).then(|| self.first_unarchived() - 1);
         let oldest = self.oldest_pending_time();
         let delayed =
@@ -67,7 +68,8 @@ impl Uploader<'_> {
     fn is_manifest_due(&self) -> bool {
         let (elapsed, written) =
             (self.manifest_checked_at.elapsed(), self.written.as_ref().map_or(0, |manifest| manifest.index));
-        // The log must retain all entries after the manifest's index, up to a limit, and historical reads replay them.
+        // Limit the log after the manifest's index: nodes must retain it (up to a limit), and historical reads replay
+        // it.
         let max_bytes = MANIFEST_AFTER_BYTES.min(self.node.config().archive_log_bytes / 4);
         let is_urgent =
             || self.node.archive().awaited() > written || self.node.raft().bytes_after(written) > max_bytes;
@@ -172,7 +174,7 @@ impl Uploader<'_> {
     /// The retention policy; `None` keeps everything.
     fn retention(&self) -> Option<Retention> {
         let keep = self.node.settings().get(|shared| shared.archive_keep)?;
-        // A clock that jumps ahead must not expire everything.
+        // Cap the time, so that a clock that jumps ahead doesn't expire everything.
         let latest = self.began.1 + self.began.0.elapsed().as_millis() as u64 + MAX_CLOCK_STEP_MS;
         Some(Retention::new(keep, self.node.machine().commit_clock().clock().min(latest)))
     }

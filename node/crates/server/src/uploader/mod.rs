@@ -54,7 +54,7 @@ const DIRECTORY_UPLOAD_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) const STORE_UPLOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval between writes of the manifest, and between reads of it by other nodes.
 pub(super) const MANIFEST_INTERVAL: Duration = Duration::from_secs(2);
-/// Limit for the pages that are queued or being uploaded. The rest waits in the log.
+/// The maximum size of the pages that are queued or being uploaded. Further transactions wait in the log.
 const MAX_QUEUED_BYTES: usize = 32 << 20;
 /// How often the uploader polls for new entries.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -354,7 +354,7 @@ impl<'a> Uploader<'a> {
             || timestamp_of(bytes).unwrap_or_else(|| node.machine().commit_clock().time(position.index));
         match Command::decode(bytes).map_err(|error| malformed(&error))? {
             Command::CreateDatabase { name, .. } => {
-                // If the name is taken, the new database never gets a transaction.
+                // If the name is already taken, the creation has no effect, and this state never gets a transaction.
                 self.states
                     .entry(DbId(position.index))
                     .or_insert_with(|| DatabaseState::new(&name, position.index, 0));

@@ -22,7 +22,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a voter that has the needed entries to reach the archive. After an outage, that voter may be in its
 /// longest backoff.
 const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The clock counts as set back if a commit's time is this far ahead of it, in milliseconds. Clocks of nodes differ by less.
+/// The clock counts as set back if a commit's time is this many milliseconds ahead of it. Normal clock skew between
+/// nodes is smaller.
 const CLOCK_SETBACK_THRESHOLD_MS: u64 = 2000;
 
 /// Runs the periodic checks. Never returns.
@@ -54,7 +55,7 @@ pub(super) fn record_failure(node: &Node, why: &str) {
     archive.record_failure(why.to_owned(), dispatched, waiting_since);
 }
 
-/// Records the manifest that was just read or written. Fails if it existed before and is missing now.
+/// Records the manifest that was just read or written. Fails if the archive had a manifest before and has none now.
 pub(super) fn observe(node: &Node, manifest: Option<&ArchiveManifest>) -> Result<(), ArchiveError> {
     let databases = manifest.iter().flat_map(|manifest| &manifest.databases);
     node.archive().set_recorded(databases.map(|(id, archived)| (*id, archived.last)).collect());
@@ -78,7 +79,7 @@ fn audit(node: &Node) {
     let missing =
         missing.filter_map(|(id, last)| Some((id.0, (last, node.registry().name_of(id)?)))).collect();
     let interval = node.settings().get(|shared| shared.archive_interval).unwrap_or(STORE_UPLOAD_INTERVAL);
-    // A commit waits for its upload, for the manifest, and for this node's next read.
+    // The allowed delay covers a commit's upload, the next write of the manifest, and this node's next read of it.
     node.archive()
         .update(|status| status.audit(archived, missing, 2 * MANIFEST_REFRESH_INTERVAL + 3 * interval));
 }

@@ -45,8 +45,8 @@ impl Uploader<'_> {
         state.queued.push((record, body.clone()));
     }
 
-    /// Starts the uploads that are due, awaited or `is_urgent`, oldest first. Returns when the next upload is due,
-    /// unless all upload slots are taken.
+    /// Starts uploads, oldest first: those that are due, that a client waits for, or whose database `is_urgent`.
+    /// Returns when the next upload is due, or `None` if there is none or all upload slots are taken.
     pub(super) fn start_uploads(&mut self, is_urgent: impl Fn(DbId) -> bool) -> Option<Instant> {
         let max_uploads = if self.archive.is_directory() { MAX_DIRECTORY_UPLOADS } else { MAX_STORE_UPLOADS };
         let (now, is_full) = (Instant::now(), self.queued_bytes > MAX_QUEUED_BYTES);

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 const NOW_TOLERANCE_MS: u64 = 100;
 /// How often the archive is polled for a database that it doesn't have yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A larger entry number is probably meant as a Unix time.
+/// An entry index above this value was probably meant as a Unix time.
 const UNIX_TIME_THRESHOLD: u64 = 1_000_000_000;
 /// How many views stay cached for later requests.
 const MAX_CACHED_VIEWS: usize = 8;
@@ -116,8 +116,8 @@ impl ViewResolver {
         Ok(view)
     }
 
-    /// A database's transactions after `from` up to `to`; or if `last` is given, at most that many of the latest
-    /// transactions up to `to`.
+    /// Returns a database's transactions in `(from, to]`. If `last` is given, returns the last `last` transactions up
+    /// to `to` instead.
     pub(crate) async fn changes(
         &self,
         node: &Arc<Node>,
@@ -132,7 +132,7 @@ impl ViewResolver {
         let from = resolve(node, from)?;
         let through = last_entry_at(node, &folder, to, deadline).await?;
         if let (PointInTime::Entry(index), None) = (from, last) {
-            // A reader that continues from this entry into the next epoch may keep rows that the cluster has lost.
+            // A reader that continues from this entry into the next epoch might keep rows that the cluster has lost.
             let cluster = node.settings().cluster().borrow().clone();
             if let Some(why) =
                 cluster.lost_entry_reason(index).filter(|_| through / EPOCH_SPAN > index / EPOCH_SPAN)
@@ -261,7 +261,7 @@ async fn await_archived(node: &Arc<Node>, index: u64, deadline: Instant) -> Resu
     let confirmed_by_leader = async {
         match call_leader(node, PeerRequest::AwaitArchive { index }, max_wait).await {
             Ok(_) => true,
-            // An earlier version doesn't know this request, and uploads continuously.
+            // Earlier versions don't know this request, but upload continuously, so just wait for the archive.
             Err(_) => std::future::pending().await,
         }
     };

@@ -88,7 +88,7 @@ impl LastNode<'_> {
         let Err(why) = done else {
             return info!("all committed transactions are archived");
         };
-        // Cancels uploads that still run, so that they can be aborted.
+        // This phase cancels the uploads that are still running, so that they can be aborted in the store.
         archive.set_shutdown_phase(ShutdownPhase::Done(Err(why.clone())));
         let status = archive.status().unwrap_or_default();
         let why = status.error.unwrap_or_else(|| why.to_string());

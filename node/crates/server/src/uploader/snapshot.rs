@@ -137,7 +137,7 @@ impl Uploader<'_> {
         });
         let time = state.monotonic_time(last, time);
         if !state.has_base {
-            // Later transactions get a later time.
+            // Later transactions must not get an earlier time than the snapshot.
             state.newest = (last, time);
         }
         state.is_uploading_snapshot = true;

@@ -24,7 +24,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often abandoned uploads are removed.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Keeps the cluster's archive complete for as long as the node runs, whichever archive the settings name.
+/// Maintains the archive that the cluster's settings name, and follows changes of that setting, until the node stops.
 pub(crate) async fn run(node: Arc<Node>) {
     let mut settings = node.settings().watch();
     let mut superseding = BTreeMap::<String, JoinHandle<()>>::new();
@@ -71,7 +71,7 @@ async fn supersede(node: Arc<Node>, url: String, successor: String) {
     }
 }
 
-/// Keeps one archive complete until the node stops. A store that is unavailable at startup may come back.
+/// Maintains one archive until the node stops. Errors are retried, as an unavailable store may come back.
 async fn maintain(node: Arc<Node>, url: String) {
     node.wait_ready().await;
     // Until the cluster has voters, the node may still restore the archive, or get another archive's URL from the

@@ -32,7 +32,7 @@ enum EncodeError {
     Empty,
 }
 
-/// One database's part of an upload.
+/// The transactions of one database that are uploaded together.
 pub(super) struct Batch {
     pub(super) name: String,
     /// The first entry that the files cover.

@@ -29,7 +29,7 @@ pub fn run(data: &[u8]) {
             return;
         }
     };
-    // A tree keeps only one of two equal names.
+    // A JSON tree keeps only one of two members with the same name, so skip the comparison for such input.
     if let Ok(tree) = &tree
         && !statements.iter().any(|s| has_duplicates(&s.params))
     {

@@ -13,7 +13,7 @@ const MAX_ROWS: usize = 5000;
 const MAX_BYTES: usize = 1 << 20;
 
 /// Escapes a string that looks like a BLOB literal, which the node would convert to a BLOB. The string gets a prefix
-/// character that the INSERT removes again, and is wrapped in an array to mark it as escaped.
+/// character that the INSERT strips with `substr`, and is wrapped in an array to mark it as escaped.
 pub(super) fn escape_blob_literal(text: &str) -> Value {
     Value::from(vec![format!("-{text}")])
 }

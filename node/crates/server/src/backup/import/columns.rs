@@ -16,7 +16,7 @@ pub(super) struct ValueStats {
     /// Whether any number has a decimal point.
     has_reals: bool,
     has_integers: bool,
-    /// The number of decimals, if it is the same in all values.
+    /// The number of decimal places, if all values have the same number.
     decimals: Option<usize>,
     /// Whether any number has a trailing 0 that SQLite omits.
     is_padded: bool,
@@ -63,7 +63,7 @@ impl ValueStats {
     }
 }
 
-/// Counts the decimals of a number; `None` if the text isn't a number, or SQLite can't keep it exactly.
+/// Counts a number's decimal places; `None` if the text isn't a number, or SQLite can't keep it exactly.
 fn decimals(text: &str) -> Option<usize> {
     /// Significant digits that SQLite keeps of a number with decimals.
     const MAX_DIGITS: usize = 15;

@@ -31,7 +31,7 @@ pub(super) struct TextSample {
 pub(super) enum Separator {
     /// Only this separator gives all rows the same number of columns.
     Certain(u8),
-    /// No separator fits all rows; this separator fits the most.
+    /// No separator fits all rows; this one fits the most rows.
     Likely(u8),
     /// Both separators give all rows the same number of columns.
     Ambiguous(u8, u8),

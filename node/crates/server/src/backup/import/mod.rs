@@ -2,7 +2,7 @@
 //!
 //! The file is read twice. The first pass detects its format and its columns, and checks that all rows fit
 //! ([`Plan::new`]), while other writers continue. The second pass inserts the rows, a few thousand at a time
-//! ([`Plan::load`]). The text for NULL in printed results also means NULL here, unless it is quoted, so that a table
+//! ([`Plan::load`]). An unquoted field with the text that printed results use for NULL is read as NULL, so that a table
 //! that was printed as CSV is read back unchanged.
 
 mod batch;

@@ -102,7 +102,7 @@ impl ColumnStats {
     fn with_commas(&self, options: &ImportOptions, separator: u8) -> Option<&NumberStats> {
         let is_candidate = |numbers: &&NumberStats| match options.commas {
             Some(chosen) => numbers.commas == chosen,
-            // Where commas separate the columns, `"1,2"` may as well be a list.
+            // If commas separate the columns, `"1,2"` could be a list rather than a decimal number.
             None => numbers.commas == Commas::Thousands || separator != b',',
         };
         let mut candidates = self.numbers.iter().filter(is_candidate);

@@ -9,7 +9,8 @@ use crate::backup::script::MAX_STATEMENT;
 use std::io::{self, BufRead, ErrorKind, Read};
 use std::str::Utf8Error;
 
-/// The maximum width of a spreadsheet, whose export may include empty columns. A table has at most 2000 columns.
+/// The maximum number of fields in a row. This is a spreadsheet's maximum width, as an export may include empty
+/// columns; a table has at most 2000 columns.
 const MAX_FIELDS: usize = 16_384;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -115,7 +116,7 @@ impl<R: BufRead> TextRows<R> {
                     FieldState::Quoted(open)
                 }
                 FieldState::Closed(..) if matches!(byte, b' ' | b'\r') => field,
-                // The quote is part of a text that begins with spaces.
+                // The quotes followed leading spaces, and more text follows them: treat the field as unquoted.
                 FieldState::Closed(open, _) if open > begin => FieldState::Plain,
                 FieldState::Closed(..) => {
                     return Err(bad("unexpected text after the quote that closes a field"));

@@ -96,7 +96,8 @@ pub(super) struct Columns {
     /// The columns that aren't generated.
     pub(super) writable: Vec<String>,
     pub(super) primary_key: Vec<String>,
-    /// A name of the rowid, if there is one that no column hides.
+    /// The first of `rowid`, `_rowid_` and `oid` that no column shadows; `None` if all are shadowed, or without a
+    /// rowid.
     pub(super) rowid: Option<&'static str>,
 }
 
@@ -115,7 +116,7 @@ impl Columns {
             columns.all.push(name);
         }
         columns.primary_key = key.into_iter().map(|(_, name)| name).collect();
-        // Only a table without rowids returns rows for this pragma.
+        // Given a table's name, this pragma returns rows only for a WITHOUT ROWID table.
         let index = db.query_row("SELECT 1 FROM pragma_index_info(?1, ?2)", [table, schema], |_| Ok(()));
         if index.optional()?.is_none() {
             columns.rowid = ["rowid", "_rowid_", "oid"].into_iter().find(|alias| !columns.has(alias));
@@ -152,8 +153,7 @@ pub(super) fn display_key(key: &[Value]) -> String {
     if key.len() == 1 { list } else { format!("({list})") }
 }
 
-/// Whether SQLite rejected the SQL itself. After other errors it may have ended the transaction, so those must
-/// never be ignored.
+/// Whether SQLite rejected the SQL itself. Other errors may have ended the transaction, so they must never be ignored.
 pub(super) fn is_sql_error(error: &Error) -> bool {
     match error {
         Error::SqliteFailure(error, _) | Error::SqlInputError { error, .. } => {

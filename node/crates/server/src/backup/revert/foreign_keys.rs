@@ -1,11 +1,12 @@
 //! Checks that a change leaves every row with its parent.
 //!
 //! **Orphans.** A row without a parent is accepted only if that same row had no parent before the change, or in the
-//! earlier state. Foreign keys are off by default in SQLite, so many databases have some.
+//! earlier state. Foreign keys are off by default in SQLite, so many databases have orphans.
 //!
-//! **Reused keys.** A key may name different rows in the earlier state and now: user 1 was deleted, and a new user got
-//! the id. Rows from one state must then not refer to the parent from the other state. The two states alone can't
-//! distinguish such reuse from an update of the parent, so the check narrows down the suspect keys in three steps:
+//! **Reused keys.** A key may identify one row in the earlier state and another row now: user 1 was deleted, and a new
+//! user got the id. Rows from one state must then not refer to the parent from the other state. The two states alone
+//! can't distinguish such reuse from an update of the parent, so the check narrows down the suspect keys in three
+//! steps:
 //!
 //! 1. the keys whose parent rows differ between the states,
 //! 2. of those, the keys whose children after the change aren't the children that this version of the parent had,
@@ -228,7 +229,7 @@ impl ForeignKey {
     }
 }
 
-/// The parents of a foreign key that differed from the earlier state before the change.
+/// The parent keys of a foreign key whose rows, before the change, differed from those in the earlier state.
 struct ChangedParents {
     foreign_key: ForeignKey,
     keys: HashSet<u64>,

@@ -186,7 +186,7 @@ impl RevertError {
         )
     }
 
-    /// The table that only a revert can restore.
+    /// The table that can be restored only by reverting it entirely, because its definition was altered.
     pub(crate) fn altered_table(&self) -> Option<&str> {
         match self {
             Self::Altered(table) | Self::AlteredSince(table) => Some(table),

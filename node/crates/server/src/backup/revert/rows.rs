@@ -75,7 +75,8 @@ pub(super) struct UndoTarget {
     /// The next step of each change. Every pass delivers the same changes in the same order.
     steps: Vec<UndoStep>,
     position: usize,
-    /// Hashes of this target's own writes, if triggers write the table, too.
+    /// Hashes of the undo's own writes to this table, to tell them from those of triggers; `None` if no trigger writes
+    /// it.
     own_writes: Option<(RandomState, HashSet<u64>)>,
     /// The number of rows that were restored with a new rowid.
     pub(super) relocated: u64,
@@ -120,8 +121,8 @@ impl UndoTarget {
             None if has_hidden_rowid(&table) => return Err(RevertError::NoRowid(table.name.clone())),
             rowid => rowid.unwrap_or_default(),
         };
-        // The table's own conflict clauses would replace a later row, or drop the old one. `OR ABORT` also overrides
-        // the clauses of statements in triggers, so it is left out where it isn't needed.
+        // Override the table's own ON CONFLICT clauses, which could replace a later row or ignore the restored one.
+        // `OR ABORT` also overrides the clauses of statements in triggers, so it is left out where it isn't needed.
         let has_conflict_clause = words(&table.sql)
             .zip(words(&table.sql).skip(1))
             .any(|(on, conflict)| on.is("on") && conflict.is("conflict"));
@@ -165,8 +166,8 @@ impl UndoTarget {
         })
     }
 
-    /// Whether a table without a primary key may have had its rowids changed since. `VACUUM` renumbers the rows of a
-    /// table without indexes, and its only trace is a new schema version.
+    /// Whether the rowids of a table without a primary key may have changed since the undone commits. `VACUUM`
+    /// renumbers the rows of a table without indexes, and its only trace is a new schema version.
     pub(super) fn may_be_renumbered(&self, db: &Connection) -> rusqlite::Result<bool> {
         let version = |schema: &str| {
             db.query_row(&format!("PRAGMA {schema}.schema_version"), [], |row| row.get::<_, i64>(0))
@@ -191,13 +192,13 @@ impl UndoTarget {
         db.prepare(&moved)?.exists([])
     }
 
-    /// Starts a pass. Returns whether any change needs it.
+    /// Starts the pass for `step`. Returns whether any change needs that step.
     pub(super) fn begin_pass(&mut self, step: UndoStep) -> bool {
         self.position = 0;
         step == UndoStep::Compare || self.steps.contains(&step)
     }
 
-    /// Runs `step` for the next change, if that change is due for it.
+    /// Advances to the next change, and runs `step` if it is that change's next step.
     pub(super) fn apply(
         &mut self,
         db: &Connection,
@@ -417,7 +418,8 @@ fn has_hidden_rowid(table: &Table) -> bool {
     table.order.is_none() && table.alias.is_none()
 }
 
-/// Matches a primary key as its index does, whose collations may differ from those of the columns.
+/// Builds the condition that matches a primary key. It uses the collations of the key's index, which may differ from
+/// those of the columns.
 fn key_condition(db: &Connection, table: &Table) -> rusqlite::Result<String> {
     let mut select = db.prepare_cached(
         "SELECT c.coll FROM pragma_index_list(?1, 'main') AS i, pragma_index_xinfo(i.name, 'main') AS c \

@@ -49,7 +49,7 @@ pub(crate) fn revert_tables(
     Ok(RevertReport { tables, notes, has_changes: true })
 }
 
-/// The table of the earlier state, if it can be reverted on its own.
+/// Finds a table in the earlier state. Fails unless the table can be reverted on its own.
 pub(super) fn find(db: &Connection, name: &str) -> Result<SchemaObject, RevertError> {
     for schema in [EARLIER, MAIN] {
         let objects = catalog::objects(db, schema)?;

@@ -26,7 +26,7 @@ pub(super) struct Usage {
 }
 
 impl Usage {
-    /// Compiles the statements, and runs none.
+    /// Compiles the statements, without running them, and returns the tables that they use.
     fn of(db: &mut Connection, statements: &[String]) -> Result<Usage> {
         let usage = Arc::new(Mutex::new(Usage::default()));
         let shared = usage.clone();

@@ -66,7 +66,7 @@ pub(crate) fn undo(
     let checks = Checks::begin(db, &names.iter().chain(written.iter()).collect(), policy)?;
 
     // `unchanged` lists the virtual tables whose shadow tables can be undone row by row, and `diverged` those that have
-    // changed since.
+    // changed since the undone commits.
     let (mut unchanged, mut diverged, mut notes) = (Vec::new(), Vec::new(), Vec::new());
     for table in VirtualTable::list(db, MAIN)?.into_iter().filter(|_| !fires_triggers) {
         let is_old = catalog::relation(&undo.earlier, &table.name).is_some();
@@ -128,7 +128,7 @@ pub(crate) fn undo(
         }
     }
     if !fires_triggers && !is_exact {
-        // The virtual table's changes are undone, but not all changes of the rows that it mirrors.
+        // Some rows were skipped or relocated, so a virtual table that mirrors them through triggers no longer matches.
         for stale in unchanged.iter().chain(&diverged).filter(|table| table.is_written(&usage)) {
             policy.check::<()>(Err(RevertError::Maintained(stale.name.clone())), &mut notes)?;
         }

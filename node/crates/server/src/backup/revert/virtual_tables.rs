@@ -1,7 +1,8 @@
 //! Virtual tables, and the shadow tables in which they keep their data.
 //!
-//! Shadow tables only make sense together. They are undone row by row only if none of them has changed since;
-//! otherwise a full-text index is rebuilt from its content, and any other virtual table is refused.
+//! Shadow tables must stay consistent with each other. They are undone row by row only if none has changed since the
+//! undone commits. Otherwise a full-text index is rebuilt from its content, and for any other virtual table the undo is
+//! refused.
 
 use super::catalog::{self, SchemaObject, TableNames, is_sql_error, values};
 use super::triggers::Usage;
@@ -40,7 +41,7 @@ impl VirtualTable {
                 "fts3" | "fts4" => Some(&["segments", "segdir", "content", "docsize", "stat"]),
                 "rtree" | "rtree_i32" | "geopoly" => Some(&["node", "rowid", "parent"]),
                 "fts5vocab" | "fts4aux" | "fts3tokenize" | "dbstat" => Some(&[]),
-                // Only the app has the module, so any table with the prefix may belong to it.
+                // Only the app knows this module, so any table with the name prefix may be one of its shadow tables.
                 _ => None,
             };
             let prefix = format!("{}_", object.name.to_ascii_lowercase());
@@ -93,7 +94,7 @@ impl VirtualTable {
         }
     }
 
-    /// Whether the table's definition and shadow tables are now as they were after the changes that are undone.
+    /// Whether the table's definition and shadow tables are unchanged since the end of the undone range.
     pub(super) fn is_unchanged(&self, db: &Connection) -> Result<bool> {
         let [until, now] = [catalog::objects(db, UNTIL)?, catalog::objects(db, MAIN)?];
         let is_same = |name: &str| catalog::relation(&until, name) == catalog::relation(&now, name);
@@ -135,7 +136,7 @@ impl VirtualTable {
             }
             Err(error) => return Err(error),
         };
-        // The rollback drops what the module has cached of its shadow tables, which may change next.
+        // The rollback clears the module's cache of its shadow tables, which the caller may be about to change.
         db.execute_batch("ROLLBACK TO integrity_check; RELEASE integrity_check")?;
         Ok(matches)
     }

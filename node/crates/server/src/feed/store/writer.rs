@@ -23,7 +23,7 @@ pub(in crate::feed) struct FeedWriter {
     /// Buffered records. They are written once they reach `flush_threshold` bytes.
     buffer: Vec<u8>,
     flush_threshold: usize,
-    /// The last complete transaction in the buffer: its entry, its time, and its end.
+    /// The last complete transaction in the buffer: its log index, its time, and its end offset in the buffer.
     last: Option<(u64, u64, usize)>,
     /// The file's length. `committed` is the end of its last complete transaction.
     at: u64,
@@ -55,7 +55,7 @@ impl FeedWriter {
         if self.buffer.len() >= self.flush_threshold { self.flush() } else { Ok(()) }
     }
 
-    /// Ends the transaction, which readers can get once it is flushed.
+    /// Ends the transaction. Readers see it after the next flush.
     pub(in crate::feed) fn commit(&mut self, index: u64, time: u64) -> io::Result<()> {
         self.last = Some((index, time, self.buffer.len()));
         if self.buffer.len() >= self.flush_threshold { self.flush() } else { Ok(()) }
