@@ -260,16 +260,16 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
 
     let (context, requests) = Context::new(config.node_id, config.databases);
     let context = Arc::new(context);
-    let keep = config.open_limits.within(descriptors);
-    if keep.max_open < config.open_limits.max_open {
-        let most = keep.max_open;
+    let open_limits = config.open_limits.within(descriptors);
+    if open_limits.max_open < config.open_limits.max_open {
+        let max_open = open_limits.max_open;
         warn!(
             descriptors,
-            "keeping {most} databases open: raise the file descriptor limit (LimitNOFILE) to keep more"
+            "keeping {max_open} databases open: raise the file descriptor limit (LimitNOFILE) to keep more"
         );
     }
-    let registry = Arc::new(Registry::new(&dir.join("db"), context.clone(), keep)?);
-    // The group of an earlier --socket-group keeps access to the directory until `share` resets its mode below.
+    let registry = Arc::new(Registry::new(&dir.join("db"), context.clone(), open_limits)?);
+    // With --socket-group the directory may be group-writable: a former group has access until `share` runs.
     Access::check(registry.directory(), is_group_volume || config.socket_group.is_some())?;
     access.share(&dir, registry.directory())?;
     let machine = {

@@ -95,7 +95,7 @@ impl Middleware {
             Authorization::Allowed => None,
             Authorization::Denied if console::is_request_with_credentials(headers) => Some(error(
                 StatusCode::UNAUTHORIZED,
-                "this user may not do that, or the password has changed",
+                "this user lacks the required permission, or the password has changed",
             )),
             // The response has no body, as in rqlite.
             Authorization::Denied => Some(

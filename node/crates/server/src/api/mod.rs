@@ -22,6 +22,9 @@
 //! | `/db/changes` | GET, POST | the rows that each transaction has changed, see `changes` |
 //! | `/db/diff` | GET, POST | what differs between two points in time of a database, see `diff` |
 //! | `/db/load` | POST | loads a file or a script into a database, see `load` |
+//! | `/db/load/rows` | POST | imports a text file, such as CSV, into a table, see `rows` |
+//! | `/db/revert`, `/db/revert/tables` | POST | restores a database or tables to an earlier state, see `revert` |
+//! | `/db/revert/rows` | POST | undoes the changes between two points in time, see `undo` |
 //! | `/boot` | POST | like `/db/load`, but only for a file and a single-node cluster |
 //! | `/snapshot`, `/reap` | POST | purges the log, see `snapshot` |
 //! | `/`, `/console/`, `/console/{file}` | GET | the web console, see `console` |
@@ -129,7 +132,7 @@ fn routes(api: Arc<Api>) -> Router {
         .route("/db/drop", post(databases::drop))
         .fallback(|| async { error(StatusCode::NOT_FOUND, "there is no such path") })
         .method_not_allowed_fallback(|| async {
-            error(StatusCode::METHOD_NOT_ALLOWED, "this path does not take this method")
+            error(StatusCode::METHOD_NOT_ALLOWED, "this method is not allowed for this path")
         })
         .with_state(api)
 }

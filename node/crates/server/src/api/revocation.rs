@@ -41,7 +41,8 @@ impl Credentials {
             return response;
         }
         response.map(|body| {
-            let (mut chunks, mut revoked) = (body.into_data_stream(), Box::pin(self.revoked().fuse()));
+            let (mut chunks, mut revoked) =
+                (body.into_data_stream(), Box::pin(self.wait_until_revoked().fuse()));
             Body::from_stream(stream::poll_fn(move |context| match revoked.poll_unpin(context).is_ready() {
                 true => Some(Err(axum::Error::new("the user's permission was revoked"))).into(),
                 false => chunks.poll_next_unpin(context),
@@ -49,7 +50,7 @@ impl Credentials {
         })
     }
 
-    async fn revoked(mut self) {
+    async fn wait_until_revoked(mut self) {
         // The channel never closes, as `self.auth` owns its sender.
         while self.reloads.changed().await.is_ok() {
             match self.auth.check(self.from, &self.headers, self.required_permissions).await {

@@ -66,7 +66,7 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
     let deadline = tokio::time::Instant::now() + timeout;
     let confirmed = match noleader && !sync {
         true => None,
-        false => Some(confirmed(node, sync, deadline).await),
+        false => Some(confirm_leader(node, sync, deadline).await),
     };
     let behind = match &confirmed {
         Some(Ok(index)) if sync => {
@@ -110,7 +110,7 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
         line(&format!("database {name}"), Some(UNVERIFIED.to_owned()));
     }
     for (name, _) in node.registry().arriving() {
-        line(&format!("database {name}"), Some("has yet to come from another node".to_owned()));
+        line(&format!("database {name}"), Some("is waiting for a snapshot from another node".to_owned()));
     }
     if let Some(why) = node.disk_full().or_else(|| Some(format!("is stalled: {}", node.disk_stalled()?))) {
         line("disk", Some(why));
@@ -128,7 +128,7 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
 
 /// Returns the leader's commit index, once a quorum confirms the leader. If there is no leader, fails at once unless
 /// `waits_for_leader` is set.
-async fn confirmed(
+async fn confirm_leader(
     node: &Arc<Node>,
     waits_for_leader: bool,
     deadline: tokio::time::Instant,

@@ -42,7 +42,7 @@ pub(crate) fn first_missing_table<'a>(
 /// Writes the script; with `tables`, only for those tables and their indexes, triggers and shadow tables. The
 /// connection must be in a transaction, so that all queries read the same state.
 pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) -> Result<(), DumpError> {
-    let shadows = if tables.is_empty() { Vec::new() } else { shadows(connection, tables)? };
+    let shadows = if tables.is_empty() { Vec::new() } else { shadow_tables(connection, tables)? };
     let is_selected = |name: &str| {
         tables.is_empty() || tables.iter().chain(&shadows).any(|table| table.eq_ignore_ascii_case(name))
     };
@@ -68,7 +68,7 @@ pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) ->
             // `sqlite_sequence` remains, empty, after the last table with AUTOINCREMENT is dropped.
             if tables.is_empty() && has_autoincrement(connection)? {
                 out.write_all(b"DELETE FROM sqlite_sequence;\n")?;
-                rows(connection, &name, out)?;
+                write_rows(connection, &name, out)?;
             }
             continue;
         }
@@ -91,16 +91,16 @@ pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) ->
             out.write_all(b");\n")?;
             continue;
         } else {
-            statement(&sql, out)?;
+            write_statement(&sql, out)?;
         }
-        rows(connection, &name, out)?;
+        write_rows(connection, &name, out)?;
     }
     let other_objects = "SELECT CASE type WHEN 'view' THEN name ELSE tbl_name END, sql FROM sqlite_schema \
                 WHERE type IN ('index', 'trigger', 'view') AND sql IS NOT NULL \
                 ORDER BY CASE type WHEN 'view' THEN 0 WHEN 'index' THEN 1 ELSE 2 END, rowid";
     for (name, sql) in names_and_sql(connection, other_objects)? {
         if is_selected(&name) {
-            statement(&sql, out)?;
+            write_statement(&sql, out)?;
         }
     }
     if writable {
@@ -110,7 +110,7 @@ pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) ->
 }
 
 /// The shadow tables of the virtual tables among `tables`, such as the five of a full-text index.
-fn shadows(connection: &Connection, tables: &[String]) -> rusqlite::Result<Vec<String>> {
+fn shadow_tables(connection: &Connection, tables: &[String]) -> rusqlite::Result<Vec<String>> {
     let all =
         "SELECT name, type FROM pragma_table_list WHERE schema = 'main' AND type IN ('virtual', 'shadow')";
     let mut all = connection.prepare(all)?;
@@ -153,7 +153,7 @@ fn is_virtual(sql: &[u8]) -> bool {
 }
 
 /// Writes a statement of the schema. An open comment at its end must not hide the next statement.
-fn statement(sql: &[u8], out: &mut impl Write) -> io::Result<()> {
+fn write_statement(sql: &[u8], out: &mut impl Write) -> io::Result<()> {
     let mut splitter = Splitter::default();
     sql.iter().for_each(|byte| _ = splitter.feed(*byte));
     out.write_all(sql)?;
@@ -161,7 +161,7 @@ fn statement(sql: &[u8], out: &mut impl Write) -> io::Result<()> {
 }
 
 /// Writes the rows of a table, without generated columns.
-fn rows(connection: &Connection, table: &str, out: &mut impl Write) -> Result<(), DumpError> {
+fn write_rows(connection: &Connection, table: &str, out: &mut impl Write) -> Result<(), DumpError> {
     let mut columns = connection.prepare("SELECT name FROM pragma_table_info(?) ORDER BY cid")?;
     let columns: Vec<String> =
         columns.query_map([table], |row| row.get::<_, String>(0))?.collect::<Result<_, _>>()?;
@@ -176,14 +176,14 @@ fn rows(connection: &Connection, table: &str, out: &mut impl Write) -> Result<()
             if column > 0 {
                 out.write_all(b",")?;
             }
-            value(row.get_ref(column)?, out)?;
+            write_value(row.get_ref(column)?, out)?;
         }
         out.write_all(b");\n")?;
     }
     Ok(())
 }
 
-fn value(value: ValueRef<'_>, out: &mut impl Write) -> io::Result<()> {
+fn write_value(value: ValueRef<'_>, out: &mut impl Write) -> io::Result<()> {
     match value {
         ValueRef::Null => out.write_all(b"NULL"),
         ValueRef::Integer(number) => write!(out, "{number}"),
@@ -194,7 +194,7 @@ fn value(value: ValueRef<'_>, out: &mut impl Write) -> io::Result<()> {
         // The shortest form that round-trips, always with a decimal point or an exponent.
         ValueRef::Real(number) => write!(out, "{number:?}"),
         ValueRef::Text(bytes) => text(bytes, out),
-        ValueRef::Blob(bytes) => blob(bytes, out),
+        ValueRef::Blob(bytes) => write_blob(bytes, out),
     }
 }
 
@@ -202,11 +202,11 @@ fn value(value: ValueRef<'_>, out: &mut impl Write) -> io::Result<()> {
 pub fn text(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
     if bytes.contains(&0) || std::str::from_utf8(bytes).is_err() {
         out.write_all(b"CAST(")?;
-        blob(bytes, out)?;
+        write_blob(bytes, out)?;
         return out.write_all(b" AS TEXT)");
     }
     if !bytes.contains(&b'\r') {
-        return quoted(bytes, out);
+        return write_quoted(bytes, out);
     }
     // SQLite's shell converts CRLF to LF, so each CR is written as a marker.
     let is_free = |marker: &String| !bytes.windows(marker.len()).any(|part| part == marker.as_bytes());
@@ -214,11 +214,11 @@ pub fn text(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
     let marker = markers.into_iter().find(is_free).unwrap_or_default();
     let parts: Vec<_> = bytes.split(|byte| *byte == b'\r').collect();
     out.write_all(b"replace(")?;
-    quoted(&parts.join(marker.as_bytes()), out)?;
+    write_quoted(&parts.join(marker.as_bytes()), out)?;
     write!(out, ",'{marker}',char(13))")
 }
 
-fn quoted(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
+fn write_quoted(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
     out.write_all(b"'")?;
     let mut parts = bytes.split(|byte| *byte == b'\'');
     out.write_all(parts.next().unwrap_or_default())?;
@@ -229,7 +229,7 @@ fn quoted(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
     out.write_all(b"'")
 }
 
-fn blob(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
+fn write_blob(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
     out.write_all(b"X'")?;
     bytes.chunks(1024).try_for_each(|chunk| out.write_all(hex(chunk).as_bytes()))?;
     out.write_all(b"'")

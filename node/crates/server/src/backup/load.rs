@@ -70,7 +70,7 @@ pub enum LoadError {
     #[error("the file is {0}")]
     Corrupt(String),
     /// The SQL script failed.
-    #[error("the SQL script fails, and nothing was changed: {0}")]
+    #[error("the SQL script failed, and nothing was changed: {0}")]
     Script(ScriptError),
     /// The rows of a text file can't be imported.
     #[error("{0}")]
@@ -240,7 +240,7 @@ fn sniff(head: &[u8]) -> Result<UploadKind, LoadError> {
         return Ok(UploadKind::Script);
     }
     if is_utf_8 && 16 * head.iter().filter(control).count() <= head.len() {
-        return Err(LoadError::Foreign("; it is a text with NUL characters, which SQL can't have"));
+        return Err(LoadError::Foreign("; it is text with NUL characters, which are not valid in SQL"));
     }
     Err(LoadError::Foreign("; an encrypted database must be decrypted first"))
 }

@@ -151,7 +151,7 @@ impl Runner<'_> {
                 if splitter.feed(*byte) {
                     self.text.extend_from_slice(&chunk[from..=at]);
                     from = at + 1;
-                    self.statement()?;
+                    self.run_buffered_statement()?;
                 }
             }
             self.text.extend_from_slice(&chunk[from..n]);
@@ -166,7 +166,7 @@ impl Runner<'_> {
             }
         }
         // The last statement needs no semicolon.
-        self.statement()?;
+        self.run_buffered_statement()?;
         match self.nesting.outermost_begin_line() {
             Some(line) => Err(ScriptError::CutOff { line }),
             None => Ok(()),
@@ -174,7 +174,7 @@ impl Runner<'_> {
     }
 
     /// Runs the buffered statement.
-    fn statement(&mut self) -> Result<(), ScriptError> {
+    fn run_buffered_statement(&mut self) -> Result<(), ScriptError> {
         // A short statement may end before SQLite calls the progress handler.
         if let Some(why) = self.stop.reason() {
             return Err(self.stopped(why));

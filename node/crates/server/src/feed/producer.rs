@@ -65,7 +65,7 @@ impl FeedProducer {
         };
         let mut next = NextPages::default();
         for part in parts {
-            let body = Handle::current().block_on(log::part(node, part))?;
+            let body = Handle::current().block_on(log::read_part(node, part))?;
             self.before.take(&mut next, &Transaction::decode(&body)?).map_err(FeedError::Write)?;
         }
         self.before.take(&mut next, &txn).map_err(FeedError::Write)?;

@@ -173,7 +173,7 @@ impl Reader {
     /// and received its databases by state transfer instead.
     async fn skip_purged(&mut self, first: u64) -> io::Result<()> {
         let next = self.next;
-        warn!("the change feeds restart: the log was purged from entry {next} on before it was read");
+        warn!("restarting the change feeds: log entries from {next} on were purged before they were read");
         self.producers.clear();
         self.next = first;
         let feeds = self.feeds.clone();

@@ -67,7 +67,7 @@ pub(crate) struct Feeds {
     /// The current segment size in bytes.
     segment: AtomicU64,
     /// Returns the free space of a disk.
-    free: fn(&Path) -> io::Result<u64>,
+    free_disk_bytes: fn(&Path) -> io::Result<u64>,
     all: Mutex<FeedsState>,
     /// The last entry that was read.
     position: watch::Sender<u64>,
@@ -122,7 +122,7 @@ impl Feeds {
             directory: directory(data_dir),
             max_bytes,
             segment,
-            free: limits::free_disk_bytes,
+            free_disk_bytes: limits::free_disk_bytes,
             all,
             position,
         }
@@ -282,7 +282,7 @@ impl Feeds {
 
     /// The current size limit in bytes.
     fn capacity(&self) -> u64 {
-        let free = (self.free)(&self.directory).ok().filter(|free| *free < LOW_DISK_BYTES);
+        let free = (self.free_disk_bytes)(&self.directory).ok().filter(|free| *free < LOW_DISK_BYTES);
         free.map_or(self.max_bytes, |free| self.max_bytes.min(free / LOW_DISK_DIVISOR))
     }
 
@@ -547,7 +547,7 @@ mod tests {
     fn a_nearly_full_disk_keeps_the_last_changes() {
         let dir = tempfile::tempdir().unwrap();
         let mut feeds = Feeds::new(dir.path(), 1 << 30);
-        feeds.free = |_| Ok(128 << 20);
+        feeds.free_disk_bytes = |_| Ok(128 << 20);
         let feeds = Arc::new(feeds);
         let log = feeds.open(ID, &stored(4)).unwrap();
         let mut writer = FeedWriter::new(log.clone(), &feeds);

@@ -164,7 +164,7 @@ impl<'a> BatchRunner<'a> {
     }
 
     /// Returns the write connection, and opens a new one if necessary. The connection has no open transaction.
-    fn open(&mut self) -> Result<&WriteConnection, ConnectError> {
+    fn ensure_connection(&mut self) -> Result<&WriteConnection, ConnectError> {
         let is_usable =
             |open: &mut WriteConnection| open.connection.is_autocommit() && is_reusable(&open.connection);
         let limit = self.writer.settings.node.upgrade().map(|node| node.max_transaction());
@@ -268,7 +268,7 @@ impl<'a> BatchRunner<'a> {
                 self.open = None;
                 return false;
             }
-            let opened = self.open().map(WriteConnection::begin);
+            let opened = self.ensure_connection().map(WriteConnection::begin);
             match opened {
                 Ok(Ok(())) => return true,
                 Ok(Err(BeginError::Wait(reason))) if reason != why => {
@@ -340,7 +340,7 @@ impl<'a> BatchRunner<'a> {
                 return;
             }
             let mark = item.json.mark();
-            match self.autocommit(&mut item, statement, deadline) {
+            match self.run_autocommit(&mut item, statement, deadline) {
                 Ok(at) => {
                     index = at.or(index);
                     let is_last = i + 1 == request.statements.len();
@@ -370,7 +370,7 @@ impl<'a> BatchRunner<'a> {
     }
 
     /// Runs a statement in its own transaction, and retries it as long as it certainly had no effect.
-    fn autocommit(
+    fn run_autocommit(
         &mut self,
         item: &mut BatchItem,
         statement: &Statement,
@@ -379,7 +379,7 @@ impl<'a> BatchRunner<'a> {
         let request = item.job.request.clone();
         loop {
             let (request_deadline, writer) = (item.job.deadline, self.writer);
-            let open = match self.open() {
+            let open = match self.ensure_connection() {
                 Ok(open) => open,
                 Err(error) if Instant::now() >= request_deadline => {
                     return Err(WriteError::TimedOut(error.to_string()));
@@ -393,7 +393,7 @@ impl<'a> BatchRunner<'a> {
             open.gate_log.take();
             let hook = ConsentHook::install(writer, open, item.consent_without_results());
             let cancellation = &item.job.cancellation;
-            let ran = open.statement(
+            let ran = open.run_statement(
                 &request,
                 statement,
                 SqlOrigin::Exclusive,
@@ -491,7 +491,7 @@ impl WriteConnection {
     }
 
     /// Runs a client's statement until it completes, times out or is cancelled.
-    pub(super) fn statement(
+    pub(super) fn run_statement(
         &self,
         request: &Request,
         statement: &Statement,
@@ -506,7 +506,7 @@ impl WriteConnection {
             self.guard.pin_foreign_keys(Some(self.enforces_foreign_keys()));
         }
         self.guard.watch_cancellation(cancellation);
-        let ran = self.runner(request).statement(statement, json, &mut BoundedSink(MAX_RESULT_BYTES));
+        let ran = self.runner(request).run_statement(statement, json, &mut BoundedSink(MAX_RESULT_BYTES));
         self.guard.leave();
         if has_savepoint { self.finish_returning(ran) } else { ran }
     }
@@ -592,7 +592,7 @@ impl WriteConnection {
         let mut has_check_savepoint = false;
         self.nesting.take();
         if request.transaction {
-            self.savepoint()?;
+            self.open_savepoint()?;
         }
         for (i, statement) in request.statements.iter().enumerate() {
             if let Some((_, error)) = item.aborted_statements.iter().find(|(index, _)| *index == i) {
@@ -600,17 +600,17 @@ impl WriteConnection {
                 let undo = self.nesting.borrow_mut().abort();
                 self.connection.execute_batch(&undo).map_err(|error| self.abort(&error))?;
                 if std::mem::take(&mut has_check_savepoint) {
-                    self.release(false)?;
+                    self.release_savepoint(false)?;
                 }
                 continue;
             }
             if !request.transaction && !has_check_savepoint && self.enforces_foreign_keys() {
-                self.savepoint()?;
+                self.open_savepoint()?;
                 has_check_savepoint = true;
             }
             let mark = item.json.mark();
             let until = (deadline, &item.job.cancellation);
-            let mut ran = self.statement(&request, statement, mode, until, &mut item.json);
+            let mut ran = self.run_statement(&request, statement, mode, until, &mut item.json);
             if i + 1 == request.statements.len()
                 && let Some(why) = self.guard.ineffective_pragma().filter(|_| ran.is_ok())
             {
@@ -634,23 +634,23 @@ impl WriteConnection {
                     item.json.reset(mark);
                     write_error(&mut item.json, FOREIGN_KEY_ERROR);
                 }
-                self.release(failed)?;
+                self.release_savepoint(failed)?;
             }
             if failed && request.transaction {
-                return self.release(true);
+                return self.release_savepoint(true);
             }
         }
         let undo = self.nesting.borrow_mut().undo(0);
         self.connection.execute_batch(&undo).map_err(|error| self.abort(&error))?;
         if has_check_savepoint {
-            self.release(false)?;
+            self.release_savepoint(false)?;
         }
         if request.transaction {
             let unresolved = ffi::has_foreign_key_violations(&self.connection);
             if unresolved {
                 item.error = Some(RequestFailure::Error(FOREIGN_KEY_ERROR.into()));
             }
-            self.release(unresolved)?;
+            self.release_savepoint(unresolved)?;
         }
         Ok(())
     }
@@ -659,11 +659,11 @@ impl WriteConnection {
         self.connection.db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY).unwrap_or(true)
     }
 
-    fn savepoint(&self) -> Result<(), TransactionAborted> {
+    fn open_savepoint(&self) -> Result<(), TransactionAborted> {
         self.execute_internal("SAVEPOINT request").map_err(|error| self.abort(&error))
     }
 
-    fn release(&self, undo: bool) -> Result<(), TransactionAborted> {
+    fn release_savepoint(&self, undo: bool) -> Result<(), TransactionAborted> {
         let undone = if undo { self.execute_internal("ROLLBACK TO request") } else { Ok(()) };
         undone.and_then(|()| self.execute_internal("RELEASE request")).map_err(|error| self.abort(&error))
     }

@@ -72,7 +72,7 @@ struct State {
     /// When to interrupt the statement, in nanoseconds after `began`.
     deadline: AtomicU64,
     /// Interrupts the connection's current statement when set.
-    cancelled: Arc<AtomicBool>,
+    interrupt_flag: Arc<AtomicBool>,
     /// The cancellation flag of the current request.
     cancellation: Mutex<Option<Cancellation>>,
     /// Why the last statement was denied.
@@ -97,7 +97,7 @@ impl Guard {
             began: Instant::now(),
             mode: Mutex::new(SqlOrigin::Internal),
             deadline: AtomicU64::new(u64::MAX),
-            cancelled: Arc::default(),
+            interrupt_flag: Arc::default(),
             cancellation: Mutex::default(),
             denial: Mutex::new(None),
             foreign_keys,
@@ -191,7 +191,7 @@ impl Guard {
     /// short statements finish before the handler runs.
     pub(crate) fn should_interrupt(&self) -> bool {
         let is_cancelled = || lock(&self.0.cancellation).as_ref().is_some_and(Cancellation::is_cancelled);
-        self.0.cancelled.load(Relaxed) || is_cancelled() || self.is_timed_out()
+        self.0.interrupt_flag.load(Relaxed) || is_cancelled() || self.is_timed_out()
     }
 
     /// Extends the deadline by the time spent waiting for the client.
@@ -202,7 +202,7 @@ impl Guard {
 
     /// A flag that stops the running statement.
     pub(crate) fn interrupt_flag(&self) -> &Arc<AtomicBool> {
-        &self.0.cancelled
+        &self.0.interrupt_flag
     }
 
     /// Why the last statement was denied, if it was.
@@ -216,7 +216,7 @@ impl Guard {
             return Authorization::Allow;
         }
         let (last_switch, pinned_foreign_keys) =
-            (switch(&context.action), *lock(&self.0.pinned_foreign_keys));
+            (switch_set_by(&context.action), *lock(&self.0.pinned_foreign_keys));
         let requested = last_switch
             .as_ref()
             .filter(|(name, on)| name == FOREIGN_KEYS && pinned_foreign_keys == Some(!on));
@@ -253,7 +253,7 @@ const SWITCHES: [&str; 4] =
     [FOREIGN_KEYS, "case_sensitive_like", "ignore_check_constraints", "recursive_triggers"];
 
 /// The switch that `action` sets, with its new value.
-fn switch(action: &AuthAction<'_>) -> Option<(String, bool)> {
+fn switch_set_by(action: &AuthAction<'_>) -> Option<(String, bool)> {
     let AuthAction::Pragma { pragma_name, pragma_value: Some(value) } = action else { return None };
     let name = SWITCHES.iter().find(|name| name.eq_ignore_ascii_case(pragma_name))?;
     Some(((*name).to_owned(), is_on(value)))
@@ -305,7 +305,7 @@ fn check_action(action: &AuthAction<'_>, mode: SqlOrigin) -> Result<Authorizatio
     let exclusive = mode != SqlOrigin::Shared;
     let verdict = match action {
         AuthAction::Pragma { pragma_name, pragma_value } => {
-            return pragma(pragma_name, *pragma_value, exclusive);
+            return check_pragma(pragma_name, *pragma_value, exclusive);
         }
         AuthAction::Transaction { .. } if mode == SqlOrigin::Vacuum => Ok(()),
         AuthAction::Savepoint { savepoint_name, .. } if is_internal_savepoint(savepoint_name) => Ok(()),
@@ -414,7 +414,7 @@ fn is_already_set(name: &str, value: &str) -> bool {
     )
 }
 
-fn pragma(name: &str, value: Option<&str>, exclusive: bool) -> Result<Authorization, Denial> {
+fn check_pragma(name: &str, value: Option<&str>, exclusive: bool) -> Result<Authorization, Denial> {
     let is_listed_in = |list: &[&str]| list.iter().any(|listed| listed.eq_ignore_ascii_case(name));
     if is_listed_in(&["wal_checkpoint"]) {
         return Err(Denial::Checkpoint);

@@ -235,7 +235,8 @@ fn run_statements(
     let mut json = run::begin(&request.output);
     ffi::reset_last_rowid(&open.connection);
     for statement in &request.statements {
-        let ran = open.statement(request, statement, SqlOrigin::Exclusive, (limit, cancellation), &mut json);
+        let ran =
+            open.run_statement(request, statement, SqlOrigin::Exclusive, (limit, cancellation), &mut json);
         if open.connection.is_autocommit() {
             let why = ran.err().map_or_else(|| "a statement ended it".into(), |failure| failure.message);
             return Err(TransactionError::RolledBack(format!("the transaction was rolled back: {why}")));

@@ -23,15 +23,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tracing::warn;
 
 /// The maximum number of queued requests per database.
-const MAX_QUEUE: usize = 1024;
+const MAX_QUEUED_REQUESTS: usize = 1024;
 /// The maximum total size of all queued requests, in KiB.
 const MAX_QUEUED_KIB: usize = 64 << 10;
 /// The maximum number of requests taken from the queue at once.
 const MAX_BATCH: usize = 128;
 /// The maximum size of the requests merged into one transaction.
-const MAX_BYTES: usize = 512 << 10;
+const MAX_MERGED_BYTES: usize = 512 << 10;
 /// The maximum number of statements merged into one transaction.
-const MAX_STATEMENTS: usize = 1024;
+const MAX_MERGED_STATEMENTS: usize = 1024;
 /// Timeout of one attempt to write.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The default timeout for a request's statements. Shorter than [`ATTEMPT_TIMEOUT`], so that an endless
@@ -84,7 +84,7 @@ impl Queues {
         let number = {
             let mut queues = lock(&self.by_database);
             let queue = queues.entry(options.database.clone()).or_insert_with(|| {
-                let (queue, queued) = mpsc::channel(MAX_QUEUE);
+                let (queue, queued) = mpsc::channel(MAX_QUEUED_REQUESTS);
                 tokio::spawn(drain_queue(
                     Arc::downgrade(service),
                     node.clone(),
@@ -175,7 +175,7 @@ fn batch_len<'a>(requests: impl Iterator<Item = &'a Request>) -> usize {
     let fits = |request: &&Request| {
         bytes += request.size();
         statements += request.statements.len();
-        bytes <= MAX_BYTES && statements <= MAX_STATEMENTS && can_share_transaction(request)
+        bytes <= MAX_MERGED_BYTES && statements <= MAX_MERGED_STATEMENTS && can_share_transaction(request)
     };
     requests.take_while(fits).count().max(1)
 }
@@ -274,11 +274,12 @@ mod tests {
         assert_eq!(count(&[plain(), request("INSERT INTO t VALUES(last_insert_rowid())", false)]), 1);
         let limited = Request { db_timeout: Some(ATTEMPT_TIMEOUT), ..plain() };
         assert_eq!(count(&[limited, plain()]), 1);
-        let large = || request(&format!("INSERT INTO t VALUES('{}')", "x".repeat(MAX_BYTES / 2)), false);
+        let large =
+            || request(&format!("INSERT INTO t VALUES('{}')", "x".repeat(MAX_MERGED_BYTES / 2)), false);
         assert_eq!(count(&[large(), plain(), large()]), 2);
-        let many: Vec<_> = (0..2 * MAX_STATEMENTS).map(|_| plain()).collect();
-        assert!((1..=MAX_STATEMENTS).contains(&count(&many)));
-        let huge = request(&format!("INSERT INTO t VALUES('{}')", "x".repeat(MAX_BYTES)), false);
+        let many: Vec<_> = (0..2 * MAX_MERGED_STATEMENTS).map(|_| plain()).collect();
+        assert!((1..=MAX_MERGED_STATEMENTS).contains(&count(&many)));
+        let huge = request(&format!("INSERT INTO t VALUES('{}')", "x".repeat(MAX_MERGED_BYTES)), false);
         assert_eq!(count(&[huge, plain()]), 1);
     }
 

@@ -333,7 +333,7 @@ impl Readers {
         let runner = Runner::of(&pooled, request);
         let succeeded = request.statements.iter().all(|statement| {
             pooled.guard.enter(SqlOrigin::Shared, Some(deadline.min(began + INLINE_TIMEOUT)));
-            let ran = runner.statement(statement, &mut json, &mut BoundedSink(CHUNK_BYTES));
+            let ran = runner.run_statement(statement, &mut json, &mut BoundedSink(CHUNK_BYTES));
             pooled.guard.leave();
             ran.is_ok()
         });
@@ -464,7 +464,7 @@ fn serve(pooled: &PooledConnection, request: &Request, stream: &mut Stream, dead
     if error.is_none() {
         for statement in &request.statements {
             pooled.guard.enter(SqlOrigin::Shared, Some(limit + stream.waited));
-            let ran = runner.statement(statement, &mut json, stream);
+            let ran = runner.run_statement(statement, &mut json, stream);
             pooled.guard.leave();
             if (ran.is_err() && request.transaction) || stream.is_disconnected() {
                 break;

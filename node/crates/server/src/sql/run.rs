@@ -132,7 +132,7 @@ struct Column {
 
 impl Runner<'_> {
     /// Runs a statement and writes its result. A returned error has already been written to `json`.
-    pub(crate) fn statement(
+    pub(crate) fn run_statement(
         &self,
         statement: &Statement,
         json: &mut Json,

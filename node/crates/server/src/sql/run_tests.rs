@@ -26,7 +26,7 @@ impl Fixture {
         let runner = self.runner(kind, output);
         for statement in parse_json(body.as_bytes()).unwrap() {
             self.guard.enter(SqlOrigin::Shared, None);
-            let _ = runner.statement(&statement, &mut json, &mut BoundedSink(1 << 20));
+            let _ = runner.run_statement(&statement, &mut json, &mut BoundedSink(1 << 20));
             self.guard.leave();
         }
         end(&mut json, &output, None, Instant::now(), None);
@@ -87,7 +87,7 @@ fn a_long_text_is_interrupted_at_its_deadline() {
     let run = |limit| {
         let mut json = Json::new(false);
         fixture.guard.enter(SqlOrigin::Shared, limit);
-        let ran = runner.statement(&text, &mut json, &mut BoundedSink(1 << 20));
+        let ran = runner.run_statement(&text, &mut json, &mut BoundedSink(1 << 20));
         fixture.guard.leave();
         (ran.is_ok(), String::from_utf8(json.out).unwrap())
     };

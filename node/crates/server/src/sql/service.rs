@@ -210,7 +210,7 @@ impl DatabaseEntry {
 pub(crate) struct Service {
     pub(super) settings: WriterSettings,
     /// Connections to a database that is not in use are closed after this time.
-    idle: Duration,
+    idle_timeout: Duration,
     databases: Mutex<HashMap<DbId, DatabaseEntry>>,
     /// The queued writes of each database.
     pub queues: Queues,
@@ -236,10 +236,10 @@ impl Service {
             pending: Arc::new(PendingRequests::new()?),
             runtime: runtime.clone(),
         };
-        let idle = node.config().open_limits.idle_timeout.min(IDLE_TIMEOUT);
+        let idle_timeout = node.config().open_limits.idle_timeout.min(IDLE_TIMEOUT);
         let service = Arc::new(Service {
             settings,
-            idle,
+            idle_timeout,
             databases: Mutex::default(),
             queues: Queues::default(),
             transactions: Arc::default(),
@@ -248,7 +248,7 @@ impl Service {
             threads,
         });
         let weak = Arc::downgrade(&service);
-        let interval = idle.min(Duration::from_secs(10));
+        let interval = idle_timeout.min(Duration::from_secs(10));
         tokio::spawn(async move {
             loop {
                 tokio::time::sleep(interval).await;
@@ -276,8 +276,9 @@ impl Service {
     fn close_idle(&self) {
         let unused: Vec<_> = {
             let mut databases = lock(&self.databases);
-            let old =
-                |_: &DbId, entry: &mut DatabaseEntry| entry.used.elapsed() > self.idle && entry.is_unused();
+            let old = |_: &DbId, entry: &mut DatabaseEntry| {
+                entry.used.elapsed() > self.idle_timeout && entry.is_unused()
+            };
             databases.extract_if(old).map(|(_, entry)| entry).collect()
         };
         unused.into_iter().for_each(DatabaseEntry::close);
@@ -298,7 +299,7 @@ impl Service {
         }
     }
 
-    fn entry(&self, node: &Node, database: &Arc<Database>) -> DatabaseEntry {
+    fn get_or_insert_entry(&self, node: &Node, database: &Arc<Database>) -> DatabaseEntry {
         let mut databases = lock(&self.databases);
         match databases.get_mut(&database.id) {
             Some(entry) if entry.writer.belongs_to(database) => {
@@ -596,7 +597,7 @@ impl Service {
         let _cancel = cancellation.cancel_on_drop();
         let start = StartClaim::default();
         let job = Job { request, exclusive, deadline, origin, cancellation, start: start.clone(), reply };
-        let submitted = self.entry(node, &database).writer.submit(job);
+        let submitted = self.get_or_insert_entry(node, &database).writer.submit(job);
         let written = match submitted {
             Err(error) => Err(error),
             Ok(()) => await_results(response, deadline, &start).await,
@@ -634,7 +635,7 @@ impl Service {
                 }
                 Err(reply) => return Ok(reply),
             };
-            let readers = self.entry(node, &database).readers;
+            let readers = self.get_or_insert_entry(node, &database).readers;
             if let Err(reply) = wait_until_fresh(context, &database).await {
                 return Ok(reply);
             }

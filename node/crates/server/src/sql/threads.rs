@@ -20,24 +20,26 @@ pub(crate) struct HttpThreads {
 
 /// Keeps a short timer pending at all times, so that a request's timeout is rarely the earliest timer. Tokio
 /// makes two system calls whenever a new timer is the earliest.
-async fn tick() {
+async fn keep_timer_pending() {
     loop {
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
 }
 
-fn start_one() -> io::Result<Handle> {
+fn start_thread() -> io::Result<Handle> {
     let runtime = Builder::new_current_thread().thread_name(super::THREAD).enable_all().build()?;
     let handle = runtime.handle().clone();
-    std::thread::Builder::new().name(super::THREAD.into()).spawn(move || runtime.block_on(tick()))?;
+    std::thread::Builder::new()
+        .name(super::THREAD.into())
+        .spawn(move || runtime.block_on(keep_timer_pending()))?;
     Ok(handle)
 }
 
 impl HttpThreads {
     /// Starts `count` threads: at least one, and at most [`MAX_THREADS`].
     pub(crate) fn start(count: usize) -> io::Result<HttpThreads> {
-        let others = (1..count.min(MAX_THREADS)).map(|_| start_one()).collect::<io::Result<_>>()?;
-        Ok(HttpThreads { first: start_one()?, others })
+        let others = (1..count.min(MAX_THREADS)).map(|_| start_thread()).collect::<io::Result<_>>()?;
+        Ok(HttpThreads { first: start_thread()?, others })
     }
 
     /// The runtime for work that belongs to no connection.

@@ -15,10 +15,10 @@ const MAX_BATCH: usize = 512;
 /// The maximum total size of the requests in one transaction.
 const MAX_BATCH_BYTES: usize = 2 << 20;
 /// Bounds on how long the thread waits for one more request from the clients of the last batch.
-const MIN_GAP: Duration = Duration::from_micros(100);
-const MAX_GAP: Duration = Duration::from_millis(2);
+const MIN_ARRIVAL_TIMEOUT: Duration = Duration::from_micros(100);
+const MAX_ARRIVAL_TIMEOUT: Duration = Duration::from_millis(2);
 /// The longest total wait for the clients of the last batch.
-const MAX_WAIT: Duration = Duration::from_millis(10);
+const MAX_BATCH_DELAY: Duration = Duration::from_millis(10);
 /// After this many wasted waits in a row, the backoff stops growing: the thread waits only once every
 /// `2.pow(MAX_WASTED_WAITS)` batches.
 const MAX_WASTED_WAITS: u32 = 6;
@@ -141,8 +141,8 @@ impl WriteQueue {
         if requests == 0 || !state.backoff.should_wait() {
             return state;
         }
-        let gap = last_duration.clamp(MIN_GAP, MAX_GAP);
-        let limit = Instant::now() + (2 * last_duration).min(MAX_WAIT);
+        let arrival_timeout = last_duration.clamp(MIN_ARRIVAL_TIMEOUT, MAX_ARRIVAL_TIMEOUT);
+        let limit = Instant::now() + (2 * last_duration).min(MAX_BATCH_DELAY);
         let expected = (already_queued + requests).min(MAX_BATCH);
         while state.jobs.len() < expected && state.bytes < MAX_BATCH_BYTES {
             if state.is_closed || Instant::now() >= limit {
@@ -150,7 +150,8 @@ impl WriteQueue {
             }
             let before = state.jobs.len();
             state.wake_at = Some(expected);
-            state = self.arrived.wait_timeout(state, gap).unwrap_or_else(PoisonError::into_inner).0;
+            state =
+                self.arrived.wait_timeout(state, arrival_timeout).unwrap_or_else(PoisonError::into_inner).0;
             state.wake_at = None;
             if state.jobs.len() == before {
                 break;
@@ -219,7 +220,7 @@ mod tests {
     }
 
     fn next(queue: &WriteQueue) -> usize {
-        queue.next_batch(MAX_GAP).unwrap().len()
+        queue.next_batch(MAX_ARRIVAL_TIMEOUT).unwrap().len()
     }
 
     #[test]

@@ -21,7 +21,7 @@ fn failed(index: u64) -> impl Fn(&dyn std::fmt::Display) -> ArchiveError {
 }
 
 /// Reads the part of a large transaction that is in log entry `index`, and returns its pages.
-pub(crate) async fn part(node: &Node, index: u64) -> Result<Bytes, ArchiveError> {
+pub(crate) async fn read_part(node: &Node, index: u64) -> Result<Bytes, ArchiveError> {
     let failed = failed(index);
     let entries = node.raft().entries(index, index + 1).await.map_err(|error| failed(&error))?;
     let Some(Committed { payload: Payload::Command(bytes), .. }) = entries.first() else {
@@ -67,7 +67,7 @@ pub(super) async fn add_recent(
                         Effect::Gap => return Ok(false),
                         Effect::Change(parts) => {
                             for index in parts {
-                                let body = part(node, index).await?;
+                                let body = read_part(node, index).await?;
                                 view.apply(&Transaction::decode(&body).map_err(|error| failed(&error))?);
                             }
                             view.apply(&txn);

@@ -1,6 +1,6 @@
 //! Archive maintenance: writes the manifest, compacts, and detects missing files. No transaction waits for it.
 
-use super::monitor::observe;
+use super::monitor::record_manifest;
 use super::{MANIFEST_INTERVAL, POLL_INTERVAL, Uploader, lineage};
 use quire_node_archive::compaction::retention::Retention;
 use quire_node_archive::compaction::survey::{Survey, survey};
@@ -82,7 +82,7 @@ impl Uploader<'_> {
         let stored_manifest = self.archive.manifest().await?;
         if stored_manifest != self.written {
             // A new leader has continued the archive, or the archive was replaced by an older copy.
-            observe(self.node, stored_manifest.as_ref())?;
+            record_manifest(self.node, stored_manifest.as_ref())?;
             return Err(ArchiveError::ManifestChanged);
         }
         let manifest = self.build_manifest();
@@ -93,12 +93,12 @@ impl Uploader<'_> {
             || archive.status().is_some_and(|status| status.has_failed())
             || self.manifest_written_at.elapsed() >= MANIFEST_REFRESH_INTERVAL;
         if is_same && !is_due {
-            observe(self.node, self.written.as_ref())?;
+            record_manifest(self.node, self.written.as_ref())?;
             return Ok(());
         }
         self.archive.write_manifest(&manifest, false).await?;
         archive.update(ArchiveStatus::record_write);
-        observe(self.node, Some(&manifest))?;
+        record_manifest(self.node, Some(&manifest))?;
         (self.written, self.manifest_written_at) = (Some(manifest), Instant::now());
         Ok(())
     }

@@ -27,7 +27,7 @@ pub(crate) mod task;
 mod upload;
 
 use bytes::Bytes;
-use monitor::{hand_over_to_longer_log, observe};
+use monitor::{hand_over_to_longer_log, record_manifest};
 use queue::{FinishedUpload, PendingUpload};
 use quire_node_archive::compaction::survey::Survey;
 use quire_node_archive::format::chain::header;
@@ -91,18 +91,18 @@ pub(super) async fn run_uploader(node: &Arc<Node>, archive: &Archive) -> Result<
     let mut uploader = Uploader::resume(node, archive).await?;
     let mut awaited = node.archive().watch_awaited();
     while is_uploader(node) {
-        let ending = node.archive().shutdown_phase();
+        let phase = node.archive().shutdown_phase();
         uploader.interval = interval(node, archive);
         uploader.read_log().await?;
-        let due = uploader.start_uploads(|_| ending != ShutdownPhase::Running);
+        let due = uploader.start_uploads(|_| phase != ShutdownPhase::Running);
         uploader.run_maintenance().await?;
-        if ending == ShutdownPhase::FinalUpload && uploader.is_complete() {
+        if phase == ShutdownPhase::FinalUpload && uploader.is_complete() {
             uploader.update_manifest().await?;
             let delayed = node.archive().status().and_then(|status| status.delayed);
             return delayed.map_or(Ok(true), |why| Err(ArchiveError::Node(why)));
         }
         let poll_interval =
-            if ending == ShutdownPhase::FinalUpload { POLL_INTERVAL } else { MANIFEST_INTERVAL };
+            if phase == ShutdownPhase::FinalUpload { POLL_INTERVAL } else { MANIFEST_INTERVAL };
         let (next, now) = (uploader.next, Instant::now());
         let new_entries = async {
             node.wait_dispatched(next).await;
@@ -112,7 +112,7 @@ pub(super) async fn run_uploader(node: &Arc<Node>, archive: &Archive) -> Result<
             Some(done) = uploader.uploads.join_next() => uploader.finish_upload(done)?,
             () = new_entries => {}
             Ok(()) = awaited.changed() => {}
-            () = node.archive().wait_phase_change(&ending) => {}
+            () = node.archive().wait_phase_change(&phase) => {}
             () = sleep_until(due.unwrap_or(now + poll_interval)) => {}
         }
     }
@@ -241,7 +241,7 @@ impl<'a> Uploader<'a> {
         };
         match archive.manifest().await? {
             None => {
-                observe(node, None)?;
+                record_manifest(node, None)?;
                 // The archive may have files without a manifest.
                 lineage::verify_files(node, archive).await?;
                 // If the log was never purged, the archive can be built from it without snapshots.
@@ -273,7 +273,7 @@ impl<'a> Uploader<'a> {
                     return Err(ArchiveError::ManifestChanged);
                 }
                 uploader.written = Some(claimed);
-                observe(node, Some(&manifest))?;
+                record_manifest(node, Some(&manifest))?;
                 uploader.next = manifest.index + 1;
                 manifest.uncertain.iter().for_each(|period| period.add_to(&mut node.archive().uncertain()));
                 for (id, archived) in manifest.databases {
@@ -296,7 +296,7 @@ impl<'a> Uploader<'a> {
             }
         }
         let archived = uploader.next - 1;
-        info!(archived, "this node uploads to the archive");
+        info!(archived, "started uploading to the archive");
         node.archive()
             .update(|status| (status.uploads, status.foreign, status.index) = (true, false, Some(archived)));
         Ok(uploader)

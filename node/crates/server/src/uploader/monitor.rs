@@ -56,7 +56,7 @@ pub(super) fn record_failure(node: &Node, why: &str) {
 }
 
 /// Records the manifest that was just read or written. Fails if the archive had a manifest before and has none now.
-pub(super) fn observe(node: &Node, manifest: Option<&ArchiveManifest>) -> Result<(), ArchiveError> {
+pub(super) fn record_manifest(node: &Node, manifest: Option<&ArchiveManifest>) -> Result<(), ArchiveError> {
     let databases = manifest.iter().flat_map(|manifest| &manifest.databases);
     node.archive().set_recorded(databases.map(|(id, archived)| (*id, archived.last)).collect());
     let complete_until = manifest.and_then(|manifest| manifest.time.filter(|_| manifest.open.is_empty()));

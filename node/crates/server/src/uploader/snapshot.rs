@@ -78,7 +78,7 @@ impl Uploader<'_> {
 
     /// Starts uploading a snapshot of a database, or schedules a retry.
     pub(super) async fn snapshot_or_defer(&mut self, id: DbId, name: &str) {
-        let view = self.view(id).await;
+        let view = self.open_view(id).await;
         let Err(why) =
             view.map(|view| view.map(|(database, view)| self.spawn_snapshot_upload(id, &database, view)))
         else {
@@ -100,7 +100,7 @@ impl Uploader<'_> {
 
     /// Opens a database, and waits until it has published all its entries, so that later entries follow without a gap.
     /// Returns `None` if the database was dropped.
-    async fn view(&self, id: DbId) -> Result<Option<(Arc<Database>, View)>, UnreadableError> {
+    async fn open_view(&self, id: DbId) -> Result<Option<(Arc<Database>, View)>, UnreadableError> {
         let ready = async {
             let database =
                 self.node.registry().open(id).await.map_err(|error| UnreadableError::Open(error.into()))?;
@@ -193,7 +193,7 @@ impl Uploader<'_> {
             self.states.iter_mut().find(|(_, state)| state.needs_snapshot && !state.is_uploading_snapshot);
         let Some((&id, state)) = due else { return };
         state.needs_snapshot = false;
-        match self.view(id).await {
+        match self.open_view(id).await {
             Ok(Some((database, view))) => self.spawn_snapshot_upload(id, &database, view),
             Ok(None) => {}
             // The database's archived files are complete, so the snapshot can wait.

@@ -1,7 +1,7 @@
 //! The task that every node with an archive runs. It uploads while the node leads, and otherwise reads the
 //! manifest, so that [`super::monitor`] can compare it with the log.
 
-use super::monitor::{observe, record_failure};
+use super::monitor::{record_failure, record_manifest};
 use super::{MANIFEST_INTERVAL, interval, is_uploader, lineage, monitor, run_uploader};
 use quire_node_archive::ArchiveError;
 use quire_node_archive::store::{Archive, abort_unfinished};
@@ -79,11 +79,11 @@ async fn maintain(node: Arc<Node>, url: String) {
     let _ = node.consensus().watch().wait_for(|status| !status.voters.is_empty()).await;
     let mut backoff = MIN_BACKOFF;
     loop {
-        let (began, ending) = (Instant::now(), node.archive().shutdown_phase());
+        let (began, phase) = (Instant::now(), node.archive().shutdown_phase());
         let done = async {
             let archive = open(&node, &url).await;
             if let Err(ArchiveError::DirectoryMissing(_)) = &archive {
-                observe(&node, None)?;
+                record_manifest(&node, None)?;
             }
             let archive = archive?.for_node(&node.config().data_dir);
             let was_uploader = is_uploader(&node);
@@ -114,7 +114,7 @@ async fn maintain(node: Arc<Node>, url: String) {
         };
         warn!("the archive: {why}");
         record_failure(&node, &why);
-        if ending == ShutdownPhase::FinalUpload && !has_manifest_changed {
+        if phase == ShutdownPhase::FinalUpload && !has_manifest_changed {
             return node
                 .archive()
                 .set_shutdown_phase(ShutdownPhase::Done(Err(FinalUploadError::Failed(why))));
@@ -123,7 +123,7 @@ async fn maintain(node: Arc<Node>, url: String) {
             backoff = MIN_BACKOFF;
         }
         // A stopping node has no time for a backoff.
-        let _ = timeout(backoff, node.archive().wait_phase_change(&ending)).await;
+        let _ = timeout(backoff, node.archive().wait_phase_change(&phase)).await;
         backoff = (2 * backoff).min(MAX_BACKOFF);
     }
 }
@@ -149,7 +149,7 @@ async fn open(node: &Node, url: &str) -> Result<Archive, ArchiveError> {
 async fn role_changed(node: &Node, was_uploader: bool) {
     let mut raft = node.consensus().watch();
     while is_uploader(node) == was_uploader {
-        let ending = node.archive().shutdown_phase();
+        let phase = node.archive().shutdown_phase();
         tokio::select! {
             changed = raft.changed() => {
                 if changed.is_err() {
@@ -157,7 +157,7 @@ async fn role_changed(node: &Node, was_uploader: bool) {
                     return std::future::pending().await;
                 }
             }
-            () = node.archive().wait_phase_change(&ending) => {}
+            () = node.archive().wait_phase_change(&phase) => {}
         }
     }
 }
@@ -185,11 +185,11 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
     let mut raft = node.consensus().watch();
     let (mut awaited, interval) = (node.archive().watch_awaited(), interval(node, archive));
     while !is_uploader(node) {
-        let ending = node.archive().shutdown_phase();
+        let phase = node.archive().shutdown_phase();
         // Ask the leader first, as this node may not reach the archive.
         let report = tokio::select! {
             report = leader_report(node) => report,
-            () = node.archive().wait_phase_change(&ending) => None,
+            () = node.archive().wait_phase_change(&phase) => None,
         };
         if let Some((leader, report)) = report {
             node.archive().update(|status| status.record_report(leader, report));
@@ -197,7 +197,7 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
         let began = std::time::Instant::now();
         let manifest = archive.manifest().await?;
         manifest.iter().try_for_each(|manifest| lineage::check_manifest(node, manifest))?;
-        observe(node, manifest.as_ref())?;
+        record_manifest(node, manifest.as_ref())?;
         let index = manifest.as_ref().map(|manifest| manifest.index);
         node.archive().update(|status| {
             status.record_followed(index);
@@ -214,7 +214,7 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
         };
         tokio::select! {
             Ok(_) = raft.wait_for(|status| status.state == ServerState::Leader) => {}
-            () = node.archive().wait_phase_change(&ending) => {}
+            () = node.archive().wait_phase_change(&phase) => {}
             () = next => {}
         }
     }

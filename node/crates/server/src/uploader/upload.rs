@@ -113,7 +113,7 @@ struct Encoders {
 
 impl Encoders {
     /// Encodes a part, and returns the next bytes of the journal and of the LTX file.
-    fn part(&mut self, body: &Bytes) -> Result<(Vec<u8>, Vec<u8>), EncodeError> {
+    fn encode_part(&mut self, body: &Bytes) -> Result<(Vec<u8>, Vec<u8>), EncodeError> {
         self.journal.piece(body)?;
         for (page, image) in Transaction::decode(body)?.pages() {
             self.pages.page(page, image);
@@ -141,11 +141,11 @@ impl LargeUpload {
         let mut bytes = 0;
         for at in parts.into_iter().map(Some).chain([None]) {
             let body = match at {
-                Some(index) => log::part(node, index).await?,
+                Some(index) => log::read_part(node, index).await?,
                 None => last.clone(),
             };
             let encoded = spawn_blocking(move || {
-                let encoded = encoders.part(&body);
+                let encoded = encoders.encode_part(&body);
                 (encoders, encoded)
             });
             let encoded = encoded.await.map_err(|error| failed(&error))?;

@@ -51,7 +51,7 @@ pub(super) struct SchemaObject {
 
 impl SchemaObject {
     /// Whether both objects have the same kind and name.
-    pub(super) fn is(&self, other: &SchemaObject) -> bool {
+    pub(super) fn is_same_object(&self, other: &SchemaObject) -> bool {
         self.kind == other.kind && self.name.eq_ignore_ascii_case(&other.name)
     }
 

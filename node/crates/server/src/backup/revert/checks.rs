@@ -33,7 +33,7 @@ impl<'p> Checks<'p> {
         }
         let mut notes = Vec::new();
         let references = policy.check(References::record(db, tables), &mut notes)?;
-        Ok(Checks { policy, references, broken: triggers::broken(db)?, indexes, notes })
+        Ok(Checks { policy, references, broken: triggers::broken_objects(db)?, indexes, notes })
     }
 
     /// Verifies the result, and rebuilds stale full-text indexes.
@@ -52,7 +52,7 @@ impl<'p> Checks<'p> {
             notes.extend(changed.into_iter().flatten());
         }
         for (object, error) in
-            triggers::broken(db)?.into_iter().filter(|(object, _)| !broken.contains_key(object))
+            triggers::broken_objects(db)?.into_iter().filter(|(object, _)| !broken.contains_key(object))
         {
             policy.check::<()>(Err(RevertError::Broken { object, error }), &mut notes)?;
         }

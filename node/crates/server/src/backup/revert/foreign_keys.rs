@@ -139,7 +139,7 @@ impl ForeignKey {
 
     /// The condition that joins the parent `p` to these columns of the child `c`. Like SQLite's foreign keys, it uses
     /// the parent's affinity and collation.
-    fn join(&self, columns: &[String]) -> String {
+    fn join_condition(&self, columns: &[String]) -> String {
         let term = |(parent, child): (&String, &String)| {
             format!("p.{} = +c.{}", identifier(parent), identifier(child))
         };
@@ -147,12 +147,12 @@ impl ForeignKey {
     }
 
     /// Calls `visit` with a hash of each row that has no parent.
-    fn orphans(&self, db: &Connection, schema: &str, mut visit: impl FnMut(u64)) -> Result<()> {
+    fn for_each_orphan(&self, db: &Connection, schema: &str, mut visit: impl FnMut(u64)) -> Result<()> {
         let stored = Columns::of(db, schema, &self.child)?.stored;
         let mut terms: Vec<String> =
             self.columns.iter().map(|column| format!("c.{} IS NOT NULL", identifier(column))).collect();
         if self.parent_columns(db, schema)?.is_some() {
-            let (parent, join) = (identifier(&self.parent.table), self.join(&self.columns));
+            let (parent, join) = (identifier(&self.parent.table), self.join_condition(&self.columns));
             terms.push(format!("NOT EXISTS (SELECT 1 FROM {schema}.{parent} AS p WHERE {join})"));
         }
         let (list, child) = (column_list("c.", &stored), identifier(&self.child));
@@ -166,7 +166,7 @@ impl ForeignKey {
     }
 
     /// Calls `visit` with each key whose parent row differs between the earlier state and now.
-    fn changed_parents(&self, db: &Connection, mut visit: impl FnMut(Vec<Value>)) -> Result<()> {
+    fn for_each_changed_parent(&self, db: &Connection, mut visit: impl FnMut(Vec<Value>)) -> Result<()> {
         let (Some(earlier), Some(now)) = (self.parent_columns(db, EARLIER)?, self.parent_columns(db, MAIN)?)
         else {
             return Ok(());
@@ -180,7 +180,7 @@ impl ForeignKey {
         let mut select = db.prepare(&format!(
             "SELECT {} FROM {EARLIER}.{table} AS c JOIN {MAIN}.{table} AS p ON {} WHERE {}",
             column_list("c.", key),
-            self.join(key),
+            self.join_condition(key),
             terms.join(" OR ")
         ))?;
         let mut rows = select.query([])?;
@@ -191,7 +191,7 @@ impl ForeignKey {
     }
 
     /// For each of these keys that has children in a schema, an order-independent digest of those children.
-    fn children(&self, db: &Connection, schema: &str, keys: &HashSet<u64>) -> Result<HashMap<u64, u64>> {
+    fn child_digests(&self, db: &Connection, schema: &str, keys: &HashSet<u64>) -> Result<HashMap<u64, u64>> {
         let (child, mut digests) = (Columns::of(db, schema, &self.child)?, HashMap::<u64, u64>::new());
         if keys.is_empty() || !self.columns.iter().all(|name| child.has(name)) {
             return Ok(digests);
@@ -202,7 +202,7 @@ impl ForeignKey {
             column_list("c.", &child.stored),
             identifier(&self.child),
             identifier(&self.parent.table),
-            self.join(&self.columns)
+            self.join_condition(&self.columns)
         ))?;
         let (mut rows, width) = (select.query([])?, self.columns.len());
         while let Some(row) = rows.next()? {
@@ -242,9 +242,9 @@ impl ChangedParents {
     fn mismatched(&self, db: &Connection) -> Result<HashSet<u64>> {
         let ChangedParents { foreign_key, keys, children } = self;
         let mut restored = keys.clone();
-        foreign_key.changed_parents(db, |key| _ = restored.remove(&hash(key)))?;
-        let earlier = foreign_key.children(db, EARLIER, &restored)?;
-        let mut now = foreign_key.children(db, MAIN, keys)?;
+        foreign_key.for_each_changed_parent(db, |key| _ = restored.remove(&hash(key)))?;
+        let earlier = foreign_key.child_digests(db, EARLIER, &restored)?;
+        let mut now = foreign_key.child_digests(db, MAIN, keys)?;
         now.retain(|key, digest| {
             if restored.contains(key) { &earlier } else { children }.get(key) != Some(digest)
         });
@@ -252,7 +252,7 @@ impl ChangedParents {
     }
 
     /// The first of these keys, for a message.
-    fn example(&self, db: &Connection, hashes: &HashSet<u64>) -> Result<String> {
+    fn example_key(&self, db: &Connection, hashes: &HashSet<u64>) -> Result<String> {
         let ParentKey { table, columns } = &self.foreign_key.parent;
         let mut select =
             db.prepare(&format!("SELECT {} FROM {EARLIER}.{}", column_list("", columns), identifier(table)))?;
@@ -279,7 +279,7 @@ impl References {
             current.into_iter().chain(ForeignKey::related(db, EARLIER, tables)?).collect();
         for foreign_key in all {
             let (mut keys, mut excess) = (HashSet::new(), None);
-            let changed = foreign_key.changed_parents(db, |key| match keys.len() < MAX_TRACKED {
+            let changed = foreign_key.for_each_changed_parent(db, |key| match keys.len() < MAX_TRACKED {
                 true => _ = keys.insert(hash(key)),
                 false => excess = Some(key),
             });
@@ -289,7 +289,7 @@ impl References {
             }
             if !keys.is_empty() {
                 let children =
-                    foreign_key.children(db, MAIN, &keys).map_err(|error| foreign_key.error(error))?;
+                    foreign_key.child_digests(db, MAIN, &keys).map_err(|error| foreign_key.error(error))?;
                 references.suspects.push(ChangedParents { foreign_key, keys, children });
             }
         }
@@ -304,7 +304,7 @@ impl References {
     ) -> Result<(), RevertError> {
         let orphans = &mut self.orphans;
         keys.iter().try_for_each(|key| {
-            let found = key.orphans(db, schema, |orphan| {
+            let found = key.for_each_orphan(db, schema, |orphan| {
                 orphans.extend((orphans.len() < MAX_TRACKED).then_some(orphan))
             });
             found.map_err(|error| key.error(error))
@@ -339,7 +339,7 @@ impl References {
                 _ if mismatched.is_empty() => {}
                 None => missing.push(foreign_key.parent.clone()),
                 Some(Vacated::Unknown(why)) => {
-                    return Err(foreign_key.unknown_key_error(suspects.example(db, &mismatched)?, why));
+                    return Err(foreign_key.unknown_key_error(suspects.example_key(db, &mismatched)?, why));
                 }
                 Some(Vacated::Known(vacated)) => {
                     let (child, parent) = (foreign_key.child.clone(), foreign_key.parent.table.clone());
@@ -348,14 +348,14 @@ impl References {
                         return Err(RevertError::ReusedKey {
                             child,
                             parent,
-                            key: suspects.example(db, &mismatched)?,
+                            key: suspects.example_key(db, &mismatched)?,
                         });
                     }
                     // A deletion and an insertion in one commit can't be distinguished from an update.
                     notes.push(format!(
                         "Rows of {child} refer to rows of {parent} whose values have changed in between, such as {}. Check \
                          that no other row has taken its key.",
-                        suspects.example(db, &mismatched)?
+                        suspects.example_key(db, &mismatched)?
                     ));
                 }
             }
@@ -366,7 +366,8 @@ impl References {
     fn check_orphans(&self, db: &Connection, keys: &[ForeignKey]) -> Result<(), RevertError> {
         for key in keys {
             let mut count = 0;
-            let found = key.orphans(db, MAIN, |orphan| count += u64::from(!self.orphans.contains(&orphan)));
+            let found =
+                key.for_each_orphan(db, MAIN, |orphan| count += u64::from(!self.orphans.contains(&orphan)));
             found.map_err(|error| key.error(error))?;
             if count > 0 {
                 return Err(RevertError::Orphans {

@@ -37,7 +37,7 @@ pub(crate) fn revert_tables(
     }
     let remaining = catalog::objects(db, MAIN)?;
     for SchemaObject { kind, name, .. } in
-        objects.iter().filter(|old| !remaining.iter().any(|new| new.is(old)))
+        objects.iter().filter(|old| !remaining.iter().any(|new| new.is_same_object(old)))
     {
         notes.push(format!("The {kind} {name} is dropped, as it was created later."));
     }

@@ -196,7 +196,7 @@ fn dropped_indexes_views_and_triggers_are_restored() {
         "The index one is restored.",
         "The view v is restored.",
         "The trigger put is restored.",
-        "The index other was created in that time, and stays.",
+        "The index other was created by the undone commits, and is kept.",
     ];
     assert_eq!(history.undo(dropped, &[]).unwrap().notes, notes);
     assert!(history.db.execute("INSERT INTO v VALUES (1)", []).unwrap_err().to_string().contains("UNIQUE"));

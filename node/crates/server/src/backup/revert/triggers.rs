@@ -82,7 +82,7 @@ impl Usage {
 
 /// The views and triggers that don't compile, with SQLite's error. An object doesn't count as broken if it only lacks a
 /// function, collation or module that the app registers.
-pub(super) fn broken(db: &mut Connection) -> Result<BTreeMap<String, String>> {
+pub(super) fn broken_objects(db: &mut Connection) -> Result<BTreeMap<String, String>> {
     const MISSING_APP_EXTENSION_ERRORS: [&str; 5] =
         ["function", "no such collation", "no such module", "tokenizer", "no query solution"];
     let mut broken = BTreeMap::new();

@@ -342,8 +342,8 @@ impl Undo<'_> {
         let mut current = catalog::objects(db, MAIN)?;
         for old in self.earlier.iter().filter(is_selected).filter(|object| object.kind != "table") {
             let SchemaObject { kind, name, .. } = old;
-            let [until, now] =
-                [&self.until, &current].map(|objects| objects.iter().find(|object| object.is(old)));
+            let [until, now] = [&self.until, &current]
+                .map(|objects| objects.iter().find(|object| object.is_same_object(old)));
             if until == Some(old) || now == Some(old) {
                 continue;
             }
@@ -372,13 +372,19 @@ impl Undo<'_> {
             }
         }
         let virtual_tables = VirtualTable::list(db, UNTIL)?;
-        for new in
-            self.until.iter().filter(is_selected).filter(|new| !self.earlier.iter().any(|old| old.is(new)))
+        for new in self
+            .until
+            .iter()
+            .filter(is_selected)
+            .filter(|new| !self.earlier.iter().any(|old| old.is_same_object(new)))
         {
-            if current.iter().any(|now| now.is(new))
+            if current.iter().any(|now| now.is_same_object(new))
                 && !virtual_tables.iter().any(|table| table.owns(&new.name))
             {
-                notes.push(format!("The {} {} was created in that time, and stays.", new.kind, new.name));
+                notes.push(format!(
+                    "The {} {} was created by the undone commits, and is kept.",
+                    new.kind, new.name
+                ));
             }
         }
         Ok(notes)
