@@ -1,4 +1,4 @@
-//! Flags of the demo, the benchmarks, and their app.
+//! Flags of the demo, the benchmarks, and the app that they run.
 
 use clap::{Args, Subcommand};
 use std::path::PathBuf;

@@ -38,7 +38,7 @@ pub struct StockApp {
 }
 
 impl StockApp {
-    /// Starts the first app on this machine that can load the extension.
+    /// Starts the first of `sqlite3`, `python3` and `quire host` that can load the extension on this machine.
     pub fn start(extension: &Path, database: &Path) -> anyhow::Result<StockApp> {
         let connection = format!("file:{}?vfs=quire", database.display());
         let load = format!(".load {}", extension.display());

@@ -48,7 +48,7 @@ pub(super) struct ArchiveSource {
 
 pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode> {
     let url = &archive_url(url);
-    // An interrupted restore to a file can resume, so its partial file is kept. A restore into a cluster can't.
+    // A restore to a file can resume after an interruption, so its partial file is kept. `--into` can't resume.
     let cleanup = if args.into { CleanupGuard::watch()? } else { CleanupGuard::default() };
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let archive = Archive::open(url, false)?;
@@ -223,7 +223,7 @@ impl ArchiveSource {
             return Ok(name.to_owned());
         }
         if all.len() > 1 {
-            // The restore itself reports errors of the archive.
+            // Ignore archive errors here: the restore reports them.
             let existed = |name: &String| {
                 self.runtime.block_on(existed(&self.archive.of(name), self.point)).unwrap_or(true)
             };

@@ -63,8 +63,8 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Chooses the database. Warns if the default is an empty `main`: in earlier versions, a read could create it, and it
-/// is rarely the database that the user means.
+/// Chooses the database. Warns if the default is an empty `main`, which a mere read could create in earlier versions,
+/// and which is rarely the database that the user means.
 fn choose(client: &Client, given: Option<&str>) -> anyhow::Result<String> {
     let name = database::choose(client, given)?;
     if given.is_none() {

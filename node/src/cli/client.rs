@@ -17,7 +17,7 @@ use ureq::{Agent, RequestBuilder, SendBody};
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout of a connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout of a membership change: longer than the node's own timeout.
+/// Timeout of a request that changes the cluster, such as its membership: longer than the node's own timeout.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Timeout of each read or write while a database is sent.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);

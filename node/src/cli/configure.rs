@@ -31,7 +31,7 @@ fn user_data_dir() -> anyhow::Result<PathBuf> {
         .join("quire"))
 }
 
-/// Default data directory for apps: the service's if there is one and the user has no node, else the user's own.
+/// Default data directory for apps: the system service's if it exists and the user has no node, else the user's.
 pub(super) fn default_app_data_dir() -> anyhow::Result<PathBuf> {
     user_or_service_dir(user_data_dir(), Path::new(SERVICE_DIR))
 }
@@ -48,8 +48,8 @@ pub(super) fn configure(args: NodeArgs) -> anyhow::Result<Config> {
     configure_in(args, user_data_dir)
 }
 
-/// The settings of the node that serves an app. Flags for a cluster or an address select the user's own node
-/// rather than the system service.
+/// The settings of the node that serves an app. With `--join`, `--join-file` or `--raft-addr`, the default is the
+/// user's own node rather than the system service.
 pub(super) fn configure_for_app(args: NodeArgs) -> anyhow::Result<Config> {
     let is_own = !args.join.is_empty() || args.join_file.is_some() || args.raft_addr.is_some();
     configure_in(args, if is_own { user_data_dir } else { default_app_data_dir })
@@ -103,7 +103,7 @@ fn new_id(is_first: bool) -> u64 {
     if is_first { 1 } else { 100_000 + RandomState::new().hash_one(std::process::id()) % 900_000 }
 }
 
-/// This machine's address on the route to a cluster on other machines. No packet is sent.
+/// The local address that this machine would use to reach a remote cluster. No packet is sent.
 fn outbound_address(cluster: &[String]) -> Option<SocketAddr> {
     cluster.iter().find_map(|address| {
         let to = address.to_socket_addrs().ok()?.next()?;
@@ -125,7 +125,7 @@ fn saved_address(directory: &Path, node_id: Option<u64>) -> Option<SocketAddr> {
     (node_id != Some(1) || UdpSocket::bind((address.ip(), 0)).is_ok()).then_some(address)
 }
 
-/// Stores the address that other machines reach, so that the next start needs no flag.
+/// Saves the node's Raft address, so that the next start needs no flag.
 pub(super) fn save_address(config: &Config) -> anyhow::Result<()> {
     let (path, address) = (config.data_dir.join(RAFT_ADDR_FILE), config.raft_addr);
     let text = format!("{address}\n");

@@ -38,7 +38,7 @@ pub(super) fn choose_to_load(
     Ok(name)
 }
 
-/// Like `choose`, for a command that takes several addresses. The first node that responds decides.
+/// Like `choose`, for a command that takes several addresses. It uses the first node that responds.
 pub(super) fn choose_on_any_node(args: &ClientArgs, given: Option<&str>) -> anyhow::Result<String> {
     let mut chosen = Err(anyhow!("no address is given"));
     for address in args.http_addr.split(',') {

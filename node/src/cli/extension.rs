@@ -86,8 +86,7 @@ pub(super) fn make_readable(directory: &Path) -> std::io::Result<()> {
     if is_new { std::fs::set_permissions(directory, Permissions::from_mode(0o755)) } else { Ok(()) }
 }
 
-/// Replaces a file's content, unless the file has that content already. The replacement is atomic, and an app that has
-/// loaded the old file keeps it.
+/// Atomically replaces a file, unless it already has this content. An app that has loaded the old file keeps using it.
 pub(super) fn put(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     if std::fs::read(path).is_ok_and(|existing| existing == content) {
         return Ok(());

@@ -48,7 +48,7 @@ struct History<'a> {
 /// A page of commits, oldest first.
 struct HistoryPage {
     commits: Vec<Value>,
-    /// The index at which the previous page ends; `None` at the beginning of the archive.
+    /// The log index at which the next older page ends; `None` at the beginning of the archive.
     older: Option<u64>,
 }
 

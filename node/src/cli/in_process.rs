@@ -25,7 +25,7 @@ pub fn run(flags: &[String], shutdown: impl Future) -> anyhow::Result<()> {
         start::stop(&node).await;
         Ok(())
     });
-    // Writers on other threads may still wait on its timers, which would panic if it shut down.
+    // Leak the runtime: writers on other threads may still wait on its timers, which panic after a shutdown.
     std::mem::forget(runtime);
     result
 }

@@ -82,7 +82,7 @@ impl ArchiveSource {
                 spawn_blocking(move || reader.image(PageNo(1))).await.map_err(std::io::Error::other);
             Ok::<_, anyhow::Error>((view, first_page??))
         };
-        // The restore itself reports errors of the archive.
+        // Ignore archive errors here: the restore reports them.
         let Ok((view, first_page)) = self.runtime.block_on(find) else { return Ok(false) };
         let Some(checksum) = view.checksum else { return Ok(false) };
         let mut first_page = first_page.to_vec();
@@ -102,8 +102,8 @@ impl ArchiveSource {
     }
 }
 
-/// A value that a backup shares with its original: the checksum of all pages but the first, and the first page
-/// without its volatile fields.
+/// A fingerprint that is equal for a database and its backup: the checksum of all pages but the first, and the first
+/// page without its volatile fields.
 fn fingerprint(checksum: u64, mut first_page: Vec<u8>) -> (u64, Vec<u8>) {
     let other_pages = checksum ^ page_hash(PageNo(1), &first_page);
     VOLATILE_FIELDS.into_iter().for_each(|range| first_page[range].fill(0));

@@ -17,7 +17,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// The longest [`scaled_timeout`].
+/// The upper bound of [`scaled_timeout`].
 pub const MAX_SCALED_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A timeout for a wait that begins now. It grows with the load of the machine.

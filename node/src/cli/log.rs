@@ -2,7 +2,7 @@
 //!
 //! A dedicated thread writes them, as standard error may block forever: a pipe without a reader, or a file on a stalled
 //! disk. A caller waits briefly for its line to be written, so that a crash doesn't lose the line. While the thread is
-//! behind, callers don't wait, and lines beyond a bound are dropped and counted.
+//! behind, callers don't wait, and lines that overflow the queue are dropped and counted.
 
 use anyhow::anyhow;
 use quire_node_util::lock::lock;
@@ -56,7 +56,7 @@ struct Queued {
     accepted: u64,
     written: u64,
     dropped: u64,
-    /// A caller has timed out, and the queue has not been empty since.
+    /// Whether a caller has timed out since the queue was last empty.
     is_behind: bool,
 }
 

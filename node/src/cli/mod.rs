@@ -51,8 +51,8 @@ fn directory_from_env(variable: &str) -> Option<PathBuf> {
     std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute())
 }
 
-/// Prints a line for a command that has child processes. If the reader of its output is gone, such as `head`, the macro
-/// returns the error, so that the command stops its children before it exits.
+/// Like `println!`, for a command that has child processes. If standard output is closed, as by `head`, the macro
+/// returns the error from the calling function, so that the command stops its children before it exits.
 macro_rules! print_line {
     ($($text:tt)*) => {
         std::io::Write::write_fmt(&mut std::io::stdout(), format_args!("{}\n", format_args!($($text)*)))?

@@ -93,7 +93,8 @@ fn abort_on_panic() {
 }
 
 /// Makes glibc return the memory of large transactions and values to the system. By default, glibc retains freed blocks
-/// of up to 32 MiB once a block of that size was freed, so a node that had applied 100 MB kept as much permanently.
+/// of up to 32 MiB once a block of that size was freed, so a node that had once applied 100 MB would keep that much
+/// memory forever.
 #[cfg(target_env = "gnu")]
 fn return_large_blocks() {
     const MMAP_THRESHOLD: i32 = 1 << 20;

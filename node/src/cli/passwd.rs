@@ -5,7 +5,7 @@ use quire_node_server::api::auth;
 use std::io::{BufRead, IsTerminal, stdin};
 use std::process::ExitCode;
 
-/// Reads a line, without echo at a terminal, and prints its hash.
+/// Reads a password, and prints its hash.
 pub fn run() -> anyhow::Result<ExitCode> {
     let password = ask("Password: ")?;
     println!("{}", auth::hash(&password).map_err(anyhow::Error::msg)?);

@@ -1,4 +1,4 @@
-//! Progress bars on standard error; hidden unless that is a terminal.
+//! Progress bars on standard error; they are hidden unless standard error is a terminal.
 
 use indicatif::{ProgressBar, ProgressStyle};
 use std::time::Duration;

@@ -76,7 +76,7 @@ fn reads_archive(args: &RestoreArgs) -> anyhow::Result<bool> {
     else {
         return Ok(true);
     };
-    // Either interpretation would overwrite something, and earlier versions chose the opposite direction.
+    // Don't guess: reading the file and writing it would each overwrite data, and earlier versions chose differently.
     ensure!(
         !args.force && input != Path::new("-"),
         "QUIRE_ARCHIVE is set, so {0} could be the input or the output; nothing was changed. To write it from the archive, \

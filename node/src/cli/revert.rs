@@ -129,8 +129,8 @@ fn write(client: Client, name: &str, route: &str, at: &str, parameters: &str) ->
     done
 }
 
-/// The leader if it is reachable and has the archive, else `node`. The leader can omit from the log the pages
-/// that the other nodes have already.
+/// The leader if it is reachable and has the archive, else `node`. The leader is preferred because it can leave pages
+/// that the other nodes already have out of the log.
 fn leader(node: Client) -> Client {
     let address = node.get("/leader").ok().and_then(|leader| Some(leader["api_addr"].as_str()?.to_owned()));
     let leader = address.map(|address| node.at(&address));

@@ -160,8 +160,8 @@ fn peer_faults(nodes: &Value, own_id: &str) -> Vec<String> {
         .collect()
 }
 
-/// The database files that nodes have set aside. They don't change the exit status: the cluster serves, and
-/// such a file remains after it was adopted.
+/// The database files that nodes have set aside. They don't affect the exit status: the cluster is available, and such
+/// a file remains even after the user has restored it.
 fn kept_files(store: &Value, nodes: &Value) -> Vec<String> {
     let own_id = text(&store["node_id"]);
     let others =
@@ -201,7 +201,7 @@ fn archive_state(archive: &Value) -> Option<String> {
     let is_failing = archive["error"].is_string();
     let state = match delay {
         0..MAX_ARCHIVE_LAG_MS if is_failing => "not up to date".into(),
-        // Earlier versions lack the key.
+        // Match only an explicit null: earlier versions omit `complete_until`.
         0..MAX_ARCHIVE_LAG_MS if archive.get("complete_until") == Some(&Value::Null) => {
             "not verified yet".into()
         }

@@ -61,8 +61,8 @@ pub fn verify(address: &str, files: bool, scrub: bool, timeout: Duration) -> any
     verify_with(&Client::new(address), files, scrub, timeout)
 }
 
-/// Repeats the verification while a replica is being compared with the log, as after a crash: such a replica has no
-/// result yet.
+/// Repeats the verification while a node is still checking a replica against the log, as it does after a crash: that
+/// replica has no result yet.
 fn verify_with(client: &Client, files: bool, scrub: bool, timeout: Duration) -> anyhow::Result<Report> {
     let deadline = Instant::now() + timeout;
     loop {

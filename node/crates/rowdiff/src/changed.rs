@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 /// Selects the tables whose rows are compared.
 pub(crate) type SelectTables<'a> = &'a mut dyn FnMut(&[Object]) -> Result<Vec<Arc<Table>>, RowsError>;
-/// Receives changed rows, or the SQL of changed tables.
+/// Receives each changed row, or `None` if the table's SQL has changed.
 pub(crate) type ChangeVisitor<'a> = &'a mut dyn FnMut(&Pair, Option<&Change>) -> io::Result<()>;
 
 /// Tracks a database's schema and page tree from one transaction to the next.
@@ -26,7 +26,7 @@ impl ChangeTracker {
         ChangeTracker { parents: Some(Parents::default()), ..ChangeTracker::default() }
     }
 
-    /// Whether there is a state to compare with.
+    /// Whether the tracker has read a first state.
     pub fn is_known(&self) -> bool {
         self.parents.is_some()
     }

@@ -1,6 +1,6 @@
 //! Pairs the changed rows of a table by their primary keys, in bounded memory. Each key gets one change.
 //!
-//! A small difference is buffered in memory and delivered in key order. A large difference is read several times. The
+//! A small diff is buffered in memory and delivered in key order. A large diff takes several passes. The
 //! first pass delivers the rows that were updated in place. The remaining rows may have moved, and are matched by a
 //! hash join that holds only keys and addresses, in as many partitions as the memory limit requires.
 
@@ -109,7 +109,8 @@ impl KeyJoin<'_> {
         Ok(ScanControl::Continue)
     }
 
-    /// Reads the difference once. A change has both sides only if the row was updated in place.
+    /// Makes one pass over the differing records. A change has both `before` and `after` only if the row was updated in
+    /// place.
     fn scan(
         &self,
         parents: &mut Parents,

@@ -2,7 +2,7 @@
 //!
 //! A page doesn't record which table it belongs to, and changing some rows moves other rows between pages. So:
 //!
-//! 1. [`Parents`] leads from each changed page up to the root of its table. Unchanged tables are skipped.
+//! 1. [`Parents`] traces each changed page up to the root of its table. Unchanged tables are skipped.
 //! 2. `tree` reads both b-trees of a changed table side by side, and skips what they have in common.
 //! 3. Rows that differ are paired by their primary keys. So `INSERT OR REPLACE` counts as an update, although
 //!    the row gets a new rowid, and `VACUUM` changes nothing.
@@ -81,7 +81,7 @@ pub enum ScanControl {
     Stop,
 }
 
-/// A state with its tables.
+/// One state of a database, with the tables to compare.
 #[derive(Clone, Copy)]
 pub struct TablesAt<'s> {
     /// The state's pages.

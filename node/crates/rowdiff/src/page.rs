@@ -139,7 +139,7 @@ pub enum Value {
     Integer(i64),
     /// A floating-point number, as the bits of an `f64`.
     Real(u64),
-    /// A text in UTF-8, which may contain invalid bytes that an app has stored.
+    /// A UTF-8 string, which may contain invalid bytes that an app has stored.
     Text(Vec<u8>),
     /// A blob.
     Blob(Vec<u8>),
@@ -160,7 +160,7 @@ impl Value {
             }
     }
 
-    /// Compares values as SQLite does; `text` compares texts.
+    /// Compares values as SQLite does, with `text` as the collation for strings.
     pub(super) fn order(&self, other: &Value, text: impl Fn(&[u8], &[u8]) -> Ordering) -> Ordering {
         let rank = |value: &Value| match value {
             Value::Null => 0,
@@ -184,7 +184,7 @@ impl Value {
     }
 }
 
-/// How a database stores texts.
+/// A database's text encoding.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Encoding {
     Utf8,

@@ -1,10 +1,10 @@
 //! Finds the ancestors of changed pages.
 //!
 //! [`Parents`] maps each page of a table to its parent: the b-tree page that points to it, or the previous page in an
-//! overflow chain. The map is built from the interior pages alone, about one page in a hundred, so at first it lacks
+//! overflow chain. The map is built from the interior pages alone, about one page in a hundred, so it initially omits
 //! the overflow pages. SQLite writes an overflow page without also writing its row's b-tree page only when it
-//! overwrites a value with one of the same length. So if a changed page may be an overflow page, its owner is searched
-//! for: among the free pages, then in the rows on changed pages, and only then, once, in all tables.
+//! overwrites a value with one of the same length. If a changed page may be an overflow page, it is therefore looked up
+//! on the freelist, then in the rows on changed pages, and as a last resort in a one-time scan of all tables.
 //!
 //! The map may also contain pages that no table uses any more. They only make [`DirtyPages`] larger than necessary.
 
@@ -15,7 +15,7 @@ use super::{RowsError, Table};
 use std::cell::LazyCell;
 use std::collections::HashSet;
 
-/// In databases with more pages, an overflow page may look like a page of a b-tree.
+/// In a database with at least this many pages, an overflow page may look like a b-tree page.
 const AMBIGUOUS_PAGE_COUNT: u32 = 1 << 25;
 
 /// The changed pages and their ancestors.
@@ -40,7 +40,7 @@ impl DirtyPages {
 /// The parent of each page; 0 if the page has none, or its parent is unknown.
 #[derive(Debug, Default)]
 pub struct Parents {
-    above: Vec<u32>,
+    parent_by_page: Vec<u32>,
     /// Whether the overflow pages of all rows are known.
     is_complete: bool,
 }
@@ -76,7 +76,7 @@ impl Parents {
                         Item::Row(cell) => {
                             self.link(cell.overflow, number, side)?;
                             if self.is_complete {
-                                self.follow(side, &cell)?;
+                                self.link_overflow_chain(side, &cell)?;
                             }
                         }
                     }
@@ -94,24 +94,24 @@ impl Parents {
         if page > side.count() {
             return Err(RowsError::Corrupt(parent));
         }
-        if self.above.len() <= page as usize {
-            self.above.resize(side.count() as usize + 1, 0);
+        if self.parent_by_page.len() <= page as usize {
+            self.parent_by_page.resize(side.count() as usize + 1, 0);
         }
-        self.above[page as usize] = parent;
+        self.parent_by_page[page as usize] = parent;
         Ok(())
     }
 
     fn parent_of(&self, page: u32) -> u32 {
-        self.above.get(page as usize).copied().unwrap_or(0)
+        self.parent_by_page.get(page as usize).copied().unwrap_or(0)
     }
 
     /// Records that a table's root page has no parent.
     pub(super) fn set_root(&mut self, page: u32) {
-        self.above.get_mut(page as usize).into_iter().for_each(|above| *above = 0);
+        self.parent_by_page.get_mut(page as usize).into_iter().for_each(|parent| *parent = 0);
     }
 
-    /// Records the pages that a page of a table points to.
-    pub(super) fn enter(&mut self, side: &Side<'_>, number: u32) -> Result<(), RowsError> {
+    /// Records b-tree page `number` as the parent of its children and of its rows' first overflow pages.
+    pub(super) fn link_children(&mut self, side: &Side<'_>, number: u32) -> Result<(), RowsError> {
         let page = side.page(number)?;
         for n in 0..page.items() {
             match page.item(n).ok_or(RowsError::Corrupt(number))? {
@@ -122,8 +122,8 @@ impl Parents {
         Ok(())
     }
 
-    /// Records the overflow pages of a row, except for the first.
-    pub(super) fn follow(&mut self, side: &Side<'_>, cell: &PageCell) -> Result<(), RowsError> {
+    /// Records the links of a row's overflow chain. The first overflow page is linked with its b-tree page.
+    pub(super) fn link_overflow_chain(&mut self, side: &Side<'_>, cell: &PageCell) -> Result<(), RowsError> {
         let mut last = 0;
         for part in side.overflow(cell) {
             let (page, _) = part?;
@@ -185,7 +185,7 @@ impl Parents {
             return Ok(true);
         }
         let mut changed: HashSet<u32> = changed.iter().copied().collect();
-        old.free(|page| {
+        old.for_each_free_page(|page| {
             unlocated.remove(&page);
             // A page that was free holds no old rows, so don't search it.
             changed.remove(&page);
@@ -202,7 +202,7 @@ impl Parents {
                 let Item::Row(cell) = page.item(n).ok_or(RowsError::Corrupt(number))? else { continue };
                 if cell.overflow != 0 {
                     self.link(cell.overflow, number, old)?;
-                    self.follow(old, &cell)?;
+                    self.link_overflow_chain(old, &cell)?;
                     for part in old.overflow(&cell) {
                         unlocated.remove(&part?.0);
                     }
@@ -214,7 +214,7 @@ impl Parents {
 }
 
 /// Whether a page may be an overflow page, which begins with the next page's number. The first bytes of a b-tree page
-/// read as a number beyond the database's end, unless the database has more than 2^24 pages.
+/// read as a number beyond the database's end, unless the database has [`AMBIGUOUS_PAGE_COUNT`] pages or more.
 fn may_be_overflow(side: &Side<'_>, page: u32) -> Result<bool, RowsError> {
     Ok(page <= side.count() && u32_at(&side.bytes(page)?, 0).is_some_and(|next| next <= side.count()))
 }

@@ -51,8 +51,8 @@ pub fn tables(objects: &[Object]) -> Result<Vec<Arc<Table>>, RowsError> {
     found.iter().map(parse).collect()
 }
 
-/// Creates a database with these tables, some of them without rowids. Each gets one row with a single value, so
-/// that the other columns show their defaults.
+/// Creates a database with these tables, some of them without rowids. Each table gets one row that stores only its
+/// first column, so that the other columns show their defaults.
 fn load<'a>(
     encoding: &str,
     tables: impl Iterator<Item = (&'a str, String, bool)> + Clone,
@@ -81,7 +81,8 @@ fn default_value(encoding: &str, declared: &str, default: &str) -> Result<Value>
         load(encoding, [("t", sql, false)].into_iter())?
             .query_row("SELECT c FROM t", [], |row| Ok(value(row.get_ref(0)?)))
     };
-    // SQLite reports an expression without its parentheses. Inside them, a bare word would be a column.
+    // SQLite reports an expression without its parentheses. Try it with them first, then without: in parentheses, a
+    // bare word would be parsed as a column name.
     read(format!("({default}\n)")).or_else(|_| read(default.to_owned()))
 }
 
@@ -101,7 +102,7 @@ fn table(db: &Connection, object: &Object) -> Result<Table> {
     let indexes = pragma(db, "index_list", name, |row| Ok((row.get("name")?, row.get("origin")?)))?;
     let index =
         indexes.into_iter().find(|(_, origin): &(String, String)| origin == "pk").map(|(name, _)| name);
-    // Without rowids, the records are those of that index: the key's columns, then the remaining columns.
+    // A WITHOUT ROWID table is stored as that index: the key's columns, then the remaining columns.
     let layout = index.as_ref().filter(|_| object.is_index).map(|index| {
         pragma(db, "index_xinfo", index, |row| {
             let sorted = SortOrder { collation: row.get("coll")?, is_descending: row.get("desc")? };

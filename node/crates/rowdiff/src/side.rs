@@ -84,8 +84,8 @@ impl<'s> Side<'s> {
         Ok(Page::new(page, self.bytes(page)?, self.usable))
     }
 
-    /// Whether another state certainly has the same schema. SQLite counts schema changes, but a replacement file may
-    /// have the same count.
+    /// Whether another state certainly has the same schema. The schema cookie alone isn't enough, as a replacement file
+    /// may have the same cookie.
     pub(crate) fn has_schema_of(&self, other: &Side<'_>) -> Result<bool, RowsError> {
         if self.count().min(other.count()) == 0 {
             return Ok(self.count() == other.count());
@@ -99,7 +99,7 @@ impl<'s> Side<'s> {
     }
 
     /// Calls `take` with the number of each free page.
-    pub(super) fn free(&self, mut take: impl FnMut(u32)) -> Result<(), RowsError> {
+    pub(super) fn for_each_free_page(&self, mut take: impl FnMut(u32)) -> Result<(), RowsError> {
         let first = |bytes: Bytes| u32_at(&bytes, 32).ok_or(RowsError::Corrupt(1));
         let mut trunk = if self.count() == 0 { 0 } else { self.bytes(1).and_then(first)? };
         while trunk != 0 {

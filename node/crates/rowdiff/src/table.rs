@@ -84,8 +84,8 @@ impl Key {
     }
 }
 
-/// Compares texts by one of SQLite's collations. An app's own collation is treated as BINARY, so more of the table may
-/// be read than necessary.
+/// Compares strings by one of SQLite's built-in collations. An app's own collation is treated as BINARY, so more of the
+/// table may be read than necessary.
 fn collate(collation: &str, a: &[u8], b: &[u8]) -> Ordering {
     let lower = |text: &[u8]| text.to_ascii_lowercase();
     let trimmed = |text: &[u8]| text.iter().rposition(|byte| *byte != b' ').map_or(0, |last| last + 1);

@@ -122,8 +122,8 @@ impl<'s> Cursor<'s> {
     }
 }
 
-/// Skips the next page of both trees, and the unchanged pages that follow it: an interior page has hundreds of
-/// children.
+/// Skips the next page of both trees, and its unchanged siblings after it. This is a fast path, as an interior page has
+/// hundreds of children.
 fn skip_same(before: &mut Cursor<'_>, after: &mut Cursor<'_>, dirty: &DirtyPages) {
     before.skip();
     after.skip();
@@ -136,8 +136,8 @@ fn skip_same(before: &mut Cursor<'_>, after: &mut Cursor<'_>, dirty: &DirtyPages
 }
 
 /// Calls `take` with each row that was changed, added or deleted, in the order of the keys, until `take` stops the
-/// scan. `take` also gets the address of the old row, if there is one. Updates `parents` to the new state. Without
-/// `dirty`, equal bytes may mean different values, so all rows are delivered.
+/// scan. `take` also gets the address of the old row, if there is one. Updates `parents` to the new state. `dirty` is
+/// `None` if equal bytes may decode to different values; all rows are then delivered.
 pub(super) fn compare(
     (old, old_table): (&Side<'_>, Option<&Table>),
     (new, new_table): (&Side<'_>, &Table),
@@ -150,7 +150,7 @@ pub(super) fn compare(
     let old_table = old_table.unwrap_or(new_table);
     let all = DirtyPages::all();
     let (skips_equal, dirty) = (dirty.is_some(), dirty.unwrap_or(&all));
-    parents.enter(new, new_table.root)?;
+    parents.link_children(new, new_table.root)?;
     loop {
         let change = match (before.peek()?, after.peek()?) {
             (Some(Item::Page(a)), Some(Item::Page(b))) if a == b && !dirty.has(a) => {
@@ -164,7 +164,7 @@ pub(super) fn compare(
             }
             (_, Some(Item::Page(page))) => {
                 after.enter(page)?;
-                parents.enter(new, page)?;
+                parents.link_children(new, page)?;
                 continue;
             }
             (Some(Item::Page(page)), _) => {
@@ -195,7 +195,7 @@ pub(super) fn compare(
         }
         if let Some(cell) = change.1 {
             found.after = Some(after.take(new_table, &cell)?);
-            parents.follow(new, &cell)?;
+            parents.link_overflow_chain(new, &cell)?;
         }
         if take(found, address)? == ScanControl::Stop {
             return Ok(ScanControl::Stop);

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 const EVENT: &str = "raw_syscalls:sys_enter";
 
-/// Runs `work`, and returns its result and the number of system calls meanwhile. This process is the app.
+/// Runs `work`, and returns its result and the number of system calls that the nodes and this process (the app) made.
 pub(super) fn during<T>(
     testbed: &Testbed,
     work: impl FnOnce() -> anyhow::Result<T>,

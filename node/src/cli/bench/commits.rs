@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use std::array::from_fn;
 use std::time::Duration;
 
-/// One round of each contender.
+/// The results of one turn: plain SQLite, the floor, Quire, and the `--beside` server.
 struct Row {
     plain: f64,
     floor: f64,
@@ -38,7 +38,7 @@ struct Cost {
     usage: ClusterUsage,
 }
 
-/// Counters in `/debug/vars`. Nodes have the last one only with `--calls`.
+/// Counters in `/debug/vars`. Nodes count `allocations` only with `--calls`.
 const COUNTERS: [&str; 4] = [
     "quire_raft_log_syncs_total",
     "quire_raft_sent_packets_total",

@@ -19,7 +19,7 @@ const LOG_BYTES: u64 = 32 << 20;
 /// Timeout for a member's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A running leader. Dropping this ends it and its followers.
+/// The app's connection to a simulated leader. Dropping it stops the leader and its followers.
 pub(super) struct Floor(UnixStream);
 
 struct Log {
@@ -54,7 +54,7 @@ fn socket() -> io::Result<(UdpSocket, SocketAddr)> {
     Ok((socket, address))
 }
 
-/// Syncs each entry, and acknowledges it with its number. An empty message ends it.
+/// Runs a follower: syncs each entry, and acknowledges it by number. An empty message stops the follower.
 fn follow(socket: &UdpSocket, mut log: Log) -> io::Result<()> {
     let mut entry = vec![0; ENTRY_BYTES];
     loop {
@@ -77,7 +77,7 @@ fn write(entries: &Receiver<u64>, mut log: Log, leader: SocketAddr) -> io::Resul
     Ok(())
 }
 
-/// Commits the app's requests, until it disconnects.
+/// Commits the app's requests until the app disconnects.
 fn lead(
     app: &mut UnixStream,
     socket: &UdpSocket,

@@ -27,7 +27,7 @@ const BODY: &str =
     "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef0123";
 /// Timeout for the server's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A response to a one-row insert is never longer.
+/// An upper bound on the size of the response to a one-row statement.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
 /// Measures inserts (`None`) or reads at a level, on the server at `--url` or a temporary cluster.
@@ -165,7 +165,7 @@ fn statements(plain: &Connection, reads: bool, length: Duration) -> anyhow::Resu
     })
 }
 
-/// The server, and the user of the requests.
+/// The server under test, and the credentials for its requests.
 struct Server {
     target: ServerAddress,
     /// The value of the `Authorization` header.

@@ -1,7 +1,7 @@
 //! `quire bench large`: how long transactions of many megabytes take, beside plain SQLite with `synchronous=FULL`.
 //!
-//! Both times end when the statement returns. Plain SQLite has checkpointed by then; nodes do that afterwards, and the next
-//! measurement waits until they are done.
+//! Both measurements end when the statement returns. Plain SQLite has checkpointed by then; nodes checkpoint
+//! afterwards, and the next measurement waits until they are done.
 
 use super::{CREATE, Testbed, median_of, plain, print_line_unless};
 use crate::args::BenchLargeArgs;

@@ -73,7 +73,7 @@ struct Testbed {
     extension: Option<PathBuf>,
     cluster: LocalCluster,
     leader: u64,
-    /// Runs until the nodes have stopped.
+    /// Dropped after `cluster`, so that the relay runs until the nodes have stopped.
     _relay: Option<DelayRelay>,
     /// Dropped last.
     dir: TempDir,
@@ -96,7 +96,7 @@ impl Testbed {
         let mut cluster = LocalCluster::new(&std::env::current_exe()?, dir.path(), nodes.into())?;
         for node in &mut cluster.nodes {
             node.env.extend(env.iter().map(|&(name, value)| (name.into(), value.into())));
-            // Otherwise a follower that is measured would become the leader.
+            // Otherwise leadership would move to the follower whose writes are being measured.
             node.flags.extend(["--leader", "manual"].map(String::from));
         }
         let relay = if round_trip.is_zero() {

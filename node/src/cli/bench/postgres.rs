@@ -11,7 +11,7 @@ const INSERT: &str = "INSERT INTO quire_bench(body) VALUES (repeat('0123456789',
 const READ: &str = "SELECT body FROM quire_bench WHERE id = 1;";
 const DROP: &str = "DROP TABLE quire_bench;";
 
-/// A server that the user has named. Dropping this drops its table.
+/// A PostgreSQL server given by the user. Dropping this value drops the benchmark's table.
 pub(super) struct Postgres {
     url: String,
     scripts: TempDir,
@@ -31,7 +31,7 @@ impl Postgres {
         Ok(server)
     }
 
-    /// Transactions per second of this many clients that insert or read for this long, at least a second.
+    /// Returns the transactions per second of `clients` clients that insert or read for `length` (at least 1 s).
     pub(super) fn measure(&self, reads: bool, clients: usize, length: Duration) -> anyhow::Result<f64> {
         let time = format!("--time={}", length.as_secs().max(1));
         let flags = [&time, &format!("--client={clients}"), "--protocol=prepared"];

@@ -24,7 +24,7 @@ impl CpuUsage {
         let ticks: f64 = numbers.skip(11).take(2).filter_map(|ticks| ticks.parse::<f64>().ok()).sum();
         let mut switches = 0.0;
         for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
-            // The process may have ended.
+            // The thread may have exited.
             let Ok(status) = std::fs::read_to_string(thread?.path().join("status")) else { continue };
             let counts = status.lines().filter_map(|line| line.split_once("ctxt_switches:"));
             switches += counts.filter_map(|(_, count)| count.trim().parse::<f64>().ok()).sum::<f64>();

@@ -8,7 +8,7 @@ use rusqlite::Connection;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Neither side checkpoints by itself.
+/// Keeps the nodes from checkpointing automatically. Plain SQLite's autocheckpoint is turned off, too.
 const NO_CHECKPOINT: [(&str, &str); 1] = [("QUIRE_CHECKPOINT_MIB", "16384")];
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -71,7 +71,7 @@ pub(super) fn point_reads(connection: &Connection, rows: u32, length: Duration) 
     reads(connection, BY_ID, rows, 0, length)
 }
 
-/// Reads rows from all over the table, the same ones each time.
+/// Reads rows spread over the whole table, in the same sequence on every call.
 fn reads(
     connection: &Connection,
     sql: &str,

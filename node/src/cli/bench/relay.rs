@@ -23,7 +23,7 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 const MAX_PACKET_BYTES: usize = 1 << 16;
 
-/// The relay's thread. Dropping this stops it.
+/// A handle to the relay's thread, which stops when the handle is dropped.
 pub(super) struct DelayRelay {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -99,7 +99,7 @@ fn bind(node: SocketAddr, reserved: &[SocketAddr]) -> anyhow::Result<UdpSocket> 
     }
 }
 
-/// Forwards each packet after `delay`, until `stop` is set. Packets from other senders than the nodes are dropped.
+/// Forwards each packet after `delay`, until `stop` is set. Packets that don't come from a node are dropped.
 fn forward(routes: &[Route], delay: Duration, stop: &AtomicBool) -> nix::Result<()> {
     let mut sockets: Vec<_> =
         routes.iter().map(|route| PollFd::new(route.advertised.as_fd(), PollFlags::POLLIN)).collect();

@@ -63,7 +63,7 @@ impl ServerAddress {
     }
 }
 
-/// Trusts the CA in a file, or any certificate.
+/// A TLS configuration that trusts the CA in `cacert`, or any certificate if `cacert` is `None`.
 fn config(cacert: Option<&Path>) -> anyhow::Result<ClientConfig> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder =

@@ -1,5 +1,5 @@
 //! `quire bench --trace`: when each step of a commit happens, on which node. The nodes log the steps (target `quire_commit`);
-//! their times and the app's are those of one machine's clock.
+//! the nodes and the app share one machine's clock, so their timestamps are comparable.
 
 use super::{LocalCluster, median_of};
 use anyhow::ensure;
@@ -14,7 +14,7 @@ const DAY_MICROS: u64 = 24 * 60 * 60 * 1_000_000;
 const LEADER: &str = "leader";
 const FOLLOWER: &str = "follower";
 
-/// The steps in causal order: who takes each, its text in the log, and the number of the step that it follows,
+/// The steps in causal order: the node that performs the step, its log message, and the number of the preceding step,
 /// counted from 1; 0 is the start of the app's commit.
 const STEPS: [(&str, &str, usize); 10] = [
     (LEADER, "turn granted", 0),
@@ -48,7 +48,7 @@ fn since_midnight(time: DateTime<Utc>) -> u64 {
     time.timestamp_micros() as u64 % DAY_MICROS
 }
 
-/// What a node has logged of its steps, with their times. A line begins with such a time: `2026-05-01T10:20:30.123456Z`.
+/// Parses the steps in a node's log. Each line begins with a timestamp such as `2026-05-01T10:20:30.123456Z`.
 fn events(log: &str) -> Vec<(u64, &str)> {
     let event = |line| {
         let (head, what) = str::split_once(line, " quire_commit: ")?;

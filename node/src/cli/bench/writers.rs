@@ -6,7 +6,7 @@
 //! - both, one commit each in turn: the lease changes hands before every commit;
 //! - one database, then several at the same time, each with a writer of its own on the leader.
 //!
-//! Compare figures of one run only. With `--workers`, [`super::workers`] runs instead.
+//! Figures are comparable only within one run. With `--workers`, [`super::workers`] runs instead.
 
 use super::{
     CREATE, Round, Testbed, WARM_UP, commit, commits, concurrent_commits, median_of, millis,
@@ -19,7 +19,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
-/// Medians of the times of commits, and commits per second.
+/// The median commit latencies and the throughput of one turn.
 #[derive(Serialize)]
 struct Figures {
     leader_p50_ms: f64,

@@ -43,8 +43,9 @@ pub(super) struct Live {
     pub(super) last: Option<u64>,
     /// The epoch of the history in which `last` was read, once it is known.
     pub(super) epoch: Option<String>,
-    /// A webhook's position. The first epoch that the reader sees is stored in it, and the reader stops if the epoch
-    /// changes: after a recovery, the stored position may be older than what the receiver has.
+    /// The webhook's position, if changes go to a webhook. The reader stores the first epoch that it sees there, and
+    /// stops if the epoch changes: after a recovery, the stored position may be older than what the receiver
+    /// has.
     pub(super) webhook: Option<Position>,
     /// Advice for the user if neither the nodes nor the archive have the changes after `last`.
     pub(super) advice: String,
@@ -54,7 +55,7 @@ pub(super) struct Live {
 enum StreamEnd {
     /// All transactions were read.
     Done,
-    /// The cluster had no epoch, and may have one by now.
+    /// The cluster had no epoch when the stream was opened; reconnect to see whether it has one now.
     Reopen,
     /// The node or the connection is gone.
     Lost(String),

@@ -142,7 +142,7 @@ impl FeedNodes {
         self.current = self.addresses.iter().position(|address| address == current).unwrap_or(0);
     }
 
-    /// Id of the node that gets the next request, if the user has the permission to read it.
+    /// The id of the node that gets the next request; empty if the user may not read it.
     pub(super) fn id(&self) -> String {
         let status = self.client.get("/status?key=store.node_id");
         status.ok().and_then(|id| Some(id.as_str()?.to_owned())).unwrap_or_default()

@@ -3,9 +3,10 @@
 //! the epoch that the position belongs to; it is a separate table, as earlier versions insert into `webhook` without
 //! naming columns.
 //!
-//! `webhook_name(database, name, target)` maps a webhook's names to its position. The names are its `--name`, each URL
-//! that it has had, and its URL without the query, which serves only to refuse an ambiguous start. A position keeps its
-//! first `target`, under which earlier versions find it, so a cluster can be upgraded node by node.
+//! `webhook_name(database, name, target)` maps a webhook's names to its position. A webhook's names are its `--name`,
+//! every URL that it has used, and its URL without the query; the last is only used to detect an ambiguous start. A
+//! position keeps its original `target`, which earlier versions use as the key, so a cluster can be upgraded node by
+//! node.
 //!
 //! A URL may contain a secret, and users with the permission to query can read the tables. So the tables store only a
 //! URL's origin and a hash of the rest. An update succeeds only if the stored position is still the one that this

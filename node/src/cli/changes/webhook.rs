@@ -32,7 +32,7 @@ const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// The largest body, unless a single event is larger. By default, Express accepts 100 KiB and nginx 1 MiB.
 const MAX_BODY: usize = 100_000;
-/// A response is read up to this size, so that the connection can be reused.
+/// Up to this much of a response body is drained, so that the connection can be reused.
 const MAX_RESPONSE_BYTES: u64 = 64 << 10;
 /// After this many entries, the command stores the position even if it had nothing to send.
 const IDLE_STORE_ENTRIES: u64 = 100;
@@ -54,7 +54,7 @@ pub(super) struct Webhook {
     url: Url,
     authorization: Option<String>,
     secret: Option<hmac::Key>,
-    /// The envelope up to its payload.
+    /// The JSON of the envelope that precedes the payload.
     envelope_prefix: Vec<u8>,
 }
 

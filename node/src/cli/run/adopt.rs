@@ -3,16 +3,16 @@
 //! | step of an import | `FILE` is then | the app's content is in |
 //! |---|---|---|
 //! | | an ordinary file | `FILE` |
-//! | 1 | the same | `FILE`, which has a second name: `FILE.quire-import` |
-//! | 2 | a link to `FILE.quire-import/NAME`, which no app can open, as that is not a directory | `FILE.quire-import` |
-//! | 3 | the same | that, and the replicated database |
-//! | 4 | a link to `DIR/db/NAME.db` | the same |
-//! | 5 | the same | the replicated database, and `FILE.before-quire` until `--undo` |
+//! | 1 | unchanged | `FILE`, which has a hard link: `FILE.quire-import` |
+//! | 2 | a link to `FILE.quire-import/NAME`, which no app can open (`ENOTDIR`) | `FILE.quire-import` |
+//! | 3 | unchanged | `FILE.quire-import`, and the replicated database |
+//! | 4 | a link to `DIR/db/NAME.db` | unchanged |
+//! | 5 | unchanged | the replicated database, and `FILE.before-quire` until `--undo` |
 //!
 //! Each step is one directory change or one transaction, so a kill between two steps loses nothing. If the next start
-//! finds the import before step 4, it rolls back and starts again; the database may then have the same content already.
-//! Step 2 precedes the copy: no app can open the old file any more, and the import detects apps that still have it
-//! open.
+//! finds an import that stopped before step 4, it rolls the import back and retries; the database may then already have
+//! the file's content. Step 2 precedes the copy so that no app can open the old file any more, and the import can
+//! detect apps that still have it open.
 //!
 //! SQLite names the WAL and the journal after a link's target. So an app that opens `FILE` uses the replicated
 //! database's WAL.
@@ -53,7 +53,7 @@ use std::time::{Duration, Instant};
 
 /// How long an import waits for the checkpoint that puts its content into the database file.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
-/// SQLite's code for a read whose level the node can't currently guarantee (`SQLITE_IOERR_SHMLOCK`).
+/// SQLite's error code if the node can't currently guarantee a read's consistency level (`SQLITE_IOERR_SHMLOCK`).
 const READ_UNCONFIRMED: i32 = 5130;
 /// How often a locked database, or a pending checkpoint, is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -64,7 +64,7 @@ pub(super) struct Databases {
     directory: PathBuf,
     /// The node's lock file.
     lock: PathBuf,
-    /// The number of the claim under which connections write.
+    /// The number of the app's `--single` claim, under which these connections write.
     claim: Option<u64>,
 }
 
@@ -222,7 +222,8 @@ impl Databases {
                 let Some(link) = link else { return self.check_same_node(&database) };
                 self.resume(&link, &database, stop)?;
                 self.warn_if_shared(&link, &database, name);
-                // Check the file first: a database that another app creates meanwhile is then known to the node.
+                // Stat the file before asking the node: if another app creates the database in between, the node knows
+                // of it.
                 let found = database.metadata();
                 let is_new = has_extension && !self.exists_in_cluster(&database)?;
                 match found {
@@ -514,7 +515,7 @@ fn await_checkpoint(database: &Path, page_size: PageSize) -> std::io::Result<()>
     Ok(())
 }
 
-/// Whether an import or `--undo` creates files of this name beside the app's database file.
+/// Whether this is one of the files that an import or `--undo` creates beside the app's database file.
 pub(super) fn is_own_file(file: &Path) -> bool {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     let name = ["-journal", "-wal", "-shm"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 /// After this uptime, the restart backoff is reset.
 const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(10);
 /// After handing its app over, `quire run` waits at least this long before it requests the claim again. Standbys
-/// request it twice a second.
+/// request the claim twice a second, so they get it first.
 pub(super) const HANDOVER_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) struct App<'a> {
@@ -45,9 +45,9 @@ pub(super) enum AppExit {
     Ended(u8),
     /// The claim is lost, for this reason.
     Moved(String),
-    /// The app failed, and needs a new claim to restart, which ensures that all its earlier transactions are decided.
+    /// The app failed. It needs a new claim to restart, as that ensures that all its earlier transactions are decided.
     Failed {
-        /// How long to leave the claim to other nodes.
+        /// How long to wait before restarting, so that another node can take the claim.
         backoff: Duration,
     },
 }

@@ -1,7 +1,7 @@
 //! The catalog of a directory: which database is at which path.
 //!
-//! It is itself a replicated database, `NAME.dir`, so it is archived and restored with the others, and its write
-//! lock orders the changes of all machines.
+//! It is itself a replicated database, `NAME.dir`, so it is archived and restored with the others, and its write lock
+//! serializes changes from all machines.
 //!
 //! ```sql
 //! PRAGMA user_version = 1;
@@ -9,7 +9,7 @@
 //! ```
 //!
 //! `path` is relative to the directory, in the file system's bytes. It is NULL once the app has deleted the
-//! database. That row stays, so that the name isn't reused, and machines that were offline remove their link.
+//! database. The row is kept so that the name isn't reused, and so that machines that were offline remove their link.
 
 use anyhow::{Context as _, ensure};
 use rusqlite::Connection;

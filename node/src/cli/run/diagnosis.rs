@@ -2,8 +2,8 @@
 //!
 //! Such a SQLite is refused by the node's locks, or by the guard of a database that doesn't exist yet
 //! ([`quire_node_engine::db::storage::creation::guard`]), and neither can report the refusal. So inotify reports when a
-//! database is opened, and the app's processes are inspected then. The extension leaves a mark in its process for each
-//! database that it opens.
+//! database is opened, and the app's processes are inspected then. For each database that it opens, the extension
+//! leaves a mark in the process's memory mappings.
 
 use super::procfs;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};

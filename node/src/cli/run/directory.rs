@@ -1,13 +1,13 @@
 //! `quire run --dir`: every SQLite database below a directory is a link to a replicated one, at the same relative
 //! path on all machines.
 //!
-//! The [`Catalog`] is authoritative, and the links follow it. The supervisor reports what the app does:
+//! The [`Catalog`] is authoritative, and the links follow it. The supervisor reports the app's file operations:
 //!
-//! | the app | the catalog | its machine |
+//! | what the app does | in the catalog | on the app's machine |
 //! |---|---|---|
-//! | opens a new database, or a file that it has copied there | gets the path once the database has the content | makes the link |
-//! | renames a database or a directory | gets the new paths | renames, within the catalog's transaction |
-//! | deletes one, replaces it, or moves it out | loses the path | the same |
+//! | opens a new or copied-in database | the path is added once the database has the content | a link is created |
+//! | renames a database or a directory | the paths are updated | runs within the catalog's transaction |
+//! | deletes, replaces or moves out a database | the path is removed | runs within the catalog's transaction |
 //!
 //! A deleted database isn't dropped. `mv` to another file system and `tar` copy only the link before they delete
 //! it, so a deletion doesn't prove that the content is unwanted.
@@ -33,11 +33,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use walkdir::{DirEntry, WalkDir};
 
-/// How often the catalog is checked for changes of other machines.
+/// How often the catalog is polled for changes made by other machines.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How many consecutive polls may fail without a warning, as the node may only be restarting.
 const MAX_SILENT_FAILURES: u32 = 50;
-/// The longest name of a directory, which leaves space for its databases' names.
+/// The maximum length of a directory's name, which is the prefix of its databases' names.
 const MAX_NAME_LEN: usize = 32;
 /// Characters reserved at the end of a database's name for a number that makes it unique.
 const NUMBER_LEN: usize = 8;
@@ -235,7 +235,7 @@ impl AppDirectory {
         self.links_at(&self.root).into_keys().map(|path| self.root.join(path)).try_for_each(undo)
     }
 
-    /// Follows the changes of other machines, for as long as the process runs.
+    /// Starts a thread that applies other machines' catalog changes to the links, until the process exits.
     pub(super) fn follow_catalog(self: Arc<Self>) {
         std::thread::spawn(move || {
             let mut failures = 0;

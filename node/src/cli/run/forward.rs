@@ -1,6 +1,6 @@
-//! An address on every node that reaches the app, wherever it runs. The active `quire run` connects clients to the app,
-//! and passes their addresses on. A standby forwards connections to the active `quire run` ([`hop`]), which never
-//! forwards them again, so no connection can loop while the app moves.
+//! `--listen`: a proxy on every node that forwards to the app, wherever the app runs. The active `quire run` connects
+//! clients to the app, and passes the clients' addresses to it. A standby forwards connections to the active `quire
+//! run` ([`hop`]), which never forwards them again, so no connection can loop while the app moves.
 
 mod hop;
 mod http;
@@ -146,8 +146,8 @@ impl Target {
         };
         tokio::select! {
             relayed = relay => relayed,
-            // A machine that loses power doesn't close its connections. So close this side when the app moves, and the client can
-            // reconnect.
+            // A machine that loses power doesn't close its connections. So close this side when the app moves, which
+            // lets the client reconnect.
             () = self.wait_moved(&location) => Ok(()),
         }
     }

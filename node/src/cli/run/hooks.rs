@@ -1,5 +1,5 @@
-//! Makes an app's runtime load the extension, each by its own documented mechanism. `node/hooks` has a file for
-//! each runtime, which this program embeds. Programs that no hook reaches, as they bundle their own SQLite, get a
+//! Makes an app's language runtime load the extension, through that runtime's documented mechanism. `node/hooks` has a
+//! file for each runtime, which this program embeds. Programs that bundle their own SQLite can't be hooked, and get a
 //! supervisor ([`quire_node_supervisor`]).
 
 use super::super::extension::{self, make_readable, put};
@@ -78,7 +78,7 @@ pub(super) fn install(directory: &Path) -> anyhow::Result<Vec<Variable>> {
         ("PHP_INI_SCAN_DIR", php_scan_dirs(&php)),
         ("R_PROFILE", profile.into()),
     ];
-    // The VM parses anything after a `=` as options.
+    // The JVM parses anything after a `=` in the agent's path as options.
     let agent = directory.join(extension::NAME).display().to_string();
     if !agent.contains(['=', '"']) {
         variables.push(("JAVA_TOOL_OPTIONS", append("JAVA_TOOL_OPTIONS", format!("\"-agentpath:{agent}\""))));
@@ -238,7 +238,7 @@ fn is_world_accessible(file: &Path) -> bool {
 fn unpack_shared(libc: Libc) -> Option<PathBuf> {
     let directory = Path::new(SHARED_CACHE_DIR);
     make_readable(directory).ok()?;
-    // No process could load the extension from there.
+    // The extension can't be loaded from a `noexec` mount.
     if statvfs(directory).ok()?.flags().contains(FsFlags::ST_NOEXEC) {
         return None;
     }
@@ -257,7 +257,7 @@ pub(super) fn unpack(data_dir: &Path, libc: Libc) -> anyhow::Result<PathBuf> {
     {
         return Ok(path);
     }
-    // If both fail, the error is that of the cache directory.
+    // If both fail, report the cache directory's error.
     own.or_else(|why| extension::unpack(Some(&data_dir.join("extension")), libc).map_err(|_| why)).context(
         "can't unpack the extension into a directory that this user may write: name one in XDG_CACHE_HOME, or with \
          CacheDirectory= in the app's systemd unit",

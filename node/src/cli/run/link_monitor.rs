@@ -22,7 +22,7 @@ enum LinkState {
     Missing,
     File(PathBuf),
     Other(PathBuf),
-    /// The link's target is a file that the node doesn't manage.
+    /// The link's target is an ordinary file in the node's directory, which the node doesn't manage.
     Stray,
 }
 

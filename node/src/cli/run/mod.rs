@@ -12,12 +12,13 @@
 //! | `state`, `orphans` | why a run ends, and the processes that the app leaves behind |
 //! | `systemd` | socket activation, watchdog and notifications |
 //! | `single`, `claim` | an app that runs on one node of the cluster at a time |
-//! | `forward` | an address that reaches it from every node |
+//! | `forward` | a proxy on every node that forwards to that app |
 //! | `channel`, `report`, `banner` | what this command and its node report to each other |
 //! | `unreplicated` | files that the app changes on this machine only |
 //! | `procfs` | processes and their open files |
 
-/// Prints a line for the user. A closed terminal ends neither this command nor the node.
+/// Prints a line to standard error. Write errors are ignored, so a closed terminal stops neither this command nor the
+/// node.
 macro_rules! note {
     ($($text:tt)*) => {{
         let line = format!("quire: {}\n", format_args!($($text)*));

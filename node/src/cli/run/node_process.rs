@@ -49,7 +49,7 @@ const LOG_FILTER: &str = "warn,openraft=off";
 
 /// Which process runs the node.
 enum Node {
-    /// This command runs the node, and reads its state from this socket.
+    /// This command runs the node as a child, and receives its `sd_notify` messages on this socket.
     Child(Box<Child>, UnixDatagram),
     /// The node has exited, and will be restarted at this time.
     Exited(Instant),
@@ -214,7 +214,7 @@ impl NodeProcess {
         command.arg0("quire").arg("node").env("QUIRE_LOG", LOG_FILTER).envs(self.settings.clone());
         command.env("NOTIFY_SOCKET", format!("@{name}"));
         command.env(super::super::node::PARENT, std::process::id().to_string());
-        // In a group of its own, so that Ctrl-C at the terminal doesn't end it before the app.
+        // Give the node its own process group, so that Ctrl-C at the terminal doesn't stop it before the app.
         command.stdin(Stdio::null()).process_group(0);
         let child = command.spawn().context("can't start a node")?;
         self.node = Node::Child(Box::new(child), UnixDatagram::from_std(states)?);

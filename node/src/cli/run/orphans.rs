@@ -50,7 +50,7 @@ impl Orphans {
         self.sigchld.recv().await;
     }
 
-    /// Reaps orphans, and updates the list. `own` are the children that this command has started, and waits for
+    /// Reaps orphans, and updates the list. `own` lists the children that this command started itself; those are reaped
     /// elsewhere.
     pub(super) fn update(&mut self, own: &[Option<u32>]) {
         let children = children(std::process::id()).into_iter();

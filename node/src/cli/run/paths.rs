@@ -1,12 +1,13 @@
 //! Resolves apps' database paths, and detects paths that link to the same database.
 //!
-//! Two apps' files may have the same name: each Django project has a `db.sqlite3`. So that the second app doesn't
-//! get the first one's database by accident, `quire run` records each path that it links to a database:
-//! `DIR/db/.NAME.used-by-HASH` is a link to that path. A record is valid for as long as the path links to the
-//! database. So an app keeps its database if its directory is moved or replaced. Each machine has its own records,
-//! as the same app may have another path there.
+//! Two apps' files may have the same name: each Django project has a `db.sqlite3`. To keep the second app from using
+//! the first app's database by accident, `quire run` records each path that it links to a database:
+//! `DIR/db/.NAME.used-by-HASH` is a link to that path. A record is valid for as long as the path links to the database.
+//! So an app keeps its database if its directory is moved or replaced. Each machine has its own records, as the same
+//! app may have another path there.
 //!
-//! A record is a link because a node refuses to start if its directory has files of another user, but ignores links.
+//! Records are symlinks because a node refuses to start if its directory has another user's files, but ignores
+//! symlinks.
 
 use anyhow::{Context as _, bail};
 use nix::errno::Errno;
@@ -165,8 +166,8 @@ impl LinkTarget<'_> {
         )
     }
 
-    /// Records that the file links to the database. Until the result is dropped, no other `quire run` can do so, so
-    /// two apps that start at the same time don't both find the name free.
+    /// Records that the file links to the database. The returned lock keeps other `quire run` processes from doing the
+    /// same, so that two apps that start at the same time don't both find the name free.
     pub(super) fn reserve(&self, may_share: bool) -> anyhow::Result<Option<Flock<File>>> {
         let lock = self.lock();
         if !may_share {

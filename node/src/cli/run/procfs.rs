@@ -71,7 +71,7 @@ pub(super) fn with_descendants(of: &[u32]) -> Vec<u32> {
     all
 }
 
-/// The databases of a directory that a process has open.
+/// The database files in `directory` that a process has open.
 pub(super) fn databases(pid: u32, directory: &Path) -> BTreeSet<PathBuf> {
     let files = descriptors(pid).filter_map(|descriptor| std::fs::read_link(descriptor).ok());
     let is_database = |file: &PathBuf| {
@@ -80,7 +80,7 @@ pub(super) fn databases(pid: u32, directory: &Path) -> BTreeSet<PathBuf> {
     files.filter(is_database).collect()
 }
 
-/// A process that has a database of a directory open, and that doesn't descend from any `quire run`.
+/// Finds a process that has a database in `directory` open, and doesn't descend from any `quire run`.
 pub(super) fn foreign_process(directory: &Path) -> Option<(FileUser, PathBuf)> {
     let own = process(std::process::id()).name;
     let managed = with_descendants(&all().filter(|&pid| process(pid).name == own).collect::<Vec<_>>());

@@ -41,7 +41,7 @@ impl Reporter {
     async fn run(mut self) {
         loop {
             if self.exchange().await.is_err() {
-                // Don't hold up the start for a node that is gone.
+                // Wake `start`, so that an unreachable node doesn't delay the app's start.
                 self.summary.send_modify(|_| {});
             }
             if !self.wait().await {

@@ -40,8 +40,8 @@ struct Single<'a> {
     args: &'a RunArgs,
 }
 
-/// Runs the app whenever this command has the claim, until it exits cleanly or is asked to stop, and returns its
-/// exit status.
+/// Runs the app whenever this command has the claim, until the app exits cleanly or is asked to stop. Returns the exit
+/// status.
 pub(super) async fn run(
     args: &RunArgs,
     config: &Config,
@@ -96,7 +96,7 @@ impl Single<'_> {
             let outcome = app.run(node, signals, Some(&mut claim), &mut restarts).await;
             self.location.send_replace(AppLocation::Nowhere);
             self.run_hook(self.args.on_standby.as_deref()).await;
-            // Gives up the claim, so that the next command can begin.
+            // Release the claim, so that a standby can start the app.
             drop(claim);
             match outcome? {
                 AppExit::Ended(code) => return Ok(code),

@@ -52,12 +52,12 @@ pub(super) fn readdress(app: &mut Command) {
     for variable in PID_VARIABLES.iter().filter(|variable| is_addressed_to_parent(variable)) {
         app.env(variable, &own);
     }
-    // This variable identifies the parent by the id of its pidfd.
+    // This variable still identifies the parent, by its pidfd id, so remove it.
     app.env_remove("LISTEN_PIDFDID");
 }
 
-/// Closes the app's sockets in a node that `quire run` has started. Otherwise connections would wait in them for as
-/// long as the node runs. Must be called before the process opens anything.
+/// Closes the app's sockets in a node that `quire run` has started. Otherwise the node would keep them open, and
+/// clients' connections would hang for as long as it runs. Must be called before the process opens anything.
 pub(in crate::cli) fn close_sockets() {
     let number = std::env::var("LISTEN_FDS").ok().and_then(|number| number.parse::<u16>().ok());
     if let Some(number) = number.filter(|_| is_addressed_to_parent("LISTEN_PID")) {

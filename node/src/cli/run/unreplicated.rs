@@ -42,7 +42,7 @@ const FINAL_TIMEOUT: Duration = Duration::from_secs(5);
 const SHALLOW_DEPTH: usize = 2;
 /// Maximum length of each list: databases, and other paths.
 const MAX_LISTED: usize = 10;
-/// Longer paths lose their beginning, so that a report fits into a gate message.
+/// Longer paths are truncated at the front, so that a report fits into a gate message.
 const MAX_PATH_CHARS: usize = 200;
 /// Maximum number of descriptors inspected per process. A server opens its databases before its many sockets.
 const MAX_DESCRIPTORS: usize = 1024;
@@ -150,7 +150,7 @@ fn messages(before: &Unreplicated, now: &Unreplicated, cwd: &Path, is_quiet: boo
     databases.into_iter().chain(files.into_iter().chain(more).filter(|_| !is_quiet)).collect()
 }
 
-/// The clock that stamps files. It lags the system's clock by up to a tick.
+/// The coarse clock that the kernel uses for file timestamps. It lags the system's clock by up to a tick.
 fn file_clock() -> FileTime {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the pointer is to a `timespec` that outlives the call.
@@ -244,7 +244,7 @@ impl Scanner {
         self.open_files = files;
     }
 
-    /// Lists a file if it has changed. Without a root, only a database counts.
+    /// Adds a file to `found` if it has changed. If `root` is `None`, only databases are added.
     fn check(&mut self, root: Option<&Path>, path: &Path, since: FileTime) {
         // An empty file is a lock, or a database that can't be recognized yet.
         let is_changed = |found: Metadata| found.len() > 0 && (found.ctime(), found.ctime_nsec()) >= since;

@@ -1,4 +1,4 @@
-//! Shows where a statement is wrong: its line, with a caret below the error.
+//! Shows the position of an error in a statement: the line, with a caret below the error.
 
 use rusqlite::Connection;
 use unicode_width::UnicodeWidthStr;

@@ -75,7 +75,7 @@ struct Shell {
     output: ShellOutput,
     /// Whether the shell reads from a terminal.
     is_interactive: bool,
-    /// Whether an error ends the shell.
+    /// Whether the shell exits at the first error.
     bails_on_error: bool,
     prints_changes: bool,
     has_failed: bool,
@@ -133,7 +133,7 @@ pub(super) fn session(args: &ClientArgs, database: &str) -> anyhow::Result<Shell
     Ok(ShellSession::new(nodes, Some(database), "weak", None))
 }
 
-/// Completes `--user` to `NAME:PASSWORD`, from the environment or a prompt.
+/// Expands `--user` to `NAME:PASSWORD`, taking a missing password from the environment or a prompt.
 fn user(given: Option<&String>) -> anyhow::Result<Option<String>> {
     let Some(user) = given else { return Ok(None) };
     if user.contains(':') {
@@ -270,7 +270,8 @@ impl Shell {
         aliases::command(line, self.style.mode, self.session.has_timings)
     }
 
-    /// The prompt. Within a statement, it shows the delimiter that must be closed before a semicolon ends it.
+    /// The prompt. Within a statement, it shows the delimiter that must be closed before a semicolon ends the
+    /// statement.
     fn prompt(&self, awaits: Option<&str>) -> String {
         let pinned = self.session.point_in_time().map(|pinned| format!("@{pinned}")).unwrap_or_default();
         let database = self.session.chosen_database().map(|name| format!(":{name}")).unwrap_or_default();

@@ -17,7 +17,7 @@ pub(super) const DEFAULT_SEPARATOR: &str = "|";
 pub(super) enum Mode {
     List,
     Csv,
-    /// CSV in which a spreadsheet reads text as text.
+    /// CSV that is escaped so that a spreadsheet doesn't interpret text as a formula, number or date.
     Spreadsheet,
     Tabs,
     Json,
@@ -244,8 +244,8 @@ fn csv(text: &str, null: &str) -> String {
     if needs_quotes { format!("\"{}\"", text.replace('"', "\"\"")) } else { text.to_owned() }
 }
 
-/// A quoted field. Quotes don't keep a spreadsheet from evaluating it, so text that it may read as a formula, a
-/// number, a date or a boolean begins with an apostrophe.
+/// Quotes a field. A spreadsheet evaluates even quoted fields, so text that looks like a formula, a number, a date or a
+/// boolean is prefixed with an apostrophe.
 fn spreadsheet_text(text: &str) -> String {
     let bare = text.trim_matches(|c: char| c.is_whitespace() || c.is_control() || c == '\u{feff}');
     let is_formula = bare.starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠'])

@@ -73,7 +73,7 @@ impl Nodes {
             NodeRequest { path: "/readyz?noleader", body: None, is_idempotent: true, timeout: PROBE_TIMEOUT };
         match self.send(request) {
             Err(error) if self.server == Server::Unknown || self.was_interrupted() => Err(error),
-            // Any other error is left to the caller's own request.
+            // Ignore other errors: the caller's own request reports them.
             _ => Ok(self.client()),
         }
     }
@@ -82,7 +82,7 @@ impl Nodes {
         self.interrupt.was_pressed()
     }
 
-    /// Resumes after Ctrl-C.
+    /// Clears a Ctrl-C, and replaces the connection pool that it has shut down.
     pub(super) fn resume(&mut self) {
         if self.interrupt.was_pressed() {
             self.client = self.client.with_new_pool();

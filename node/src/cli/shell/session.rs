@@ -20,9 +20,9 @@ use ureq::{Body, http::Response};
 
 /// Extra time for a response, beyond a statement's own timeout.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(20);
-/// The longest duration and idle time of a transaction that a node allows.
+/// Query parameters that request the longest transaction and idle timeouts that a node allows.
 const TRANSACTION_LIMITS: &str = "timeout=1h&idle=60s";
-/// Timeout of completion's queries.
+/// Timeout of the queries for tab completion.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) const LEVELS: [&str; 5] = ["none", "weak", "linearizable", "strong", "auto"];
@@ -132,7 +132,7 @@ impl ShellSession {
         matches!(self.transaction, Transaction::None) && self.nodes.server == Server::Quire
     }
 
-    /// Refuses a command while a transaction is open, as the two could deadlock.
+    /// Refuses a command while a transaction is open, as the command could deadlock with the transaction.
     pub(super) fn check_no_transaction(&self, command: &str) -> Result<(), ShellError> {
         match self.transaction {
             Transaction::None => Ok(()),
@@ -239,7 +239,7 @@ impl ShellSession {
         Ok(format!("db={}{}", self.database, self.at()))
     }
 
-    /// Chooses the database, and has a node resolve a relative time to an entry. Both then stay the same.
+    /// Chooses the database, and has a node resolve a relative time to a log index. Later statements reuse both.
     fn resolve(&mut self) -> Result<(), ShellError> {
         self.database()?;
         if self.pinned.as_ref().is_none_or(|pinned| !pinned.is_unresolved(&self.database)) {
@@ -487,7 +487,7 @@ impl ShellSession {
     }
 }
 
-/// Replaces advice about an HTTP parameter by the shell's command.
+/// Rewrites an error's advice about an HTTP parameter to name the equivalent shell command.
 fn adapt_advice(error: String) -> String {
     if error.starts_with("transactions can't be begun or ended by a statement") {
         return "savepoints only work inside a transaction; BEGIN opens a transaction, and COMMIT or ROLLBACK ends it"

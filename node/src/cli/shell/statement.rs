@@ -43,7 +43,7 @@ pub(super) fn kind(sql: &str) -> StatementKind {
     }
 }
 
-/// Describes what a statement creates that lasts only as long as its connection. Outside a transaction, each
+/// If a statement creates connection-scoped state, returns a description of that state. Outside a transaction, each
 /// statement has its own connection.
 pub(super) fn connection_scoped(sql: &str) -> Option<&'static str> {
     let words: Vec<Word<'_>> = words(sql).take(6).collect();

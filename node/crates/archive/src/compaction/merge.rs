@@ -2,7 +2,7 @@
 //!
 //! Once a level has enough files, they are merged into one file of the next level. A file that is large enough goes
 //! straight to the highest level, and is never merged again: readers restore states within its range from the journal.
-//! Journals are merged wherever the LTX files of the same entries are. No merge spans a snapshot, as the files before
+//! When LTX files are merged, so are the journals of the same entries. No merge spans a snapshot, as the files before
 //! it may expire.
 
 use crate::ArchiveError;
@@ -177,7 +177,7 @@ async fn merge_pages(folder: &Folder, files: &[File], file: File) -> Result<(), 
     }
     let Some(last) = inputs.last().map(|input| input.header) else { return Ok(()) };
     let header = ltx::Header { min: file.min, ..last };
-    // Pages that were truncated away in between are zeros, unless they were written again.
+    // A page that one of the inputs truncated away is all zeros, unless a later input wrote it again.
     let min_db_pages = inputs.iter().map(|input| input.header.pages).min().unwrap_or_default();
     let mut encoder = ltx::LtxEncoder::new(header);
     let mut upload = folder.create(file, header.time);

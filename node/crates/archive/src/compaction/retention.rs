@@ -25,8 +25,8 @@ pub struct Retention {
     now: u64,
 }
 
-/// Whether `file` expires once `cutoff` is old enough. Every file up to `cutoff` does, but if `cutoff` is a snapshot,
-/// that snapshot is kept.
+/// Whether `file` expires once `cutoff` is old enough. All files up to and including `cutoff` expire, except `cutoff`
+/// itself if it is a snapshot.
 fn expires_with(file: &File, cutoff: &File) -> bool {
     file.max <= cutoff.max && (cutoff.is_tombstone() || file != cutoff)
 }
@@ -48,8 +48,8 @@ impl Retention {
         DAY_MS.max(self.period / 4) - 4 * HOUR_MS
     }
 
-    /// Snapshots and tombstones up to which files may have expired, newest first. Their ages come from the listing, so
-    /// the caller must confirm them.
+    /// Snapshots and tombstones up to which files may have expired, newest first. Their ages are only the listing's
+    /// modification times, so the caller must check each file's own timestamp.
     fn cutoffs(&self, files: &ArchiveFiles) -> Vec<File> {
         let snapshots = files.ltx.iter().filter(|file| file.level == SNAPSHOT);
         let tombstones = files.journals.iter().filter(|file| file.is_tombstone());

@@ -20,9 +20,9 @@ pub struct Survey {
     pub databases: BTreeMap<String, DatabaseSurvey>,
     /// Databases that need compaction.
     pub to_compact: VecDeque<String>,
-    /// Databases that weren't expected, and have files but no tombstone.
+    /// Databases that the caller didn't list as expected, but that have files and no tombstone.
     pub unknown: Vec<String>,
-    /// Expected databases whose newest file ends after the expected entry, each with that file.
+    /// Databases whose newest file extends past their last uploaded entry, each paired with that file.
     pub ahead: Vec<(String, File)>,
 }
 

@@ -29,14 +29,14 @@ pub struct File {
     pub max: u64,
     /// Size in bytes; expected size for a file that isn't written yet.
     pub size: u64,
-    /// Whether the file was copied from another kind of store, which names the folders differently.
+    /// Whether the file is in a folder named by another kind of store's convention, as after copying an archive.
     pub is_foreign_layout: bool,
     /// The modification time, in milliseconds since 1970: in a directory, the time of the file's last transaction; in
     /// an object store, the upload time.
     pub changed: u64,
 }
 
-/// A journal is smaller than this if and only if it has no transactions, as ids and checksums don't compress.
+/// A journal is smaller than this if and only if it is empty, because a transaction's id and checksums don't compress.
 const MAX_TOMBSTONE_SIZE: u64 = 32;
 
 impl File {

@@ -53,7 +53,7 @@ pub enum Event<'a> {
     Dropped,
 }
 
-/// The commit that made a change.
+/// The log index and time of the commit that made a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct At {
     /// The log index of the commit.

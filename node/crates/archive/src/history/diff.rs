@@ -92,7 +92,7 @@ impl Diff {
         &self.states[usize::from(!self.is_backwards)]
     }
 
-    /// Reads both schemas, and prepares the comparison for `work`.
+    /// Reads both schemas, prepares the comparison, and passes them to `work`.
     fn compare<T>(
         &self,
         check_cancelled: CancelCheck<'_>,

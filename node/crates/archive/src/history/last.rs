@@ -8,8 +8,8 @@ use crate::format::chain::{ArchiveFiles, records};
 use crate::store::Folder;
 use std::collections::BTreeSet;
 
-/// Returns the log index just before the last `count` transactions up to entry `through`. It covers fewer transactions
-/// if the archive has a gap or starts later.
+/// Returns the log index just before the last `count` transactions up to entry `through`. Fewer than `count`
+/// transactions follow that index if the archive has a gap or starts later.
 pub async fn index_before_last(folder: &Folder, count: usize, through: u64) -> Result<u64, ArchiveError> {
     retry_if_compacted(|| find(folder, count, through)).await
 }

@@ -79,7 +79,7 @@ pub(crate) async fn next_state(
     files: &ArchiveFiles,
     after: u64,
 ) -> Result<Option<ArchivedState>, ArchiveError> {
-    // An incarnation's first journal restores each of its transactions.
+    // An incarnation's first journal starts from an empty database, so its first transaction is a complete state.
     let first = first_transaction(folder, files, after).await?;
     if let Some(first) = first.filter(|first| first.index > after) {
         return Ok(Some((first.index, first.time)));
@@ -106,7 +106,7 @@ impl<'a> History<'a> {
     /// Lists the files. `has_waited` means that the caller has already waited for the archive to reach the point in
     /// time.
     pub(crate) async fn open(folder: &'a Folder, has_waited: bool) -> Result<History<'a>, ArchiveError> {
-        // Read the manifest first, so that the listing has everything that it records.
+        // Read the manifest first, so that the listing includes every file that the manifest records.
         let manifest = folder.archive.manifest().await?;
         let files = folder.list().await?;
         let mut end = Progress::default();
@@ -153,7 +153,7 @@ impl<'a> History<'a> {
         }
     }
 
-    /// Fails unless the state of `chain` is the only one that the database had at this time.
+    /// Fails if `time` doesn't identify a single state, because of a cluster restore or a clock that was set back.
     async fn check_unambiguous(&self, time: u64, chain: &Chain) -> Result<(), ArchiveError> {
         let (database, first) = (&self.folder.database, chain.through);
         for period in self.uncertain.iter().filter(|period| period.from < time && time < period.to) {

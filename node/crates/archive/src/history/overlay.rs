@@ -15,7 +15,7 @@ pub const MAX_MEMORY_BYTES: usize = 16 << 20;
 /// The page map shrinks once its capacity exceeds its length by this factor.
 const SHRINK_FACTOR: usize = 16;
 
-/// The pool that all databases with one page size share.
+/// A pool shared by all databases that have the same page size.
 pub type SharedPool = Arc<Mutex<Pool>>;
 
 /// Memory and a spill file for pages of one size.

@@ -102,7 +102,7 @@ impl PointInTime {
 }
 
 /// Parses a duration such as `1h30m` into milliseconds.
-fn ago(mut text: &str) -> Option<u64> {
+fn parse_duration_millis(mut text: &str) -> Option<u64> {
     let mut total = 0u64;
     while !text.is_empty() {
         let (number, rest) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
@@ -165,13 +165,13 @@ pub fn parse_date_time(text: &str) -> Option<NaiveDateTime> {
     DATE_TIME_FORMATS.iter().find_map(|form| NaiveDateTime::parse_from_str(text, form).ok())
 }
 
-fn zoned_time(text: &str) -> Option<i64> {
+fn parse_zoned_time(text: &str) -> Option<i64> {
     let (rest, zone) = split_zone(text);
     Some(parse_date_time(&rest)?.and_local_timezone(zone_offset(zone?)?).single()?.timestamp_millis())
 }
 
 /// Parses RFC 3339, or a shortened form without a zone, which is read as UTC.
-fn iso_time(text: &str) -> Option<i64> {
+fn parse_iso_time(text: &str) -> Option<i64> {
     let text = text.replacen(' ', "T", 1).replace(" +", "+").replace(" -", "-");
     if let Ok(time) = DateTime::parse_from_rfc3339(&text) {
         return Some(time.timestamp_millis());
@@ -196,7 +196,7 @@ impl FromStr for PointInTime {
             return Ok(PointInTime::Ago(0));
         }
         if let Some(text) = text.strip_prefix('-').filter(|text| !text.is_empty()) {
-            return ago(text).map(PointInTime::Ago).ok_or_else(bad);
+            return parse_duration_millis(text).map(PointInTime::Ago).ok_or_else(bad);
         }
         if let Some(text) = text.strip_prefix('@') {
             return parse_unix_time(text).map(PointInTime::Time).ok_or_else(bad);
@@ -204,7 +204,7 @@ impl FromStr for PointInTime {
         if let Ok(index) = text.parse() {
             return Ok(PointInTime::Entry(index));
         }
-        let time = iso_time(text).or_else(|| zoned_time(text));
+        let time = parse_iso_time(text).or_else(|| parse_zoned_time(text));
         time.and_then(|time| u64::try_from(time).ok()).map(PointInTime::Time).ok_or_else(bad)
     }
 }

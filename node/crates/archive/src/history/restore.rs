@@ -1,5 +1,5 @@
-//! Restores a state of a database to a file, and verifies it against the database checksum that the log had after
-//! that entry.
+//! Restores a state of a database to a file, and verifies it against the database checksum that the log recorded for
+//! that state.
 //!
 //! The file is built in `FILE.partial`, with its progress in `FILE.partial-at`. So an interrupted restore resumes,
 //! even if the archive was compacted meanwhile.

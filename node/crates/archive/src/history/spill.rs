@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-/// The free disk space reserved for the node's own writes, and how many bytes the file may grow between checks.
+/// Free disk space that spilling leaves for the node's own writes, and how much the file grows between checks.
 const MIN_FREE_BYTES: u64 = 256 << 20;
 const SPACE_CHECK_BYTES: u64 = 16 << 20;
 

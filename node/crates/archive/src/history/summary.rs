@@ -20,7 +20,7 @@ pub struct Summary {
     pub oldest: ArchivedState,
     /// Entry and time of the newest state.
     pub newest: ArchivedState,
-    /// The gaps, each as the states before and after it. A gap without a second state extends to the end.
+    /// The gaps, each as the states before and after it. The second is `None` if the gap extends to the end.
     pub gaps: Vec<(ArchivedState, Option<ArchivedState>)>,
     /// The total size of the database's archived files.
     pub bytes: u64,
@@ -94,7 +94,7 @@ pub async fn existed(folder: &Folder, point: PointInTime) -> Result<bool, Archiv
     }
     match History::look_up(folder, point, false).await {
         Err(ArchiveError::Missing(_) | ArchiveError::Empty(_)) => Ok(false),
-        // The restore reports the details.
+        // The database existed; a restore reports why its state is unavailable.
         Ok(_) | Err(ArchiveError::Gap(_) | ArchiveError::NotYetArchived(_)) => Ok(true),
         Err(why) => Err(why),
     }

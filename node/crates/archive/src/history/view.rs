@@ -26,7 +26,7 @@ use tracing::warn;
 /// The size of a range request, and how many such blocks a view caches.
 const BLOCK_BYTES: u64 = 256 << 10;
 const MAX_CACHED_BLOCKS: usize = 64;
-/// How many times a view's files are looked up again while reading one page.
+/// The maximum number of times that one page read lists the files again after compaction has removed one.
 const MAX_RELOADS: usize = 3;
 /// A list of possibly changed pages is narrowed down only if it is at least this long.
 const NARROW_THRESHOLD: usize = 1000;
@@ -57,7 +57,7 @@ pub struct LocalPages {
 }
 
 impl LocalPages {
-    /// Reads a page from the replica; `None` unless it still has the view's image.
+    /// Reads a page from the replica; `None` if the read fails or the page has changed since the view's state.
     fn page(&self, page: PageNo, size: PageSize) -> Option<Bytes> {
         let hash = (*self.hashes.get(page.0 as usize - 1)?)?;
         let mut image = vec![0; size.bytes()];
@@ -278,7 +278,7 @@ impl HistoricalView {
         reloaded.as_deref().unwrap_or(self).archived_page(page)
     }
 
-    /// Looks the files up again, unless another thread has already replaced `before`.
+    /// Rebuilds the view from the archive's current files, unless another thread has already replaced `before`.
     fn reload(&self, before: Option<&Arc<HistoricalView>>) -> Result<Arc<HistoricalView>, ArchiveError> {
         let mut reloaded = lock(&self.reloaded);
         if let Some(view) =

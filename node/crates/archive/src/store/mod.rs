@@ -46,7 +46,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use url::Url;
 
-/// Timeout of a small request that a client waits for.
+/// Timeout for a small request while a caller is waiting for the result.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(100);
 /// The directory of markers for running multipart uploads, in a node's data directory.
 const OPEN_UPLOADS_DIR: &str = "uploads";
@@ -124,7 +124,7 @@ pub struct ArchiveWriter {
     pub node: u64,
     /// The writer's host name.
     pub host: String,
-    /// Identifies the writer's instance. Two processes have the same id only if they can't run at the same time.
+    /// The writer's instance id. Two processes share an id only if they can't run at the same time.
     pub instance: String,
     /// The number of voters in the writer's cluster.
     pub voters: usize,
@@ -238,7 +238,8 @@ impl Archive {
         matches!(self.backend, Backend::Directory(_))
     }
 
-    /// The folder of a level. With `is_foreign_layout`, the folder is named as in the other kind of store.
+    /// The folder of a level. S3 stores name these folders differently from all others; `is_foreign_layout` selects the
+    /// convention that this store doesn't use.
     fn folder(&self, database: &str, level: u8, is_foreign_layout: bool) -> Path {
         let folder = self.root.clone().join(database);
         match level {
@@ -282,7 +283,7 @@ impl Archive {
         (self.path(&database, &file) == object.location).then_some((database, file))
     }
 
-    /// Sends a small request. A node retries it with backoff for minutes; an interactive command only a few times.
+    /// Sends a small request. A node retries with backoff for minutes; a CLI command retries only a few times.
     async fn request<T, F>(&self, request: impl Fn() -> F) -> Result<T, ArchiveError>
     where
         F: Future<Output = object_store::Result<T>>,

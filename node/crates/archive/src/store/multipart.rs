@@ -90,7 +90,7 @@ pub struct StoreUpload {
 struct Multipart {
     upload: String,
     marker: Option<UploadMarker>,
-    /// Bytes that were sent, and the number of parts.
+    /// The number of bytes and of parts sent so far.
     bytes: u64,
     count: usize,
     in_flight: JoinSet<object_store::Result<(usize, PartId)>>,

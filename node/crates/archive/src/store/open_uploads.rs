@@ -2,7 +2,7 @@
 //! the upload is completed or aborted.
 //!
 //! Each upload has a marker file in the node's data directory, which is locked while the upload runs. An unlocked
-//! marker means that the upload was abandoned, or its node was killed.
+//! marker means that the upload was abandoned or the node was killed.
 
 use crate::ArchiveError;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! Retries failed requests to a store with exponential backoff, and reports the error meanwhile.
+//! Retries failed requests to a store with exponential backoff, and exposes the latest error while retrying.
 //!
 //! The kernel closes a connection on which nothing is acknowledged for 30 s. But a store may accept a request and
 //! never respond, which looks like a slow network. So after an attempt times out, the next one gets more time.

@@ -2,8 +2,8 @@
 //! without pipelining. Each writer is a thread with its own connection.
 //!
 //! Each turn measures every [`Case`] with `pipeline=off` and with `pipeline=on`; which comes first alternates from
-//! turn to turn. Each measurement opens new connections, so that those of one mode can't affect the other. A failed
-//! statement fails the run.
+//! turn to turn. Each measurement opens new connections, so that one mode's connections can't affect the other mode. A
+//! failed statement fails the run.
 
 mod report;
 
@@ -46,7 +46,7 @@ struct Modes<T> {
     on: T,
 }
 
-/// One measurement, of all its connections together.
+/// The result of one measurement, aggregated over all its connections.
 #[derive(Clone, Copy, Serialize)]
 struct Figures {
     per_second: f64,

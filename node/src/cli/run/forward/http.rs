@@ -1,4 +1,4 @@
-//! Proxies an HTTP/1 connection to the app, and names the client in the headers of every request.
+//! Proxies an HTTP/1 connection to the app, and adds the client's address to the headers of every request.
 
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self as client, SendRequest};
@@ -44,13 +44,13 @@ pub(super) async fn proxy(client: TcpStream, source: IpAddr, app: TcpStream) -> 
     let app = tokio::spawn(app.with_upgrades());
     let upstream = Arc::new(Mutex::new(Upstream { sender, upgrade: None }));
     let shared = upstream.clone();
-    // An error closes the client's connection, as the app has closed its own.
+    // An error means that the app has closed its connection, and closes the client's connection too.
     let service = service_fn(move |request| {
         let upstream = shared.clone();
         async move { upstream.lock().await.send(request, source).await }
     });
     let mut builder = server::Builder::new();
-    // A client that closes its side has left: the app's connection is closed, too, which ends a long poll.
+    // A half-close by the client counts as a disconnect: it closes the app's connection too, which ends a long poll.
     builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_headers(MAX_HEADERS);
     builder.preserve_header_case(true).auto_date_header(false);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(client), service).with_upgrades());
