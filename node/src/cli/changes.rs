@@ -34,7 +34,7 @@ pub(super) fn run(args: &ChangesArgs) -> anyhow::Result<ExitCode> {
     quire_node_util::name::check(&args.name)?;
     match args.to.as_deref() {
         Some(to) if to.contains("://") && !args.key.is_empty() => {
-            bail!("--key selects among archived changes: leave it out, or give a time with --to")
+            bail!("--key only applies to archived changes: leave it out, or give a time with --to")
         }
         Some(to) if to.contains("://") => send(args, webhook::url(to)?)?,
         Some(_) if args.is_live() => {

@@ -87,7 +87,7 @@ fn second_node_flags(directory: &Path, loopback: SocketAddr, taken: &[String]) -
     let ports = (4011..=u16::MAX - 1).step_by(10).find(|&port| is_free(port) && is_free(port + 1));
     let port = ports.context("no port is free")?;
     let numbered = |n: u32| files::beside(directory, &format!("-{n}"));
-    let new = (2..).map(numbered).find(|new| !new.exists()).context("no directory is free")?;
+    let new = (2..).map(numbered).find(|new| !new.exists()).context("can't find an unused directory name")?;
     let (http, raft) = (SocketAddr::new(loopback.ip(), port), SocketAddr::new(loopback.ip(), port + 1));
     Ok(format!("--data-dir {} --http-addr {http} --raft-addr {raft}", quoted(&new.display().to_string())))
 }

@@ -172,7 +172,7 @@ fn kept_files(store: &Value, nodes: &Value) -> Vec<String> {
             lines.extend(list(&db["kept"]).map(|file| {
                 let (name, path, adopt) = (text(&db["name"]), text(&file["path"]), text(&file["adopt"]));
                 format!(
-                    "node {id}: {name}: a different copy is kept as {path}. Remove it, or replace the database by \
+                    "node {id}: {name}: a different copy is kept as {path}. Remove it, or replace the database with \
                      it, on that machine: {adopt}"
                 )
             }));

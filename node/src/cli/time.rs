@@ -57,8 +57,8 @@ fn in_zone(
     match (&candidates[..], name) {
         ([time], _) => Ok(Some(time.fixed_offset())),
         ([], Some(name)) => bail!("the zone {name} is ambiguous or unknown; give an offset, such as +02:00"),
-        ([], None) => bail!("the clocks skipped this time; give another one, or an offset such as +02:00"),
-        _ => bail!("the clocks passed this time twice; add an offset, such as +02:00"),
+        ([], None) => bail!("a clock change skipped this time; give another, or an offset such as +02:00"),
+        _ => bail!("a clock change made this time occur twice; add an offset, such as +02:00"),
     }
 }
 

@@ -111,7 +111,7 @@ fn lead(
 impl Floor {
     /// Starts the members, whose files are in `dir`.
     pub(super) fn start(dir: &Path, members: u32) -> anyhow::Result<Floor> {
-        let why = || format!("the floor's files in {}", dir.display());
+        let why = || format!("can't create the quorum baseline's files in {}", dir.display());
         let (app, mut theirs) = UnixStream::pair()?;
         app.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         let (leader, address) = socket()?;

@@ -252,7 +252,7 @@ impl Client {
         }
         ensure!(
             self.response.len() <= MAX_RESPONSE_BYTES,
-            "{} sends more than one response to an insert",
+            "{} sent an unexpectedly large response",
             self.address
         );
         if !is_complete(&self.response)? {

@@ -106,7 +106,7 @@ impl Position {
         // The update may have been committed although its response was lost.
         if done["results"][0]["rows_affected"] != 1 && self.read()? != Some(index) {
             bail!(
-                "another command sends the changes of {} to {}: run one at a time, by quire run --single, and \
+                "another command sends the changes of {} to {}: run only one, with quire run --single, and \
                  give different webhooks a --name each",
                 self.key[0],
                 self.key[1]

@@ -127,7 +127,7 @@ impl Snapshot {
         let all = tables(&side.schema()?)?;
         let is_named = |table: &Arc<Table>, name: &String| name.eq_ignore_ascii_case(&table.name);
         for missing in selected.iter().filter(|name| !all.iter().any(|table| is_named(table, name))) {
-            eprintln!("quire: there is no table {missing} in {name} so far");
+            eprintln!("quire: there is no table {missing} in {name} yet");
         }
         for table in all {
             if !selected.is_empty() && !selected.iter().any(|name| is_named(&table, name)) {

@@ -137,13 +137,13 @@ impl Webhook {
                 let origin = self.url.origin().ascii_serialization();
                 match is_too_large {
                     true => eprintln!(
-                        "quire: {origin} {why} to a single event of entry {}, which can't be divided: raise its body \
-                         limit to {} bytes or more; the event is sent again until then",
+                        "quire: {origin} {why} to a single event of entry {}, which can't be split: raise its body \
+                         limit to {} bytes or more; retrying until then",
                         payload.index,
                         body.len()
                     ),
                     false => {
-                        eprintln!("quire: {origin} {why}; the changes are sent again until it accepts them")
+                        eprintln!("quire: {origin} {why}; retrying until it accepts the changes")
                     }
                 }
             }

@@ -7,7 +7,7 @@ use std::path::Path;
 
 const TWO_VOTERS_WARNING: &str = "warning: two nodes tolerate no failure: if either dies, writes stop, and so does an app under \
                           --single. Add a third on any small machine; it needs about 55 MB of memory and no app. Run \
-                          `quire invite` here, and there the command that it prints, with --raft-addr ITS_ADDRESS:4002";
+                          `quire invite` here, then run its output on that machine, with --raft-addr ITS_ADDRESS:4002";
 
 pub(super) struct Banner {
     is_quiet: bool,
@@ -46,7 +46,7 @@ impl Banner {
                     lines.push(format!("data: {}", durability(summary)));
                 }
                 None => {
-                    lines.push("the node is of an earlier version; `quire status` shows its cluster".into())
+                    lines.push("the node runs an earlier version; `quire status` shows its cluster".into())
                 }
             }
         }

@@ -244,10 +244,13 @@ impl AppDirectory {
                 let result = self.refresh();
                 match &result {
                     Err(why) if failures == MAX_SILENT_FAILURES => {
-                        note!("ATTENTION: {} no longer follows the cluster: {why:#}", self.root.display());
+                        note!(
+                            "ATTENTION: {} is no longer in sync with the cluster: {why:#}",
+                            self.root.display()
+                        );
                     }
                     Ok(()) if failures > MAX_SILENT_FAILURES => {
-                        note!("{} follows the cluster again", self.root.display())
+                        note!("{} is in sync with the cluster again", self.root.display())
                     }
                     _ => {}
                 }
@@ -283,7 +286,7 @@ impl AppDirectory {
             if self.covers(&path)
                 && let Err(why) = self.set_link(&path, name.map(String::as_str))
             {
-                note!("ATTENTION: {} doesn't follow the cluster: {why:#}", path.display());
+                note!("ATTENTION: {} is out of sync with the cluster: {why:#}", path.display());
             }
         }
         *layout = next;

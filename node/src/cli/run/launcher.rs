@@ -69,7 +69,7 @@ impl<'a> Launcher<'a> {
         match &write_mode {
             WriteMode::Extension(why) if hooks::has_unhooked_sqlite(&program) => {
                 note!(
-                    "{shown} has a SQLite that only the app itself can load the extension into: {why}. {remedy}"
+                    "{shown} bundles its own SQLite, so the app must load the extension itself: {why}. {remedy}"
                 );
             }
             WriteMode::Supervisor if supervisor::loses_privileges(&program) => note!(

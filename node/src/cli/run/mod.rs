@@ -147,7 +147,7 @@ async fn run_with_node(args: &RunArgs, config: &Config, program: Option<PathBuf>
     {
         note!(
             "stopping the node, but {process} still has {} open. That process can keep reading, but can't write until \
-             a node runs here. Start it by quire run, or keep a node running: quire node",
+             a node runs here. Start it with quire run, or keep a node running: quire node",
             database.display()
         );
     }

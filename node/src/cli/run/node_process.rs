@@ -149,7 +149,7 @@ impl NodeProcess {
             && began.elapsed() < LEADER_TIMEOUT
         {
             if self.is_up() {
-                note!("the node that runs in {} serves the app", self.dir.display());
+                note!("using the node that already runs in {}", self.dir.display());
                 self.node = Node::Foreign;
                 return Ok(());
             }

@@ -28,7 +28,7 @@ const CATEGORIES: [(Category, &str); 6] = [
 
 /// Unsupported commands of `sqlite3`, with their alternatives.
 const UNSUPPORTED: [(&str, &str); 4] = [
-    ("open", "the databases are the cluster's: .db NAME switches to another one"),
+    ("open", "the shell opens only the cluster's databases: .db NAME switches to another one"),
     ("save", "use .backup FILE"),
     ("once", "use .output FILE, which applies until the next .output"),
     ("load", "the node loads no extensions"),
@@ -96,7 +96,7 @@ pub(super) const COMMANDS: &[DotCommand] = commands! {
     Files, ["read"], "FILE", 1, "Run the statements and commands of a file", dot_files::read;
     Cluster, ["ready"], "", 0, "Show whether the node is ready", dot_cluster::ready;
     Cluster, ["remove"], "NODE_ID", 1, "Remove a member from the cluster permanently", dot_cluster::remove;
-    Files, ["restore"], "[--force] FILE", 2, "Replace the database by a SQLite file or an SQL script", dot_files::restore;
+    Files, ["restore"], "[--force] FILE", 2, "Replace the database with a SQLite file or an SQL script", dot_files::restore;
     Inspect, ["schema"], "[PATTERN]", 1, "Show the CREATE statements of tables, indexes, views and triggers", dot_schema::schema;
     Results, ["separator"], "TEXT", 1, "Print this between the columns of a list", |shell, args| {
         shell.style.separator = args.first().cloned().unwrap_or_default();
