@@ -5,13 +5,13 @@ use clap::Args;
 use std::path::PathBuf;
 
 /// The default address of a node.
-const DEFAULT: &str = "127.0.0.1:4001";
+const DEFAULT_HTTP_ADDR: &str = "127.0.0.1:4001";
 
 /// Flags of every command that connects to a running node.
 #[derive(Clone, Debug, Args)]
 pub struct ClientArgs {
     /// HTTP address of a node; https://HOST:PORT if it uses HTTPS.
-    #[arg(long, env = "QUIRE_HTTP_ADDR", default_value = DEFAULT, value_name = "HOST:PORT")]
+    #[arg(long, env = "QUIRE_HTTP_ADDR", default_value = DEFAULT_HTTP_ADDR, value_name = "HOST:PORT")]
     pub http_addr: String,
     /// Credentials, if the node requires authentication.
     #[arg(long, env = "QUIRE_USER", value_name = "NAME:PASSWORD", hide_env_values = true)]
@@ -27,7 +27,7 @@ pub struct ClientArgs {
 impl ClientArgs {
     /// Whether the user gave a node address other than the default.
     pub(crate) fn has_custom_address(&self) -> bool {
-        self.http_addr != DEFAULT
+        self.http_addr != DEFAULT_HTTP_ADDR
     }
 }
 
@@ -43,7 +43,7 @@ pub struct ShellArgs {
     #[arg(value_name = "SQL")]
     pub sql: Vec<String>,
     /// The same as ADDRESS.
-    #[arg(long, alias = "node", env = "QUIRE_HTTP_ADDR", default_value = DEFAULT, value_name = "HOST:PORT")]
+    #[arg(long, alias = "node", env = "QUIRE_HTTP_ADDR", default_value = DEFAULT_HTTP_ADDR, value_name = "HOST:PORT")]
     pub http_addr: String,
     /// The database [default: the only one, or else main].
     #[arg(long, value_name = "NAME")]

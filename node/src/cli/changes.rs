@@ -9,7 +9,7 @@ mod position;
 mod snapshot;
 mod webhook;
 
-use super::CLOSED_OUTPUT;
+use super::EXIT_BROKEN_PIPE;
 use super::backup::{escape, tables};
 use super::client::Client;
 use crate::args::ChangesArgs;
@@ -77,8 +77,8 @@ fn follow(args: &ChangesArgs) -> anyhow::Result<()> {
     exit_on_closed_output()?;
     let mut out = io::stdout().lock();
     let take: LineSink<'_> = &mut |_, line| Ok(out.write_all(line)?);
-    let mut live = live(args)?;
-    begin(args, &mut live, take)?;
+    let mut live = new_reader(args)?;
+    deliver_initial(args, &mut live, take)?;
     live.follow(take)
 }
 
@@ -90,7 +90,7 @@ fn send(args: &ChangesArgs, url: Url) -> anyhow::Result<()> {
             args.name
         );
     }
-    let mut live = live(args)?;
+    let mut live = new_reader(args)?;
     let mut position = Position::find(live.nodes.clone(), args, &url)?;
     let webhook = Webhook::new(url, args.secret_file.as_deref(), &args.name, &live.nodes.id())?;
     live.advice = format!(
@@ -114,7 +114,7 @@ fn send(args: &ChangesArgs, url: Url) -> anyhow::Result<()> {
     let reader = std::thread::spawn(move || {
         let take: LineSink<'_> = &mut |head, line| Ok(sender.send((head.clone(), line.to_vec()))?);
         if is_new {
-            begin(&args, &mut live, take)?;
+            deliver_initial(&args, &mut live, take)?;
         }
         live.follow(take)
     });
@@ -123,7 +123,7 @@ fn send(args: &ChangesArgs, url: Url) -> anyhow::Result<()> {
 }
 
 /// Delivers what precedes the live changes: all rows, or changes from the archive.
-fn begin(args: &ChangesArgs, live: &mut Live, take: LineSink<'_>) -> anyhow::Result<()> {
+fn deliver_initial(args: &ChangesArgs, live: &mut Live, take: LineSink<'_>) -> anyhow::Result<()> {
     if args.snapshot {
         // Open the feed first, so that the node retains all changes after the snapshot.
         let now = live.latest_index()?;
@@ -146,7 +146,7 @@ fn begin(args: &ChangesArgs, live: &mut Live, take: LineSink<'_>) -> anyhow::Res
     }
 }
 
-fn live(args: &ChangesArgs) -> anyhow::Result<Live> {
+fn new_reader(args: &ChangesArgs) -> anyhow::Result<Live> {
     let advice = "start again with all rows (--snapshot)".into();
     Ok(Live {
         nodes: FeedNodes::from_args(&args.client)?,
@@ -174,7 +174,7 @@ fn exit_on_closed_output() -> anyhow::Result<()> {
         while let Err(nix::errno::Errno::EINTR) =
             poll(&mut [PollFd::new(output.as_fd(), PollFlags::empty())], PollTimeout::NONE)
         {}
-        std::process::exit(CLOSED_OUTPUT.into());
+        std::process::exit(EXIT_BROKEN_PIPE.into());
     };
     std::thread::Builder::new().name("output".into()).spawn(wait)?;
     Ok(())

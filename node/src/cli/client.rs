@@ -14,7 +14,7 @@ use ureq::typestate::AgentScope;
 use ureq::{Agent, RequestBuilder, SendBody};
 
 /// Timeout of an ordinary request.
-const TIMEOUT: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout of a connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of a request that changes the cluster, such as its membership: longer than the node's own timeout.
@@ -350,7 +350,7 @@ pub(super) fn authorization(user: &str) -> String {
 }
 
 fn config() -> ConfigBuilder<AgentScope> {
-    Agent::config_builder().timeout_global(Some(TIMEOUT)).http_status_as_error(false)
+    Agent::config_builder().timeout_global(Some(REQUEST_TIMEOUT)).http_status_as_error(false)
 }
 
 /// The URL of a node, with the default port where none is given.

@@ -28,7 +28,7 @@ pub fn run(args: &ExtensionArgs) -> anyhow::Result<ExitCode> {
         Some(directory) => {
             std::fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
             let path = std::path::absolute(directory)?.join(NAME);
-            put(&path, content(libc)?)?;
+            write_if_changed(&path, content(libc)?)?;
             path
         }
         None => unpack(args.dir.as_deref(), libc)?,
@@ -75,7 +75,7 @@ pub fn unpack(directory: Option<&Path>, libc: Libc) -> anyhow::Result<PathBuf> {
     make_readable(&version_dir)
         .with_context(|| format!("{}: name another directory with --dir", version_dir.display()))?;
     let path = version_dir.join(NAME);
-    put(&path, content)?;
+    write_if_changed(&path, content)?;
     Ok(path)
 }
 
@@ -87,7 +87,7 @@ pub(super) fn make_readable(directory: &Path) -> std::io::Result<()> {
 }
 
 /// Atomically replaces a file, unless it already has this content. An app that has loaded the old file keeps using it.
-pub(super) fn put(path: &Path, content: &[u8]) -> anyhow::Result<()> {
+pub(super) fn write_if_changed(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     if std::fs::read(path).is_ok_and(|existing| existing == content) {
         return Ok(());
     }

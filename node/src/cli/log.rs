@@ -14,7 +14,7 @@ use tracing_subscriber::EnvFilter;
 /// How long a caller waits for its line. Well below an election timeout, as Raft's thread logs, too.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum size of the queued lines, in bytes.
-const MAX_QUEUED: usize = 1 << 20;
+const MAX_QUEUED_BYTES: usize = 1 << 20;
 
 pub(super) fn init(filter: &str, as_json: bool) -> anyhow::Result<()> {
     let parsed = EnvFilter::try_new(with_crate_targets(filter))
@@ -94,7 +94,7 @@ impl Write for LogQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let (queued, changed) = &*self.0;
         let mut state = lock(queued);
-        if state.bytes.len() >= MAX_QUEUED {
+        if state.bytes.len() >= MAX_QUEUED_BYTES {
             state.dropped += 1;
             return Ok(line.len());
         }
@@ -148,7 +148,7 @@ mod tests {
     /// Regression: a blocked standard error stalled the whole node.
     #[test]
     fn a_blocked_output_drops_lines_without_blocking() {
-        const LINES: usize = 4 * MAX_QUEUED / 1024;
+        const LINES: usize = 4 * MAX_QUEUED_BYTES / 1024;
         let (pipe, out) = io::pipe().unwrap();
         let mut queue = LogQueue::start(out).unwrap();
         for n in 0..LINES {

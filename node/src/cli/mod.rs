@@ -61,7 +61,7 @@ macro_rules! print_line {
 use print_line;
 
 /// The exit status of a program that is killed by SIGPIPE.
-const CLOSED_OUTPUT: u8 = 141;
+const EXIT_BROKEN_PIPE: u8 = 141;
 
 /// Restores the default action of SIGPIPE, so that a command exits when a reader such as `head` closes its
 /// output.
@@ -79,7 +79,7 @@ pub fn print_error(error: &anyhow::Error) {
 
 fn handle_broken_pipe(result: anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
     result.or_else(|error| match error.downcast_ref::<std::io::Error>() {
-        Some(why) if why.kind() == std::io::ErrorKind::BrokenPipe => Ok(CLOSED_OUTPUT.into()),
+        Some(why) if why.kind() == std::io::ErrorKind::BrokenPipe => Ok(EXIT_BROKEN_PIPE.into()),
         _ => Err(error),
     })
 }

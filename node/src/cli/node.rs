@@ -20,10 +20,10 @@ use tracing::{error, info, warn};
 
 /// Environment variable with the process id of the `quire run` that started this node. The node exits when that process
 /// does.
-pub(super) const PARENT: &str = "QUIRE_RUN_PID";
+pub(super) const PARENT_PID_VARIABLE: &str = "QUIRE_RUN_PID";
 /// The signal by which `quire run` stops its node. A service manager sends SIGTERM to all processes of a
 /// service at once, but the app needs the node until the app has ended.
-pub(super) const STOP: Signal = Signal::SIGINT;
+pub(super) const STOP_SIGNAL: Signal = Signal::SIGINT;
 /// The notification to the supervisor that the node has a leader. It follows `READY=1`.
 pub(super) const HAS_LEADER: &[u8] = b"X_QUIRE_LEADER=1";
 /// Prefix of a notification that carries a status line for the user.
@@ -69,7 +69,7 @@ async fn report_restore(node: Arc<Node>) {
 
 /// Makes the kernel signal this process when its parent exits.
 pub(super) fn end_with_parent(signal: Signal) -> anyhow::Result<()> {
-    let Some(parent) = std::env::var(PARENT).ok().and_then(|pid| pid.parse::<i32>().ok()) else {
+    let Some(parent) = std::env::var(PARENT_PID_VARIABLE).ok().and_then(|pid| pid.parse::<i32>().ok()) else {
         return Ok(());
     };
     set_pdeathsig(signal)?;
@@ -104,7 +104,7 @@ fn return_large_blocks() {
 }
 
 pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
-    end_with_parent(STOP)?;
+    end_with_parent(STOP_SIGNAL)?;
     systemd::close_sockets();
     // `quire run` starts the node as /proc/self/exe, so `ps` and `top` would show it as `exe`. Nothing depends on the
     // name.
@@ -139,7 +139,7 @@ async fn serve(node: Arc<Node>) -> anyhow::Result<ExitCode> {
     let mut entered = false;
     let raft = node.raft().clone();
     let mut fatal = node.fatal.subscribe();
-    let is_supervised = std::env::var_os(PARENT).is_some();
+    let is_supervised = std::env::var_os(PARENT_PID_VARIABLE).is_some();
     let result = loop {
         tokio::select! {
             result = &mut entering, if !entered => match result {

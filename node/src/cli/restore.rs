@@ -198,10 +198,10 @@ impl StableFile {
 
     /// Opens a file, and locks or copies it if it is a SQLite database.
     pub(super) fn open(path: &Path) -> anyhow::Result<StableFile> {
-        StableFile::hold(path).with_context(|| path.display().to_string())
+        StableFile::lock_or_copy(path).with_context(|| path.display().to_string())
     }
 
-    fn hold(path: &Path) -> anyhow::Result<StableFile> {
+    fn lock_or_copy(path: &Path) -> anyhow::Result<StableFile> {
         let name = path.display().to_string();
         let mut file = File::open(path)?;
         ensure!(!file.metadata()?.is_dir(), "this is a directory; restore a directory with --all");

@@ -13,11 +13,11 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 /// Exit status if the cluster serves, but its archive fails.
-const ARCHIVE_FAILS: u8 = 3;
+const EXIT_ARCHIVE_FAILING: u8 = 3;
 /// Below this lag in milliseconds, an archive counts as up to date.
 const MAX_ARCHIVE_LAG_MS: u64 = 5000;
 
-/// Prints the status. Exits with `ARCHIVE_FAILS` if only the archive fails, and with a failure if:
+/// Prints the status. Exits with `EXIT_ARCHIVE_FAILING` if only the archive fails, and with a failure if:
 ///
 /// - there is no leader;
 /// - a node is unreachable, can't serve a database, has a full disk or was removed;
@@ -39,7 +39,7 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
     let archive = archive_faults(store, nodes);
     let code = match (healthy, archive.is_empty()) {
         (false, _) => ExitCode::FAILURE,
-        (true, false) => ARCHIVE_FAILS.into(),
+        (true, false) => EXIT_ARCHIVE_FAILING.into(),
         (true, true) => ExitCode::SUCCESS,
     };
     if args.json {

@@ -11,7 +11,7 @@ use serde_json::Value;
 use std::process::ExitCode;
 
 /// The exit status if rows were skipped.
-const PARTIAL: u8 = 3;
+const EXIT_ROWS_SKIPPED: u8 = 3;
 
 pub(super) fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
     let UndoArgs { index, rows, .. } = args;
@@ -50,7 +50,7 @@ pub(super) fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
     }
     let done = undo("")?;
     let total = |key: &str| list(&done["tables"]).filter_map(|table| table[key].as_u64()).sum::<u64>();
-    let status = if total("kept") > 0 { ExitCode::from(PARTIAL) } else { ExitCode::SUCCESS };
+    let status = if total("kept") > 0 { ExitCode::from(EXIT_ROWS_SKIPPED) } else { ExitCode::SUCCESS };
     if args.client.json {
         println!("{done}");
         return Ok(status);

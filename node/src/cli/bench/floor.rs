@@ -55,7 +55,7 @@ fn socket() -> io::Result<(UdpSocket, SocketAddr)> {
 }
 
 /// Runs a follower: syncs each entry, and acknowledges it by number. An empty message stops the follower.
-fn follow(socket: &UdpSocket, mut log: Log) -> io::Result<()> {
+fn run_follower(socket: &UdpSocket, mut log: Log) -> io::Result<()> {
     let mut entry = vec![0; ENTRY_BYTES];
     loop {
         let (len, leader) = socket.recv_from(&mut entry)?;
@@ -68,7 +68,7 @@ fn follow(socket: &UdpSocket, mut log: Log) -> io::Result<()> {
 }
 
 /// Appends to the leader's own log, and acknowledges like a follower.
-fn write(entries: &Receiver<u64>, mut log: Log, leader: SocketAddr) -> io::Result<()> {
+fn run_leader_log(entries: &Receiver<u64>, mut log: Log, leader: SocketAddr) -> io::Result<()> {
     let (socket, entry) = (socket()?.0, vec![7; ENTRY_BYTES]);
     while let Ok(number) = entries.recv() {
         log.append(&entry)?;
@@ -78,7 +78,7 @@ fn write(entries: &Receiver<u64>, mut log: Log, leader: SocketAddr) -> io::Resul
 }
 
 /// Commits the app's requests until the app disconnects.
-fn lead(
+fn run_leader(
     app: &mut UnixStream,
     socket: &UdpSocket,
     followers: &[SocketAddr],
@@ -121,14 +121,14 @@ impl Floor {
             let (socket, address) = socket()?;
             followers.push(address);
             let log = Log::create(dir).with_context(why)?;
-            std::thread::spawn(move || follow(&socket, log));
+            std::thread::spawn(move || run_follower(&socket, log));
         }
         let log = Log::create(dir).with_context(why)?;
         let (own, entries) = channel();
-        std::thread::spawn(move || write(&entries, log, address));
+        std::thread::spawn(move || run_leader_log(&entries, log, address));
         std::thread::spawn(move || {
             // The result is always an error: the app is gone, or a member has failed.
-            let _ = lead(&mut theirs, &leader, &followers, &own);
+            let _ = run_leader(&mut theirs, &leader, &followers, &own);
             followers.iter().for_each(|follower| drop(leader.send_to(&[], follower)));
         });
         Ok(Floor(app))

@@ -97,9 +97,9 @@ fn run(
         None => ("execute".into(), json!([[INSERT, BODY]])),
     };
     let measure_http = |server: &Server, length| {
-        requests(server, &server.post(&path, &statement.to_string()), clients, length)
+        measure_requests(server, &server.post(&path, &statement.to_string()), clients, length)
     };
-    let measure_plain = |length| statements(plain, read.is_some(), length);
+    let measure_plain = |length| measure_statements(plain, read.is_some(), length);
     let measure_other = |other: &Other, length| match other {
         Other::Http(other) => Ok(measure_http(other, length)?.per_second),
         Other::Postgres(other) => other.measure(read.is_some(), clients, length),
@@ -154,7 +154,7 @@ fn run(
 }
 
 /// The same statement in plain SQLite, by one connection.
-fn statements(plain: &Connection, reads: bool, length: Duration) -> anyhow::Result<Round> {
+fn measure_statements(plain: &Connection, reads: bool, length: Duration) -> anyhow::Result<Round> {
     let mut statement = plain.prepare(if reads { READ } else { INSERT })?;
     Round::measure(length, || {
         match reads {
@@ -193,7 +193,12 @@ impl Server {
 }
 
 /// Sends requests from this many clients for this long.
-fn requests(server: &Server, request: &[u8], clients: usize, length: Duration) -> anyhow::Result<Round> {
+fn measure_requests(
+    server: &Server,
+    request: &[u8],
+    clients: usize,
+    length: Duration,
+) -> anyhow::Result<Round> {
     let mut all = (0..clients).map(|_| Client::connect(server)).collect::<anyhow::Result<Vec<_>>>()?;
     let mut latencies = Vec::new();
     let began = Instant::now();

@@ -12,7 +12,7 @@ use std::time::Instant;
 
 const DATABASE: &str = "bench";
 /// Rows of 100 bytes in a megabyte of pages.
-const ROWS: u32 = 9000;
+const ROWS_PER_MEGABYTE: u32 = 9000;
 
 pub(super) fn measure(args: &BenchLargeArgs) -> anyhow::Result<Value> {
     let testbed = Testbed::start(args.app.extension.as_deref(), args.nodes, &[])?;
@@ -20,7 +20,7 @@ pub(super) fn measure(args: &BenchLargeArgs) -> anyhow::Result<Value> {
     let insert = format!(
         "INSERT INTO t(body) WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {}) \
          SELECT hex(randomblob(50)) FROM n",
-        args.megabytes * ROWS
+        args.megabytes * ROWS_PER_MEGABYTE
     );
     let statements =
         [("insert", &*insert), ("update", "UPDATE t SET body = hex(randomblob(50))"), ("vacuum", "VACUUM")];

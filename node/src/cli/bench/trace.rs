@@ -58,7 +58,7 @@ fn events(log: &str) -> Vec<(u64, &str)> {
 }
 
 /// The times of one commit's steps. `None` if a step is missing, because it was logged late or the day has changed.
-fn follow(leader: &[(u64, &str)], follower: &[(u64, &str)], began: u64, ended: u64) -> Option<Vec<u64>> {
+fn step_times(leader: &[(u64, &str)], follower: &[(u64, &str)], began: u64, ended: u64) -> Option<Vec<u64>> {
     let mut times = vec![began];
     for (who, what, after) in STEPS {
         let events = if who == LEADER { leader } else { follower };
@@ -81,7 +81,7 @@ pub(super) fn steps(
         if *id == leader { own = events(log) } else { others.push(events(log)) }
     }
     let lines = commits.iter().filter_map(|&(began, ended)| {
-        let lines = others.iter().filter_map(|other| follow(&own, other, began, ended));
+        let lines = others.iter().filter_map(|other| step_times(&own, other, began, ended));
         let mut line = lines.min_by_key(|line| line[7])?;
         line.push(ended);
         Some(line.into_iter().map(|at| at - began).collect())
@@ -132,9 +132,9 @@ mod tests {
         .concat();
         let base = (10 * 3600 + 20 * 60 + 30) * 1_000_000;
         let own = format!("{own}2026-05-01T10:20:31Z  INFO raft: something else\n");
-        let times = follow(&events(&own), &events(&other), base + 10, base + 50).unwrap();
+        let times = step_times(&events(&own), &events(&other), base + 10, base + 50).unwrap();
         let times: Vec<_> = times.iter().map(|at| at - base).collect();
         assert_eq!(times, [10, 10, 11, 12, 20, 15, 30, 31, 40, 41, 42]);
-        assert_eq!(follow(&events(&own), &[], base + 10, base + 50), None);
+        assert_eq!(step_times(&events(&own), &[], base + 10, base + 50), None);
     }
 }

@@ -31,7 +31,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// The largest body, unless a single event is larger. By default, Express accepts 100 KiB and nginx 1 MiB.
-const MAX_BODY: usize = 100_000;
+const MAX_BODY_BYTES: usize = 100_000;
 /// Up to this much of a response body is drained, so that the connection can be reused.
 const MAX_RESPONSE_BYTES: u64 = 64 << 10;
 /// After this many entries, the command stores the position even if it had nothing to send.
@@ -97,7 +97,7 @@ impl Webhook {
     /// Sends the queued lines, and stores the position after each request. Returns once the channel is closed.
     pub(super) fn send(&self, lines: &Receiver<Delivery>, position: &mut Position) -> anyhow::Result<()> {
         let (mut pending, mut limit) =
-            (PendingLines::default(), MAX_BODY.saturating_sub(self.envelope_prefix.len()));
+            (PendingLines::default(), MAX_BODY_BYTES.saturating_sub(self.envelope_prefix.len()));
         loop {
             if pending.is_empty() {
                 let Ok((head, line)) = lines.recv() else { return Ok(()) };

@@ -486,7 +486,8 @@ impl Databases {
         let check_unused = || check_unused(&database.metadata()?, Some(&self.lock.metadata()?));
         check_unused()?;
         let (new, original_path) = (beside(&link, ".quire-undo"), beside(&link, ORIGINAL_SUFFIX));
-        write(&from, &new, &original_path).with_context(|| format!("can't write {}", new.display()))?;
+        export_to_file(&from, &new, &original_path)
+            .with_context(|| format!("can't write {}", new.display()))?;
         // An app that has opened the database since the last check would keep writing to the replicated one.
         check_unused()?;
         std::fs::rename(&new, &link)?;
@@ -524,7 +525,7 @@ pub(super) fn is_own_file(file: &Path) -> bool {
 }
 
 /// Writes the content of a database to a new file, with the permissions and the journal mode of the original.
-fn write(from: &Connection, file: &Path, original: &Path) -> anyhow::Result<()> {
+fn export_to_file(from: &Connection, file: &Path, original: &Path) -> anyhow::Result<()> {
     // A killed attempt may have left this file.
     remove_with_journals(file)?;
     let mut to = Connection::open(file)?;
@@ -556,7 +557,7 @@ pub(super) fn link(target: &Path, file: &Path) -> anyhow::Result<()> {
 
 /// Replaces `link` with its target `created`: an ordinary file that a program has created in the node's directory.
 fn move_to_link(created: &Path, link: &Path) -> anyhow::Result<()> {
-    let journal = ImportSource::hold(created)?.journal;
+    let journal = ImportSource::open_locked(created)?.journal;
     let new = beside(link, ".quire-link");
     let copy_result = remove_if_there(&new).and_then(|_| std::fs::copy(created, &new));
     let copy_result =

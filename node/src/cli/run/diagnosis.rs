@@ -18,8 +18,8 @@ use tokio::io::unix::AsyncFd;
 use tokio::time::{Instant, sleep_until};
 
 /// The minimum interval between inspections. It grows by a quarter with each inspection, within these bounds.
-const MIN_INTERVAL: Duration = Duration::from_millis(2);
-const MAX_INTERVAL: Duration = Duration::from_secs(5);
+const MIN_INSPECTION_INTERVAL: Duration = Duration::from_millis(2);
+const MAX_INSPECTION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The databases and the extension that an app is expected to use.
 #[derive(Clone, Debug)]
@@ -66,7 +66,7 @@ impl Diagnosis {
             expectation,
             events,
             opened: BTreeSet::new(),
-            interval: MIN_INTERVAL,
+            interval: MIN_INSPECTION_INTERVAL,
             next: Instant::now(),
         }
     }
@@ -110,7 +110,7 @@ impl Diagnosis {
 
     /// Inspects these processes and their descendants.
     pub(super) fn inspect(&mut self, app: &[u32]) {
-        self.interval = MAX_INTERVAL.min(self.interval * 5 / 4);
+        self.interval = MAX_INSPECTION_INTERVAL.min(self.interval * 5 / 4);
         self.next = Instant::now() + self.interval;
         let Some(expectation) = &self.expectation else { return };
         let lacks_extension = |pid: u32| {

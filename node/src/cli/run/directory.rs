@@ -436,7 +436,7 @@ impl AppDirectory {
         let (catalog, layout) = (self.catalog(claim)?, &mut lock(&self.links).layout);
         let (from, to) = match paths {
             [from, to] if has_sqlite_header(from) && self.covers(to) => (from, to),
-            _ => return self.record(&catalog, layout, paths, operation),
+            _ => return self.run_and_record(&catalog, layout, paths, operation),
         };
         ImportSource::with(from, |source| {
             let (databases, name) =
@@ -445,12 +445,12 @@ impl AppDirectory {
             let mut replace = || {
                 operation().and_then(|()| adopt::link(&databases.path(&name), to).map_err(io::Error::other))
             };
-            self.record(&catalog, layout, paths, &mut replace)
+            self.run_and_record(&catalog, layout, paths, &mut replace)
         })
     }
 
     /// Runs an operation, and records what it has done to the links at these paths.
-    fn record(
+    fn run_and_record(
         &self,
         catalog: &Catalog,
         layout: &mut Layout,

@@ -2,7 +2,7 @@
 //! file for each runtime, which this program embeds. Programs that bundle their own SQLite can't be hooked, and get a
 //! supervisor ([`quire_node_supervisor`]).
 
-use super::super::extension::{self, make_readable, put};
+use super::super::extension::{self, make_readable, write_if_changed};
 use super::super::libc;
 use crate::args::Libc;
 use anyhow::{Context as _, anyhow, bail};
@@ -55,12 +55,12 @@ pub(super) fn install(directory: &Path) -> anyhow::Result<Vec<Variable>> {
         let path = directory.join(name);
         let parent = path.parent().unwrap_or(directory);
         make_readable(parent).with_context(|| parent.display().to_string())?;
-        put(&path, text.as_bytes())?;
+        write_if_changed(&path, text.as_bytes())?;
     }
     let php = directory.join("php");
     make_readable(&php).with_context(|| php.display().to_string())?;
     let module = format!("extension=\"{}\"\n", directory.join(extension::NAME).display());
-    put(&php.join(PHP_SETTINGS), module.as_bytes())?;
+    write_if_changed(&php.join(PHP_SETTINGS), module.as_bytes())?;
     let mut required = directory.join("node/quire.cjs").display().to_string();
     // Node.js supports quotes since version 12; earlier versions take them as part of the path.
     if required.contains([' ', '\\', '"']) {

@@ -1,6 +1,6 @@
 //! Starts the app's process, with the extension's hooks or a supervisor.
 
-use super::super::node::PARENT;
+use super::super::node::PARENT_PID_VARIABLE;
 use super::diagnosis::{Diagnosis, ExpectedSetup};
 use super::directory::AppDirectory;
 use super::hooks::{self, WriteMode};
@@ -93,7 +93,7 @@ impl<'a> Launcher<'a> {
         let mut command = Command::new("/proc/self/exe");
         command.args(["app", "--"]).args(&self.args.app).envs(self.environment.iter().cloned());
         // Only the node may see the invitation.
-        command.env_remove("QUIRE_JOIN").env(PARENT, std::process::id().to_string());
+        command.env_remove("QUIRE_JOIN").env(PARENT_PID_VARIABLE, std::process::id().to_string());
         // The claim of an outer `quire run` isn't this app's.
         command.env_remove(CLAIM_VARIABLE).envs(claim.map(|claim| (CLAIM_VARIABLE, claim.to_string())));
         if self.write_mode != WriteMode::Supervisor {

@@ -51,7 +51,7 @@ mod state;
 pub(super) mod systemd;
 mod unreplicated;
 
-use super::node::{PARENT, end_with_parent};
+use super::node::{PARENT_PID_VARIABLE, end_with_parent};
 use crate::args::RunArgs;
 use adopt::Databases;
 use anyhow::{Context as _, bail, ensure};
@@ -104,11 +104,11 @@ pub fn exec_app(app: &[OsString]) -> anyhow::Result<ExitCode> {
     end_with_parent(if is_single || is_supervised { Signal::SIGKILL } else { Signal::SIGTERM })?;
     let (program, arguments) = app.split_first().context("no command to run was given")?;
     let mut app = Command::new(program);
-    systemd::readdress(&mut app);
+    systemd::redirect_pid_variables(&mut app);
     if is_supervised {
         app.env(supervisor::SUPERVISED, "1");
     }
-    let error = app.args(arguments).env_remove(PARENT).env_remove(supervisor::VARIABLE).exec();
+    let error = app.args(arguments).env_remove(PARENT_PID_VARIABLE).env_remove(supervisor::VARIABLE).exec();
     Err(error).with_context(|| program.display().to_string())
 }
 

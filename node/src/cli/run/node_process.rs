@@ -213,7 +213,7 @@ impl NodeProcess {
         let mut command = Command::new("/proc/self/exe");
         command.arg0("quire").arg("node").env("QUIRE_LOG", LOG_FILTER).envs(self.settings.clone());
         command.env("NOTIFY_SOCKET", format!("@{name}"));
-        command.env(super::super::node::PARENT, std::process::id().to_string());
+        command.env(super::super::node::PARENT_PID_VARIABLE, std::process::id().to_string());
         // Give the node its own process group, so that Ctrl-C at the terminal doesn't stop it before the app.
         command.stdin(Stdio::null()).process_group(0);
         let child = command.spawn().context("can't start a node")?;
@@ -297,7 +297,7 @@ impl NodeProcess {
     pub(super) async fn stop(mut self) {
         let Node::Child(child, _) = &mut self.node else { return };
         let Some(pid) = child.id() else { return };
-        let _ = kill(Pid::from_raw(pid as i32), super::super::node::STOP);
+        let _ = kill(Pid::from_raw(pid as i32), super::super::node::STOP_SIGNAL);
         let stop_timeout = self.stop_timeout;
         if timeout(stop_timeout, child.wait()).await.is_err() {
             note!(

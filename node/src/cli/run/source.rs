@@ -95,7 +95,7 @@ impl ImportSource {
         path: &Path,
         run: impl FnOnce(&mut ImportSource) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let mut source = ImportSource::hold(path)?;
+        let mut source = ImportSource::open_locked(path)?;
         let result = run(&mut source);
         let (file, journal) = (source.file.clone(), source.journal.clone());
         drop(source);
@@ -108,7 +108,7 @@ impl ImportSource {
         result.and_then(|value| restored.map(|()| value))
     }
 
-    pub(super) fn hold(path: &Path) -> anyhow::Result<ImportSource> {
+    pub(super) fn open_locked(path: &Path) -> anyhow::Result<ImportSource> {
         // Only SQLite may open the file in this process: closing any descriptor of it would release all POSIX locks.
         let file = path.metadata()?;
         let registered = Locked::new(&file);

@@ -9,7 +9,7 @@
 //! this command relays the app's notifications as its own, with their file descriptors. `MAINPID` is removed: this
 //! command must remain the process that is signalled, so that it can stop the node gracefully.
 
-use super::super::node::PARENT;
+use super::super::node::PARENT_PID_VARIABLE;
 use super::procfs::with_descendants;
 use anyhow::Context as _;
 use nix::cmsg_space;
@@ -43,11 +43,11 @@ const MAX_FILES: usize = 253;
 
 /// Whether a service manager has passed sockets or a watchdog to the `quire run` that started this process.
 fn is_addressed_to_parent(variable: &str) -> bool {
-    std::env::var_os(variable).is_some_and(|pid| Some(pid) == std::env::var_os(PARENT))
+    std::env::var_os(variable).is_some_and(|pid| Some(pid) == std::env::var_os(PARENT_PID_VARIABLE))
 }
 
 /// Replaces the parent's process id with that of this process, which becomes the app.
-pub(super) fn readdress(app: &mut Command) {
+pub(super) fn redirect_pid_variables(app: &mut Command) {
     let own = std::process::id().to_string();
     for variable in PID_VARIABLES.iter().filter(|variable| is_addressed_to_parent(variable)) {
         app.env(variable, &own);

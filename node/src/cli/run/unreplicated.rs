@@ -29,15 +29,15 @@ use tokio::time::{sleep, timeout};
 use walkdir::WalkDir;
 
 /// The interval between the steps of a scan. The interval between scans starts at this value, and grows up to
-/// `MAX_INTERVAL`.
+/// `MAX_SCAN_INTERVAL`.
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
-const MAX_INTERVAL: Duration = Duration::from_secs(15);
+const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(15);
 /// How many directory entries, and how many descriptors, one step inspects: about 20 ms of work.
 const STEP_ENTRIES: usize = 5000;
 /// How many directory entries the final scan inspects. That scan follows the app's exit, and delays its restart.
-const FINAL_ENTRIES: usize = 20_000;
+const FINAL_SCAN_ENTRIES: usize = 20_000;
 /// Timeout of the final scan, in case a file system hangs.
-const FINAL_TIMEOUT: Duration = Duration::from_secs(5);
+const FINAL_SCAN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The top levels of all roots are scanned first, so that one large subtree can't use up the final scan.
 const SHALLOW_DEPTH: usize = 2;
 /// Maximum length of each list: databases, and other paths.
@@ -94,16 +94,16 @@ impl FileMonitor {
             tokio::select! {
                 outcome = &mut run => break outcome,
                 is_complete = step => {
-                    interval = if is_complete { MAX_INTERVAL.min(interval * 5 / 4) } else { interval };
+                    interval = if is_complete { MAX_SCAN_INTERVAL.min(interval * 5 / 4) } else { interval };
                     delay = if is_complete { interval } else { STEP_INTERVAL };
                 }
             }
         };
         let last = self.step(report, move |scanner| {
             scanner.pending = None;
-            scanner.step(since, FINAL_ENTRIES)
+            scanner.step(since, FINAL_SCAN_ENTRIES)
         });
-        let _ = timeout(FINAL_TIMEOUT, last).await;
+        let _ = timeout(FINAL_SCAN_TIMEOUT, last).await;
         outcome
     }
 

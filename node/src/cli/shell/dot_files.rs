@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 /// Maximum nesting depth of `.read`.
 const MAX_DEPTH: usize = 16;
 
-fn flag(args: &[String], flag: &str) -> (bool, Vec<String>) {
+fn extract_flag(args: &[String], flag: &str) -> (bool, Vec<String>) {
     let operands: Vec<String> = args.iter().filter(|arg| *arg != flag).cloned().collect();
     (operands.len() < args.len(), operands)
 }
@@ -27,7 +27,7 @@ fn interrupted(shell: &Shell, error: anyhow::Error) -> ShellError {
 }
 
 pub(super) fn backup(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
-    let (is_forced, operands) = flag(args, "--force");
+    let (is_forced, operands) = extract_flag(args, "--force");
     let [file] = operands.as_slice() else { return usage_error() };
     fetch(shell, "fmt=delete", file, is_forced)
 }
@@ -49,7 +49,7 @@ fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Re
 }
 
 pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
-    let (is_forced, operands) = flag(args, "--force");
+    let (is_forced, operands) = extract_flag(args, "--force");
     let mut parameters = String::from("fmt=sql");
     parameters += &backup::tables(operands.get(1..).unwrap_or_default());
     match operands.first().map(String::as_str) {
@@ -75,8 +75,8 @@ pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError>
 }
 
 pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
-    let (is_forced, operands) = flag(args, "--force");
-    let (has_former_flag, operands) = flag(&operands, "--replace");
+    let (is_forced, operands) = extract_flag(args, "--force");
+    let (has_former_flag, operands) = extract_flag(&operands, "--replace");
     let should_replace = is_forced || has_former_flag;
     let [file] = operands.as_slice() else { return usage_error() };
     shell.session.check_not_historical(".restore")?;
@@ -120,7 +120,7 @@ pub(super) fn read(shell: &mut Shell, args: &[String]) -> Result<Flow, ShellErro
     }
     let file = File::open(name).map_err(|error| ShellError::message(format!("{name}: {error}")))?;
     shell.scripts.push(name.into());
-    let flow = shell.input(&mut BufReader::new(file), Some(name));
+    let flow = shell.run_input(&mut BufReader::new(file), Some(name));
     shell.scripts.pop();
     Ok(flow)
 }

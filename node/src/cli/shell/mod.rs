@@ -27,7 +27,7 @@ mod session;
 mod statement;
 mod table;
 
-use super::CLOSED_OUTPUT;
+use super::EXIT_BROKEN_PIPE;
 use super::client::{self, Client};
 use super::{passwd, time};
 use crate::args::{ClientArgs, ShellArgs};
@@ -96,12 +96,12 @@ pub fn run(args: &ShellArgs) -> anyhow::Result<ExitCode> {
         let flow = at_prompt(&shell)?;
         return Ok(ExitCode::from(shell.borrow_mut().close(flow)));
     } else if sql.is_empty() {
-        shell.input(&mut stdin().lock(), Some(""))
+        shell.run_input(&mut stdin().lock(), Some(""))
     } else {
         let mut flow = Flow::Continue;
         for text in sql {
             if flow == Flow::Continue {
-                flow = shell.input(&mut text.as_bytes(), None);
+                flow = shell.run_input(&mut text.as_bytes(), None);
             }
         }
         flow
@@ -164,7 +164,7 @@ fn at_prompt(shell: &Rc<RefCell<Shell>>) -> anyhow::Result<Flow> {
             }
             Err(error) => return Err(error).context("reading from the terminal"),
             Ok(line) => {
-                let command = shell.borrow().command(&line);
+                let command = shell.borrow().translate_alias(&line);
                 if buffer.is_open() && matches!(command.as_deref(), Some(".quit" | ".help")) {
                     eprintln!(
                         "quire: a statement is open: {}; ends it, Ctrl-C discards it",
@@ -181,7 +181,7 @@ fn at_prompt(shell: &Rc<RefCell<Shell>>) -> anyhow::Result<Flow> {
                     editor.add_history(&std::mem::take(&mut entry));
                 }
                 let mut shell = shell.borrow_mut();
-                shell.session.nodes.resume();
+                shell.session.nodes.reset_after_interrupt();
                 for item in items {
                     match shell.run_item(&item, None) {
                         Flow::Continue => {}
@@ -189,7 +189,7 @@ fn at_prompt(shell: &Rc<RefCell<Shell>>) -> anyhow::Result<Flow> {
                         quit => return Ok(quit),
                     }
                 }
-                shell.session.nodes.resume();
+                shell.session.nodes.reset_after_interrupt();
             }
         }
     }
@@ -266,7 +266,7 @@ impl Shell {
     }
 
     /// The dot command for a line in the syntax of another shell, such as `psql`.
-    fn command(&self, line: &str) -> Option<String> {
+    fn translate_alias(&self, line: &str) -> Option<String> {
         aliases::command(line, self.style.mode, self.session.has_timings)
     }
 
@@ -283,7 +283,7 @@ impl Shell {
     }
 
     /// Runs all statements and commands of an input. `name` is for error messages.
-    fn input(&mut self, input: &mut dyn BufRead, name: Option<&str>) -> Flow {
+    fn run_input(&mut self, input: &mut dyn BufRead, name: Option<&str>) -> Flow {
         let mut buffer = InputBuffer::default();
         loop {
             let items = match read_line(input) {
@@ -291,7 +291,7 @@ impl Shell {
                 Ok(None) => break,
                 Err(error) => {
                     let line = buffer.lines + 1;
-                    return self.failed(
+                    return self.report_error(
                         &ShellError::message(format!("reading the input: {error}")),
                         line,
                         name,
@@ -314,9 +314,9 @@ impl Shell {
 
     fn run_item(&mut self, item: &InputItem, input: Option<&str>) -> Flow {
         let text = &item.text;
-        let done = if item.is_dot { dot::run(self, text) } else { self.statement(text).map(Flow::from) };
+        let done = if item.is_dot { dot::run(self, text) } else { self.run_statement(text).map(Flow::from) };
         let done = done.and_then(|flow| self.output.flush().map(|()| flow).map_err(ShellError::Output));
-        done.unwrap_or_else(|error| self.failed(&error, item.line, input))
+        done.unwrap_or_else(|error| self.report_error(&error, item.line, input))
     }
 
     /// Whether a destructive command prompts for confirmation: only if it was typed at the prompt.
@@ -324,9 +324,9 @@ impl Shell {
         self.is_interactive && self.scripts.is_empty()
     }
 
-    fn failed(&mut self, error: &ShellError, line: u64, input: Option<&str>) -> Flow {
+    fn report_error(&mut self, error: &ShellError, line: u64, input: Option<&str>) -> Flow {
         if error.is_closed_output() {
-            return Flow::Quit(CLOSED_OUTPUT);
+            return Flow::Quit(EXIT_BROKEN_PIPE);
         }
         let _ = self.output.flush();
         let location = match input {
@@ -343,7 +343,7 @@ impl Shell {
         }
     }
 
-    fn statement(&mut self, sql: &str) -> Result<(), ShellError> {
+    fn run_statement(&mut self, sql: &str) -> Result<(), ShellError> {
         let began = Instant::now();
         let mut printer = Printer::new(&self.style, &mut self.output);
         let ran = self.session.run(sql, &[], &mut printer);
@@ -381,13 +381,13 @@ impl Shell {
 
     /// Ends the session, and returns the exit status.
     fn close(&mut self, flow: Flow) -> u8 {
-        if self.session.close() && !matches!(flow, Flow::Quit(CLOSED_OUTPUT)) {
+        if self.session.close() && !matches!(flow, Flow::Quit(EXIT_BROKEN_PIPE)) {
             eprintln!("quire: the open transaction is rolled back");
             self.has_failed = true;
         }
         match (flow, self.output.flush()) {
             (Flow::Quit(status), _) => status,
-            (_, Err(error)) if error.kind() == std::io::ErrorKind::BrokenPipe => CLOSED_OUTPUT,
+            (_, Err(error)) if error.kind() == std::io::ErrorKind::BrokenPipe => EXIT_BROKEN_PIPE,
             _ if self.is_interactive => 0,
             _ => u8::from(self.has_failed),
         }

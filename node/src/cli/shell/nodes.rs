@@ -83,7 +83,7 @@ impl Nodes {
     }
 
     /// Clears a Ctrl-C, and replaces the connection pool that it has shut down.
-    pub(super) fn resume(&mut self) {
+    pub(super) fn reset_after_interrupt(&mut self) {
         if self.interrupt.was_pressed() {
             self.client = self.client.with_new_pool();
             self.interrupt.clear();

@@ -9,7 +9,7 @@ use std::io::{self, Read};
 use std::rc::Rc;
 
 /// Maximum size of a row in JSON, where each byte of a BLOB takes up to four characters.
-const MAX_ROW: u64 = 2 << 30;
+const MAX_ROW_BYTES: u64 = 2 << 30;
 
 /// Receives the rows of a result.
 pub(super) trait Rows {
@@ -44,7 +44,7 @@ pub(super) enum ReplyError {
 }
 
 pub(super) fn read(response: impl Read, rows: &mut dyn Rows) -> Result<ReplySummary, ReplyError> {
-    let remaining = Rc::new(std::cell::Cell::new(MAX_ROW));
+    let remaining = Rc::new(std::cell::Cell::new(MAX_ROW_BYTES));
     let input = io::BufReader::with_capacity(
         64 << 10,
         RowLimitReader { input: response, remaining: remaining.clone() },
@@ -68,8 +68,8 @@ struct State<'a> {
 }
 
 impl State<'_> {
-    fn done<E: serde::de::Error>(&mut self, result: io::Result<()>) -> Result<(), E> {
-        self.remaining.set(MAX_ROW);
+    fn finish_item<E: serde::de::Error>(&mut self, result: io::Result<()>) -> Result<(), E> {
+        self.remaining.set(MAX_ROW_BYTES);
         result.map_err(|error| {
             self.sink_error = Some(error);
             E::custom("the output is closed")
@@ -77,7 +77,7 @@ impl State<'_> {
     }
 }
 
-/// A reader that fails once a row exceeds `MAX_ROW`.
+/// A reader that fails once a row exceeds `MAX_ROW_BYTES`.
 struct RowLimitReader<R> {
     input: R,
     remaining: Rc<std::cell::Cell<u64>>,
@@ -88,8 +88,9 @@ impl<R: Read> Read for RowLimitReader<R> {
         let n = self.input.read(out)?;
         let remaining = self.remaining.get().checked_sub(n as u64);
         self.remaining.set(
-            remaining
-                .ok_or_else(|| io::Error::other(format!("a row has more than {} MiB", MAX_ROW >> 20)))?,
+            remaining.ok_or_else(|| {
+                io::Error::other(format!("a row has more than {} MiB", MAX_ROW_BYTES >> 20))
+            })?,
         );
         Ok(n)
     }
@@ -152,7 +153,7 @@ seed! { StatementResult, "a result",
                     let Some(names) = map.next_value::<Option<Vec<String>>>()? else { continue };
                     state.columns = names.len();
                     let sink_result = state.rows.columns(names);
-                    state.done::<A::Error>(sink_result)?;
+                    state.finish_item::<A::Error>(sink_result)?;
                 }
                 "values" => map.next_value_seed(Values(state))?,
                 "last_insert_id" => state.summary.last_insert_id = map.next_value()?,
@@ -174,7 +175,7 @@ seed! { Values, "rows",
             }
             let cells = row.iter().map(|value| Cell::parse(value.get())).collect();
             let sink_result = self.0.rows.row(cells);
-            self.0.done::<A::Error>(sink_result)?;
+            self.0.finish_item::<A::Error>(sink_result)?;
             self.0.summary.rows += 1;
         }
         Ok(())

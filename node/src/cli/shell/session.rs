@@ -199,7 +199,7 @@ impl ShellSession {
         let body = json!([statement]).to_string();
         let response = match &self.transaction {
             Transaction::Open { id, address } => {
-                let path = format!("/tx/{id}/request?{}", self.output());
+                let path = format!("/tx/{id}/request?{}", self.format_parameters());
                 let client = self.nodes.client().at(address);
                 self.send_in_transaction(&client, &path, &body, kind)?
             }
@@ -207,7 +207,7 @@ impl ShellSession {
                 if self.database != MAIN {
                     self.check_quire_server(&format!("database {}", self.database))?;
                 }
-                let parameters = format!("{}&level={}", self.output(), self.level);
+                let parameters = format!("{}&level={}", self.format_parameters(), self.level);
                 self.request(&parameters, &body, kind == StatementKind::Read)?
             }
         };
@@ -222,13 +222,14 @@ impl ShellSession {
         is_idempotent: bool,
     ) -> Result<Response<Body>, ShellError> {
         let (database, timeout) = (&self.database, self.timeout.as_millis());
-        let path = format!("/db/request?{parameters}&db={database}{}&timeout={timeout}ms", self.at());
+        let path =
+            format!("/db/request?{parameters}&db={database}{}&timeout={timeout}ms", self.at_parameter());
         let timeout = self.timeout + RESPONSE_MARGIN;
         self.nodes.send(NodeRequest { path: &path, body: Some(body), is_idempotent, timeout })
     }
 
     /// The `at` parameter, or nothing for the current state.
-    fn at(&self) -> String {
+    fn at_parameter(&self) -> String {
         let pinned = self.pinned.as_ref();
         pinned.map(|pinned| format!("&at={}", escape(&pinned.parameter(&self.database)))).unwrap_or_default()
     }
@@ -236,7 +237,7 @@ impl ShellSession {
     /// The parameters that name the database and the point in time, if any.
     pub(super) fn database_parameters(&mut self) -> Result<String, ShellError> {
         self.resolve()?;
-        Ok(format!("db={}{}", self.database, self.at()))
+        Ok(format!("db={}{}", self.database, self.at_parameter()))
     }
 
     /// Chooses the database, and has a node resolve a relative time to a log index. Later statements reuse both.
@@ -258,7 +259,7 @@ impl ShellSession {
     }
 
     /// The parameters for the format of results.
-    fn output(&self) -> &'static str {
+    fn format_parameters(&self) -> &'static str {
         if self.has_timings { "blob_array&exact&timings" } else { "blob_array&exact" }
     }
 
@@ -304,7 +305,7 @@ impl ShellSession {
             }
             Transaction::None => (
                 self.nodes.client(),
-                format!("/db/query?blob_array&level=none&db={}{}", self.database, self.at()),
+                format!("/db/query?blob_array&level=none&db={}{}", self.database, self.at_parameter()),
             ),
         };
         let response = client.send(&path, &json!([sql]).to_string(), COMPLETION_TIMEOUT).ok()?;
@@ -329,7 +330,7 @@ impl ShellSession {
         let done = work(self).and_then(|done| self.commit().map(|()| done));
         if !matches!(self.transaction, Transaction::None) {
             // Roll back even after Ctrl-C, as other writers wait for an open transaction.
-            self.nodes.resume();
+            self.nodes.reset_after_interrupt();
             let _ = self.rollback();
         }
         done.map_err(|error| match error {
@@ -340,7 +341,7 @@ impl ShellSession {
 
     /// Runs statements in the open transaction. Returns the index and error of the first one that failed, if
     /// any.
-    pub(super) fn within_transaction(
+    pub(super) fn execute_in_open_transaction(
         &mut self,
         statements: &[Value],
     ) -> Result<Option<(usize, String)>, ShellError> {

@@ -55,9 +55,9 @@ impl TextTable {
     }
 
     pub(super) fn row(&mut self, row: Vec<Cell>, output: &mut ShellOutput) -> io::Result<()> {
-        let row: Vec<FormattedCell> = row.iter().map(|cell| self.show(cell)).collect();
+        let row: Vec<FormattedCell> = row.iter().map(|cell| self.format_cell(cell)).collect();
         if self.has_begun {
-            return self.next(&row, output);
+            return self.print_next_row(&row, output);
         }
         for (width, cell) in self.widths.iter_mut().zip(&row) {
             for line in &cell.lines {
@@ -89,7 +89,9 @@ impl TextTable {
         let width = 1 + self.widths.iter().map(|width| width + 3).sum::<usize>();
         if self.max_width.is_some_and(|max_width| width > max_width) {
             self.vertical = Some(0);
-            return std::mem::take(&mut self.buffered).iter().try_for_each(|row| self.next(row, output));
+            return std::mem::take(&mut self.buffered)
+                .iter()
+                .try_for_each(|row| self.print_next_row(row, output));
         }
         self.rule(["┌", "─", "┬", "┐"], output)?;
         if self.has_headers {
@@ -111,7 +113,7 @@ impl TextTable {
         Ok(())
     }
 
-    fn next(&mut self, row: &[FormattedCell], output: &mut ShellOutput) -> io::Result<()> {
+    fn print_next_row(&mut self, row: &[FormattedCell], output: &mut ShellOutput) -> io::Result<()> {
         let Some(rows) = &mut self.vertical else { return self.print(row, output) };
         *rows += 1;
         output.line(&format!("-- row {rows}"))?;
@@ -126,7 +128,7 @@ impl TextTable {
         Ok(())
     }
 
-    fn show(&self, cell: &Cell) -> FormattedCell {
+    fn format_cell(&self, cell: &Cell) -> FormattedCell {
         let text = match cell {
             Cell::Blob(bytes) if bytes.len() > MAX_BLOB_PREVIEW => {
                 let shown = hex(&bytes[..MAX_BLOB_PREVIEW]);

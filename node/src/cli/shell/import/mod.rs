@@ -26,7 +26,7 @@ impl ImportTarget for ShellSession {
     type Error = ShellError;
 
     fn run(&mut self, statements: &[Value]) -> Result<Option<(usize, String)>, ShellError> {
-        self.within_transaction(statements)
+        self.execute_in_open_transaction(statements)
     }
 }
 
