@@ -267,11 +267,16 @@ where
             unwritten = &mut unwritten[written.chunks..];
         }
         tracing::trace!(target: "quire_commit", "append sent");
-        if !req.entries.is_empty() && majority.can_defer(id, last.as_ref()) {
+        if req.entries.is_empty() {
+            continue;
+        }
+        if majority.can_defer(id, last.as_ref()) {
             eager
                 .wait_unless_enabled(tokio::time::timeout(BATCH_INTERVAL, std::future::pending::<()>()))
                 .await;
         }
+        // Let proposals that are ready on this thread reach the log first, so that they share the next append.
+        tokio::task::yield_now().await;
     }
     send.finish().map_err(network)
 }

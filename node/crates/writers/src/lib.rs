@@ -11,6 +11,7 @@
 //! | `lessor` | on the leader: the lease, and the proposal in flight | whose turn it is, on all nodes |
 //! | `pending` | the transaction that an app here has sent | its outcome |
 //! | `pipeline`, `chain` | pipelined sessions, unpublished transactions | turns under a shared lease; outcomes |
+//! | `batch` | pipelined transactions that are not proposed yet | when they go to Raft together |
 //! | `sequencer` | on the leader: proposals of a shared lease | their order and bases |
 //! | `liveness` | | when to probe the lease holder, and how to describe it to waiting apps |
 //!
@@ -24,6 +25,7 @@
 //! transactions of its last lease are published.
 
 mod admission;
+mod batch;
 mod chain;
 mod error;
 mod lessor;
@@ -162,6 +164,8 @@ pub enum WriteAction {
     },
     /// Call [`Transition::poll`] at this time.
     PollAt(Instant),
+    /// Lets a pipelined transaction be proposed.
+    ReleaseProposal(oneshot::Sender<()>),
     /// Call [`Transition::expire_prefetch`] after this time.
     ExpirePrefetch {
         /// The ticket to pass to `expire_prefetch`.
@@ -240,7 +244,7 @@ impl Transition<'_> {
             self.poll_sequencer();
             self.grant_leases();
             if !self.admit() && !self.poll_pipeline() && !self.expire_waiters() {
-                return;
+                return self.poll_batch();
             }
         }
     }

@@ -16,6 +16,7 @@
 //! any lease holder.
 
 use super::admission::{ADMISSION_GRACE_PERIOD, Recipient};
+use super::batch::Batch;
 use super::chain::UnpublishedChain;
 use super::prefetch::RESERVATION_TTL;
 use super::{ProposalError, Route, Transition, WriteAction};
@@ -52,6 +53,7 @@ pub(crate) struct Pipeline {
     old_lessor: Option<u64>,
     lease: Option<SharedLease>,
     pub chain: UnpublishedChain,
+    batch: Batch,
     /// When the next poll is scheduled.
     timer: Option<Instant>,
 }
@@ -84,6 +86,8 @@ pub struct Submitted {
     pub route: Route,
     /// The transaction's predecessor.
     pub link: LinkTo,
+    /// Resolves when the transaction may be proposed, which group commit may delay.
+    pub released: oneshot::Receiver<()>,
     /// The outcome, once the transaction is published or has failed.
     pub decided: oneshot::Receiver<Decided>,
 }
@@ -215,12 +219,14 @@ impl Transition<'_> {
             Some(lease) if !lease.is_single => LinkTo::Shared(lease.last_submitted.replace(txn.id())),
             _ => LinkTo::SingleLease,
         };
-        self.pipeline.lease.iter_mut().for_each(|lease| lease.turn = None);
+        let turn = self.pipeline.lease.as_mut().and_then(|lease| lease.turn.take());
+        let turn_time = turn.map_or(Duration::ZERO, |turn| self.elapsed(turn.since));
+        let released = self.pipeline.batch.push(self.now, turn_time);
         let decided = self.pipeline.chain.push(txn, delta, (term, base), drains);
         self.poll();
         let (database, origin) = (self.database.id, self.node);
         let head = TransactionHead { database, base, lease_term: term, checksum, origin, is_chained: false };
-        Submitted { head, route, link, decided }
+        Submitted { head, route, link, released, decided }
     }
 
     /// Resolves with the outcome of a transaction in the chain, on which this session depends.
@@ -229,12 +235,14 @@ impl Transition<'_> {
         if let Some(reservation) = self.pipeline.turn_of(session).and_then(|turn| turn.reservation.as_mut()) {
             *reservation = Reservation::Blocked;
         }
+        self.release_batch();
         Some(decided)
     }
 
     /// Resolves when the chain is published, or has failed. `None` if it is empty.
     pub fn watch_tip(&mut self) -> Option<oneshot::Receiver<Decided>> {
         let tip = self.pipeline.chain.tip(self.replica.last)?;
+        self.release_batch();
         self.pipeline.chain.watch(tip)
     }
 }
@@ -345,6 +353,20 @@ impl Transition<'_> {
         }
         self.expire_queued();
         self.request_shared_lease()
+    }
+
+    /// Releases the delayed proposals, unless another writer is expected to submit its transaction in time.
+    pub(crate) fn poll_batch(&mut self) {
+        let has_writer = self.pipeline.lease.as_ref().is_some_and(|lease| lease.turn.is_some());
+        match self.pipeline.batch.deadline(self.now).filter(|_| has_writer) {
+            Some(deadline) => self.poll_at(deadline),
+            None => self.release_batch(),
+        }
+    }
+
+    fn release_batch(&mut self) {
+        let members = self.pipeline.batch.take();
+        self.actions.extend(members.into_iter().map(WriteAction::ReleaseProposal));
     }
 
     /// Grants the next turn, if it is due. False if the lease is no longer needed.

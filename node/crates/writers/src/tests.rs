@@ -138,6 +138,7 @@ impl Fixture {
                 WriteAction::ReturnLease { token, .. } => self.returned.push(token),
                 WriteAction::ExpirePrefetch { ticket, after } => self.timers.push((self.now + after, ticket)),
                 WriteAction::Fence(why) => self.fenced = Some(why),
+                WriteAction::ReleaseProposal(release) => _ = release.send(()),
                 WriteAction::PollAt(_) | WriteAction::StartProbing => {}
             }
         }

@@ -126,7 +126,7 @@ impl Session {
     ) -> Result<Decided, SessionError> {
         let id = self.check_commit(&mut message)?;
         let submitted = database.submit(self.id, token, &proto::commit_transaction(&message)?, drains);
-        let (Submitted { head, route, link, decided }, known) = match submitted {
+        let (Submitted { head, route, link, released, decided }, known) = match submitted {
             Ok(submitted) => submitted,
             Err(error) => return Ok(Outcome::Refused(error.to_string()).into()),
         };
@@ -139,6 +139,8 @@ impl Session {
         let (node, task_database, began) = (self.node.clone(), database.clone(), clock::now());
         // Propose in a separate task: later transactions depend on this one, even if this app ends.
         self.node.spawn(async move {
+            // If the database was closed meanwhile, the proposal reports that.
+            let _ = released.await;
             let fate = leases::propose_link(&node, &task_database, route, (id, link), message.freeze()).await;
             leases::follow_up(&node, &task_database, route, id, fate).await;
         });

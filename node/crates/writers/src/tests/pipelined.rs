@@ -1,6 +1,7 @@
 //! Turns under a shared lease, the chain, and the leader's sequencer.
 
 use super::*;
+use crate::batch::{MAX_BATCH_DELAY, MAX_BATCH_LEN};
 use crate::chain::MAX_DEPTH;
 use crate::pipeline::MAX_CONTENDED_TIME;
 use quire_node_core::head::{Decision, Rejection};
@@ -87,6 +88,55 @@ impl Fixture {
     fn acquire_on_node_2(&mut self) -> oneshot::Receiver<Result<Lease, Refusal>> {
         let deadline = self.now + TIMEOUT;
         self.step(|path| path.acquire_remote(Who { node: 2, session: 7 }, (1, 0), 0, deadline))
+    }
+}
+
+/// Lets `writers` sessions queue, then submit one transaction each, every `turn_time`. Returns how many proposals had been
+/// released after each submission.
+fn releases(writers: SessionId, turn_time: Duration) -> Vec<usize> {
+    let mut node = Fixture::new(true);
+    let turns: Vec<_> = (1..=writers).map(|session| node.begin(session)).collect();
+    let (mut delayed, mut counts) = (Vec::new(), Vec::new());
+    for (session, receiver) in (1..).zip(turns) {
+        node.now += turn_time;
+        delayed.push(node.try_submit(session, turn(receiver).token, 2, false).unwrap().released);
+        delayed.retain_mut(|released| released.try_recv().is_err());
+        counts.push(counts.len() + 1 - delayed.len());
+    }
+    counts
+}
+
+#[test]
+fn proposals_wait_for_the_next_writer_only_if_turns_are_short() {
+    assert_eq!(releases(1, Duration::ZERO), [1], "a single writer never waits");
+    assert_eq!(releases(3, Duration::ZERO), [0, 0, 3]);
+    assert_eq!(releases(3, MAX_BATCH_DELAY), [1, 2, 3]);
+    assert_eq!(releases(4, MAX_BATCH_DELAY * 2 / 5), [0, 0, 3, 4], "a fourth turn would end too late");
+    let full = releases(MAX_BATCH_LEN as SessionId + 2, Duration::ZERO);
+    assert_eq!(full[MAX_BATCH_LEN - 2..], [0, MAX_BATCH_LEN, MAX_BATCH_LEN, MAX_BATCH_LEN + 2]);
+}
+
+#[test]
+fn a_delayed_proposal_is_released_if_the_next_writer_stalls_leaves_or_waits_for_it() {
+    let events: [fn(&mut Fixture); 4] = [
+        |node| {
+            node.now += MAX_BATCH_DELAY;
+            node.step(|path| path.poll());
+        },
+        |node| {
+            node.step(|path| path.leave_pipeline(2));
+            node.step(|path| path.poll());
+        },
+        |node| drop(node.step(|path| path.watch_link(2, id(1)))),
+        |node| drop(node.step(|path| path.watch_tip())),
+    ];
+    for event in events {
+        let mut node = Fixture::new(true);
+        let (first, _second) = (node.begin(1), node.begin(2));
+        let mut submitted = node.try_submit(1, turn(first).token, 2, false).unwrap();
+        assert!(submitted.released.try_recv().is_err());
+        event(&mut node);
+        submitted.released.try_recv().unwrap();
     }
 }
 

@@ -86,6 +86,7 @@ impl Database {
                     leases.release(lessor, self.id, token, linger);
                 }
             }
+            WriteAction::ReleaseProposal(release) => _ = release.send(()),
             WriteAction::PollAt(at) => {
                 let database = self.clone();
                 self.context.spawn(async move {
