@@ -344,6 +344,38 @@ fn writes_resume_after_the_leaders_files_are_emptied_or_removed() {
     }
 }
 
+/// Regression: a commit right after the WAL was truncated restored its length, so the lost frames read as zeros. The next
+/// write to such a page replicated the zeros to all nodes.
+#[test]
+fn a_truncated_wal_is_detected_although_commits_extend_it_again() {
+    for test in [TestCluster::start(3, &[]), TestCluster::start_pipelined(3, &[])] {
+        let [leader, follower] = roles(&test);
+        for (n, (node, how)) in
+            [(leader, Emptied), (follower, Emptied), (follower, Halved)].into_iter().enumerate()
+        {
+            let name = format!("app{n}");
+            create(&test, [name.clone()].into_iter());
+            let address = test.node(leader).http.clone();
+            execute(&address, &name, "CREATE TABLE other(n)");
+            test.wait_applied(&name);
+            let path = test.node(node).database(&name);
+            let old = File::open(&path).unwrap();
+            change_file(&path, "-wal", how, test.dir.path());
+            // On the leader, this write may be refused.
+            let write = || {
+                http::post(&address, &format!("/db/execute?db={name}"), r#"["INSERT INTO other VALUES (1)"]"#)
+            };
+            test.wait("a commit", || write().body.contains("rows_affected"));
+            test.wait("new files", || is_replaced(&path, &old));
+            for node in 1..=3 {
+                wait_intact(&test, node, &name, "[2,200000,1]");
+            }
+        }
+        let report = verify(&test.cluster.nodes[0].http, true, false, scaled_timeout()).unwrap();
+        assert!(report.identical, "{:#?}", report.faults);
+    }
+}
+
 /// Regression: a stopped node whose database file was removed did not start at all.
 #[test]
 fn a_corrupt_database_does_not_prevent_startup() {

@@ -29,6 +29,10 @@ pub enum ProposalError {
     LargeTxnInterrupted,
     #[error("the large transaction is incomplete: the parts before its last one are void")]
     LargeTxnIncomplete,
+    #[error(
+        "another program has truncated the database's WAL on this node; retry once the node has rebuilt it"
+    )]
+    WalTruncated,
     /// The replica can't be written, or this node can't act as the lessor.
     #[error("{}", .0.message)]
     Unavailable(Refusal),

@@ -298,7 +298,10 @@ impl<'a> Checkpoint<'a> {
             self.database.update_durable(|_| Durable { target, stamp: before.stamp.blank(), ..before })?;
         }
         fault::point("checkpoint.begun");
-        let is_copied = self.is_backfilled || self.database.storage.copy_wal(self.salts, self.frame)?;
+        // Lost frames read as zeros, which must neither overwrite pages nor be recorded as durable.
+        let storage = &self.database.storage;
+        let is_copied = self.is_backfilled
+            || storage.check_wal() && storage.copy_wal(self.salts, self.frame)? && storage.check_wal();
         let newest = if self.is_backfilled { index } else { self.database.state().applied.last() };
         if !is_copied || newest > index && !self.await_feed(newest, feed_timeout) {
             // Record a stamp, so that external writes are detected even if a reader delays the next checkpoint.

@@ -2,7 +2,8 @@
 //!
 //! - *Removed, renamed, replaced, emptied or truncated*, by a framework, a script or a person. The node still has the
 //!   original files open, but apps that open the database by name no longer reach them. So the database gets new files
-//!   ([`crate::db::repair::rebuild`]), and the old `Database` is *retired*.
+//!   ([`crate::db::repair::rebuild`]), and the old `Database` is *retired*. An append hides the truncation of a WAL,
+//!   so every commit and checkpoint checks for it (`Storage::check_wal`).
 //! - *Written.* The wal-index header is compared with that of the last publication every two seconds, and before
 //!   frames are appended or copied out. If it differs, `Wal::repair_index` restores it. If the database file has
 //!   changed without a checkpoint, all its pages are verified. Pages that were changed in place in the WAL are found by

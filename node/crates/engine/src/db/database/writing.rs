@@ -115,6 +115,7 @@ impl Database {
         target: WalTarget,
         txn: &Transaction<'_>,
     ) -> Result<PreparedProposal, ProposalError> {
+        self.check_wal()?;
         // The pages are hashed before the lock is taken; those of parts were hashed when they arrived.
         let delta = (txn.piece() == Piece::Complete).then(|| PageHashes::delta(txn.db_size(), txn.pages()));
         let state = &mut *self.state();
@@ -134,6 +135,7 @@ impl Database {
         txn: &Transaction<'_>,
         drains: bool,
     ) -> Result<(Submitted, Vec<PageNo>), ProposalError> {
+        self.check_wal()?;
         let is_complete = txn.piece() == Piece::Complete;
         let delta = is_complete.then(|| PageHashes::delta(txn.db_size(), txn.pages()));
         let state = &mut *self.state();
@@ -145,6 +147,11 @@ impl Database {
         // receives can't represent a truncation.
         let drains = drains || !is_complete || txn.db_size() < tip_size(state);
         Ok((self.step(state, |path| path.submit(route, txn, (delta, checksum), drains)), known))
+    }
+
+    /// Refuses a transaction that may have read zeros in place of lost WAL frames. Its pages would spread them.
+    fn check_wal(&self) -> Result<(), ProposalError> {
+        if self.storage.check_wal() { Ok(()) } else { Err(ProposalError::WalTruncated) }
     }
 
     /// Adds the current wal-index header to a pipelined writer's turn. The database's lock is held, so the header

@@ -11,7 +11,6 @@ use quire_node_core::recovery::Publication;
 use quire_node_util::lock::lock;
 use quire_vfs::format::PageNo;
 use quire_vfs::format::wal_index::{self, IndexHeader, WalIndex};
-use quire_vfs::holder::Holder;
 use std::fs::File;
 use std::sync::MutexGuard;
 
@@ -23,17 +22,17 @@ pub(super) struct WritableFiles {
 
 /// Exclusive write access to a database's WAL and side file. Changing the WAL or its index also needs the gate lock.
 pub(crate) struct LockedFiles<'a> {
-    holder: &'a Holder,
+    storage: &'a Storage,
     files: MutexGuard<'a, WritableFiles>,
 }
 
 impl Storage {
     pub(in crate::db) fn files(&self) -> LockedFiles<'_> {
-        LockedFiles { holder: &self.holder, files: lock(&self.files) }
+        LockedFiles { storage: self, files: lock(&self.files) }
     }
 
     pub(in crate::db) fn try_files(&self) -> Option<LockedFiles<'_>> {
-        Some(LockedFiles { holder: &self.holder, files: self.files.try_lock().ok()? })
+        Some(LockedFiles { storage: self, files: self.files.try_lock().ok()? })
     }
 
     /// Repairs the wal-index after a writer died; needs the gate lock. Fails if another program has changed the index.
@@ -54,7 +53,7 @@ impl LockedFiles<'_> {
         pages: impl ExactSizeIterator<Item = (PageNo, &'a [u8])> + Clone,
         db_size: u32,
     ) -> Result<IndexHeader, DbError> {
-        self.files.wal.prepare(self.holder, pages, db_size)
+        self.files.wal.prepare(&self.storage.holder, pages, db_size)
     }
 
     /// As `prepare`, for pages that don't fit into memory: `feed` delivers them in the order of `numbers`.
@@ -64,19 +63,21 @@ impl LockedFiles<'_> {
         db_size: u32,
         feed: impl FnOnce(&mut TakePage<'_>) -> Result<(), DbError>,
     ) -> Result<IndexHeader, DbError> {
-        self.files.wal.prepare_from(self.holder, numbers, db_size, feed)
+        self.files.wal.prepare_from(&self.storage.holder, numbers, db_size, feed)
     }
 
     /// Makes prepared frames visible.
     pub(crate) fn publish(&mut self, prepared: IndexHeader) -> Result<(), DbError> {
-        self.files.wal.publish(self.holder, prepared)
+        // The new frames are valid even if earlier ones are lost, and the rebuild uses them.
+        self.storage.check_wal();
+        self.files.wal.publish(&self.storage.holder, prepared)
     }
 
     /// Whether the wal-index shows a publication that an app was instructed to make. Repairs the index if the app has
     /// died.
     pub(crate) fn confirm_published(&mut self, record: &Record) -> Result<bool, DbError> {
         let Publication { salts, frame, .. } = record.publication;
-        let header = self.files.wal.repair_index(self.holder, Some((salts, frame)))?;
+        let header = self.files.wal.repair_index(&self.storage.holder, Some((salts, frame)))?;
         let is_published = self.files.wal.ends_with(&header, (salts, frame));
         if is_published {
             self.files.wal.record_header(header);
@@ -86,7 +87,7 @@ impl LockedFiles<'_> {
 
     /// Repairs the wal-index after a writer died. Fails if another program has changed the index.
     pub(crate) fn repair_index(&self) -> Result<(), DbError> {
-        self.files.wal.repair_index(self.holder, None).map(drop)
+        self.files.wal.repair_index(&self.storage.holder, None).map(drop)
     }
 
     /// Whether this header of the wal-index can come from the node or its apps.
@@ -99,7 +100,7 @@ impl LockedFiles<'_> {
         let has_frames_to_copy = |region0| {
             wal_index::backfilled(region0) < wal_index::raw_max_frame(&wal_index::raw_header(region0))
         };
-        self.is_wal_hidden() || !self.holder.region(0).is_ok_and(has_frames_to_copy)
+        self.is_wal_hidden() || !self.storage.holder.region(0).is_ok_and(has_frames_to_copy)
     }
 
     pub(crate) fn is_wal_hidden(&self) -> bool {

@@ -5,9 +5,12 @@ use super::Storage;
 use super::wal::wal_path;
 use crate::db::DbError;
 use quire_node_util::files::beside;
+use quire_vfs::format::FrameNo;
+use quire_vfs::format::wal::{FRAME_HEADER_SIZE, frame_offset};
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
+use std::sync::atomic::Ordering;
 
 /// Suffixes of the files that stay open.
 const OPEN_SUFFIXES: [&str; 5] = ["", "-wal", "-shm", "-quire", "-gate"];
@@ -74,6 +77,28 @@ impl Storage {
         }
     }
 
+    /// Whether the WAL still has its published frames. If not, requests a rebuild of the files.
+    ///
+    /// The file's length proves nothing: an append after a truncation restores it, and the lost frames then read as
+    /// zeros. So this checks the salts of the first and the last published frame. Call it after each append, before the
+    /// new frames are published, and before anything that was read from the WAL is replicated or made durable.
+    pub(in crate::db) fn check_wal(&self) -> bool {
+        if let Some(header) = self.index_header().filter(|header| header.max_frame.0 > 0) {
+            let has_salts = |frame| {
+                let mut bytes = [0; FRAME_HEADER_SIZE];
+                let read = self.wal_file.read_exact_at(&mut bytes, frame_offset(frame, self.page_size));
+                read.is_ok() && bytes[8..16] == header.salts.0
+            };
+            // A writer may have restarted the WAL since the header was read.
+            let has_restarted = || self.index_header().is_none_or(|now| now.salts != header.salts);
+            let is_intact = has_salts(FrameNo(1)) && has_salts(header.max_frame) || has_restarted();
+            if !is_intact && !self.has_lost_frames.swap(true, Ordering::SeqCst) {
+                self.request_repair();
+            }
+        }
+        !self.has_lost_frames.load(Ordering::SeqCst)
+    }
+
     fn find_truncated(&self, exact_size: impl FnOnce() -> Option<u64>) -> Option<String> {
         let truncated = |path: &Path| Some(format!("{} was emptied or truncated", path.display()));
         if self.holder.has_lost_index() {
@@ -83,7 +108,8 @@ impl Storage {
         let header = || self.index_header();
         let (before, wal) = (header(), wal_path(self.path()));
         let needed = before.map_or(0, |header| self.wal_bytes(header.max_frame));
-        if std::fs::metadata(&wal).is_ok_and(|metadata| metadata.len() < needed) && header() == before {
+        let is_short = std::fs::metadata(&wal).is_ok_and(|metadata| metadata.len() < needed);
+        if is_short && header() == before || !self.check_wal() {
             return truncated(&wal);
         }
         // A checkpoint changes the file's length.

@@ -36,10 +36,11 @@ use quire_vfs::format::{FormatError, PageSize};
 use quire_vfs::gate::lock::GateLock;
 use quire_vfs::holder::Holder;
 use side_file::SideFile;
+use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 use tracing::{debug, warn};
 use wal::{Wal, wal_path};
@@ -56,6 +57,10 @@ pub struct Storage {
     /// Held while a thread changes the database file, or needs it unchanged.
     checkpointing: Mutex<()>,
     identities: Identities,
+    /// The WAL's file, for reads that can't wait for `files`.
+    wal_file: Arc<File>,
+    /// Set once the WAL was found to lack published frames. Later appends may hide the gap again.
+    has_lost_frames: AtomicBool,
     is_dropped: AtomicBool,
     /// Why the node has switched to other files, if it has.
     retired: OnceLock<String>,
@@ -75,6 +80,8 @@ impl Storage {
             name: database.name.clone(),
             page_size: database.page_size,
             identities: Identities::of(holder.path()),
+            wal_file: wal.file().clone(),
+            has_lost_frames: AtomicBool::new(false),
             holder,
             gate_lock,
             files: Mutex::new(WritableFiles { wal, side }),

@@ -18,12 +18,13 @@ use quire_vfs::pace::Pace;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// The WAL of one database, for writing.
 #[derive(Debug)]
 pub(crate) struct Wal {
     path: PathBuf,
-    file: File,
+    file: Arc<File>,
     page_size: PageSize,
     batch: Vec<u8>,
     pace: Pace,
@@ -50,7 +51,7 @@ impl Wal {
     pub(crate) fn open(database: &Path, page_size: PageSize) -> Result<Wal, DbError> {
         let path = wal_path(database);
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
-        let file = file.map_err(DbError::io(&path, "opening it"))?;
+        let file = Arc::new(file.map_err(DbError::io(&path, "opening it"))?);
         Ok(Wal {
             path,
             file,
@@ -62,14 +63,14 @@ impl Wal {
         })
     }
 
-    pub(crate) fn file(&self) -> &File {
+    pub(crate) fn file(&self) -> &Arc<File> {
         &self.file
     }
 
     /// Makes every write fail from now on, as on a full disk.
     #[cfg(test)]
     pub(crate) fn fail(&mut self) {
-        self.file = File::open(&self.path).unwrap();
+        self.file = File::open(&self.path).unwrap().into();
     }
 
     /// Renames a long WAL that is no longer needed, so that it can be removed in the background: truncating a WAL of
