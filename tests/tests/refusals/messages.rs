@@ -110,6 +110,35 @@ fn joining_is_not_silently_ignored_by_a_node_with_its_own_cluster() {
     );
 }
 
+/// Regression: a node whose first join was interrupted, and that was restarted without --join, started an empty cluster
+/// with the key and the id of the existing one.
+#[test]
+fn a_node_whose_join_was_interrupted_starts_no_cluster() {
+    let mut test = TestCluster::start(2, &[]);
+    [2, 1].into_iter().for_each(|id| test.kill(id));
+    let dir = test.node(2).dir.clone();
+    std::fs::remove_dir_all(&dir).unwrap();
+    test.start_node(2);
+    test.wait("the node's identity", || dir.join("identity").exists());
+    test.kill(2);
+
+    let mut command = Command::new(&programs().quire);
+    command
+        .args(["node", "--http-addr", "127.0.0.1:0", "--raft-addr", "127.0.0.1:0", "--data-dir"])
+        .arg(&dir);
+    command.arg("--cluster-key").arg(test.cluster.dir.join("cluster.key"));
+    let log = test.dir.path().join("alone.log");
+    let node = command.stdin(Stdio::null()).stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap();
+    let node = std::cell::RefCell::new(node);
+    let printed = || std::fs::read_to_string(&log).unwrap();
+    test.wait("the node to exit or start", || {
+        node.borrow_mut().try_wait().unwrap().is_some() || printed().contains("starting a cluster")
+    });
+    let _ = node.borrow_mut().kill();
+    assert_eq!(node.borrow_mut().wait().unwrap().code(), Some(1), "{}", printed());
+    assert!(printed().contains("hasn't joined yet"), "{}", printed());
+}
+
 /// Python doesn't show SQLite's error log. Regression: nine of thirteen invalid opens reported only "unable to open
 /// database file".
 #[test]

@@ -3,6 +3,7 @@
 //! ```text
 //! DIR/lock          one process at a time
 //! DIR/identity      which node of which cluster this directory belongs to
+//! DIR/joiner        empty; exists if the directory was created with --join
 //! DIR/cluster.key   unless --cluster-key names another file, and the key was never rotated
 //! DIR/archive       the archive that this node has seen
 //! DIR/flags         the flags for cluster settings at the last start
@@ -62,6 +63,8 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tracing::{error, info, warn};
 
+/// Marks a data directory that was created to join a cluster, and so must not start one.
+const JOINER_FILE: &str = "joiner";
 /// Interval between checks for unused databases.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for validating the archive's URL at startup.
@@ -250,6 +253,11 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     Access::check_user(&dir)?;
     Access::restrict_node_files(&dir)?;
     let _lock = lock(&dir.join("lock"))?;
+    // Before the key is stored: a cluster that is started with that key would have the id of the existing one.
+    if !config.join.is_empty() && !dir.join("identity").exists() {
+        let path = dir.join(JOINER_FILE);
+        quire_node_util::files::replace_file(&path, &[]).map_err(|error| NodeError::Io { path, error })?;
+    }
     let key = cluster_key(&config)?;
     check_or_create_identity(
         &dir.join("identity"),
@@ -358,6 +366,13 @@ pub async fn enter_cluster(node: &Arc<Node>) -> Result<(), NodeError> {
                 return Err(NodeError::Cluster(
                     "--non-voter needs --join: a cluster's first node votes".into(),
                 ));
+            }
+            _ if config.data_dir.join(JOINER_FILE).exists() && !config.archive_takeover => {
+                return Err(NodeError::Cluster(format!(
+                    "this node was started with --join, but hasn't joined yet. Start it with --join or --join-file \
+                     again. To start a new cluster instead, use an empty --data-dir, or remove {}",
+                    config.data_dir.join(JOINER_FILE).display()
+                )));
             }
             _ => start_single_node_cluster(node).await,
         };
