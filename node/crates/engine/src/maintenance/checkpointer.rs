@@ -2,8 +2,8 @@
 //! idle. All changed databases are checkpointed periodically, and whenever a restart would have to replay much of the
 //! log. After each round, this module stores the manifest, and purges the log up to the manifest's position.
 //!
-//! A blocked checkpoint is retried after a delay, or earlier on request. A failed checkpoint isn't retried before its
-//! delay ends, even on request, as causes such as a full disk persist.
+//! A blocked checkpoint is retried after a delay, or after a shorter backoff on request: the attempt itself may cause
+//! the next request. A failed checkpoint isn't retried before its delay ends, as causes such as a full disk persist.
 
 use crate::db::DbError;
 use crate::db::database::Database;
@@ -30,6 +30,8 @@ const MAX_IDLE_PER_POLL: usize = 8;
 const MAX_REPLAY_BYTES: u64 = 256 << 20;
 /// The delay after a checkpoint that a reader or another checkpoint has prevented.
 const BLOCKED_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The least delay after such a checkpoint, if another one is requested.
+const BLOCKED_REQUEST_BACKOFF: Duration = Duration::from_millis(100);
 /// The retry delay after a failed checkpoint. It is long because causes such as a full disk persist.
 const FAILED_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// How long checkpoints on request wait for readers and other checkpoints, for all databases together.
@@ -71,8 +73,8 @@ struct Due {
 #[derive(Debug)]
 struct Retry {
     until: Instant,
-    /// Whether to ignore requests until then.
-    ignores_requests: bool,
+    /// The time to which a request advances `until`.
+    earliest: Instant,
 }
 
 impl Due {
@@ -93,8 +95,13 @@ impl Due {
                 },
                 () = timer => {}
             }
-            let is_backing_off = |id: &DbId| self.retries.get(id).is_some_and(|retry| retry.ignores_requests);
-            let mut due: BTreeSet<_> = ids.drain(..).filter(|id| !is_backing_off(id)).collect();
+            let mut due = BTreeSet::new();
+            for id in ids.drain(..) {
+                match self.retries.get_mut(&id) {
+                    Some(retry) => retry.until = retry.earliest,
+                    None => _ = due.insert(id),
+                }
+            }
             let now = Instant::now();
             due.extend(self.retries.iter().filter(|(_, retry)| retry.until <= now).map(|(id, _)| *id));
             self.retries.retain(|id, _| !due.contains(id));
@@ -105,15 +112,16 @@ impl Due {
     }
 
     fn record_attempt(&mut self, id: DbId, result: &Result<bool, DbError>) {
-        let (delay, ignores_requests) = match result {
+        let (delay, backoff) = match result {
             Ok(true) => {
                 self.retries.remove(&id);
                 return;
             }
-            Ok(false) => (BLOCKED_RETRY_DELAY, false),
-            Err(_) => (FAILED_RETRY_DELAY, true),
+            Ok(false) => (BLOCKED_RETRY_DELAY, BLOCKED_REQUEST_BACKOFF),
+            Err(_) => (FAILED_RETRY_DELAY, FAILED_RETRY_DELAY),
         };
-        self.retries.insert(id, Retry { until: Instant::now() + delay, ignores_requests });
+        let now = Instant::now();
+        self.retries.insert(id, Retry { until: now + delay, earliest: now + backoff });
     }
 }
 
@@ -263,6 +271,20 @@ mod tests {
             }
         }
         tries
+    }
+
+    /// Each blocked attempt on a fenced replica made its worker request the next one, thousands of times a second.
+    #[tokio::test(start_paused = true)]
+    async fn a_blocked_checkpoint_that_requests_itself_backs_off() {
+        let (sender, requests) = mpsc::unbounded_channel();
+        let mut due = Due { requests, retries: BTreeMap::new() };
+        let began = Instant::now();
+        for _ in 0..10 {
+            due.record_attempt(DbId(7), &Ok(false));
+            sender.send(DbId(7)).unwrap();
+            assert_eq!(due.next().await, Some(BTreeSet::from([DbId(7)])));
+        }
+        assert_eq!(began.elapsed(), 10 * BLOCKED_REQUEST_BACKOFF);
     }
 
     /// If each failed attempt scheduled its own retry, the retries would multiply on a full disk until they kept a core

@@ -42,6 +42,8 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
+/// Delay between attempts to store a snapshot's manifest on a full disk.
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// A database that can't fetch its state for this long is left behind, so that the snapshot can be installed.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the node checks for an app that prevents an installation.
@@ -304,9 +306,18 @@ impl Machine {
             let why = format!("the snapshot's databases were not all received: {id} is missing");
             return Err(io::Error::other(why));
         }
-        let machine = self.clone();
-        let adopt = move || machine.adopt(state, manifest);
-        self.context.on_thread(adopt).await.map_err(io::Error::other)?
+        loop {
+            let (machine, state, manifest) = (self.clone(), state.clone(), manifest.clone());
+            let adopted = self.context.on_thread(move || machine.adopt(state, manifest)).await;
+            match adopted.map_err(io::Error::other)? {
+                // Any error stops Raft, but a node waits for free space.
+                Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                    warn!("can't install a snapshot until the disk has free space: {error}");
+                    tokio::time::sleep(DISK_FULL_RETRY_DELAY).await;
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Advances the manifest to a snapshot, once all databases have at least its state.
