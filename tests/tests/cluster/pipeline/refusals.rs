@@ -113,6 +113,25 @@ fn run_on_refused_tip(rig: &mut Rig, db: Connection, sql: &str) -> (Connection, 
     (db, result.unwrap_or_default())
 }
 
+/// Regression: after a failed schema change, the connection's next transaction began on the tip even if it only read, and
+/// so failed without a quorum.
+#[test]
+fn a_reader_needs_no_quorum_after_a_stale_snapshot() {
+    let rig = Rig::start(&[]);
+    let (db, other) = (rig.open(), rig.open());
+    run(&other, "INSERT INTO t VALUES (1, 1)").unwrap();
+    rig.pause_quorum();
+    let undecided = rig.propose(other, "UPDATE t SET v = 2");
+    db.busy_timeout(Duration::ZERO).unwrap();
+    assert_eq!(error_code(run(&db, "CREATE TABLE u(a)")), ErrorCode::DatabaseBusy);
+    // A backup reads without a statement, as a schema change does.
+    let mut copy = Connection::open_in_memory().unwrap();
+    rusqlite::backup::Backup::new(&db, &mut copy).unwrap().step(-1).unwrap();
+    assert_eq!(run(&copy, "SELECT v FROM t").unwrap(), [1]);
+    rig.resume_quorum();
+    undecided.assert_committed();
+}
+
 #[test]
 fn a_transaction_that_reads_first_sees_no_undecided_row() {
     let rig = Rig::start(&[]);

@@ -281,7 +281,7 @@ impl Connection {
 
     fn request_turn(&mut self, attempt: Attempt, reserves: bool) -> Result<Turn, Refusal> {
         // A transaction that reads first may never write, and must not depend on a quorum for its reads.
-        let overlap = if reserves && self.fingerprint.is_some() { Overlap::Never } else { self.overlap() };
+        let overlap = if reserves { Overlap::Never } else { self.overlap() };
         let turn = pipeline(&mut *self.gate)?.begin(attempt.wait, reserves, overlap)?;
         self.record_grant();
         Ok(turn)
