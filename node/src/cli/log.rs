@@ -38,8 +38,10 @@ fn with_crate_targets(filter: &str) -> String {
     for module in filter.split(',').filter_map(|directive| directive.trim().strip_prefix("quire_node::")) {
         let crates = ["quire_node_", "quire_node_engine::", "quire_node_server::"];
         directives.extend(crates.map(|prefix| format!("{prefix}{module}")));
-        if let Some(level) = module.strip_prefix("archive").filter(|rest| !rest.starts_with(':')) {
-            directives.push(format!("quire_node_server::uploader{level}"));
+        // Parts of these modules have moved to modules with other names.
+        for (old, new) in [("archive", "quire_node_server::uploader"), ("db", "quire_node_writers")] {
+            let level = module.strip_prefix(old).filter(|rest| !rest.starts_with(':'));
+            directives.extend(level.map(|level| format!("{new}{level}")));
         }
     }
     directives.join(",")
@@ -140,7 +142,7 @@ mod tests {
         let filter = with_crate_targets("warn,quire_node::db=debug,quire_node::archive=info");
         let targets: tracing_subscriber::filter::Targets = filter.parse().unwrap();
         let is_on = |target| targets.would_enable(target, &tracing::Level::INFO);
-        assert!(is_on("quire_node_engine::db::database"));
+        assert!(is_on("quire_node_engine::db::database") && is_on("quire_node_writers::lessor"));
         assert!(is_on("quire_node_archive::store") && is_on("quire_node_server::uploader"));
         assert!(!is_on("quire_node_engine::gate") && !is_on("quire_node_server::api"));
     }

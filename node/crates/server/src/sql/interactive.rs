@@ -42,8 +42,8 @@ pub enum TransactionError {
         "there is no such transaction on this node: it has ended, timed out, or was begun on another node"
     )]
     NotFound,
-    /// The transaction's request queue is full.
-    #[error("the transaction is busy with another request")]
+    /// The transaction's request queue is full. The shell of version 0.1.0 compares this exact text.
+    #[error("the transaction is at work")]
     Busy,
     /// The transaction was rolled back, for this reason.
     #[error("{0}; nothing was changed")]
