@@ -225,6 +225,9 @@ fn archive_state(archive: &Value) -> Option<String> {
 fn quorum_warning(nodes: &Value) -> Option<String> {
     let voters = || list(nodes).filter(|node| node["voter"] == true);
     let (all, reachable) = (voters().count(), voters().filter(|node| node["reachable"] == true).count());
+    if all == 0 {
+        return Some("no writes: this node hasn't joined a cluster yet; its log says why".into());
+    }
     let needed = all / 2 + 1;
     if reachable < needed {
         return Some(format!(

@@ -115,10 +115,10 @@ impl Server {
         let addr = incoming.remote_address();
         let connection = match tokio::time::timeout(HANDSHAKE_TIMEOUT, incoming).await {
             Ok(Ok(c)) => c,
-            Ok(Err(e)) if tls::is_refusal(&e) => {
+            Ok(Err(e)) if tls::is_refusal(&e) && !tls::expected_other_node(&e) => {
                 return tracing::warn!(%addr, error = tls::describe_error(&e), "connection refused");
             }
-            // The peer has exited meanwhile, or this node is shutting down.
+            // The peer has exited meanwhile or has dialed this address's former node, or this node is shutting down.
             Ok(Err(e)) => return tracing::debug!(%addr, error = %e, "handshake aborted"),
             Err(_) => return tracing::warn!(%addr, "connection refused: the handshake timed out"),
         };

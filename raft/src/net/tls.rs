@@ -175,6 +175,13 @@ pub(crate) fn is_refusal(error: &quinn::ConnectionError) -> bool {
     (first..=first + 0xff).contains(&u64::from(code))
 }
 
+/// Whether the peer ended a handshake because this node's certificate names another node than the one it has dialed.
+/// A wrong cluster key causes other alerts.
+pub(crate) fn expected_other_node(error: &quinn::ConnectionError) -> bool {
+    let bad_certificate = quinn::TransportErrorCode::crypto(rustls::AlertDescription::BadCertificate.into());
+    matches!(error, quinn::ConnectionError::ConnectionClosed(close) if close.error_code == bad_certificate)
+}
+
 /// The protocol version of an ALPN name.
 fn version_of(name: &[u8]) -> u8 {
     name.last().map_or(0, |digit| digit.wrapping_sub(b'0'))

@@ -42,8 +42,8 @@ pub(super) const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(10);
 /// How long a node may take to stop, which must cover its checkpoints and syncing its log.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The message that is printed while the cluster has no quorum.
-pub(super) const NO_MAJORITY: &str = "waiting for the cluster: a majority of its nodes has to run. Start this command, or \
-                                      `quire node`, on the other machines, too";
+pub(super) const NO_MAJORITY: &str = "waiting for the cluster: a majority of its nodes has to run. If they \
+                                      aren't running, start this command, or `quire node`, on the other machines, too";
 /// Log filter of the node: its warnings and errors. The node itself reports why Raft has stopped.
 const LOG_FILTER: &str = "warn,openraft=off";
 

@@ -262,7 +262,7 @@ fn check_lease(node: &Node, manifest: &ArchiveManifest, voters: usize) -> Result
     {
         return Err(ArchiveError::Node(format!(
             "its cluster has {old_voters} voters, and the others may still have their disks. Start this node \
-             with --join and a new --node-id. If all disks are lost, use --archive-takeover, or --bootstrap-expect on \
+             on an empty directory, with --join and a new --node-id. If all disks are lost, use --archive-takeover, or --bootstrap-expect on \
              all nodes"
         )));
     }
