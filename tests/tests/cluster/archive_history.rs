@@ -540,7 +540,7 @@ fn a_superseded_archive_is_not_restored() {
     lose_disk(&mut test, 1);
     test.start_node(1);
     assert!(!test.wait_exit(1).success());
-    let printed = format!("continued in file://{}", next.path());
+    let printed = format!("now archives to file://{}", next.path());
     assert!(test.node(1).log().contains(&printed), "{}", test.node(1).log());
 }
 

@@ -92,12 +92,13 @@ unsafe fn load(db: *mut c_void, error: *mut *mut c_char, table: *const ApiRoutin
 /// created it.
 static LIBRARIES: [OnceLock<(usize, SqlFunctions)>; 4] = [const { OnceLock::new() }; 4];
 /// One `quire_error()` per library, as an SQL function can't tell which library has called it.
-const QUIRE_ERROR: [Function; 4] = [quire_error::<0>, quire_error::<1>, quire_error::<2>, quire_error::<3>];
+const QUIRE_ERROR_FUNCTIONS: [Function; 4] =
+    [quire_error::<0>, quire_error::<1>, quire_error::<2>, quire_error::<3>];
 
 /// Adds `quire_error()` to a connection, unless the connection is currently running that function. At most four SQLite
 /// libraries per process get the function; any others only have `PRAGMA quire_error`.
 unsafe fn add_functions(db: *mut c_void, table: *const ApiRoutines) {
-    for (library, function) in LIBRARIES.iter().zip(QUIRE_ERROR) {
+    for (library, function) in LIBRARIES.iter().zip(QUIRE_ERROR_FUNCTIONS) {
         // SAFETY: as the caller vouches.
         let (owner, functions) =
             library.get_or_init(|| (table.addr(), unsafe { SqlFunctions::from_host(table) }));

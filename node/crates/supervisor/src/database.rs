@@ -55,9 +55,8 @@ const DMS_LOCK: i64 = 8;
 /// already read.
 const WRITER_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
 const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// After a writer was denied the write lock, the writers of its process are refused at once for this long, or until the
-/// next commit. During a lock call, SQLite holds a mutex that all connections share, so a waiting writer blocks
-/// readers.
+/// How long a process's writers fail without waiting after one was denied the write lock. The next commit ends this
+/// backoff. During a lock call, SQLite holds a mutex that all connections share, so a waiting writer blocks readers.
 const BUSY_BACKOFF: Duration = Duration::from_millis(80);
 /// How long a transaction waits for the WAL to be checkpointed. SQLite stops retrying a read lock after 9 s.
 const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -133,8 +133,8 @@ impl Supervisor {
         }
         if mappings.has_sqlcipher() {
             self.warn_once(
-                "the app has loaded SQLCipher. Encrypted databases can't be replicated, and it will fail to open a replicated \
-                 one with a key. Encrypt the node's disk instead",
+                "the app has loaded SQLCipher. Encrypted databases can't be replicated, so opening a replicated database \
+                 with a key will fail. Encrypt the node's disk instead",
             );
         }
         let file = beside(&main, kind.suffix());

@@ -211,7 +211,7 @@ impl Transition<'_> {
         if self.lessor.leases.holder().is_some_and(|(who, _)| who.node == node) {
             self.lessor.leases.release(token, false, self.now);
         }
-        // The requesting node may not know the token.
+        // Also bar the transaction by its id, as the requesting node may not know the lease's token.
         let id = if checks().bar { id } else { TxnId::default() };
         self.lessor.leases.bar(id);
         self.poll();

@@ -83,8 +83,8 @@ impl Archive {
     }
 }
 
-/// Whether a database with this name existed at a point in time. For any point but the newest state, a database that
-/// was already dropped also counts.
+/// For `Newest`, whether the database still exists. Otherwise, whether it had been created by `point`, even if it had
+/// also been dropped by then.
 pub async fn existed(folder: &Folder, point: PointInTime) -> Result<bool, ArchiveError> {
     if point == PointInTime::Newest {
         // Read the manifest first: newer files may record the database's creation or its drop.

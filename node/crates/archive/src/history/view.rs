@@ -29,7 +29,7 @@ const MAX_CACHED_BLOCKS: usize = 64;
 /// The maximum number of times that one page read lists the files again after compaction has removed one.
 const MAX_RELOADS: usize = 3;
 /// A list of possibly changed pages is narrowed down only if it is at least this long.
-const NARROW_THRESHOLD: usize = 1000;
+const MIN_PAGES_TO_NARROW: usize = 1000;
 /// How many page indexes are read concurrently.
 const MAX_CONCURRENT_INDEXES: usize = 16;
 
@@ -228,7 +228,7 @@ impl HistoricalView {
             all.filter(|page| !new.shares_page(&old, PageNo(*page))).collect()
         });
         let mut changed: Vec<u32> = differing.await?;
-        if changed.len() < NARROW_THRESHOLD {
+        if changed.len() < MIN_PAGES_TO_NARROW {
             return Ok(changed);
         }
         // So many candidates suggest that the views use different files, such as different snapshots. Keep only the
@@ -415,7 +415,7 @@ mod tests {
     /// The two views are based on different snapshots.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn few_pages_may_differ_between_states_with_files_of_their_own() {
-        let (mut fixture, pages) = (Fixture::new(), NARROW_THRESHOLD as u32 * 2);
+        let (mut fixture, pages) = (Fixture::new(), MIN_PAGES_TO_NARROW as u32 * 2);
         for index in [10, 20, 30, 40, 50] {
             fixture.write(index, pages).await;
             if index == 40 {

@@ -40,15 +40,15 @@ impl Dialect {
 }
 
 /// A store that supports both single and multipart uploads.
-pub(super) trait Uploads: ObjectStore + MultipartStore {}
+pub(super) trait UploadStore: ObjectStore + MultipartStore {}
 
-impl<S: ObjectStore + MultipartStore> Uploads for S {}
+impl<S: ObjectStore + MultipartStore> UploadStore for S {}
 
 /// The clients for reading from a store and for writing to it.
 pub(super) struct StoreClient {
     pub(super) store: Arc<dyn ObjectStore>,
     /// The client for uploads. It has no request timeout, as a part may be large and the network slow.
-    pub(super) uploads: Arc<dyn Uploads>,
+    pub(super) uploads: Arc<dyn UploadStore>,
     pub(super) dialect: Dialect,
 }
 
@@ -85,7 +85,7 @@ impl StoreClient {
         client.map(Some)
     }
 
-    pub(super) fn new<S: Uploads>(
+    pub(super) fn new<S: UploadStore>(
         dialect: Dialect,
         build: impl Fn(ClientOptions) -> Result<S>,
     ) -> Result<StoreClient> {

@@ -4,7 +4,7 @@
 //! size follows from the file's expected size. All parts but the last have the same size, as some stores require. A
 //! failed part is retried on its own.
 
-use super::client::{StoreClient, Uploads};
+use super::client::{StoreClient, UploadStore};
 use super::open_uploads::{OpenUpload, OpenUploads, UploadMarker};
 use super::retry::Retrier;
 use crate::ArchiveError;
@@ -34,7 +34,7 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub(super) struct UploadClient {
     url: String,
-    store: Arc<dyn Uploads>,
+    store: Arc<dyn UploadStore>,
     permits: Arc<Semaphore>,
     pub(super) retrier: Retrier,
     /// The multipart uploads that this node has started.

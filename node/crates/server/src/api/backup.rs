@@ -93,7 +93,7 @@ struct BackupOptions {
     format: Format,
     vacuum: bool,
     compress: bool,
-    grace: Duration,
+    slow_client_grace: Duration,
     at: Option<PointInTime>,
 }
 
@@ -125,7 +125,10 @@ impl BackupOptions {
             format,
             vacuum,
             compress: params.flag("compress"),
-            grace: params.duration("timeout")?.unwrap_or(sink::DEFAULT_GRACE).min(sink::MAX_GRACE),
+            slow_client_grace: params
+                .duration("timeout")?
+                .unwrap_or(sink::DEFAULT_GRACE)
+                .min(sink::MAX_GRACE),
             at,
         })
     }
@@ -211,7 +214,7 @@ pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> Ht
         Ok(opened) => opened?,
         Err(_) => return Err(Refused(StatusCode::INTERNAL_SERVER_ERROR, "the backup failed".into())),
     };
-    let (sink, body) = sink::sink(options.grace);
+    let (sink, body) = sink::sink(options.slow_client_grace);
     spawn_blocking(move || {
         match send(source, &options, sink) {
             Ok(()) => info!(database = origin.name(), "backup sent"),

@@ -185,8 +185,8 @@ async fn begin(
         return Err(Refused(
             StatusCode::CONFLICT,
             format!(
-                "this node keeps no feed of {name}: start it with --changes {name}, or use `quire config set changes`; or add to=now for the changes up to now, from \
-                 the archive"
+                "this node keeps no feed of {name}: enable one with --changes {name} or `quire config set changes`. To read \
+                 past changes from the archive, add to=now"
             ),
         ));
     }

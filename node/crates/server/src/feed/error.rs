@@ -30,7 +30,7 @@ pub(super) enum FeedError {
     Write(io::Error),
     #[error("the feed is missing earlier entries")]
     MissingEntries,
-    #[error("the feed fell so far behind that checkpoints could not wait for it")]
+    #[error("the feed fell behind: a checkpoint may have overwritten pages that it needed")]
     Overtaken,
 }
 

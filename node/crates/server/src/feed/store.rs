@@ -180,7 +180,7 @@ impl Feeds {
                     *all.gaps.entry(id).or_default() += 1;
                     warn!(%id, from, "{GAP_MESSAGE} in the change feed; restarting the feed");
                 }
-                // After a gap or a switch, the feed may have skipped transactions that were read from the log, so it
+                // After a gap, or after being turned on or off, the feed may have skipped transactions that were read from the log, so it
                 // begins after them. Entries of other databases don't count: a reader that has this database's last
                 // transaction has missed nothing.
                 let has_skipped = all.gaps.contains_key(&id) || all.switched.contains(&id);

@@ -242,7 +242,7 @@ fn check_not_superseded(url: &str, manifest: &ArchiveManifest) -> Result<(), Arc
     let Some(successor) = &manifest.successor else { return Ok(()) };
     let why = match successor.as_str() {
         "" => "turned it off".to_owned(),
-        successor => format!("continued in {successor}: use that for --archive"),
+        successor => format!("now archives to {successor}; pass that to --archive"),
     };
     Err(ArchiveError::Diverged(format!(
         "the archive {url} is out of date, as its cluster {why}. To start from it anyway, use --restore-from {url}"

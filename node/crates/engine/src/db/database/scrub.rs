@@ -29,7 +29,7 @@ impl Database {
             }
             Err(error) => return Err(error),
         };
-        if !view.comparable {
+        if !view.should_match_hashes {
             let busy = io::Error::from(io::ErrorKind::ResourceBusy);
             return Err(DbError::io(self.path(), "scrubbing it while the log is being replayed")(busy));
         }

@@ -49,7 +49,7 @@ pub struct View {
     /// Whether the files are known to match the page hashes. False while the log is replayed after a restart.
     pub consistent: bool,
     /// Whether the files are expected to match the page hashes, so that a mismatch means corruption.
-    pub(crate) comparable: bool,
+    pub(crate) should_match_hashes: bool,
     /// The database's size in pages.
     pub pages: u32,
     /// The first page whose hash is in `hashes`.
@@ -111,7 +111,7 @@ impl Database {
             position: state.applied.position(),
             checksum: state.applied.hashes().checksum(),
             consistent: state.applied.is_consistent(),
-            comparable: state.applied.is_comparable(),
+            should_match_hashes: state.applied.is_comparable(),
             pages: state.applied.pages(),
             first,
             hashes: state

@@ -45,7 +45,7 @@ impl Registry {
         self: &Arc<Self>,
         id: DbId,
     ) -> Result<Option<Arc<Database>>, OpenFailed> {
-        let mut attempts = {
+        let mut last_open_error = {
             let mut slots = lock(&self.slots);
             match slots.get(id) {
                 Some(Slot::Open(open)) => return Ok(Some(open.database.clone())),
@@ -55,16 +55,16 @@ impl Registry {
             slots.for_scrub = Some(id);
             self.request_open(&mut slots, id);
             let Some(moving) = slots.moving(id) else { return Ok(None) };
-            moving.attempts.subscribe()
+            moving.last_open_error.subscribe()
         };
-        let attempt = attempts.changed().await;
+        let attempt = last_open_error.changed().await;
         let mut slots = lock(&self.slots);
         if let Some(Slot::Open(open)) = slots.get(id) {
             return Ok(Some(open.database.clone()));
         }
         slots.mark_used(id);
         match attempt {
-            Ok(()) => attempts.borrow().clone().map_or(Ok(None), Err),
+            Ok(()) => last_open_error.borrow().clone().map_or(Ok(None), Err),
             Err(_) => Ok(None),
         }
     }

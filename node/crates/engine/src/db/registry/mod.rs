@@ -171,7 +171,7 @@ impl Registry {
     /// opened now.
     pub async fn open(self: &Arc<Self>, id: DbId) -> Result<Option<Arc<Database>>, OpenFailed> {
         loop {
-            let mut attempts = {
+            let mut last_open_error = {
                 let mut slots = lock(&self.slots);
                 slots.mark_used(id);
                 if let Some(database) = slots.use_open(id) {
@@ -179,11 +179,11 @@ impl Registry {
                 }
                 self.request_open(&mut slots, id);
                 let Some(moving) = slots.moving(id) else { return Ok(None) };
-                moving.attempts.subscribe()
+                moving.last_open_error.subscribe()
             };
             // `changed` fails when the slot has left the moving state; the loop then checks the slot again.
-            if attempts.changed().await.is_ok()
-                && let Some(error) = attempts.borrow().clone()
+            if last_open_error.changed().await.is_ok()
+                && let Some(error) = last_open_error.borrow().clone()
             {
                 return Err(error);
             }
@@ -346,7 +346,7 @@ impl Registry {
             warn!(database = moving.closed.database.name, "{why}");
         }
         moving.closed.failure = Some(why);
-        moving.attempts.send_replace(Some(error));
+        moving.last_open_error.send_replace(Some(error));
         if !moving.is_durable() {
             moving.step = Step::Backoff;
             let registry = self.clone();

@@ -57,7 +57,7 @@ pub(super) struct Moving {
     /// Whether the files lack entries that were dispatched before the database entered this state.
     pub lacks_entries: bool,
     /// The error of the last open attempt. Dropping the sender notifies waiters that the slot has changed.
-    pub attempts: watch::Sender<Option<OpenFailed>>,
+    pub last_open_error: watch::Sender<Option<OpenFailed>>,
 }
 
 /// The stage of a moving database.
@@ -77,8 +77,8 @@ pub(super) enum Step {
 
 impl Moving {
     pub(super) fn new(closed: Closed, step: Step) -> Moving {
-        let (waiting, attempts) = (Waiting::default(), watch::Sender::default());
-        Moving { closed, step, waiting, lacks_entries: false, attempts }
+        let (waiting, last_open_error) = (Waiting::default(), watch::Sender::default());
+        Moving { closed, step, waiting, lacks_entries: false, last_open_error }
     }
 
     pub(super) fn has_files(&self) -> bool {
@@ -91,7 +91,7 @@ impl Moving {
     }
 
     pub(super) fn is_wanted(&self) -> bool {
-        !self.waiting.is_empty() || self.attempts.receiver_count() > 0
+        !self.waiting.is_empty() || self.last_open_error.receiver_count() > 0
     }
 }
 
