@@ -277,10 +277,10 @@ fn an_interrupted_transfer_of_nothing_needs_no_repair() {
     assert_eq!(run_seed(33772, None, false).failure, None);
 }
 
-/// A node refused a state because its log had advanced meanwhile. The state's file stayed sealed, and the next start took
-/// it for an interrupted repair.
+/// A snapshot brought a state that a node had only in its WAL. A checkpoint that was already running made that state
+/// durable but left its file, which the next start took for an interrupted repair.
 #[test]
-fn a_refused_state_needs_no_repair() {
+fn a_state_that_the_file_already_has_needs_no_repair() {
     assert_eq!(run_seed(500123, Some(25), false).failure, None);
 }
 

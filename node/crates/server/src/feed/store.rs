@@ -41,7 +41,7 @@ fn segment_bytes(capacity: u64) -> u64 {
     (capacity / 8).clamp(MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES)
 }
 
-/// The reason for a restart after a gap.
+/// The reason that is reported when a feed restarts because it has missed transactions.
 pub(super) const GAP_MESSAGE: &str = "transactions are missing";
 
 /// The directory of feeds in a data directory.

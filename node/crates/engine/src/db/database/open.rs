@@ -8,7 +8,7 @@ use crate::db::context::Context;
 use crate::db::repair::Health;
 use crate::db::repair::external::ExternalWrites;
 use crate::db::repair::fence::Fence;
-use crate::db::repair::install::install_into_file;
+use crate::db::repair::install::{install_into_file, is_in_file};
 use crate::db::repair::offline::inspection::{FileCondition, Inspection};
 use crate::db::storage::Storage;
 use crate::db::storage::behind::behind_path;
@@ -181,13 +181,16 @@ impl Database {
         let mut applied =
             Applied::new(durable, hashes, published, served_index.max(durable.target).max(published));
         if let Some(incoming) = incoming {
-            // A Raft snapshot may contain the same state as the database file.
-            let is_redundant =
-                incoming.pages().len() == 0 && incoming.hashes.checksum() == applied.hashes().checksum();
             if has_state {
                 applied.install(&incoming);
-            } else if durable.position.index == incoming.target.position.index && !is_redundant {
-                fenced = Some("a repair was interrupted".to_owned());
+            } else if durable.position.index == incoming.target.position.index {
+                // A Raft snapshot may bring a state that the replica has also reached through the log.
+                if incoming.hashes.checksum() == applied.hashes().checksum() && is_in_file(&holder, &incoming)
+                {
+                    incoming.remove()?;
+                } else {
+                    fenced = Some("a repair was interrupted".to_owned());
+                }
             }
         }
         applied.set_inspection_findings(offline_change, unproven);

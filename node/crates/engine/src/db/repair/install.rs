@@ -39,6 +39,13 @@ pub(crate) struct Received {
     pub _turn: OwnedMutexGuard<()>,
 }
 
+/// Whether the database file already contains every page of an incoming state.
+pub(crate) fn is_in_file(holder: &Holder, incoming: &Incoming) -> bool {
+    let size = incoming.hashes.page_size();
+    let mut stored = vec![0; size.bytes()];
+    incoming.pages().all(|(page, image)| holder.read_page(page, size, &mut stored).is_ok() && stored == image)
+}
+
 /// At startup, writes an incoming state to the database file, which no process has open. Returns the new durable state.
 /// A corruption mark stays, as the state's pages were selected before the file was inspected.
 pub(crate) fn install_into_file(
