@@ -126,7 +126,7 @@ fn a_node_whose_join_was_interrupted_starts_no_cluster() {
     command
         .args(["node", "--http-addr", "127.0.0.1:0", "--raft-addr", "127.0.0.1:0", "--data-dir"])
         .arg(&dir);
-    command.arg("--cluster-key").arg(test.cluster.dir.join("cluster.key"));
+    command.arg("--cluster-key").arg(dir.with_file_name("cluster.key"));
     let log = test.dir.path().join("alone.log");
     let node = command.stdin(Stdio::null()).stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap();
     let node = std::cell::RefCell::new(node);

@@ -122,7 +122,7 @@ fn a_reader_needs_no_quorum_after_a_stale_snapshot() {
     run(&other, "INSERT INTO t VALUES (1, 1)").unwrap();
     rig.pause_quorum();
     let undecided = rig.propose(other, "UPDATE t SET v = 2");
-    db.busy_timeout(Duration::ZERO).unwrap();
+    db.busy_timeout(std::time::Duration::ZERO).unwrap();
     assert_eq!(error_code(run(&db, "CREATE TABLE u(a)")), ErrorCode::DatabaseBusy);
     // A backup reads without a statement, as a schema change does.
     let mut copy = Connection::open_in_memory().unwrap();
