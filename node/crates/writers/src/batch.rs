@@ -14,13 +14,13 @@ pub(crate) const MAX_BATCH_LEN: usize = 16;
 
 /// The submitted transactions that may not be proposed yet.
 #[derive(Debug, Default)]
-pub(crate) struct Batch {
+pub(crate) struct ProposalBatch {
     members: Vec<oneshot::Sender<()>>,
     /// When the batch is released at the latest. `None` if it must not wait for another transaction.
     deadline: Option<Instant>,
 }
 
-impl Batch {
+impl ProposalBatch {
     /// Adds a transaction whose turn took `turn_time`. The receiver resolves when it may be proposed.
     pub(crate) fn push(&mut self, now: Instant, turn_time: Duration) -> oneshot::Receiver<()> {
         let deadline = if self.members.is_empty() { Some(now + MAX_BATCH_DELAY) } else { self.deadline };

@@ -16,7 +16,7 @@
 //! any lease holder.
 
 use super::admission::{ADMISSION_GRACE_PERIOD, Recipient};
-use super::batch::Batch;
+use super::batch::ProposalBatch;
 use super::chain::UnpublishedChain;
 use super::prefetch::RESERVATION_TTL;
 use super::{ProposalError, Route, Transition, WriteAction};
@@ -53,7 +53,7 @@ pub(crate) struct Pipeline {
     old_lessor: Option<u64>,
     lease: Option<SharedLease>,
     pub chain: UnpublishedChain,
-    batch: Batch,
+    batch: ProposalBatch,
     /// When the next poll is scheduled.
     timer: Option<Instant>,
 }
