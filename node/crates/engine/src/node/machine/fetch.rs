@@ -408,4 +408,22 @@ mod tests {
         let database = machine.registry.open(id).await.unwrap().unwrap();
         assert!(database.fenced().is_some());
     }
+
+    /// An error from the installation would stop Raft until the node is restarted.
+    #[tokio::test(start_paused = true)]
+    async fn the_installation_of_a_snapshot_waits_for_disk_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let machine = Arc::new(machine(dir.path()));
+        let unwritable = machine.manifest_path.with_extension("new");
+        std::os::unix::fs::symlink("/dev/full", &unwritable).unwrap();
+        let position = Some(LogPosition { term: 1, leader: 1, index: 5 });
+        let manifest = Manifest { position, ..Manifest::default() };
+        let snapshot = manifest.encode().into();
+        let mut install = std::pin::pin!(machine.install_all(manifest.applied(), &snapshot));
+        assert!(tokio::time::timeout(DISK_FULL_RETRY_DELAY / 2, &mut install).await.is_err());
+        assert_eq!(machine.durable_position(), None);
+        std::fs::remove_file(&unwritable).unwrap();
+        install.await.unwrap();
+        assert_eq!(machine.durable_position(), position);
+    }
 }
