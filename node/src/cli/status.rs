@@ -81,12 +81,9 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
         println!("the voters are changing from {from} to {to}; until then, writes need a majority of both");
     }
     println!();
-    println!(
-        "node {} applied {} of {}",
-        text(&store["node_id"]),
-        store["fsm_index"],
-        store["raft"]["last_log_index"]
-    );
+    let [applied, last] =
+        [&store["fsm_index"], &store["raft"]["last_log_index"]].map(|index| index.as_u64().unwrap_or(0));
+    println!("node {} applied {applied} of {last}", text(&store["node_id"]));
     println!(
         "{:<20} {:>10} {:>10} {:>10}  {:<16} state",
         "database", "pages", "index", "durable", "checksum"
