@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use anyhow::ensure;
+use nix::sys::signal::Signal;
 use quire_node::cli::local::LocalNode;
 use quire_raft::rng::{Rng, seed};
 use quire_tests::chaos::disk;
@@ -209,13 +210,18 @@ fn times(delay: Duration) {
     }
 }
 
-/// Measures the time from the leader's crash to the next acknowledged write of an app on another node, which writes
-/// continuously.
 #[test]
 fn times_of_failovers() {
-    if !is_measured() {
-        return;
+    if is_measured() {
+        time_failovers(Signal::SIGKILL);
+        // A stopped process neither responds nor refuses packets, like a machine that is gone.
+        time_failovers(Signal::SIGSTOP);
     }
+}
+
+/// Measures the time from a signal to the leader to the next acknowledged write of an app on another node, which writes
+/// continuously.
+fn time_failovers(signal: Signal) {
     const TRIALS: usize = 50;
     let mut fixture = Fixture::start(&[QUICK_ELECTIONS]);
     let mut seconds = Vec::new();
@@ -225,7 +231,7 @@ fn times_of_failovers() {
         fixture.load(&mut app);
         app.wait_for(&["ack"]);
         let killed = Instant::now();
-        fixture.test.kill(leader);
+        fixture.test.node(leader).signal(signal).unwrap();
         // An acknowledgement that was in flight when the leader died doesn't count.
         let back = loop {
             let (at, line) = app.try_wait_for(&["ack"]).unwrap();
@@ -238,10 +244,11 @@ fn times_of_failovers() {
         };
         seconds.push((back - killed).as_secs_f64());
         app.kill();
+        fixture.test.kill(leader);
         fixture.restart(leader);
         fixture.test.wait("all nodes", || fixture.test.cluster.nodes.iter().all(LocalNode::is_responding));
     }
-    show("from kill -9 to the next acknowledged commit", seconds);
+    show(&format!("from {signal} to the next acknowledged commit"), seconds);
     fixture.check();
 }
 
