@@ -128,6 +128,9 @@ impl Database {
             }
         }
         drop(files);
+        if !self.storage.check_wal() {
+            return;
+        }
         let Some(_no_checkpoint) = self.storage.try_lock_checkpoints() else { return };
         self.external.check_stamp(state.applied.durable().stamp, self.path());
         if self.external.claim_scan() {

@@ -82,6 +82,7 @@ impl Storage {
     /// The file's length proves nothing: an append after a truncation restores it, and the lost frames then read as
     /// zeros. So this checks the salts of the first and the last published frame. Call it after each append, before the
     /// new frames are published, and before anything that was read from the WAL is replicated or made durable.
+    /// It trusts the wal-index header, so check that first where possible: a corrupt header needs no rebuild.
     pub(in crate::db) fn check_wal(&self) -> bool {
         if let Some(header) = self.index_header().filter(|header| header.max_frame.0 > 0) {
             let has_salts = |frame| {
@@ -109,7 +110,7 @@ impl Storage {
         let (before, wal) = (header(), wal_path(self.path()));
         let needed = before.map_or(0, |header| self.wal_bytes(header.max_frame));
         let is_short = std::fs::metadata(&wal).is_ok_and(|metadata| metadata.len() < needed);
-        if is_short && header() == before || !self.check_wal() {
+        if is_short && header() == before || self.has_lost_frames.load(Ordering::SeqCst) {
             return truncated(&wal);
         }
         // A checkpoint changes the file's length.
