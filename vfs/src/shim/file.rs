@@ -34,6 +34,8 @@ pub struct QuireFile {
     name: *const c_char,
     /// Points to the connection's busy handler; null until `SQLITE_FCNTL_BUSYHANDLER`.
     busy: *const BusyHandler,
+    /// Whether SQLite has mapped a pipelined connection's private wal-index, and not the shared one.
+    has_private_index: bool,
 }
 
 /// Offset of the host's file object after the [`QuireFile`], aligned for any C type.
@@ -78,6 +80,7 @@ pub unsafe fn install(
         vfs,
         name,
         busy: std::ptr::null(),
+        has_private_index: false,
     };
     // SAFETY: the allocation begins with space for a QuireFile.
     unsafe { file.cast::<QuireFile>().write(quire_file) };
@@ -392,7 +395,9 @@ unsafe extern "C" fn main_shm_map(
                     with_connection(file, |c| c.choose_mode(host(file)));
                 }
             }
-            *out = private().map_or(mapped, |private| private.cast_mut().cast());
+            let private = private();
+            (*file.cast::<QuireFile>()).has_private_index = private.is_some();
+            *out = private.map_or(mapped, |private| private.cast_mut().cast());
             code
         }
     })
@@ -425,6 +430,10 @@ unsafe extern "C" fn main_shm_lock(file: *mut sqlite3_file, offset: c_int, n: c_
 unsafe extern "C" fn main_shm_barrier(file: *mut sqlite3_file) {
     // SAFETY: SQLite passes an open file of ours; a host without the method has no shared memory either.
     unsafe {
+        // No other connection accesses a private wal-index.
+        if (*file.cast::<QuireFile>()).has_private_index {
+            return;
+        }
         let host = host(file).as_ptr();
         if let Some(barrier) = (*(*host).methods).shm_barrier {
             barrier(host);
