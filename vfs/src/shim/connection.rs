@@ -321,6 +321,7 @@ impl Connection {
     }
 
     /// Handles `xShmLock` for a SQLite library in this process.
+    #[inline]
     pub(super) fn local_shm_lock(
         &mut self,
         offset: c_int,

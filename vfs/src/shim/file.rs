@@ -407,15 +407,21 @@ unsafe extern "C" fn main_shm_lock(file: *mut sqlite3_file, offset: c_int, n: c_
     guard(SQLITE_IOERR, || {
         // SAFETY: SQLite passes an open file of ours.
         unsafe {
-            let caller = with_connection(file, |c| caller(file, c));
-            if flags == SQLITE_SHM_LOCK | SQLITE_SHM_SHARED && offset >= WAL_READ_LOCK0 {
-                // The handler may call this VFS again, so the connection must not be locked.
-                while with_connection(file, |c| c.poll_reservation(&caller)) {
-                    let keep_waiting = caller.call_busy_handler();
-                    with_connection(file, |c| c.record_busy_handler_result(keep_waiting));
+            let is_read_lock = flags == SQLITE_SHM_LOCK | SQLITE_SHM_SHARED && offset >= WAL_READ_LOCK0;
+            let verdict = loop {
+                let (caller, verdict) = with_connection(file, |c| {
+                    let caller = caller(file, c);
+                    let must_wait = is_read_lock && c.poll_reservation(&caller);
+                    (caller, (!must_wait).then(|| c.local_shm_lock(offset, n, flags, &caller)))
+                });
+                if let Some(verdict) = verdict {
+                    break verdict;
                 }
-            }
-            match with_connection(file, |c| c.local_shm_lock(offset, n, flags, &caller)) {
+                // The handler may call this VFS again, so the connection must not be locked.
+                let keep_waiting = caller.call_busy_handler();
+                with_connection(file, |c| c.record_busy_handler_result(keep_waiting));
+            };
+            match verdict {
                 Verdict::Return(code) => code,
                 Verdict::Forward => {
                     let code = host(file).shm_lock(offset, n, flags);

@@ -1,6 +1,9 @@
 //! Reads a database's real files for a pipelined connection, whose SQLite sees neither the WAL nor the wal-index. It
 //! follows SQLite's protocol for readers (`walTryBeginRead` and `sqlite3WalFindFrame`), so checkpoints and restarts of
 //! the WAL respect these snapshots like those of any other reader.
+//!
+//! The functions between `xShmLock` and the host's lock are marked for inlining, as returns that follow a system call
+//! are slow enough to show in a loop of point reads.
 
 use super::ffi::*;
 use super::host::HostFile;
@@ -61,6 +64,7 @@ impl SharedFiles {
 
     /// Takes a snapshot of the current state. `SQLITE_BUSY` means that the state changed meanwhile, or that no slot was
     /// free: the caller retries.
+    #[inline]
     pub(super) fn acquire(&mut self) -> Result<Snapshot, c_int> {
         let region0 = self.regions[0];
         let (raw, header) = match self.last.filter(|(raw, _)| *raw == wal_index::raw_header(region0)) {
@@ -90,6 +94,7 @@ impl SharedFiles {
         }
     }
 
+    #[inline]
     pub(super) fn release(&self, Snapshot { slot, .. }: Snapshot) {
         self.unlock(slot, SQLITE_SHM_SHARED);
     }
@@ -113,6 +118,7 @@ impl SharedFiles {
 
     /// Locks the slot with the highest read mark that doesn't exceed `last`, after raising a free slot's mark to `last`
     /// if necessary. Returns the slot and its mark, which may have changed before the lock was taken.
+    #[inline]
     fn lock_mark(&self, last: FrameNo) -> Result<(usize, u32), c_int> {
         let marks = (1..READ_MARK_COUNT).map(|slot| (slot, wal_index::read_mark(self.regions[0], slot)));
         let mut best = marks.filter(|(_, mark)| *mark <= last.0).max_by_key(|(_, mark)| *mark);
@@ -130,6 +136,7 @@ impl SharedFiles {
     }
 
     /// Tries to lock a reader slot.
+    #[inline]
     fn lock(&self, slot: usize, mode: c_int) -> Result<bool, c_int> {
         match self.main.shm_lock(WAL_READ_LOCK0 + slot as c_int, 1, SQLITE_SHM_LOCK | mode) {
             SQLITE_OK => Ok(true),
@@ -138,6 +145,7 @@ impl SharedFiles {
         }
     }
 
+    #[inline]
     fn unlock(&self, slot: usize, mode: c_int) {
         self.main.shm_lock(WAL_READ_LOCK0 + slot as c_int, 1, SQLITE_SHM_UNLOCK | mode);
     }

@@ -122,6 +122,7 @@ struct ReadTransaction {
 type SqliteResult<T> = Result<T, c_int>;
 
 impl Pipelined {
+    #[inline]
     fn end_snapshot(&mut self) {
         if let Some(snapshot) = self.read.as_mut().and_then(|read| read.snapshot.take()) {
             self.shared.release(snapshot);
@@ -289,6 +290,7 @@ impl Connection {
 
     /// `xShmLock` of a pipelined connection. SQLite's locks are not forwarded to the host: the snapshot locks its own
     /// reader slot.
+    #[inline]
     pub(super) fn pipelined_lock(
         &mut self,
         offset: c_int,
@@ -310,6 +312,7 @@ impl Connection {
         Ok(())
     }
 
+    #[inline]
     fn begin_pipelined_read(&mut self) -> SqliteResult<()> {
         let freshness = self.pipelined.as_mut().and_then(|pipelined| pipelined.freshness.take());
         let ready = freshness.unwrap_or_else(|| self.confirm_freshness()).and_then(|()| self.check_current());
@@ -347,6 +350,7 @@ impl Connection {
     }
 
     /// Ends the read transaction, and any turn that it has not used.
+    #[inline]
     pub(super) fn end_pipelined_read(&mut self) {
         self.release_unused_turn();
         let Some(pipelined) = &mut self.pipelined else { return };
@@ -609,16 +613,21 @@ impl Pipelined {
 }
 
 /// Takes a snapshot. With a turn, fails unless the turn's pages overlaid on the snapshot yield exactly the tip.
+#[inline]
 fn take_snapshot(shared: &mut SharedFiles, turn: Option<&Turn>) -> SqliteResult<Snapshot> {
     /// This function retries by itself, because SQLite's retry would give up the turn.
     const ATTEMPTS: usize = 4;
-    let mut attempts = std::iter::repeat_with(|| shared.acquire()).take(ATTEMPTS);
-    let snapshot = attempts.find(|attempt| !matches!(attempt, Err(SQLITE_BUSY))).ok_or(SQLITE_BUSY)??;
-    if turn.is_some_and(|turn| !turn.covers(shared, &snapshot.header)) {
-        shared.release(snapshot);
-        return Err(SQLITE_BUSY);
+    for _ in 0..ATTEMPTS {
+        match shared.acquire() {
+            Err(SQLITE_BUSY) => {}
+            Ok(snapshot) if turn.is_some_and(|turn| !turn.covers(shared, &snapshot.header)) => {
+                shared.release(snapshot);
+                break;
+            }
+            result => return result,
+        }
     }
-    Ok(snapshot)
+    Err(SQLITE_BUSY)
 }
 
 fn pipeline(gate: &mut dyn Gate) -> Result<&mut dyn PipelineGate, Refusal> {
