@@ -179,6 +179,16 @@ impl Capture {
         }
     }
 
+    /// The length that the file must have before a write at `offset`: all earlier frames are written by then. 0 once
+    /// the outcome is known.
+    pub fn length_before(&self, offset: u64) -> u64 {
+        let frame_size = (FRAME_HEADER_SIZE + self.page_size.bytes()) as u64;
+        match offset.checked_sub(HEADER_SIZE as u64) {
+            Some(from_first) if self.state != State::Complete => offset - from_first % frame_size,
+            _ => 0,
+        }
+    }
+
     /// The first frame that has no header yet.
     fn next(&self) -> FrameNo {
         self.frames.last_key_value().map_or(self.first, |(last, _)| FrameNo(last.0.saturating_add(1)))

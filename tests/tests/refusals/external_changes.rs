@@ -20,6 +20,8 @@ use std::time::SystemTime;
 enum FileChange {
     Emptied,
     Halved,
+    /// Truncated by less than a page.
+    Clipped,
     Removed,
     Renamed,
     /// Replaced by a copy of itself.
@@ -69,6 +71,7 @@ fn change_file(database: &Path, suffix: &str, how: FileChange, scratch: &Path) {
             let len = std::fs::metadata(&path).unwrap().len();
             open().set_len(len / 2 / 4096 * 4096).unwrap();
         }
+        Clipped => open().set_len(std::fs::metadata(&path).unwrap().len() - 200).unwrap(),
         Removed => std::fs::remove_file(&path).unwrap(),
         Renamed => std::fs::rename(&path, sibling(&path, ".old")).unwrap(),
         Copied => {
@@ -350,9 +353,14 @@ fn writes_resume_after_the_leaders_files_are_emptied_or_removed() {
 fn a_truncated_wal_is_detected_although_commits_extend_it_again() {
     for test in [TestCluster::start(3, &[]), TestCluster::start_pipelined(3, &[])] {
         let [leader, follower] = roles(&test);
-        for (n, (node, how)) in
-            [(leader, Emptied), (follower, Emptied), (follower, Halved)].into_iter().enumerate()
-        {
+        let cases = [
+            (leader, Emptied),
+            (leader, Clipped),
+            (follower, Emptied),
+            (follower, Halved),
+            (follower, Clipped),
+        ];
+        for (n, (node, how)) in cases.into_iter().enumerate() {
             let name = format!("app{n}");
             create(&test, [name.clone()].into_iter());
             let address = test.node(leader).http.clone();
@@ -373,6 +381,36 @@ fn a_truncated_wal_is_detected_although_commits_extend_it_again() {
         }
         let report = verify(&test.cluster.nodes[0].http, true, false, scaled_timeout()).unwrap();
         assert!(report.identical, "{:#?}", report.faults);
+    }
+}
+
+/// Regression: the WAL was truncated after a transaction had spilled pages into it. The commit read them back as zeros,
+/// and replicated those to all nodes.
+#[test]
+fn a_transaction_whose_spilled_pages_were_truncated_is_refused() {
+    let test = TestCluster::start(3, &[]);
+    let [_, follower] = roles(&test);
+    let programs = [Program::Cli, Program::Apsw].into_iter().filter(|program| program.is_available());
+    for (n, (program, how)) in
+        programs.flat_map(|it| [Emptied, Halved, Clipped].map(|how| (it, how))).enumerate()
+    {
+        let name = format!("app{n}");
+        create(&test, [name.clone()].into_iter());
+        // This checkpoints the database, so that the transaction restarts the WAL.
+        assert!(verify(&test.cluster.nodes[0].http, true, false, scaled_timeout()).unwrap().identical);
+        let path = test.node(follower).database(&name);
+        let mut app = Host::open(program, &path);
+        app.sql("PRAGMA cache_size = 10; BEGIN IMMEDIATE; INSERT INTO t VALUES (3, randomblob(900000))")
+            .unwrap();
+        change_file(&path, "-wal", how, test.dir.path());
+        let committed =
+            app.sql("INSERT INTO t VALUES (4, randomblob(900000))").and_then(|_| app.sql("COMMIT"));
+        assert!(committed.unwrap_err().contains("disk I/O error"), "{program:?}, {how:?}");
+        app.close();
+        execute(&test.node(follower).http, &name, "UPDATE t SET b = randomblob(100000)");
+        for node in 1..=3 {
+            wait_intact(&test, node, &name, "[2,200000,1]");
+        }
     }
 }
 

@@ -772,10 +772,24 @@ impl Connection {
         if self.pipelined.is_some() {
             return self.write_private_wal(data, offset, caller).err().unwrap_or(SQLITE_OK);
         }
-        match self.capture_write(offset, data.len(), data) {
+        match self.check_wal_length(wal, offset).and_then(|()| self.capture_write(offset, data.len(), data)) {
             Ok(action) => self.perform_wal_write(wal, action, data, offset),
             Err(code) => code,
         }
+    }
+
+    /// Refuses a write beyond the end of a truncated WAL. It would restore the file's length, and the lost frames would
+    /// read as zeros. [`Pages::encode`] detects a truncation between this check and the write.
+    fn check_wal_length(&self, wal: HostFile, offset: u64) -> Result<(), c_int> {
+        let needed = self.writer.as_ref().map_or(0, |writer| writer.capture.length_before(offset));
+        if wal.file_size()? >= needed {
+            return Ok(());
+        }
+        self.log_refusal(
+            SQLITE_IOERR_WRITE,
+            "a write to a WAL that another program has truncated; retry the transaction",
+        );
+        Err(SQLITE_IOERR_WRITE)
     }
 
     /// Passes a write to the WAL to [`Capture::record_write`].
@@ -797,10 +811,12 @@ impl Connection {
     /// otherwise the caller passes the action to [`Connection::perform_wal_write`].
     pub fn classify_wal_write(
         &mut self,
+        wal: HostFile,
         offset: u64,
         len: usize,
         head: &[u8],
     ) -> Result<Option<Action>, c_int> {
+        self.check_wal_length(wal, offset)?;
         let action = self.capture_write(offset, len, head)?;
         let pace = self.writer.as_mut().map(|writer| &mut writer.pace);
         match pace.filter(|pace| action == Action::Forward && offset != 0 && !pace.is_due(len)) {

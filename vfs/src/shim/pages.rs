@@ -1,10 +1,10 @@
 //! Reads the pages of a complete transaction back from the WAL, and encodes them for the node, in as many
 //! pieces as necessary. Memory use is one piece at a time, plus 12 bytes per page.
 
-use super::ffi::{SQLITE_FULL, SQLITE_OK};
+use super::ffi::{SQLITE_FULL, SQLITE_IOERR_READ, SQLITE_OK};
 use crate::capture::Commit;
 use crate::format::transaction::{self, LAST_HEADER_SIZE, PartTotals, Piece, TxnId};
-use crate::format::wal::{self, FRAME_HEADER_SIZE};
+use crate::format::wal::{self, FRAME_HEADER_SIZE, FrameHeader};
 use crate::format::{FrameNo, PageNo, PageSize};
 use crate::gate::DatabaseInfo;
 use crate::gate::proto::{commit_buffer, part_pages};
@@ -21,6 +21,8 @@ pub(super) struct Pages {
     db_size: u32,
     /// Ascending by page. `None` is a fill: a page by which the database grew and that SQLite did not write.
     sources: Vec<(PageNo, Option<FrameNo>)>,
+    /// The commit frame, whose header isn't in the WAL yet.
+    commit_frame: FrameNo,
     /// Pages in each piece but the last.
     per_piece: usize,
 }
@@ -57,7 +59,7 @@ impl Pages {
             sources.sort_unstable_by_key(|&(page, _)| page);
         }
         let per_piece = part_pages(info.part_bytes, page_size);
-        Ok(Pages { id, page_size, db_size: commit.db_size, sources, per_piece })
+        Ok(Pages { id, page_size, db_size: commit.db_size, sources, commit_frame: commit.frame, per_piece })
     }
 
     /// The number of parts before the last piece: 0, except for large transactions.
@@ -65,7 +67,8 @@ impl Pages {
         self.sources.len().saturating_sub(1) / self.per_piece
     }
 
-    /// Encodes a piece, leaving space for the message header. `read` reads a page from the given WAL offset.
+    /// Encodes a piece, leaving space for the message header. `read` reads a frame from the given WAL offset.
+    /// Fails if a frame has lost its header, as after a truncation: its page would read as zeros.
     pub(super) fn encode(
         &self,
         piece: usize,
@@ -91,15 +94,24 @@ impl Pages {
         let mut message = commit_buffer(LAST_HEADER_SIZE + numbers.len() * (4 + size));
         let (id, page_size) = (self.id, self.page_size);
         transaction::encode_piece(&mut message, kind, id, page_size, self.db_size, &numbers, fills(sources));
+        let mut bytes = vec![0; FRAME_HEADER_SIZE + size];
         for &(page, source) in sources {
-            let start = message.len();
-            message.resize(start + size, 0);
-            let Some(frame) = source else { continue };
-            let offset = wal::frame_offset(frame, page_size) + FRAME_HEADER_SIZE as u64;
-            match read(&mut message[start..], offset) {
+            let Some(frame) = source else {
+                message.resize(message.len() + size, 0);
+                continue;
+            };
+            match read(&mut bytes, wal::frame_offset(frame, page_size)) {
                 SQLITE_OK => {}
                 code => return Err((code, format!("can't read page {page} back from the WAL"))),
             }
+            // The salts can't be checked: SQLite may fill them in only after the commit.
+            let stored = bytes.first_chunk().map(|header| FrameHeader::decode_unchecked(header).page);
+            if stored != Some(page) && frame != self.commit_frame {
+                let why =
+                    format!("another program has truncated or overwritten the WAL, which had page {page}");
+                return Err((SQLITE_IOERR_READ, why));
+            }
+            message.extend_from_slice(&bytes[FRAME_HEADER_SIZE..]);
         }
         Ok(message)
     }
@@ -135,11 +147,14 @@ mod tests {
     }
 
     /// A fake WAL that fills each page with the low byte of its frame number.
-    fn wal(out: &mut [u8], offset: u64) -> c_int {
-        let page_size = PageSize::new(SIZE as u32).unwrap();
-        let at = |frame| wal::frame_offset(FrameNo(frame), page_size) + FRAME_HEADER_SIZE as u64;
-        out.fill((1..).find(|&frame| at(frame) == offset).unwrap() as u8);
-        SQLITE_OK
+    fn wal(pages: &[u32]) -> impl Fn(&mut [u8], u64) -> c_int {
+        let at = |frame| wal::frame_offset(FrameNo(frame), PageSize::new(SIZE as u32).unwrap());
+        move |out, offset| {
+            let (page, frame) = pages.iter().zip(1..).find(|&(_, frame)| at(frame) == offset).unwrap();
+            out.fill(frame as u8);
+            out[..4].copy_from_slice(&page.to_be_bytes());
+            SQLITE_OK
+        }
     }
 
     proptest! {
@@ -156,7 +171,7 @@ mod tests {
             let pages = Pages::gather(TxnId([1; 16]), &info(per_piece, u64::MAX), old_size, &commit).unwrap();
             let (mut found, mut before) = (vec![], PartTotals::default());
             for n in 0..=pages.parts() {
-                let message = pages.encode(n, wal).unwrap();
+                let message = pages.encode(n, wal(&written)).unwrap();
                 prop_assert!(message.capacity() >= message.len());
                 let txn = Transaction::decode(&message[4 + COMMIT_PREFIX..]).unwrap();
                 prop_assert_eq!((txn.id(), txn.db_size()), (TxnId([1; 16]), db_size));
@@ -177,6 +192,14 @@ mod tests {
             expected.sort_unstable();
             prop_assert_eq!(found, expected);
         }
+    }
+
+    #[test]
+    fn only_the_commit_frame_may_lack_its_header() {
+        let commit = Commit { frame: FrameNo(3), ..commit(&[1, 2, 3], 3) };
+        let pages = Pages::gather(TxnId::default(), &info(3, u64::MAX), 3, &commit).unwrap();
+        assert!(pages.encode(0, wal(&[1, 2, 0])).is_ok());
+        assert_eq!(pages.encode(0, wal(&[1, 0, 0])).unwrap_err().0, SQLITE_IOERR_READ);
     }
 
     #[test]

@@ -26,7 +26,7 @@ static METHODS: sqlite3_io_methods = sqlite3_io_methods {
     write: Some(x_write),
     truncate: None,
     sync: Some(x_sync),
-    file_size: None,
+    file_size: Some(x_file_size),
     lock: None,
     unlock: None,
     check_reserved_lock: None,
@@ -47,12 +47,26 @@ impl PlainFile {
         Box::new(PlainFile { base: sqlite3_file { methods: &METHODS }, file })
     }
 
+    /// Classifies a write to this WAL through `connection` ([`Connection::classify_wal_write`]).
+    pub fn classify(
+        &mut self,
+        connection: &mut Connection,
+        offset: u64,
+        len: usize,
+        head: &[u8],
+    ) -> Result<Option<Action>, c_int> {
+        connection.classify_wal_write(self.as_host_file(), offset, len, head)
+    }
+
     /// Performs a write to this WAL through `connection` ([`Connection::perform_wal_write`]).
     pub fn act(&mut self, connection: &mut Connection, action: Action, data: &[u8], offset: u64) -> c_int {
+        connection.perform_wal_write(self.as_host_file(), action, data, offset)
+    }
+
+    fn as_host_file(&mut self) -> HostFile {
         // SAFETY: `base` comes first, so this is a file object. It is open as long as `self`, and the connection keeps
         // no copy of the value.
-        let file = unsafe { HostFile::new(std::ptr::from_mut(self).cast()) };
-        connection.perform_wal_write(file, action, data, offset)
+        unsafe { HostFile::new(std::ptr::from_mut(self).cast()) }
     }
 }
 
@@ -97,4 +111,10 @@ unsafe extern "C" fn x_write(
 unsafe extern "C" fn x_sync(handle: *mut sqlite3_file, _flags: c_int) -> c_int {
     // SAFETY: as above.
     code(unsafe { file(handle) }.sync_data(), SQLITE_IOERR)
+}
+
+unsafe extern "C" fn x_file_size(handle: *mut sqlite3_file, out: *mut SqliteInt64) -> c_int {
+    // SAFETY: `HostFile` passes the object that it wraps, and a valid out-pointer.
+    let (file, out) = unsafe { (file(handle), &mut *out) };
+    code(file.metadata().map(|metadata| *out = metadata.len() as SqliteInt64), SQLITE_IOERR)
 }

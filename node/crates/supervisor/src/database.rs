@@ -388,7 +388,7 @@ impl SupervisedDb {
         notification.read(from, &mut head[..head_len])?;
         let progress = match state.last_write.take().filter(|last| last.range == range && last.head == head) {
             Some(restarted) => restarted.progress,
-            None => match state.connection.classify_wal_write(at, len, &head[..head_len]) {
+            None => match state.wal.classify(&mut state.connection, at, len, &head[..head_len]) {
                 Ok(None) => Ok(SyscallReply::Continue),
                 Ok(Some(Action::Hold)) => Ok(SyscallReply::Done(len as i64)),
                 Ok(Some(action)) => Err(action),

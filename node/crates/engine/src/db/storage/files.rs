@@ -11,6 +11,7 @@ use quire_node_core::recovery::Publication;
 use quire_node_util::lock::lock;
 use quire_vfs::format::PageNo;
 use quire_vfs::format::wal_index::{self, IndexHeader, WalIndex};
+use quire_vfs::holder::Holder;
 use std::fs::File;
 use std::sync::MutexGuard;
 
@@ -53,7 +54,7 @@ impl LockedFiles<'_> {
         pages: impl ExactSizeIterator<Item = (PageNo, &'a [u8])> + Clone,
         db_size: u32,
     ) -> Result<IndexHeader, DbError> {
-        self.files.wal.prepare(&self.storage.holder, pages, db_size)
+        self.append(|wal, holder| wal.prepare(holder, pages, db_size))
     }
 
     /// As `prepare`, for pages that don't fit into memory: `feed` delivers them in the order of `numbers`.
@@ -63,13 +64,21 @@ impl LockedFiles<'_> {
         db_size: u32,
         feed: impl FnOnce(&mut TakePage<'_>) -> Result<(), DbError>,
     ) -> Result<IndexHeader, DbError> {
-        self.files.wal.prepare_from(&self.storage.holder, numbers, db_size, feed)
+        self.append(|wal, holder| wal.prepare_from(holder, numbers, db_size, feed))
+    }
+
+    /// Runs an append, and requests a rebuild if the WAL was truncated before or during it. The append continues, as
+    /// the rebuild uses the frames that remain.
+    fn append<T>(&mut self, append: impl FnOnce(&mut Wal, &Holder) -> T) -> T {
+        let result = append(&mut self.files.wal, &self.storage.holder);
+        if self.files.wal.has_gap() || !self.storage.check_wal() {
+            self.storage.report_lost_frames();
+        }
+        result
     }
 
     /// Makes prepared frames visible.
     pub(crate) fn publish(&mut self, prepared: IndexHeader) -> Result<(), DbError> {
-        // The new frames are valid even if earlier ones are lost, and the rebuild uses them.
-        self.storage.check_wal();
         self.files.wal.publish(&self.storage.holder, prepared)
     }
 

@@ -79,9 +79,11 @@ impl Storage {
 
     /// Whether the WAL still has its published frames. If not, requests a rebuild of the files.
     ///
-    /// The file's length proves nothing: an append after a truncation restores it, and the lost frames then read as
-    /// zeros. So this checks the salts of the first and the last published frame. Call it after each append, before the
-    /// new frames are published, and before anything that was read from the WAL is replicated or made durable.
+    /// An append after a truncation restores the file's length, and the lost frames then read as zeros. Writers check
+    /// the length before each append, but a truncation may follow that check. So this also checks the salts of the
+    /// first and the last published frame. Call it after each append, and before anything that was read from the WAL is
+    /// replicated or made durable.
+    ///
     /// It trusts the wal-index header, so check that first where possible: a corrupt header needs no rebuild.
     pub(in crate::db) fn check_wal(&self) -> bool {
         if let Some(header) = self.index_header().filter(|header| header.max_frame.0 > 0) {
@@ -92,12 +94,21 @@ impl Storage {
             };
             // A writer may have restarted the WAL since the header was read.
             let has_restarted = || self.index_header().is_none_or(|now| now.salts != header.salts);
-            let is_intact = has_salts(FrameNo(1)) && has_salts(header.max_frame) || has_restarted();
-            if !is_intact && !self.has_lost_frames.swap(true, Ordering::SeqCst) {
-                self.request_repair();
+            let has_last_byte =
+                self.wal_file.read_exact_at(&mut [0], self.wal_bytes(header.max_frame) - 1).is_ok();
+            let is_intact = has_last_byte && has_salts(FrameNo(1)) && has_salts(header.max_frame);
+            if !is_intact && !has_restarted() {
+                self.report_lost_frames();
             }
         }
         !self.has_lost_frames.load(Ordering::SeqCst)
+    }
+
+    /// Records that the WAL has lost frames, and requests a rebuild of the files.
+    pub(super) fn report_lost_frames(&self) {
+        if !self.has_lost_frames.swap(true, Ordering::SeqCst) {
+            self.request_repair();
+        }
     }
 
     fn find_truncated(&self, exact_size: impl FnOnce() -> Option<u64>) -> Option<String> {

@@ -32,6 +32,8 @@ pub(crate) struct Wal {
     published: Option<IndexHeader>,
     /// The file's header while it is hidden ([`Wal::hide`]).
     hidden: Option<[u8; HEADER_SIZE]>,
+    /// Whether frames were appended beyond the end of the file, after another program truncated it.
+    has_gap: bool,
 }
 
 pub(crate) type TakePage<'a> = dyn FnMut(PageNo, &[u8]) -> Result<(), DbError> + 'a;
@@ -60,6 +62,7 @@ impl Wal {
             pace: Pace::default(),
             published: None,
             hidden: None,
+            has_gap: false,
         })
     }
 
@@ -310,6 +313,9 @@ impl Wal {
         if commit_size != 0 || self.batch.len() >= BATCH_BYTES {
             let end = frame.offset + (frame.header.len() + data.len()) as u64;
             let start = end - self.batch.len() as u64;
+            let len = self.file.metadata().map_err(DbError::io(&self.path, "reading its length"))?.len();
+            // The header may be hidden.
+            self.has_gap |= len.max(HEADER_SIZE as u64) < start;
             let written = self.file.write_all_at(&self.batch, start);
             written.map_err(DbError::io(&self.path, "writing frames"))?;
             let synced = self.pace.record_write(self.batch.len(), || self.file.sync_data());
@@ -317,6 +323,11 @@ impl Wal {
             self.batch.clear();
         }
         Ok(())
+    }
+
+    /// Whether an append has hidden a truncation of the file.
+    pub(crate) fn has_gap(&self) -> bool {
+        self.has_gap
     }
 
     /// Makes prepared frames visible.
