@@ -16,6 +16,7 @@ use quire_node_core::head::Head;
 use quire_raft::{NodeId, RequestError};
 use quire_vfs::fault;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
@@ -76,14 +77,14 @@ async fn check(
     } else if purpose == Purpose::Snapshot {
         true
     } else {
-        let caught_up = async {
-            while heads().dispatched_index() < index {
-                tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
+        let deadline = tokio::time::Instant::now() + CATCH_UP_TIMEOUT;
+        while heads().dispatched_index() < index {
+            // A log that needs a snapshot can't advance until this transfer ends.
+            if database.is_snapshot_waiting.load(Relaxed) || tokio::time::Instant::now() >= deadline {
+                return Err(TransferError::LogBehind(index));
             }
-        };
-        tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up)
-            .await
-            .map_err(|_| TransferError::LogBehind(index))?;
+            tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
+        }
         heads().had_state(database.id, index, offer.checksum)
     };
     if is_valid {
@@ -109,7 +110,9 @@ pub(super) async fn receive(
     if purpose == Purpose::Repair && verified_head().is_none() {
         return Err(TransferError::Unverified);
     }
+    database.is_snapshot_waiting.fetch_or(purpose == Purpose::Snapshot, Relaxed);
     let turn = database.transfers.clone().lock_owned().await;
+    database.is_snapshot_waiting.fetch_and(purpose != Purpose::Snapshot, Relaxed);
     let fenced = database.fenced().is_some();
     let task_database = database.clone();
     let prepare = move || -> Result<(Staging, Vec<u64>, u64, bool), DbError> {
@@ -249,4 +252,28 @@ async fn receive_pages(
     drop(frames);
     let staging = writing.await.map_err(|_| TransferError::Stopping)?;
     received.and(staging)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::db::database::regressions::created;
+    use quire_raft::LogPosition;
+
+    /// Regression: a fenced node that needed a snapshot stalled for 10 s per database. The repair waited for the log, and
+    /// the snapshot for the repair.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_repair_stops_waiting_for_the_log_when_a_snapshot_waits() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_registry, database) = created(dir.path()).await;
+        let head = database.context.heads().get(database.id).unwrap();
+        let position = LogPosition { index: 100, ..LogPosition::default() };
+        let (page_size, checksum) = (database.page_size.get(), Default::default());
+        let offer = Offer { page_size, position, as_of: 100, checksum, pages: 1, differing: 0 };
+        let check_once =
+            || tokio::time::timeout(Duration::ZERO, check(&database, head, &offer, (2, Purpose::Repair)));
+        assert!(check_once().await.is_err(), "it should wait for the log");
+        database.is_snapshot_waiting.store(true, Relaxed);
+        assert!(matches!(check_once().await, Ok(Err(TransferError::LogBehind(100)))));
+    }
 }

@@ -35,7 +35,7 @@ mod open;
 mod publish;
 mod recovering;
 #[cfg(test)]
-mod regressions;
+pub(crate) mod regressions;
 pub(crate) mod scrub;
 pub(crate) mod status;
 #[cfg(test)]
@@ -63,6 +63,7 @@ use quire_node_writers::WritePath;
 use quire_raft::LogPosition;
 use quire_vfs::format::PageSize;
 use std::path::Path;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use tokio::sync::watch;
 
@@ -125,6 +126,8 @@ pub struct Database {
     pub(crate) lease_requests: tokio::sync::Semaphore,
     /// Permits one transfer to this node at a time.
     pub(crate) transfers: Arc<tokio::sync::Mutex<()>>,
+    /// Whether a snapshot's transfer waits for `transfers`.
+    pub(crate) is_snapshot_waiting: AtomicBool,
 }
 
 impl Database {

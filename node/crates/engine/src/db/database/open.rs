@@ -222,6 +222,7 @@ impl Database {
             external: ExternalWrites::default(),
             lease_requests: tokio::sync::Semaphore::new(super::MAX_LEASE_REQUESTS),
             transfers: Arc::default(),
+            is_snapshot_waiting: false.into(),
         }))
     }
 }

@@ -60,7 +60,7 @@ pub(super) fn hashes(pages: &[(PageNo, Vec<u8>)]) -> PageHashes {
 }
 
 /// A registry with a database that was created by entry 1.
-pub(super) async fn created(dir: &Path) -> (Arc<Registry>, Arc<Database>) {
+pub(crate) async fn created(dir: &Path) -> (Arc<Registry>, Arc<Database>) {
     let limits = OpenLimits { max_open: 16, idle_timeout: Duration::from_secs(60) };
     let registry = Arc::new(Registry::new(dir, context(), limits).unwrap());
     assert!(registry.create(at(1), "x", SIZE).unwrap());
