@@ -130,6 +130,7 @@ pub async fn run(node: Arc<Node>, requests: mpsc::UnboundedReceiver<DbId>) {
     let mut due = Due { requests, retries: BTreeMap::new() };
     let mut all = tokio::time::interval(CHECKPOINT_ALL_INTERVAL);
     let mut poll = tokio::time::interval(POLL_INTERVAL);
+    let mut manifest_error = None;
     loop {
         let databases = tokio::select! {
             ids = due.next() => match ids {
@@ -162,11 +163,17 @@ pub async fn run(node: Arc<Node>, requests: mpsc::UnboundedReceiver<DbId>) {
         let work = spawn_blocking(move || {
             let tried: Vec<_> =
                 databases.iter().map(|database| (database.id, checkpoint(database))).collect();
-            store_manifest(&task_node);
-            tried
+            (tried, task_node.machine().store_manifest().err().map(|error| error.to_string()))
         });
         match work.await {
-            Ok(tried) => tried.iter().for_each(|(id, result)| due.record_attempt(*id, result)),
+            Ok((tried, error)) => {
+                tried.iter().for_each(|(id, result)| due.record_attempt(*id, result));
+                // A cause such as a full disk persists for many rounds.
+                if let Some(error) = error.as_ref().filter(|_| error != manifest_error) {
+                    error!("can't write the manifest: {error}");
+                }
+                manifest_error = error;
+            }
             Err(error) => error!("the checkpointer failed: {error}"),
         }
         purge_log(&node).await;
