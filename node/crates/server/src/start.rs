@@ -368,11 +368,10 @@ pub async fn enter_cluster(node: &Arc<Node>) -> Result<(), NodeError> {
                 ));
             }
             _ if config.data_dir.join(JOINER_FILE).exists() && !config.archive_takeover => {
-                return Err(NodeError::Cluster(format!(
+                return Err(NodeError::Cluster(
                     "this node was started with --join, but hasn't joined yet. Start it with --join or --join-file \
-                     again. To start a new cluster instead, use an empty --data-dir, or remove {}",
-                    config.data_dir.join(JOINER_FILE).display()
-                )));
+                     again. To start a new cluster instead, use an empty --data-dir and a new key".into()
+                ));
             }
             _ => start_single_node_cluster(node).await,
         };

@@ -268,7 +268,9 @@ impl Session {
         let identity = self.node.registry().directory_identity();
         if identity.is_ok_and(|identity| identity != hello.directory) {
             let directory = self.node.registry().directory().display().to_string();
-            return Err(invalid(format!("this node's databases are in {directory}; open the file there")));
+            return Err(invalid(format!(
+                "this node's databases are in {directory}; open the file there, or reopen it if that directory was replaced"
+            )));
         }
         quire_node_util::name::check(&hello.name).map_err(|why| invalid(why.to_string()))?;
         let (name, create, page_size) = (&hello.name, hello.create, hello.page_size);
