@@ -18,7 +18,7 @@ LAYERS = {
 UNLAYERED = {"lib", "mod"}
 # The helpers beside the layers of `db`.
 UNLAYERED |= {"context", "error", "memory", "own_writer", "pre_images", "recent", "sql"}
-TEST_FILE = re.compile(r"#\[cfg\(test\)\]\s+mod (\w+);")
+TEST_FILE = re.compile(r"#\[cfg\(test\)\]\s+(?:pub\(crate\) )?mod (\w+);")
 SHARED_TYPE = re.compile(r"(?m)^pub(?:\(.*?\))? (?:struct|enum|trait|type) (\w+)")
 
 
