@@ -47,6 +47,10 @@ pub struct DatabaseInfo {
     pub wal_limit: u64,
 }
 
+/// Once the WAL reaches this multiple of [`DatabaseInfo::wal_limit`], writers wait after their commits until the node
+/// has checkpointed all of it.
+pub const BACKPRESSURE_FACTOR: u64 = 4;
+
 impl DatabaseInfo {
     /// Builds the info from the node's response to Hello.
     pub fn of(name: &str, welcome: &Welcome) -> DatabaseInfo {

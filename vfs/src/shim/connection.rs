@@ -3,6 +3,7 @@
 
 mod pipelined;
 
+use super::backpressure::{Backpressure, WalSizes};
 use super::busy_timeout::{Attempt, BusyTimeout};
 use super::caller::{Caller, HandleSlot};
 use super::ffi::*;
@@ -14,6 +15,7 @@ use super::write_intent::{Fingerprint, predictor};
 use super::writers::{ReservationGuard, WriteGuard};
 use crate::capture::{Action, Capture, Commit};
 use crate::fault;
+use crate::format::FrameNo;
 use crate::format::transaction::TxnId;
 use crate::format::wal_index::{self, Region};
 use crate::gate::proto::{NodeStatus, Outcome, ReadGoal, Refusal, RefusalCode, WalTarget};
@@ -27,8 +29,6 @@ use std::os::fd::BorrowedFd;
 use std::ptr::NonNull;
 use std::time::{Duration, Instant};
 
-/// Backpressure applies once the WAL reaches this multiple of its size limit.
-const LONG_WAL_FACTOR: u64 = 4;
 /// How long a transaction waits for a reservation before it reads without one.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a transaction that has already read waits for the write lock. SQLite calls no busy handler in that case.
@@ -71,12 +71,9 @@ pub struct Connection {
     writer: Option<Writer>,
     /// When a transaction last waited for a checkpoint.
     last_checkpoint_wait: Option<Instant>,
-    /// The WAL's length in frames when the current write transaction began.
-    frames_before_write: Option<u64>,
-    /// Set while the next transaction must wait for the WAL to be checkpointed.
-    backpressure: Option<Backpressure>,
-    /// When a backpressure wait last timed out.
-    backpressure_timed_out_at: Option<Instant>,
+    /// The WAL's length in bytes when the current write transaction began.
+    wal_length_before_write: Option<u64>,
+    backpressure: Backpressure,
     /// Computes how long a writer waits at the gate.
     busy_timeout: BusyTimeout,
     /// Whether this process can only read the files. This condition is logged once.
@@ -92,13 +89,6 @@ pub struct Connection {
     options: Options,
     /// Set if commits are pipelined. SQLite then sees neither the real WAL nor its index.
     pipelined: Option<Pipelined>,
-}
-
-/// A wait for the node to checkpoint the WAL: when it began, and the WAL's length then.
-#[derive(Clone, Copy)]
-struct Backpressure {
-    since: Instant,
-    frames: u64,
 }
 
 /// A transaction that is waiting for a reservation before its first read.
@@ -147,9 +137,8 @@ impl Connection {
             reservation: None,
             writer: None,
             last_checkpoint_wait: None,
-            frames_before_write: None,
-            backpressure: None,
-            backpressure_timed_out_at: None,
+            wal_length_before_write: None,
+            backpressure: Backpressure::default(),
             busy_timeout: BusyTimeout::new(),
             is_read_only: false,
             last_logged: String::new(),
@@ -245,7 +234,7 @@ impl Connection {
     pub fn allows_direct_read(&self) -> bool {
         self.reads.level() == ReadLevel::Local
             && self.is_current()
-            && self.backpressure.is_none()
+            && !self.backpressure.is_waiting()
             && !self.is_checkpoint_due()
     }
 
@@ -358,9 +347,7 @@ impl Connection {
                 if !self.is_read_confirmed {
                     self.release_reservation();
                 }
-                if let Some(before) = self.frames_before_write.take() {
-                    self.apply_backpressure(before);
-                }
+                self.apply_backpressure();
             }
         }
     }
@@ -511,22 +498,22 @@ impl Connection {
         self.wait_for_goal(ReadGoal::Newest, deadline)
     }
 
-    /// The number of frames in the WAL, and how many of them are not yet checkpointed.
-    fn frames(&self) -> Option<(u64, u64)> {
-        let region0 = self.region0?;
-        let last = wal_index::read_header(region0)?.max_frame.0;
-        Some((u64::from(last), u64::from(last.saturating_sub(wal_index::backfilled(region0).0))))
+    fn wal_sizes(&self) -> Option<WalSizes> {
+        let (region0, info) = (self.region0?, self.gate.info());
+        let bytes = |frame: FrameNo| u64::from(frame.0) * u64::from(info.page_size.get());
+        let length = bytes(wal_index::read_header(region0)?.max_frame);
+        Some(WalSizes {
+            limit: info.wal_limit,
+            length,
+            remaining: length.saturating_sub(bytes(wal_index::backfilled(region0))),
+            attempted: bytes(wal_index::backfill_attempted(region0)),
+        })
     }
 
     /// Whether a transaction that begins now must wait for a checkpoint ([`Connection::await_checkpoint`]).
     fn is_checkpoint_due(&self) -> bool {
         const CHECKPOINT_WAIT_INTERVAL: Duration = Duration::from_millis(500);
-        let info = self.gate.info();
-        let size = u64::from(info.page_size.get());
-        let is_due = |(all, remaining): (u64, u64)| {
-            all * size >= info.wal_limit && remaining * size <= info.wal_limit / 4
-        };
-        self.frames().is_some_and(is_due)
+        self.wal_sizes().is_some_and(|wal| wal.length >= wal.limit && wal.is_nearly_copied())
             && self.last_checkpoint_wait.is_none_or(|at| at.elapsed() >= CHECKPOINT_WAIT_INTERVAL)
     }
 
@@ -542,7 +529,7 @@ impl Connection {
         }
         let began = *self.last_checkpoint_wait.insert(Instant::now());
         while began.elapsed() < CHECKPOINT_WAIT_TIMEOUT {
-            if self.frames().is_some_and(|(_, remaining)| remaining == 0) {
+            if self.wal_sizes().is_some_and(|wal| wal.remaining == 0) {
                 return true;
             }
             std::thread::sleep(Duration::from_millis(1));
@@ -550,66 +537,32 @@ impl Connection {
         false
     }
 
-    /// Called after a write transaction has released its locks; `before` is the WAL's length in frames when it began.
-    /// If transactions are large and follow each other at once, no writer ever finds the WAL fully checkpointed, and
-    /// the WAL grows far beyond its limit. So this connection waits for the node's checkpoint. In plain SQLite, the
-    /// writer would run the checkpoint itself, within COMMIT.
-    fn apply_backpressure(&mut self, before: u64) {
+    /// Called when a transaction has released its locks. If it has written, waits for the node's checkpoint as long as
+    /// [`Backpressure`] requires.
+    #[inline]
+    fn apply_backpressure(&mut self) {
         const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(10);
-        self.request_backpressure(before);
-        while self.has_backpressure(BACKPRESSURE_TIMEOUT) {
-            std::thread::sleep(Duration::from_millis(2));
+        if self.wal_length_before_write.is_some() {
+            self.defer_backpressure();
+            while self.has_backpressure(BACKPRESSURE_TIMEOUT) {
+                std::thread::sleep(Duration::from_millis(2));
+            }
         }
     }
 
     /// Skips the checkpoint wait at the end of this transaction. The next transaction must poll
     /// [`Connection::has_backpressure`] instead.
     pub fn defer_backpressure(&mut self) {
-        if let Some(before) = self.frames_before_write.take() {
-            self.request_backpressure(before);
+        if let (Some(before), Some(wal)) = (self.wal_length_before_write.take(), self.wal_sizes()) {
+            self.backpressure.begin(before, wal);
         }
-    }
-
-    fn request_backpressure(&mut self, before: u64) {
-        /// No further waits for this long after a timeout: a reader on an old snapshot may be blocking the checkpoint.
-        const BACKPRESSURE_COOLDOWN: Duration = Duration::from_secs(30);
-        let size = u64::from(self.gate.info().page_size.get());
-        // A single large transaction needn't wait: the next transaction finds the WAL checkpointed, or else waits when
-        // it ends.
-        let is_wanted = before.saturating_mul(size) >= self.gate.info().wal_limit
-            && self.is_wal_long()
-            && self.backpressure_timed_out_at.is_none_or(|at| at.elapsed() >= BACKPRESSURE_COOLDOWN);
-        let frames = self.frames().map_or(0, |(all, _)| all);
-        self.backpressure = is_wanted.then(|| Backpressure { since: Instant::now(), frames });
-    }
-
-    /// Whether the WAL is far beyond its limit, and much of it is not yet checkpointed.
-    fn is_wal_long(&self) -> bool {
-        let (size, limit) = (u64::from(self.gate.info().page_size.get()), self.gate.info().wal_limit);
-        self.frames().is_some_and(|(all, remaining)| {
-            all.saturating_mul(size) >= limit.saturating_mul(LONG_WAL_FACTOR)
-                && remaining.saturating_mul(size) > limit / 4
-        })
     }
 
     /// Whether the caller must keep waiting for the node's checkpoint. A running checkpoint is given `timeout` to
     /// finish.
     pub fn has_backpressure(&mut self, timeout: Duration) -> bool {
-        /// The node starts the checkpoint once the transaction is published and any earlier checkpoint has finished.
-        const CHECKPOINT_START_TIMEOUT: Duration = Duration::from_secs(2);
-        let Some(Backpressure { since, frames }) = self.backpressure else { return false };
-        if !self.is_wal_long() {
-            self.backpressure = None;
-            return false;
-        }
-        let is_checkpointing =
-            self.region0.is_some_and(|region0| u64::from(wal_index::backfill_attempted(region0).0) >= frames);
-        if since.elapsed() < if is_checkpointing { timeout } else { CHECKPOINT_START_TIMEOUT } {
-            return true;
-        }
-        self.backpressure = None;
-        self.backpressure_timed_out_at = Some(Instant::now());
-        false
+        self.backpressure.is_waiting()
+            && self.backpressure.poll(self.wal_sizes().unwrap_or_default(), timeout, Instant::now())
     }
 
     /// Handles SQLite's request for the WRITE lock: gets a grant from the gate, and starts capturing.
@@ -673,7 +626,8 @@ impl Connection {
             return self.fail_stale_snapshot(fingerprint, reserved.is_some());
         }
         self.record_reservation_use(reserved, grant.token);
-        self.frames_before_write = Some(u64::from(wal_index::raw_max_frame(&self.snapshot).0));
+        let frames = u64::from(wal_index::raw_max_frame(&self.snapshot).0);
+        self.wal_length_before_write = Some(frames * u64::from(self.gate.info().page_size.get()));
         self.writer = Some(Writer { grant, _writing: writing, capture, stale, pace: Pace::default() });
         SQLITE_OK
     }

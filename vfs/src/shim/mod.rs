@@ -10,6 +10,7 @@
 //! | [`reads`] | read consistency levels |
 //! | [`pragma`] | Quire's own pragmas, and those that it overrides |
 //! | `historical` | the read-only file of a point in time |
+//! | `backpressure` | when a writer waits for a checkpoint, so that the WAL can restart |
 //! | `busy_timeout` | how long a writer waits at the gate, by its busy timeout |
 //! | `caller` | the calling SQLite connection, and the statement that it runs |
 //! | `write_intent` | predicts which transactions will write |
@@ -21,6 +22,7 @@
 //! | [`plain`] | the WAL of a connection whose SQLite is in another process |
 //! | [`extension`] | the entry points of the loadable extension |
 
+mod backpressure;
 mod busy_timeout;
 mod caller;
 pub mod connection;

@@ -357,9 +357,7 @@ impl Connection {
         pipelined.end_snapshot();
         pipelined.private.discard_frames();
         (pipelined.read, pipelined.is_rereading, self.read_locks) = (None, false, 0);
-        if let Some(before) = self.frames_before_write.take() {
-            self.apply_backpressure(before);
-        }
+        self.apply_backpressure();
     }
 
     /// Gives up a turn that was predicted wrongly.
@@ -396,11 +394,11 @@ impl Connection {
                 acquired?
             }
         };
-        let frames = self.frames().map(|(all, _)| all);
+        let wal_length = self.wal_sizes().map(|wal| wal.length);
         let pipelined = self.pipelined.as_mut().ok_or(SQLITE_IOERR_SHMLOCK)?;
         let IndexHeader { max_frame, salts, .. } = pipelined.private.header();
         let capture = Capture::new(self.gate.info().page_size, max_frame, salts);
-        (pipelined.has_written, self.frames_before_write) = (true, frames);
+        (pipelined.has_written, self.wal_length_before_write) = (true, wal_length);
         self.writer = Some(Writer { grant, _writing: writing, capture, stale: false, pace: Pace::default() });
         Ok(())
     }

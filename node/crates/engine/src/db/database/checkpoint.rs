@@ -25,7 +25,8 @@
 //! Under steady load, such a checkpoint never reaches the end of the WAL, so the WAL can't restart. A WAL far beyond
 //! the limit therefore gets a second, short checkpoint on the worker, while nothing is published (`checkpoint_all`). A
 //! continuous writer would still prevent the restart, as it takes its read mark before that checkpoint ends, so the VFS
-//! makes the writer wait briefly (`Connection::await_checkpoint`).
+//! makes the writer wait briefly (`Connection::await_checkpoint`). If that fails, backpressure stops all writers until
+//! a checkpoint is complete ([`quire_vfs::gate::BACKPRESSURE_FACTOR`]).
 
 use super::view::PausedRead;
 use super::worker::Worker;
@@ -104,6 +105,7 @@ impl Database {
         drop((reader, checkpointing));
         let done = done?;
         debug!(database = self.name, index, done, "checkpoint");
+        self.start_due_checkpoint(&mut self.state());
         Ok(done)
     }
 
@@ -186,7 +188,8 @@ impl Database {
         let Ok(region0) = self.storage.holder().region(0) else { return };
         let Some(header) = wal_index::read_header(region0) else { return };
         let (backfilled, file_pages) = (wal_index::backfilled(region0), state.applied.durable().pages);
-        match state.growth.poll(&header, backfilled, file_pages, clock::now()) {
+        let is_checkpointing = || self.storage.try_lock_checkpoints().is_none();
+        match state.growth.poll(&header, backfilled, file_pages, clock::now(), is_checkpointing) {
             Some(CheckpointKind::Background) => _ = self.context.checkpoints.send(self.id),
             Some(CheckpointKind::Full) => {
                 state.apply.push(Work::Checkpoint);

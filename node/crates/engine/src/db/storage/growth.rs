@@ -3,11 +3,13 @@
 
 use quire_vfs::format::wal_index::IndexHeader;
 use quire_vfs::format::{FrameNo, PageSize};
+use quire_vfs::gate::BACKPRESSURE_FACTOR;
 use std::time::{Duration, Instant};
 
 /// A WAL that reaches this multiple of the checkpoint threshold is checkpointed on the worker.
 const FULL_CHECKPOINT_FACTOR: u64 = 4;
-/// The minimum interval between checkpoints on the worker.
+/// If a checkpoint on the worker wasn't followed by a restart, it is retried after this interval, or as soon as the WAL
+/// has grown by the checkpoint threshold.
 const FULL_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
 /// A WAL that reaches this multiple of `wal_limit` is assumed to be held by a reader.
 const LONG_WAL_FACTOR: u64 = 2;
@@ -36,8 +38,8 @@ pub(crate) struct WalGrowth {
     /// WAL frames saved by merging since the last checkpoint. They count towards the checkpoint threshold, as the log
     /// keeps their pages until the next checkpoint.
     merged_frames: u64,
-    /// When the worker last copied all of the WAL.
-    last_full_checkpoint: Option<Instant>,
+    /// When the last full checkpoint was requested, and the wal-index header at that time.
+    last_full_checkpoint: Option<(Instant, IndexHeader)>,
     /// Bytes of the WAL when a reader was last reported.
     reported_bytes: u64,
     /// The index of the database's last entry, and when a poll first saw that index.
@@ -76,28 +78,49 @@ impl WalGrowth {
     }
 
     /// Returns the checkpoint to start, if any. `backfilled` is the last frame copied to the database file, and
-    /// `file_pages` is that file's size in pages.
+    /// `file_pages` is that file's size in pages. Call it after each publication, and after each background checkpoint.
+    ///
+    /// A full checkpoint takes precedence, and waits until `is_checkpointing` is false: merged transactions can keep
+    /// background checkpoints running back to back, and those never let the WAL restart.
     pub(crate) fn poll(
         &mut self,
         header: &IndexHeader,
         backfilled: FrameNo,
         file_pages: u32,
         now: Instant,
+        is_checkpointing: impl FnOnce() -> bool,
     ) -> Option<CheckpointKind> {
-        let lacking = header.max_frame.0.saturating_sub(backfilled.0);
-        let bytes = |frames: u64| frames * u64::from(self.page_size.get());
+        let lacking = u64::from(header.max_frame.0.saturating_sub(backfilled.0));
+        let (length, limit) = (self.bytes(header.max_frame.0.into()), wal_limit(self.checkpoint_bytes));
+        let is_nearly_copied = lacking > 0 && self.bytes(lacking) < self.checkpoint_bytes;
+        if length >= limit && is_nearly_copied && self.is_full_checkpoint_due(header, now) {
+            if is_checkpointing() {
+                return None;
+            }
+            self.last_full_checkpoint = Some((now, *header));
+            return Some(CheckpointKind::Full);
+        }
         // The database has doubled, as after an import. Programs that read only the file might find it empty.
         let has_doubled = self.idle_timeout.is_some() && lacking > 0 && header.pages / 2 >= file_pages.max(1);
-        if has_doubled || bytes(u64::from(lacking) + self.merged_frames) >= self.checkpoint_bytes {
-            let was_requested = std::mem::replace(&mut self.is_checkpoint_requested, true);
-            return (!was_requested).then_some(CheckpointKind::Background);
-        }
-        let is_due = |at| now.saturating_duration_since(at) >= FULL_CHECKPOINT_INTERVAL;
-        let is_long = lacking > 0 && bytes(header.max_frame.0.into()) >= wal_limit(self.checkpoint_bytes);
-        (is_long && self.last_full_checkpoint.is_none_or(is_due)).then(|| {
-            self.last_full_checkpoint = Some(now);
-            CheckpointKind::Full
+        let has_waiting_writers = lacking > 0 && length >= limit.saturating_mul(BACKPRESSURE_FACTOR);
+        let is_due = has_doubled
+            || has_waiting_writers
+            || self.bytes(lacking + self.merged_frames) >= self.checkpoint_bytes;
+        (is_due && !std::mem::replace(&mut self.is_checkpoint_requested, true))
+            .then_some(CheckpointKind::Background)
+    }
+
+    fn is_full_checkpoint_due(&self, header: &IndexHeader, now: Instant) -> bool {
+        self.last_full_checkpoint.is_none_or(|(at, last)| {
+            let growth = self.bytes(header.max_frame.0.saturating_sub(last.max_frame.0).into());
+            header.salts != last.salts
+                || growth >= self.checkpoint_bytes
+                || now.saturating_duration_since(at) >= FULL_CHECKPOINT_INTERVAL
         })
+    }
+
+    fn bytes(&self, frames: u64) -> u64 {
+        frames * u64::from(self.page_size.get())
     }
 
     /// Whether the database file, at entry `durable`, lacks commits, and no commit has followed `last` within the idle
@@ -125,5 +148,80 @@ impl WalGrowth {
 
     pub(crate) fn mark_reported(&mut self, wal_bytes: u64) {
         self.reported_bytes = wal_bytes;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::CheckpointKind::{Background, Full};
+    use super::*;
+    use quire_vfs::format::wal::Salts;
+
+    /// The checkpoint threshold, in frames.
+    const THRESHOLD: u32 = 100;
+    const LIMIT: u32 = THRESHOLD * FULL_CHECKPOINT_FACTOR as u32;
+
+    /// A policy whose clock stands still.
+    struct Policy {
+        growth: WalGrowth,
+        now: Instant,
+        salts: Salts,
+        is_checkpointing: bool,
+    }
+
+    impl Policy {
+        fn new() -> Policy {
+            let threshold = u64::from(THRESHOLD * PageSize::DEFAULT.get());
+            let growth = WalGrowth::new(PageSize::DEFAULT, threshold, None);
+            Policy { growth, now: Instant::now(), salts: Salts::default(), is_checkpointing: false }
+        }
+
+        fn poll(&mut self, frames: u32, lacking: u32) -> Option<CheckpointKind> {
+            let header =
+                IndexHeader { max_frame: FrameNo(frames), salts: self.salts, ..IndexHeader::empty() };
+            self.growth.poll(&header, FrameNo(frames - lacking), 1, self.now, || self.is_checkpointing)
+        }
+    }
+
+    /// Regression: the full checkpoint failed on the lock of a background checkpoint, which was always running.
+    #[test]
+    fn background_checkpoints_do_not_starve_a_full_checkpoint() {
+        let mut policy = Policy::new();
+        policy.growth.add_merged_frames(THRESHOLD.into());
+        assert_eq!(policy.poll(LIMIT - 1, 10), Some(Background));
+        policy.growth.begin_checkpoint();
+        policy.growth.add_merged_frames(THRESHOLD.into());
+        policy.is_checkpointing = true;
+        assert_eq!(policy.poll(LIMIT + 10, 21), None);
+        policy.is_checkpointing = false;
+        assert_eq!(policy.poll(LIMIT + 10, 11), Some(Full));
+    }
+
+    /// Regression: only time allowed another attempt, so faster writers got a longer WAL.
+    #[test]
+    fn a_full_checkpoint_is_repeated_after_growth_a_restart_or_an_interval() {
+        let mut policy = Policy::new();
+        assert_eq!(policy.poll(LIMIT, 1), Some(Full));
+        assert_eq!(policy.poll(LIMIT + THRESHOLD - 1, 1), None);
+        assert_eq!(policy.poll(LIMIT + THRESHOLD, 1), Some(Full));
+        policy.salts = policy.salts.next(1);
+        assert_eq!(policy.poll(LIMIT, 1), Some(Full));
+        assert_eq!(policy.poll(LIMIT + 1, 1), None);
+        policy.now += FULL_CHECKPOINT_INTERVAL;
+        assert_eq!(policy.poll(LIMIT + 1, 1), Some(Full));
+    }
+
+    #[test]
+    fn the_last_frames_are_copied_for_waiting_writers() {
+        let (mut policy, overlong) = (Policy::new(), LIMIT * BACKPRESSURE_FACTOR as u32);
+        assert_eq!(policy.poll(overlong - 2, 1), Some(Full));
+        assert_eq!(policy.poll(overlong - 1, 1), None);
+        assert_eq!(policy.poll(overlong, 0), None);
+        assert_eq!(policy.poll(overlong, 1), Some(Background));
+    }
+
+    #[test]
+    fn the_worker_never_copies_more_than_the_threshold() {
+        assert_eq!(Policy::new().poll(LIMIT, THRESHOLD), Some(Background));
     }
 }
