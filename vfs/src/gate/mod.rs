@@ -50,6 +50,8 @@ pub struct DatabaseInfo {
 /// Once the WAL reaches this multiple of [`DatabaseInfo::wal_limit`], writers wait after their commits until the node
 /// has checkpointed all of it.
 pub const BACKPRESSURE_FACTOR: u64 = 4;
+/// How long those writers wait for the rest of a nearly complete checkpoint. Readers may keep it from completing.
+pub const BACKPRESSURE_COMPLETION_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl DatabaseInfo {
     /// Builds the info from the node's response to Hello.

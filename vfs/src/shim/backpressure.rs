@@ -3,21 +3,27 @@
 //! SQLite restarts the WAL only for a writer that begins after a complete checkpoint, which writers that run back to
 //! back never do. So once the WAL is far beyond its limit, all writers wait until the node has copied all of it. In
 //! plain SQLite, a writer would run the checkpoint itself, within COMMIT.
+//!
+//! Readers can make a wait useless, so after each wait the WAL may grow for a while before the next. The process
+//! remembers this, not the connection, as many apps open a connection per request.
 
-use crate::gate::BACKPRESSURE_FACTOR;
+use crate::gate::{BACKPRESSURE_COMPLETION_TIMEOUT, BACKPRESSURE_FACTOR};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// How long to wait for a checkpoint to start. The node starts one once the transaction is published and any earlier
 /// checkpoint has finished.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for the rest of a nearly complete checkpoint. Writers that don't wait may keep it from completing.
-const COMPLETION_TIMEOUT: Duration = Duration::from_secs(1);
-/// No further waits for this long after a timeout: a reader on an old snapshot may be blocking the checkpoint.
-const COOLDOWN: Duration = Duration::from_secs(30);
 
-/// The state of the WAL, in bytes of pages.
+/// A lock-free cache: a WAL's generation in the high half of a slot, and the length at which its writers wait again in
+/// the low half. An evicted entry costs one more wait.
+static NEXT_WAITS: [AtomicU64; 64] = [const { AtomicU64::new(0) }; 64];
+
+/// The state of a WAL. Lengths are in frames.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct WalSizes {
+pub(super) struct WalState {
+    /// A random number that changes when the WAL restarts.
+    pub generation: u32,
     /// The length at which the WAL should restart.
     pub limit: u64,
     pub length: u64,
@@ -27,7 +33,7 @@ pub(super) struct WalSizes {
     pub attempted: u64,
 }
 
-impl WalSizes {
+impl WalState {
     /// The node's checkpoint threshold.
     fn threshold(self) -> u64 {
         self.limit / 4
@@ -40,20 +46,26 @@ impl WalSizes {
     fn is_overlong(self) -> bool {
         self.length >= self.limit.saturating_mul(BACKPRESSURE_FACTOR)
     }
+
+    fn slot(self) -> &'static AtomicU64 {
+        &NEXT_WAITS[self.generation as usize % NEXT_WAITS.len()]
+    }
+
+    fn is_wait_postponed(self) -> bool {
+        let entry = self.slot().load(Ordering::Relaxed);
+        entry >> 32 == u64::from(self.generation) && self.length < entry & u64::from(u32::MAX)
+    }
+
+    /// No writer of this process waits until the WAL has grown by this many frames, or has restarted.
+    fn postpone_waits(self, growth: u64) {
+        let next = self.length.saturating_add(growth).min(u32::MAX.into());
+        self.slot().store(u64::from(self.generation) << 32 | next, Ordering::Relaxed);
+    }
 }
 
-/// The waits of one connection.
-#[derive(Debug, Default)]
-pub(super) struct Backpressure {
-    wait: Option<Wait>,
-    timed_out_at: Option<Instant>,
-    /// The WAL's length after the last wait. If readers have prevented the restart, the WAL may grow by the checkpoint
-    /// threshold before the next wait, so that not every commit pays for a checkpoint.
-    resumed_at: Option<u64>,
-}
-
+/// A writer's wait for a checkpoint.
 #[derive(Debug)]
-struct Wait {
+pub(super) struct Backpressure {
     since: Instant,
     /// The WAL's length when the wait began.
     length: u64,
@@ -61,42 +73,29 @@ struct Wait {
 }
 
 impl Backpressure {
-    pub(super) fn is_waiting(&self) -> bool {
-        self.wait.is_some()
-    }
-
     /// Begins a wait if one is due after a write transaction. `before` is the WAL's length when that began.
-    pub(super) fn begin(&mut self, before: u64, wal: WalSizes) {
-        self.wait = None;
+    pub(super) fn begin(before: u64, wal: WalState) -> Option<Backpressure> {
         // A single large transaction needn't wait: the next transaction finds the WAL checkpointed, or else waits when
         // it ends.
-        if before < wal.limit || !wal.is_overlong() {
-            self.resumed_at = None;
-            return;
-        }
-        let has_just_waited =
-            self.resumed_at.is_some_and(|length| (length..length + wal.threshold()).contains(&wal.length));
-        let now = Instant::now();
-        if !has_just_waited && self.timed_out_at.is_none_or(|at| now - at >= COOLDOWN) {
-            self.wait = Some(Wait { since: now, length: wal.length, nearly_copied_since: None });
-        }
+        let is_due = before >= wal.limit && wal.is_overlong() && !wal.is_wait_postponed();
+        is_due.then(|| Backpressure { since: Instant::now(), length: wal.length, nearly_copied_since: None })
     }
 
     /// Whether the wait continues. A running checkpoint is given `timeout` to finish.
-    pub(super) fn poll(&mut self, wal: WalSizes, timeout: Duration, now: Instant) -> bool {
-        let Some(wait) = &mut self.wait else { return false };
-        let continues = if !wal.is_overlong() || wal.remaining == 0 {
-            false
-        } else if wal.is_nearly_copied() {
-            now - *wait.nearly_copied_since.get_or_insert(now) < COMPLETION_TIMEOUT
-        } else if now - wait.since < if wal.attempted >= wait.length { timeout } else { START_TIMEOUT } {
-            true
+    pub(super) fn poll(&mut self, wal: WalState, timeout: Duration, now: Instant) -> bool {
+        if !wal.is_overlong() {
+            return false;
+        }
+        let (continues, growth) = if wal.is_nearly_copied() {
+            let waited = now - *self.nearly_copied_since.get_or_insert(now);
+            (wal.remaining > 0 && waited < BACKPRESSURE_COMPLETION_TIMEOUT, wal.threshold())
         } else {
-            self.timed_out_at = Some(now);
-            false
+            // A timeout here suggests a long reader, so the WAL may double.
+            let timeout = if wal.attempted >= self.length { timeout } else { START_TIMEOUT };
+            (now - self.since < timeout, wal.length)
         };
         if !continues {
-            (self.wait, self.resumed_at) = (None, Some(wal.length));
+            wal.postpone_waits(growth);
         }
         continues
     }
@@ -111,48 +110,48 @@ mod tests {
     const OVERLONG: u64 = BACKPRESSURE_FACTOR * LIMIT;
     const TIMEOUT: Duration = Duration::from_secs(10);
 
-    fn wal(length: u64, remaining: u64) -> WalSizes {
-        WalSizes { limit: LIMIT, length, remaining, attempted: length - remaining }
+    /// The tests share the cache, so each uses generations of its own.
+    fn wal(generation: u32, length: u64, remaining: u64) -> WalState {
+        WalState { generation, limit: LIMIT, length, remaining, attempted: length - remaining }
     }
 
-    /// Ends a small transaction, and returns whether the writer waits.
-    fn commit(backpressure: &mut Backpressure, wal: WalSizes) -> bool {
-        backpressure.begin(wal.length - 1, wal);
-        backpressure.poll(wal, TIMEOUT, Instant::now())
+    /// Ends a small transaction on a new connection, and returns its wait.
+    fn commit(wal: WalState) -> Option<Backpressure> {
+        let mut wait = Backpressure::begin(wal.length - 1, wal)?;
+        wait.poll(wal, TIMEOUT, Instant::now()).then_some(wait)
     }
 
     /// Regression: writers resumed while a little remained to be copied, so the WAL never restarted.
     #[test]
     fn a_writer_waits_until_an_overlong_wal_is_fully_copied() {
-        let mut backpressure = Backpressure::default();
-        assert!(!commit(&mut backpressure, wal(OVERLONG - 1, LIMIT)));
-        assert!(commit(&mut backpressure, wal(OVERLONG, 1)));
-        assert!(!backpressure.poll(wal(OVERLONG, 0), TIMEOUT, Instant::now()));
+        assert!(commit(wal(1, OVERLONG - 1, LIMIT)).is_none());
+        let mut wait = commit(wal(1, OVERLONG, 1)).unwrap();
+        assert!(!wait.poll(wal(1, OVERLONG, 0), TIMEOUT, Instant::now()));
+    }
+
+    /// Regression: with a connection per request, a reader delayed every commit.
+    #[test]
+    fn no_connection_waits_again_until_the_wal_has_grown_or_restarted() {
+        let mut wait = commit(wal(2, OVERLONG, 1)).unwrap();
+        assert!(!wait.poll(wal(2, OVERLONG, 1), TIMEOUT, Instant::now() + BACKPRESSURE_COMPLETION_TIMEOUT));
+        assert!(commit(wal(2, OVERLONG + THRESHOLD - 1, 1)).is_none());
+        assert!(commit(wal(2, OVERLONG + THRESHOLD, 1)).is_some());
+        assert!(commit(wal(2 + NEXT_WAITS.len() as u32, OVERLONG, 1)).is_some());
     }
 
     #[test]
-    fn a_wal_that_did_not_restart_grows_by_the_threshold_between_waits() {
-        let mut backpressure = Backpressure::default();
-        assert!(commit(&mut backpressure, wal(OVERLONG, 1)));
-        assert!(!backpressure.poll(wal(OVERLONG, 1), TIMEOUT, Instant::now() + COMPLETION_TIMEOUT));
-        assert!(!commit(&mut backpressure, wal(OVERLONG + THRESHOLD - 1, 1)));
-        assert!(commit(&mut backpressure, wal(OVERLONG + THRESHOLD, 1)));
-    }
-
-    #[test]
-    fn a_blocked_checkpoint_delays_a_writer_once() {
-        let (mut backpressure, blocked) = (Backpressure::default(), wal(OVERLONG, LIMIT));
-        assert!(commit(&mut backpressure, blocked));
+    fn a_long_reader_delays_writers_each_time_the_wal_doubles() {
+        let blocked = wal(3, OVERLONG, LIMIT);
+        let mut wait = commit(blocked).unwrap();
         let later = Instant::now() + START_TIMEOUT;
-        assert!(backpressure.poll(WalSizes { attempted: OVERLONG, ..blocked }, TIMEOUT, later));
-        assert!(!backpressure.poll(blocked, TIMEOUT, later));
-        assert!(!commit(&mut backpressure, wal(2 * OVERLONG, OVERLONG)));
+        assert!(wait.poll(WalState { attempted: OVERLONG, ..blocked }, TIMEOUT, later));
+        assert!(!wait.poll(blocked, TIMEOUT, later));
+        assert!(commit(wal(3, 2 * OVERLONG - 1, OVERLONG)).is_none());
+        assert!(commit(wal(3, 2 * OVERLONG, OVERLONG)).is_some());
     }
 
     #[test]
     fn a_single_large_transaction_does_not_wait() {
-        let mut backpressure = Backpressure::default();
-        backpressure.begin(LIMIT - 1, wal(OVERLONG, OVERLONG));
-        assert!(!backpressure.is_waiting());
+        assert!(Backpressure::begin(LIMIT - 1, wal(4, OVERLONG, OVERLONG)).is_none());
     }
 }

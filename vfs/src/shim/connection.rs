@@ -3,7 +3,7 @@
 
 mod pipelined;
 
-use super::backpressure::{Backpressure, WalSizes};
+use super::backpressure::{Backpressure, WalState};
 use super::busy_timeout::{Attempt, BusyTimeout};
 use super::caller::{Caller, HandleSlot};
 use super::ffi::*;
@@ -15,7 +15,6 @@ use super::write_intent::{Fingerprint, predictor};
 use super::writers::{ReservationGuard, WriteGuard};
 use crate::capture::{Action, Capture, Commit};
 use crate::fault;
-use crate::format::FrameNo;
 use crate::format::transaction::TxnId;
 use crate::format::wal_index::{self, Region};
 use crate::gate::proto::{NodeStatus, Outcome, ReadGoal, Refusal, RefusalCode, WalTarget};
@@ -71,9 +70,10 @@ pub struct Connection {
     writer: Option<Writer>,
     /// When a transaction last waited for a checkpoint.
     last_checkpoint_wait: Option<Instant>,
-    /// The WAL's length in bytes when the current write transaction began.
-    wal_length_before_write: Option<u64>,
-    backpressure: Backpressure,
+    /// The WAL's length in frames when the current write transaction began.
+    frames_before_write: Option<u64>,
+    /// Set while the next transaction must wait for the WAL to be checkpointed.
+    backpressure: Option<Backpressure>,
     /// Computes how long a writer waits at the gate.
     busy_timeout: BusyTimeout,
     /// Whether this process can only read the files. This condition is logged once.
@@ -137,8 +137,8 @@ impl Connection {
             reservation: None,
             writer: None,
             last_checkpoint_wait: None,
-            wal_length_before_write: None,
-            backpressure: Backpressure::default(),
+            frames_before_write: None,
+            backpressure: None,
             busy_timeout: BusyTimeout::new(),
             is_read_only: false,
             last_logged: String::new(),
@@ -234,7 +234,7 @@ impl Connection {
     pub fn allows_direct_read(&self) -> bool {
         self.reads.level() == ReadLevel::Local
             && self.is_current()
-            && !self.backpressure.is_waiting()
+            && self.backpressure.is_none()
             && !self.is_checkpoint_due()
     }
 
@@ -498,22 +498,23 @@ impl Connection {
         self.wait_for_goal(ReadGoal::Newest, deadline)
     }
 
-    fn wal_sizes(&self) -> Option<WalSizes> {
+    fn wal_state(&self) -> Option<WalState> {
         let (region0, info) = (self.region0?, self.gate.info());
-        let bytes = |frame: FrameNo| u64::from(frame.0) * u64::from(info.page_size.get());
-        let length = bytes(wal_index::read_header(region0)?.max_frame);
-        Some(WalSizes {
-            limit: info.wal_limit,
-            length,
-            remaining: length.saturating_sub(bytes(wal_index::backfilled(region0))),
-            attempted: bytes(wal_index::backfill_attempted(region0)),
+        let header = wal_index::read_header(region0)?;
+        let [_, _, _, _, random_salt @ ..] = header.salts.0;
+        Some(WalState {
+            generation: u32::from_be_bytes(random_salt),
+            limit: info.wal_limit / u64::from(info.page_size.get()),
+            length: header.max_frame.0.into(),
+            remaining: header.max_frame.0.saturating_sub(wal_index::backfilled(region0).0).into(),
+            attempted: wal_index::backfill_attempted(region0).0.into(),
         })
     }
 
     /// Whether a transaction that begins now must wait for a checkpoint ([`Connection::await_checkpoint`]).
     fn is_checkpoint_due(&self) -> bool {
         const CHECKPOINT_WAIT_INTERVAL: Duration = Duration::from_millis(500);
-        self.wal_sizes().is_some_and(|wal| wal.length >= wal.limit && wal.is_nearly_copied())
+        self.wal_state().is_some_and(|wal| wal.length >= wal.limit && wal.is_nearly_copied())
             && self.last_checkpoint_wait.is_none_or(|at| at.elapsed() >= CHECKPOINT_WAIT_INTERVAL)
     }
 
@@ -529,7 +530,7 @@ impl Connection {
         }
         let began = *self.last_checkpoint_wait.insert(Instant::now());
         while began.elapsed() < CHECKPOINT_WAIT_TIMEOUT {
-            if self.wal_sizes().is_some_and(|wal| wal.remaining == 0) {
+            if self.wal_state().is_some_and(|wal| wal.remaining == 0) {
                 return true;
             }
             std::thread::sleep(Duration::from_millis(1));
@@ -542,7 +543,7 @@ impl Connection {
     #[inline]
     fn apply_backpressure(&mut self) {
         const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(10);
-        if self.wal_length_before_write.is_some() {
+        if self.frames_before_write.is_some() {
             self.defer_backpressure();
             while self.has_backpressure(BACKPRESSURE_TIMEOUT) {
                 std::thread::sleep(Duration::from_millis(2));
@@ -553,16 +554,19 @@ impl Connection {
     /// Skips the checkpoint wait at the end of this transaction. The next transaction must poll
     /// [`Connection::has_backpressure`] instead.
     pub fn defer_backpressure(&mut self) {
-        if let (Some(before), Some(wal)) = (self.wal_length_before_write.take(), self.wal_sizes()) {
-            self.backpressure.begin(before, wal);
+        if let (Some(before), Some(wal)) = (self.frames_before_write.take(), self.wal_state()) {
+            self.backpressure = Backpressure::begin(before, wal);
         }
     }
 
     /// Whether the caller must keep waiting for the node's checkpoint. A running checkpoint is given `timeout` to
     /// finish.
     pub fn has_backpressure(&mut self, timeout: Duration) -> bool {
-        self.backpressure.is_waiting()
-            && self.backpressure.poll(self.wal_sizes().unwrap_or_default(), timeout, Instant::now())
+        self.backpressure = self.backpressure.take().and_then(|mut wait| {
+            let continues = self.wal_state().is_some_and(|wal| wait.poll(wal, timeout, Instant::now()));
+            continues.then_some(wait)
+        });
+        self.backpressure.is_some()
     }
 
     /// Handles SQLite's request for the WRITE lock: gets a grant from the gate, and starts capturing.
@@ -626,8 +630,7 @@ impl Connection {
             return self.fail_stale_snapshot(fingerprint, reserved.is_some());
         }
         self.record_reservation_use(reserved, grant.token);
-        let frames = u64::from(wal_index::raw_max_frame(&self.snapshot).0);
-        self.wal_length_before_write = Some(frames * u64::from(self.gate.info().page_size.get()));
+        self.frames_before_write = Some(u64::from(wal_index::raw_max_frame(&self.snapshot).0));
         self.writer = Some(Writer { grant, _writing: writing, capture, stale, pace: Pace::default() });
         SQLITE_OK
     }

@@ -394,11 +394,11 @@ impl Connection {
                 acquired?
             }
         };
-        let wal_length = self.wal_sizes().map(|wal| wal.length);
+        let frames = self.wal_state().map(|wal| wal.length);
         let pipelined = self.pipelined.as_mut().ok_or(SQLITE_IOERR_SHMLOCK)?;
         let IndexHeader { max_frame, salts, .. } = pipelined.private.header();
         let capture = Capture::new(self.gate.info().page_size, max_frame, salts);
-        (pipelined.has_written, self.wal_length_before_write) = (true, wal_length);
+        (pipelined.has_written, self.frames_before_write) = (true, frames);
         self.writer = Some(Writer { grant, _writing: writing, capture, stale: false, pace: Pace::default() });
         Ok(())
     }

@@ -43,6 +43,7 @@ use quire_vfs::fault;
 use quire_vfs::format::wal::Salts;
 use quire_vfs::format::wal_index::{self, WalIndex};
 use quire_vfs::format::{FrameNo, PageNo};
+use rusqlite::Connection;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::{debug, warn};
@@ -101,8 +102,8 @@ impl Database {
         let Some(checkpoint) = Checkpoint::begin(self)? else { return Ok(false) };
         drop(resume_worker);
         let index = checkpoint.durable.position.index;
-        let done = checkpoint.run(feed_timeout);
-        drop((reader, checkpointing));
+        let done = checkpoint.run(Some(reader), feed_timeout);
+        drop(checkpointing);
         let done = done?;
         debug!(database = self.name, index, done, "checkpoint");
         self.start_due_checkpoint(&mut self.state());
@@ -145,8 +146,8 @@ impl Database {
         };
         // Dirty pages stay dirty, as the hashes written to the side file are those of the installed state.
         let done = self.context.wait_flushed(index, CHECKPOINT_TIMEOUT)
-            && checkpoint.copy_and_record(CHECKPOINT_TIMEOUT)?;
-        drop((reader, checkpointing));
+            && checkpoint.copy_and_record(Some(reader), CHECKPOINT_TIMEOUT)?;
+        drop(checkpointing);
         warn!(
             database = self.name,
             index, done, "publishing an entry failed; checkpointing the previously installed state"
@@ -231,7 +232,7 @@ impl Worker {
         // The worker doesn't wait for other checkpoints.
         let Some(_guard) = self.database.storage.try_lock_checkpoints() else { return Ok(false) };
         let Some(checkpoint) = Checkpoint::begin(&self.database)? else { return Ok(false) };
-        checkpoint.run(SHORT_FEED_TIMEOUT)
+        checkpoint.run(None, SHORT_FEED_TIMEOUT)
     }
 }
 
@@ -266,14 +267,15 @@ impl<'a> Checkpoint<'a> {
         }))
     }
 
-    /// Copies the snapshot's frames, and records its entry as durable.
-    fn run(self, feed_timeout: Duration) -> Result<bool, DbError> {
-        let result = self.copy_and_record(feed_timeout);
+    /// Copies the snapshot's frames, and records its entry as durable. `reader` holds the snapshot; the worker needs
+    /// none.
+    fn run(self, reader: Option<Connection>, feed_timeout: Duration) -> Result<bool, DbError> {
+        let result = self.copy_and_record(reader, feed_timeout);
         self.database.state().applied.end_copying(matches!(result, Ok(true)));
         result
     }
 
-    fn copy_and_record(&self, feed_timeout: Duration) -> Result<bool, DbError> {
+    fn copy_and_record(&self, reader: Option<Connection>, feed_timeout: Duration) -> Result<bool, DbError> {
         let Durable { position, target: captured_target, .. } = self.durable;
         let index = position.index;
         let before = self.database.state().applied.durable();
@@ -306,6 +308,9 @@ impl<'a> Checkpoint<'a> {
         let is_copied = self.is_backfilled
             || storage.check_wal() && storage.copy_wal(self.salts, self.frame)? && storage.check_wal();
         let newest = if self.is_backfilled { index } else { self.database.state().applied.last() };
+        // Writers may restart the WAL during the remaining steps, which don't read it. A restart requires that SQLite
+        // has copied all frames, and then it has synced the file.
+        drop(reader);
         if !is_copied || newest > index && !self.await_feed(newest, feed_timeout) {
             // Record a stamp, so that external writes are detected even if a reader delays the next checkpoint.
             let stamp = Stamp { mark: before.stamp.mark, ..self.database.storage.stamp()? };
@@ -392,8 +397,8 @@ mod tests {
             drop(resume_worker);
             shared.fence(&mut shared.state(), "for a test");
             runtime.block_on(install_with(&shared, &repaired, 10, true));
-            assert!(snapshot.run(SHORT_FEED_TIMEOUT).unwrap());
-            drop((reader, checkpointing));
+            assert!(snapshot.run(Some(reader), SHORT_FEED_TIMEOUT).unwrap());
+            drop(checkpointing);
             assert!(incoming_path(shared.path()).exists());
             shared.flush_installed().unwrap();
         };

@@ -3,7 +3,7 @@
 
 use quire_vfs::format::wal_index::IndexHeader;
 use quire_vfs::format::{FrameNo, PageSize};
-use quire_vfs::gate::BACKPRESSURE_FACTOR;
+use quire_vfs::gate::{BACKPRESSURE_COMPLETION_TIMEOUT, BACKPRESSURE_FACTOR};
 use std::time::{Duration, Instant};
 
 /// A WAL that reaches this multiple of the checkpoint threshold is checkpointed on the worker.
@@ -40,6 +40,8 @@ pub(crate) struct WalGrowth {
     merged_frames: u64,
     /// When the last full checkpoint was requested, and the wal-index header at that time.
     last_full_checkpoint: Option<(Instant, IndexHeader)>,
+    /// The wal-index header at the last poll, and when a poll first saw that header.
+    last_change: Option<(IndexHeader, Instant)>,
     /// Bytes of the WAL when a reader was last reported.
     reported_bytes: u64,
     /// The index of the database's last entry, and when a poll first saw that index.
@@ -59,6 +61,7 @@ impl WalGrowth {
             is_checkpoint_requested: false,
             merged_frames: 0,
             last_full_checkpoint: None,
+            last_change: None,
             reported_bytes: 0,
             idle: None,
         }
@@ -93,19 +96,21 @@ impl WalGrowth {
         let lacking = u64::from(header.max_frame.0.saturating_sub(backfilled.0));
         let (length, limit) = (self.bytes(header.max_frame.0.into()), wal_limit(self.checkpoint_bytes));
         let is_nearly_copied = lacking > 0 && self.bytes(lacking) < self.checkpoint_bytes;
-        if length >= limit && is_nearly_copied && self.is_full_checkpoint_due(header, now) {
-            if is_checkpointing() {
-                return None;
-            }
+        let needs_full = length >= limit && is_nearly_copied && self.is_full_checkpoint_due(header, now);
+        if needs_full && !is_checkpointing() {
             self.last_full_checkpoint = Some((now, *header));
             return Some(CheckpointKind::Full);
         }
         // The database has doubled, as after an import. Programs that read only the file might find it empty.
         let has_doubled = self.idle_timeout.is_some() && lacking > 0 && header.pages / 2 >= file_pages.max(1);
-        let has_waiting_writers = lacking > 0 && length >= limit.saturating_mul(BACKPRESSURE_FACTOR);
-        let is_due = has_doubled
-            || has_waiting_writers
-            || self.bytes(lacking + self.merged_frames) >= self.checkpoint_bytes;
+        let is_behind = has_doubled || self.bytes(lacking + self.merged_frames) >= self.checkpoint_bytes;
+        let (_, changed_at) = *self
+            .last_change
+            .insert(self.last_change.filter(|(seen, _)| seen == header).unwrap_or((*header, now)));
+        let has_waiting_writers = lacking > 0
+            && length >= limit.saturating_mul(BACKPRESSURE_FACTOR)
+            && now.saturating_duration_since(changed_at) < BACKPRESSURE_COMPLETION_TIMEOUT;
+        let is_due = has_waiting_writers || is_behind && !needs_full;
         (is_due && !std::mem::replace(&mut self.is_checkpoint_requested, true))
             .then_some(CheckpointKind::Background)
     }
@@ -217,7 +222,13 @@ mod tests {
         assert_eq!(policy.poll(overlong - 2, 1), Some(Full));
         assert_eq!(policy.poll(overlong - 1, 1), None);
         assert_eq!(policy.poll(overlong, 0), None);
-        assert_eq!(policy.poll(overlong, 1), Some(Background));
+        assert_eq!(policy.poll(overlong + 1, 1), Some(Background));
+        // A reader blocks the checkpoint. It is requested again only while writers may be waiting.
+        policy.growth.begin_checkpoint();
+        assert_eq!(policy.poll(overlong + 1, 1), Some(Background));
+        policy.growth.begin_checkpoint();
+        policy.now += BACKPRESSURE_COMPLETION_TIMEOUT;
+        assert_eq!([(); 2].map(|()| policy.poll(overlong + 1, 1)), [Some(Full), None]);
     }
 
     #[test]
