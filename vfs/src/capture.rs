@@ -112,6 +112,8 @@ pub struct Capture {
     header_first: bool,
     /// Whether the page of any new frame was written before its header.
     page_first: bool,
+    /// The offset of the first frame whose header still lacks its checksum.
+    first_without_checksum: Option<u64>,
     state: State,
 }
 
@@ -127,6 +129,7 @@ impl Capture {
             last_page_frame: None,
             header_first: false,
             page_first: false,
+            first_without_checksum: None,
             state: State::Writing,
         }
     }
@@ -145,6 +148,12 @@ impl Capture {
     /// needed.
     pub fn record_write(&mut self, offset: u64, len: usize, head: &[u8]) -> Result<Action, CaptureError> {
         let shape = CaptureError::Shape { offset, len, page_size: self.page_size };
+        // SQLite writes and rewrites headers in ascending order, so a write also supersedes all later headers.
+        if let Some(header) = head.first_chunk().filter(|_| len == FRAME_HEADER_SIZE)
+            && self.first_without_checksum.is_none_or(|first| offset <= first)
+        {
+            self.first_without_checksum = FrameHeader::lacks_checksum(header).then_some(offset);
+        }
         if self.state == State::Complete {
             return Ok(Action::Forward); // Checksum rewrites and padding; the outcome is known.
         }
@@ -187,6 +196,12 @@ impl Capture {
             Some(from_first) if self.state != State::Complete => offset - from_first % frame_size,
             _ => 0,
         }
+    }
+
+    /// Whether the transaction has committed with frames that have no checksum. Older versions of SQLite leave those if
+    /// `ROLLBACK TO` discards a frame that was overwritten.
+    pub fn has_committed_without_checksums(&self) -> bool {
+        self.state == State::Complete && self.first_without_checksum.is_some()
     }
 
     /// The first frame that has no header yet.
@@ -316,6 +331,21 @@ mod tests {
 
     fn pages(order: Order, action: Action) -> Vec<(u32, u32)> {
         commit(order, action).pages.iter().map(|(page, frame)| (page.0, frame.0)).collect()
+    }
+
+    #[test]
+    fn a_commit_lacks_checksums_unless_all_its_headers_are_rewritten() {
+        for (rewritten, is_lacking) in [(8..10, false), (9..10, true), (0..0, true)] {
+            let mut c = capture(7);
+            frame(&mut c, HeaderFirst, 8, 3, 0);
+            frame(&mut c, HeaderFirst, 9, 1, 3);
+            assert!(!c.has_committed_without_checksums());
+            c.take_held().unwrap();
+            for frame in rewritten {
+                c.write(offset(frame), &[1; FRAME_HEADER_SIZE]).unwrap();
+            }
+            assert_eq!(c.has_committed_without_checksums(), is_lacking);
+        }
     }
 
     #[test]

@@ -414,6 +414,38 @@ fn a_transaction_whose_spilled_pages_were_truncated_is_refused() {
     }
 }
 
+/// If `ROLLBACK TO` discards a frame that was overwritten, SQLite 3.31 and 3.40 commit later frames without checksums.
+/// Regression: after a crash, stock SQLite copied the frames before those over the checkpointed file, and the node
+/// adopted the result. The node also took such frames for a truncation, and refused the next commit.
+#[test]
+fn commits_without_frame_checksums_survive_a_crash_and_a_stock_reader() {
+    const COUNT: &str = "SELECT count(*) FROM t";
+    if !Program::Cli.is_available() {
+        return;
+    }
+    let mut test = TestCluster::start(3, &[]);
+    let [_, follower] = roles(&test);
+    create(&test, ["app".to_owned()].into_iter());
+    let path = test.node(follower).database("app");
+    let mut app = Host::open(Program::Cli, &path);
+    for key in 3..=5 {
+        app.sql(&format!(
+            "PRAGMA cache_size = 10; PRAGMA cache_spill = 5; BEGIN IMMEDIATE; INSERT INTO t VALUES ({key}, 'x'); \
+             SAVEPOINT s; INSERT INTO t SELECT value, printf('%.1000c', 'a') FROM generate_series(1, 200); \
+             UPDATE t SET b = printf('%.1000c', 'b') WHERE rowid > 100; ROLLBACK TO s; COMMIT"
+        ))
+        .unwrap();
+    }
+    app.close();
+    // This checkpoints the database.
+    assert!(verify(&test.cluster.nodes[0].http, true, false, scaled_timeout()).unwrap().identical);
+    test.kill(follower);
+    assert_eq!(stock(&path, COUNT).unwrap(), "5");
+    test.start_node(follower);
+    test.assert_identical("app", &["SELECT * FROM t"]);
+    assert_eq!(stock(&path, COUNT).unwrap(), "5");
+}
+
 /// Regression: a stopped node whose database file was removed did not start at all.
 #[test]
 fn a_corrupt_database_does_not_prevent_startup() {

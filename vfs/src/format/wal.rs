@@ -79,6 +79,11 @@ impl Checksum {
         Checksum(s0, s1)
     }
 
+    /// Decodes the checksum that ends a WAL header or a frame header.
+    pub fn decode(bytes: &[u8; 8]) -> Checksum {
+        Checksum::read(bytes, 0)
+    }
+
     fn read(bytes: &[u8], at: usize) -> Checksum {
         Checksum(be32(bytes, at), be32(bytes, at + 4))
     }
@@ -181,6 +186,11 @@ impl FrameHeader {
         let sum = sum.over(&out[..8], order).over(data, order);
         sum.write(&mut out[16..]);
         (out, sum)
+    }
+
+    /// Whether SQLite has written this header without its salts and checksum, to fill them in at the commit.
+    pub fn lacks_checksum(bytes: &[u8; FRAME_HEADER_SIZE]) -> bool {
+        be32(bytes, 0) != 0 && bytes[8..16] == [0; 8]
     }
 
     /// Reads page number and commit size without checking salts or checksum, as SQLite fills in some

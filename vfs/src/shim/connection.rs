@@ -28,6 +28,8 @@ use std::os::fd::BorrowedFd;
 use std::ptr::NonNull;
 use std::time::{Duration, Instant};
 
+/// How long a writer waits for the node to write the frame checksums that SQLite has omitted.
+const CHECKSUM_REPAIR_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a transaction waits for a reservation before it reads without one.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a transaction that has already read waits for the write lock. SQLite calls no busy handler in that case.
@@ -705,7 +707,17 @@ impl Connection {
             if linger {
                 self.busy_timeout.record_stale_grant(Instant::now());
             }
+            let incomplete = self.region0.filter(|_| writer.capture.has_committed_without_checksums());
+            let incomplete = incomplete.map(|region0| (region0, wal_index::raw_header(region0)));
             self.gate.release(writer.grant, linger);
+            // The node now writes the checksums, and publishes the header again. A snapshot taken before that would be
+            // stale, and this connection's next write would fail with BUSY.
+            if let Some((region0, header)) = incomplete {
+                let began = Instant::now();
+                while wal_index::raw_header(region0) == header && began.elapsed() < CHECKSUM_REPAIR_TIMEOUT {
+                    std::thread::sleep(Duration::from_millis(1));
+                }
+            }
         }
     }
 

@@ -89,7 +89,7 @@ impl LockedFiles<'_> {
         let header = self.files.wal.repair_index(&self.storage.holder, Some((salts, frame)))?;
         let is_published = self.files.wal.ends_with(&header, (salts, frame));
         if is_published {
-            self.files.wal.record_header(header);
+            self.files.wal.accept(&self.storage.holder, header)?;
         }
         Ok(is_published)
     }

@@ -6,7 +6,7 @@ use super::wal::wal_path;
 use crate::db::DbError;
 use quire_node_util::files::beside;
 use quire_vfs::format::FrameNo;
-use quire_vfs::format::wal::{FRAME_HEADER_SIZE, frame_offset};
+use quire_vfs::format::wal::{FRAME_HEADER_SIZE, FrameHeader, frame_offset};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
@@ -80,23 +80,24 @@ impl Storage {
     /// Whether the WAL still has its published frames. If not, requests a rebuild of the files.
     ///
     /// An append after a truncation restores the file's length, and the lost frames then read as zeros. Writers check
-    /// the length before each append, but a truncation may follow that check. So this also checks the salts of the
+    /// the length before each append, but a truncation may follow that check. So this also checks the headers of the
     /// first and the last published frame. Call it after each append, and before anything that was read from the WAL is
     /// replicated or made durable.
     ///
     /// It trusts the wal-index header, so check that first where possible: a corrupt header needs no rebuild.
     pub(in crate::db) fn check_wal(&self) -> bool {
         if let Some(header) = self.index_header().filter(|header| header.max_frame.0 > 0) {
-            let has_salts = |frame| {
+            let is_present = |frame| {
                 let mut bytes = [0; FRAME_HEADER_SIZE];
                 let read = self.wal_file.read_exact_at(&mut bytes, frame_offset(frame, self.page_size));
-                read.is_ok() && bytes[8..16] == header.salts.0
+                // An app may just have published frames that `Wal::accept` has yet to complete.
+                read.is_ok() && (bytes[8..16] == header.salts.0 || FrameHeader::lacks_checksum(&bytes))
             };
             // A writer may have restarted the WAL since the header was read.
             let has_restarted = || self.index_header().is_none_or(|now| now.salts != header.salts);
             let has_last_byte =
                 self.wal_file.read_exact_at(&mut [0], self.wal_bytes(header.max_frame) - 1).is_ok();
-            let is_intact = has_last_byte && has_salts(FrameNo(1)) && has_salts(header.max_frame);
+            let is_intact = has_last_byte && is_present(FrameNo(1)) && is_present(header.max_frame);
             if !is_intact && !has_restarted() {
                 self.report_lost_frames();
             }

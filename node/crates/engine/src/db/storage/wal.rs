@@ -10,12 +10,13 @@ use crate::db::DbError;
 use quire_node_util::files::beside;
 use quire_vfs::fault;
 use quire_vfs::format::append::Appender;
-use quire_vfs::format::wal::{self, FRAME_HEADER_SIZE, HEADER_SIZE, Salts, WalHeader};
+use quire_vfs::format::wal::{self, Checksum, FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, Salts, WalHeader};
 use quire_vfs::format::wal_index::{self, IndexHeader, WalIndex};
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::holder::{Holder, IndexLock};
 use quire_vfs::pace::Pace;
 use std::fs::{File, OpenOptions};
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -139,9 +140,47 @@ impl Wal {
         written.map_err(DbError::io(&self.path, "writing its header"))
     }
 
-    /// Notes the header that an app has published.
-    pub(crate) fn record_header(&mut self, header: IndexHeader) {
+    /// Accepts the transaction that an app has published with this header, and writes the checksums that it lacks.
+    ///
+    /// If `ROLLBACK TO` discards a frame that was overwritten in place, older versions of SQLite (3.31 and 3.40, but
+    /// not 3.55) commit later frames without checksums. After a crash, stock SQLite would recover only the frames
+    /// before those, and copy them over newer pages in the database file.
+    pub(crate) fn accept(&mut self, holder: &Holder, mut header: IndexHeader) -> Result<(), DbError> {
+        let checked =
+            self.published.filter(|last| last.salts == header.salts).map_or(0, |last| last.max_frame.0);
+        let lacks_checksum = |frame: &FrameNo| {
+            let mut bytes = [0; FRAME_HEADER_SIZE];
+            self.file.read_exact_at(&mut bytes, wal::frame_offset(*frame, self.page_size)).is_ok()
+                && FrameHeader::lacks_checksum(&bytes)
+        };
+        if let Some(first) = (checked + 1..=header.max_frame.0).map(FrameNo).find(lacks_checksum) {
+            header.frame_checksum = self
+                .rewrite_checksums(first, &header)
+                .map_err(DbError::io(&self.path, "writing checksums"))?;
+            wal_index::publish(holder.region(0)?, &header);
+        }
         self.published = Some(header);
+        Ok(())
+    }
+
+    /// Rewrites the frame headers from `first` to the end of the WAL, and returns the last frame's checksum.
+    fn rewrite_checksums(&self, first: FrameNo, header: &IndexHeader) -> io::Result<Checksum> {
+        let offset = |frame| wal::frame_offset(FrameNo(frame), self.page_size);
+        let end_of_previous = match first.0 {
+            1 => HEADER_SIZE as u64,
+            frame => offset(frame - 1) + FRAME_HEADER_SIZE as u64,
+        };
+        let mut previous = [0; 8];
+        self.file.read_exact_at(&mut previous, end_of_previous - 8)?;
+        let mut sum = Checksum::decode(&previous);
+        let (mut head, mut page) = ([0; FRAME_HEADER_SIZE], vec![0; self.page_size.bytes()]);
+        for at in (first.0..=header.max_frame.0).map(offset) {
+            self.file.read_exact_at(&mut head, at)?;
+            self.file.read_exact_at(&mut page, at + FRAME_HEADER_SIZE as u64)?;
+            (head, sum) = FrameHeader::decode_unchecked(&head).encode(&page, header.salts, sum, header.order);
+            self.file.write_all_at(&head, at)?;
+        }
+        Ok(sum)
     }
 
     /// Whether this wal-index header can come from the applier or an app that uses the gate. A writer may have
