@@ -238,8 +238,11 @@ impl Worker {
 
 impl<'a> Checkpoint<'a> {
     /// Captures the current state; the caller ensures that nothing is published meanwhile. Returns `None` if publishing
-    /// the last entry failed, or another program may have changed the files.
+    /// the last entry failed, another program may have changed the files, or the WAL's checksums await a repair.
     fn begin(database: &'a Database) -> Result<Option<Checkpoint<'a>>, DbError> {
+        if !database.storage.ensure_checksums()? {
+            return Ok(None);
+        }
         let applied = &mut database.state().applied;
         // An unproven file isn't checkpointed, unless an installed state must be flushed to free the incoming file.
         let is_in_doubt = applied.offline_change().is_some()

@@ -20,6 +20,7 @@ use quire_node_core::lease::Lease;
 use quire_raft::LogPosition;
 use quire_vfs::format::checksum::PageHashes;
 use quire_vfs::format::transaction::{Transaction, TxnId, encode_head};
+use quire_vfs::format::wal::{Scan, frame_offset};
 use quire_vfs::format::wal_index::{self, WalIndex};
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::gate::lock::GateLock;
@@ -537,6 +538,38 @@ async fn a_checkpoint_beside_a_commit_has_that_commit_as_its_target() {
     flushed.send_replace(20);
     assert!(checkpoint.await.unwrap().unwrap());
     assert_eq!((database.stored().position, database.stored().target), (at(10), 20));
+}
+
+/// An app published frames without checksums just before its node restarted. They were appended to and checkpointed,
+/// although stock SQLite couldn't have recovered them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_inherited_wal_gets_its_checksums_before_an_append_or_a_checkpoint() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_registry, database) = created(dir.path()).await;
+    let path = database.path();
+    let inherit_without_checksum = |frame| {
+        let wal = Wal::open(path, SIZE).unwrap();
+        wal.file().write_all_at(&[0; 16], frame_offset(FrameNo(frame), SIZE) + 8).unwrap();
+        *database.storage.files().wal_mut() = wal;
+    };
+    let valid_frames = || Scan::new(&std::fs::read(wal_path(path)).unwrap()).unwrap().count();
+    let checkpoint = || {
+        let database = database.clone();
+        spawn_blocking(move || database.checkpoint().unwrap())
+    };
+    dispatch_at(&database, 10, 1, &pages(path, 10));
+    database.wait_until_applied().await;
+    inherit_without_checksum(1);
+    dispatch_at(&database, 20, 10, &pages(path, 20));
+    database.wait_until_applied().await;
+    assert_eq!(valid_frames(), 4);
+
+    inherit_without_checksum(3);
+    let app = GateLock::open(path, false).unwrap();
+    assert!(app.try_lock().unwrap());
+    assert_eq!((checkpoint().await.unwrap(), valid_frames()), (false, 2));
+    app.unlock().unwrap();
+    assert_eq!((checkpoint().await.unwrap(), valid_frames()), (true, 4));
 }
 
 /// Changes a byte of a database file in place, a minute after the node's last write.

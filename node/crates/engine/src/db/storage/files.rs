@@ -44,6 +44,21 @@ impl Storage {
         }
         self.files().repair_index()
     }
+
+    /// Makes sure that stock SQLite could recover all of the WAL. Returns false if that needs a repair, and an app
+    /// holds the gate lock. The caller ensures that the worker publishes nothing meanwhile.
+    pub(in crate::db) fn ensure_checksums(&self) -> Result<bool, DbError> {
+        let wal = &self.files().files.wal;
+        if self.index_header().is_some_and(|header| wal.first_without_checksum(&header).is_none()) {
+            return Ok(true);
+        }
+        if !matches!(self.try_lock_gate(), Ok(true)) {
+            return Ok(false);
+        }
+        let repaired = self.index_header().map(|header| wal.repair_checksums(&self.holder, header));
+        self.unlock_gate();
+        repaired.transpose().map(|_| true)
+    }
 }
 
 /// Operations on the WAL.

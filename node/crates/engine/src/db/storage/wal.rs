@@ -16,7 +16,6 @@ use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::holder::{Holder, IndexLock};
 use quire_vfs::pace::Pace;
 use std::fs::{File, OpenOptions};
-use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -140,47 +139,61 @@ impl Wal {
         written.map_err(DbError::io(&self.path, "writing its header"))
     }
 
-    /// Accepts the transaction that an app has published with this header, and writes the checksums that it lacks.
+    /// Accepts the transaction that an app has published with this header.
+    pub(crate) fn accept(&mut self, holder: &Holder, header: IndexHeader) -> Result<(), DbError> {
+        self.published = Some(self.repair_checksums(holder, header)?);
+        Ok(())
+    }
+
+    /// The first frame without a checksum since the last known publication, or in all of a WAL that was inherited from
+    /// an earlier process.
     ///
     /// If `ROLLBACK TO` discards a frame that was overwritten in place, older versions of SQLite (3.31 and 3.40, but
     /// not 3.55) commit later frames without checksums. After a crash, stock SQLite would recover only the frames
     /// before those, and copy them over newer pages in the database file.
-    pub(crate) fn accept(&mut self, holder: &Holder, mut header: IndexHeader) -> Result<(), DbError> {
+    pub(crate) fn first_without_checksum(&self, header: &IndexHeader) -> Option<FrameNo> {
         let checked =
             self.published.filter(|last| last.salts == header.salts).map_or(0, |last| last.max_frame.0);
-        let lacks_checksum = |frame: &FrameNo| {
+        (checked..header.max_frame.0).map(|before| FrameNo(before + 1)).find(|frame| {
             let mut bytes = [0; FRAME_HEADER_SIZE];
             self.file.read_exact_at(&mut bytes, wal::frame_offset(*frame, self.page_size)).is_ok()
                 && FrameHeader::lacks_checksum(&bytes)
-        };
-        if let Some(first) = (checked + 1..=header.max_frame.0).map(FrameNo).find(lacks_checksum) {
-            header.frame_checksum = self
-                .rewrite_checksums(first, &header)
-                .map_err(DbError::io(&self.path, "writing checksums"))?;
-            wal_index::publish(holder.region(0)?, &header);
-        }
-        self.published = Some(header);
-        Ok(())
+        })
     }
 
-    /// Rewrites the frame headers from `first` to the end of the WAL, and returns the last frame's checksum.
-    fn rewrite_checksums(&self, first: FrameNo, header: &IndexHeader) -> io::Result<Checksum> {
+    /// Rewrites all checksums from [`Wal::first_without_checksum`] on, and returns the resulting header. That frame is
+    /// written last, so that an interrupted repair is found again.
+    pub(crate) fn repair_checksums(
+        &self,
+        holder: &Holder,
+        header: IndexHeader,
+    ) -> Result<IndexHeader, DbError> {
+        let Some(first) = self.first_without_checksum(&header) else { return Ok(header) };
+        let io = || DbError::io(&self.path, "repairing its checksums");
         let offset = |frame| wal::frame_offset(FrameNo(frame), self.page_size);
-        let end_of_previous = match first.0 {
+        let end_of_previous_header = match first.0 {
             1 => HEADER_SIZE as u64,
             frame => offset(frame - 1) + FRAME_HEADER_SIZE as u64,
         };
         let mut previous = [0; 8];
-        self.file.read_exact_at(&mut previous, end_of_previous - 8)?;
+        self.file.read_exact_at(&mut previous, end_of_previous_header - 8).map_err(io())?;
         let mut sum = Checksum::decode(&previous);
         let (mut head, mut page) = ([0; FRAME_HEADER_SIZE], vec![0; self.page_size.bytes()]);
-        for at in (first.0..=header.max_frame.0).map(offset) {
-            self.file.read_exact_at(&mut head, at)?;
-            self.file.read_exact_at(&mut page, at + FRAME_HEADER_SIZE as u64)?;
+        let mut first_head = head;
+        for frame in first.0..=header.max_frame.0 {
+            self.file.read_exact_at(&mut head, offset(frame)).map_err(io())?;
+            self.file.read_exact_at(&mut page, offset(frame) + FRAME_HEADER_SIZE as u64).map_err(io())?;
             (head, sum) = FrameHeader::decode_unchecked(&head).encode(&page, header.salts, sum, header.order);
-            self.file.write_all_at(&head, at)?;
+            if frame == first.0 {
+                first_head = head;
+            } else {
+                self.file.write_all_at(&head, offset(frame)).map_err(io())?;
+            }
         }
-        Ok(sum)
+        let repaired = IndexHeader { frame_checksum: sum, ..header };
+        wal_index::publish(holder.region(0)?, &repaired);
+        self.file.write_all_at(&first_head, offset(first.0)).map_err(io())?;
+        Ok(repaired)
     }
 
     /// Whether this wal-index header can come from the applier or an app that uses the gate. A writer may have
@@ -301,7 +314,7 @@ impl Wal {
         feed: impl FnOnce(&mut TakePage<'_>) -> Result<(), DbError>,
     ) -> Result<IndexHeader, DbError> {
         let header = self.repair_index(holder, None)?;
-        let header = self.restart(holder, header)?;
+        let header = self.restart(holder, self.repair_checksums(holder, header)?)?;
         let new_salts = if header.salts == Salts::default() {
             let mut salts = Salts::default();
             salts.0[..4].copy_from_slice(&random().to_be_bytes());
