@@ -85,7 +85,8 @@ int main(int argc, char **argv){
     fprintf(stderr, "%s: %s\n", argv[2], sqlite3_errmsg(db));
     return 75;
   }
-  sqlite3_busy_timeout(db, 10000);
+  /* SQLite counts an interrupted sleep in full, so 1,000 signals a second shorten its busy timeout a hundredfold. */
+  sqlite3_busy_timeout(db, handling ? 1000000 : 10000);
   if( strcmp(argv[1], "run")==0 ){
     for(int i=3; i<argc; i++) must(argv[i]);
   }else if( strcmp(argv[1], "read")==0 ){

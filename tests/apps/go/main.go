@@ -25,8 +25,8 @@ const rows = 50
 
 // The parameters by which each driver has a writer wait for its turn.
 var parameters = map[string]string{
-	"mattn":   "?_busy_timeout=10000&_txlock=immediate",
-	"modernc": "?_pragma=busy_timeout(10000)&_txlock=immediate",
+	"mattn":   "?_busy_timeout=%d&_txlock=immediate",
+	"modernc": "?_pragma=busy_timeout(%d)&_txlock=immediate",
 }
 
 // Four numbers that are one in each committed state.
@@ -163,7 +163,11 @@ func main() {
 	}
 	driver, what, path := os.Args[1], os.Args[2], os.Args[3]
 	name := map[string]string{"mattn": "sqlite3", "modernc": "sqlite"}[driver]
-	db, err := sql.Open(name, "file:"+path+parameters[driver])
+	timeout := 10_000
+	if os.Getenv("SIGUSR1") != "" {
+		timeout *= 100 // Signals cut SQLite's sleeps short.
+	}
+	db, err := sql.Open(name, "file:"+path+fmt.Sprintf(parameters[driver], timeout))
 	check(err)
 	defer db.Close()
 	if what == "read" {

@@ -58,7 +58,8 @@ if "SIGUSR1" in os.environ:
     # Python removes its handlers while it ends.
     atexit.register(signal.signal, signal.SIGUSR1, signal.SIG_IGN)
 try:
-    db = sqlite3.connect(sys.argv[2], timeout=10, isolation_level=None)
+    # Signals cut SQLite's sleeps short.
+    db = sqlite3.connect(sys.argv[2], timeout=1000 if "SIGUSR1" in os.environ else 10, isolation_level=None)
     if sys.argv[1] == "read":
         read(db)
     write(db, sys.argv[3], int(sys.argv[4]))
