@@ -166,7 +166,7 @@ mod tests {
     const THRESHOLD: u32 = 100;
     const LIMIT: u32 = THRESHOLD * FULL_CHECKPOINT_FACTOR as u32;
 
-    /// A policy whose clock stands still.
+    /// A policy with a manually advanced clock.
     struct Policy {
         growth: WalGrowth,
         now: Instant,
