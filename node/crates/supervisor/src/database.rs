@@ -54,12 +54,15 @@ const DMS_LOCK: i64 = 8;
 /// How long a writer waits for other writers in its process. SQLite calls no busy handler for a transaction that has
 /// already read.
 const WRITER_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
-const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How long a process's writers fail without waiting after one was denied the write lock. The next commit ends this
 /// backoff. During a lock call, SQLite holds a mutex that all connections share, so a waiting writer blocks readers.
 const BUSY_BACKOFF: Duration = Duration::from_millis(80);
-/// How long a transaction waits for the WAL to be checkpointed. SQLite stops retrying a read lock after 9 s.
+/// How long a transaction waits for the WAL to be checkpointed.
 const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long one lock call blocks during that wait, which delays the thread's signal handlers. SQLite gives up after 100
+/// calls, and signals can shorten its own sleeps between them to nothing.
+const BACKPRESSURE_PER_CALL: Duration = Duration::from_millis(250);
 /// The reader slot that is reported to the shim, whichever slot the program really holds.
 const READER: c_int = WAL_READ_LOCK0;
 
@@ -191,7 +194,7 @@ impl SupervisedDb {
                 _ if began.elapsed() >= WRITER_WAIT_TIMEOUT => return None,
                 other => drop(other),
             }
-            std::thread::sleep(WRITER_POLL_INTERVAL);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -253,14 +256,13 @@ impl SupervisedDb {
         slots: ReaderSlots,
     ) -> SyscallReply {
         unlock_exclusive(open, slots);
+        // Waiting is useless if another connection of the process is reading: the WAL couldn't restart.
+        let is_only_reader = !lock(&open.locks).is_reading();
+        if first > READER && is_only_reader && self.apply_backpressure(notification) {
+            return SyscallReply::Fail(EAGAIN);
+        }
         if let Some(mut state) = try_lock(&self.state).filter(|state| !state.connection.allows_direct_read())
         {
-            // SQLite holds a mutex during the call, but not between retries, so wait by failing the call. Waiting is
-            // useless if another connection of the process is reading: the WAL couldn't restart.
-            let is_only_reader = !lock(&open.locks).is_reading();
-            if first > READER && is_only_reader && state.connection.has_backpressure(BACKPRESSURE_TIMEOUT) {
-                return SyscallReply::Fail(EAGAIN);
-            }
             // A continuous writer sometimes waits here for a checkpoint, so that the WAL can restart.
             notification.yield_listener();
             if state.connection.shm_lock(first, 1, SQLITE_SHM_LOCK | SQLITE_SHM_SHARED, 0) != Verdict::Forward
@@ -270,6 +272,24 @@ impl SupervisedDb {
         }
         lock(&open.locks).lock_shared(slots);
         SyscallReply::Continue
+    }
+
+    /// Waits for the node's checkpoint if the last transaction requires it, and returns whether it waited. The lock call
+    /// must then fail, so that SQLite chooses a reader slot again.
+    fn apply_backpressure(&self, notification: &Notification<'_>) -> bool {
+        let must_wait = || {
+            try_lock(&self.state)
+                .is_some_and(|mut state| state.connection.has_backpressure(BACKPRESSURE_TIMEOUT))
+        };
+        if !must_wait() {
+            return false;
+        }
+        notification.yield_listener();
+        let began = Instant::now();
+        while began.elapsed() < BACKPRESSURE_PER_CALL && must_wait() {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        true
     }
 
     fn lock_write(

@@ -15,7 +15,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::{MetadataExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 /// The exit code of a program that got a retryable error.
@@ -209,18 +209,9 @@ fn programs_with_a_sqlite_of_their_own_write_under_signals() {
             test.wait("the writer to install its signal handler", || {
                 last(&log) > 0 || writer.0.try_wait().unwrap().is_some()
             });
-            let program = process_tree(writer.0.id())[0];
             let mut others = 0;
             let status = std::thread::scope(|scope| {
-                let signals = scope.spawn(|| {
-                    loop {
-                        if let Some(status) = writer.0.try_wait().unwrap() {
-                            return status;
-                        }
-                        let _ = kill(program, Signal::SIGUSR1);
-                        std::thread::sleep(Duration::from_millis(1));
-                    }
-                });
+                let signals = scope.spawn(|| signal_until_exit(&mut writer));
                 while !signals.is_finished() {
                     assert!(write("INSERT INTO other VALUES (1)").contains("rows_affected"), "{name}");
                     others += 1;
@@ -243,6 +234,43 @@ fn programs_with_a_sqlite_of_their_own_write_under_signals() {
         }
     }
     test.assert_identical("app", &["SELECT count(*) FROM log", "SELECT min(n), max(n) FROM state"]);
+}
+
+/// Regression: a program waited for a checkpoint by retrying its read lock. Signals shorten SQLite's sleeps, so it ran
+/// out of retries and failed with "locking protocol".
+#[test]
+fn signals_do_not_fail_a_read_that_waits_for_a_checkpoint() {
+    const COMMITS: u64 = 200; // About 20 MiB, so that writers wait at 16.
+    let command = match static_program() {
+        Ok(program) => vec![program.display().to_string()],
+        Err(why) => return skip(&why.to_string()),
+    };
+    let app = App { name: "static", command, has_extension: false, flags: Vec::new() };
+    let test = TestCluster::start(1, &["--checkpoint-mib", "1"]);
+    let reader = test.open(1, "app");
+    reader.execute_batch("CREATE TABLE other(n); BEGIN; SELECT count(*) FROM other").unwrap();
+    for kernel in ["QUIRE_NEW_KERNEL", "QUIRE_OLD_KERNEL"] {
+        let arguments = ["write", "app.db", kernel, &COMMITS.to_string()];
+        let environment = [("SIGUSR1", "restart"), (kernel, "1")];
+        let (mut writer, log) = start(test.node(1), &app, kernel, &arguments, &environment);
+        test.wait("the writer to install its signal handler", || last(&log) > 0);
+        let status = signal_until_exit(&mut writer);
+        assert_eq!(last(&log), COMMITS, "{kernel}: {status} {}", errors(&log));
+    }
+    let wal = test.node(1).database("app").with_extension("db-wal");
+    assert!(wal.metadata().unwrap().len() > 32 << 20, "the reader didn't keep the WAL from restarting");
+}
+
+/// Sends the program of a `quire run` 1,000 signals a second.
+fn signal_until_exit(run: &mut KillOnDrop) -> ExitStatus {
+    let program = process_tree(run.0.id())[0];
+    loop {
+        if let Some(status) = run.0.try_wait().unwrap() {
+            return status;
+        }
+        let _ = kill(program, Signal::SIGUSR1);
+        std::thread::sleep(Duration::from_millis(1));
+    }
 }
 
 /// A process and its descendants, children first.
