@@ -11,6 +11,7 @@
 //! | app | finishing a commit | `commit.decided`, `commit.framed`, `release.published`, `release.unlocked` |
 //! | node | processing a large transaction | `part.hashed`, `part.validated`, `run.admitted` |
 //! | node | applying a commit | `apply.framed`, `apply.indexed`, `apply.published`, `gate.decided` |
+//! | node | repairing frame checksums | `checksums.published` |
 //! | node | checkpointing | `checkpoint.begun`, `checkpoint.feed_read` |
 //! | node | transferring a snapshot | `transfer.sent`, `transfer.staged` |
 //! | node | installing a snapshot | `install.prepared`, `install.published`, `install.stored` |

@@ -414,7 +414,16 @@ fn a_transaction_whose_spilled_pages_were_truncated_is_refused() {
     }
 }
 
-/// If `ROLLBACK TO` discards a frame that was overwritten, SQLite 3.31 and 3.40 commit later frames without checksums.
+/// A transaction that inserts one row. If `ROLLBACK TO` discards a frame that was overwritten, as here, SQLite 3.31 and
+/// 3.40 commit later frames without checksums.
+fn insert_without_checksums(key: u32) -> String {
+    format!(
+        "PRAGMA cache_size = 10; PRAGMA cache_spill = 5; BEGIN IMMEDIATE; INSERT INTO t VALUES ({key}, 'x'); \
+         SAVEPOINT s; INSERT INTO t SELECT value, printf('%.1000c', 'a') FROM generate_series(1, 200); \
+         UPDATE t SET b = printf('%.1000c', 'b') WHERE rowid > 100; ROLLBACK TO s; COMMIT"
+    )
+}
+
 /// Regression: after a crash, stock SQLite copied the frames before those over the checkpointed file, and the node
 /// adopted the result. The node also took such frames for a truncation, and refused the next commit.
 #[test]
@@ -429,12 +438,7 @@ fn commits_without_frame_checksums_survive_a_crash_and_a_stock_reader() {
     let path = test.node(follower).database("app");
     let mut app = Host::open(Program::Cli, &path);
     for key in 3..=5 {
-        app.sql(&format!(
-            "PRAGMA cache_size = 10; PRAGMA cache_spill = 5; BEGIN IMMEDIATE; INSERT INTO t VALUES ({key}, 'x'); \
-             SAVEPOINT s; INSERT INTO t SELECT value, printf('%.1000c', 'a') FROM generate_series(1, 200); \
-             UPDATE t SET b = printf('%.1000c', 'b') WHERE rowid > 100; ROLLBACK TO s; COMMIT"
-        ))
-        .unwrap();
+        app.sql(&insert_without_checksums(key)).unwrap();
     }
     app.close();
     // This checkpoints the database.
@@ -444,6 +448,37 @@ fn commits_without_frame_checksums_survive_a_crash_and_a_stock_reader() {
     test.start_node(follower);
     test.assert_identical("app", &["SELECT * FROM t"]);
     assert_eq!(stock(&path, COUNT).unwrap(), "5");
+}
+
+/// The app stays connected, so the restarted node keeps the half-repaired WAL.
+#[test]
+fn an_interrupted_repair_of_frame_checksums_is_completed() {
+    const COUNT: &str = "SELECT count(*) FROM t";
+    if !Program::Cli.is_available() {
+        return;
+    }
+    let mut test = TestCluster::start(3, &[]);
+    let [_, follower] = roles(&test);
+    create(&test, ["app".to_owned()].into_iter());
+    test.stop(follower);
+    test.start_with_fault(follower, Some("checksums.published"));
+    test.wait_applied("app");
+    let path = test.node(follower).database("app");
+    let mut app = Host::open(Program::Cli, &path);
+    app.sql(&insert_without_checksums(3)).unwrap();
+    if !["3.31.", "3.40."].iter().any(|old| app.sql("SELECT sqlite_version()").unwrap()[0].starts_with(old)) {
+        return eprintln!("this sqlite3 isn't known to omit checksums");
+    }
+    test.wait_killed(follower);
+    test.start_with_fault(follower, None);
+    write_with_retry(&mut app, "INSERT INTO t VALUES (4, 'x')");
+    app.close();
+    // This checkpoints the database.
+    assert!(verify(&test.cluster.nodes[0].http, true, false, scaled_timeout()).unwrap().identical);
+    test.kill(follower);
+    assert_eq!(stock(&path, COUNT).unwrap(), "4");
+    test.start_node(follower);
+    test.assert_identical("app", &["SELECT * FROM t"]);
 }
 
 /// Regression: a stopped node whose database file was removed did not start at all.

@@ -69,7 +69,7 @@ impl Database {
         else {
             return false;
         };
-        if files.may_sync() || !matches!(self.storage.try_lock_gate(), Ok(true)) {
+        if files.may_block() || !matches!(self.storage.try_lock_gate(), Ok(true)) {
             return false;
         }
         let advanced = state.verify_and_advance(&self.storage, commit);

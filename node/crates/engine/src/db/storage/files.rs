@@ -49,7 +49,9 @@ impl Storage {
     /// holds the gate lock. The caller ensures that the worker publishes nothing meanwhile.
     pub(in crate::db) fn ensure_checksums(&self) -> Result<bool, DbError> {
         let wal = &self.files().files.wal;
-        if self.index_header().is_some_and(|header| wal.first_without_checksum(&header).is_none()) {
+        if let Some(header) = self.index_header()
+            && wal.first_without_checksum(&header)?.is_none()
+        {
             return Ok(true);
         }
         if !matches!(self.try_lock_gate(), Ok(true)) {
@@ -119,12 +121,15 @@ impl LockedFiles<'_> {
         self.files.wal.is_known_header(header)
     }
 
-    /// Whether the next transaction may have to write and sync the WAL's header, as it restarts or unhides the WAL.
-    pub(crate) fn may_sync(&self) -> bool {
+    /// Whether the next append may be slow: it syncs the header if it restarts or unhides the WAL, and it scans an
+    /// inherited WAL.
+    pub(crate) fn may_block(&self) -> bool {
         let has_frames_to_copy = |region0| {
             wal_index::backfilled(region0) < wal_index::raw_max_frame(&wal_index::raw_header(region0))
         };
-        self.is_wal_hidden() || !self.storage.holder.region(0).is_ok_and(has_frames_to_copy)
+        self.is_wal_hidden()
+            || self.files.wal.is_inherited()
+            || !self.storage.holder.region(0).is_ok_and(has_frames_to_copy)
     }
 
     pub(crate) fn is_wal_hidden(&self) -> bool {

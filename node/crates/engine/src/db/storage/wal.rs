@@ -16,6 +16,7 @@ use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::holder::{Holder, IndexLock};
 use quire_vfs::pace::Pace;
 use std::fs::{File, OpenOptions};
+use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -151,14 +152,25 @@ impl Wal {
     /// If `ROLLBACK TO` discards a frame that was overwritten in place, older versions of SQLite (3.31 and 3.40, but
     /// not 3.55) commit later frames without checksums. After a crash, stock SQLite would recover only the frames
     /// before those, and copy them over newer pages in the database file.
-    pub(crate) fn first_without_checksum(&self, header: &IndexHeader) -> Option<FrameNo> {
+    pub(crate) fn first_without_checksum(&self, header: &IndexHeader) -> Result<Option<FrameNo>, DbError> {
         let checked =
             self.published.filter(|last| last.salts == header.salts).map_or(0, |last| last.max_frame.0);
-        (checked..header.max_frame.0).map(|before| FrameNo(before + 1)).find(|frame| {
-            let mut bytes = [0; FRAME_HEADER_SIZE];
-            self.file.read_exact_at(&mut bytes, wal::frame_offset(*frame, self.page_size)).is_ok()
-                && FrameHeader::lacks_checksum(&bytes)
-        })
+        let mut bytes = [0; FRAME_HEADER_SIZE];
+        for frame in (checked..header.max_frame.0).map(|before| FrameNo(before + 1)) {
+            match self.file.read_exact_at(&mut bytes, wal::frame_offset(frame, self.page_size)) {
+                Ok(()) if FrameHeader::lacks_checksum(&bytes) => return Ok(Some(frame)),
+                Ok(()) => {}
+                // Another program has truncated the file, which `Storage::check_wal` detects.
+                Err(error) if error.kind() == ErrorKind::UnexpectedEof => break,
+                Err(error) => return Err(DbError::io(&self.path, "reading a frame header")(error)),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether nothing was published since the WAL was opened, so that the next append reads all its frame headers.
+    pub(crate) fn is_inherited(&self) -> bool {
+        self.published.is_none()
     }
 
     /// Rewrites all checksums from [`Wal::first_without_checksum`] on, and returns the resulting header. That frame is
@@ -168,7 +180,7 @@ impl Wal {
         holder: &Holder,
         header: IndexHeader,
     ) -> Result<IndexHeader, DbError> {
-        let Some(first) = self.first_without_checksum(&header) else { return Ok(header) };
+        let Some(first) = self.first_without_checksum(&header)? else { return Ok(header) };
         let io = || DbError::io(&self.path, "repairing its checksums");
         let offset = |frame| wal::frame_offset(FrameNo(frame), self.page_size);
         let end_of_previous_header = match first.0 {
@@ -192,6 +204,7 @@ impl Wal {
         }
         let repaired = IndexHeader { frame_checksum: sum, ..header };
         wal_index::publish(holder.region(0)?, &repaired);
+        fault::point("checksums.published");
         self.file.write_all_at(&first_head, offset(first.0)).map_err(io())?;
         Ok(repaired)
     }
@@ -399,6 +412,19 @@ fn random() -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Regression: a frame that couldn't be read counted as intact, and was never examined again.
+    #[test]
+    fn an_unreadable_frame_header_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut wal = Wal::open(&dir.path().join("a.db"), PageSize::DEFAULT).unwrap();
+        let header = IndexHeader { max_frame: FrameNo(1), ..IndexHeader::empty() };
+        assert_eq!(wal.first_without_checksum(&header).unwrap(), None, "the file is truncated");
+        wal.file.write_all_at(&[0; FRAME_HEADER_SIZE], HEADER_SIZE as u64).unwrap();
+        assert_eq!(wal.first_without_checksum(&header).unwrap(), Some(FrameNo(1)));
+        wal.file = OpenOptions::new().write(true).open(&wal.path).unwrap().into();
+        assert!(matches!(wal.first_without_checksum(&header), Err(DbError::Io { .. })));
+    }
 
     #[test]
     fn copies_of_the_last_frame_fill_up_a_sector() {
