@@ -47,6 +47,8 @@ pub struct DatabaseInfo {
     pub wal_limit: u64,
 }
 
+/// [`DatabaseInfo::wal_limit`] is this multiple of the node's checkpoint threshold.
+pub const WAL_LIMIT_FACTOR: u64 = 4;
 /// Once the WAL reaches this multiple of [`DatabaseInfo::wal_limit`], writers wait after their commits until the node
 /// has checkpointed all of it.
 pub const BACKPRESSURE_FACTOR: u64 = 4;

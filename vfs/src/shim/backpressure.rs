@@ -7,7 +7,7 @@
 //! Readers can make a wait useless, so after each wait the WAL may grow for a while before the next. The process
 //! remembers this, not the connection, as many apps open a connection per request.
 
-use crate::gate::{BACKPRESSURE_COMPLETION_TIMEOUT, BACKPRESSURE_FACTOR};
+use crate::gate::{BACKPRESSURE_COMPLETION_TIMEOUT, BACKPRESSURE_FACTOR, WAL_LIMIT_FACTOR};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(2);
 static NEXT_WAITS: [AtomicU64; 64] = [const { AtomicU64::new(0) }; 64];
 
 /// The state of a WAL. Lengths are in frames.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct WalState {
     /// A random number that changes when the WAL restarts.
     pub generation: u32,
@@ -36,7 +36,7 @@ pub(super) struct WalState {
 impl WalState {
     /// The node's checkpoint threshold.
     fn threshold(self) -> u64 {
-        self.limit / 4
+        self.limit / WAL_LIMIT_FACTOR
     }
 
     pub(super) fn is_nearly_copied(self) -> bool {
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     const THRESHOLD: u64 = 100;
-    const LIMIT: u64 = 4 * THRESHOLD;
+    const LIMIT: u64 = WAL_LIMIT_FACTOR * THRESHOLD;
     const OVERLONG: u64 = BACKPRESSURE_FACTOR * LIMIT;
     const TIMEOUT: Duration = Duration::from_secs(10);
 

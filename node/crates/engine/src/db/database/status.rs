@@ -85,7 +85,7 @@ impl Database {
             wal_frames: header.map_or(0, |header| header.max_frame.0),
             wal_backfilled: backfilled,
             wal_bytes,
-            wal_kept_by_reader: state.growth.is_overlong(wal_bytes) && self.storage.has_readers(),
+            wal_kept_by_reader: state.growth.suggests_reader(wal_bytes) && self.storage.has_readers(),
             unfinished_parts: state.apply.run().parts(),
             queued: state.apply.queued() + usize::from(state.apply.is_worker_running()),
             lagging: state.apply.stalled_for().map(|stalled| {

@@ -3,11 +3,9 @@
 
 use quire_vfs::format::wal_index::IndexHeader;
 use quire_vfs::format::{FrameNo, PageSize};
-use quire_vfs::gate::{BACKPRESSURE_COMPLETION_TIMEOUT, BACKPRESSURE_FACTOR};
+use quire_vfs::gate::{BACKPRESSURE_COMPLETION_TIMEOUT, BACKPRESSURE_FACTOR, WAL_LIMIT_FACTOR};
 use std::time::{Duration, Instant};
 
-/// A WAL that reaches this multiple of the checkpoint threshold is checkpointed on the worker.
-const FULL_CHECKPOINT_FACTOR: u64 = 4;
 /// If a checkpoint on the worker wasn't followed by a restart, it is retried after this interval, or as soon as the WAL
 /// has grown by the checkpoint threshold.
 const FULL_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
@@ -16,7 +14,7 @@ const LONG_WAL_FACTOR: u64 = 2;
 
 /// The WAL size, in bytes of pages, at which the worker runs a full checkpoint.
 pub(crate) fn wal_limit(checkpoint_bytes: u64) -> u64 {
-    FULL_CHECKPOINT_FACTOR * checkpoint_bytes
+    WAL_LIMIT_FACTOR * checkpoint_bytes
 }
 
 /// The checkpoint that a WAL needs.
@@ -104,12 +102,10 @@ impl WalGrowth {
         // The database has doubled, as after an import. Programs that read only the file might find it empty.
         let has_doubled = self.idle_timeout.is_some() && lacking > 0 && header.pages / 2 >= file_pages.max(1);
         let is_behind = has_doubled || self.bytes(lacking + self.merged_frames) >= self.checkpoint_bytes;
-        let (_, changed_at) = *self
-            .last_change
-            .insert(self.last_change.filter(|(seen, _)| seen == header).unwrap_or((*header, now)));
+        let unchanged = unchanged_for(&mut self.last_change, *header, now);
         let has_waiting_writers = lacking > 0
             && length >= limit.saturating_mul(BACKPRESSURE_FACTOR)
-            && now.saturating_duration_since(changed_at) < BACKPRESSURE_COMPLETION_TIMEOUT;
+            && unchanged < BACKPRESSURE_COMPLETION_TIMEOUT;
         let is_due = has_waiting_writers || is_behind && !needs_full;
         (is_due && !std::mem::replace(&mut self.is_checkpoint_requested, true))
             .then_some(CheckpointKind::Background)
@@ -132,19 +128,18 @@ impl WalGrowth {
     /// timeout. Returns true once per timeout.
     pub(crate) fn poll_idle(&mut self, last: u64, durable: u64, now: Instant) -> bool {
         let Some(timeout) = self.idle_timeout.filter(|_| last > durable) else { return false };
-        let (_, since) =
-            *self.idle.insert(self.idle.filter(|(seen, _)| *seen == last).unwrap_or((last, now)));
-        self.idle.take_if(|_| now.saturating_duration_since(since) >= timeout).is_some()
+        let unchanged = unchanged_for(&mut self.idle, last, now);
+        self.idle.take_if(|_| unchanged >= timeout).is_some()
     }
 
     /// Whether a WAL is so long that a reader must be keeping it from restarting.
-    pub(crate) fn is_overlong(&self, wal_bytes: u64) -> bool {
+    pub(crate) fn suggests_reader(&self, wal_bytes: u64) -> bool {
         wal_bytes >= LONG_WAL_FACTOR * wal_limit(self.checkpoint_bytes)
     }
 
-    /// Whether to warn about a reader: once the WAL is overlong, and again each time its length has doubled.
+    /// Whether to warn about a reader: once the length suggests one, and again each time it has doubled.
     pub(crate) fn poll_report(&mut self, wal_bytes: u64) -> bool {
-        if !self.is_overlong(wal_bytes) {
+        if !self.suggests_reader(wal_bytes) {
             self.reported_bytes = 0;
             return false;
         }
@@ -156,6 +151,12 @@ impl WalGrowth {
     }
 }
 
+/// Records an observation of `value`, and returns the time since it was first observed.
+fn unchanged_for<T: PartialEq>(first_seen: &mut Option<(T, Instant)>, value: T, now: Instant) -> Duration {
+    first_seen.take_if(|(seen, _)| *seen != value);
+    now.saturating_duration_since(first_seen.get_or_insert((value, now)).1)
+}
+
 #[cfg(test)]
 mod tests {
     use super::CheckpointKind::{Background, Full};
@@ -164,7 +165,7 @@ mod tests {
 
     /// The checkpoint threshold, in frames.
     const THRESHOLD: u32 = 100;
-    const LIMIT: u32 = THRESHOLD * FULL_CHECKPOINT_FACTOR as u32;
+    const LIMIT: u32 = THRESHOLD * WAL_LIMIT_FACTOR as u32;
 
     /// A policy with a manually advanced clock.
     struct Policy {
