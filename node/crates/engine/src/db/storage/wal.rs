@@ -420,7 +420,9 @@ mod tests {
         let mut wal = Wal::open(&dir.path().join("a.db"), PageSize::DEFAULT).unwrap();
         let header = IndexHeader { max_frame: FrameNo(1), ..IndexHeader::empty() };
         assert_eq!(wal.first_without_checksum(&header).unwrap(), None, "the file is truncated");
-        wal.file.write_all_at(&[0; FRAME_HEADER_SIZE], HEADER_SIZE as u64).unwrap();
+        let mut frame = [0; FRAME_HEADER_SIZE];
+        frame[3] = 1; // the page number
+        wal.file.write_all_at(&frame, HEADER_SIZE as u64).unwrap();
         assert_eq!(wal.first_without_checksum(&header).unwrap(), Some(FrameNo(1)));
         wal.file = OpenOptions::new().write(true).open(&wal.path).unwrap().into();
         assert!(matches!(wal.first_without_checksum(&header), Err(DbError::Io { .. })));
