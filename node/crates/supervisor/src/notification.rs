@@ -70,8 +70,13 @@ impl Dispatcher {
                 return self.listener_released.notify_all();
             };
             let interrupted = self.listener.interrupted();
-            let notification =
-                Notification { dispatcher: self, raw, interrupted, is_listener: Cell::new(true) };
+            let mut notification = Notification {
+                dispatcher: self,
+                raw,
+                interrupted,
+                is_listener: Cell::new(true),
+                has_begun: false,
+            };
             if notification.begin()
                 && let Some(reply) = (self.handler)(&notification)
             {
@@ -106,6 +111,8 @@ pub(super) struct Notification<'a> {
     raw: seccomp_notif,
     interrupted: u64,
     is_listener: Cell<bool>,
+    /// Whether this call has put its thread into [`Dispatcher::in_progress`].
+    has_begun: bool,
 }
 
 impl Notification<'_> {
@@ -189,22 +196,32 @@ impl Notification<'_> {
 
     /// Waits until the same thread's previous, interrupted call has been handled, so that its calls take effect in
     /// order. Returns false if this call was interrupted too.
-    fn begin(&self) -> bool {
+    ///
+    /// Every signal restarts the call. So a new call wakes the waiting ones that it replaces, or each would occupy a
+    /// thread until the first completes.
+    fn begin(&mut self) -> bool {
         if !self.dispatcher.is_interruptible {
             return true;
         }
         let mut in_progress = lock(&self.dispatcher.in_progress);
-        while !in_progress.insert(self.raw.pid) {
+        if in_progress.contains(&self.raw.pid) {
             self.yield_listener();
+            self.dispatcher.completed.notify_all();
+        }
+        while !in_progress.insert(self.raw.pid) {
+            if !self.is_pending() {
+                return false;
+            }
             in_progress = self.dispatcher.completed.wait(in_progress).unwrap_or_else(PoisonError::into_inner);
         }
+        self.has_begun = true;
         self.is_pending()
     }
 }
 
 impl Drop for Notification<'_> {
     fn drop(&mut self) {
-        if self.dispatcher.is_interruptible {
+        if self.has_begun {
             lock(&self.dispatcher.in_progress).remove(&self.raw.pid);
             self.dispatcher.completed.notify_all();
         }

@@ -237,28 +237,40 @@ fn programs_with_a_sqlite_of_their_own_write_under_signals() {
 }
 
 /// Regression: a program waited for a checkpoint by retrying its read lock. Signals shorten SQLite's sleeps, so it ran
-/// out of retries and failed with "locking protocol".
+/// out of retries and failed with "locking protocol". On old kernels, each restarted call also occupied a thread.
 #[test]
 fn signals_do_not_fail_a_read_that_waits_for_a_checkpoint() {
-    const COMMITS: u64 = 200; // About 20 MiB, so that writers wait at 16.
+    const COMMITS: u64 = 40; // About 4 MiB.
     let command = match static_program() {
         Ok(program) => vec![program.display().to_string()],
         Err(why) => return skip(&why.to_string()),
     };
     let app = App { name: "static", command, has_extension: false, flags: Vec::new() };
-    let test = TestCluster::start(1, &["--checkpoint-mib", "1"]);
-    let reader = test.open(1, "app");
-    reader.execute_batch("CREATE TABLE other(n); BEGIN; SELECT count(*) FROM other").unwrap();
     for kernel in ["QUIRE_NEW_KERNEL", "QUIRE_OLD_KERNEL"] {
+        // Writers wait once the WAL has 16 MiB. The reader blocks the checkpoint that they wait for.
+        let test = TestCluster::start(1, &["--checkpoint-mib", "1"]);
+        let reader = test.open(1, "app");
+        reader.execute_batch("CREATE TABLE other(n); BEGIN; SELECT count(*) FROM other").unwrap();
+        test.open(1, "app").execute_batch("INSERT INTO other VALUES (zeroblob(14 << 20))").unwrap();
         let arguments = ["write", "app.db", kernel, &COMMITS.to_string()];
         let environment = [("SIGUSR1", "restart"), (kernel, "1")];
         let (mut writer, log) = start(test.node(1), &app, kernel, &arguments, &environment);
         test.wait("the writer to install its signal handler", || last(&log) > 0);
-        let status = signal_until_exit(&mut writer);
+        let threads = format!("/proc/{}/task", writer.0.id());
+        let mut max_threads = 0;
+        let status = std::thread::scope(|scope| {
+            let signals = scope.spawn(|| signal_until_exit(&mut writer));
+            while !signals.is_finished() {
+                max_threads = max_threads.max(std::fs::read_dir(&threads).map_or(0, Iterator::count));
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            signals.join().unwrap()
+        });
+        assert!((1..64).contains(&max_threads), "{kernel}: {max_threads} threads");
         assert_eq!(last(&log), COMMITS, "{kernel}: {status} {}", errors(&log));
+        let wal = test.node(1).database("app").with_extension("db-wal");
+        assert!(wal.metadata().unwrap().len() > 17 << 20, "the WAL was too short for a wait");
     }
-    let wal = test.node(1).database("app").with_extension("db-wal");
-    assert!(wal.metadata().unwrap().len() > 32 << 20, "the reader didn't keep the WAL from restarting");
 }
 
 /// Sends the program of a `quire run` 1,000 signals a second.
