@@ -58,6 +58,13 @@ pub struct Difference {
     pub quire: String,
 }
 
+impl Difference {
+    /// Whether the case passed in one run, and is missing from the other.
+    pub fn is_extra_case(&self) -> bool {
+        matches!((self.plain.as_str(), self.quire.as_str()), (OK, MISSING) | (MISSING, OK))
+    }
+}
+
 /// Compares two runs. If one was cut short, only the cases that it reached are compared.
 pub fn compare(plain: &Outcomes, quire: &Outcomes, is_cut: bool) -> Vec<Difference> {
     let names = plain.keys().chain(quire.keys().filter(|name| !plain.contains_key(*name)));

@@ -181,6 +181,7 @@ fn tcl_tests_give_the_same_results_as_on_plain_files() {
                 targets.iter().map(|p| scope.spawn(|| run(&program, file, Some(&p.db)))).collect();
             (plain.join().unwrap(), runs.into_iter().map(|run| run.join().unwrap()).collect::<Vec<_>>())
         });
+        assert!(!plain.outcomes.is_empty(), "{file} has run no case");
         for (target, found) in targets.iter().zip(runs) {
             let nodes = target.test.cluster.nodes.len();
             let is_cut = plain.is_cut || found.is_cut;
@@ -188,7 +189,8 @@ fn tcl_tests_give_the_same_results_as_on_plain_files() {
             save_results(&format!("{file}.{nodes}"), &plain.outcomes, &found.outcomes);
             expected.begin(file);
             for difference in compare(&plain.outcomes, &found.outcomes, is_cut) {
-                match expected.reason(file, &difference.case) {
+                let reason = expected.reason(file, &difference.case);
+                match reason.filter(|reason| *reason != "counts" || difference.is_extra_case()) {
                     Some(reason) => *different.entry(reason.to_owned()).or_default() += 1,
                     None => wrong.push(format!("{nodes} {file}: {difference:?}")),
                 }
