@@ -159,6 +159,7 @@ fn main() -> std::io::Result<()> {
     from_golden("raft_wire", &[0, 255, 3], "raft-1-calls")?;
     from_golden("raft_wire", &[1], "raft-1-hellos")?;
     frames("raft_wire", &[2], "raft-1-calls")?;
+    from_golden("raft_wire", &[2], "raft-5-transfer-vote")?;
     from_golden("raft_wire", &[3], "raft-1-append")?;
     frames("raft_wire", &[4], "raft-1-append-results")?;
     frames("raft_wire", &[5], "raft-1-vote-answers")?;

@@ -15,9 +15,9 @@
 //!   shorter than this node's, such as a spare member (`majority.rs`), can't get this node's vote, so this node doesn't
 //!   wait for its slot to end.
 //!
-//! openraft refuses to campaign or vote during the lease that the leader's last message granted. That lease only
-//! prevents needless elections: no read or write relies on it. A node whose leader is down ends the lease early
-//! ([`Elections::end_lease`]).
+//! openraft refuses to campaign or vote during the lease that the leader's last message granted, and renews that lease
+//! at startup. It only prevents needless elections: no read or write relies on it. A node whose leader is down ends the
+//! lease early ([`Elections::end_lease`]).
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -253,7 +253,13 @@ impl Elections {
             return MAX_TICK_INTERVAL;
         }
         if status.voters.len() == 1 {
-            let _ = self.core.trigger().elect(true).await;
+            // openraft elects a sole voter at once, unless it has followed another leader.
+            if status.leader.is_some_and(|leader| leader != self.node) {
+                if self.contact().from.is_none() {
+                    self.end_lease(status.term).await;
+                }
+                let _ = self.core.trigger().elect(true).await;
+            }
             return SINGLE_VOTER_RETRY_DELAY;
         }
         if self.has_live_leader(status) {

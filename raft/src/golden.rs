@@ -144,7 +144,8 @@ fn split(bytes: &[u8]) -> Vec<Bytes> {
 
 #[test]
 fn golden_frames() {
-    let names: [&[u8]; 4] = [b"quire-raft/4", b"quire-raft/3", b"quire-raft/2", b"quire-raft/1"];
+    let names: [&[u8]; 5] =
+        [b"quire-raft/5", b"quire-raft/4", b"quire-raft/3", b"quire-raft/2", b"quire-raft/1"];
     assert_eq!(crate::net::tls::ALPN, names, "a new frame format needs a new ALPN name");
     let hellos: Vec<u8> =
         [StreamKind::Call, StreamKind::Append, StreamKind::Request, StreamKind::Bulk, StreamKind::Snapshot]
@@ -169,18 +170,22 @@ fn golden_frames() {
         entry(11, EntryPayload::Membership(membership())),
     ];
     let request = VoteRequest::new(Vote::new(4, 3), Some(log_id(AT)));
-    let mut transfer = request.clone();
-    transfer.leadership_transfer = true;
+    let transfer = || Call::Vote(VoteRequest { leadership_transfer_from: Some(vote), ..request.clone() });
+    let golden_bytes = golden("raft-5-transfer-vote", &codec::call(&transfer().for_protocol(5)).concat());
+    assert_eq!(format!("{:?}", codec::read_call(golden_bytes.into()).unwrap()), format!("{:?}", transfer()));
     let calls = [
         Call::Append(append(Vec::new())),
         Call::Vote(request.clone()),
-        Call::Vote(transfer),
-        Call::PreVote(request),
+        Call::LegacyTransferVote(request.clone()),
+        Call::PreVote(request.clone()),
         Call::Transfer(TransferLeaderRequest::new(vote, 3, Some(log_id(AT)))),
     ];
     let golden_bytes = golden("raft-1-calls", &framed(calls.iter().map(|call| codec::call(call).concat())));
     for (frame, call) in split(&golden_bytes).into_iter().zip(&calls) {
         assert_eq!(format!("{:?}", codec::read_call(frame).unwrap()), format!("{call:?}"));
+    }
+    for version in 1..=4 {
+        assert_eq!(codec::call(&transfer().for_protocol(version)).concat(), split(&golden_bytes)[2]);
     }
     let golden_bytes = golden("raft-1-append", &codec::append(&append(entries)).concat());
     let read = codec::read_append(golden_bytes.into()).unwrap();

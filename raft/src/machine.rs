@@ -312,4 +312,4 @@ impl RaftSnapshotBuilder<C> for Builder {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -5,10 +5,13 @@
 //! The tracker also identifies *spare* members, whose responses arrive after a majority already has the entry. They get
 //! entries in batches (`net/appends.rs`). Being spare affects when an entry is sent, never whether it is committed.
 //!
+//! A conflict shows that a member may have lost entries (`history.rs`). Its earlier responses then stop counting,
+//! including those that are still in flight: heartbeats use another connection, so their conflict can arrive first.
+//!
 //! [`QuorumTracker`] is the sans-io logic; [`Majority`] feeds it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use openraft::async_runtime::WatchReceiver;
 
@@ -71,13 +74,24 @@ pub(crate) struct Majority {
     machine: Machine,
     links: Arc<Links>,
     core: OnceLock<Core>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
     /// The tracker, and the index of the membership that it was built from.
-    tracker: Mutex<Option<(QuorumTracker, Option<u64>)>>,
+    tracker: Option<(QuorumTracker, Option<u64>)>,
+    /// How often each member's log may have been rolled back.
+    rollbacks: BTreeMap<NodeId, u64>,
 }
 
 impl Majority {
     pub(crate) fn new(log: LogStore, machine: Machine, links: Arc<Links>) -> Majority {
-        Majority { log, machine, links, core: OnceLock::new(), tracker: Mutex::default() }
+        Majority { log, machine, links, core: OnceLock::new(), state: Mutex::default() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Supplies the core once openraft has started.
@@ -85,10 +99,15 @@ impl Majority {
         let _ = self.core.set(core);
     }
 
-    /// Records a member's response: it has synced everything up to `at`.
-    pub(crate) fn record_match(&self, member: NodeId, at: &LogId) {
+    /// Records a member's response: it has synced everything up to `at`. `rollbacks` is the member's count from before
+    /// the request was sent. If that has changed, ignores the response and returns false.
+    pub(crate) fn record_match(&self, member: NodeId, rollbacks: u64, at: &LogId) -> bool {
         let at = position(at);
-        let mut tracker = self.tracker.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state();
+        if state.rollbacks.get(&member).is_some_and(|now| *now != rollbacks) {
+            return false;
+        }
+        let tracker = &mut state.tracker;
         let membership = self.log.last_membership();
         let is_current = |(tracker, built_from): &(QuorumTracker, Option<u64>)| {
             (tracker.term, tracker.leader, *built_from) == (at.term, at.leader, membership)
@@ -96,7 +115,7 @@ impl Majority {
         if !tracker.as_ref().is_some_and(is_current) {
             *tracker = self.new_tracker(&at).map(|tracker| (tracker, membership));
         }
-        let Some((tracker, _)) = &mut *tracker else { return };
+        let Some((tracker, _)) = tracker else { return true };
         let was_spare = tracker.spare.contains(&member);
         let is_committed = tracker.record_match(member, at, self.log.durable());
         // A member in eager mode gets each entry at once anyway, so count it as needed and let another member be spare.
@@ -110,6 +129,7 @@ impl Majority {
             self.machine.apply_early(&self.log, at);
             self.links.eager.notify_committed(at);
         }
+        true
     }
 
     /// Whether openraft has recorded that `member` has the entry at `index`.
@@ -120,17 +140,23 @@ impl Majority {
         matched.is_some_and(|matched| matched.index() >= index)
     }
 
-    /// Records that a member has lost acknowledged entries, so that its earlier responses no longer count.
+    /// Records that a member may have lost acknowledged entries, so that its earlier responses no longer count.
     pub(crate) fn record_rollback(&self, member: NodeId) {
-        if let Some((tracker, _)) = &mut *self.tracker.lock().unwrap_or_else(PoisonError::into_inner) {
+        let mut state = self.state();
+        *state.rollbacks.entry(member).or_default() += 1;
+        if let Some((tracker, _)) = &mut state.tracker {
             tracker.matched.remove(&member);
         }
     }
 
+    /// How often [`Majority::record_rollback`] was called for a member.
+    pub(crate) fn rollbacks(&self, member: NodeId) -> u64 {
+        self.state().rollbacks.get(&member).copied().unwrap_or_default()
+    }
+
     /// Whether the next entries for a member may be delayed: it is spare, and `sent` is the end of the log.
     pub(crate) fn can_defer(&self, member: NodeId, sent: Option<&LogId>) -> bool {
-        let tracker = self.tracker.lock().unwrap_or_else(PoisonError::into_inner);
-        tracker.as_ref().is_some_and(|(tracker, _)| tracker.spare.contains(&member))
+        self.state().tracker.as_ref().is_some_and(|(tracker, _)| tracker.spare.contains(&member))
             && sent.map(position) == self.log.last()
     }
 

@@ -32,7 +32,7 @@ impl Raft {
     /// seen another leader.
     ///
     /// A leader that has begun a transfer accepts no more proposals, and can't cancel it. So the leader only chooses a
-    /// responsive voter, and tries other voters if the transfer fails, until a new leader is elected.
+    /// responsive voter. If the transfer fails, an ordinary election follows, which this node may win.
     pub async fn hand_over(&self, to: Option<NodeId>) -> Result<NodeId, RaftError> {
         let status = self.status();
         if status.state != ServerState::Leader {
@@ -60,11 +60,7 @@ impl Raft {
                 }
             },
         };
-        let result = self.transfer_leader(to).await;
-        if matches!(result, Err(RaftError::TimedOut(_))) {
-            tokio::spawn(retry_transfer(self.clone(), status.term));
-        }
-        result.map(|()| to)
+        self.transfer_leader(to).await.map(|()| to)
     }
 
     /// Records that a member has announced an address that differs from the membership's. Connections try both
@@ -115,22 +111,5 @@ impl Raft {
     /// Whether a recovery ([`crate::recover`]) has abandoned the node `id`. Such an id must never be used again.
     pub fn is_abandoned(&self, id: NodeId) -> bool {
         self.inner.abandoned.contains(&id)
-    }
-}
-
-/// Retries a leadership transfer with the best successor, for as long as this node leads in `term`.
-async fn retry_transfer(raft: Raft, term: u64) {
-    loop {
-        tokio::time::sleep(raft.inner.timing.liveness_timeout()).await;
-        let status = raft.status();
-        if status.state != ServerState::Leader || status.term != term || status.running.is_err() {
-            return;
-        }
-        if let Some(to) = raft.successor() {
-            tracing::warn!(to, "the leadership transfer has not completed; retrying");
-            if raft.inner.core.trigger().transfer_leader(to).await.is_err() {
-                return;
-            }
-        }
     }
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::TryFutureExt;
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, ForwardToLeader};
@@ -107,8 +108,8 @@ fn core_config(timing: &Timing) -> Result<openraft::Config, StartError> {
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: MAX_CAUGHT_UP_LAG,
         enable_pre_vote: Some(true),
-        // A restarted leader must be elected again. It may have lost unsynced entries that its followers have, and
-        // would otherwise reuse those indexes in the same term.
+        // A restarted leader begins with a pre-vote like any other node. openraft would raise its term at once, which
+        // deposes its successor if there is one.
         enable_leader_restore: Some(false),
         // Resend the log to a member whose log was rolled back: see `history.rs`.
         allow_log_reversion: Some(true),
@@ -369,8 +370,8 @@ impl Raft {
         check_peer(&peer)?;
         {
             let _guard = self.inner.admin.lock().await;
-            // Give the new address to the links first, as the quorum for this change may need the member that has
-            // moved. openraft itself keeps using the connections that it has.
+            // Give the new address to the links first: the quorum that confirms this leader may need the member that
+            // has moved, and openraft uses the new address only once the change is appended.
             self.record_peer_address(id, &peer.raft_addr);
             self.wait_first_commit().await?;
             let now = self.status();
@@ -401,7 +402,7 @@ impl Raft {
             return Err(RaftError::Refused(format!("node {id} is not a member")));
         }
         self.wait_caught_up(id, Duration::ZERO).await?;
-        self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await
+        self.change_voters(ChangeMembers::AddVoterIds(BTreeSet::from([id])), false).await
     }
 
     /// Demotes a voter to a learner. Leader only.
@@ -409,7 +410,7 @@ impl Raft {
         let _guard = self.inner.admin.lock().await;
         self.wait_first_commit().await?;
         match self.status().voters.contains(&id) {
-            true => self.change_membership(ChangeMembers::RemoveVoters(BTreeSet::from([id])), true).await,
+            true => self.change_voters(ChangeMembers::RemoveVoters(BTreeSet::from([id])), true).await,
             false => Ok(()),
         }
     }
@@ -420,7 +421,7 @@ impl Raft {
         self.wait_first_commit().await?;
         let now = self.status();
         if now.voters.contains(&id) {
-            self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await
+            self.change_voters(ChangeMembers::RemoveVoters(BTreeSet::from([id])), false).await
         } else if now.peers.contains_key(&id) {
             self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await
         } else {
@@ -429,6 +430,9 @@ impl Raft {
     }
 
     /// The old and the new voters, while the configuration is joint. Each group needs its own majority then.
+    ///
+    /// A leader of this version adds or removes a voter with one entry. Earlier versions go through a joint
+    /// configuration.
     pub fn joint_voters(&self) -> Option<[BTreeSet<NodeId>; 2]> {
         let metrics = self.inner.core.metrics();
         let metrics = metrics.borrow_watched();
@@ -445,12 +449,7 @@ impl Raft {
     pub async fn leave_joint(&self) -> RaftResult<Option<BTreeSet<NodeId>>> {
         let _guard = self.inner.admin.lock().await;
         self.wait_first_commit().await?;
-        // The metrics may still show a change that has just ended.
-        let groups = read_core_state(&self.inner.core, |state| {
-            state.membership_state.effective().membership().get_joint_config().clone()
-        });
-        let groups = timed(CORE_CALL_TIMEOUT, "membership", groups).await?.map_err(stopped)?;
-        let Ok([old, new]) = <[_; 2]>::try_from(groups) else { return Ok(None) };
+        let Ok([old, new]) = <[_; 2]>::try_from(self.voter_groups().await?) else { return Ok(None) };
         let voters = if new.contains(&self.node_id()) { new } else { old };
         self.change_membership(ChangeMembers::ReplaceAllVoters(voters.clone()), true).await?;
         Ok(Some(voters))
@@ -764,11 +763,7 @@ impl Raft {
             );
         }
         self.inner.log.stop_waiting_for_space();
-        // The task keeps running after the timeout: openraft panics in later calls if a caller has given up waiting for
-        // the core to stop.
-        let core = self.inner.core.clone();
-        let stopping = tokio::spawn(async move { core.shutdown().await });
-        if tokio::time::timeout(CLOSE_TIMEOUT, stopping).await.is_err() {
+        if timed(CLOSE_TIMEOUT, "shutdown", self.inner.core.shutdown()).await.is_err() {
             tracing::error!("raft core didn't stop in time");
         }
         self.inner.endpoint.close().await;
@@ -781,6 +776,23 @@ impl Raft {
 
     async fn change(&self, change: ChangeMembers<NodeId, Peer>) -> RaftResult<()> {
         self.change_membership(change, false).await
+    }
+
+    /// The groups of voters, as the core has them. The metrics may still show a change that has just ended.
+    async fn voter_groups(&self) -> RaftResult<Vec<BTreeSet<NodeId>>> {
+        let groups = read_core_state(&self.inner.core, |state| {
+            state.membership_state.effective().membership().get_joint_config().clone()
+        });
+        timed(CORE_CALL_TIMEOUT, "membership", groups).await?.map_err(stopped)
+    }
+
+    /// Adds or removes a voter, unless the configuration is joint. openraft could then add a third group of voters,
+    /// which [`Raft::leave_joint`] doesn't end.
+    async fn change_voters(&self, change: ChangeMembers<NodeId, Peer>, retain: bool) -> RaftResult<()> {
+        if self.voter_groups().await?.len() > 1 {
+            return Err(RaftError::NoQuorum("an earlier membership change is unfinished".into()));
+        }
+        self.change_membership(change, retain).await
     }
 
     /// Changes the membership. With `retain`, a voter that is removed stays as a learner.
@@ -799,10 +811,11 @@ impl Raft {
             Err(openraft::errors::RaftError::APIError(e)) => Err(match e {
                 ClientWriteError::ForwardToLeader(f) => RaftError::NotLeader { leader: self.leader_of(f) },
                 ClientWriteError::LogEntryDiscarded(_) => RaftError::TimedOut(e.to_string()),
-                // The previous change isn't committed yet, as there is no quorum.
-                ClientWriteError::ChangeMembershipError(e @ ChangeMembershipError::InProgress(_)) => {
-                    RaftError::NoQuorum(e.to_string())
-                }
+                // The previous change or the leader's first entry isn't committed yet, as there is no quorum.
+                ClientWriteError::ChangeMembershipError(
+                    e @ (ChangeMembershipError::InProgress(_)
+                    | ChangeMembershipError::UncommittedLeaderLog(_)),
+                ) => RaftError::NoQuorum(e.to_string()),
                 ClientWriteError::ChangeMembershipError(e) => RaftError::Refused(e.to_string()),
                 ClientWriteError::PreconditionFailed(e) => RaftError::Refused(e.to_string()),
             }),
@@ -910,10 +923,15 @@ pub(crate) fn stopped(e: Fatal<C>) -> RaftError {
     RaftError::Stopped(e.to_string())
 }
 
-pub(crate) async fn timed<T>(limit: Duration, what: &str, f: impl Future<Output = T>) -> RaftResult<T> {
-    tokio::time::timeout(limit, f)
-        .await
-        .map_err(|_| RaftError::TimedOut(format!("{what} took longer than {limit:?}")))
+/// Limits the duration of a call. The call is boxed: openraft's futures nest so deeply that those of callers would
+/// exceed the compiler's recursion limit.
+pub(crate) fn timed<T>(
+    limit: Duration,
+    what: &str,
+    f: impl Future<Output = T>,
+) -> impl Future<Output = RaftResult<T>> {
+    tokio::time::timeout(limit, Box::pin(f))
+        .map_err(move |_| RaftError::TimedOut(format!("{what} took longer than {limit:?}")))
 }
 
 fn check_peer(peer: &Peer) -> RaftResult<()> {

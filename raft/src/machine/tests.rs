@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 
 /// A state machine that records the indexes that it is given.
 #[derive(Default)]
-struct Target {
+pub(crate) struct Target {
     applied_indexes: Mutex<Vec<u64>>,
     is_full: AtomicBool,
     is_broken: AtomicBool,
@@ -66,11 +66,11 @@ impl StateMachine for Arc<Target> {
     fn abandon(&self) {}
 }
 
-fn at(index: u64) -> LogPosition {
+pub(crate) fn at(index: u64) -> LogPosition {
     LogPosition { term: 1, leader: 1, index }
 }
 
-fn entry(index: u64) -> Entry {
+pub(crate) fn entry(index: u64) -> Entry {
     let payload = EntryPayload::Normal(Bytes::from(vec![index as u8]).into());
     Entry { log_id: log_id(at(index)), payload }
 }

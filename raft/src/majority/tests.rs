@@ -4,6 +4,19 @@
 use super::*;
 use crate::rng::Rng;
 
+impl Majority {
+    /// Counts responses for a leader without a core.
+    pub(crate) fn track(&self, leader: NodeId, term: u64, voters: BTreeSet<NodeId>) {
+        self.state().tracker =
+            Some((QuorumTracker::new(leader, term, vec![voters]), self.log.last_membership()));
+    }
+
+    /// The highest index that counts as acknowledged by a member.
+    pub(crate) fn counted(&self, member: NodeId) -> Option<u64> {
+        self.state().tracker.as_ref()?.0.matched.get(&member).copied()
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DisabledRule {
     Nothing,
@@ -125,16 +138,19 @@ impl Cluster {
         while next.len() > 3 {
             next.remove(&(self.rng.below(5) + 1));
         }
+        // Or one voter more or less, which needs no joint configuration.
+        let single = Some(self.rng.below(10) + 1).filter(|voter| *voter <= 5);
         let node = self.node(id);
         let is_settled = node.log[committed.min(node.log.len())..].iter().all(|entry| entry.groups.is_none());
         let has_committed_in_term = node.log.iter().take(committed).any(|entry| entry.at.term == node.term);
         if !is_settled || !has_committed_in_term {
             return;
         }
-        let groups = match &node.groups()[..] {
-            [now] => vec![now.clone(), next],
-            [.., next] => vec![next.clone()],
-            [] => return,
+        let groups = match (&node.groups()[..], single) {
+            ([now], Some(voter)) if voter != id && now.contains(&id) => vec![now ^ &BTreeSet::from([voter])],
+            ([now], _) => vec![now.clone(), next],
+            ([.., next], _) => vec![next.clone()],
+            ([], _) => return,
         };
         self.append(id, Some(groups));
     }

@@ -22,7 +22,9 @@ use std::time::{Duration, Instant};
 use futures_util::{Stream, StreamExt, stream};
 use openraft::OptionalSend;
 use openraft::base::BoxFuture;
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{
+    AppendEntriesRequest, AppendError, AppendResult, StreamAppendError, StreamAppendResult,
+};
 use tokio::sync::Semaphore;
 
 use super::client::{Error, network, stopped, unreachable};
@@ -50,6 +52,8 @@ pub(crate) struct Member {
     pub(crate) link: Arc<Link>,
     pub(crate) eager: Arc<EagerMode>,
     pub(crate) majority: Arc<Majority>,
+    /// The member's [`Majority::rollbacks`] before the stream was opened.
+    pub(crate) rollbacks: u64,
 }
 
 /// The sending half of the stream.
@@ -70,7 +74,7 @@ pub(crate) fn exchange<S>(
     sink: RequestSink,
     responses: FrameReader,
     (stall_timeout, stalled): (Duration, Error),
-) -> impl Stream<Item = Result<StreamAppendResult<C>, Error>>
+) -> impl Stream<Item = Result<AppendResult<C>, Error>>
 where
     S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
 {
@@ -87,7 +91,7 @@ where
     };
     stream::unfold((appends, stalled), |(mut appends, stalled)| async move {
         let item = appends.next(&stalled).await?;
-        Some((item, (appends, stalled)))
+        Some((item.map(|result| result.map_err(AppendError::from)), (appends, stalled)))
     })
 }
 
@@ -356,16 +360,20 @@ impl AppendStream {
         }
         let result = codec::read_append_result(body).map_err(network)?.ok_or_else(stopped)?;
         tracing::trace!(target: "quire_commit", "response received");
-        if let Ok(Some(at)) = &result {
-            self.member.majority.record_match(self.member.id, at);
-        }
-        // Hide this conflict from openraft, which would resend the log at once. The member must first learn from a
-        // heartbeat which entries it has lost (`history.rs`). So only the response to a heartbeat may reset the
-        // member's replication progress.
-        if let Err(StreamAppendError::Conflict(at)) = &result
-            && self.member.majority.is_matched(self.member.id, at.index())
+        let Member { id, majority, rollbacks, .. } = &self.member;
+        if let Ok(Some(at)) = &result
+            && !majority.record_match(*id, *rollbacks, at)
         {
-            return Err(unreachable("the peer has lost entries that it had acknowledged"));
+            return Err(network("the peer's log was rolled back since this stream was opened"));
+        }
+        if let Err(StreamAppendError::Conflict(at)) = &result {
+            majority.record_rollback(*id);
+            // Hide this conflict from openraft, which would resend the log at once. The member must first learn from a
+            // heartbeat which entries it has lost (`history.rs`). So only the response to a heartbeat may reset the
+            // member's replication progress.
+            if majority.is_matched(*id, at.index()) {
+                return Err(unreachable("the peer has lost entries that it had acknowledged"));
+            }
         }
         let request = self.in_flight.pop_oldest().ok_or_else(|| network("a response without a request"))?;
         match (request.origin, &result) {

@@ -1,5 +1,7 @@
 //! Implements openraft's network interface: calls on the control connection, pipelined appends on the data connection
 //! (`appends.rs`).
+//!
+//! openraft cancels no call and no append stream, not even after it has lost the leadership. So each has a timeout here.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,13 +11,13 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, StreamAppendError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkV2};
 
 use super::appends::{self, Member, RequestSink};
-use super::codec::{self, Call, MAX_CALL_BYTES, StreamKind};
+use super::codec::{self, Call};
 use super::eager::EagerMode;
 use super::link::{Lane, Link, Links};
 use super::snapshot::{self, Offers, Sender};
@@ -116,8 +118,7 @@ impl Client {
         timeout: Duration,
         decode: fn(bytes::Bytes) -> Result<Option<T>, Malformed>,
     ) -> Result<T, Error> {
-        let exchange = self.control.exchange(StreamKind::Call, codec::call(&call).into(), MAX_CALL_BYTES);
-        let response = match tokio::time::timeout(timeout, exchange).await {
+        let response = match tokio::time::timeout(timeout, self.control.call(call)).await {
             Ok(Ok(response)) => response,
             Ok(Err(RequestError::Unreachable(e))) => return Err(unreachable(e)),
             Ok(Err(e)) => return Err(network(e)),
@@ -133,7 +134,7 @@ impl Client {
         &self,
         req: AppendEntriesRequest<C>,
         timeout: Duration,
-    ) -> Result<StreamAppendResult<C>, Error> {
+    ) -> Result<AppendResult<C>, Error> {
         self.announced.advance(req.leader_commit.as_ref());
         let result =
             self.call(Call::Append(req), RPCTypes::AppendEntries, timeout, codec::read_append_result).await?;
@@ -142,7 +143,7 @@ impl Client {
         if matches!(result, Err(StreamAppendError::Conflict(_))) {
             self.majority.record_rollback(self.target);
         }
-        Ok(result)
+        Ok(result.map_err(AppendError::from))
     }
 
     /// Requests a vote or a pre-vote. Fails on a node that must not lead, as openraft's own election timer may still
@@ -162,19 +163,15 @@ impl RaftNetworkV2<C> for Client {
         &mut self,
         rpc: AppendEntriesRequest<C>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<C>, Error> {
-        Ok(match self.append(rpc, option.soft_ttl()).await? {
-            Ok(matching) => AppendEntriesResponse::PartialSuccess(matching),
-            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-            Err(StreamAppendError::HigherVote(v)) => AppendEntriesResponse::HigherVote(v),
-        })
+    ) -> Result<AppendResult<C>, Error> {
+        self.append(rpc, option.soft_ttl()).await
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<C>, Error>>, Error>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<C>, Error>>, Error>>
     where
         S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
     {
@@ -185,6 +182,7 @@ impl RaftNetworkV2<C> for Client {
                 let responses = input.then(move |req| this.append(req, timeout));
                 return Ok(Box::pin(responses) as BoxStream<'s, _>);
             };
+            let rollbacks = self.majority.rollbacks(self.target);
             let opened = tokio::time::timeout(self.stall_timeout, data.open_appends(&self.machine)).await;
             let opened = opened.map_err(|_| self.timeout(RPCTypes::AppendEntries, self.stall_timeout))?;
             let (send, responses, packer) = match opened {
@@ -199,7 +197,7 @@ impl RaftNetworkV2<C> for Client {
             let _ = send.set_priority(1);
             let sink = RequestSink { send, packer, announced: self.announced.clone(), window: self.window };
             let (eager, majority) = (self.eager.clone(), self.majority.clone());
-            let member = Member { id: self.target, link: data, eager, majority };
+            let member = Member { id: self.target, link: data, eager, majority, rollbacks };
             let stalled = (self.stall_timeout, self.timeout(RPCTypes::AppendEntries, self.stall_timeout));
             Ok(Box::pin(appends::exchange(member, input, sink, responses, stalled)) as BoxStream<'s, _>)
         })
@@ -252,9 +250,7 @@ pub(crate) async fn confirm_leadership(
 ) -> Option<Follows> {
     let heartbeat =
         AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-    let exchange =
-        control.exchange(StreamKind::Call, codec::call(&Call::Append(heartbeat)).into(), MAX_CALL_BYTES);
-    let response = tokio::time::timeout(timeout, exchange).await.ok()?.ok()?;
+    let response = tokio::time::timeout(timeout, control.call(Call::Append(heartbeat))).await.ok()?.ok()?;
     match codec::read_append_result(response).ok()?? {
         Ok(_) | Err(StreamAppendError::Conflict(_)) => Some(Follows::This),
         Err(StreamAppendError::HigherVote(_)) => Some(Follows::Another),

@@ -19,7 +19,7 @@
 //! | body | fields |
 //! |---|---|
 //! | call 1, append (heartbeat) | as append |
-//! | call 2, vote · call 3, pre-vote | vote, optional last position, u8 leadership transfer |
+//! | call 2, vote · call 3, pre-vote | vote, optional last position, u8: 0 · 1 (leadership transfer, up to protocol 4) · 2 and the vote of the leader that transfers |
 //! | call 4, leader transfer | vote of the leader, u64 target node, optional last position |
 //! | append | vote, optional previous position, optional commit position, u32 n, n × entry |
 //! | packed append | see `pack.rs` |
@@ -39,6 +39,7 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
+use super::tls::TRANSFER_FROM_SINCE;
 use crate::encode::{self, Malformed, Reader, put_opt_position, put_position, put_vote};
 use crate::types::{C, Entry, LogId, Snapshot, SnapshotMeta, Vote, log_id, position};
 use crate::{LogPosition, NodeId};
@@ -96,6 +97,8 @@ pub(crate) fn read_hello(b: [u8; HELLO_BYTES]) -> Result<(StreamKind, NodeId), M
 pub(crate) enum Call {
     Append(AppendEntriesRequest<C>),
     Vote(VoteRequest<C>),
+    /// The vote request of a leadership transfer up to protocol 4, which doesn't name the leader.
+    LegacyTransferVote(VoteRequest<C>),
     PreVote(VoteRequest<C>),
     Transfer(TransferLeaderRequest<C>),
 }
@@ -179,6 +182,18 @@ pub(crate) fn read_append(body: Bytes) -> Result<AppendEntriesRequest<C>, Malfor
     Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
+impl Call {
+    /// This call as a peer with protocol version `version` can read it.
+    pub(crate) fn for_protocol(self, version: u8) -> Call {
+        match self {
+            Call::Vote(v) if v.leadership_transfer_from.is_some() && version < TRANSFER_FROM_SINCE => {
+                Call::LegacyTransferVote(v)
+            }
+            call => call,
+        }
+    }
+}
+
 /// The body of a call.
 pub(crate) fn call(call: &Call) -> Vec<Bytes> {
     let mut b = BytesMut::with_capacity(128);
@@ -188,11 +203,18 @@ pub(crate) fn call(call: &Call) -> Vec<Bytes> {
             chunks.extend(append(a));
             return chunks;
         }
-        Call::Vote(v) | Call::PreVote(v) => {
-            b.put_u8(if matches!(call, Call::Vote(_)) { 2 } else { 3 });
+        Call::Vote(v) | Call::LegacyTransferVote(v) | Call::PreVote(v) => {
+            b.put_u8(if matches!(call, Call::PreVote(_)) { 3 } else { 2 });
             put_vote(&mut b, &v.vote);
             put_opt(&mut b, &v.last_log_id);
-            b.put_u8(u8::from(v.leadership_transfer));
+            match (call, &v.leadership_transfer_from) {
+                (Call::LegacyTransferVote(_), _) => b.put_u8(1),
+                (_, None) => b.put_u8(0),
+                (_, Some(leader)) => {
+                    b.put_u8(2);
+                    put_vote(&mut b, leader);
+                }
+            }
         }
         Call::Transfer(t) => {
             b.put_u8(4);
@@ -213,9 +235,14 @@ pub(crate) fn read_call(body: Bytes) -> Result<Call, Malformed> {
             return Ok(Call::Append(read_append(rest)?));
         }
         2 | 3 => {
-            let mut v = VoteRequest::new(r.vote()?, get_opt(&mut r)?);
-            v.leadership_transfer = r.flag()?;
-            if kind == 2 { Call::Vote(v) } else { Call::PreVote(v) }
+            let v = VoteRequest::new(r.vote()?, get_opt(&mut r)?);
+            match (kind, r.u8()?) {
+                (2, 0) => Call::Vote(v),
+                (2, 1) => Call::LegacyTransferVote(v),
+                (2, 2) => Call::Vote(VoteRequest { leadership_transfer_from: Some(r.vote()?), ..v }),
+                (3, 0) => Call::PreVote(v),
+                _ => return Err(Malformed("vote request")),
+            }
         }
         4 => Call::Transfer(TransferLeaderRequest::new(r.vote()?, r.u64()?, get_opt(&mut r)?)),
         _ => return Err(Malformed("call kind")),

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::future::select_ok;
 use quinn::{Connection, SendStream};
 
-use super::codec::{self, StreamKind};
+use super::codec::{self, Call, MAX_CALL_BYTES, StreamKind};
 use super::eager::EagerMembers;
 use super::endpoint::Endpoint;
 use super::frame::{self, FrameError, FrameReader};
@@ -385,7 +385,24 @@ impl Link {
         if since > 1 && tls::version(&connection) < since {
             return Err(RequestError::PeerTooOld);
         }
-        let (mut send, mut recv) = self.open_on(&connection, kind).await?;
+        self.exchange_on(&connection, kind, body, max).await
+    }
+
+    /// As [`Link::exchange`], for a call, which is encoded for the peer's protocol version.
+    pub(crate) async fn call(self: &Arc<Self>, call: Call) -> Result<Bytes, RequestError> {
+        let connection = self.connection().await?;
+        let body = codec::call(&call.for_protocol(tls::version(&connection)));
+        self.exchange_on(&connection, StreamKind::Call, body, MAX_CALL_BYTES).await
+    }
+
+    async fn exchange_on(
+        &self,
+        connection: &Connection,
+        kind: StreamKind,
+        body: Vec<Bytes>,
+        max: usize,
+    ) -> Result<Bytes, RequestError> {
+        let (mut send, mut recv) = self.open_on(connection, kind).await?;
         let lost = |e: FrameError| RequestError::Lost(e.to_string());
         frame::write(&mut send, body).await.map_err(lost)?;
         // Fails only if the stream is gone, which the read reports.

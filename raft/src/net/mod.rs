@@ -32,3 +32,6 @@ pub(crate) mod server;
 pub(crate) mod snapshot;
 pub(crate) mod socket;
 pub(crate) mod tls;
+
+#[cfg(test)]
+mod tests;

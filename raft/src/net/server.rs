@@ -21,7 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use openraft::errors::RaftError;
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, StreamAppendError, VoteRequest, VoteResponse};
 use quinn::{Connection, Endpoint, Incoming, SendStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
@@ -281,6 +281,20 @@ impl Server {
         refusal.await.map_err(RaftError::Fatal)
     }
 
+    /// Responds to a vote request. While this node's leader is alive, only a transfer by that leader gets a vote.
+    async fn vote(&self, peer: NodeId, req: VoteRequest<C>) -> Result<Bytes, FrameError> {
+        self.check_sender(&req.vote, peer)?;
+        let is_transfer =
+            req.leadership_transfer_from.is_some_and(|from| from.is_committed() && self.log.follows(&from));
+        let response = match self.history.may_vote_for(req.last_log_id.as_ref())
+            && (is_transfer || self.elections.admit_candidate(peer).await)
+        {
+            true => self.core.vote(req).await,
+            false => self.refusal().await,
+        };
+        Ok(response.map_or_else(|_| codec::stopped_response(), |r| codec::vote_response(&r)))
+    }
+
     async fn serve_call(
         &self,
         (peer, addr): (NodeId, SocketAddr),
@@ -302,24 +316,16 @@ impl Server {
                 if is_read_probe && self.log.follows(&req.vote) {
                     return respond(&mut send, codec::append_result(Some(&Ok(None)))).await;
                 }
-                let prev = req.prev_log_id;
-                let last = req.entries.last().map(|e| e.log_id).or(prev);
-                match self.core.append_entries(req).await {
-                    Ok(r) => codec::append_result(Some(&r.into_stream_result(prev, last))),
-                    Err(_) => codec::append_result(None),
-                }
+                let result = self.core.append_entries(req).await;
+                codec::append_result(result.ok().map(|r| r.map_err(StreamAppendError::from)).as_ref())
             }
-            Call::Vote(req) => {
-                self.check_sender(&req.vote, peer)?;
-                // A leadership transfer was requested by the leader itself, so its vote request is allowed while the
-                // leader is alive.
-                let response = match self.history.may_vote_for(req.last_log_id.as_ref())
-                    && (req.leadership_transfer || self.elections.admit_candidate(peer).await)
-                {
-                    true => self.core.vote(req).await,
-                    false => self.refusal().await,
-                };
-                response.map_or_else(|_| codec::stopped_response(), |r| codec::vote_response(&r))
+            Call::Vote(req) => self.vote(peer, req).await?,
+            Call::LegacyTransferVote(req) => {
+                // The target of a transfer campaigns in the term after its leader's. So a request for any other term
+                // doesn't come from a transfer by this node's leader.
+                let term = req.vote.leader_id().term.checked_sub(1);
+                let leader = self.log.vote().filter(|own| Some(own.leader_id().term) == term);
+                self.vote(peer, VoteRequest { leadership_transfer_from: leader, ..req }).await?
             }
             Call::PreVote(req) => {
                 self.check_sender(&req.vote, peer)?;
@@ -406,6 +412,7 @@ impl Server {
         let _close = CloseOnDrop(window);
         while let Some(result) = responses.next().await {
             permits.lock().unwrap_or_else(|e| e.into_inner()).pop_front();
+            let result = result.map(|r| r.map_err(StreamAppendError::from));
             if let Ok(Err(StreamAppendError::Conflict(at))) = &result {
                 tracing::debug!(peer, at = at.index(), "append conflicts with the local log");
                 if self.history.lost_entry().is_some_and(|lost| lost.index <= at.index()) {

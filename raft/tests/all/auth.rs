@@ -185,6 +185,14 @@ async fn send(endpoint: &quinn::Endpoint, addr: SocketAddr, bytes: &[u8]) -> Res
     }
 }
 
+/// Makes a call as the member `from`, in a version of the protocol. Returns the response's frame.
+pub(crate) async fn call(from: NodeId, version: u8, to: SocketAddr, body: &[u8]) -> Vec<u8> {
+    let name = format!("node-{from}.quire").leak();
+    let mut stream = request(from, body);
+    stream[0] = 1;
+    send(&client(issued(name), &format!("quire-raft/{version}")), to, &stream).await.unwrap().split_off(4)
+}
+
 fn request(from: u64, body: &[u8]) -> Vec<u8> {
     let mut b = vec![3];
     b.extend(from.to_le_bytes());
@@ -201,7 +209,7 @@ async fn only_holders_of_the_key_get_a_response() {
     until("node 1 leads", || node.raft.status().state == ServerState::Leader).await;
     let good = request(9, b"ping");
 
-    let newest = client(issued("node-9.quire"), "quire-raft/4");
+    let newest = client(issued("node-9.quire"), "quire-raft/5");
     let nine = client(issued("node-9.quire"), "quire-raft/1");
     for endpoint in [&newest, &nine] {
         let reply = send(endpoint, node.addr, &good).await.unwrap();
@@ -241,7 +249,7 @@ async fn only_holders_of_the_key_get_a_response() {
             Credential::Borrowed(theirs[0].to_vec()),
             "quire-raft/1",
         ),
-        ("another protocol version", issued("node-9.quire"), "quire-raft/5"),
+        ("another protocol version", issued("node-9.quire"), "quire-raft/6"),
         ("another protocol", issued("node-9.quire"), "h3"),
     ] {
         let reply = send(&client(credential, alpn), node.addr, &good).await;

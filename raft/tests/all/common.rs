@@ -322,6 +322,11 @@ pub(crate) async fn propose(rafts: &[Raft], command: Bytes) -> LogPosition {
     }
 }
 
+/// Numbers as the wire has them.
+pub(crate) fn numbers(all: &[u64]) -> Vec<u8> {
+    all.iter().flat_map(|n| n.to_le_bytes()).collect()
+}
+
 pub(crate) fn rafts(nodes: &[Node]) -> Vec<Raft> {
     nodes.iter().map(|n| n.raft.clone()).collect()
 }

@@ -9,6 +9,7 @@
 mod auth;
 mod cluster;
 mod common;
+mod elections;
 mod members;
 mod retention;
 mod time_travel;

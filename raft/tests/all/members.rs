@@ -1,5 +1,6 @@
-//! Address changes, leadership transfer, and the recovery of a cluster without a quorum.
+//! Address changes, interrupted membership changes, and the recovery of a cluster without a quorum.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use bytes::Bytes;
 use quire_raft::recover::{RecoverError, Recovery};
 use quire_raft::*;
 
+use crate::auth;
 use crate::common::*;
 
 /// Stops a node and starts it on another port.
@@ -18,8 +20,7 @@ async fn move_away(node: &Node) -> Node {
     moved
 }
 
-/// openraft keeps its streams to a member whose address changes. They have to reach it all the same, and it has to
-/// stay a voter.
+/// A member whose address changes has to be reached all the same, and has to stay a voter.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_that_moved_is_followed() {
     let tmp = tempfile::tempdir().unwrap();
@@ -73,51 +74,6 @@ async fn the_quorum_depends_on_a_voter_that_moved() {
     assert_eq!(nodes[l].raft.status().voters.len(), 2);
     for n in nodes {
         n.raft.shutdown().await;
-    }
-}
-
-/// A leader that has begun a transfer accepts no more proposals. So it must not choose a voter that is down, and must
-/// not get stuck if the voter dies during the transfer.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_transfer_to_a_dead_voter() {
-    let tmp = tempfile::tempdir().unwrap();
-    let nodes = cluster(tmp.path()).await;
-    let l = leader(&nodes).await;
-    let (gone, other) = ((l + 1) % 3, (l + 2) % 3);
-    assert!(matches!(nodes[l].raft.hand_over(Some(9)).await, Err(RaftError::Refused(_))));
-    assert!(matches!(nodes[gone].raft.hand_over(None).await, Err(RaftError::NotLeader { .. })));
-    until("both respond", || [gone, other].iter().all(|&n| nodes[l].raft.is_responsive(nodes[n].id))).await;
-
-    // The voter has just responded, so the transfer begins and then fails. (Rarely, its death is detected first, or it
-    // takes over in time.)
-    let (_, handed) =
-        tokio::join!(nodes[gone].raft.shutdown(), nodes[l].raft.hand_over(Some(nodes[gone].id)));
-    println!("{handed:?}");
-    let (l, other) = match handed {
-        Err(RaftError::Refused(_)) => (other, l),
-        _ => (l, other),
-    };
-    until("one of the two leads", || {
-        nodes[other].raft.status().state == ServerState::Leader
-            && nodes[l].raft.status().state == ServerState::Follower
-            && nodes[l].raft.status().leader == Some(nodes[other].id)
-    })
-    .await;
-    let two = [nodes[l].raft.clone(), nodes[other].raft.clone()];
-    propose(&two, Bytes::from_static(b"goes on")).await;
-
-    // Once the voter is known to be unresponsive, the transfer is refused.
-    until("it is missed", || !nodes[other].raft.is_responsive(nodes[gone].id)).await;
-    let refused = || async { nodes[other].raft.hand_over(Some(nodes[gone].id)).await };
-    let term = nodes[other].raft.status().term;
-    assert!(matches!(refused().await, Err(RaftError::Refused(_))));
-    propose(&two, Bytes::from_static(b"still leads")).await;
-    assert_eq!(nodes[other].raft.status().term, term);
-    until("the other one responds", || nodes[other].raft.successor() == Some(nodes[l].id)).await;
-    assert_eq!(nodes[other].raft.hand_over(None).await.unwrap(), nodes[l].id);
-    propose(&two, Bytes::from_static(b"and on")).await;
-    for n in [l, other] {
-        nodes[n].raft.shutdown().await;
     }
 }
 
@@ -244,29 +200,78 @@ async fn a_cluster_is_recovered_from_one_survivor() {
     as_before.raft.shutdown().await;
 }
 
-/// Regression: the joint configuration stayed forever, so that three voters couldn't lose one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_interrupted_removal_is_ended() {
+async fn an_interrupted_removal_completes_once_the_new_voters_have_a_quorum() {
     let tmp = tempfile::tempdir().unwrap();
     let mut nodes = steady_cluster(tmp.path()).await;
     propose(&rafts(&nodes), Bytes::from_static(b"before")).await;
     let l = leader(&nodes).await;
     let (raft, removed, away) = (nodes[l].raft.clone(), nodes[(l + 1) % 3].id, (l + 2) % 3);
-    assert_eq!(raft.leave_joint().await.unwrap(), None);
     nodes[away].raft.shutdown().await;
     tokio::select! {
         ended = raft.remove(removed) => panic!("without a majority of the new voters: {ended:?}"),
-        () = until("a joint configuration", || raft.joint_voters().is_some()) => {}
+        () = until("the change is appended", || raft.status().voters.len() == 2) => {}
     }
     nodes[away] = nodes[away].restart().await;
-    propose(&rafts(&nodes), Bytes::from_static(b"joint")).await;
-    let [old, new] = raft.joint_voters().unwrap();
-    assert_eq!((old.len(), new.contains(&removed)), (3, false));
-
-    assert_eq!(raft.leave_joint().await.unwrap(), Some(new.clone()));
-    until("the new voters", || raft.joint_voters().is_none() && raft.status().voters == new).await;
-    assert!(raft.status().peers.contains_key(&removed), "it stays a learner");
+    propose(&rafts(&nodes), Bytes::from_static(b"after")).await;
+    assert_eq!(raft.leave_joint().await.unwrap(), None);
+    assert!(!raft.confirm_member(removed).await.unwrap());
     for n in nodes {
         n.raft.shutdown().await;
+    }
+}
+
+/// An append of the leader 9, whose only entry is a joint configuration.
+fn joint_configuration(nodes: &[Node], groups: [&[NodeId]; 2]) -> Vec<u8> {
+    let count = |n: usize| (n as u32).to_le_bytes().to_vec();
+    let text = |text: String| [&(text.len() as u16).to_le_bytes(), text.as_bytes()].concat();
+    let mut membership = [vec![1, 0], count(groups.len())].concat();
+    membership.extend(groups.iter().flat_map(|group| [count(group.len()), numbers(group)].concat()));
+    membership.extend(count(nodes.len()));
+    for node in nodes {
+        membership
+            .extend([numbers(&[node.id]), text(node.peer().raft_addr), text(node.peer().http_addr)].concat());
+    }
+    let entry = [numbers(&[1, 9, 0]), vec![3], count(membership.len()), membership].concat();
+    [vec![1], numbers(&[1, 9]), vec![1, 0, 0], count(1), entry].concat()
+}
+
+/// Regression: the joint configuration stayed forever, so that three voters couldn't lose one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_joint_configuration_of_an_earlier_version_is_ended() {
+    // The removal is undone if it concerns the leader.
+    for (leader, voters) in [(1, BTreeSet::from([1, 2])), (3, BTreeSet::from([1, 2, 3]))] {
+        let tmp = tempfile::tempdir().unwrap();
+        let mut nodes = Vec::new();
+        for id in 1..=3 {
+            nodes.push(Node::start_steady(id, tmp.path()).await);
+        }
+        let append = joint_configuration(&nodes, [&[1, 2, 3], &[1, 2]]);
+        for node in &nodes {
+            node.raft.set_may_campaign(node.id == leader);
+            auth::call(9, 4, node.addr, &append).await;
+        }
+        propose(&rafts(&nodes), Bytes::from_static(b"joint")).await;
+        let raft = nodes[leader as usize - 1].raft.clone();
+
+        // Changes of learners and addresses leave it as it is, and changes of voters have to wait.
+        nodes.push(Node::start_steady(4, tmp.path()).await);
+        raft.add_learner(4, nodes[3].peer(), TEST_TIMEOUT).await.unwrap();
+        let moved = Peer { http_addr: "elsewhere".into(), ..nodes[1].peer() };
+        raft.add_learner(2, moved.clone(), TEST_TIMEOUT).await.unwrap();
+        for refused in [raft.promote(4).await, raft.demote(2).await, raft.remove(2).await] {
+            assert!(matches!(refused, Err(RaftError::NoQuorum(_))), "{refused:?}");
+        }
+        raft.remove(4).await.unwrap();
+        until("the learner has left", || !raft.status().peers.contains_key(&4)).await;
+        assert_eq!(raft.status().peers[&2], moved);
+        assert_eq!(raft.joint_voters(), Some([[1, 2, 3].into(), [1, 2].into()]));
+
+        assert_eq!(raft.leave_joint().await.unwrap(), Some(voters.clone()));
+        until("the final voters", || raft.joint_voters().is_none() && raft.status().voters == voters).await;
+        assert!(raft.status().peers.contains_key(&3), "it stays a member");
+        for n in nodes {
+            n.raft.shutdown().await;
+        }
     }
 }

@@ -1,0 +1,160 @@
+//! Leadership transfers, and elections after restarts.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quire_raft::*;
+
+use crate::auth;
+use crate::common::*;
+
+/// A cluster whose nodes speak these protocol versions. Its timeouts and openraft's lease outlast the test, so that no
+/// election is due to them.
+async fn without_timeouts(root: &Path, protocols: &[u8]) -> Vec<Node> {
+    let mut nodes = Vec::new();
+    for (id, protocol) in (1..).zip(protocols) {
+        let mut config = config(id, &root.join(id.to_string()), any_port());
+        (config.protocol, config.election_max) = (*protocol, 10 * TEST_TIMEOUT);
+        nodes.push(start_with(config, Arc::default()).await.unwrap());
+    }
+    nodes[0].raft.initialize(nodes.iter().map(|n| (n.id, n.peer())).collect()).await.unwrap();
+    write(&nodes).await;
+    nodes
+}
+
+/// Commits an entry, and waits until all these nodes have applied it.
+async fn write(nodes: &[Node]) -> LogPosition {
+    let at = propose(&rafts(nodes), Bytes::from_static(b"entry")).await;
+    converge(nodes, at.index).await;
+    at
+}
+
+async fn shut_down(nodes: &[Node]) {
+    for node in nodes {
+        node.raft.shutdown().await;
+    }
+}
+
+/// With two voters, the transfer needs the vote of the leader, which refuses ordinary candidates.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leadership_is_transferred_between_protocol_versions() {
+    for older in [1, 4, 5] {
+        let tmp = tempfile::tempdir().unwrap();
+        let nodes = without_timeouts(tmp.path(), &[5, older]).await;
+        for _ in 0..2 {
+            let (from, before) = (leader(&nodes).await, write(&nodes).await);
+            let to = nodes[1 - from].id;
+            let transfer = tokio::time::timeout(TEST_TIMEOUT, nodes[from].raft.transfer_leader(to));
+            transfer.await.unwrap().unwrap();
+            let after = write(&nodes).await;
+            assert_eq!((after.leader, after.term), (to, before.term + 1), "with protocol {older}");
+        }
+        shut_down(&nodes).await;
+    }
+}
+
+/// Regression: a delayed vote request of an earlier leader's transfer could depose a live leader.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_transfer_by_the_present_leader_gets_a_vote() {
+    let tmp = tempfile::tempdir().unwrap();
+    let nodes = without_timeouts(tmp.path(), &[5; 3]).await;
+    let earlier = write(&nodes).await;
+    nodes[0].raft.transfer_leader(2).await.unwrap();
+    let last = write(&nodes).await;
+    assert_eq!((earlier.leader, last.leader, last.term), (1, 2, earlier.term + 1));
+
+    // Node 3 asks with a complete log. In one term, a higher id beats the leader's.
+    let is_granted = async |voter: &Node, version: u8, from: LogPosition| {
+        let transfer = match version {
+            4 => vec![1],
+            _ => [vec![2], numbers(&[from.term, from.leader]), vec![1]].concat(),
+        };
+        let log = numbers(&[last.term, last.leader, last.index]);
+        let request = [vec![2], numbers(&[from.term + 1, 3]), vec![0, 1], log, transfer].concat();
+        auth::call(3, version, voter.addr, &request).await[18] == 1
+    };
+    for version in [4, 5] {
+        for voter in &nodes[..2] {
+            assert!(!is_granted(voter, version, earlier).await, "node {}, protocol {version}", voter.id);
+        }
+    }
+    assert!(is_granted(&nodes[0], 4, last).await);
+    assert!(is_granted(&nodes[1], 5, last).await);
+    shut_down(&nodes).await;
+}
+
+/// A leader that has begun a transfer accepts no more proposals. So it must not choose a voter that is down, and the
+/// cluster must get a leader if the voter dies during the transfer, even if the old leader may not campaign.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leadership_transfer_to_a_dead_voter() {
+    for may_campaign in [true, false] {
+        let tmp = tempfile::tempdir().unwrap();
+        let mut nodes = cluster(tmp.path()).await;
+        let l = leader(&nodes).await;
+        nodes.swap(0, l);
+        let gone = nodes.pop().unwrap();
+        assert!(matches!(nodes[0].raft.hand_over(Some(9)).await, Err(RaftError::Refused(_))));
+        assert!(matches!(gone.raft.hand_over(None).await, Err(RaftError::NotLeader { .. })));
+        gone.raft.shutdown().await;
+        let before = write(&nodes).await;
+        let from = &nodes[leader(&nodes).await];
+        from.raft.set_may_campaign(may_campaign);
+        // Unlike `hand_over`, this begins a transfer whether or not the voter responds.
+        let transferred = from.raft.transfer_leader(gone.id).await;
+        assert!(matches!(transferred, Ok(()) | Err(RaftError::TimedOut(_))), "{transferred:?}");
+        let after = write(&nodes).await;
+        assert!(after.term > before.term && (may_campaign || after.leader != from.id), "{before}, {after}");
+        from.raft.set_may_campaign(true);
+
+        // Once the voter is known to be unresponsive, the transfer is refused.
+        let l = leader(&nodes).await;
+        let (raft, other) = (&nodes[l].raft, nodes[1 - l].id);
+        assert!(matches!(raft.hand_over(Some(gone.id)).await, Err(RaftError::Refused(_))));
+        assert_eq!(write(&nodes).await.term, after.term);
+        until("the other one responds", || raft.successor() == Some(other)).await;
+        assert_eq!(raft.hand_over(None).await.unwrap(), other);
+        write(&nodes).await;
+        shut_down(&nodes).await;
+    }
+}
+
+/// openraft renews the lease at startup, and grants no pre-vote during it, not even to the former leader.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_follower_ends_the_lease_of_its_restarted_leader() {
+    let tmp = tempfile::tempdir().unwrap();
+    let mut nodes = without_timeouts(tmp.path(), &[5; 2]).await;
+    let before = write(&nodes).await;
+    assert_eq!(before.leader, 1);
+    // The follower stops first, so that the leader's transfer fails.
+    nodes[1].raft.shutdown().await;
+    nodes[0].raft.shutdown().await;
+    for node in nodes.iter_mut().rev() {
+        *node = node.restart().await;
+    }
+    assert!(write(&nodes).await.term > before.term);
+    shut_down(&nodes).await;
+}
+
+/// A sole voter that has followed another leader gets that leader's lease at startup.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_sole_voter_does_not_wait_for_a_lease() {
+    let tmp = tempfile::tempdir().unwrap();
+    let nodes = without_timeouts(tmp.path(), &[5; 2]).await;
+    nodes[1].raft.set_may_campaign(false);
+    tokio::select! {
+        // The sole voter refuses the leader's messages, so the change may not end.
+        _ = async { (nodes[0].raft.demote(1).await, std::future::pending::<()>().await) } => {}
+        () = until("a sole voter", || nodes[1].raft.status().voters.len() == 1) => {}
+    }
+    until("its log is synced", || {
+        Some(*nodes[1].raft.flushed().borrow()) == nodes[1].raft.status().last_log_index
+    })
+    .await;
+    assert_eq!(nodes[1].raft.status().leader, Some(1));
+    nodes[1].raft.shutdown().await;
+    nodes[0].raft.shutdown().await;
+    let sole = [nodes[1].restart().await];
+    assert_eq!(write(&sole).await.leader, 2);
+    shut_down(&sole).await;
+}
