@@ -2,9 +2,10 @@
 //!
 //! They are built from this repository's own history, once, under `target/released`, with the crates from elsewhere that
 //! today's build has compiled: by today's lock file and profiles, and with the features that today's programs have turned
-//! on. So only the workspace's own crates are left to compile. When the programs are there, what they were built from and
-//! with is deleted.
+//! on. So little but the workspace's own crates is left to compile. A release keeps only its own SQLite and openraft.
+//! When the programs are there, what they were built from and with is deleted.
 
+use crate::hosts::skip;
 use crate::toolchains::{cargo, run_step};
 use crate::{Programs, programs};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,15 +15,21 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The released commits, oldest first.
-const COMMITS: [&str; 3] = [
+const COMMITS: [&str; 4] = [
     "427364ea24b0bc75f35799104527814edddb4779",
     "67ea524c6c53325ac0007b1b812f998dee1c8db5",
     "ed28026b051df948d29977a6ae829f2d6028c389",
+    "8ade02ed725e3c5d6437d9427439986e7d925cde",
 ];
+
+/// Whether a release keeps the version of this crate that it was released with.
+fn is_kept(name: &str) -> bool {
+    name.starts_with("openraft") || ["quorum-set", "rusqlite", "libsqlite3-sys"].contains(&name)
+}
 
 /// The programs of the released commit whose hash begins with `prefix`, with the fault points of the end-to-end
 /// tests. If the repository lacks that commit, as a source archive or a shallow clone does, prints why and returns
-/// `None`, even in CI.
+/// `None`; with `CI=true` that is a failure.
 pub fn released(prefix: &str) -> Option<Programs> {
     let commit = COMMITS.iter().find(|commit| commit.starts_with(prefix));
     build(commit.unwrap_or_else(|| panic!("{prefix} is not a released commit"))).unwrap()
@@ -47,7 +54,7 @@ fn build(commit: &str) -> io::Result<Option<Programs>> {
     }
     std::fs::create_dir_all(&source)?;
     if !git().args(["cat-file", "-e", commit]).output()?.status.success() {
-        eprintln!("skipped: commit {commit} isn't in this repository's history");
+        skip(&format!("commit {commit} isn't in this repository's history: git fetch --unshallow"));
         return Ok(None);
     }
     check_out(commit, &source).map_err(io::Error::other)?;
@@ -99,7 +106,8 @@ fn check_out(commit: &str, directory: &Path) -> anyhow::Result<()> {
 /// Has cargo choose the versions, features and profiles of today for the crates of a commit.
 fn build_as_today(source: &Path) -> io::Result<()> {
     let today = crate::package_file("..");
-    std::fs::copy(today.join("Cargo.lock"), source.join("Cargo.lock"))?;
+    let lock = |dir: &Path| std::fs::read_to_string(dir.join("Cargo.lock"));
+    std::fs::write(source.join("Cargo.lock"), merge_locks(&lock(&today)?, &lock(source)?))?;
     let manifest = |dir: &Path| std::fs::read_to_string(dir.join("Cargo.toml"));
     let (released, now) = (manifest(source)?, manifest(&today)?);
     let profiles = |text: &str| text.find("[profile.").unwrap();
@@ -126,8 +134,7 @@ fn build_as_today(source: &Path) -> io::Result<()> {
         let mut words = package.split(' ');
         if let (Some(name), Some(version)) = (words.next(), words.next())
             && !name.starts_with("quire-")
-            // A release keeps the SQLite that it was built with.
-            && !["rusqlite", "libsqlite3-sys"].contains(&name)
+            && !is_kept(name)
         {
             let version = version.trim_start_matches('v').split('+').next().unwrap_or_default();
             features.entry((name, version)).or_default().insert(chosen);
@@ -146,6 +153,16 @@ fn build_as_today(source: &Path) -> io::Result<()> {
     std::fs::create_dir_all(member.join("src"))?;
     std::fs::write(member.join("src/lib.rs"), "")?;
     std::fs::write(member.join("Cargo.toml"), crates)
+}
+
+/// Today's lock file, with a release's entries for the crates that it keeps. Without those, cargo would combine the
+/// release's openraft with the newest of openraft's other crates.
+fn merge_locks(today: &str, released: &str) -> String {
+    const ENTRY: &str = "[[package]]\n";
+    // An entry begins with `name = "NAME"`.
+    let keeps = |entry: &&str| entry.split('"').nth(1).is_some_and(is_kept);
+    let entries = today.split(ENTRY).filter(|entry| !keeps(entry)).chain(released.split(ENTRY).filter(keeps));
+    entries.collect::<Vec<_>>().join(ENTRY)
 }
 
 /// Seeds a new build with another build's compiled dependencies. Cargo checks whether they are up to date.
