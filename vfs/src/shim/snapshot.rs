@@ -108,9 +108,14 @@ impl SharedFiles {
     /// Reads from a page, beginning `within` bytes into it.
     pub(super) fn read(&self, snapshot: &Snapshot, page: PageNo, within: u64, out: &mut [u8]) -> c_int {
         match self.find(snapshot, page) {
-            Ok(Some(frame)) => self
-                .wal
-                .read(out, wal::frame_offset(frame, self.page_size) + FRAME_HEADER_SIZE as u64 + within),
+            Ok(Some(frame)) => {
+                let offset = wal::frame_offset(frame, self.page_size) + FRAME_HEADER_SIZE as u64 + within;
+                match self.wal.read(out, offset) {
+                    // The WAL was truncated. SQLite believes that it reads the main file, whose short reads are zeros.
+                    SQLITE_IOERR_SHORT_READ => SQLITE_IOERR_READ,
+                    code => code,
+                }
+            }
             Ok(None) => self.main.read(out, u64::from(page.0 - 1) * u64::from(self.page_size.get()) + within),
             Err(code) => code,
         }

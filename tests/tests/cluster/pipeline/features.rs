@@ -207,3 +207,22 @@ fn ddl_that_changes_nothing_holds_no_turn() {
     run(&reader, "COMMIT").unwrap();
     rig.assert_keys(&[1]);
 }
+
+/// Regression: SQLite took the short read of the WAL for one of the database file, and returned zeros.
+#[test]
+fn a_read_from_a_truncated_wal_fails() {
+    let rig = Rig::with_nodes(1, &["--checkpoint-idle-s 0"]);
+    let (writer, reader) = (rig.open(), rig.open());
+    let value = |end: &str| format!("printf('%.5000c%.1000c', 'a', '{end}')");
+    run(&writer, &format!("CREATE TABLE other(k); INSERT INTO t VALUES (1, {})", value("a"))).unwrap();
+    snapshot(&rig.test.node(rig.node).http, "");
+    // Only the row's overflow page changes.
+    run(&writer, &format!("UPDATE t SET v = {}", value("b"))).unwrap();
+    run(&reader, "BEGIN; SELECT k FROM other").unwrap();
+    // The node would soon move to new files.
+    rig.pause(rig.node);
+    let wal = rig.test.node(rig.node).database(NAME).with_extension("db-wal");
+    std::fs::File::options().write(true).open(wal).unwrap().set_len(0).unwrap();
+    let read = run(&reader, &format!("SELECT v = {} FROM t", value("b")));
+    assert_eq!(super::error_code(read), rusqlite::ErrorCode::SystemIoFailure);
+}
