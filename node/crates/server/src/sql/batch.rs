@@ -307,7 +307,10 @@ impl<'a> BatchRunner<'a> {
                 item.json = run::begin(&request.output);
                 // An earlier attempt may have changed this setting.
                 let foreign_keys_option = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
-                let _ = open.connection.set_db_config(foreign_keys_option, self.writer.settings.foreign_keys);
+                let foreign_keys = self.writer.settings.foreign_keys;
+                if let Err(error) = open.connection.set_db_config(foreign_keys_option, foreign_keys) {
+                    return item.fail(WriteError::Refused(format!("can't configure foreign keys: {error}")));
+                }
                 match open.run_statements(&mut item, SqlOrigin::Exclusive) {
                     Err(TransactionAborted) if item.is_rolled_back => return item.respond(None),
                     // Retry without the statement that caused the rollback.
@@ -522,13 +525,19 @@ impl WriteConnection {
         let ended = undone.and_then(|()| self.execute_internal("RELEASE results"));
         match (ran, ended) {
             (Ok(()), Err(error)) => {
-                let _ = self
+                let undone = self
                     .execute_internal("ROLLBACK TO results")
                     .and_then(|()| self.execute_internal("RELEASE results"));
-                Err(Failure::sqlite(&error))
+                Err(Failure::sqlite(&error).after_rollback(undone))
             }
-            (ran, _) => ran,
+            (ran, ended) => ran.map_err(|failure| failure.after_rollback(ended)),
         }
+    }
+
+    /// Whether the transaction has ended with a statement that had this result, or must not continue. Closing the
+    /// connection rolls it back.
+    pub(super) fn is_aborted(&self, ran: &Result<(), Failure>) -> bool {
+        self.connection.is_autocommit() || ran.as_ref().is_err_and(|failure| failure.aborts_transaction)
     }
 
     /// Rolls back the open transaction, if any.
@@ -618,7 +627,7 @@ impl WriteConnection {
                 write_error(&mut item.json, &why);
                 ran = Err(why.into());
             }
-            if self.connection.is_autocommit() {
+            if self.is_aborted(&ran) {
                 // Only a failed statement can have ended the transaction.
                 let message =
                     ran.err().map_or_else(|| "the transaction ended".into(), |failure| failure.message);

@@ -237,7 +237,7 @@ fn run_statements(
     for statement in &request.statements {
         let ran =
             open.run_statement(request, statement, SqlOrigin::Exclusive, (limit, cancellation), &mut json);
-        if open.connection.is_autocommit() {
+        if open.is_aborted(&ran) {
             let why = ran.err().map_or_else(|| "a statement ended it".into(), |failure| failure.message);
             return Err(TransactionError::RolledBack(format!("the transaction was rolled back: {why}")));
         }

@@ -65,6 +65,8 @@ pub(crate) struct Failure {
     pub code: Option<ErrorCode>,
     /// The error is already in the results, after the statement's rows.
     pub(super) is_reported: bool,
+    /// The statement's changes couldn't be rolled back, so its transaction must not commit.
+    pub(super) aborts_transaction: bool,
 }
 
 /// Runs the statements of one request.
@@ -148,12 +150,10 @@ impl Runner<'_> {
             let sink = &mut BoundedSink(MAX_RESULT_BYTES);
             let ran = self.run_multiple(statement, &mut ResultWriter { json, sink, began });
             // The rest of the text doesn't run, so roll back the transactions that the text has opened.
-            if ran.is_err() {
+            ran.map_err(|failure| {
                 let undo = self.nesting.borrow_mut().undo(depth);
-                // Ignore errors: SQLite may already have rolled back the whole transaction.
-                let _ = self.connection.execute_batch(&undo);
-            }
-            ran
+                failure.after_rollback(self.connection.execute_batch(&undo))
+            })
         };
         if let Err(failure) = &ran
             && !failure.is_reported
@@ -432,7 +432,7 @@ impl Runner<'_> {
             (_, _, Error::SqlInputError { msg, .. }) => msg,
             (_, _, error) => error.to_string(),
         };
-        Failure { message, code, is_reported: false }
+        Failure { code, ..Failure::new(message) }
     }
 
     fn timeout_failure(&self) -> Failure {
@@ -447,7 +447,12 @@ impl Failure {
     }
 
     pub(super) fn new(message: impl Into<String>) -> Failure {
-        Failure { message: message.into(), code: None, is_reported: false }
+        Failure { message: message.into(), code: None, is_reported: false, aborts_transaction: false }
+    }
+
+    /// Records the result of rolling back the failed statement's changes.
+    pub(super) fn after_rollback(self, rollback: rusqlite::Result<()>) -> Failure {
+        Failure { aborts_transaction: self.aborts_transaction || rollback.is_err(), ..self }
     }
 }
 

@@ -265,3 +265,23 @@ fn oversized_results_are_an_error() {
     assert_eq!(value["results"][0]["error"], "the results of the request exceed 1 MiB");
     assert!(response.len() < 2 << 20);
 }
+
+/// Regression: the failed text's changes stayed in the transaction, and committed with it.
+#[test]
+fn a_text_whose_rollback_fails_aborts_the_transaction() {
+    use rusqlite::hooks::{AuthAction, AuthContext, Authorization, TransactionOperation};
+    let fixture = Fixture::new();
+    fixture.connection.execute_batch("CREATE TABLE t(a); BEGIN").unwrap();
+    let text = parse_json(br#"["BEGIN; INSERT INTO t VALUES (1); SELECT missing; COMMIT"]"#).unwrap();
+    let aborts = || {
+        let (runner, mut json) = (fixture.runner(Kind::Execute, Output::default()), Json::default());
+        runner.run_statement(&text[0], &mut json, &mut BoundedSink(1 << 20)).unwrap_err().aborts_transaction
+    };
+    assert!(!aborts());
+    let deny_rollback = |context: AuthContext<'_>| match context.action {
+        AuthAction::Savepoint { operation: TransactionOperation::Rollback, .. } => Authorization::Deny,
+        _ => Authorization::Allow,
+    };
+    fixture.connection.authorizer(Some(deny_rollback)).unwrap();
+    assert!(aborts());
+}
