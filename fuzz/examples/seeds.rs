@@ -111,6 +111,7 @@ fn main() -> std::io::Result<()> {
         directory: (1, 2),
         name: "main".into(),
         can_pipeline: false,
+        can_confirm: false,
     };
     for (name, request) in [
         ("hello", Request::Hello(hello)),

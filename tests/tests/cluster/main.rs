@@ -21,6 +21,7 @@ mod creation;
 mod disk_rollback;
 mod distance;
 mod django;
+mod empty_writes;
 mod encodings;
 mod follow;
 mod host_matrix;

@@ -6,9 +6,9 @@
 
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::{NodeState as _, TestCluster};
-use quire_tests::hosts::{Host, Load, Program, stock};
+use quire_tests::hosts::{Host, Load, Program, stock, uri};
 use quire_tests::http::{ok, post};
-use quire_tests::{is_long, scaled_timeout, step};
+use quire_tests::{is_long, programs, scaled_timeout, step};
 use serde_json::Value;
 use std::path::Path;
 use std::process::Command;
@@ -246,6 +246,55 @@ fn a_closed_database_is_dropped_and_its_name_reused() {
     ok(&leader, &format!("/db/create?db={name}"), "");
     let response = ok(&leader, &format!("/db/execute?db={name}"), r#"["CREATE TABLE other(b)"]"#);
     assert!(!response.contains("error"), "{response}");
+}
+
+/// A connection that hasn't read yet holds no lock, so a node that restarts may leave its database closed, or open and
+/// close it. Regression: the first statement waited for a wal-index that the node didn't build, and failed.
+#[test]
+fn an_unused_connection_survives_a_restart_that_closes_its_database() {
+    if !Program::Python.is_available() {
+        return;
+    }
+    // A scrub would open the databases.
+    let mut test = TestCluster::start(1, &["--max-open-databases 8 --scrub-rate-mib 0"]);
+    for n in 0..8 {
+        ok(&address(&test, 1), &format!("/db/create?db={}", name(n)), "");
+        write(&test, 1, n, 0);
+    }
+    let restart = |test: &mut TestCluster| {
+        test.stop(1);
+        test.start_node(1);
+        test.wait("the node to be ready", || test.node(1).is_ready());
+    };
+    // This leaves the WALs empty.
+    restart(&mut test);
+    let connect = |n: usize| {
+        let Some(pipeline) = ["off", "on"].get(n % 3) else {
+            let (mut run, file) = (Command::new(&programs().quire), format!("{}.db", name(n)));
+            run.args(["run", "--supervise", "--db", &file, "--data-dir"]).arg(&test.node(1).dir);
+            run.args(["--", "env", "/usr/bin/python3", "-I"]).current_dir(test.dir.path());
+            run.env("XDG_CACHE_HOME", test.dir.path());
+            let mut app = Host::start_with_command(Program::Python, run, Load::Nothing);
+            app.connect(&file).unwrap();
+            return app;
+        };
+        let mut app = Host::start(Program::Python, Load::Vfs);
+        app.connect(&format!("{}&pipeline={pipeline}", uri(&test.node(1).database(&name(n))))).unwrap();
+        app
+    };
+    let apps: Vec<_> = (2..8).map(connect).collect();
+
+    restart(&mut test);
+    for (n, mut app) in (2..).zip(apps) {
+        if n >= 5 {
+            write(&test, 1, n, 1);
+            wait_closed(&test, 1, &name(n));
+        }
+        assert!(!open_databases(&test, 1).contains(&name(n)), "database {n}");
+        assert_eq!(app.sql("SELECT count(*) > 0 FROM sqlite_master").unwrap(), ["1"], "database {n}");
+        app.sql("PRAGMA busy_timeout = 20000; CREATE TABLE later(a)").unwrap();
+        app.close();
+    }
 }
 
 /// Waits until a node has closed a database.

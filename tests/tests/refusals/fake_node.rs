@@ -49,6 +49,7 @@ fn welcome() -> Vec<u8> {
         wal_limit: 1 << 30,
         part_bytes: 1 << 20,
         pipelining: Default::default(),
+        can_confirm: false,
     });
     welcome.encode()
 }

@@ -75,6 +75,7 @@ fn hello(directory: &Path, name: &str) -> Hello {
         directory,
         name: name.into(),
         can_pipeline: false,
+        can_confirm: false,
     }
 }
 

@@ -11,7 +11,7 @@ use super::fork::PrivateFd;
 use super::lock::{GateLock, HELD};
 use super::proto::{
     self, Decided, Hello, NodeStatus, Outcome, Pipelining, ReadGoal, Refusal, RefusalCode, Request, Response,
-    WalTarget,
+    WalTarget, Welcome,
 };
 use super::{DatabaseInfo, Gate, Grant, MARKER, PipelineGate};
 use crate::fault;
@@ -221,6 +221,8 @@ pub struct SocketGate {
     /// The node is too old for reservations.
     lacks_reservations: bool,
     pipelining: Pipelining,
+    /// Whether the node accepts Confirm.
+    can_confirm: bool,
 }
 
 impl SocketGate {
@@ -232,7 +234,8 @@ impl SocketGate {
         hello: Hello,
         claim: Option<u64>,
     ) -> Result<SocketGate, ClientError> {
-        let (wire, info, pipelining) = handshake(&socket, &hello, claim, Instant::now() + OPEN_TIMEOUT)?;
+        let (wire, welcome) = handshake(&socket, &hello, claim, Instant::now() + OPEN_TIMEOUT)?;
+        let info = DatabaseInfo::of(&hello.name, &welcome);
         let pid = std::process::id();
         // Read the file's identity after the node has responded and before SQLite opens the file. `ensure_connected`
         // compares it after a reconnect.
@@ -250,7 +253,8 @@ impl SocketGate {
             pid,
             identity,
             lacks_reservations,
-            pipelining,
+            pipelining: welcome.pipelining,
+            can_confirm: welcome.can_confirm,
         })
     }
 
@@ -299,17 +303,18 @@ impl SocketGate {
         match &mut self.wire {
             Some(wire) => Ok(wire),
             empty => {
-                let (wire, info, pipelining) = handshake(&self.socket, &self.hello, self.claim, deadline)?;
+                let (wire, welcome) = handshake(&self.socket, &self.hello, self.claim, deadline)?;
                 // If another file has the database's name by now, the database was dropped and recreated. SQLite still
                 // has the old file open, and its pages must not be committed to the new database.
                 if self.identity != identity(&self.database) {
                     let why = format!(
                         "{} was dropped, and another database has its name now; close this connection",
-                        info.name
+                        self.info.name
                     );
                     return Err(Refusal::new(RefusalCode::NotFound, why).into());
                 }
-                (self.info, self.pipelining) = (info, pipelining);
+                self.info = DatabaseInfo::of(&self.hello.name, &welcome);
+                (self.pipelining, self.can_confirm) = (welcome.pipelining, welcome.can_confirm);
                 Ok(empty.insert(wire))
             }
         }
@@ -359,6 +364,15 @@ impl SocketGate {
             empty => empty.insert(GateLock::open(&self.database, false).map_err(err)?),
         };
         lock.try_lock().map_err(err)
+    }
+
+    fn unlock_gate(&mut self) {
+        if let Some(lock) = &self.lock
+            && lock.unlock().is_err()
+        {
+            self.lock = None; // Closing the file unlocks it too.
+        }
+        fault::point("release.unlocked");
     }
 
     fn try_acquire(&mut self, wait: Duration) -> Result<Grant, ClientError> {
@@ -459,19 +473,18 @@ fn handshake(
     hello: &Hello,
     claim: Option<u64>,
     deadline: Instant,
-) -> Result<(Wire, DatabaseInfo, Pipelining), ClientError> {
+) -> Result<(Wire, Welcome), ClientError> {
     let wire = Wire::connect(socket, proto::MAX_TURN, deadline)
         .map_err(|error| ClientError::Connect { path: socket.to_owned(), error })?;
     let response = exchange(&wire, socket, &Request::Hello(hello.clone()).encode(), deadline)?;
     match response {
         Response::Welcome(welcome) => {
-            let info = DatabaseInfo::of(&hello.name, &welcome);
             if let Some(claim) = claim {
                 let message = Request::UseClaim { claim }.encode();
                 let sent = wire.send(&message, deadline);
                 sent.map_err(|error| ClientError::Io { path: socket.to_owned(), error })?;
             }
-            Ok((wire, info, welcome.pipelining))
+            Ok((wire, welcome))
         }
         Response::Refused(refusal) => Err(refusal.into()),
         other => {
@@ -563,18 +576,36 @@ impl Gate for SocketGate {
         if self.pid != std::process::id() {
             return; // This is a forked child: the lock, lease and connection belong to the parent.
         }
-        if let Some(lock) = &self.lock
-            && lock.unlock().is_err()
-        {
-            self.lock = None; // Closing the file unlocks it too.
-        }
-        fault::point("release.unlocked");
+        self.unlock_gate();
         let message = Request::Release { token: grant.token, linger }.encode();
         if let Some(wire) = &self.wire
             && wire.send(&message, Instant::now() + RESPONSE_GRACE_PERIOD).is_err()
         {
             self.wire = None; // The node treats a closed connection as a release.
         }
+    }
+
+    fn confirm(&mut self, grant: Grant) -> Result<(), Refusal> {
+        let connected = self.check_connected();
+        if connected.is_err() || !self.can_confirm {
+            self.release(grant, false);
+            return connected;
+        }
+        // The node may have to apply entries before it can respond.
+        self.unlock_gate();
+        let deadline = Instant::now() + self.info.commit_deadline + RESPONSE_GRACE_PERIOD;
+        let response = self.call(&Request::Confirm { token: grant.token }.encode(), deadline);
+        match response.map_err(ClientError::into_refusal)? {
+            Response::Confirmed => Ok(()),
+            Response::Refused(refusal) => Err(refusal),
+            other => Err(self.protocol_error(format!("{other:?} in response to Confirm")).into_refusal()),
+        }
+    }
+
+    fn reopen(&mut self) -> Result<(), Refusal> {
+        // Any request reveals a broken connection, and the Hello of the next one opens the database.
+        let response = self.call_reconnecting(&Request::Status.encode(), RESPONSE_GRACE_PERIOD);
+        response.map(drop).map_err(ClientError::into_refusal)
     }
 
     fn read(&mut self, goal: ReadGoal, wait: Duration) -> Result<(u64, Duration), Refusal> {

@@ -107,6 +107,18 @@ pub trait Gate: Send {
     /// Releases the grant. `linger` means that the writer is about to request another grant.
     fn release(&mut self, grant: Grant, linger: bool);
 
+    /// Releases the grant of a transaction that has changed nothing, and waits until a quorum has confirmed that its
+    /// snapshot was current. A gate without a cluster has nothing to confirm.
+    fn confirm(&mut self, grant: Grant) -> Result<(), Refusal> {
+        self.release(grant, false);
+        Ok(())
+    }
+
+    /// Makes sure that the node has the database open, which it may not after a restart.
+    fn reopen(&mut self) -> Result<(), Refusal> {
+        Ok(())
+    }
+
     /// The interface for pipelined commits, if this gate supports them.
     fn pipeline(&mut self) -> Option<&mut dyn PipelineGate> {
         None
@@ -141,8 +153,8 @@ pub trait Gate: Send {
     }
 }
 
-/// The requests for pipelined commits, where a *turn* is the right to write the next transaction. [`Gate::part`] and
-/// [`Gate::release`] also accept a turn's grant.
+/// The requests for pipelined commits, where a *turn* is the right to write the next transaction. [`Gate::part`],
+/// [`Gate::release`] and [`Gate::confirm`] also accept a turn's grant.
 pub trait PipelineGate {
     /// The support for pipelining that the node reported in the handshake.
     fn pipelining(&self) -> Pipelining;

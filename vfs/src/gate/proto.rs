@@ -4,8 +4,8 @@
 //!
 //! ```text
 //! app → node
-//!   1 Hello    u8 kind, u8 flags (1 create, 2 read-only, 4 can pipeline), u16 version, u32 pid, u32 page size or 0,
-//!              u64 device and u64 inode of the database's directory, string name
+//!   1 Hello    u8 kind, u8 flags (1 create, 2 read-only, 4 can pipeline, 8 can confirm), u16 version, u32 pid,
+//!              u32 page size or 0, u64 device and u64 inode of the database's directory, string name
 //!   2 Acquire  u8 kind, 3 × 0, u32 wait in ms
 //!   3 Commit   u8 kind, 7 × 0, u64 token, [u8;8] salts, u32 frame, 20 × 0, transaction
 //!   4 Release  u8 kind, u8 flags (1 linger), 6 × 0, u64 token
@@ -22,10 +22,11 @@
 //!  15 Begin    u8 kind, u8 flags (1 reserve), u8 overlap (0 by the setting, 1 always, 2 never), 0, u32 wait in ms
 //!  16 Submit   u8 kind, u8 flags (1 drains), 6 × 0, u64 token, 32 × 0, transaction
 //!  17 Await    u8 kind, 7 × 0, u64 base, [u8;16] transaction id
+//!  18 Confirm  u8 kind, 7 × 0, u64 token
 //! node → app
-//!   1 Welcome  u8 kind, u8 pipelining (0 unsupported, 1 off, 2 on), u16 version, u32 page size, u64 node id,
-//!              u32 commit deadline in ms, u64 max transaction in bytes, u64 WAL limit in bytes, u32 bytes of pages
-//!              in one message
+//!   1 Welcome  u8 kind, u8 pipelining (0 unsupported, 1 off, 2 on) + 4 if it can confirm, u16 version, u32 page size,
+//!              u64 node id, u32 commit deadline in ms, u64 max transaction in bytes, u64 WAL limit in bytes,
+//!              u32 bytes of pages in one message
 //!   2 Refused  u8 kind, u8 code, string message
 //!   3 Granted  u8 kind, 3 × 0, u32 pages, u64 token, u64 base
 //!   4 Outcome  u8 kind, u8 (0 committed, 1 refused, 2 unknown), 6 × 0, u64 index, string message
@@ -39,6 +40,7 @@
 //!  12 Turn     u8 kind, u8 flags (1 published), 2 × 0, u32 pages, u64 token, u64 base, [u8;16] tip or zeros, header,
 //!              u32 count, u32 size of all images, count × u32 page number, the images
 //!  13 Published u8 kind, 7 × 0, u64 index, header or zeros
+//!  14 Confirmed u8 kind
 //! ```
 //!
 //! In this table, "header" is the wal-index header, as 12 × `u32`.
@@ -49,6 +51,10 @@
 //! Hello comes first and gets Welcome or Refused. Acquire gets Granted or Refused; Commit and Resolve get Outcome. Part
 //! gets PartAccepted, or a refusing Outcome. Read gets Reached or Refused, and Status gets Status. Release has no
 //! response.
+//!
+//! A write transaction that has changed nothing ends with Confirm instead of Release. The node responds with Confirmed
+//! if a quorum shows that the transaction's snapshot was current, and otherwise with Refused. A node offers Confirm only
+//! if Hello has flag 8, which earlier nodes ignore. Without that flag, it confirms the snapshot before each grant.
 //!
 //! `quire run --single` sends Claim instead of Hello, and nothing else. Claim requests the right to run an app that
 //! must run on one node of the cluster at a time. The node responds with Claim, and again whenever the claim's state
@@ -195,6 +201,8 @@ pub struct Hello {
     pub read_only: bool,
     /// The connection can use pipelined commits.
     pub can_pipeline: bool,
+    /// The connection can send [`Request::Confirm`], and fail a `COMMIT` that has written nothing.
+    pub can_confirm: bool,
     /// The app's process id, for log lines.
     pub pid: u32,
     /// Page size for a database that has to be created.
@@ -319,6 +327,11 @@ pub enum Request {
         /// The transaction's id.
         id: TxnId,
     },
+    /// Ends a write transaction that has changed nothing, and checks that its snapshot was current.
+    Confirm {
+        /// The token of the grant or turn.
+        token: u64,
+    },
 }
 
 /// The state of a [`Request::Claim`].
@@ -354,6 +367,8 @@ pub struct Welcome {
     pub part_bytes: u32,
     /// Whether the node supports pipelined commits, and whether they are the default.
     pub pipelining: Pipelining,
+    /// Whether the node accepts [`Request::Confirm`].
+    pub can_confirm: bool,
 }
 
 /// A message from a node.
@@ -405,6 +420,8 @@ pub enum Response {
         /// The wal-index header, if this transaction is the last one that it includes.
         header: Option<IndexHeader>,
     },
+    /// The snapshot of a write transaction that has changed nothing was current.
+    Confirmed,
 }
 
 /// A database at a point in time.

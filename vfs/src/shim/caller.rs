@@ -82,6 +82,18 @@ impl Caller<'_> {
         self.functions.is_none() || self.running(usize::MAX).nth(1).is_some()
     }
 
+    /// Whether the ending transaction is being rolled back by `ROLLBACK`, or by closing the connection. A rollback that
+    /// follows an error looks like a commit.
+    pub(super) fn is_rolling_back(&self) -> bool {
+        const KEYWORD: &[u8] = b"rollback";
+        let is_rollback = |sql: &[u8]| {
+            sql.trim_ascii_start().get(..KEYWORD.len()).is_some_and(|word| word.eq_ignore_ascii_case(KEYWORD))
+        };
+        let mut running = self.running(usize::MAX).peekable();
+        self.functions.is_some() && running.peek().is_none()
+            || running.any(|statement| statement.text().is_some_and(is_rollback))
+    }
+
     /// Whether a read-only SQL statement is running.
     pub(super) fn is_running_query(&self) -> bool {
         self.running(usize::MAX)

@@ -1,6 +1,7 @@
 //! The VFS's logic for one open database: which locks go to the gate, which writes are captured, and when the
 //! transaction commits. Safe code; the trampolines in [`super::file`] only convert arguments and results.
 
+mod empty_commit;
 mod pipelined;
 
 use super::backpressure::{Backpressure, WalState};
@@ -21,6 +22,7 @@ use crate::gate::proto::{NodeStatus, Outcome, ReadGoal, Refusal, RefusalCode, Wa
 use crate::gate::{Gate, Grant};
 use crate::guard::{self, Guarded};
 use crate::pace::Pace;
+use empty_commit::Unconfirmed;
 use pipelined::{Options, Pipelined};
 use std::cell::RefCell;
 use std::ffi::{CString, c_int};
@@ -70,6 +72,10 @@ pub struct Connection {
     /// The reservation that the transaction holds.
     reservation: Option<Reservation>,
     writer: Option<Writer>,
+    /// Set if the last write transaction changed nothing, and its snapshot isn't confirmed.
+    unconfirmed: Option<Unconfirmed>,
+    /// The node isn't asked to open the database again before this time.
+    next_reopen: Option<Instant>,
     /// When a transaction last waited for a checkpoint.
     last_checkpoint_wait: Option<Instant>,
     /// The WAL's length in frames when the current write transaction began.
@@ -138,6 +144,8 @@ impl Connection {
             header_before_reservation: None,
             reservation: None,
             writer: None,
+            unconfirmed: None,
+            next_reopen: None,
             last_checkpoint_wait: None,
             frames_before_write: None,
             backpressure: None,
@@ -320,10 +328,14 @@ impl Connection {
         flags: c_int,
         caller: &Caller<'_>,
     ) -> Verdict {
-        match self.pipelined {
-            Some(_) => Verdict::Return(self.pipelined_lock(offset, flags, caller).err().unwrap_or(SQLITE_OK)),
-            None => self.shm_lock(offset, n, flags, caller.address()),
+        if self.pipelined.is_some() {
+            return Verdict::Return(self.pipelined_lock(offset, flags, caller).err().unwrap_or(SQLITE_OK));
         }
+        let ends_write = offset == WAL_WRITE_LOCK && flags == SQLITE_SHM_UNLOCK | SQLITE_SHM_EXCLUSIVE;
+        if let Some(writer) = self.writer.take_if(|writer| ends_write && writer.capture.is_empty()) {
+            self.release_unchanged(writer, caller);
+        }
+        self.shm_lock(offset, n, flags, caller.address())
     }
 
     /// Records the host's result for a forwarded lock call.
@@ -577,6 +589,7 @@ impl Connection {
         // under the lock, or to recover the WAL (walIndexReadHdr). BUSY makes it retry.
         if self.read_locks == 0 || self.is_checkpointer() || self.writer.is_some() {
             self.is_read_confirmed = false;
+            self.reopen_if_closed();
             return SQLITE_BUSY;
         }
         if self.is_read_only {
@@ -637,6 +650,29 @@ impl Connection {
         SQLITE_OK
     }
 
+    /// Called when SQLite finds no valid wal-index header. A torn header is valid again soon, but only the node can
+    /// build a missing one.
+    fn reopen_if_closed(&mut self) {
+        if self.region0.is_none_or(wal_index::is_cleared) {
+            self.reopen();
+        }
+    }
+
+    /// Has the node open the database, which it may have left closed after a restart.
+    pub fn reopen(&mut self) {
+        let began = Instant::now();
+        if self.next_reopen.is_some_and(|at| began < at) {
+            return;
+        }
+        let Err(refusal) = self.gate.reopen() else { return };
+        // SQLite retries 100 times, so a node that doesn't respond must not delay each attempt.
+        self.next_reopen = Some(Instant::now() + 10 * began.elapsed());
+        if self.last_logged != refusal.message {
+            self.log(SQLITE_BUSY, &format!("can't read {} yet: {refusal}", self.gate.info().name));
+            self.last_logged = refusal.message;
+        }
+    }
+
     /// Registers the calling handle as writing to this database. Fails if the handle is already writing to another
     /// replicated database.
     fn register_writer(&self, handle: usize) -> Result<Option<WriteGuard>, c_int> {
@@ -654,6 +690,7 @@ impl Connection {
 
     fn record_grant(&mut self) {
         self.busy_timeout.record_grant();
+        self.unconfirmed = None;
         self.last_logged.clear();
         self.error.take();
     }
@@ -703,13 +740,13 @@ impl Connection {
     fn release(&mut self) {
         fault::point("release.published");
         if let Some(writer) = self.writer.take() {
-            let linger = writer.stale && writer.capture.is_empty();
-            if linger {
-                self.busy_timeout.record_stale_grant(Instant::now());
+            // With an open cursor, SQLite keeps its read lock, and now reads the state after its own commit.
+            if let Some(region0) = self.region0.filter(|_| !writer.capture.is_empty()) {
+                self.snapshot = wal_index::raw_header(region0);
             }
             let incomplete = self.region0.filter(|_| writer.capture.has_committed_without_checksums());
             let incomplete = incomplete.map(|region0| (region0, wal_index::raw_header(region0)));
-            self.gate.release(writer.grant, linger);
+            self.release_grant(writer.grant, writer.stale && writer.capture.is_empty());
             // The node now writes the checksums, and publishes the header again. A snapshot taken before that would be
             // stale, and this connection's next write would fail with BUSY.
             if let Some((region0, header)) = incomplete {
@@ -719,6 +756,14 @@ impl Connection {
                 }
             }
         }
+    }
+
+    /// Releases a grant. If the snapshot `was_stale`, SQLite is about to request another one.
+    fn release_grant(&mut self, grant: Grant, was_stale: bool) {
+        if was_stale {
+            self.busy_timeout.record_stale_grant(Instant::now());
+        }
+        self.gate.release(grant, was_stale);
     }
 
     /// Releases the grant and any reservation when the file is closed or unmapped inside a transaction.

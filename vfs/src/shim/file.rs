@@ -320,11 +320,10 @@ unsafe extern "C" fn main_file_control(file: *mut sqlite3_file, op: c_int, arg: 
         // This file control is the only way to fail a COMMIT that has written nothing.
         SQLITE_FCNTL_COMMIT_PHASETWO => {
             // SAFETY: SQLite passes an open file of ours.
-            let is_void =
-                guard(1, || c_int::from(unsafe { with_connection(file, Connection::has_void_snapshot) }))
-                    != 0;
-            if is_void {
-                return SQLITE_IOERR_WRITE;
+            let code =
+                guard(SQLITE_IOERR_WRITE, || unsafe { with_connection(file, Connection::finish_commit) });
+            if code != SQLITE_OK {
+                return code;
             }
         }
         // The argument is a `void*[2]` in the pager object to which the file belongs: a function, and its argument.

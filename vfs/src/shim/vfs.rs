@@ -49,6 +49,8 @@ pub struct OpenRequest {
     pub at: Option<String>,
     /// URI parameter `pipeline`.
     pub pipeline: Option<bool>,
+    /// SQLite runs in a supervised program, where a `COMMIT` that writes nothing can't be made to fail.
+    pub is_supervised: bool,
 }
 
 /// Creates the gate for a database that is being opened.
@@ -252,6 +254,7 @@ pub fn open_gate(request: &OpenRequest, pid: u32, claim: Option<u64>) -> Result<
         directory: (metadata.dev(), metadata.ino()),
         name,
         can_pipeline: !request.read_only,
+        can_confirm: !request.is_supervised,
     };
     let gate = SocketGate::open_with_retry(socket, request.path.clone(), hello, claim).map_err(|error| {
         match directory_hint(&request.path, &directory).filter(|_| error.is_unconnected()) {
@@ -399,7 +402,18 @@ impl QuireVfs {
         let pipeline = if cache.as_deref() == Some("shared") { Some(false) } else { pipeline };
         let create = flags & SQLITE_OPEN_CREATE != 0;
         let read_only = flags & SQLITE_OPEN_READONLY != 0;
-        Ok(Some(OpenRequest { path, node, page_size, create, read_only, reads, session, at, pipeline }))
+        Ok(Some(OpenRequest {
+            path,
+            node,
+            page_size,
+            create,
+            read_only,
+            reads,
+            session,
+            at,
+            pipeline,
+            is_supervised: false,
+        }))
     }
 
     /// Warns that a file in a node's directory is not replicated, because its name doesn't end in `.db`.

@@ -77,6 +77,7 @@ fn golden_gate_messages() {
             directory: (3, 4),
             name,
             can_pipeline: false,
+            can_confirm: false,
         })
     };
     let requests = [
@@ -120,6 +121,7 @@ fn golden_gate_messages() {
             wal_limit: 1 << 24,
             part_bytes: 4 << 20,
             pipelining: Default::default(),
+            can_confirm: false,
         }),
         Response::Granted { token: 9, base: 8, pages: 7 },
         Response::Outcome(Outcome::Committed(6)),
@@ -184,6 +186,32 @@ fn golden_reserve_message() {
     golden_dialogue("gate-3-reserve", &[Request::Reserve { wait_ms: 2000 }], &[]);
 }
 
+#[test]
+fn golden_confirm_messages() {
+    let hello = Hello {
+        create: true,
+        read_only: false,
+        can_pipeline: true,
+        can_confirm: true,
+        pid: 77,
+        page_size: None,
+        directory: (3, 4),
+        name: "app".into(),
+    };
+    let welcome = Welcome {
+        page_size: small(),
+        node_id: 3,
+        commit_deadline_ms: 10_000,
+        max_transaction: u64::MAX,
+        wal_limit: 1 << 24,
+        part_bytes: 4 << 20,
+        pipelining: Pipelining::Off,
+        can_confirm: true,
+    };
+    let requests = [Request::Hello(hello), Request::Confirm { token: 9 }];
+    golden_dialogue("gate-3-confirm", &requests, &[Response::Welcome(welcome), Response::Confirmed]);
+}
+
 /// Nodes of one cluster must agree on these: a new database's first page, and the hash of a page.
 #[test]
 fn golden_database_checksum() {
@@ -207,6 +235,7 @@ fn golden_pipeline_messages() {
             create: true,
             read_only: false,
             can_pipeline: true,
+            can_confirm: false,
             pid: 77,
             page_size: None,
             directory,
@@ -245,6 +274,7 @@ fn golden_pipeline_messages() {
             wal_limit: 1 << 24,
             part_bytes: 4 << 20,
             pipelining: Pipelining::On,
+            can_confirm: false,
         }),
         Response::Turn(Turn {
             token: 9,

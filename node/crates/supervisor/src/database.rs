@@ -40,6 +40,7 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -80,6 +81,8 @@ pub(super) enum AttachError {
 pub(super) struct SupervisedDb {
     state: Mutex<State>,
     target: DbFile,
+    /// The inode of the mapped wal-index.
+    index_inode: u64,
     /// Whether the process has loaded the extension, whose connections get their grants themselves.
     has_extension: AtomicBool,
     /// Whether the process may have a descriptor of the WAL whose writes are not intercepted.
@@ -132,7 +135,8 @@ impl SupervisedDb {
     ) -> Result<SupervisedDb, AttachError> {
         let path = target.path();
         let reads = ReadLevel::Local;
-        let request = OpenRequest { path: path.clone(), create, reads, ..OpenRequest::default() };
+        let request =
+            OpenRequest { path: path.clone(), create, reads, is_supervised: true, ..OpenRequest::default() };
         let gate = open_gate(&request, pid, claim)?;
         let open = |kind: FileKind| {
             let path = beside(&path, kind.suffix());
@@ -140,6 +144,7 @@ impl SupervisedDb {
             opened.map_err(|error| AttachError::File { path, error })
         };
         let (index, wal) = (open(FileKind::Index)?, open(FileKind::Wal)?);
+        let index_inode = index.metadata().map_err(AttachError::MapIndex)?.ino();
         let region = MmapOptions::new().len(REGION_SIZE).map_raw(&index);
         let region = region.map_err(AttachError::MapIndex)?;
         // SAFETY: the mapping has the size of a `Region`, which consists of atomics. Only `State` uses the reference,
@@ -159,7 +164,13 @@ impl SupervisedDb {
             index,
             _region: region,
         });
-        Ok(SupervisedDb { state, target, has_extension: false.into(), has_unintercepted_wal: false.into() })
+        Ok(SupervisedDb {
+            state,
+            target,
+            index_inode,
+            has_extension: false.into(),
+            has_unintercepted_wal: false.into(),
+        })
     }
 
     pub(super) fn path(&self) -> PathBuf {
@@ -198,10 +209,12 @@ impl SupervisedDb {
         }
     }
 
-    /// Whether another database has replaced this one. Returns false during a commit, so that opening a connection
-    /// needn't wait for the commit.
+    /// Whether another database has replaced this one, or the node has removed its wal-index by closing it. Returns
+    /// false during a commit, so that opening a connection needn't wait for the commit.
     pub(super) fn is_replaced(&self) -> bool {
-        try_lock(&self.state).is_some_and(|state| state.connection.is_replaced())
+        let index = beside(&self.path(), FileKind::Index.suffix());
+        let has_index = || index.metadata().is_ok_and(|found| found.ino() == self.index_inode);
+        try_lock(&self.state).is_some_and(|state| state.connection.is_replaced() || !has_index())
     }
 
     /// Handles a lock call on the `-shm` file `open`.
@@ -230,6 +243,11 @@ impl SupervisedDb {
             libc::F_RDLCK if slots != 0 => self.lock_shared(notification, open, first as c_int, slots),
             libc::F_WRLCK if is_write_lock => self.lock_write(notification, process, open),
             libc::F_WRLCK if first < READER.into() && end > 0 || first <= DMS_LOCK && DMS_LOCK < end => {
+                // A program requests this lock if no other process, not even the node, has the database open.
+                if let Some(mut state) = try_lock(&self.state).filter(|_| first == DMS_LOCK) {
+                    notification.yield_listener();
+                    state.connection.reopen();
+                }
                 SyscallReply::Fail(EAGAIN)
             }
             libc::F_WRLCK if slots != 0 => {

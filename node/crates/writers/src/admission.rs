@@ -189,6 +189,19 @@ impl Transition<'_> {
         Ok(admitted.route)
     }
 
+    /// Checks that the snapshot of a session's transaction, which was granted on `base`, lacks no commit that this node
+    /// knows of.
+    pub fn check_snapshot(&self, session: SessionId, base: u64) -> Result<(), Refusal> {
+        if let Some(refusal) = self.write_refusal() {
+            return Err(refusal);
+        }
+        if self.last_commit() == base || self.is_under_shared_lease(session) {
+            return Ok(());
+        }
+        let why = "its lease had ended, and another transaction has committed; retry it";
+        Err(Refusal::new(RefusalCode::Busy, why))
+    }
+
     /// Releases a session's lease. The caller polls once it has ended the session's publication.
     pub fn release(&mut self, session: SessionId, token: u64, linger: bool) {
         // Only the holder may release a lease, even if another session knows the token.
@@ -293,6 +306,11 @@ impl Transition<'_> {
             WaitingSession { ticket, attempts, deadline, is_requested, reply, refusal, is_parked, reserves };
         self.writers.waiters.insert(session, waiter);
         self.request_lease(session);
+    }
+
+    /// The database's last commit that this node knows of, even if the replica hasn't applied it yet.
+    pub(crate) fn last_commit(&self) -> u64 {
+        self.replica.head.map_or(0, |at| at.head.last).max(self.replica.last)
     }
 
     /// Checks that a transaction with this page size can be written on this node.

@@ -117,6 +117,8 @@ struct SharedLease {
     /// Whether the lessor ends the lease with the first commit.
     is_single: bool,
     turn: Option<ActiveTurn>,
+    /// Sessions whose turn has ended without a change, and whose snapshots are being confirmed.
+    confirming: Vec<SessionId>,
     turns: u32,
     last_submitted: Option<TxnId>,
     /// When a lessor on another node last reported that no other writer waits; `None` once one does.
@@ -184,7 +186,28 @@ impl Transition<'_> {
         self.pipeline.queue.retain(|queued| queued.request.session != session);
         if let Some(lease) = &mut self.pipeline.lease {
             lease.turn.take_if(|turn| turn.session == session);
+            lease.confirming.retain(|confirming| *confirming != session);
         }
+    }
+
+    /// Passes on the turn of a transaction that has changed nothing. The lease is kept until the session leaves the
+    /// pipeline, so that no other node commits while its snapshot is being confirmed.
+    pub fn pass_turn(&mut self, session: SessionId) {
+        if let Some(lease) = &mut self.pipeline.lease
+            && lease.turn.take_if(|turn| turn.session == session).is_some()
+        {
+            lease.confirming.push(session);
+            self.poll();
+        }
+    }
+
+    /// Whether the session had its turn under the current shared lease, and only that lease has committed since. Each of
+    /// those commits is in the session's snapshot, or began after it.
+    pub(crate) fn is_under_shared_lease(&self, session: SessionId) -> bool {
+        let includes = |lease: &SharedLease| {
+            lease.confirming.contains(&session) || lease.turn.as_ref().is_some_and(|it| it.session == session)
+        };
+        self.shared_route().is_some() && self.pipeline.lease.as_ref().is_some_and(includes)
     }
 
     /// Checks that a session may send its transaction now. Returns the lease's session and route.
@@ -298,6 +321,7 @@ impl Transition<'_> {
             since: self.now,
             is_single: self.pipeline.old_lessor == Some(route.lessor),
             turn: None,
+            confirming: Vec::new(),
             turns: 0,
             last_submitted: None,
             uncontended_at: Some(self.now),
@@ -329,8 +353,8 @@ impl Transition<'_> {
     fn shared_route(&self) -> Option<Route> {
         let session = self.pipeline.lease.as_ref()?.session;
         let route = self.writing().filter(|admitted| admitted.session == session)?.route;
-        let last = self.replica.head.map_or(0, |at| at.head.last).max(self.replica.last);
-        (last <= route.lease.head && self.cluster.applied_term() <= route.lease.term).then_some(route)
+        (self.last_commit() <= route.lease.head && self.cluster.applied_term() <= route.lease.term)
+            .then_some(route)
     }
 }
 
@@ -398,8 +422,9 @@ impl Transition<'_> {
             self.grant_turn(next);
             return true;
         }
-        if !is_drained || lease.is_closing || is_contended || route.lessor == self.node {
-            return !is_drained;
+        let is_in_use = !is_drained || !lease.confirming.is_empty();
+        if is_in_use || lease.is_closing || is_contended || route.lessor == self.node {
+            return is_in_use;
         }
         let until = *lease.idle_since.get_or_insert(now) + lease.idle_ttl;
         if until > now {

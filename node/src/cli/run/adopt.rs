@@ -108,11 +108,8 @@ impl Databases {
             node: Some(self.directory.join(SOCKET)),
             page_size: new,
             create: new.is_some(),
-            read_only: false,
             reads,
-            session: 0,
-            at: None,
-            pipeline: None,
+            ..OpenRequest::default()
         };
         let gate = open_gate(&request, std::process::id(), self.claim)?;
         let uri = format!("file:{}?reads={reads}", quire_node_util::files::uri_path(database));
@@ -162,6 +159,7 @@ impl Databases {
             directory: (directory.dev(), directory.ino()),
             name: database.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
             can_pipeline: false,
+            can_confirm: false,
         };
         SocketGate::open_with_retry(socket, database.to_owned(), hello, self.claim)
     }

@@ -160,7 +160,8 @@ impl Request {
             Request::Hello(hello) => {
                 let flags = u8::from(hello.create)
                     | u8::from(hello.read_only) << 1
-                    | u8::from(hello.can_pipeline) << 2;
+                    | u8::from(hello.can_pipeline) << 2
+                    | u8::from(hello.can_confirm) << 3;
                 out.extend_from_slice(&[1, flags]);
                 out.extend_from_slice(&VERSION.to_le_bytes());
                 out.extend_from_slice(&hello.pid.to_le_bytes());
@@ -228,6 +229,10 @@ impl Request {
                 out.extend_from_slice(&base.to_le_bytes());
                 out.extend_from_slice(&id.0);
             }
+            Request::Confirm { token } => {
+                out.extend_from_slice(&[18, 0, 0, 0, 0, 0, 0, 0]);
+                out.extend_from_slice(&token.to_le_bytes());
+            }
             Request::Reserve { wait_ms } => {
                 out.extend_from_slice(&[13, 0, 0, 0]);
                 out.extend_from_slice(&wait_ms.to_le_bytes());
@@ -259,8 +264,17 @@ impl Request {
                 };
                 let directory = (r.u64()?, r.u64()?);
                 let name = r.string()?;
-                let (create, read_only, can_pipeline) = (flags & 1 != 0, flags & 2 != 0, flags & 4 != 0);
-                Request::Hello(Hello { create, read_only, can_pipeline, pid, page_size, directory, name })
+                let [create, read_only, can_pipeline, can_confirm] = [1, 2, 4, 8].map(|bit| flags & bit != 0);
+                Request::Hello(Hello {
+                    create,
+                    read_only,
+                    can_pipeline,
+                    can_confirm,
+                    pid,
+                    page_size,
+                    directory,
+                    name,
+                })
             }
             2 => {
                 r.zeros(3)?;
@@ -341,6 +355,10 @@ impl Request {
                 r.zeros(7)?;
                 Request::Await { base: r.u64()?, id: TxnId(r.array()?) }
             }
+            18 => {
+                r.zeros(7)?;
+                Request::Confirm { token: r.u64()? }
+            }
             kind => return Err(r.err(format!("unknown kind {kind}"))),
         };
         r.end()?;
@@ -354,7 +372,7 @@ impl Response {
         let mut out = vec![0; 4];
         match self {
             Response::Welcome(welcome) => {
-                out.extend_from_slice(&[1, welcome.pipelining as u8]);
+                out.extend_from_slice(&[1, welcome.pipelining as u8 | u8::from(welcome.can_confirm) << 2]);
                 out.extend_from_slice(&VERSION.to_le_bytes());
                 out.extend_from_slice(&welcome.page_size.get().to_le_bytes());
                 out.extend_from_slice(&welcome.node_id.to_le_bytes());
@@ -430,6 +448,7 @@ impl Response {
                 out.extend_from_slice(&index.to_le_bytes());
                 put_header(&mut out, *header);
             }
+            Response::Confirmed => out.push(14),
         }
         frame(out)
     }
@@ -439,7 +458,8 @@ impl Response {
         let mut r = Reader { what: "gate response", bytes, at: 0 };
         let response = match r.u8()? {
             1 => {
-                let pipelining = match r.u8()? {
+                let features = r.u8()?;
+                let pipelining = match features & !4 {
                     0 => Pipelining::Unsupported,
                     1 => Pipelining::Off,
                     2 => Pipelining::On,
@@ -464,6 +484,7 @@ impl Response {
                     wal_limit: r.u64()?,
                     part_bytes: r.u32()?,
                     pipelining,
+                    can_confirm: features & 4 != 0,
                 })
             }
             2 => {
@@ -539,6 +560,7 @@ impl Response {
                 r.zeros(7)?;
                 Response::Published { index: r.u64()?, header: r.header()? }
             }
+            14 => Response::Confirmed,
             kind => return Err(r.err(format!("unknown kind {kind}"))),
         };
         r.end()?;

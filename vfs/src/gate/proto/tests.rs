@@ -26,6 +26,7 @@ fn request() -> impl Strategy<Value = Request> {
                     directory,
                     name,
                     can_pipeline: false,
+                    can_confirm: false,
                 })
             }
         ),
@@ -40,6 +41,7 @@ fn request() -> impl Strategy<Value = Request> {
         }),
         (goal(), any::<u32>()).prop_map(|(goal, wait_ms)| Request::Read { goal, wait_ms }),
         Just(Request::Status),
+        any::<u64>().prop_map(|token| Request::Confirm { token }),
         (".{0,80}", ".{0,80}").prop_map(|(app, address)| Request::Claim { app, address }),
         any::<u64>().prop_map(|claim| Request::UseClaim { claim }),
         (any::<u32>(), ".{0,80}", ".{0,80}").prop_map(|(wait_ms, name, at)| Request::Historical {
@@ -66,6 +68,7 @@ fn response() -> impl Strategy<Value = Response> {
                     wal_limit,
                     part_bytes,
                     pipelining: Default::default(),
+                    can_confirm: false,
                 })
             }
         ),
@@ -94,6 +97,7 @@ fn response() -> impl Strategy<Value = Response> {
         }),
         proptest::collection::vec(any::<u8>(), 1..600).prop_map(Response::Page),
         ".{0,80}".prop_map(Response::Summary),
+        Just(Response::Confirmed),
     ]
 }
 
@@ -135,6 +139,7 @@ fn another_version_is_refused_by_both_sides_and_says_what_to_do() {
         directory: (1, 2),
         name: "app".into(),
         can_pipeline: false,
+        can_confirm: false,
     };
     let welcome = Response::Welcome(Welcome {
         page_size: PageSize::DEFAULT,
@@ -144,6 +149,7 @@ fn another_version_is_refused_by_both_sides_and_says_what_to_do() {
         wal_limit: 1,
         part_bytes: 1,
         pipelining: Default::default(),
+        can_confirm: false,
     });
     let (mut hello, mut welcome) = (Request::Hello(hello).encode(), welcome.encode());
     for message in [&mut hello, &mut welcome] {

@@ -19,8 +19,9 @@
 //! 3. **Until WRITE**, a read of an undecided page waits for the outcome, so a wrong prediction never exposes an
 //!    uncommitted row. Page 1 is exempt: a commit that changes more of page 1 than its counters drains the pipeline.
 //! 4. **Commit.** The VFS submits the pages, and waits until they are published.
-//! 5. **Without a commit**, the end of the transaction waits for the undecided transactions that it has read. If they
-//!    fail, the snapshot is *void*: an empty `COMMIT` fails, and so do open cursors.
+//! 5. **Without a change**, the end of the transaction waits for the undecided transactions that it has read. If they
+//!    fail, the snapshot is *void*: an empty `COMMIT` fails, and so do open cursors. That `COMMIT` also needs the node's
+//!    confirmation (`empty_commit`).
 
 use super::{Connection, PendingReservation, RESERVATION_TIMEOUT, UPGRADE_TIMEOUT, Writer, result_code};
 use crate::capture::{Action, Capture, Commit};
@@ -326,11 +327,9 @@ impl Connection {
                 pipelined.failed_attempts = (pipelined.failed_attempts + 1) % MAX_SNAPSHOT_ATTEMPTS;
                 pipelined.freshness =
                     (code == SQLITE_BUSY && pipelined.failed_attempts > 0).then_some(Ok(()));
-                return Err(if code == SQLITE_BUSY && pipelined.failed_attempts == 0 {
-                    SQLITE_PROTOCOL
-                } else {
-                    code
-                });
+                let gives_up = code == SQLITE_BUSY && pipelined.failed_attempts == 0;
+                self.reopen_if_closed();
+                return Err(if gives_up { SQLITE_PROTOCOL } else { code });
             }
         };
         let header = turn.is_none_or(|turn| turn.is_published).then_some(snapshot.header);
@@ -448,14 +447,17 @@ impl Connection {
         let (Some(writer), Some(pipelined)) = (self.writer.take(), &mut self.pipelined) else { return };
         let last_frame = pipelined.private.header().max_frame;
         let Some(read) = &mut pipelined.read else { return };
-        if !std::mem::take(&mut read.has_ended_turn) {
+        // Without a snapshot, the commit itself has reported any failure.
+        let has_snapshot = read.snapshot.is_some();
+        if writer.capture.is_empty() {
+            self.release_unchanged(writer, caller);
+        } else if !std::mem::take(&mut read.has_ended_turn) {
             self.gate.release(writer.grant, false);
         } else if read.commit_frame != Some(last_frame) {
             // SQLite has failed after the commit, and rolled its cache back.
             (read.tip, read.header, pipelined.cached) = (None, None, None);
         }
-        // If the snapshot is already released, the commit itself has reported any failure.
-        if read.snapshot.is_some() && !self.await_dependency() && caller.has_open_cursors() {
+        if has_snapshot && !self.await_dependency() && caller.has_open_cursors() {
             // Open cursors could otherwise keep reading void pages from the page cache.
             caller.interrupt();
         }
@@ -482,7 +484,7 @@ impl Connection {
     }
 
     /// Whether the transaction that is ending has read data from a transaction that may never commit.
-    pub fn has_void_snapshot(&mut self) -> bool {
+    pub(super) fn has_void_snapshot(&mut self) -> bool {
         self.read_transaction().is_ok_and(|read| read.is_void)
     }
 }

@@ -101,6 +101,14 @@ impl Gate for WatchedGate {
         self.inner.release(grant, linger);
     }
 
+    fn confirm(&mut self, grant: Grant) -> Result<(), Refusal> {
+        let response = self.inner.confirm(grant);
+        if let Err(why) = &response {
+            self.gate_log.record(&Outcome::Refused(why.message.clone()));
+        }
+        response
+    }
+
     fn is_replaced(&self) -> bool {
         self.inner.is_replaced()
     }

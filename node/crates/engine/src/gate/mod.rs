@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`server`] | the socket: who may connect, and how many |
 //! | [`own`] | the node's own writers, which need no socket |
+//! | `confirm` | write transactions that change nothing |
 //! | `parts` | large transactions in a session |
 //! | `pipeline` | pipelined commits in a session |
 //! | [`historical`] | read-only connections to a database as of an earlier time |
@@ -13,6 +14,7 @@
 //! | `takeover` | turns offline changes of a database file into a transaction |
 //! | `wire` | the socket of one connection |
 
+mod confirm;
 pub mod historical;
 pub mod own;
 mod parts;

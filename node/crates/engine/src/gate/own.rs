@@ -95,6 +95,14 @@ fn refusal(response: Result<Response, SessionError>) -> Refusal {
     }
 }
 
+impl OwnGate {
+    fn unlock(&self) {
+        if let Err(error) = self.lock.unlock() {
+            tracing::warn!(database = self.database.name, "gate lock: {error}");
+        }
+    }
+}
+
 impl Gate for OwnGate {
     fn info(&self) -> &DatabaseInfo {
         &self.info
@@ -135,10 +143,16 @@ impl Gate for OwnGate {
     }
 
     fn release(&mut self, grant: Grant, linger: bool) {
-        if let Err(error) = self.lock.unlock() {
-            tracing::warn!(database = self.database.name, "gate lock: {error}");
-        }
+        self.unlock();
         self.session.release(&self.database, grant.token, linger);
+    }
+
+    fn confirm(&mut self, grant: Grant) -> Result<(), Refusal> {
+        self.unlock();
+        match self.runtime.block_on(self.session.confirm(&self.database, grant.token)) {
+            Ok(Response::Confirmed) => Ok(()),
+            other => Err(refusal(other)),
+        }
     }
 
     fn is_replaced(&self) -> bool {

@@ -9,7 +9,6 @@ use crate::node::leader;
 use quire_node_core::head::UNVERIFIED;
 use quire_vfs::gate::proto::{NodeStatus, ReadGoal, Refusal, RefusalCode, Response};
 use serde_json::json;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -26,15 +25,7 @@ impl Session {
         wait: Duration,
     ) -> Result<Response, SessionError> {
         let reached = wait_for_goal(self.node.clone(), database.clone(), goal, wait.min(MAX_WAIT));
-        tokio::select! {
-            biased;
-            response = reached => Ok(response.unwrap_or_else(Response::Refused)),
-            // The app must not send anything while it waits.
-            message = self.inbox.next() => Err(match message? {
-                None => io::Error::from(io::ErrorKind::UnexpectedEof).into(),
-                Some(_) => SessionError::Order("a message while waiting for a read"),
-            }),
-        }
+        Ok(self.while_app_waits(reached).await?.unwrap_or_else(Response::Refused))
     }
 }
 

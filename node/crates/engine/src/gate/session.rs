@@ -1,6 +1,7 @@
 //! One app connection: strictly one request at a time, as [`quire_vfs::gate::proto`] describes
 //! it. A violation of the protocol ends only this connection.
 
+use super::confirm::LastGrant;
 use super::historical::ViewSource;
 use super::parts::{Unfinished, omit_known_pages};
 use super::pipeline::Pipelined;
@@ -113,6 +114,9 @@ pub(super) struct Session {
     idle_time: Option<Duration>,
     /// Whether the session has reserved its turn before reading. If so, `idle_time` ends at that request.
     has_reserved: bool,
+    /// Whether the app has its transactions without changes confirmed, so that its grants needn't be.
+    pub(super) can_confirm: bool,
+    pub(super) last_grant: Option<LastGrant>,
     pub(super) unfinished: Option<Unfinished>,
     pub(super) pipelined: Pipelined,
 }
@@ -136,6 +140,8 @@ impl Session {
             committed: None,
             idle_time: None,
             has_reserved: false,
+            can_confirm: true,
+            last_grant: None,
             unfinished: None,
             pipelined: Pipelined::default(),
         }
@@ -176,6 +182,7 @@ impl Session {
             wal_limit: growth::wal_limit(database.context.settings.checkpoint_bytes),
             part_bytes: self.node.part_bytes(),
             pipelining: Pipelining::Unsupported,
+            can_confirm: self.can_confirm,
         }
     }
 }
@@ -228,6 +235,7 @@ pub(crate) async fn run(
     debug!(session = id, database = database.name, pid = hello.pid, "opened");
     let app = AppProcess { visible: pid.map(|peer| process::app_pid(peer, hello.pid)), reported: hello.pid };
     database.write_path(|path| path.connect(id, app));
+    session.can_confirm = hello.can_confirm;
     let result = session.serve(&database, hello.can_pipeline).await;
     session.end(&database);
     result
@@ -238,6 +246,21 @@ impl Session {
         let bytes = response.encode();
         timeout(MESSAGE_TIMEOUT, self.out.write_all(&bytes)).await.map_err(|_| SessionError::TimedOut)??;
         Ok(())
+    }
+
+    /// Runs `work` while the app waits for a response. Fails at once if the app disconnects, or sends a message.
+    pub(super) async fn while_app_waits<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+    ) -> Result<T, SessionError> {
+        tokio::select! {
+            biased;
+            result = work => Ok(result),
+            message = self.inbox.next() => Err(match message? {
+                None => io::Error::from(io::ErrorKind::UnexpectedEof).into(),
+                Some(_) => SessionError::Order("a message while waiting for a response"),
+            }),
+        }
     }
 
     /// Serves a connection that requests an app's claim (`quire run --single`), and reports each change of its state.
@@ -340,6 +363,7 @@ impl Session {
                     self.release(database, token, linger);
                     continue;
                 }
+                Request::Confirm { token } => self.confirm(database, token).await?,
                 Request::Resolve { base, target, id } => {
                     Response::Outcome(self.resolve(database, base, target, id).await)
                 }
@@ -364,7 +388,7 @@ impl Session {
             Ok(claim) => claim,
             Err(refusal) => return Ok(Response::Refused(refusal)),
         };
-        let wait = wait.min(MAX_WAIT);
+        let (wait, requested_at) = (wait.min(MAX_WAIT), Instant::now());
         // An app under a claim gets no prefetched lease, as the claim is checked for each lease.
         let last = self.committed.filter(|_| claim.is_none()).map(|(index, at)| (index, at.elapsed()));
         // A writer that gets BUSY, or finds its snapshot stale, retries after a delay. After `RETRY_WINDOW`,
@@ -382,11 +406,17 @@ impl Session {
                 _ => None,
             };
         }
-        Ok(match granted {
+        let granted = match granted {
             Ok(grant) if self.is_claim_refused(claim).await => {
                 database.release(self.id, grant.token, false);
-                Response::Refused(Refusal::new(RefusalCode::Unavailable, claims::NO_VALID_CLAIM))
+                Err(Refusal::new(RefusalCode::Unavailable, claims::NO_VALID_CLAIM))
             }
+            Ok(grant) if !reserves => {
+                self.accept_grant(database, LastGrant { grant, requested_at }, wait).await?.map(|()| grant)
+            }
+            granted => granted,
+        };
+        Ok(match granted {
             Ok(grant) => Response::Granted { token: grant.token, base: grant.base, pages: grant.pages },
             Err(refusal) => Response::Refused(refusal),
         })

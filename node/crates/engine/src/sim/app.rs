@@ -175,6 +175,7 @@ impl App {
             directory: (directory.dev(), directory.ino()),
             name: self.name.into(),
             can_pipeline: self.is_pipelined(),
+            can_confirm: true,
         };
         match self.request(&mut stream, &Request::Hello(hello).encode(), OPEN_TIMEOUT, "open").await? {
             Response::Welcome(_) => Ok(Some(stream)),

@@ -118,6 +118,19 @@ pub(super) async fn wait_until_fresh(
     wait_applied(context, database, index).await
 }
 
+/// Waits until the replica has everything that was committed before this call, unless it is fenced.
+pub(super) async fn catch_up(context: RequestContext<'_>, database: &Arc<Database>) -> Result<(), String> {
+    let RequestContext { node, deadline, .. } = context;
+    let until = deadline.min(Instant::now() + LEADER_TIMEOUT);
+    let index = confirmed::newest(node, read_index, until.into()).await.map_err(|error| error.to_string())?;
+    let applied = async {
+        node.wait_dispatched(index).await;
+        database.wait_until_fresh().await;
+    };
+    let late = |_| format!("this node has not applied entry {index} in time");
+    tokio::time::timeout_at(deadline.into(), applied).await.map_err(late)
+}
+
 /// Waits until readers on this node see all commits up to log index `index`.
 async fn wait_applied(
     context: RequestContext<'_>,

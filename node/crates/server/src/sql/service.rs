@@ -7,7 +7,7 @@
 
 use super::consent::{self, Origin, PendingRequest, PendingRequests, RequestOutcome};
 use super::forward::{ConsentRequest, Forward, ForwardResponse, encode_consent};
-use super::freshness::{open, open_to_read, wait_until_fresh};
+use super::freshness::{catch_up, open, open_to_read, wait_until_fresh};
 use super::guard::Cancellation;
 use super::interactive::{Timeouts, TransactionError, Transactions};
 use super::nesting::is_balanced;
@@ -593,6 +593,10 @@ impl Service {
         };
         let (reply, response) = oneshot::channel();
         let exclusive = request.statements.iter().any(|s| needs_own_connection(&s.sql));
+        // In autocommit mode, a statement such as `DROP TABLE IF EXISTS` may succeed without a write transaction.
+        if exclusive && let Err(why) = catch_up(context, &database).await {
+            return Attempt::NotLeader(why);
+        }
         let cancellation = Cancellation::default();
         let _cancel = cancellation.cancel_on_drop();
         let start = StartClaim::default();

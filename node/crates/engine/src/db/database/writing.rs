@@ -150,7 +150,7 @@ impl Database {
     }
 
     /// Refuses a transaction that may have read zeros in place of lost WAL frames. Its pages would spread them.
-    fn check_wal(&self) -> Result<(), ProposalError> {
+    pub(crate) fn check_wal(&self) -> Result<(), ProposalError> {
         if self.storage.check_wal() { Ok(()) } else { Err(ProposalError::WalTruncated) }
     }
 

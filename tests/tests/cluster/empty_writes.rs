@@ -1,0 +1,189 @@
+//! Write transactions that change no page have no log entry, so a quorum must confirm their snapshots.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
+
+use nix::sys::signal::Signal;
+use quire_node::cli::host;
+use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
+use quire_tests::crash::{DATABASE, Fixture, have_app};
+use quire_tests::hosts::uri;
+use quire_tests::http::{ok, post};
+use quire_tests::{programs, retry, scaled_timeout};
+use rusqlite::{Connection, ErrorCode};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+/// Changes nothing on a replica that still has the value 0.
+const RESET: &str = "UPDATE total SET n = 0";
+const SHORT_COMMIT_TIMEOUT: &str = "--commit-timeout-ms 3000";
+
+/// Opens the database with the extension, pipelined or not.
+fn open(test: &TestCluster, node: u64, pipeline: &str) -> Connection {
+    let uri = format!("{}&pipeline={pipeline}", uri(&test.node(node).database(DATABASE)));
+    let db = host::open(Some(&programs().extension), &uri).unwrap();
+    db.busy_timeout(scaled_timeout()).unwrap();
+    db
+}
+
+/// Runs a statement in a supervised program, and returns whether it succeeded.
+fn supervised(test: &TestCluster, node: u64, sql: &str, busy_timeout: Duration) -> bool {
+    const PROGRAM: &str = "import sqlite3, sys
+sqlite3.connect(sys.argv[1], float(sys.argv[2]), isolation_level=None).execute(sys.argv[3])";
+    let node = test.node(node);
+    let mut run = Command::new(&programs().quire);
+    run.args(["run", "--supervise", "--db", "main.db", "--data-dir"]).arg(&node.dir);
+    // Isolated, Python doesn't find the hook that loads the extension.
+    run.args(["--", "env", "/usr/bin/python3", "-I", "-c", PROGRAM, "main.db"]);
+    run.args([&busy_timeout.as_secs().to_string(), sql]);
+    let dir = node.dir.with_extension("app");
+    std::fs::create_dir_all(&dir).unwrap();
+    run.current_dir(&dir).stdin(Stdio::null()).env("XDG_CACHE_HOME", &dir);
+    let output = run.output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() || errors.contains("database is locked"), "{errors}");
+    output.status.success()
+}
+
+fn assert_refused(db: &Connection, sql: &str, why: &str) {
+    let error = db.execute_batch(sql).expect_err(sql);
+    assert_eq!(error.sqlite_error_code(), Some(ErrorCode::SystemIoFailure), "{sql}: {error}");
+    let reason: String = db.query_row("PRAGMA quire_error", [], |row| row.get(0)).unwrap();
+    assert!(reason.contains(" refused: ") && reason.contains(why), "{reason}");
+    assert!(db.is_autocommit());
+}
+
+/// Three nodes, of which node 1 leads, and keeps granting leases for a minute after it is partitioned.
+fn with_a_stubborn_leader() -> Option<Fixture> {
+    let mut fixture = Fixture::start_partitionable(&[QUICK_ELECTIONS, "--leader manual"]);
+    fixture.can_cut().then_some(())?;
+    fixture.test.stop(1);
+    fixture.test.node_mut(1).set_flags(&["--election-timeout-ms 60000", SHORT_COMMIT_TIMEOUT]);
+    fixture.restart(1);
+    fixture.test.make_leader(1);
+    fixture.test.wait_applied(DATABASE);
+    Some(fixture)
+}
+
+/// Partitions node 1, and runs `sql` through the new leader.
+fn depose(fixture: &Fixture, sql: &str) {
+    fixture.cut(1);
+    fixture.test.wait("another leader", || [2, 3].into_iter().any(|id| fixture.test.node(id).is_leader()));
+    let db = open(&fixture.test, 2, "off");
+    retry(|| Ok(db.execute_batch(sql)?)).unwrap();
+    assert!(fixture.test.node(1).is_leader());
+}
+
+fn newest_total(test: &TestCluster) -> String {
+    let response = ok(&test.node(2).http, "/db/query?level=linearizable", r#"["SELECT n FROM total"]"#);
+    serde_json::from_str::<serde_json::Value>(&response).unwrap()["results"][0]["values"][0][0].to_string()
+}
+
+/// Regression: each of these writes was acknowledged, and had no effect.
+#[test]
+fn a_deposed_leader_acknowledges_no_write_that_changes_nothing() {
+    let Some(fixture) = have_app().then(with_a_stubborn_leader).flatten() else { return };
+    let test = &fixture.test;
+    let apps = ["off", "on"].map(|pipeline| open(test, 1, pipeline));
+    assert!(supervised(test, 1, RESET, scaled_timeout()));
+    depose(&fixture, "BEGIN; UPDATE total SET n = 1; CREATE TABLE IF NOT EXISTS new(a); COMMIT");
+
+    for app in &apps {
+        assert_refused(app, RESET, "no leader has confirmed");
+    }
+    assert!(!supervised(test, 1, RESET, Duration::from_secs(1)));
+    for body in [format!("[{RESET:?}]"), r#"["PRAGMA foreign_keys=ON", "DROP TABLE IF EXISTS new"]"#.into()] {
+        let response = post(&test.node(1).http, "/db/execute?timeout=1s", &body);
+        assert!(!response.is_done(), "{body}: {response:?}");
+    }
+    assert_eq!(newest_total(test), "1");
+
+    fixture.heal();
+    assert!(supervised(test, 1, RESET, scaled_timeout()));
+    assert_eq!(newest_total(test), "0");
+}
+
+#[test]
+fn a_commit_without_changes_fails_if_its_snapshot_was_stale() {
+    for pipeline in ["off", "on"] {
+        let Some(fixture) = have_app().then(with_a_stubborn_leader).flatten() else { return };
+        let app = open(&fixture.test, 1, pipeline);
+        depose(&fixture, "UPDATE total SET n = 1");
+        app.execute_batch(&format!("BEGIN IMMEDIATE; {RESET}")).unwrap();
+        fixture.heal();
+        let committed = fixture.test.node(2).raft()["commit_index"].as_u64().unwrap();
+        let has_log = || fixture.test.node(1).raft()["commit_index"].as_u64() >= Some(committed);
+        fixture.test.wait("node 1 to get the log", has_log);
+        assert_refused(&app, "COMMIT", "another transaction has committed");
+
+        retry(|| Ok(app.execute_batch(RESET)?)).unwrap();
+        assert_eq!(newest_total(&fixture.test), "0");
+    }
+}
+
+#[test]
+fn a_rollback_needs_no_quorum() {
+    let test = TestCluster::start(3, &["--election-timeout-ms 60000 --commit-timeout-ms 600000"]);
+    let (leader, followers) = test.roles();
+    ok(&test.node(leader).http, "/db/execute", r#"["CREATE TABLE t(a)"]"#);
+    let apps = ["off", "on"].map(|pipeline| open(&test, leader, pipeline));
+    followers.iter().for_each(|id| test.node(*id).signal(Signal::SIGSTOP).unwrap());
+    let rolling_back = std::thread::spawn(|| {
+        for app in apps {
+            app.execute_batch("BEGIN IMMEDIATE; INSERT INTO t VALUES (1); rollback").unwrap();
+            // Closing the connection rolls back, too.
+            app.execute_batch("BEGIN IMMEDIATE").unwrap();
+        }
+    });
+    test.wait("the rollbacks", || rolling_back.is_finished());
+    rolling_back.join().unwrap();
+}
+
+/// Commits of other writers right after a transaction without changes don't make it stale.
+#[test]
+fn polling_workers_never_fail_beside_writers_and_append_nothing() {
+    const POLL: &str = "UPDATE jobs SET taken = 1 WHERE taken = 0";
+    let test = TestCluster::start(3, &["--leader manual"]);
+    let leader = test.node(test.leader());
+    let tables = r#"["CREATE TABLE jobs(taken)", "CREATE TABLE t AS SELECT 0 n"]"#;
+    ok(&leader.http, "/db/execute", tables);
+    test.wait_applied(DATABASE);
+    let run = |statements: &[&str]| {
+        std::thread::scope(|scope| {
+            for (node, pipeline) in (1..=3).flat_map(|node| [(node, "off"), (node, "on")]) {
+                for sql in statements {
+                    let db = open(&test, node, pipeline);
+                    scope.spawn(move || (0..25).for_each(|_| db.execute_batch(sql).unwrap()));
+                }
+            }
+        });
+    };
+    run(&[POLL, "UPDATE t SET n = n + 1"]);
+    test.assert_identical(DATABASE, &["SELECT n FROM t"]);
+
+    let last = leader.raft()["last_log_index"].as_u64().unwrap();
+    run(&[POLL]);
+    ok(&leader.http, "/db/execute", &format!("[{POLL:?}]"));
+    assert_eq!(leader.raft()["last_log_index"], last);
+}
+
+/// SQLite keeps its read lock across these commits.
+#[test]
+fn a_commit_without_changes_is_confirmed_under_an_open_cursor() {
+    let test = TestCluster::start(3, &["--election-timeout-ms 60000", SHORT_COMMIT_TIMEOUT]);
+    let (leader, followers) = test.roles();
+    let tables = r#"["CREATE TABLE total(n)", "INSERT INTO total VALUES (1), (2), (3)"]"#;
+    ok(&test.node(leader).http, "/db/execute", tables);
+    for pipeline in ["off", "on"] {
+        let app = open(&test, leader, pipeline);
+        let mut cursor = app.prepare("SELECT n FROM total").unwrap();
+        let mut rows = cursor.query([]).unwrap();
+        rows.next().unwrap();
+        for sql in ["UPDATE total SET n = 7", RESET, RESET] {
+            app.execute_batch(sql).unwrap();
+        }
+        followers.iter().for_each(|id| test.node(*id).signal(Signal::SIGSTOP).unwrap());
+        assert_refused(&app, RESET, "no leader has confirmed");
+        followers.iter().for_each(|id| test.node(*id).signal(Signal::SIGCONT).unwrap());
+        drop(rows);
+        retry(|| Ok(app.execute_batch(RESET)?)).unwrap();
+    }
+}

@@ -1,0 +1,51 @@
+//! Commits that change no page. Such a transaction has no log entry, so the commit rule never checks its snapshot. Its
+//! lease proves nothing either, as the leader may have ended it. So the node confirms the snapshot with a quorum before
+//! `COMMIT` returns.
+//!
+//! SQLite ends such a transaction with two calls (`pager_end_transaction`):
+//!
+//! 1. It releases WRITE, and ignores the result. The confirmation happens here, while the lease keeps other writers from
+//!    committing: afterwards, their commits couldn't be told from those that the snapshot has missed.
+//! 2. If this is a commit and not a rollback, it sends `SQLITE_FCNTL_COMMIT_PHASETWO`, which reports the result.
+//!
+//! A supervised program makes no system call for the second step. Its node confirms each snapshot before the grant.
+
+use super::{Connection, Writer};
+use crate::gate::Grant;
+use crate::gate::proto::Refusal;
+use crate::shim::caller::Caller;
+use crate::shim::ffi::{SQLITE_IOERR_WRITE, SQLITE_OK};
+use std::ffi::c_int;
+
+/// A write transaction that has released WRITE without a change, and isn't confirmed.
+pub(super) enum Unconfirmed {
+    /// No confirmation was requested, as the transaction appeared not to commit.
+    Skipped(Grant),
+    Refused(Refusal),
+}
+
+impl Connection {
+    /// Releases the grant of a transaction that has written nothing, and confirms its snapshot if it may be committing.
+    pub(super) fn release_unchanged(&mut self, Writer { grant, stale, .. }: Writer, caller: &Caller<'_>) {
+        self.unconfirmed = if stale || caller.is_rolling_back() {
+            self.release_grant(grant, stale);
+            Some(Unconfirmed::Skipped(grant))
+        } else {
+            self.gate.confirm(grant).err().map(Unconfirmed::Refused)
+        };
+    }
+
+    /// Handles `SQLITE_FCNTL_COMMIT_PHASETWO`: fails a commit whose snapshot isn't known to be committed and current.
+    pub fn finish_commit(&mut self) -> c_int {
+        let confirmed = match self.unconfirmed.take() {
+            _ if self.has_void_snapshot() => return SQLITE_IOERR_WRITE,
+            None => Ok(()),
+            Some(Unconfirmed::Skipped(grant)) => self.gate.confirm(grant),
+            Some(Unconfirmed::Refused(refusal)) => Err(refusal),
+        };
+        let Err(refusal) = confirmed else { return SQLITE_OK };
+        let name = &self.gate.info().name;
+        self.log(SQLITE_IOERR_WRITE, &format!("a transaction without changes on {name} refused: {refusal}"));
+        SQLITE_IOERR_WRITE
+    }
+}
