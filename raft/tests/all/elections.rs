@@ -63,6 +63,7 @@ async fn only_a_transfer_by_the_present_leader_gets_a_vote() {
     nodes[0].raft.transfer_leader(2).await.unwrap();
     let last = write(&nodes).await;
     assert_eq!((earlier.leader, last.leader, last.term), (1, 2, earlier.term + 1));
+    nodes.iter().for_each(|node| node.raft.set_may_campaign(false));
 
     // Node 3 asks with a complete log. In one term, a higher id beats the leader's.
     let is_granted = async |voter: &Node, version: u8, from: LogPosition| {
