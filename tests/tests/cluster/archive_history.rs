@@ -573,7 +573,7 @@ fn the_original_reclaims_its_archive_after_a_crashed_takeover() {
 
 #[test]
 fn archives_of_released_versions_are_restored_and_continued() {
-    for commit in ["67ea524", "ed28026"] {
+    for commit in ["67ea524", "ed28026", "8ade02e"] {
         let Some(old) = released(commit) else { return };
         let site = Site::new();
         let mut test = TestCluster::prepare(1, &["--archive", &format!("file://{}", site.path())]);

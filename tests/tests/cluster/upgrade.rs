@@ -267,6 +267,7 @@ macro_rules! for_each_release {
         for_each_release!(from_427364e = "427364e": $($test),+);
         for_each_release!(from_67ea524 = "67ea524": $($test),+);
         for_each_release!(from_ed28026 = "ed28026": $($test),+);
+        for_each_release!(from_8ade02e = "8ade02e": $($test),+);
     };
     ($module:ident = $commit:literal: $($test:ident),+) => {
         mod $module {
@@ -283,6 +284,7 @@ macro_rules! for_each_release {
 for_each_release!(
     a_released_cluster_is_upgraded_node_by_node_under_writes,
     an_app_with_the_released_extension_writes_on_a_current_node,
+    leadership_is_transferred_between_released_and_current_nodes,
     pipelined_writers_work_beside_released_apps_and_nodes,
     released_and_current_nodes_exchange_snapshots
 );
@@ -359,12 +361,36 @@ fn an_app_with_the_released_extension_writes_on_a_current_node(released: &Progra
     fixture.check();
 }
 
+/// Each transfer takes one term, so its target wins the first vote. The voters are first mostly released, then mostly
+/// current.
+fn leadership_is_transferred_between_released_and_current_nodes(released: &Programs) {
+    let mut fixture = start_released(released, &["--election-timeout-ms 60000"]);
+    for upgraded in [3, 2] {
+        fixture.test.make_leader(1);
+        upgrade(&mut fixture, upgraded);
+        for to in [3, 1, 2, 3, 2, 1] {
+            let term =
+                |fixture: &Fixture| fixture.test.node(fixture.leader()).raft()["term"].as_u64().unwrap();
+            fixture.test.wait_applied(DATABASE);
+            let before = term(&fixture);
+            fixture.test.make_leader(to);
+            assert_eq!(term(&fixture), before + 1, "to node {to}, after the upgrade of node {upgraded}");
+            let mut app = fixture.app(to);
+            fixture.must_write(&mut app);
+            app.quit();
+        }
+    }
+    fixture.check();
+}
+
 fn pipelined_writers_work_beside_released_apps_and_nodes(released: &Programs) {
     const CURRENT: u64 = 3;
     let mut fixture = start_released(released, &[]);
     upgrade(&mut fixture, CURRENT);
-    // A released node can't pipeline, so its app commits without.
-    let pipelined = [(CURRENT, "on"), (CURRENT, "on"), (2, "off")].map(|(node, mode)| {
+    // A node of a version before 0.2 can't pipeline, so its app commits without.
+    let version = Command::new(&released.quire).arg("--version").output().unwrap().stdout;
+    let on_released = if String::from_utf8_lossy(&version).contains(" 0.1.") { "off" } else { "on" };
+    let pipelined = [(CURRENT, "on"), (CURRENT, "on"), (2, on_released)].map(|(node, mode)| {
         let mut app = fixture.idle_app();
         let file = fixture.test.node(node).database(DATABASE);
         let open = format!("open {}?vfs=quire&pipeline=on& 60", file.display());
