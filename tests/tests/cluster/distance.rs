@@ -12,7 +12,7 @@ use quire_tests::chaos::disk;
 use quire_tests::chaos::disk::Disk;
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS};
 use quire_tests::crash::{App, Fixture, have_app};
-use quire_tests::{MAX_SCALED_TIMEOUT, http, is_long, retry, scaled_timeout, step};
+use quire_tests::{MAX_SCALED_TIMEOUT, http, retry, scaled_timeout, step};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
@@ -167,14 +167,10 @@ fn a_killed_leader_is_replaced_before_the_election_timeout() {
     fixture.check();
 }
 
-/// Whether the tests below run, which take minutes and print figures.
-fn is_measured() -> bool {
-    is_long("QUIRE_DISTANCE") && have_app()
-}
-
 #[test]
+#[ignore = "a measurement that takes minutes"]
 fn times_over_a_distance() {
-    for ms in [0, 20, 140, 300].into_iter().filter(|_| is_measured()) {
+    for ms in [0, 20, 140, 300] {
         step(&format!("{ms} ms of round trip"), || times(Duration::from_millis(ms) / 2));
     }
 }
@@ -211,12 +207,11 @@ fn times(delay: Duration) {
 }
 
 #[test]
+#[ignore = "a measurement that takes minutes"]
 fn times_of_failovers() {
-    if is_measured() {
-        time_failovers(Signal::SIGKILL);
-        // A stopped process neither responds nor refuses packets, like a machine that is gone.
-        time_failovers(Signal::SIGSTOP);
-    }
+    time_failovers(Signal::SIGKILL);
+    // A stopped process neither responds nor refuses packets, like a machine that is gone.
+    time_failovers(Signal::SIGSTOP);
 }
 
 /// Measures the time from a signal to the leader to the next acknowledged write of an app on another node, which writes
@@ -255,10 +250,8 @@ fn time_failovers(signal: Signal) {
 /// For ten minutes, twelve apps write at full speed on disks that take up to 400 ms to sync. The leader must not
 /// change.
 #[test]
+#[ignore = "a measurement that takes minutes"]
 fn leadership_is_stable_under_load_on_slow_disks() {
-    if !is_measured() {
-        return;
-    }
     const RUN_DURATION: Duration = Duration::from_secs(600);
     const CHANGE_INTERVAL: Duration = Duration::from_secs(5);
     let mut fixture = Fixture::start(&[QUICK_ELECTIONS]);

@@ -3,7 +3,7 @@
 
 use anyhow::bail;
 use quire_tests::cluster::{TestCluster, write_other_key};
-use quire_tests::hosts::{Host, Program, stock};
+use quire_tests::hosts::{Host, Program, skip, stock};
 use quire_tests::{programs, retry};
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt;
@@ -172,7 +172,7 @@ fn a_socket_group_gets_the_databases_and_nothing_else() {
     let (dir, key) = (temp.path().join("node"), temp.path().join("key"));
     write_other_key(&key);
     let group = nix::unistd::Group::from_gid(nix::unistd::getegid()).unwrap();
-    let Some(group) = group else { return eprintln!("skipped: this user's group has no name") };
+    let Some(group) = group else { return skip("this user's group has no name") };
     let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o7777;
     let set = |path: &Path, mode| {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();

@@ -45,12 +45,10 @@ fn a_leader_with_a_full_disk_hands_over_and_serves_reads() {
     let mut test =
         TestCluster::prepare(3, &["--log-segment-mib 1 --checkpoint-mib 1 --commit-timeout-ms 10000"]);
     // Only root may mount, so the test is skipped for other users.
-    let is_root = nix::unistd::geteuid().is_root();
     let dir = test.node(1).dir.clone();
     let tmpfs = match Tmpfs::mount(&dir, 24) {
         Ok(tmpfs) => tmpfs,
-        Err(why) if is_root => return skip(&format!("can't mount a small tmpfs: {why}")),
-        Err(why) => return eprintln!("skipped: only root may mount a small tmpfs: {why}"),
+        Err(why) => return skip(&format!("a small tmpfs, which only root may mount: {why}")),
     };
     test.cluster.start().unwrap();
     assert_eq!(test.leader(), 1);
@@ -145,10 +143,7 @@ fn nodes_stop_while_a_vote_waits_for_disk_space() {
     for node in &mut test.cluster.nodes {
         match Tmpfs::mount(&node.dir, if node.id == 1 { 64 } else { 12 }) {
             Ok(disk) => disks.push(disk),
-            Err(why) if nix::unistd::geteuid().is_root() => {
-                return skip(&format!("can't mount a tmpfs: {why}"));
-            }
-            Err(why) => return eprintln!("skipped: only root may mount a small tmpfs: {why}"),
+            Err(why) => return skip(&format!("a small tmpfs, which only root may mount: {why}")),
         }
     }
     test.cluster.start().unwrap();
@@ -188,8 +183,7 @@ fn a_full_database_disk_is_reported() {
     let db = test.node(1).dir.join("db");
     let _tmpfs = match Tmpfs::mount(&db, 16) {
         Ok(tmpfs) => tmpfs,
-        Err(why) if nix::unistd::geteuid().is_root() => return skip(&format!("can't mount a tmpfs: {why}")),
-        Err(why) => return eprintln!("skipped: only root may mount a small tmpfs: {why}"),
+        Err(why) => return skip(&format!("a small tmpfs, which only root may mount: {why}")),
     };
     test.cluster.start().unwrap();
     let mut host = Host::open(Program::Cli, &test.node(1).database("app"));
@@ -258,8 +252,7 @@ fn a_transfer_waits_for_disk_space() {
     node.set_flags(&["--non-voter", flags]);
     let tmpfs = match Tmpfs::mount(&node.dir, 20) {
         Ok(tmpfs) => tmpfs,
-        Err(why) if nix::unistd::geteuid().is_root() => return skip(&format!("can't mount a tmpfs: {why}")),
-        Err(why) => return eprintln!("skipped: only root may mount a small tmpfs: {why}"),
+        Err(why) => return skip(&format!("a small tmpfs, which only root may mount: {why}")),
     };
     test.start_node(id);
     let mut progress = false;

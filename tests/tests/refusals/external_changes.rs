@@ -5,7 +5,7 @@
 use crate::write_with_retry;
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::{NodeState as _, TestCluster};
-use quire_tests::hosts::{Host, Load, Program, stock, uri};
+use quire_tests::hosts::{Host, Load, Program, skip, stock, uri};
 use quire_tests::{http, scaled_timeout};
 use rusqlite::Connection;
 use std::fs::File;
@@ -467,7 +467,7 @@ fn an_interrupted_repair_of_frame_checksums_is_completed() {
     let mut app = Host::open(Program::Cli, &path);
     app.sql(&insert_without_checksums(3)).unwrap();
     if !["3.31.", "3.40."].iter().any(|old| app.sql("SELECT sqlite_version()").unwrap()[0].starts_with(old)) {
-        return eprintln!("this sqlite3 isn't known to omit checksums");
+        return skip("this sqlite3 isn't known to omit checksums, as 3.31 and 3.40 do");
     }
     test.wait_killed(follower);
     test.start_with_fault(follower, None);

@@ -2,7 +2,7 @@
 
 use quire_tests::admin::quire_fails;
 use quire_tests::cluster::{NodeState as _, TestCluster};
-use quire_tests::hosts::Program;
+use quire_tests::hosts::{Program, skip};
 use quire_tests::programs;
 use std::net::{TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
@@ -203,7 +203,10 @@ assert why() == "", why()
 /// Regression: a user without access to a node's databases got only `lstat(…)`, or no message.
 #[test]
 fn missing_permission_for_the_directory_is_reported() {
-    if !Program::Cli.is_available() || !nix::unistd::geteuid().is_root() {
+    if !nix::unistd::geteuid().is_root() {
+        return skip("only root can switch users");
+    }
+    if !Program::Cli.is_available() {
         return;
     }
     let test = TestCluster::start(1, &[]);

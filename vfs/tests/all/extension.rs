@@ -118,6 +118,10 @@ fn headers() -> Vec<PathBuf> {
 fn routine_indexes_match_the_header() {
     let headers = headers();
     if headers.is_empty() {
+        assert!(
+            std::env::var_os("CI").is_none(),
+            "sqlite3ext.h is missing, and CI must not skip what needs it"
+        );
         eprintln!("skipped: no sqlite3ext.h on this machine");
     }
     for header in headers {

@@ -103,7 +103,10 @@ fn the_node_outlives_the_app_when_all_processes_get_sigterm() {
 /// restarting.
 #[test]
 fn missing_permission_for_another_users_node_is_reported() {
-    if !nix::unistd::geteuid().is_root() || !Program::Cli.is_available() {
+    if !nix::unistd::geteuid().is_root() {
+        return skip("only root can switch users");
+    }
+    if !Program::Cli.is_available() {
         return;
     }
     let machine = Machine::new();

@@ -153,9 +153,7 @@ mod tests {
     #[tokio::test]
     async fn a_response_that_takes_too_long_is_aborted() {
         let (mut sink, body) = sink(DEFAULT_GRACE);
-        // `Instant` can't go back further than the machine's uptime.
-        let Some(began) = sink.began.checked_sub(MAX_DURATION) else { return };
-        sink.began = began;
+        sink.began -= MAX_DURATION;
         let sending = tokio::task::spawn_blocking(move || {
             sink.write_all(b"x")?;
             sink.end()

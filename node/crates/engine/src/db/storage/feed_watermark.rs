@@ -117,8 +117,7 @@ mod tests {
         watermark.advance_to(7);
         watermark.advance_to(6);
         assert!(watermark.wait(7, brief).await && !watermark.wait(8, brief).await);
-        // The subtraction can fail on a machine that has just booted.
-        let Some(before) = Instant::now().checked_sub(MAX_LAG) else { return };
+        let before = Instant::now().checked_sub(MAX_LAG).unwrap();
         *watermark.late.lock().unwrap() = Some((before, 8));
         assert!(watermark.wait(8, brief).await);
     }
