@@ -6,7 +6,7 @@ mod pipelined;
 use super::Visit;
 use super::checker::Attempt;
 use super::files::Files;
-use super::ledger;
+use super::ledger::{self, Content};
 use super::pairs::State;
 use super::world::{COMMIT_DEADLINE, World, note};
 use crate::runtime::clock;
@@ -240,8 +240,9 @@ impl App {
         stream.write_all(&message).await.map_err(|_| End::Cut)
     }
 
-    /// Runs one transaction. True if it committed.
+    /// Runs one transaction. True if it succeeded.
     async fn transact(&self, stream: &mut DuplexStream, files: &Files) -> Result<bool, End> {
+        let least = self.world.checker.acknowledged();
         let region0 = files.holder.region(0).unwrap();
         // Some transactions reserve the lease, and read first.
         if self.world.rng(|rng| rng.chance(300)) {
@@ -287,7 +288,16 @@ impl App {
         if header.pages != pages && header.max_frame.0 > 0 {
             self.world.fail(format!("granted on {pages} pages, the wal-index has {}", header.pages));
         }
-        let ready = self.prepare(files, header, pages);
+        let read = |page| files.read(page, header.max_frame);
+        let seen = Content::read(read, pages);
+        self.world.checker.saw(self.name, &seen.ids, &self.world);
+        let Some(written) = self.write(read, pages, &seen) else {
+            self.step().await?;
+            self.release(stream, files, token, false).await?;
+            self.end_unchanged(least, &seen);
+            return Ok(true);
+        };
+        let ready = self.prepare(files, header, written);
         let target = WalTarget { salts: ready.header.salts, frame: ready.header.max_frame };
         let (last, others) = ready.frames.split_last().expect("a commit frame");
         for (offset, bytes) in others {
@@ -325,6 +335,12 @@ impl App {
         }
         self.release(stream, files, token, false).await?;
         Ok(committed)
+    }
+
+    /// Reports the success of a write transaction that has changed no page.
+    fn end_unchanged(&self, least: u64, seen: &Content) {
+        note!(self.world, "app {}.{}: changed nothing", self.node, self.slot);
+        self.world.checker.end_unchanged(&self.world, (self.node, self.slot, self.name), least, seen);
     }
 
     /// Sends the transaction and waits for its outcome, across a restart of the node if necessary.
@@ -442,26 +458,34 @@ impl App {
         }
     }
 
-    /// The next transaction on a database of this size, whose ledger has `count` entries.
-    fn write(&self, read: impl Fn(PageNo) -> Vec<u8>, size: u32, count: u64) -> Written {
+    /// The next transaction on a database of this size and content; `None` if it changes no page.
+    fn write(&self, read: impl Fn(PageNo) -> Vec<u8>, size: u32, seen: &Content) -> Option<Written> {
+        if self.world.is_polling(self.node) {
+            return None;
+        }
+        let count = seen.ids.len() as u64;
         let (word, noise) = self.world.rng(|rng| (rng.number() | 1, rng.number()));
         let mut id = TxnId::default();
         id.0[..8].copy_from_slice(&word.to_le_bytes());
         id.0[8..].copy_from_slice(&count.to_le_bytes());
         let is_listed = count == 0 || !self.world.rng(|rng| rng.chance(self.world.profile.flags));
+        if self.world.rng(|rng| rng.chance(self.world.profile.conditional)) {
+            let value = self.world.rng(|rng| rng.chance(500));
+            // A compare-and-set appends only if the flag has this value. An assignment may find its value there.
+            let changes = if is_listed { seen.flag == value } else { seen.flag != value };
+            if !changes {
+                return None;
+            }
+        }
         let pages =
             if is_listed { ledger::append(read, size, count, word, noise) } else { ledger::toggle(read) };
         let pages: Vec<_> = pages.into_iter().collect();
         let db_size = size.max(pages.last().map_or(0, |(page, _)| page.0));
-        Written { id, is_listed, pages, db_size }
+        Some(Written { id, is_listed, pages, db_size })
     }
 
-    /// The next entry of the ledger, as pages and as frames of the WAL.
-    fn prepare(&self, files: &Files, header: IndexHeader, pages: u32) -> Ready {
-        let read = |page| files.read(page, header.max_frame);
-        let known = ledger::read(read, pages);
-        self.world.checker.saw(self.name, &known, &self.world);
-        let written = self.write(read, pages, known.len() as u64);
+    /// Turns a transaction's pages into frames of the WAL.
+    fn prepare(&self, files: &Files, header: IndexHeader, written: Written) -> Ready {
         let Written { pages, db_size, .. } = &written;
         let db_size = *db_size;
 

@@ -4,10 +4,12 @@
 //! - every acknowledged transaction took effect, at the index that was reported to its app; no refused one did;
 //! - the ledger of each database lists exactly the transactions that took effect, and each node's files have it;
 //! - a transaction that began after another was acknowledged is ordered after it;
+//! - a write transaction that succeeded without changing a page has read a committed state, and is ordered there;
 //! - within a leader's term, each transaction's token is higher than that of the one before.
 
-use super::ledger;
-use super::model::History;
+use super::Visit;
+use super::ledger::{self, Content};
+use super::model::{History, Version};
 use super::world::World;
 use crate::runtime::clock;
 use quire_raft::LogPosition;
@@ -46,6 +48,8 @@ struct Records {
     seen: BTreeMap<&'static str, Vec<u64>>,
     committed: BTreeMap<(u64, u64, &'static str), u64>,
     sent: Vec<TxnId>,
+    /// The last entry of the main database that a successful transaction has written or read.
+    acknowledged: u64,
     /// The results of outcome queries: the transaction, the node, and the index if it is committed.
     queries: Vec<(TxnId, u64, Option<u64>)>,
 }
@@ -96,9 +100,43 @@ impl Checker {
             world.fail_early(why);
         }
         records.outcomes.insert(id.0, ReportedOutcome { outcome: outcome.clone(), at: clock::now() });
-        if matches!(outcome, Outcome::Committed(_)) {
+        if let Outcome::Committed(index) = outcome {
             *records.committed.entry(app).or_default() += 1;
+            if app.2 == super::MAIN {
+                records.acknowledged = records.acknowledged.max(*index);
+            }
         }
+    }
+
+    /// The entry of the main database after which a transaction that begins now must be ordered.
+    pub(crate) fn acknowledged(&self) -> u64 {
+        self.records.lock().unwrap().acknowledged
+    }
+
+    /// Checks a write transaction that has reported success without changing a page. It read `seen`, and began when
+    /// [`Self::acknowledged`] was `least`.
+    pub(crate) fn end_unchanged(&self, world: &World, app: (u64, u64, &str), least: u64, seen: &Content) {
+        if app.2 != super::MAIN {
+            return; // It may be another database of that name.
+        }
+        let model = world.model();
+        let history = model.history(model.id_of(app.2).expect("a database that is never dropped"));
+        let is_seen = |Version { pages, .. }: &&Version| {
+            Content::read(|page| pages[page.0 as usize - 1].clone(), pages.len() as u32) == *seen
+        };
+        // A database may return to an earlier content. The earliest match constrains later transactions least.
+        if let Some(version) = history.since(least).iter().find(is_seen) {
+            let mut records = self.records.lock().unwrap();
+            records.acknowledged = records.acknowledged.max(version.index);
+            return world.saw(Visit::Unchanged);
+        }
+        let read = history.since(0).iter().rfind(is_seen).map_or_else(
+            || "a state that is not committed".to_owned(),
+            |version| {
+                format!("entry {}, though it began after entry {least} was acknowledged", version.index)
+            },
+        );
+        world.fail(format!("STALE: a write of app {app:?} changed nothing and succeeded; it read {read}"));
     }
 
     /// How often this app has committed.

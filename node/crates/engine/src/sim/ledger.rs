@@ -27,6 +27,20 @@ pub(super) const UNREAD: Range<u32> = 5..10;
 const LIST: u32 = 10;
 const PER_PAGE: u64 = PAGE as u64 / 8;
 
+/// What a transaction reads.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Content {
+    pub(crate) ids: Vec<u64>,
+    pub(crate) flag: bool,
+}
+
+impl Content {
+    /// Reads a database of `pages` pages.
+    pub(crate) fn read(mut page_of: impl FnMut(PageNo) -> Vec<u8>, pages: u32) -> Content {
+        Content { flag: pages >= LIST && page_of(FLAG)[0] & 1 == 1, ids: read(page_of, pages) }
+    }
+}
+
 /// The ids of the transactions in a database of `pages` pages.
 pub(crate) fn read(mut page_of: impl FnMut(PageNo) -> Vec<u8>, pages: u32) -> Vec<u64> {
     if pages < LIST {

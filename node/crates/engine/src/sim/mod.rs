@@ -286,10 +286,12 @@ pub(crate) enum Visit {
     CommittedOnTip,
     /// A transaction that began on an undecided one was refused.
     RefusedOnTip,
+    /// A write transaction has succeeded without changing a page.
+    Unchanged,
 }
 
 impl Visit {
-    const ALL: [Visit; 13] = [
+    const ALL: [Visit; 14] = [
         Visit::Begun,
         Visit::Published,
         Visit::Sealed,
@@ -303,6 +305,7 @@ impl Visit {
         Visit::LackingAlike,
         Visit::CommittedOnTip,
         Visit::RefusedOnTip,
+        Visit::Unchanged,
     ];
 }
 
@@ -425,6 +428,7 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
         is_limited,
         large: rng.pick(&[0, 100, 400, 900]),
         flags: rng.pick(&[0, 0, 300, 700]),
+        conditional: rng.pick(&[0, 200, 500, 800]),
         verbose: options.verbose,
         checks_at_end: options.checks_at_end,
     };

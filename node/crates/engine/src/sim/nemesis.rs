@@ -23,6 +23,8 @@ pub(crate) enum Fault {
     PowerCut,
     LeaderCrash,
     Isolate,
+    /// A firewall isolates a node, and rejects its packets.
+    Reject,
     Partition,
     Reconnect,
     Election,
@@ -44,11 +46,12 @@ pub(crate) enum Fault {
 
 impl Fault {
     /// Faults of processes and the network.
-    const PLAIN: [Fault; 9] = [
+    const PLAIN: [Fault; 10] = [
         Fault::Kill,
         Fault::PowerCut,
         Fault::LeaderCrash,
         Fault::Isolate,
+        Fault::Reject,
         Fault::Partition,
         Fault::Reconnect,
         Fault::Election,
@@ -125,7 +128,7 @@ impl Nemesis {
             Fault::PLAIN.map(|_| if rng.chance(350) && !is_storm { 0 } else { 1 + rng.index(10) });
         // Favor repeated power cuts, which are otherwise rare.
         if is_broken(Rule::Void) {
-            weights = [1, 20, 2, 0, 0, 0, 1, 2, 0];
+            weights = [1, 20, 2, 0, 0, 0, 0, 1, 2, 0];
         }
         let mut faults: Vec<_> =
             Fault::PLAIN.into_iter().zip(weights).flat_map(|(fault, n)| vec![fault; n]).collect();
@@ -148,7 +151,7 @@ impl Nemesis {
                     State::Replaying,
                 ]));
             }
-            if faults.contains(&Fault::Isolate) || faults.contains(&Fault::Partition) {
+            if [Fault::Isolate, Fault::Reject, Fault::Partition].iter().any(|cut| faults.contains(cut)) {
                 faults.push(Fault::Reconnect);
             }
         }
@@ -210,6 +213,19 @@ impl Nemesis {
                 let out = others().map(|id| (alone, id)).filter(|_| ways != 0);
                 let back = others().map(|id| (id, alone)).filter(|_| ways != 1);
                 world.cut(out.chain(back));
+            }
+            Fault::Reject => {
+                let alone = world.leader().filter(|_| rng.chance(700)).unwrap_or(node);
+                if rng.chance(600) {
+                    world.poll_only(alone, Duration::from_millis(1500));
+                    sleep(rng.millis(0, 300)).await;
+                }
+                let others = nodes.iter().filter(|id| **id != alone);
+                world.reject(others.flat_map(|id| [(alone, *id), (*id, alone)]));
+                sleep(down).await;
+                if rng.chance(700) {
+                    world.cut([]);
+                }
             }
             Fault::Partition => {
                 let sides = rng.number();

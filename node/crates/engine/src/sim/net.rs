@@ -3,7 +3,7 @@
 
 use super::check;
 use super::raft::{Entry, Message, Output};
-use super::world::{World, note};
+use super::world::{Inner, World, note};
 use crate::cluster::leases::message::{LeaseResponse, decode_error};
 use crate::cluster::{leases, serve};
 use crate::runtime::clock;
@@ -82,7 +82,11 @@ impl World {
             for id in self.live_nodes() {
                 let outputs = {
                     let mut inner = self.inner();
-                    let Some(member) = inner.members.get_mut(&id) else { continue };
+                    let Inner { members, cut, rejects, .. } = &mut *inner;
+                    let Some(member) = members.get_mut(&id) else { continue };
+                    if member.replica.leader.is_some_and(|leader| *rejects && cut.contains(&(id, leader))) {
+                        self.rng(|rng| member.replica.suspect_leader(clock::now(), rng));
+                    }
                     self.rng(|rng| member.replica.tick(clock::now(), rng))
                 };
                 if !outputs.is_empty() {
@@ -278,7 +282,19 @@ impl World {
     pub(crate) fn cut(&self, pairs: impl IntoIterator<Item = (u64, u64)>) {
         let pairs: BTreeSet<_> = pairs.into_iter().collect();
         note!(self, "cut: {pairs:?}");
-        self.inner().cut = pairs;
+        let mut inner = self.inner();
+        (inner.cut, inner.rejects) = (pairs, false);
+    }
+
+    /// Like [`Self::cut`], by a firewall that rejects packets instead of dropping them.
+    pub(crate) fn reject(&self, pairs: impl IntoIterator<Item = (u64, u64)>) {
+        self.cut(pairs);
+        note!(self, "those packets are rejected");
+        self.inner().rejects = true;
+    }
+
+    fn is_rejected(&self, from: u64, to: u64) -> bool {
+        self.is_cut(from, to) && self.inner().rejects
     }
 
     fn is_cut(&self, from: u64, to: u64) -> bool {
@@ -386,7 +402,8 @@ impl Consensus for RaftHandle {
     ) -> BoxFuture<'static, Result<Bytes, RequestError>> {
         let (world, from) = (self.world.clone(), self.id);
         Box::pin(async move {
-            if (world.is_cut(from, to) || world.live(to).is_none()) && world.rng(|rng| rng.chance(500)) {
+            let is_unreachable = world.is_cut(from, to) || world.live(to).is_none();
+            if world.is_rejected(from, to) || is_unreachable && world.rng(|rng| rng.chance(500)) {
                 tokio::time::sleep(world.delay()).await;
                 return Err(RequestError::Unreachable("no connection".into()));
             }

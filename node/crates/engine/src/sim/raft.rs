@@ -199,6 +199,13 @@ impl Replica {
         out
     }
 
+    /// The leader's machine rejects packets, so the replica stands for election once a heartbeat is late. The old
+    /// leader may then still count on its quorum.
+    pub(crate) fn suspect_leader(&mut self, now: Instant, rng: &mut Rng) {
+        self.leader = None;
+        self.election = self.election.min(now + HEARTBEAT_INTERVAL + rng.millis(0, 100));
+    }
+
     fn lead(&mut self, now: Instant, out: &mut Vec<Output>) {
         (self.role, self.leader) = (Role::Leader, Some(self.id));
         let len = self.len();

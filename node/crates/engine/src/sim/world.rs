@@ -88,6 +88,8 @@ pub(super) struct Inner {
     pub(super) members: BTreeMap<u64, Member>,
     /// Pairs (from, to) between which nothing gets through.
     pub(super) cut: BTreeSet<(u64, u64)>,
+    /// Whether a firewall rejects those packets, so that their senders needn't wait for a timeout.
+    pub(super) rejects: bool,
     /// What was applied first at each index, with a hash of its payload.
     pub(super) committed: Vec<(LogPosition, u64)>,
     pub(super) commands: Vec<Payload>,
@@ -97,6 +99,8 @@ pub(super) struct Inner {
     pub(super) activities: Vec<Activity>,
     /// Apps begin no transaction before this time.
     lull: Option<Instant>,
+    /// The apps of this node only poll until this time: their conditions fail, so they change nothing.
+    polling: Option<(u64, Instant)>,
     /// Stalled apps.
     stopped: BTreeSet<u32>,
 }
@@ -141,6 +145,8 @@ pub(crate) struct Profile {
     pub(crate) large: u64,
     /// The share of transactions that only set or clear a flag, in thousandths.
     pub(crate) flags: u64,
+    /// The share of transactions that may change nothing, depending on the flag, in thousandths.
+    pub(crate) conditional: u64,
     /// Replicas and outcomes are only checked at the end, which shows how far a fault spreads.
     pub(crate) checks_at_end: bool,
 }
@@ -389,6 +395,16 @@ impl World {
         note!(self, "no app writes for {time:?}");
         let lull = &mut self.inner().lull;
         *lull = (*lull).max(Some(clock::now() + time));
+    }
+
+    /// Lets the apps of a node change nothing for this long. A commit that can't complete would hold them all up.
+    pub(super) fn poll_only(&self, node: u64, time: Duration) {
+        note!(self, "the apps of node {node} only poll for {time:?}");
+        self.inner().polling = Some((node, clock::now() + time));
+    }
+
+    pub(super) fn is_polling(&self, node: u64) -> bool {
+        self.inner().polling.is_some_and(|(of, until)| of == node && clock::now() < until)
     }
 
     pub(super) fn end_lull(&self) {

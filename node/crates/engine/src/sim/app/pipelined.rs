@@ -5,19 +5,21 @@ use crate::runtime::clock;
 use crate::sim::Visit;
 use crate::sim::checker::Attempt;
 use crate::sim::files::Files;
-use crate::sim::ledger;
+use crate::sim::ledger::Content;
 use crate::sim::world::{COMMIT_DEADLINE, note};
+use quire_vfs::format::transaction::TxnId;
 use quire_vfs::format::wal_index::{self, WalIndex};
 use quire_vfs::gate::proto::{self, Outcome, Overlap, Request, Response, Turn};
 use tokio::io::DuplexStream;
 
 impl App {
-    /// One transaction. True if it committed.
+    /// One transaction. True if it succeeded.
     pub(super) async fn transact_pipelined(
         &self,
         stream: &mut DuplexStream,
         files: &Files,
     ) -> Result<bool, End> {
+        let least = self.world.checker.acknowledged();
         let reads_first = self.world.rng(|rng| rng.chance(200));
         let turn = self.begin(stream, reads_first).await?;
         self.step().await?;
@@ -28,8 +30,8 @@ impl App {
         let read = |page| {
             turn.undecided.get(page).map_or_else(|| files.read(page, snapshot.max_frame), <[u8]>::to_vec)
         };
-        let seen = ledger::read(read, turn.pages);
-        let written = self.write(read, turn.pages, seen.len() as u64);
+        let seen = Content::read(read, turn.pages);
+        let written = self.write(read, turn.pages, &seen);
         let dependency = turn.tip.filter(|_| !turn.is_published);
 
         let rolls_back = self.world.rng(|rng| rng.chance(100));
@@ -38,17 +40,10 @@ impl App {
         }
         let mut is_confirmed = dependency.is_none();
         if let Some(id) = dependency.filter(|_| rolls_back || reads_first) {
-            let query = Request::Await { base: turn.base, id }.encode();
-            let outcome = self.exchange(stream, files, &query, &query).await?;
-            match outcome {
-                Outcome::Committed(index) => self.world.checker.record_query(id, self.node, Some(index)),
-                Outcome::Refused(_) => self.world.checker.record_query(id, self.node, None),
-                Outcome::Unknown(_) => {}
-            }
-            is_confirmed = matches!(outcome, Outcome::Committed(_));
+            is_confirmed = self.await_dependency(stream, files, turn.base, id).await?;
         }
         if is_confirmed {
-            self.world.checker.saw(self.name, &seen, &self.world);
+            self.world.checker.saw(self.name, &seen.ids, &self.world);
         }
         if rolls_back {
             return Ok(false);
@@ -64,6 +59,16 @@ impl App {
             }
         }
         self.step().await?;
+        let Some(written) = written else {
+            self.release(stream, files, token, false).await?;
+            if let Some(id) = dependency.filter(|_| !reads_first) {
+                is_confirmed = self.await_dependency(stream, files, turn.base, id).await?;
+            }
+            if is_confirmed {
+                self.end_unchanged(least, &seen);
+            }
+            return Ok(is_confirmed);
+        };
         let outcome = self.submit(stream, files, &written, (token, turn.base)).await?;
         note!(self.world, "app {}.{}: {} on {dependency:?} {outcome:?}", self.node, self.slot, written.id);
         self.world.checker.end(&self.world, written.id, &outcome, (self.node, self.slot, self.name));
@@ -75,8 +80,26 @@ impl App {
         if !matches!(outcome, Outcome::Committed(_)) {
             return self.release(stream, files, token, false).await.map(|()| false);
         }
-        self.world.checker.saw(self.name, &seen, &self.world);
+        self.world.checker.saw(self.name, &seen.ids, &self.world);
         Ok(true)
+    }
+
+    /// Waits for the undecided transaction that a turn began on. True if it has committed.
+    async fn await_dependency(
+        &self,
+        stream: &mut DuplexStream,
+        files: &Files,
+        base: u64,
+        id: TxnId,
+    ) -> Result<bool, End> {
+        let query = Request::Await { base, id }.encode();
+        let outcome = self.exchange(stream, files, &query, &query).await?;
+        match outcome {
+            Outcome::Committed(index) => self.world.checker.record_query(id, self.node, Some(index)),
+            Outcome::Refused(_) => self.world.checker.record_query(id, self.node, None),
+            Outcome::Unknown(_) => {}
+        }
+        Ok(matches!(outcome, Outcome::Committed(_)))
     }
 
     async fn begin(&self, stream: &mut DuplexStream, reserves: bool) -> Result<Turn, End> {
