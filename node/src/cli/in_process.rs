@@ -19,10 +19,10 @@ pub fn run(flags: &[String], shutdown: impl Future) -> anyhow::Result<()> {
     ensure!(config.auth.is_none() && config.https.is_none(), "users and HTTPS need a node process");
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(async {
-        let node = start::start(config, Http { auth: None, tls: None }).await?;
-        start::enter_cluster(&node).await?;
+        let server = start::start(config, Http { auth: None, tls: None }).await?;
+        start::enter_cluster(&server).await?;
         shutdown.await;
-        start::stop(&node).await;
+        start::stop(server).await;
         Ok(())
     });
     // Leak the runtime: writers on other threads may still wait on its timers, which panic after a shutdown.

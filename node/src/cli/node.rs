@@ -10,7 +10,7 @@ use quire_node_engine::node::{Node, leader};
 use quire_node_server::api::auth::Auth;
 use quire_node_server::api::server::Tls;
 use quire_node_server::sql::THREAD as HTTP_THREAD;
-use quire_node_server::start::{self, Http, NodeError};
+use quire_node_server::start::{self, Http, NodeError, NodeServer};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,10 +119,11 @@ pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
     let auth = config.auth.as_deref().map(Auth::load).transpose()?.map(Arc::new);
     let tls = config.https.as_ref().map(|(cert, key)| Tls::load(cert, key)).transpose()?.map(Arc::new);
     let code = raft.block_on(async {
-        let node = start::start(config, Http { auth, tls }).await?;
+        let server = start::start(config, Http { auth, tls }).await?;
+        let node = server.node();
         save_address(node.config())?;
         info!(node = node.id(), name = node.config().node_name, http = %node.config().http_addr, raft = %node.config().raft_addr, "started");
-        serve(node).await
+        serve(server).await
     });
     // Leak the runtime: writers on other threads may still wait on its timers, which would panic if it shut
     // down.
@@ -130,14 +131,14 @@ pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
     code
 }
 
-async fn serve(node: Arc<Node>) -> anyhow::Result<ExitCode> {
+async fn serve(server: NodeServer) -> anyhow::Result<ExitCode> {
+    let node = server.node().clone();
     let mut term = signal(SignalKind::terminate())?;
     let mut int = signal(SignalKind::interrupt())?;
     let gate = start::open_gate(&node)?;
     tokio::spawn(report_restore(node.clone()));
-    let mut entering = Box::pin(start::enter_cluster(&node));
+    let mut entering = Box::pin(start::enter_cluster(&server));
     let mut entered = false;
-    let raft = node.raft().clone();
     let mut fatal = node.fatal.subscribe();
     let is_supervised = std::env::var_os(PARENT_PID_VARIABLE).is_some();
     let result = loop {
@@ -149,7 +150,7 @@ async fn serve(node: Arc<Node>) -> anyhow::Result<ExitCode> {
                 }
                 Err(error) => break Err(error.into()),
             },
-            why = raft.stopped() => break Err(NodeError::Stopped(why).into()),
+            error = server.failed() => break Err(error.into()),
             Ok(why) = fatal.wait_for(Option::is_some) => {
                 break Err(NodeError::Cluster(why.clone().unwrap_or_default()).into());
             }
@@ -158,6 +159,7 @@ async fn serve(node: Arc<Node>) -> anyhow::Result<ExitCode> {
         }
     };
     gate.abort();
-    start::stop(&node).await;
+    drop(entering);
+    start::stop(server).await;
     result
 }

@@ -199,6 +199,21 @@ impl Log {
         self.drive(store.truncate_after(last.map(log_id)))
     }
 
+    /// See [`crate::Raft::log_bytes`].
+    pub fn log_bytes(&self) -> u64 {
+        self.store.log_bytes()
+    }
+
+    /// See [`crate::Raft::bytes_after`].
+    pub fn bytes_after(&self, index: u64) -> u64 {
+        self.store.bytes_after(index)
+    }
+
+    /// See [`crate::Raft::purge_point`].
+    pub fn purge_point(&self, durable: u64, retain_bytes: u64) -> Option<u64> {
+        self.store.purge_point(durable, retain_bytes)
+    }
+
     /// Purges whole segments of entries up to `upto`.
     pub fn purge(&mut self, upto: u64) -> io::Result<()> {
         let point = self.store.purge_point(upto, 0).and_then(|index| self.store.position_at(index));

@@ -9,7 +9,8 @@
 //!
 //! | module | what it holds |
 //! |---|---|
-//! | [`tasks`] | the background tasks that both a real and a simulated node run |
+//! | [`startup`] | assembles a node, real or simulated |
+//! | [`tasks`] | a node's background tasks |
 //! | [`gate`] | the node's end of an app's connection |
 //! | [`maintenance`] | checkpoints, scrubs, repairs and log compaction; full and stalled disks; lagging and dead members |
 //! | [`cluster`] | requests between nodes: leases, proposals, membership, the catalog of databases |
@@ -33,5 +34,6 @@ pub mod node;
 pub mod runtime;
 #[cfg(test)]
 mod sim;
+pub mod startup;
 pub mod tasks;
 pub mod transfer;

@@ -1,31 +1,113 @@
-//! The background tasks that both a real and a simulated node run.
+//! A node's background tasks. A real and a simulated node run the same list.
 
-use crate::maintenance::{runs, seeds};
+use crate::cluster::{announce, clocks, membership, names, settings};
+use crate::db::context::MaintenanceRequests;
+use crate::gate::takeover;
+use crate::maintenance::{checkpointer, disk, leadership, members, repair, runs, seeds};
 use crate::node::Node;
 use quire_raft::ServerState;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::timeout;
-use tracing::{info, warn};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+use tracing::{error, info, warn};
 
 /// How long startup waits for one database to apply its entries.
 pub const REPLAY_TIMEOUT: Duration = Duration::from_secs(8);
 /// How often startup checks whether an app blocks the replay of a database.
 const STUCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between checks for unused databases.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Connects the parts of a real or simulated node, and starts its background tasks.
-pub fn start(node: &Arc<Node>) {
-    let leases: Weak<Node> = Arc::downgrade(node);
-    let _ = node.context().leases.set(leases);
-    node.spawn(follow_leadership(node.clone()));
-    node.spawn(become_ready(node.clone()));
-    node.spawn(seeds::verify(node.clone()));
-    node.spawn(runs::void_abandoned(node.clone()));
+/// A node and its background tasks. Dropping it aborts them.
+#[derive(Debug)]
+pub struct RunningNode {
+    node: Arc<Node>,
+    tasks: JoinSet<()>,
+    has_joined: watch::Sender<bool>,
+}
+
+impl RunningNode {
+    pub(crate) fn start(node: Arc<Node>, requests: MaintenanceRequests) -> RunningNode {
+        let mut running =
+            RunningNode { node: node.clone(), tasks: JoinSet::new(), has_joined: watch::Sender::new(false) };
+        running.spawn(follow_leadership(node.clone()));
+        running.spawn(become_ready(node.clone()));
+        running.spawn(seeds::verify(node.clone()));
+        running.spawn(runs::void_abandoned(node.clone()));
+        running.spawn(repair::repair(node.clone(), requests.repairs));
+        running.spawn(repair::scrub(node.clone()));
+        running.spawn(repair::watch(node.clone()));
+        running.spawn(takeover::run(node.clone(), requests.changed));
+        running.spawn(checkpointer::run(node.clone(), requests.checkpoints));
+        running.spawn(close_idle(node.clone()));
+        running.spawn(disk::watch(node.clone()));
+        running.spawn(leadership::balance(node.clone()));
+        running.spawn(members::sample_log(node.clone()));
+        running.spawn(members::remove_dead(node.clone()));
+        running.spawn(clocks::run(Arc::downgrade(&node)));
+        running.spawn(settings::follow(node.clone()));
+        running.spawn_once_joined(announce_or_stop(node.clone()));
+        running.spawn_once_joined(names::learn(node.clone()));
+        running.spawn_once_joined(membership::end_interrupted_changes(node.clone()));
+        running.spawn_once_joined(settings::propose_flags(node));
+        running
+    }
+
+    /// The node.
+    pub fn node(&self) -> &Arc<Node> {
+        &self.node
+    }
+
+    /// Runs a further task until the node shuts down.
+    pub fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn_on(task, &self.node.context().runtime);
+    }
+
+    fn spawn_once_joined(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut has_joined = self.has_joined.subscribe();
+        self.spawn(async move {
+            if has_joined.wait_for(|has_joined| *has_joined).await.is_ok() {
+                task.await;
+            }
+        });
+    }
+
+    /// Records that the node is a member of a cluster, which starts the tasks that need one.
+    pub fn set_joined(&self) {
+        self.has_joined.send_replace(true);
+    }
+
+    /// Aborts the tasks, and waits until they have ended.
+    pub async fn shutdown(mut self) {
+        self.tasks.shutdown().await;
+    }
+}
+
+/// Keeps the node's entry in the membership up to date, and stops the node if it is a duplicate.
+async fn announce_or_stop(node: Arc<Node>) {
+    if let Err(error) = announce::run(node.clone()).await {
+        node.fatal.send_replace(Some(error.to_string()));
+    }
+}
+
+/// Closes databases that are not in use.
+async fn close_idle(node: Arc<Node>) {
+    let mut tick = interval(IDLE_CHECK_INTERVAL.min(node.config().open_limits.idle_timeout));
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tick.tick().await;
+        let registry = node.registry().clone();
+        if let Err(error) = node.context().on_thread(move || registry.close_idle()).await {
+            error!("closing databases failed: {error}");
+        }
+    }
 }
 
 /// After each change of leader, makes every database respond to its waiting writers.
 async fn follow_leadership(node: Arc<Node>) {
-    let mut status = node.consensus().watch();
+    let mut status = node.raft().watch();
     let mut last = None;
     while status.changed().await.is_ok() {
         let (state, term, leader, members) = {

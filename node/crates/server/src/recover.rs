@@ -2,9 +2,8 @@
 //! [`quire_raft::recover`] changes the Raft log; this file handles the directory's lock, identity and
 //! manifest.
 
-use crate::start::NodeError;
-use crate::start::lock;
 use nix::fcntl::Flock;
+use quire_node_engine::node::directory::{DataDirError, lock};
 use quire_node_engine::node::identity::Identity;
 use quire_node_engine::node::manifest::Manifest;
 use quire_raft::AppliedState;
@@ -18,7 +17,7 @@ use std::path::Path;
 pub enum RecoveryError {
     /// The identity file or the lock file can't be opened.
     #[error(transparent)]
-    Node(#[from] NodeError),
+    Node(#[from] DataDirError),
     /// The directory belongs to no node, or to another one.
     #[error("{0}")]
     Directory(String),
@@ -51,7 +50,7 @@ impl Survivor {
                     dir.display()
                 )));
             }
-            Err(error) => return Err(NodeError::Io { path: identity, error }.into()),
+            Err(error) => return Err(DataDirError::Io { path: identity, error }.into()),
         };
         let Identity { cluster, node } = stored_identity;
         if let Some(expected) = node_id.filter(|&id| id != node) {
@@ -61,7 +60,7 @@ impl Survivor {
             )));
         }
         let dir_lock = lock(&dir.join("lock")).map_err(|error| match error {
-            NodeError::Locked(_) => RecoveryError::Directory(format!(
+            DataDirError::Locked(_) => RecoveryError::Directory(format!(
                 "a node is running on {}; stop it first. If it still responds, check with `quire status` \
                  whether recovery is needed",
                 dir.display()

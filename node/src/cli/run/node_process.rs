@@ -15,7 +15,7 @@ use nix::sys::signal::kill;
 use nix::unistd::{Gid, Group, Pid, Uid, User, geteuid};
 use quire_node_engine::config::Config;
 use quire_node_engine::node::access::Access;
-use quire_node_server::start;
+use quire_node_engine::node::directory::{self, DataDirError};
 use quire_vfs::gate::address::SocketPath;
 use quire_vfs::shim::vfs::SOCKET;
 use std::ffi::OsString;
@@ -145,7 +145,7 @@ impl NodeProcess {
         self.spawn()?;
         let Err(why) = self.wait_serving(needs_leader).await else { return Ok(()) };
         // A service of this user may hold the directory; if it is restarting, it will be up soon.
-        while matches!(start::lock(&self.dir.join("lock")), Err(start::NodeError::Locked(_)))
+        while matches!(directory::lock(&self.dir.join("lock")), Err(DataDirError::Locked(_)))
             && began.elapsed() < LEADER_TIMEOUT
         {
             if self.is_up() {
@@ -198,9 +198,9 @@ impl NodeProcess {
     /// Tries to take `run.lock`. Returns whether this command holds it, and so must keep a node running.
     fn try_lock(&mut self) -> anyhow::Result<bool> {
         if self.run_lock.is_none() {
-            self.run_lock = match start::lock(&self.dir.join("run.lock")) {
+            self.run_lock = match directory::lock(&self.dir.join("run.lock")) {
                 Ok(lock) => Some(lock),
-                Err(start::NodeError::Locked(_)) => None,
+                Err(DataDirError::Locked(_)) => None,
                 Err(error) => return Err(error.into()),
             };
         }

@@ -150,7 +150,7 @@ impl Claim {
 
     /// Requests the claim until the node has it, then renews it, and returns when it is lost.
     pub(crate) async fn acquire_and_renew(&mut self) {
-        let mut status = self.node.consensus().watch();
+        let mut status = self.node.raft().watch();
         let mut renewed_at = Instant::now();
         let mut catch_up_timeouts = 0;
         loop {

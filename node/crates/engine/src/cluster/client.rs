@@ -124,7 +124,7 @@ pub(super) async fn attempt(
         }
         Some(leader) => {
             let committed = status.committed_index.max(status.applied_index).unwrap_or(0);
-            let replaced = replaced(node.consensus().watch(), status.term, leader);
+            let replaced = replaced(node.raft().watch(), status.term, leader);
             let response = tokio::select! {
                 biased;
                 response = call(node, leader, request, remote_timeout.min(local_timeout)) => response,
@@ -155,7 +155,7 @@ pub(super) async fn attempt(
 
 /// Sends a request to another member, in one attempt.
 pub async fn call(node: &Arc<Node>, id: NodeId, request: &PeerRequest, deadline: Duration) -> PeerResponse {
-    match node.consensus().request(id, request.message(), deadline).await {
+    match node.raft().request(id, request.message(), deadline).await {
         Ok(bytes) => PeerResponse::decode(&bytes),
         Err(older @ RequestError::PeerTooOld) => PeerResponse::Refused(older.to_string()),
         Err(error) => PeerResponse::Unavailable(error.to_string()),

@@ -44,24 +44,24 @@ pub(crate) async fn try_hand_over(node: &Arc<Node>, to: NodeId) -> Result<(), Ha
     if !pause.drain().await {
         return Err(HandoverError::Busy);
     }
-    Ok(node.consensus().hand_over(Some(to)).await.map(drop)?)
+    Ok(node.raft().hand_over(Some(to)).await.map(drop)?)
 }
 
 /// Transfers the leadership on request. A transaction that is still open after [`DRAIN_TIMEOUT`] is refused.
 pub(super) async fn hand_over(node: &Arc<Node>, to: Option<NodeId>) -> Result<NodeId, RaftError> {
     if node.leadership().leading().is_err() || to == Some(node.id()) {
-        return node.consensus().hand_over(to).await;
+        return node.raft().hand_over(to).await;
     }
     announce(node).await;
     let pause = GrantPause::begin(node).await;
     pause.drain().await;
-    node.consensus().hand_over(to).await
+    node.raft().hand_over(to).await
 }
 
 /// Notifies the responsive members, whose responses show whether they are fit to lead.
 async fn announce(node: &Arc<Node>) -> BTreeMap<NodeId, PeerResponse> {
     let members = node.raft_status().peers.into_keys();
-    let members = members.filter(|&id| id != node.id() && node.consensus().is_responsive(id));
+    let members = members.filter(|&id| id != node.id() && node.raft().is_responsive(id));
     let notify = async |id| (id, call(node, id, &PeerRequest::ExpectTransfer, NOTIFY_TIMEOUT).await);
     join_all(members.map(notify)).await.into_iter().collect()
 }

@@ -98,7 +98,7 @@ async fn handle(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseR
                 let why = format!("the disk of the leader, node {}, is {fault}: {why}", node.id());
                 return LeaseResponse::Refused(Refusal::new(RefusalCode::Unavailable, why));
             }
-            node.consensus().notify_eagerly(from);
+            node.raft().notify_eagerly(from);
             let deadline = clock::now() + Duration::from_millis(wait_ms.into()).min(MAX_WAIT);
             let mut lease = database.write_path(|path| {
                 path.acquire_remote(Who { node: from, session }, (ticket, attempts), incarnation, deadline)
@@ -122,15 +122,15 @@ async fn handle(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseR
                     Err(_) => database.poll_writers(),
                 }
             };
-            node.consensus().notify_eagerly(from);
+            node.raft().notify_eagerly(from);
             response
         }
         LeaseRequest::Propose { token, ahead, command, .. } => {
-            node.consensus().notify_eagerly(from);
+            node.raft().notify_eagerly(from);
             proposal::serve(node, &database, (from, token), ahead, command).await
         }
         LeaseRequest::ProposeLink { token, after, command, .. } => {
-            node.consensus().notify_eagerly(from);
+            node.raft().notify_eagerly(from);
             proposal::serve_link(node, &database, (from, token), after, command).await
         }
         LeaseRequest::Release { token, linger, .. } => {
@@ -149,9 +149,7 @@ async fn handle(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseR
 
 /// Appends a barrier entry, which is ordered after all proposals that have reached Raft.
 async fn barrier(node: &Node) -> LeaseResponse {
-    match timeout(SETTLE_TIMEOUT, node.consensus().propose(Command::Barrier { nonce: nonce() }.encode()))
-        .await
-    {
+    match timeout(SETTLE_TIMEOUT, node.raft().propose(Command::Barrier { nonce: nonce() }.encode())).await {
         Ok(Ok(position)) => LeaseResponse::Done(position.index),
         Ok(Err(ProposeError::NotLeader { .. })) => LeaseResponse::NotLeader,
         Ok(Err(error)) => LeaseResponse::refused(error.to_string()),
@@ -175,7 +173,7 @@ impl Leases for Node {
         let request = LeaseRequest::Release { database, token, linger }.message();
         self.clone().spawn(async move {
             for _ in 0..MAX_ATTEMPTS {
-                match self.consensus().request(lessor, request.clone(), REQUEST_TIMEOUT).await {
+                match self.raft().request(lessor, request.clone(), REQUEST_TIMEOUT).await {
                     Ok(_) => return,
                     Err(error) => debug!(%database, lessor, "can't release a lease: {error}"),
                 }
@@ -215,7 +213,7 @@ pub(crate) async fn probe(
     token: u64,
 ) -> Result<ProbeReply, ProbeFailure> {
     let request = LeaseRequest::Probe { database, token, session: who.session };
-    let response = node.consensus().request(who.node, request.message(), REQUEST_TIMEOUT).await;
+    let response = node.raft().request(who.node, request.message(), REQUEST_TIMEOUT).await;
     match response.map(|bytes| LeaseResponse::decode(&bytes)) {
         Ok(Some(LeaseResponse::Probed(reply))) => Ok(reply),
         response => {
@@ -240,7 +238,7 @@ async fn acquire(
     };
     // If no permit is free in time, the session is notified by `Database::poll_writers`.
     let Ok(Some(_permits)) = tokio::time::timeout_at(deadline.into(), permits).await else { return };
-    let mut status = node.consensus().watch();
+    let mut status = node.raft().watch();
     let incarnation = node.incarnation;
     while clock::now() < deadline {
         status.mark_unchanged();
@@ -276,7 +274,7 @@ async fn acquire(
         };
         database.write_path(|path| path.record_request(session, ticket));
         let pending = async {
-            let send = |message| node.consensus().request(leader, message, wait + RESPONSE_MARGIN);
+            let send = |message| node.raft().request(leader, message, wait + RESPONSE_MARGIN);
             if shared.is_none() {
                 return send(request.message()).await;
             }
@@ -360,8 +358,7 @@ pub(crate) async fn settle(
         }
         Some(leader) => {
             let request = LeaseRequest::Settle { database: database.id, token, incarnation, id }.message();
-            let response =
-                node.consensus().request(leader, request, 2 * SETTLE_TIMEOUT + RESPONSE_MARGIN).await;
+            let response = node.raft().request(leader, request, 2 * SETTLE_TIMEOUT + RESPONSE_MARGIN).await;
             let bytes = response.map_err(|error| SettleError::Request { leader, error })?;
             LeaseResponse::decode(&bytes).ok_or(SettleError::Malformed)?
         }

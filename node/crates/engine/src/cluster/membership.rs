@@ -199,7 +199,7 @@ pub(crate) async fn remove_other(node: &Node, id: NodeId) -> Result<(), RaftErro
 /// On the leader: fails unless the other voters have a quorum without node `id`. They prove it by storing a new entry,
 /// as a voter with a full or stalled disk may still respond to probes.
 async fn check_quorum_without(node: &Node, id: NodeId) -> Result<(), RaftError> {
-    let barrier = node.consensus().propose(Command::Barrier { nonce: nonce() }.encode()).await;
+    let barrier = node.raft().propose(Command::Barrier { nonce: nonce() }.encode()).await;
     let index = barrier.map_err(|error| RaftError::NoQuorum(error.to_string()))?.index;
     let lagging = |status: &RaftStatus| -> Vec<NodeId> {
         let others = status.voters.iter().filter(|voter| ![id, status.node_id].contains(voter));

@@ -8,7 +8,6 @@ use quire_raft::NodeId;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::debug;
 
@@ -38,7 +37,7 @@ pub async fn learn(node: Arc<Node>) {
         let names = node.names.of(|id| members.contains_key(&id));
         if names != stored {
             let task_node = node.clone();
-            match spawn_blocking(move || task_node.names.store(&names).map(|()| names)).await {
+            match node.context().on_thread(move || task_node.names.store(&names).map(|()| names)).await {
                 Ok(Ok(names)) => stored = names,
                 failed => debug!("the members' names are not stored: {failed:?}"),
             }

@@ -32,7 +32,7 @@ pub async fn handle(node: &Arc<Node>, from: NodeId, request: PeerRequest) -> Pee
     }
     if matches!(request, PeerRequest::ReadIndex { .. } | PeerRequest::Barrier) {
         // A reader on the requesting node waits for the entry that the response names.
-        node.consensus().notify_eagerly(from);
+        node.raft().notify_eagerly(from);
     }
     serve(node, request).await
 }
@@ -151,14 +151,14 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             return Ok(PeerResponse::Index(node.raft().announced_commit()));
         }
         PeerRequest::ReadIndex { confirm: true } => {
-            return Ok(PeerResponse::Index(node.consensus().read_barrier(ATTEMPT_TIMEOUT).await?));
+            return Ok(PeerResponse::Index(node.raft().read_barrier(ATTEMPT_TIMEOUT).await?));
         }
         PeerRequest::Void { database, transaction } => {
             Command::Void { database: DbId(database), transaction: TxnId(transaction) }
         }
         PeerRequest::Verify { files, scrub } => Command::Verify { files, scrub, nonce: nonce() },
     };
-    match node.consensus().propose(command.encode()).await {
+    match node.raft().propose(command.encode()).await {
         Ok(position) => Ok(PeerResponse::Index(position.index)),
         Err(ProposeError::NotLeader { leader }) => {
             Err(PeerResponse::NotLeader(leader.map(|(_, p)| p.raft_addr)))

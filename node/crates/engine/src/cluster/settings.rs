@@ -18,7 +18,6 @@ use quire_raft::{Peer, RaftError, RequestError};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
@@ -56,7 +55,7 @@ pub(super) async fn serve(node: &Arc<Node>, change: SettingChange) -> Result<Pee
         join_guard = Some(node.settings().first_entry.write().await);
         check_members(node).await?;
     }
-    let proposed = node.consensus().propose(Command::Configure(change).encode()).await;
+    let proposed = node.raft().propose(Command::Configure(change).encode()).await;
     let index = proposed.map_err(|error| PeerResponse::Unavailable(error.to_string()))?.index;
     node.wait_dispatched(index).await;
     drop(join_guard);
@@ -135,7 +134,7 @@ pub async fn propose_flags(node: Arc<Node>) {
     loop {
         cluster.mark_unchanged();
         let task_node = node.clone();
-        if let Ok(Err(error)) = spawn_blocking(move || task_node.settings().store()).await {
+        if let Ok(Err(error)) = node.context().on_thread(move || task_node.settings().store()).await {
             warn!("can't store the flags, so the next start may not detect changes to them: {error}");
         }
         if next_change(&node).is_none() {

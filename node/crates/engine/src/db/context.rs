@@ -6,6 +6,7 @@ use crate::db::repair::stats::Repairs;
 use crate::db::storage::feed_watermark::FeedWatermark;
 use crate::runtime::boot::Boot;
 use crate::runtime::clock;
+use crate::runtime::consensus::Consensus;
 use crate::runtime::leadership::Leadership;
 use quire_node_core::command::DbId;
 use quire_node_core::heads::{Fate, Heads};
@@ -70,7 +71,7 @@ pub struct Context {
     /// Identifies the operating system's current boot. Set with the registry.
     pub(crate) boot: OnceLock<Boot>,
     /// The last log entry on this node's disk, once Raft has started.
-    pub flushed: OnceLock<watch::Receiver<u64>>,
+    pub(crate) flushed: OnceLock<watch::Receiver<u64>>,
     /// The progress of the change feed, if there is one.
     pub feed_watermark: OnceLock<FeedWatermark>,
     /// Sends lease requests to other nodes. Set when this node has started.
@@ -97,13 +98,13 @@ pub struct Settings {
 
 /// The receivers of requests from databases.
 #[derive(Debug)]
-pub struct MaintenanceRequests {
+pub(crate) struct MaintenanceRequests {
     /// Databases that need a checkpoint.
-    pub checkpoints: mpsc::UnboundedReceiver<DbId>,
+    pub(crate) checkpoints: mpsc::UnboundedReceiver<DbId>,
     /// Databases that need a repair.
-    pub repairs: mpsc::UnboundedReceiver<DbId>,
+    pub(crate) repairs: mpsc::UnboundedReceiver<DbId>,
     /// Databases whose file was or may have been changed while the node was down.
-    pub changed: mpsc::UnboundedReceiver<DbId>,
+    pub(crate) changed: mpsc::UnboundedReceiver<DbId>,
 }
 
 #[cfg(any(test, feature = "test-util"))]
@@ -126,7 +127,7 @@ impl Context {
 
 impl Context {
     /// The context of a node that starts on the current runtime.
-    pub fn new(node_id: u64, settings: Settings) -> (Context, MaintenanceRequests) {
+    pub(crate) fn new(node_id: u64, settings: Settings) -> (Context, MaintenanceRequests) {
         let (checkpoints, to_checkpoint) = mpsc::unbounded_channel();
         let (repairs, to_repair) = mpsc::unbounded_channel();
         let (changed, to_take_over) = mpsc::unbounded_channel();
@@ -156,6 +157,13 @@ impl Context {
             context,
             MaintenanceRequests { checkpoints: to_checkpoint, repairs: to_repair, changed: to_take_over },
         )
+    }
+
+    /// Connects the databases to Raft and to their node. They are older than both, as Raft replays its log into them.
+    pub(crate) fn attach(&self, raft: &dyn Consensus, node: Weak<dyn Leases>) {
+        self.leadership.attach(raft.watch());
+        self.flushed.get_or_init(|| raft.flushed());
+        self.leases.get_or_init(|| node);
     }
 
     pub(crate) fn set_lease_timeout(&self, timeout: Option<Duration>) {

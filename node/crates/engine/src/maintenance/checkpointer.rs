@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 
@@ -160,7 +159,7 @@ pub async fn run(node: Arc<Node>, requests: mpsc::UnboundedReceiver<DbId>) {
             }
         };
         let task_node = node.clone();
-        let work = spawn_blocking(move || {
+        let work = node.context().on_thread(move || {
             let tried: Vec<_> =
                 databases.iter().map(|database| (database.id, checkpoint(database))).collect();
             (tried, task_node.machine().store_manifest().err().map(|error| error.to_string()))
@@ -240,7 +239,7 @@ pub(crate) fn checkpoint_all(node: &Node, deadline: std::time::Instant) -> Resul
 /// Returns false if there is nothing to purge.
 pub async fn checkpoint_and_purge(node: &Arc<Node>, trailing: u64) -> Result<bool, CheckpointError> {
     let (task_node, deadline) = (node.clone(), clock::now() + REQUEST_TIMEOUT);
-    let done = spawn_blocking(move || checkpoint_all(&task_node, deadline)).await;
+    let done = node.context().on_thread(move || checkpoint_all(&task_node, deadline)).await;
     done.map_err(|_| CheckpointError::Aborted)??;
     let durable = node.machine().durable_position().map_or(0, |position| position.index);
     let upto = node.raft().purgeable(durable.min(consumed_index(node))).saturating_sub(trailing);

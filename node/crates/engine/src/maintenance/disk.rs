@@ -13,7 +13,6 @@ use std::fs::{File, FileTimes};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
@@ -63,7 +62,7 @@ pub async fn watch(node: Arc<Node>) {
         for number in 0.. {
             let databases = node.registry().directory().to_owned();
             probing.send_replace(Some(number));
-            node.set_space_error(spawn_blocking(move || probe(&databases)).await.ok().flatten());
+            node.set_space_error(node.context().on_thread(move || probe(&databases)).await.ok().flatten());
             probing.send_replace(None);
             sleep(PROBE_INTERVAL).await;
         }

@@ -100,7 +100,7 @@ fn candidates(node: &Node, policy: &LeaderPolicy, writer: Option<NodeId>) -> Vec
     let status = node.raft_status();
     let mut voters: Vec<_> = status.voters.iter().copied().collect();
     voters.retain(|&id| id != node.id() && policy.allows(id) && (is_excluded || Some(id) == writer));
-    voters.retain(|&id| node.consensus().is_responsive(id));
+    voters.retain(|&id| node.raft().is_responsive(id));
     voters.sort_by_key(|id| std::cmp::Reverse((Some(*id) == writer, status.replication.get(id).copied())));
     voters
 }

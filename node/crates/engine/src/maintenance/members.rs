@@ -3,11 +3,12 @@
 use crate::cluster::membership::remove_other;
 use crate::node::Node;
 use crate::node::log_times::LogTimes;
+use crate::runtime::clock;
 use quire_node_util::lock::lock;
 use quire_raft::{NodeId, ServerState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
@@ -23,7 +24,7 @@ pub async fn sample_log(node: Arc<Node>) {
         let status = node.raft_status();
         match status.replication.values().min().filter(|_| status.state == ServerState::Leader) {
             Some(replicated) => {
-                lock(&node.log_times).sample(status.last_log_index.unwrap_or(0), *replicated, Instant::now())
+                lock(&node.log_times).sample(status.last_log_index.unwrap_or(0), *replicated, clock::now())
             }
             None => *lock(&node.log_times) = LogTimes::default(),
         }

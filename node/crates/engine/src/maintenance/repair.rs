@@ -14,6 +14,7 @@ use crate::db::repair::fence::Fence;
 use crate::db::repair::install::InstallError;
 use crate::db::storage::side_file::ScrubMark;
 use crate::node::Node;
+use crate::runtime::clock;
 use crate::transfer::{self, Purpose, TransferError};
 use quire_node_core::command::DbId;
 use quire_node_util::lock::lock;
@@ -24,9 +25,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::sync::oneshot::error::RecvError;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tracing::{debug, error, info, warn};
 
@@ -216,7 +217,7 @@ impl Handover {
         }
         let status = node.raft_status();
         let is_voter =
-            |id: &u64| *id != node.id() && status.voters.contains(id) && node.consensus().is_responsive(*id);
+            |id: &u64| *id != node.id() && status.voters.contains(id) && node.raft().is_responsive(*id);
         let to = match to {
             Some(to) => Some(to).filter(is_voter),
             None => status
@@ -230,7 +231,7 @@ impl Handover {
             && let Some(to) = to.filter(|_| self.try_begin())
         {
             warn!(to, "transferring leadership: a database of this node can't be used");
-            if let Err(error) = node.consensus().hand_over(Some(to)).await {
+            if let Err(error) = node.raft().hand_over(Some(to)).await {
                 warn!(to, "leadership transfer failed: {error}");
             }
         }
@@ -249,7 +250,7 @@ async fn attempt(
     peers.sort_by_key(|id| Some(*id) != status.leader);
     let (mut failed, mut obstacle) = (Vec::new(), Obstacle::Refused);
     for peer in peers {
-        let fetch = transfer::get(node.consensus(), database, peer, node.dispatched_index(), Purpose::Repair);
+        let fetch = transfer::get(node.raft(), database, peer, node.dispatched_index(), Purpose::Repair);
         match handover.transfer_if_slow(node, Some(peer), fetch).await {
             Ok(_) => return Ok(peer),
             Err(TransferError::Db(error) | TransferError::Install(InstallError::Db(error))) => {
@@ -317,7 +318,7 @@ pub async fn scrub(node: Arc<Node>) {
                     continue;
                 }
             };
-            match scrub_one(&database, pace, period).await {
+            match scrub_one(&node, &database, pace, period).await {
                 Ok(true) => {}
                 Ok(false) => _ = postponed.insert(id, Instant::now() + SCRUB_POLL_INTERVAL),
                 Err(why) => {
@@ -326,7 +327,7 @@ pub async fn scrub(node: Arc<Node>) {
                 }
             }
             let registry = node.registry().clone();
-            if let Err(error) = spawn_blocking(move || registry.put_back(database)).await {
+            if let Err(error) = node.context().on_thread(move || registry.put_back(database)).await {
                 warn!(%id, "scrub: {error}");
             }
         }
@@ -336,7 +337,7 @@ pub async fn scrub(node: Arc<Node>) {
 
 /// The time, in seconds since 1970.
 fn now() -> u64 {
-    UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
+    clock::unix_millis() / 1000
 }
 
 /// Databases that are due, in order: first interrupted scrubs, then the least recently scrubbed.
@@ -359,12 +360,17 @@ enum ScrubError {
     #[error(transparent)]
     Db(DbError),
     #[error(transparent)]
-    Task(JoinError),
+    Task(RecvError),
 }
 
 /// Scrubs a whole database if a scrub is due, or resumes an interrupted scrub, even after a restart. Returns false
 /// if the scrub must resume later, after a repair.
-async fn scrub_one(database: &Arc<Database>, pace: Duration, period: Duration) -> Result<bool, ScrubError> {
+async fn scrub_one(
+    node: &Node,
+    database: &Arc<Database>,
+    pace: Duration,
+    period: Duration,
+) -> Result<bool, ScrubError> {
     let mark = database.with_health(Health::scrub_mark);
     let Some(mut from) = start_page(mark, now(), period) else { return Ok(true) };
     if database.has_offline_change() || database.is_unproven() {
@@ -372,7 +378,7 @@ async fn scrub_one(database: &Arc<Database>, pace: Duration, period: Duration) -
     }
     let record = async |mark| {
         let task_database = database.clone();
-        let recorded = spawn_blocking(move || task_database.set_scrub_mark(mark)).await;
+        let recorded = node.context().on_thread(move || task_database.set_scrub_mark(mark)).await;
         recorded.map_err(ScrubError::Task)?.map_err(ScrubError::Db)
     };
     debug!(database = database.name, from = from.0, "scrub");

@@ -36,7 +36,7 @@ pub(crate) async fn void_abandoned(node: Arc<Node>) {
             {
                 info!(database = %id, transaction = %run.id, "voiding a large transaction whose writer is gone");
                 let void = Command::Void { database: id, transaction: run.id };
-                if let Err(error) = node.consensus().propose(void.encode()).await {
+                if let Err(error) = node.raft().propose(void.encode()).await {
                     debug!(database = %id, "can't void the transaction: {error}");
                 }
             }

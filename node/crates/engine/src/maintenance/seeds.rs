@@ -81,7 +81,7 @@ async fn try_verify_head(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) 
         // A snapshot has brought the replica ahead of the log. If `quire recover` has discarded those entries, barriers
         // have to fill their indexes before the next commit.
         while node.leadership().leading().is_ok() && node.dispatched_index() < seed {
-            node.consensus().propose(Command::Barrier { nonce: seed }.encode()).await.ok()?;
+            node.raft().propose(Command::Barrier { nonce: seed }.encode()).await.ok()?;
         }
         return None;
     }
@@ -93,7 +93,7 @@ async fn try_verify_head(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) 
         votes.insert(node.id(), vote);
     }
     let others = status.peers.keys().copied().filter(|peer| *peer != node.id());
-    let probe = |peer| timeout(VOTE_TIMEOUT, transfer::probe(node.consensus(), id, peer, since));
+    let probe = |peer| timeout(VOTE_TIMEOUT, transfer::probe(node.raft(), id, peer, since));
     let request_vote = |peer| probe(peer).map(move |response| (peer, response));
     let mut responses: FuturesUnordered<_> = others.map(request_vote).collect();
     let (mut until, mut all_responded) = (since, true);

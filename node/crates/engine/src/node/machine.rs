@@ -166,7 +166,7 @@ impl Machine {
 
     /// Called once Raft has started.
     pub(crate) fn attach(&self, consensus: Weak<dyn Consensus>) {
-        let _ = self.consensus.set(consensus);
+        self.consensus.get_or_init(|| consensus);
     }
 
     /// The manifest's position: all databases have everything up to it in their files.
@@ -357,7 +357,7 @@ impl StateMachine for Machine {
     }
 
     fn log_opened(&self, commands: Commands) {
-        let _ = self.context.commands.set(commands);
+        self.context.commands.get_or_init(|| commands);
     }
 
     fn recently_applied(&self) -> Vec<u64> {

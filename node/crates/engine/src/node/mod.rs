@@ -1,4 +1,4 @@
-//! A running node: a handle to its parts. `quire_node_server::start` starts and stops them.
+//! A running node: a handle to its parts. [`crate::startup`] assembles them.
 
 pub mod access;
 pub(crate) mod apps;
@@ -6,6 +6,7 @@ pub mod archived;
 pub(crate) mod claims;
 pub(crate) mod commit_clock;
 pub mod confirmed;
+pub mod directory;
 pub mod identity;
 pub mod key;
 pub mod leader;
@@ -16,7 +17,7 @@ pub(crate) mod names;
 pub mod settings;
 
 use crate::config::{Config, Limits};
-use crate::db::context::Context;
+use crate::db::context::{Context, Leases};
 use crate::db::registry::Registry;
 use crate::node::access::Access;
 use crate::node::apps::LocalApps;
@@ -34,12 +35,12 @@ use quire_node_core::head::Decision;
 use quire_node_core::lease::SessionId;
 use quire_node_util::lock::lock;
 use quire_node_util::text::hex;
-use quire_raft::{ClusterKey, Latencies, NodeId, Peer, Raft, RaftStatus};
+use quire_raft::{ClusterKey, Latencies, NodeId, Peer, RaftStatus};
 use quire_vfs::shim::vfs::SOCKET;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{Semaphore, watch};
 
@@ -50,35 +51,32 @@ const MAX_LEASE_REQUESTS: usize = 160;
 /// Maximum bytes of pages in one entry while no voter is far away.
 const NEARBY_PART_BYTES: u32 = 1 << 20;
 
-/// The running components of a node.
+/// The components of a node that exist before Raft starts.
 #[derive(Debug)]
-pub struct Parts {
+pub(crate) struct Parts {
     /// The validated configuration.
-    pub config: Config,
+    pub(crate) config: Config,
     /// The access rights to the node's files.
-    pub access: Access,
+    pub(crate) access: Access,
     /// The cluster key, which a rotation replaces.
-    pub key: Mutex<ClusterKey>,
+    pub(crate) key: Mutex<ClusterKey>,
     /// The state that all databases share.
-    pub context: Arc<Context>,
+    pub(crate) context: Arc<Context>,
     /// The node's databases.
-    pub registry: Arc<Registry>,
+    pub(crate) registry: Arc<Registry>,
     /// The Raft state machine.
-    pub machine: Arc<Machine>,
+    pub(crate) machine: Arc<Machine>,
     /// The cluster-wide settings in effect on this node.
-    pub settings: NodeSettings,
-    /// The Raft instance; `None` in a simulated node.
-    pub raft: Option<Raft>,
-    /// The part of Raft that leases and commits use, real or simulated.
-    pub consensus: Arc<dyn Consensus>,
+    pub(crate) settings: NodeSettings,
     /// The lock of the data directory.
-    pub _lock: Flock<File>,
+    pub(crate) _lock: Flock<File>,
 }
 
 /// A running node, shared by all its tasks.
 #[derive(Debug)]
 pub struct Node {
     parts: Parts,
+    raft: Arc<dyn Consensus>,
     /// This node's addresses.
     pub peer: Peer,
     /// The names of the cluster's members.
@@ -119,18 +117,19 @@ pub struct Node {
 }
 
 impl Node {
-    /// Creates a node from its running components.
-    pub fn new(parts: Parts) -> Arc<Node> {
+    /// Creates a node, and connects its components to Raft and to it.
+    pub(crate) fn new(parts: Parts, raft: Arc<dyn Consensus>) -> Arc<Node> {
         let Config { raft_adv_addr, http_adv_addr, data_dir, node_id, node_name, .. } = &parts.config;
         parts.settings.refresh();
         let archive = ArchiveState::new(parts.config.node_id, &parts.config.data_dir);
         archive.reset(parts.settings.get(|shared| shared.archive.clone()));
         let incarnation = parts.context.first_token();
-        parts.machine.attach(Arc::downgrade(&parts.consensus));
-        Arc::new(Node {
+        parts.machine.attach(Arc::downgrade(&raft));
+        let node = Arc::new(Node {
             peer: Peer { raft_addr: raft_adv_addr.clone(), http_addr: http_adv_addr.clone() },
             names: MemberNames::load(data_dir, (*node_id, node_name.clone())),
             parts,
+            raft,
             confirmations: Confirmations::default(),
             claims: Claims::default(),
             apps: LocalApps::default(),
@@ -150,7 +149,9 @@ impl Node {
             incarnation,
             sessions: AtomicU64::new(incarnation),
             lease_permits: Semaphore::new(MAX_LEASE_REQUESTS),
-        })
+        });
+        node.context().attach(node.raft(), Arc::downgrade(&node) as Weak<dyn Leases>);
+        node
     }
 
     /// This node's id.
@@ -196,9 +197,9 @@ impl Node {
         self.limits().part_bytes.min(max_bytes)
     }
 
-    /// See [`Raft::is_far`]. Simulated nodes, which don't measure distances, count as far.
+    /// See [`quire_raft::Raft::is_far`].
     pub(crate) fn is_far(&self, is_selected: impl Fn(NodeId) -> bool) -> bool {
-        self.parts.raft.as_ref().is_none_or(|raft| raft.is_far(is_selected))
+        self.raft.is_far(&is_selected)
     }
 
     /// This node's databases.
@@ -254,15 +255,9 @@ impl Node {
         self.stopping.load(Ordering::Relaxed)
     }
 
-    /// The Raft instance. Panics in a simulated node, which has none.
-    #[allow(clippy::expect_used, reason = "a simulated node never calls this")]
-    pub fn raft(&self) -> &Raft {
-        self.parts.raft.as_ref().expect("only a simulated node has no Raft instance")
-    }
-
-    /// The part of Raft that leases and commits use.
-    pub fn consensus(&self) -> &dyn Consensus {
-        &*self.parts.consensus
+    /// Raft, real or simulated.
+    pub fn raft(&self) -> &dyn Consensus {
+        &*self.raft
     }
 
     pub(crate) fn spawn<T: Send + 'static>(
@@ -274,12 +269,12 @@ impl Node {
 
     /// Raft's current status on this node.
     pub fn raft_status(&self) -> RaftStatus {
-        self.parts.consensus.status()
+        self.raft.status()
     }
 
     /// Why writes are refused, if the disk of the log or of the databases is full.
     pub fn disk_full(&self) -> Option<String> {
-        self.parts.consensus.disk_full().or_else(|| self.space_error())
+        self.raft.disk_full().or_else(|| self.space_error())
     }
 
     /// Why writes are refused, if the disk of the log or of the databases is stalled.

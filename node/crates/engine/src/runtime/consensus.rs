@@ -1,12 +1,14 @@
-//! The part of Raft that leases and commits (`cluster/leases.rs`), fresh reads and the transfer of databases
-//! ([`crate::transfer`]) use, so that they also run over a simulated Raft.
+//! The interface through which a node uses Raft, so that all of it also runs over a simulated Raft.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quire_raft::{
-    Bulk, LogPosition, Message, NodeId, ProposeError, Raft, RaftError, RaftStatus, RequestError,
+    Bulk, ClusterKey, Committed, Latencies, LogPosition, Message, NodeId, Peer, ProposeError, Raft,
+    RaftError, RaftStatus, RequestError, StartError,
 };
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
+use std::io;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
@@ -43,12 +45,115 @@ pub async fn replaced(
     status.wait_for(|now| now.term > term && now.leader.is_some_and(|id| id != leader)).await.map(drop)
 }
 
+/// Declares a trait of functions that [`Raft`] has, and implements it by calling them.
+macro_rules! raft_interface {
+    (
+        $(#[$doc:meta])*
+        trait $interface:ident {
+            $(fn $name:ident(&self $(, $argument:ident: $type:ty)*) $(-> $result:ty)?;)*
+            $(async fn $async_name:ident(&self $(, $async_argument:ident: $async_type:ty)*) -> $output:ty;)*
+        }
+    ) => {
+        $(#[$doc])*
+        pub trait $interface {
+            $(
+                #[doc = concat!("See [`Raft::", stringify!($name), "`].")]
+                fn $name(&self $(, $argument: $type)*) $(-> $result)?;
+            )*
+            $(
+                #[doc = concat!("See [`Raft::", stringify!($async_name), "`].")]
+                fn $async_name(&self $(, $async_argument: $async_type)*) -> BoxFuture<'_, $output>;
+            )*
+        }
+
+        impl $interface for Raft {
+            $(
+                fn $name(&self $(, $argument: $type)*) $(-> $result)? {
+                    Raft::$name(self $(, $argument)*)
+                }
+            )*
+            $(
+                fn $async_name(&self $(, $async_argument: $async_type)*) -> BoxFuture<'_, $output> {
+                    Box::pin(Raft::$async_name(self $(, $async_argument)*))
+                }
+            )*
+        }
+    };
+}
+
+raft_interface! {
+    /// Who leads, and how well the members reach each other.
+    trait RaftLeadership {
+        fn status(&self) -> RaftStatus;
+        fn watch(&self) -> watch::Receiver<RaftStatus>;
+        fn leader(&self) -> Result<NodeId, Duration>;
+        fn set_may_campaign(&self, may_campaign: bool);
+        fn announced_commit(&self) -> u64;
+        fn notify_eagerly(&self, member: NodeId);
+        fn is_responsive(&self, member: NodeId) -> bool;
+        fn liveness_timeout(&self) -> Duration;
+        fn is_far(&self, is_selected: &dyn Fn(NodeId) -> bool) -> bool;
+        fn distance_warning(&self) -> Option<String>;
+        fn round_trips(&self) -> BTreeMap<NodeId, Duration>;
+        fn sent_bytes(&self) -> u64;
+        fn sent_packets(&self) -> u64;
+        async fn read_barrier(&self, timeout: Duration) -> Result<u64, RaftError>;
+        async fn hand_over(&self, to: Option<NodeId>) -> Result<NodeId, RaftError>;
+        async fn transfer_leader(&self, to: NodeId) -> Result<(), RaftError>;
+        async fn time_since_leader_message(&self) -> Option<Duration>;
+        async fn time_since_leader_or_vote(&self) -> Option<Duration>;
+    }
+}
+
+raft_interface! {
+    /// This node's log.
+    trait RaftLog {
+        fn flushed(&self) -> watch::Receiver<u64>;
+        fn committed_position(&self) -> Option<LogPosition>;
+        fn has_entry(&self, at: LogPosition) -> bool;
+        fn term_at(&self, index: u64) -> Option<u64>;
+        fn recovered_at(&self) -> u64;
+        fn rollback_reason(&self) -> Option<String>;
+        fn log_bytes(&self) -> u64;
+        fn bytes_after(&self, index: u64) -> u64;
+        fn purgeable(&self, durable: u64) -> u64;
+        fn purge_point(&self, durable: u64, retain_bytes: u64) -> Option<u64>;
+        fn disk_full(&self) -> Option<String>;
+        fn log_growth_error(&self) -> Option<String>;
+        fn log_batch_in_flight(&self) -> Option<u64>;
+        fn log_syncs(&self) -> &Latencies;
+        async fn entries(&self, from: u64, end: u64) -> io::Result<Vec<Committed>>;
+        async fn purge(&self, upto: u64) -> Result<(), RaftError>;
+    }
+}
+
+raft_interface! {
+    /// The cluster's members.
+    trait RaftMembership {
+        fn is_initialized(&self) -> bool;
+        fn is_admitted(&self) -> bool;
+        fn is_abandoned(&self, id: NodeId) -> bool;
+        fn joint_voters(&self) -> Option<[BTreeSet<NodeId>; 2]>;
+        fn record_peer_address(&self, id: NodeId, raft_addr: &str);
+        fn set_key(&self, key: &ClusterKey) -> Result<(), StartError>;
+        async fn admit(&self) -> Result<(), StartError>;
+        async fn initialize_at(
+            &self,
+            position: LogPosition,
+            members: BTreeMap<NodeId, Peer>,
+            snapshot: Bytes
+        ) -> Result<(), RaftError>;
+        async fn confirm_member(&self, id: NodeId) -> Result<bool, RaftError>;
+        async fn add_learner(&self, id: NodeId, peer: Peer, wait_caught_up: Duration) -> Result<(), RaftError>;
+        async fn promote(&self, id: NodeId) -> Result<(), RaftError>;
+        async fn demote(&self, id: NodeId) -> Result<(), RaftError>;
+        async fn remove(&self, id: NodeId) -> Result<(), RaftError>;
+        async fn leave_joint(&self) -> Result<Option<BTreeSet<NodeId>>, RaftError>;
+    }
+}
+
 /// A member's view of the cluster: the functions are those of [`Raft`].
-pub trait Consensus: Debug + Send + Sync + 'static {
-    /// Raft's current status.
-    fn status(&self) -> RaftStatus;
-    /// Subscribes to changes of the status.
-    fn watch(&self) -> watch::Receiver<RaftStatus>;
+pub trait Consensus: RaftLeadership + RaftLog + RaftMembership + Debug + Send + Sync + 'static {
     /// Proposes a command. Resolves when it is committed and was passed to this node's state machine.
     fn propose(&self, command: Bytes) -> BoxFuture<'static, Result<LogPosition, ProposeError>> {
         self.propose_observed(command, None)
@@ -66,30 +171,18 @@ pub trait Consensus: Debug + Send + Sync + 'static {
         message: Message,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, RequestError>>;
-    /// Confirms leadership with a quorum, and returns the index that a linearizable read must wait for (ReadIndex).
-    fn read_barrier(&self, timeout: Duration) -> BoxFuture<'_, Result<u64, RaftError>>;
+    /// Sends a request to the node at an address, and returns its response.
+    fn request_addr<'a>(
+        &'a self,
+        address: &'a str,
+        message: Message,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Bytes, RequestError>>;
     /// Opens a bulk stream to a member.
     fn open_bulk(&self, to: NodeId) -> BoxFuture<'static, Result<Box<dyn Frames>, RequestError>>;
-    /// On the leader: for a short time, sends each entry and commit notification to a member immediately, without
-    /// batching.
-    fn notify_eagerly(&self, member: NodeId);
-    /// Why the log refuses proposals, while the disk is full.
-    fn disk_full(&self) -> Option<String>;
-    /// On the leader: whether a member has recently responded to a heartbeat.
-    fn is_responsive(&self, member: NodeId) -> bool;
-    /// Transfers leadership to `to`, or to a responsive voter if `None`. Returns the new leader.
-    fn hand_over(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<NodeId, RaftError>>;
 }
 
 impl Consensus for Raft {
-    fn status(&self) -> RaftStatus {
-        Raft::status(self)
-    }
-
-    fn watch(&self) -> watch::Receiver<RaftStatus> {
-        Raft::watch(self)
-    }
-
     fn propose_observed(
         &self,
         command: Bytes,
@@ -109,28 +202,17 @@ impl Consensus for Raft {
         Box::pin(async move { raft.request(to, message, timeout).await })
     }
 
+    fn request_addr<'a>(
+        &'a self,
+        address: &'a str,
+        message: Message,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Bytes, RequestError>> {
+        Box::pin(Raft::request_addr(self, address, message, timeout))
+    }
+
     fn open_bulk(&self, to: NodeId) -> BoxFuture<'static, Result<Box<dyn Frames>, RequestError>> {
         let raft = self.clone();
         Box::pin(async move { Ok(Box::new(raft.open_bulk(to).await?) as Box<dyn Frames>) })
-    }
-
-    fn read_barrier(&self, timeout: Duration) -> BoxFuture<'_, Result<u64, RaftError>> {
-        Box::pin(Raft::read_barrier(self, timeout))
-    }
-
-    fn notify_eagerly(&self, member: NodeId) {
-        Raft::notify_eagerly(self, member);
-    }
-
-    fn disk_full(&self) -> Option<String> {
-        Raft::disk_full(self)
-    }
-
-    fn is_responsive(&self, member: NodeId) -> bool {
-        Raft::is_responsive(self, member)
-    }
-
-    fn hand_over(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<NodeId, RaftError>> {
-        Box::pin(Raft::hand_over(self, to))
     }
 }

@@ -34,8 +34,8 @@ pub struct Leadership {
 
 impl Leadership {
     /// Called once Raft has started.
-    pub fn attach(&self, status: watch::Receiver<RaftStatus>) {
-        let _ = self.status.set(status);
+    pub(crate) fn attach(&self, status: watch::Receiver<RaftStatus>) {
+        self.status.get_or_init(|| status);
     }
 
     /// Records that this node was removed from its cluster. `None` clears that state.

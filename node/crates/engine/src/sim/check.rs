@@ -16,6 +16,7 @@ use super::violation::Violation;
 use super::world::{World, note};
 use crate::db::apply::applied::Applied;
 use crate::db::database::Database;
+use crate::node::Node;
 use quire_node_core::command::DbId;
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,7 +57,7 @@ pub(super) fn step(world: &World, node: u64) {
         let least = history.since(dispatched)[0].index;
         // Files that were swapped for older ones are detected only when the replay has reached the head.
         let is_swapped = world.file_faults().of(node, database.id).any(|state| state == State::Stale);
-        if is_swapped && live.context.heads().current(database.id).is_none() {
+        if is_swapped && live.node.context().heads().current(database.id).is_none() {
             continue;
         }
         if last < least {
@@ -97,7 +98,8 @@ pub(super) async fn audit(world: Arc<World>) {
                 let Some(found) = database.visible_pages() else { continue };
                 match pages(&world, node, database.id, database.with_applied(Applied::last), &found) {
                     Ok(true)
-                        if live.node.is_ready() && live.context.heads().current(database.id).is_some() =>
+                        if live.node.is_ready()
+                            && live.node.context().heads().current(database.id).is_some() =>
                     {
                         world.file_faults().heal(node, database.id)
                     }
@@ -141,8 +143,28 @@ pub(super) fn pages(
     Err(Violation::new(format!("{} on node {node} has {has}, and must have entry {least}", history.name)))
 }
 
+/// Checks periodically that a node is in service, and its fenced replicas.
+pub(super) async fn watch(world: Arc<World>, node: Arc<Node>) {
+    loop {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        if let Some(why) = node.leadership().removed() {
+            world.fail(format!("node {} is out of service: {why}", node.id()));
+        }
+        fences(&world, &node);
+    }
+}
+
+/// Checks a node's fenced replicas.
+pub(super) fn fences(world: &World, node: &Node) {
+    for database in node.registry().open_databases() {
+        if let Some(why) = database.fenced() {
+            fence(world, node.id(), &database, &why);
+        }
+    }
+}
+
 /// A replica may be fenced only if its files were corrupted, or if it could not fetch a state that it needed.
-pub(super) fn fence(world: &World, node: u64, database: &Database, why: &str) {
+fn fence(world: &World, node: u64, database: &Database, why: &str) {
     let name = &database.name;
     note!(world, "node {node}: {name} is fenced: {why}");
     let is_left_behind = why.contains("from another node") && why.contains("an app");

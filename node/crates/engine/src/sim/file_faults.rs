@@ -155,7 +155,7 @@ pub(super) fn corrupt(world: &World, node: u64, name: &str) {
 pub(super) async fn scrub(world: &Arc<World>, node: u64, id: DbId) -> bool {
     let Some(live) = world.live(node) else { return false };
     let (registry, world) = (live.node.registry().clone(), world.clone());
-    let scrubbing = live.context.spawn(async move {
+    let scrubbing = live.node.spawn(async move {
         let Ok(Some(database)) = registry.open(id).await else { return false };
         if database.unreadable().is_some() {
             return false;

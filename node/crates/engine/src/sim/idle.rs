@@ -23,13 +23,9 @@ pub(super) async fn miss_last_writes(world: &Arc<World>) {
     sleep(world.rng(|rng| rng.micros(1, 2000))).await;
     nemesis::end(world, node, End::random(world)).await;
     sleep(world.rng(|rng| rng.millis(50, 1500))).await;
-    for id in world.live_nodes() {
-        world.checkpoint(id);
+    if world.rng(|rng| rng.chance(800)) {
+        nemesis::purge_all(world).await;
     }
-    sleep(world.rng(|rng| rng.millis(10, 100))).await;
-    let purges_early = world.rng(|rng| rng.chance(800));
-    world.rates.lock().unwrap().early_purge = if purges_early { 1000 } else { 0 };
-    world.live_nodes().into_iter().for_each(|id| world.purge(id, world.rates().early_purge));
     if world.rng(|rng| rng.chance(400)) {
         sleep(world.rng(|rng| rng.millis(0, 100))).await;
         note!(world, "all nodes end");
@@ -42,6 +38,10 @@ pub(super) async fn miss_last_writes(world: &Arc<World>) {
 
 /// After the last write: starts the nodes, and crashes them at random points of their recovery.
 pub(super) async fn recover(world: &Arc<World>) {
+    if world.rng(|rng| rng.chance(300)) {
+        // Long enough for idle checkpoints.
+        sleep(world.rng(|rng| rng.millis(5000, 9000))).await;
+    }
     let nodes = world.nodes();
     let stopped: Vec<_> = nodes.iter().copied().filter(|id| world.is_down(*id)).collect();
     // Any quorum must suffice.

@@ -1,46 +1,38 @@
 //! How a node starts, what runs on it, and how it crashes.
 
-use super::net::RaftHandle;
+use super::consensus::RaftHandle;
 use super::violation::Violation;
 use super::world::{COMMIT_DEADLINE, Live, Member, World, note};
 use super::{Hooks, Visit, check, disk, feed, times, uploader};
 use crate::config::Config;
 use crate::config::args::NodeArgs;
 use crate::db::context::Context;
-use crate::db::registry::{OpenLimits, Registry};
-use crate::db::storage::feed_watermark::FeedWatermark;
 use crate::db::storage::incoming::Incoming;
 use crate::db::storage::side_file::SideFile;
 use crate::gate::historical::ViewSource;
-use crate::gate::{session, takeover};
+use crate::gate::session;
 use crate::maintenance::checkpointer::checkpoint_all;
-use crate::maintenance::repair;
-use crate::node::access::Access;
+use crate::node::Node;
 use crate::node::machine::Machine;
-use crate::node::settings::NodeSettings;
-use crate::node::{Node, Parts};
 use crate::runtime::boot::Boot;
 use crate::runtime::clock;
-use crate::tasks;
+use crate::startup;
+use crate::tasks::RunningNode;
 use futures_util::future::BoxFuture;
-use nix::fcntl::{Flock, FlockArg};
 use quire_node_archive::ArchiveError;
 use quire_node_archive::history::point_in_time::PointInTime;
 use quire_node_archive::history::view::HistoricalView;
-use quire_node_core::lease::LeaseTimeouts;
-use quire_raft::StateMachine;
-use std::fs::File;
+use quire_raft::{ClusterKey, Latencies, StateMachine};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::io::{DuplexStream, duplex};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
-/// Limits under which an unused database may be closed at once.
-const OPEN_LIMITS: OpenLimits = OpenLimits { max_open: 4, idle_timeout: Duration::ZERO };
-const LEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Short, like the commit deadline, so that stalled apps outlast it.
+const LEASE_TIMEOUT_MS: u64 = 1000;
 
 impl World {
     pub(crate) fn start(&self, id: u64) {
@@ -48,19 +40,18 @@ impl World {
             return;
         }
         let dir = self.node_dir(id);
-        std::fs::create_dir_all(&dir).unwrap();
         // Clocks of machines differ, and may be set while a node is down.
         super::set_wall_clock(
             self.rng(|rng| rng.millis(3_000_000, 3_020_000)).as_micros() as u64,
             self.start,
         );
-        let live = match self.open(id, &dir) {
-            Ok(live) => Arc::new(live),
+        let (live, tasks) = match self.open(id, &dir) {
+            Ok(opened) => opened,
             Err(why) => return self.fail(format!("node {id} does not start: {why}")),
         };
         let mut inner = self.inner();
         if let Some(member) = inner.members.get_mut(&id) {
-            member.live = Some(live);
+            (member.live, member.tasks) = (Some(Arc::new(live)), Some(tasks));
             (member.applying, member.reporting, member.syncing) = (false, false, false);
         }
         drop(inner);
@@ -69,31 +60,44 @@ impl World {
         self.changed(id);
     }
 
-    fn open(&self, id: u64, dir: &Path) -> Result<Live, Violation> {
-        let args = NodeArgs { data_dir: Some(dir.to_owned()), node_id: Some(id), ..NodeArgs::default() };
+    fn config(&self, id: u64, dir: &Path) -> Result<Config, Violation> {
+        let args = NodeArgs {
+            data_dir: Some(dir.to_owned()),
+            node_id: Some(id),
+            node_name: Some(format!("n{id}")),
+            http_adv_addr: Some(format!("n{id}:1")),
+            raft_adv_addr: Some(format!("n{id}:2")),
+            commit_timeout_ms: Some(COMMIT_DEADLINE.as_millis() as u64),
+            stopped_timeout_ms: Some(LEASE_TIMEOUT_MS),
+            lease_timeout_ms: self.profile.is_limited.then_some(LEASE_TIMEOUT_MS),
+            changes: if self.profile.has_feeds { vec!["*".into()] } else { Vec::new() },
+            ..NodeArgs::default()
+        };
         let mut config = Config::new(args).map_err(Violation::new)?;
-        let progress = self.profile.is_limited.then_some(LEASE_TIMEOUT);
-        config.databases.lease_timeout = LeaseTimeouts { silence: LEASE_TIMEOUT, progress };
-        config.limits.commit_deadline = COMMIT_DEADLINE;
-        config.databases.checkpoint_bytes = 64 << 10;
-        config.databases.checkpoint_idle = None;
+        config.invitation_key = Some(ClusterKey::from_bytes([0; 32]));
+        if !self.profile.has_defaults {
+            config.databases.checkpoint_bytes = 64 << 10;
+            config.databases.checkpoint_idle = Some(Duration::from_secs(1));
+            config.log_retain_bytes = self.rng(|rng| rng.pick(&[0, 64 << 10]));
+            config.open_limits.max_open = 4;
+            config.open_limits.idle_timeout = Duration::from_millis(500);
+            config.scrub_interval = Duration::from_secs(3);
+            config.leader_window = Duration::from_secs(1);
+        }
+        Ok(config)
+    }
+
+    fn open(&self, id: u64, dir: &Path) -> Result<(Live, RunningNode), Violation> {
+        let config = self.config(id, dir)?;
         let (mut context, requests) = Context::new(config.node_id, config.databases);
         context.sim = Hooks::of(self.this(), id);
-        // Node 3 leads as if a member ran an earlier version.
-        context.may_chain = AtomicBool::new(id != 3);
-        if self.profile.has_feeds {
-            let _ = context.feed_watermark.set(FeedWatermark::new(vec!["*".into()]));
-        }
-        let context = Arc::new(context);
         self.inspect_files(&dir.join("db"));
-        let registry =
-            Arc::new(Registry::new(&dir.join("db"), context.clone(), OPEN_LIMITS).map_err(Violation::new)?);
-        let machine = Machine::open(dir, registry.clone(), context.clone()).map_err(Violation::new)?;
-        let machine = Arc::new(machine);
+        let opened = startup::open_with(config, context, requests).map_err(Violation::new)?;
+        let machine = opened.machine();
         let applied = machine.applied().map_err(Violation::new)?;
         let durable = applied.position.map_or(0, |at| at.index + 1);
         let all = self.first(u64::MAX);
-        let (status, incarnations) = {
+        let (status, incarnation) = {
             let mut inner = self.inner();
             let member = inner.members.get_mut(&id).expect("a member");
             if applied.ahead {
@@ -116,58 +120,27 @@ impl World {
             (watch::Sender::new(member.replica.status()), member.incarnations)
         };
         let flushed = watch::Sender::new(0);
-        context.leadership.attach(status.subscribe());
-        let _ = context.flushed.set(flushed.subscribe());
-        let consensus = Arc::new(RaftHandle {
+        let mut running = opened.start(Arc::new(RaftHandle {
             world: self.this(),
             id,
-            incarnation: incarnations,
+            incarnation,
             watch: status.subscribe(),
-        });
-        let node = Node::new(Parts {
-            settings: NodeSettings::new(&config.data_dir, config.shared.clone(), machine.settings()),
-            config,
-            access: Access::new(None).map_err(Violation::new)?,
-            key: quire_raft::ClusterKey::from_bytes([0; 32]).into(),
-            context: context.clone(),
-            registry,
-            machine: machine.clone(),
-            raft: None,
-            consensus,
-            _lock: Flock::lock(
-                File::create(dir.join("lock")).map_err(Violation::new)?,
-                FlockArg::LockExclusiveNonblock,
-            )
-            .map_err(|(_, error)| Violation::new(error))?,
-        });
-        tasks::start(&node);
-        for database in node.registry().open_databases() {
-            if let Some(why) = database.fenced() {
-                check::fence(self, id, &database, &why);
-            }
-        }
-        context.spawn(repair::repair(node.clone(), requests.repairs));
-        context.spawn(repair::watch(node.clone()));
-        context.spawn(takeover::run(node.clone(), requests.changed));
-        let (this, ours) = (self.this(), node.clone());
-        context.spawn(async move { this.watch(id, ours).await });
-        let this = self.this();
-        context.spawn(async move { this.checkpoints(id, requests.checkpoints).await });
+            flushed: flushed.subscribe(),
+            log_syncs: Latencies::default(),
+        }));
+        running.set_joined();
+        let node = running.node().clone();
+        check::fences(self, &node);
+        running.spawn(check::watch(self.this(), node.clone()));
+        // Models of the server's two readers of the log.
         if self.profile.has_feeds {
-            context.spawn(feed::run(self.this(), id, node.clone(), dir.to_owned()));
+            running.spawn(feed::run(self.this(), id, node.clone(), dir.to_owned()));
         }
         if self.profile.has_archive {
-            context.spawn(uploader::run(self.this(), node.clone()));
+            running.spawn(uploader::run(self.this(), node.clone()));
         }
-        Ok(Live {
-            is_receiving: AtomicBool::new(false),
-            node,
-            machine,
-            context,
-            status,
-            flushed,
-            incarnation: incarnations,
-        })
+        let is_receiving = AtomicBool::new(false);
+        Ok((Live { is_receiving, node, machine, status, flushed, incarnation }, running))
     }
 
     /// Records the recovery states that a starting node's files are in, for coverage.
@@ -206,44 +179,21 @@ impl World {
         Ok(())
     }
 
-    /// Periodically checks a node's fenced and recovering databases.
-    async fn watch(&self, id: u64, node: Arc<Node>) {
-        loop {
-            tokio::time::sleep(Duration::from_secs(2)).await;
-            for database in node.registry().open_databases() {
-                if let Some(why) = database.fenced() {
-                    check::fence(self, id, &database, &why);
-                }
-                database.watch_recovery(node.dispatched_index());
-            }
-        }
-    }
-
-    async fn checkpoints(
-        &self,
-        id: u64,
-        mut requests: mpsc::UnboundedReceiver<quire_node_core::command::DbId>,
-    ) {
-        while requests.recv().await.is_some() {
-            self.checkpoint(id);
-        }
-    }
-
-    /// Makes a node checkpoint all its databases.
+    /// Makes a node checkpoint all its databases now, in addition to its own schedule.
     pub(crate) fn checkpoint(&self, id: u64) {
         if let Some(live) = self.live(id) {
             note!(self, "node {id} checkpoints");
             let node = live.node.clone();
-            live.context.run_blocking(move || _ = checkpoint_all(&node, crate::runtime::clock::now()));
+            live.node.context().run_blocking(move || _ = checkpoint_all(&node, crate::runtime::clock::now()));
         }
     }
 
-    /// Makes a node close its idle databases.
+    /// Makes a node close its idle databases now, in addition to its own schedule.
     pub(crate) fn close_idle(&self, id: u64) {
         if let Some(live) = self.live(id) {
             note!(self, "node {id} closes what is idle");
             let registry = live.node.registry().clone();
-            live.context.run_blocking(move || registry.close_idle());
+            live.node.context().run_blocking(move || registry.close_idle());
         }
     }
 
@@ -270,12 +220,12 @@ impl World {
         {
             let mut inner = self.inner();
             let member = inner.members.get_mut(&id)?;
-            (member.live, member.is_ending) = (None, true);
+            (member.live, member.tasks, member.is_ending) = (None, None, true);
             member.pending.clear();
             member.replica.crash();
             self.leave(member, power);
         }
-        live.context.sim.abort();
+        live.node.context().sim.abort();
         Some(Arc::downgrade(&live.node))
     }
 
@@ -341,7 +291,7 @@ impl World {
         let (ours, theirs) = duplex(1 << 20);
         let session = live.node.new_session();
         let node = live.node.clone();
-        live.context.spawn(async move {
+        live.node.spawn(async move {
             session::run(tokio::io::split(theirs), (session, Some(pid)), node, Arc::new(NoHistory)).await
         });
         Some(ours)

@@ -142,21 +142,24 @@ impl World {
         found.into_iter().for_each(|why| self.fail(why));
     }
 
-    /// Runs a log's idle work, and purges the entries that no node needs for a restart. `early_purge` is the chance, in
-    /// thousandths, that it also purges entries that only other nodes need.
-    pub(crate) fn purge(&self, id: u64, early_purge: u64) {
-        let mut inner = self.inner();
-        for member in inner.members.values_mut() {
-            if let Some(at) = member.live.as_ref().and_then(|live| live.machine.durable_position()) {
-                member.durable = member.durable.max(at.index + 1);
-            }
+    /// Runs a log's idle work.
+    pub(super) fn run_idle(&self, id: u64) {
+        if let Some(log) = self.inner().members.get_mut(&id).and_then(|member| member.log.as_mut()) {
+            log.run_idle();
         }
-        let all_have = inner.members.values().map(|member| member.durable).min().unwrap_or(0);
+    }
+
+    /// Purges a node's log. Its databases must have these entries in their files.
+    pub(super) fn purge(&self, id: u64, upto: u64) {
+        let Some(live) = self.live(id) else { return };
+        let durable = live.machine.durable_position().map_or(0, |at| at.index + 1);
+        if upto >= durable {
+            return self.fail(format!("node {id} purges entry {upto}; its databases have {durable} entries"));
+        }
+        let mut inner = self.inner();
         let Some(member) = inner.members.get_mut(&id) else { return };
-        let given_up = if self.rng(|rng| rng.chance(early_purge)) { member.durable } else { all_have };
+        member.durable = member.durable.max(durable);
         let Some(log) = &mut member.log else { return };
-        log.run_idle();
-        let Some(upto) = given_up.checked_sub(1) else { return };
         let purged = log.purge(upto);
         member.replica.first = log.range().0;
         let first = member.replica.first;

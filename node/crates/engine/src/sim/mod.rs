@@ -1,4 +1,4 @@
-//! A deterministic simulation of the core: complete nodes, as far as leases, commits and databases go, in one thread, over
+//! A deterministic simulation of the engine: complete nodes with all their background tasks, in one thread, over
 //! a simulated Raft, network and clock. The seed determines the entire run.
 //! `docs/testing.md` explains how to run it.
 //!
@@ -8,6 +8,7 @@
 //! | [`lifecycle`] | how they start and how they crash |
 //! | [`net`] | what connects them |
 //! | [`raft`] | a small Raft, as adverse as Raft may be |
+//! | [`consensus`] | that Raft behind the product's interface |
 //! | [`app`] | what SQLite and the VFS do for an app, with faults |
 //! | [`readers`] | apps that only read, or query outcomes |
 //! | [`files`] | the files that an app has open |
@@ -47,6 +48,7 @@
 mod app;
 mod check;
 mod checker;
+mod consensus;
 mod disk;
 mod feed;
 mod file_faults;
@@ -81,7 +83,7 @@ use quire_node_core::rule::{RuleChecks, SIMULATED_CHECKS};
 use quire_raft::rng::Rng;
 use std::cell::{Cell, RefCell};
 use std::path::Path;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::task::AbortHandle;
 use world::{FaultRates, Profile, World};
@@ -97,7 +99,11 @@ const PIPELINED_SLOTS: std::ops::Range<u64> = 4..8;
 
 /// The simulation's hooks in a node's context.
 #[derive(Debug, Default)]
-pub(crate) struct Hooks(OnceLock<Simulated>);
+pub(crate) struct Hooks {
+    simulated: Option<Simulated>,
+    /// For tests without a simulation: whether an app counts as having each database open.
+    has_apps: bool,
+}
 
 #[derive(Debug)]
 struct Simulated {
@@ -108,16 +114,21 @@ struct Simulated {
 
 impl Hooks {
     fn of(world: Arc<World>, node: u64) -> Hooks {
-        Hooks(OnceLock::from(Simulated { world, node, tasks: Mutex::default() }))
+        Hooks { simulated: Some(Simulated { world, node, tasks: Mutex::default() }), has_apps: false }
+    }
+
+    /// The hooks of a node that isn't simulated, and whose databases count as open in an app.
+    pub(crate) fn with_apps() -> Hooks {
+        Hooks { simulated: None, has_apps: true }
     }
 
     pub(crate) fn is_simulated(&self) -> bool {
-        self.0.get().is_some()
+        self.simulated.is_some()
     }
 
     /// Registers a new task of the node, so that a crash can abort it.
     pub(crate) fn started(&self, task: AbortHandle) {
-        let Some(simulated) = self.0.get() else { return };
+        let Some(simulated) = self.simulated.as_ref() else { return };
         let mut tasks = simulated.tasks.lock().unwrap();
         if tasks.len() == tasks.capacity() {
             tasks.retain(|task| !task.is_finished());
@@ -127,7 +138,7 @@ impl Hooks {
 
     /// Runs blocking work on a simulated thread.
     pub(crate) fn run(&self, work: Box<dyn FnOnce() + Send>) {
-        let Some(simulated) = self.0.get() else { return };
+        let Some(simulated) = self.simulated.as_ref() else { return };
         let (world, node) = (simulated.world.clone(), simulated.node);
         let slow = world.rates().slow_work;
         let delay = world.rng(|rng| if rng.chance(slow) { rng.millis(2, 200) } else { rng.micros(1, 300) });
@@ -147,7 +158,7 @@ impl Hooks {
 
     /// Blocks until a condition holds. It always yields briefly, so that other work interleaves as with a real thread.
     pub(crate) fn wait_for(&self, time_limit: Duration, holds: impl Fn() -> bool) -> bool {
-        let Some(simulated) = self.0.get().filter(|_| threads::is_simulated()) else { return holds() };
+        let Some(simulated) = self.simulated.as_ref().filter(|_| threads::is_simulated()) else { return holds() };
         let deadline = clock::now() + time_limit;
         threads::sleep(
             simulated.world.rng(|rng| if rng.chance(500) { rng.micros(1, 100) } else { rng.millis(0, 30) }),
@@ -163,18 +174,18 @@ impl Hooks {
 
     /// Aborts all tasks of the node at their await points.
     fn abort(&self) {
-        let Some(simulated) = self.0.get() else { return };
+        let Some(simulated) = self.simulated.as_ref() else { return };
         simulated.tasks.lock().unwrap().drain(..).for_each(|task| task.abort());
     }
 
     /// Whether an app is stalled.
     pub(crate) fn is_stopped(&self, pid: u32) -> Option<bool> {
-        self.0.get().map(|simulated| simulated.world.is_stopped(pid))
+        self.simulated.as_ref().map(|simulated| simulated.world.is_stopped(pid))
     }
 
     /// Whether an app has the database open.
     pub(crate) fn is_attached(&self, path: &Path) -> bool {
-        self.0.get().is_some_and(|simulated| simulated.world.is_attached(path))
+        self.simulated.as_ref().map_or(self.has_apps, |simulated| simulated.world.is_attached(path))
     }
 }
 
@@ -288,10 +299,12 @@ pub(crate) enum Visit {
     RefusedOnTip,
     /// A write transaction has succeeded without changing a page.
     Unchanged,
+    /// A leader with a fenced replica has handed over.
+    FencedLeader,
 }
 
 impl Visit {
-    const ALL: [Visit; 14] = [
+    const ALL: [Visit; 15] = [
         Visit::Begun,
         Visit::Published,
         Visit::Sealed,
@@ -306,6 +319,7 @@ impl Visit {
         Visit::CommittedOnTip,
         Visit::RefusedOnTip,
         Visit::Unchanged,
+        Visit::FencedLeader,
     ];
 }
 
@@ -398,21 +412,12 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
         slow_work: some(200),
         dies: some(25),
         stalls: some(25),
-        early_purge: some(1000),
     };
     // Use high fault rates in some runs, and whenever a rule is disabled.
     let is_storm = !options.broken.is_empty() || seed.is_multiple_of(4);
     if is_storm {
-        rates = FaultRates {
-            drop: 60,
-            twice: 60,
-            slow: 150,
-            slow_sync: 150,
-            slow_work: 0,
-            dies: 15,
-            stalls: 50,
-            early_purge: 300,
-        };
+        rates =
+            FaultRates { drop: 60, twice: 60, slow: 150, slow_sync: 150, slow_work: 0, dies: 15, stalls: 50 };
     }
     let is_swarm = !is_storm && !seed.is_multiple_of(10);
     let nemesis = Nemesis::new(&mut rng, options, is_storm, is_swarm);
@@ -422,6 +427,8 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
     let has_feeds =
         options.broken.is_empty() && !seed.is_multiple_of(2) || options.broken == [Rule::FeedWatermark];
     let profile = Profile {
+        has_defaults: rng.chance(500),
+        has_old_member: rng.chance(200),
         has_feeds,
         has_archive: options.broken.is_empty() && rng.chance(500),
         has_pipelines: options.broken.is_empty() && seed.is_multiple_of(3),

@@ -6,6 +6,7 @@
 use super::pairs::State;
 use super::world::{World, note};
 use super::{MAIN, OTHER, Options, Rule, check, disk, file_faults, is_broken, ledger};
+use crate::maintenance::checkpointer::checkpoint_and_purge;
 use crate::runtime::clock;
 use quire_node_core::command::Command;
 use quire_raft::rng::Rng;
@@ -385,10 +386,12 @@ async fn wait_for(world: &World, nodes: &[u64], name: &str, state: State) -> Opt
 }
 
 /// Purges the logs of all running nodes, including entries that lagging nodes still need.
-async fn purge_all(world: &World) {
-    world.live_nodes().into_iter().for_each(|id| world.checkpoint(id));
-    sleep(world.rng(|rng| rng.millis(10, 100))).await;
-    world.live_nodes().into_iter().for_each(|id| world.purge(id, 1000));
+pub(super) async fn purge_all(world: &World) {
+    for live in world.live_nodes().into_iter().filter_map(|id| world.live(id)) {
+        let node = live.node.clone();
+        live.node.spawn(async move { checkpoint_and_purge(&node, 0).await });
+    }
+    sleep(world.rng(|rng| rng.millis(10, 200))).await;
 }
 
 /// How a node ends.

@@ -5,26 +5,19 @@ use super::check;
 use super::raft::{Entry, Message, Output};
 use super::world::{Inner, World, note};
 use crate::cluster::leases::message::{LeaseResponse, decode_error};
-use crate::cluster::{leases, serve};
+use crate::cluster::{PeerRequest, PeerResponse, leases, serve};
 use crate::runtime::clock;
-use crate::runtime::consensus::{Consensus, Frames};
-use bytes::{Bytes, BytesMut};
-use futures_util::future::BoxFuture;
+use bytes::Bytes;
 use quire_node_core::command::Command;
-use quire_raft::{
-    Committed, LogPosition, NodeId, Payload, ProposeError, RaftError, RaftStatus, RequestError, StateMachine,
-};
+use quire_raft::{Committed, LogPosition, Payload, ProposeError, StateMachine};
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
-
-/// As Raft's `propose_timeout`.
-const PROPOSE_TIMEOUT: Duration = Duration::from_secs(6);
+use tokio::sync::oneshot;
 
 impl World {
-    fn perform(&self, id: u64, outputs: Vec<Output>) {
+    pub(super) fn perform(&self, id: u64, outputs: Vec<Output>) {
         // Update the log store before any message is sent.
         if let Err(why) = self.store(id, &outputs) {
             self.fail(format!("node {id}: {why}"));
@@ -57,7 +50,7 @@ impl World {
         }
     }
 
-    fn delay(&self) -> Duration {
+    pub(super) fn delay(&self) -> Duration {
         let slow = self.rates().slow;
         self.rng(|rng| if rng.chance(slow) { rng.millis(2, 400) } else { rng.micros(100, 2000) })
     }
@@ -163,14 +156,14 @@ impl World {
         drop(inner);
         if is_due {
             let (this, delay) = (self.this(), self.rng(|rng| rng.micros(10, 10_000)));
-            live.context.spawn(async move {
+            live.node.spawn(async move {
                 tokio::time::sleep(delay).await;
                 this.report(id);
             });
         }
         if applies {
             let this = self.this();
-            live.context.spawn(async move { this.apply(id).await });
+            live.node.spawn(async move { this.apply(id).await });
         }
     }
 
@@ -240,7 +233,7 @@ impl World {
             check::step(self, id);
             self.changed(id);
             if self.rng(|rng| rng.chance(100)) {
-                self.purge(id, self.rates().early_purge);
+                self.run_idle(id);
             }
         }
     }
@@ -293,11 +286,11 @@ impl World {
         self.inner().rejects = true;
     }
 
-    fn is_rejected(&self, from: u64, to: u64) -> bool {
+    pub(super) fn is_rejected(&self, from: u64, to: u64) -> bool {
         self.is_cut(from, to) && self.inner().rejects
     }
 
-    fn is_cut(&self, from: u64, to: u64) -> bool {
+    pub(super) fn is_cut(&self, from: u64, to: u64) -> bool {
         self.inner().cut.contains(&(from, to))
     }
 
@@ -317,139 +310,8 @@ impl World {
     }
 }
 
-fn unknown(reason: &str) -> Result<LogPosition, ProposeError> {
+pub(super) fn unknown(reason: &str) -> Result<LogPosition, ProposeError> {
     Err(ProposeError::Unknown { reason: reason.into(), position: None })
-}
-
-/// The Raft handle of one incarnation of a node.
-#[derive(Debug)]
-pub(super) struct RaftHandle {
-    pub(super) world: Arc<World>,
-    pub(super) id: u64,
-    pub(super) incarnation: u64,
-    pub(super) watch: watch::Receiver<RaftStatus>,
-}
-
-impl Consensus for RaftHandle {
-    fn status(&self) -> RaftStatus {
-        let inner = self.world.inner();
-        inner
-            .members
-            .get(&self.id)
-            .map_or_else(|| self.watch.borrow().clone(), |member| member.replica.status())
-    }
-
-    fn watch(&self) -> watch::Receiver<RaftStatus> {
-        self.watch.clone()
-    }
-
-    fn is_responsive(&self, member: NodeId) -> bool {
-        self.world.live(member).is_some() && !self.world.is_cut(member, self.id)
-    }
-
-    fn hand_over(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<NodeId, quire_raft::RaftError>> {
-        let to = to
-            .or_else(|| self.world.nodes().into_iter().find(|id| *id != self.id && self.is_responsive(*id)));
-        let to = to.filter(|to| self.world.leader() == Some(self.id) && self.is_responsive(*to));
-        to.into_iter().for_each(|to| self.world.rush(to));
-        Box::pin(std::future::ready(to.ok_or(quire_raft::RaftError::Refused("no voter can lead".into()))))
-    }
-
-    fn propose_observed(
-        &self,
-        command: Bytes,
-        appended: Option<oneshot::Sender<LogPosition>>,
-    ) -> BoxFuture<'static, Result<LogPosition, ProposeError>> {
-        let (world, id, incarnation) = (self.world.clone(), self.id, self.incarnation);
-        Box::pin(async move {
-            // Raft's core may be busy, and be in another term when it handles the proposal.
-            let slow = world.rates().slow / 2;
-            let busy =
-                world.rng(|rng| if rng.chance(slow) { rng.millis(2, 1500) } else { rng.micros(1, 1500) });
-            tokio::time::sleep(busy).await;
-            let (receiver, outputs) = {
-                let mut inner = world.inner();
-                let member = inner.members.get_mut(&id);
-                let member = member.filter(|member| {
-                    member.live.as_ref().is_some_and(|live| live.incarnation == incarnation)
-                });
-                let Some(member) = member else { return Err(ProposeError::Stopped("crashed".into())) };
-                let term = member.replica.term;
-                let proposed = member.replica.propose(Payload::Command(command), clock::now());
-                let Some((index, outputs)) = proposed else {
-                    return Err(ProposeError::NotLeader { leader: None });
-                };
-                if let Some(appended) = appended {
-                    let _ = appended.send(LogPosition { term, leader: id, index });
-                }
-                let (response, receiver) = oneshot::channel();
-                member.pending.insert(index, (term, response));
-                (receiver, outputs)
-            };
-            world.perform(id, outputs);
-            match tokio::time::timeout(PROPOSE_TIMEOUT, receiver).await {
-                Ok(Ok(response)) => response,
-                _ => unknown("no commit in time"),
-            }
-        })
-    }
-
-    fn request(
-        &self,
-        to: NodeId,
-        message: quire_raft::Message,
-        time_limit: Duration,
-    ) -> BoxFuture<'static, Result<Bytes, RequestError>> {
-        let (world, from) = (self.world.clone(), self.id);
-        Box::pin(async move {
-            let is_unreachable = world.is_cut(from, to) || world.live(to).is_none();
-            if world.is_rejected(from, to) || is_unreachable && world.rng(|rng| rng.chance(500)) {
-                tokio::time::sleep(world.delay()).await;
-                return Err(RequestError::Unreachable("no connection".into()));
-            }
-            let mut body = BytesMut::new();
-            message.body.iter().for_each(|part| body.extend_from_slice(part));
-            let (response, receiver) = oneshot::channel();
-            // The request stays in transit even if its sender crashes.
-            tokio::spawn(world.clone().carry(from, to, body.freeze(), response));
-            match tokio::time::timeout(time_limit, receiver).await {
-                Ok(Ok(response)) => Ok(response),
-                Ok(Err(_)) => Err(RequestError::Lost("the response was dropped".into())),
-                Err(_) => Err(RequestError::TimedOut(time_limit)),
-            }
-        })
-    }
-
-    fn read_barrier(&self, timeout: Duration) -> BoxFuture<'_, Result<u64, RaftError>> {
-        Box::pin(async move {
-            let (began, mut index) = (clock::now(), None);
-            while clock::since(began) < timeout {
-                {
-                    let inner = self.world.inner();
-                    let replica = &inner.members[&self.id].replica;
-                    if replica.role != super::raft::Role::Leader {
-                        return Err(RaftError::NotLeader { leader: None });
-                    }
-                    index = index.or(replica.read_index());
-                    if let Some(index) = index.filter(|_| replica.is_followed_since(began)) {
-                        return Ok(index);
-                    }
-                }
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-            Err(RaftError::NoQuorum("no majority has responded".into()))
-        })
-    }
-
-    fn open_bulk(&self, to: NodeId) -> BoxFuture<'static, Result<Box<dyn Frames>, RequestError>> {
-        Box::pin(RaftHandle::stream(self.world.clone(), self.id, to))
-    }
-
-    fn notify_eagerly(&self, _: NodeId) {}
-
-    fn disk_full(&self) -> Option<String> {
-        None
-    }
 }
 
 impl World {
@@ -461,7 +323,13 @@ impl World {
     }
 
     /// Carries a request to another node, and the response back.
-    async fn carry(self: Arc<Self>, from: u64, to: u64, request: Bytes, response: oneshot::Sender<Bytes>) {
+    pub(super) async fn carry(
+        self: Arc<Self>,
+        from: u64,
+        to: u64,
+        request: Bytes,
+        response: oneshot::Sender<Bytes>,
+    ) {
         // The sender of a lost request sees the connection close, or only its own timeout.
         let lost = async |response: oneshot::Sender<Bytes>| {
             let wait =
@@ -489,14 +357,18 @@ impl World {
         let node = live.node.clone();
         // Node 1 emulates a version without prefetched leases or liveness probes.
         let is_unknown = to == 1 && matches!(request.first(), Some(6 | 7));
-        live.context.spawn(async move {
+        let lacks_settings = to == 3 && self.profile.has_old_member;
+        live.node.spawn(async move {
             let response = match is_unknown {
                 true => LeaseResponse::refused(decode_error(&request)).encode(),
                 false if leases::is_lease_request(&request) => leases::serve(&node, from, request).await,
-                false => {
-                    let request = serde_json::from_slice(&request).expect("a request");
-                    serve::handle(&node, from, request).await.encode()
+                false => match serde_json::from_slice(&request).expect("a request") {
+                    PeerRequest::KnowsSettings if lacks_settings => {
+                        PeerResponse::Refused("unknown request".into())
+                    }
+                    request => serve::handle(&node, from, request).await,
                 }
+                .encode(),
             };
             let _ = served.send(response);
         });

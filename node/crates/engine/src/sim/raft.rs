@@ -79,6 +79,9 @@ pub(crate) struct Replica {
     pub(crate) commit: u64,
     pub(crate) applied: u64,
     pub(crate) election: Instant,
+    pub(crate) may_campaign: bool,
+    /// When the last message of a leader arrived.
+    pub(crate) leader_heard: Option<Instant>,
     /// The last term and length of the log before the disk was restored from a backup. Cleared once the replica has
     /// caught up.
     pub(crate) restored: Option<(u64, u64)>,
@@ -105,6 +108,8 @@ impl Replica {
             commit: 0,
             applied: 0,
             election: now,
+            may_campaign: true,
+            leader_heard: None,
             restored: None,
             heartbeat: now,
         }
@@ -129,6 +134,7 @@ impl Replica {
     /// Discards the volatile state, as a crash does.
     pub(crate) fn crash(&mut self) {
         (self.role, self.leader) = (Role::Follower, None);
+        (self.may_campaign, self.leader_heard) = (true, None);
         self.acks.clear();
         self.votes.clear();
     }
@@ -176,7 +182,7 @@ impl Replica {
                 self.heartbeat = now + HEARTBEAT_INTERVAL;
                 self.others().into_iter().for_each(|to| self.append_to(to, now, &mut out));
             }
-        } else if now >= self.election && self.restored.is_none() {
+        } else if now >= self.election && self.may_campaign && self.restored.is_none() {
             self.stand(now, rng, &mut out);
         }
         out
@@ -338,7 +344,7 @@ impl Replica {
                     return out;
                 }
                 self.step_down(term, &mut out);
-                self.leader = Some(from);
+                (self.leader, self.leader_heard) = (Some(from), Some(now));
                 self.wait_for_leader(now, rng);
                 if before > self.len() || self.term_before(before) != before_term {
                     let hint = Err(self.len().min(before.saturating_sub(1)));

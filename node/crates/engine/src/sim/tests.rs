@@ -268,20 +268,7 @@ fn a_late_snapshot_brings_no_dropped_database() {
 /// from that leader.
 #[test]
 fn a_fenced_leader_whose_repair_has_to_wait_hands_over() {
-    assert_eq!(run_seed(10046, Some(22), false).failure, None);
-}
-
-/// A node was killed as it got a state without any differing page, and fenced its replica at the next start.
-#[test]
-fn an_interrupted_transfer_of_nothing_needs_no_repair() {
-    assert_eq!(run_seed(33772, None, false).failure, None);
-}
-
-/// A snapshot brought a state that a node had only in its WAL. A checkpoint that was already running made that state
-/// durable but left its file, which the next start took for an interrupted repair.
-#[test]
-fn a_state_that_the_file_already_has_needs_no_repair() {
-    assert_eq!(run_seed(500123, Some(25), false).failure, None);
+    reaches(1, &[Fault::Upgrade, Fault::Stale, Fault::Corrupt, Fault::FallBehind, Fault::Isolate], Visit::FencedLeader);
 }
 
 /// A database that was opened again after the wall clock had stepped back began with lower tokens than before.

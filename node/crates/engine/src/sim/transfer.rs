@@ -1,7 +1,7 @@
 //! Catches up a member that needs purged entries: the leader offers a snapshot, which is the manifest, and the member
 //! gets each database's state by the product's own transfer, over streams that may break.
 
-use super::net::RaftHandle;
+use super::consensus::RaftHandle;
 use super::raft::{Entry, Message};
 use super::world::{World, note};
 use crate::runtime::clock;
@@ -95,7 +95,7 @@ impl RaftHandle {
         let (client, mut server) =
             (end((from, to), requests_tx, responses), end((to, from), responses_tx, input));
         let node = live.node.clone();
-        live.context.spawn(async move {
+        live.node.spawn(async move {
             if let Ok(Some(request)) = server.recv().await {
                 server.world.record_gap(
                     from,
@@ -127,7 +127,7 @@ impl World {
         let this = self.this();
         let Some(live) = self.live(to).filter(|live| !live.is_receiving.swap(true, Relaxed)) else { return };
         let receiver = live.clone();
-        live.context.spawn(async move {
+        live.node.spawn(async move {
             if !this.is_lost(from, to).await
                 && let Err(why) = this.receive(from, to).await
             {

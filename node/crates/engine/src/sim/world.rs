@@ -1,5 +1,5 @@
-//! The world: nodes and what connects them. Real nodes, as far as leases, commits and databases go, over a simulated
-//! Raft, network and clock; their files are in memory (`/dev/shm`).
+//! The world: nodes and what connects them. Real nodes run over a simulated Raft, network and clock;
+//! their files are in memory (`/dev/shm`).
 
 use super::checker::Checker;
 use super::file_faults::FileFaults;
@@ -9,10 +9,10 @@ use super::raft::{Entry, Replica, Role};
 use super::restore::Backup;
 use super::uploader::Archived;
 use super::{Visit, feed, logs};
-use crate::db::context::Context;
 use crate::node::Node;
 use crate::node::machine::Machine;
 use crate::runtime::clock;
+use crate::tasks::RunningNode;
 use quire_raft::rng::Rng;
 use quire_raft::simulation::{Disk, Log, membership};
 use quire_raft::{LogPosition, Payload, ProposeError, RaftStatus};
@@ -39,15 +39,12 @@ pub(crate) struct FaultRates {
     /// The probabilities that an app dies or stalls, at each step of a commit.
     pub(crate) dies: u64,
     pub(crate) stalls: u64,
-    /// The probability of purging log entries that other nodes may still need.
-    pub(crate) early_purge: u64,
 }
 
 /// A node that runs.
 pub(crate) struct Live {
     pub(crate) node: Arc<Node>,
     pub(super) machine: Arc<Machine>,
-    pub(super) context: Arc<Context>,
     pub(super) status: watch::Sender<RaftStatus>,
     pub(super) flushed: watch::Sender<u64>,
     pub(super) is_receiving: AtomicBool,
@@ -67,6 +64,7 @@ pub(super) struct Member {
     pub(super) log: Option<Log>,
     pub(super) disk: Disk,
     pub(super) live: Option<Arc<Live>>,
+    pub(super) tasks: Option<RunningNode>,
     pub(super) incarnations: u64,
     pub(super) applying: bool,
     pub(super) reporting: bool,
@@ -135,6 +133,11 @@ pub(crate) struct Profile {
     pub(crate) verbose: bool,
     /// Whether a lease times out while other writers wait.
     pub(crate) is_limited: bool,
+    /// Whether nodes have the default settings for maintenance. Otherwise their sizes and intervals are so small that a
+    /// run reaches them many times.
+    pub(crate) has_defaults: bool,
+    /// Node 3 can't read cluster settings, like an earlier version. So no leader writes chained entries.
+    pub(crate) has_old_member: bool,
     /// Nodes have a change feed.
     pub(crate) has_feeds: bool,
     /// The leader uploads to an archive.
@@ -222,6 +225,7 @@ impl World {
                 log: None,
                 disk,
                 live: None,
+                tasks: None,
                 incarnations: 0,
                 applying: false,
                 reporting: false,

@@ -146,7 +146,7 @@ impl FetchRequest {
 
     /// Requests a chunk from a member.
     async fn send(self, node: &Node, to: NodeId) -> Result<(NodeId, Chunk), FetchError> {
-        let opened = timeout(CONNECT_TIMEOUT, node.consensus().open_bulk(to)).await;
+        let opened = timeout(CONNECT_TIMEOUT, node.raft().open_bulk(to)).await;
         let mut stream = opened.map_err(|_| RequestError::TimedOut(CONNECT_TIMEOUT))??;
         stream.send(vec![self.encode()]).await?;
         let mut records = Vec::new();

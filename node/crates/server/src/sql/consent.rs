@@ -166,7 +166,8 @@ pub(super) fn request_consent(
         let encode =
             |(number, results): (u64, Option<_>)| (number, results.map(LocalResults::encode_uncommitted));
         let requests = requests.into_iter().map(encode).collect();
-        let response = node.raft().request(to, ConsentRequest { id, requests }.encode(), timeout).await;
+        let response =
+            node.raft().request(to, ConsentRequest { id, requests }.encode().into(), timeout).await;
         let abandoned = response.ok().and_then(|response| decode_consent(&response)).unwrap_or(all_numbers);
         abandoned.into_iter().map(origin(to)).collect::<Vec<_>>()
     });

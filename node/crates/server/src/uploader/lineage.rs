@@ -57,7 +57,7 @@ pub(super) async fn verify(
     match check(node, archive, manifest).await {
         Err(ArchiveError::Diverged(_)) if is_leader(node) => {
             // A new leader may not have applied all that is committed.
-            let index = node.consensus().read_barrier(BARRIER_TIMEOUT).await;
+            let index = node.raft().read_barrier(BARRIER_TIMEOUT).await;
             let unconfirmed =
                 |why| ArchiveError::Node(format!("the archive can't be compared with the log now: {why}"));
             node.wait_dispatched(index.map_err(unconfirmed)?).await;

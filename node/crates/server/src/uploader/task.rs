@@ -76,7 +76,7 @@ async fn maintain(node: Arc<Node>, url: String) {
     node.wait_ready().await;
     // Until the cluster has voters, the node may still restore the archive, or get another archive's URL from the
     // cluster.
-    let _ = node.consensus().watch().wait_for(|status| !status.voters.is_empty()).await;
+    let _ = node.raft().watch().wait_for(|status| !status.voters.is_empty()).await;
     let mut backoff = MIN_BACKOFF;
     loop {
         let (began, phase) = (Instant::now(), node.archive().shutdown_phase());
@@ -147,7 +147,7 @@ async fn open(node: &Node, url: &str) -> Result<Archive, ArchiveError> {
 
 /// Returns once this node has to upload, or no longer has to.
 async fn role_changed(node: &Node, was_uploader: bool) {
-    let mut raft = node.consensus().watch();
+    let mut raft = node.raft().watch();
     while is_uploader(node) == was_uploader {
         let phase = node.archive().shutdown_phase();
         tokio::select! {
@@ -182,7 +182,7 @@ async fn clean_up(node: &Node, archive: &Archive) {
 
 /// Polls the archive and the leader for progress, for as long as another node leads.
 async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveError> {
-    let mut raft = node.consensus().watch();
+    let mut raft = node.raft().watch();
     let (mut awaited, interval) = (node.archive().watch_awaited(), interval(node, archive));
     while !is_uploader(node) {
         let phase = node.archive().shutdown_phase();

@@ -142,7 +142,7 @@ async fn propose_locally(
     let proposal = database.write_path(|path| path.proposal_number(id));
     // The leader's clock timestamps the entry for all nodes, and for the archive.
     match node
-        .consensus()
+        .raft()
         .propose_observed(set_timestamp(command, node.machine().commit_clock().now()), appended)
         .await
     {
@@ -283,7 +283,7 @@ async fn send(
     command: &Bytes,
 ) -> Result<LeaseResponse, Failure> {
     let message = Message { since: request.since(), body: vec![request.encode(), command.clone()] };
-    let status = node.consensus().watch();
+    let status = node.raft().watch();
     let term = status.borrow().term;
     let replaced = async {
         let _ = replaced(status, term, route.lessor).await;
@@ -291,7 +291,7 @@ async fn send(
     };
     tokio::select! {
         biased;
-        response = node.consensus().request(route.lessor, message, PROPOSE_TIMEOUT) => {
+        response = node.raft().request(route.lessor, message, PROPOSE_TIMEOUT) => {
             LeaseResponse::decode(&response.map_err(Failure::Request)?).ok_or(Failure::Malformed)
         }
         () = replaced => Err(Failure::Replaced),

@@ -18,13 +18,14 @@ use crate::node::machine::Machine;
 use quire_node_core::command::{DbDescriptor, DbId, TransactionHead};
 use quire_node_core::lease::Lease;
 use quire_raft::LogPosition;
-use quire_vfs::format::checksum::PageHashes;
+use quire_vfs::format::checksum::{DbChecksum, PageHashes, page_hash};
 use quire_vfs::format::transaction::{Transaction, TxnId, encode_head};
 use quire_vfs::format::wal::{Scan, frame_offset};
 use quire_vfs::format::wal_index::{self, WalIndex};
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::gate::lock::GateLock;
 use quire_vfs::gate::proto::{Outcome, WalTarget};
+use quire_vfs::holder::Holder;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -678,4 +679,45 @@ async fn a_checkpoint_waits_for_the_change_feed() {
     context.feed_watermark.get().unwrap().advance_to(10);
     assert!(checkpoint().await);
     assert_eq!(database.stored().position.index, 10);
+}
+
+/// Restarts a node, while an app has the database open, after a state of the file's own entry was sealed. `page` makes
+/// the state's only page from the file's; with `is_sent`, that page was transferred. Returns why the replica is fenced.
+async fn restart_with_state(is_sent: bool, page: impl FnOnce(&mut [u8])) -> Option<String> {
+    let dir = tempfile::tempdir().unwrap();
+    let (registry, database) = created(dir.path()).await;
+    let path = database.path().to_owned();
+    // SAFETY: the functions are those of the SQLite that is linked into this program.
+    let app = unsafe { Holder::open(&crate::db::sql::api(), &path) }.unwrap();
+    app.region(0).unwrap();
+    let mut image = vec![0; SIZE.bytes()];
+    app.read_page(PageNo(1), SIZE, &mut image).unwrap();
+    page(&mut image);
+    let mut staging = Staging::open(&path, DbId(1), SIZE).unwrap();
+    if is_sent {
+        staging.stage(PageNo(1), &image).unwrap();
+    }
+    let hash = page_hash(PageNo(1), &image);
+    let target = Target { position: at(1), as_of: 10, base: 1, checksum: DbChecksum(hash) };
+    staging.seal(target, 1, vec![hash]).unwrap();
+    drop(registry);
+    close(database).await;
+    let context = Arc::new(Context { sim: crate::sim::Hooks::with_apps(), ..Context::alone() });
+    let descriptor = DbDescriptor { id: DbId(1), name: "x".into(), page_size: SIZE };
+    Database::open(context, &path, &descriptor).unwrap().fenced()
+}
+
+/// A node was killed as it got a state without any differing page, and fenced its replica at the next start.
+#[tokio::test]
+async fn an_interrupted_transfer_of_nothing_needs_no_repair() {
+    assert_eq!(restart_with_state(false, |_| {}).await, None);
+}
+
+/// A snapshot brought a state that a node had only in its WAL. A checkpoint that was already running made that state
+/// durable but left its file, which the next start took for an interrupted repair.
+#[tokio::test]
+async fn a_state_that_the_file_already_has_needs_no_repair() {
+    assert_eq!(restart_with_state(true, |_| {}).await, None);
+    let different = restart_with_state(true, |image| image[63] = 7).await;
+    assert!(different.is_some_and(|why| why.contains("a repair was interrupted")));
 }

@@ -107,7 +107,7 @@ impl Registry {
             sync_dir(&marker).map_err(DbError::io(&marker, "syncing its directory"))?;
         }
         parts::sweep(directory)?;
-        let _ = context.boot.set(Boot::of(directory));
+        context.boot.get_or_init(|| Boot::of(directory));
         let (directory, slots) = (directory.to_owned(), Mutex::default());
         let (files_released, tombstones) = (Condvar::new(), Mutex::default());
         let began = clock::now();
