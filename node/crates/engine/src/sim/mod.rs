@@ -158,7 +158,9 @@ impl Hooks {
 
     /// Blocks until a condition holds. It always yields briefly, so that other work interleaves as with a real thread.
     pub(crate) fn wait_for(&self, time_limit: Duration, holds: impl Fn() -> bool) -> bool {
-        let Some(simulated) = self.simulated.as_ref().filter(|_| threads::is_simulated()) else { return holds() };
+        let Some(simulated) = self.simulated.as_ref().filter(|_| threads::is_simulated()) else {
+            return holds();
+        };
         let deadline = clock::now() + time_limit;
         threads::sleep(
             simulated.world.rng(|rng| if rng.chance(500) { rng.micros(1, 100) } else { rng.millis(0, 30) }),

@@ -1,5 +1,7 @@
 //! The simulation as a test. Each seed runs in a process of its own: this test program, with the seed in its
 //! environment. So a seed that failed among thousands fails in the same way when it is run alone.
+//!
+//! `cargo test` runs a few seeds. The tests that take longer are ignored there, and run in `.ci/run` and `tests/all`.
 
 use super::nemesis::Fault;
 use super::pairs::Coverage;
@@ -15,8 +17,10 @@ use tracing_subscriber::prelude::*;
 
 /// The number of seeds that run in parallel.
 const PARALLEL_SEEDS: usize = 2;
-/// The number of seeds in the short form.
-const SHORT_RUN_SEEDS: u64 = 20;
+/// The number of seeds in `cargo test`.
+const SHORT_RUN_SEEDS: u64 = 6;
+/// The number of further seeds in the slow tests.
+const SLOW_RUN_SEEDS: u64 = 30;
 /// After this many seeds, every third one has only the faults that lead to an uncovered pair of states.
 const UNGUIDED_SEEDS: u64 = 300;
 /// How long the long form runs.
@@ -160,7 +164,18 @@ fn seeds() {
     }
     let time_limit =
         variable("SIM_SECONDS").map(Duration::from_secs).or(is_long().then_some(LONG_RUN_DURATION));
-    let (first, keeps_going) = (variable("SIM_FROM").unwrap_or(1), variable("SIM_GO_ON").is_some());
+    run_seeds(variable("SIM_FROM").unwrap_or(1), SHORT_RUN_SEEDS, time_limit);
+}
+
+#[test]
+#[ignore = "slow"]
+fn more_seeds() {
+    run_seeds(1 + SHORT_RUN_SEEDS, SLOW_RUN_SEEDS, None);
+}
+
+/// Runs seeds from `first` on: until the time limit if there is one, or else `count` of them.
+fn run_seeds(first: u64, count: u64, time_limit: Option<Duration>) {
+    let keeps_going = variable("SIM_GO_ON").is_some();
     let began = Instant::now();
     let (next, ends) = (AtomicU64::new(first), AtomicBool::new(false));
     let (all, failed) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
@@ -168,8 +183,7 @@ fn seeds() {
     let work = || {
         while !ends.load(Ordering::Relaxed) {
             let seed = next.fetch_add(1, Ordering::Relaxed);
-            if time_limit.map_or(seed >= first + SHORT_RUN_SEEDS, |time_limit| began.elapsed() >= time_limit)
-            {
+            if time_limit.map_or(seed >= first + count, |time_limit| began.elapsed() >= time_limit) {
                 return;
             }
             let pairs = uncovered.lock().unwrap().clone();
@@ -224,6 +238,7 @@ fn seeds() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_seed_repeats() {
     for seed in [3, 14, 15] {
         let [a, b] = [(); 2].map(|()| run_seed(seed, None, true));
@@ -253,6 +268,7 @@ fn candidates(known: u64) -> impl Iterator<Item = u64> {
 
 /// All nodes stop after the last commit. All lack that commit until they elect a leader, so the run hasn't settled.
 #[test]
+#[ignore = "slow"]
 fn nodes_without_a_leader_are_not_checked() {
     reaches(179, &[Fault::Checkpoint], Visit::LackingAlike);
 }
@@ -260,6 +276,7 @@ fn nodes_without_a_leader_are_not_checked() {
 /// A node gets a snapshot that is older than its log, and names a database that was dropped since. The node was never
 /// ready again.
 #[test]
+#[ignore = "slow"]
 fn a_late_snapshot_brings_no_dropped_database() {
     reaches(8, &[Fault::FallBehind, Fault::DropOrCreate, Fault::Election], Visit::LateSnapshot);
 }
@@ -267,8 +284,13 @@ fn a_late_snapshot_brings_no_dropped_database() {
 /// After an upgrade, a fenced leader's repair waited for a majority of replicas to agree, and one of them for a snapshot
 /// from that leader.
 #[test]
+#[ignore = "slow"]
 fn a_fenced_leader_whose_repair_has_to_wait_hands_over() {
-    reaches(1, &[Fault::Upgrade, Fault::Stale, Fault::Corrupt, Fault::FallBehind, Fault::Isolate], Visit::FencedLeader);
+    reaches(
+        1,
+        &[Fault::Upgrade, Fault::Stale, Fault::Corrupt, Fault::FallBehind, Fault::Isolate],
+        Visit::FencedLeader,
+    );
 }
 
 /// A database that was opened again after the wall clock had stepped back began with lower tokens than before.
@@ -302,11 +324,13 @@ fn notices_with(known: u64, rules: &[Rule], (faults, steps): (&[Fault], Option<u
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_simulation_notices_missing_lease_fencing() {
     notices(8, &[Rule::Lease], &["reported as refused", "reported the outcome of"]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_simulation_notices_a_missing_base_check() {
     notices_with(
         5,
@@ -317,57 +341,68 @@ fn the_simulation_notices_a_missing_base_check() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn transactions_on_undecided_ones_commit_and_are_refused() {
     reaches(3, &[Fault::Election], Visit::CommittedOnTip);
     reaches(3, &[Fault::Election], Visit::RefusedOnTip);
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_simulation_notices_a_missing_term_check() {
     notices(18, &[Rule::Term], &["LOST", "reported as refused", "DIFFERENT"]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_simulation_notices_acknowledgements_before_the_disk() {
     notices(1, &[Rule::Sync], &["LOST", "lost", "applies", "its log has"]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_simulation_notices_a_late_transaction_that_is_let_through() {
     notices(1, &[Rule::Bar], &["reported as refused", "reported the outcome of"]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_simulation_notices_records_of_a_wal_that_is_gone() {
     notices(2, &[Rule::Void], &["DIFFERENT", "a different history", "not what its checksum", "fenced"]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_simulation_notices_writers_without_the_gate_lock() {
     notices(6, &[Rule::GateLock], &["DIFFERENT", "a different history", "not what its checksum", "fenced"]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_simulation_notices_checkpoints_that_are_not_on_the_disk() {
     notices(14, &[Rule::Checkpoint], &["DIFFERENT", "not what its checksum", "fenced", "not read"]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_simulation_notices_checkpoints_that_do_not_wait_for_the_feed() {
     notices(1, &[Rule::FeedWatermark], &["GAP"]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_simulation_notices_replicas_that_are_not_compared_with_their_head() {
     notices_with(1, &[Rule::Head], (&[Fault::Stale], None), &["STALE"]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_simulation_notices_abandoned_large_transactions() {
     notices_with(25, &[Rule::Abandoned], (&[Fault::Kill], Some(2)), &["is not voided"]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_simulation_notices_offline_changes_that_are_adopted_without_proof() {
     notices_with(1, &[Rule::Proof], (&[Fault::Edit], None), &["undoes the commits"]);
 }
