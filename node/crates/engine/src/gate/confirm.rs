@@ -14,6 +14,7 @@ use super::session::{Session, SessionError};
 use crate::cluster::read_index;
 use crate::db::database::Database;
 use crate::node::confirmed;
+use crate::runtime::holds;
 use quire_vfs::gate::Grant;
 use quire_vfs::gate::proto::{Refusal, RefusalCode, Response};
 use std::sync::Arc;
@@ -76,6 +77,9 @@ impl Session {
         LastGrant { grant, requested_at }: LastGrant,
         deadline: Instant,
     ) -> Result<Result<(), Refusal>, SessionError> {
+        if !holds!(Confirm) {
+            return Ok(Ok(()));
+        }
         let (node, session) = (self.node.clone(), self.id);
         let unavailable = |why: String| Refusal::new(RefusalCode::Unavailable, why);
         let check = async {

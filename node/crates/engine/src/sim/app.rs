@@ -156,6 +156,11 @@ impl App {
         super::PIPELINED_SLOTS.contains(&self.slot)
     }
 
+    /// Every third app is like a supervised program, or has an earlier extension.
+    fn can_confirm(&self) -> bool {
+        !(self.node + self.slot).is_multiple_of(3)
+    }
+
     /// The app's simulated process id.
     fn pid(&self) -> u32 {
         (self.node * 1000 + self.slot * 2) as u32 + u32::from(self.name == super::OTHER)
@@ -175,7 +180,7 @@ impl App {
             directory: (directory.dev(), directory.ino()),
             name: self.name.into(),
             can_pipeline: self.is_pipelined(),
-            can_confirm: true,
+            can_confirm: self.can_confirm(),
         };
         match self.request(&mut stream, &Request::Hello(hello).encode(), OPEN_TIMEOUT, "open").await? {
             Response::Welcome(_) => Ok(Some(stream)),
@@ -240,6 +245,22 @@ impl App {
         stream.write_all(&message).await.map_err(|_| End::Cut)
     }
 
+    /// Ends a write transaction that has changed no page. True if its snapshot is confirmed.
+    async fn confirm(&self, stream: &mut DuplexStream, files: &Files, token: u64) -> Result<bool, End> {
+        if !self.can_confirm() {
+            // The node has confirmed the grant.
+            return self.release(stream, files, token, false).await.map(|()| true);
+        }
+        files.lock.unlock().unwrap();
+        self.step().await?;
+        let request = Request::Confirm { token }.encode();
+        match self.request(stream, &request, COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD, "Confirm").await? {
+            Response::Confirmed => Ok(true),
+            Response::Refused(_) => Ok(false),
+            other => self.unexpected("Confirm", &other),
+        }
+    }
+
     /// Runs one transaction. True if it succeeded.
     async fn transact(&self, stream: &mut DuplexStream, files: &Files) -> Result<bool, End> {
         let least = self.world.checker.acknowledged();
@@ -293,9 +314,11 @@ impl App {
         self.world.checker.saw(self.name, &seen.ids, &self.world);
         let Some(written) = self.write(read, pages, &seen) else {
             self.step().await?;
-            self.release(stream, files, token, false).await?;
-            self.end_unchanged(least, &seen);
-            return Ok(true);
+            let is_confirmed = self.confirm(stream, files, token).await?;
+            if is_confirmed {
+                self.end_unchanged(least, &seen);
+            }
+            return Ok(is_confirmed);
         };
         let ready = self.prepare(files, header, written);
         let target = WalTarget { salts: ready.header.salts, frame: ready.header.max_frame };

@@ -220,10 +220,12 @@ pub(crate) enum Rule {
     Abandoned,
     /// An offline change is adopted only if it was made on the last entry.
     Proof,
+    /// A quorum confirms the snapshot of a write transaction that changes nothing.
+    Confirm,
 }
 
 impl Rule {
-    const ALL: [Rule; 13] = [
+    const ALL: [Rule; 14] = [
         Rule::Lease,
         Rule::Base,
         Rule::Term,
@@ -237,6 +239,7 @@ impl Rule {
         Rule::Head,
         Rule::Abandoned,
         Rule::Proof,
+        Rule::Confirm,
     ];
 
     /// Parses a comma-separated list of rule names.
@@ -433,7 +436,7 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
         has_old_member: rng.chance(200),
         has_feeds,
         has_archive: options.broken.is_empty() && rng.chance(500),
-        has_pipelines: options.broken.is_empty() && seed.is_multiple_of(3),
+        has_pipelines: matches!(options.broken[..], [] | [Rule::Confirm]) && seed.is_multiple_of(3),
         is_limited,
         large: rng.pick(&[0, 100, 400, 900]),
         flags: rng.pick(&[0, 0, 300, 700]),

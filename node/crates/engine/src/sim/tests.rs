@@ -406,3 +406,9 @@ fn the_simulation_notices_abandoned_large_transactions() {
 fn the_simulation_notices_offline_changes_that_are_adopted_without_proof() {
     notices_with(1, &[Rule::Proof], (&[Fault::Edit], None), &["undoes the commits"]);
 }
+
+#[test]
+#[ignore = "slow"]
+fn the_simulation_notices_unconfirmed_writes_that_change_nothing() {
+    notices_with(1, &[Rule::Confirm], (&[Fault::Reject], None), &["changed nothing and succeeded"]);
+}

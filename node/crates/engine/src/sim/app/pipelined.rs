@@ -38,11 +38,11 @@ impl App {
         if rolls_back {
             self.release(stream, files, turn.token, false).await?;
         }
-        let mut is_confirmed = dependency.is_none();
+        let mut has_read_committed = dependency.is_none();
         if let Some(id) = dependency.filter(|_| rolls_back || reads_first) {
-            is_confirmed = self.await_dependency(stream, files, turn.base, id).await?;
+            has_read_committed = self.await_dependency(stream, files, turn.base, id).await?;
         }
-        if is_confirmed {
+        if has_read_committed {
             self.world.checker.saw(self.name, &seen.ids, &self.world);
         }
         if rolls_back {
@@ -60,14 +60,14 @@ impl App {
         }
         self.step().await?;
         let Some(written) = written else {
-            self.release(stream, files, token, false).await?;
+            let is_current = self.confirm(stream, files, token).await?;
             if let Some(id) = dependency.filter(|_| !reads_first) {
-                is_confirmed = self.await_dependency(stream, files, turn.base, id).await?;
+                has_read_committed = self.await_dependency(stream, files, turn.base, id).await?;
             }
-            if is_confirmed {
+            if is_current && has_read_committed {
                 self.end_unchanged(least, &seen);
             }
-            return Ok(is_confirmed);
+            return Ok(is_current && has_read_committed);
         };
         let outcome = self.submit(stream, files, &written, (token, turn.base)).await?;
         note!(self.world, "app {}.{}: {} on {dependency:?} {outcome:?}", self.node, self.slot, written.id);
