@@ -309,7 +309,8 @@ pub(crate) enum Visit {
 }
 
 impl Visit {
-    const ALL: [Visit; 15] = [
+    /// Those that the long form must reach.
+    const ALL: [Visit; 14] = [
         Visit::Begun,
         Visit::Published,
         Visit::Sealed,
@@ -324,7 +325,6 @@ impl Visit {
         Visit::CommittedOnTip,
         Visit::RefusedOnTip,
         Visit::Unchanged,
-        Visit::FencedLeader,
     ];
 }
 

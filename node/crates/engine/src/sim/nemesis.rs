@@ -43,6 +43,8 @@ pub(crate) enum Fault {
     /// Only the files of one database are restored.
     Stale,
     Upgrade,
+    /// See [`fence_upgraded_leader`]. Seeds don't choose this fault by themselves.
+    FencedLeader,
 }
 
 impl Fault {
@@ -72,7 +74,7 @@ impl Fault {
     ];
 
     pub(crate) fn named(names: &str) -> Vec<Fault> {
-        let all = || Fault::PLAIN.into_iter().chain(Fault::RARE);
+        let all = || Fault::PLAIN.into_iter().chain(Fault::RARE).chain([Fault::FencedLeader]);
         names.split(',').filter_map(|name| all().find(|fault| name == format!("{fault:?}"))).collect()
     }
 
@@ -251,6 +253,7 @@ impl Nemesis {
                     create(world, OTHER);
                 }
             }
+            Fault::FencedLeader => fence_upgraded_leader(world, node).await,
             Fault::Lull => world.lull(down * 2),
             Fault::FallBehind => {
                 end(world, node, End::random(world)).await;
@@ -361,6 +364,27 @@ impl Nemesis {
             world.start(node);
         });
     }
+}
+
+/// Lets a node lead with a corrupt replica and an unverified head. Its repair needs the replicas of a majority to agree,
+/// and another member needs a snapshot first.
+async fn fence_upgraded_leader(world: &Arc<World>, node: u64) {
+    let lagging = node % world.nodes().len() as u64 + 1;
+    end(world, lagging, End::Killed).await;
+    sleep(Duration::from_secs(2)).await;
+    world.lull(Duration::from_secs(8));
+    sleep(Duration::from_secs(1)).await;
+    purge_all(world).await;
+    end(world, node, End::Killed).await;
+    world.end_apps(node).await;
+    file_faults::corrupt(world, node, MAIN);
+    file_faults::touch(world, node, MAIN);
+    world.downgrade(node);
+    world.start(node);
+    world.rush(node);
+    sleep(Duration::from_millis(200)).await;
+    world.start(lagging);
+    sleep(Duration::from_secs(6)).await;
 }
 
 /// Restarts a node, which then stands for election, as in a rolling upgrade.

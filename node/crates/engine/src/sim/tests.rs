@@ -252,8 +252,13 @@ fn a_seed_repeats() {
 /// Asserts that a seed with only these faults reaches a situation, and passes. `known` is tried first, as in
 /// [`notices`].
 fn reaches(known: u64, faults: &[Fault], visit: Visit) {
+    reaches_with(known, (faults, None), visit);
+}
+
+/// Like `reaches`, with at most `steps` faults.
+fn reaches_with(known: u64, (faults, steps): (&[Fault], Option<u64>), visit: Visit) {
     for seed in candidates(known) {
-        let result = run_seed_with(seed, None, (&[], faults), false);
+        let result = run_seed_with(seed, steps, (&[], faults), false);
         assert_eq!(result.failure, None, "SEED={seed} SIM_FAULTS={}", names(faults));
         if result.visits.split(',').any(|name| name == format!("{visit:?}")) {
             return println!("{visit:?}: seed {seed}");
@@ -286,11 +291,7 @@ fn a_late_snapshot_brings_no_dropped_database() {
 #[test]
 #[ignore = "slow"]
 fn a_fenced_leader_whose_repair_has_to_wait_hands_over() {
-    reaches(
-        1,
-        &[Fault::Upgrade, Fault::Stale, Fault::Corrupt, Fault::FallBehind, Fault::Isolate],
-        Visit::FencedLeader,
-    );
+    reaches_with(1, (&[Fault::FencedLeader], Some(1)), Visit::FencedLeader);
 }
 
 /// A database that was opened again after the wall clock had stepped back began with lower tokens than before.
