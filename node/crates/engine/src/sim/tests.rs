@@ -275,7 +275,7 @@ fn candidates(known: u64) -> impl Iterator<Item = u64> {
 #[test]
 #[ignore = "slow"]
 fn nodes_without_a_leader_are_not_checked() {
-    reaches(179, &[Fault::Checkpoint], Visit::LackingAlike);
+    reaches_with(239, (&[], Some(0)), Visit::LackingAlike);
 }
 
 /// A node gets a snapshot that is older than its log, and names a database that was dropped since. The node was never
@@ -334,7 +334,7 @@ fn the_simulation_notices_missing_lease_fencing() {
 #[ignore = "slow"]
 fn the_simulation_notices_a_missing_base_check() {
     notices_with(
-        5,
+        6,
         &[Rule::Lease, Rule::Base],
         (&[Fault::Reconnect], None),
         &["LOST", "fenced", "DIFFERENT"],
@@ -351,13 +351,13 @@ fn transactions_on_undecided_ones_commit_and_are_refused() {
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_a_missing_term_check() {
-    notices(18, &[Rule::Term], &["LOST", "reported as refused", "DIFFERENT"]);
+    notices(36, &[Rule::Term], &["LOST", "reported as refused", "DIFFERENT"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_acknowledgements_before_the_disk() {
-    notices(1, &[Rule::Sync], &["LOST", "lost", "applies", "its log has"]);
+    notices(4, &[Rule::Sync], &["LOST", "lost", "applies", "its log has"]);
 }
 
 #[test]
@@ -369,19 +369,19 @@ fn the_simulation_notices_a_late_transaction_that_is_let_through() {
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_records_of_a_wal_that_is_gone() {
-    notices(2, &[Rule::Void], &["DIFFERENT", "a different history", "not what its checksum", "fenced"]);
+    notices(67, &[Rule::Void], &["DIFFERENT", "a different history", "not what its checksum", "fenced"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_writers_without_the_gate_lock() {
-    notices(6, &[Rule::GateLock], &["DIFFERENT", "a different history", "not what its checksum", "fenced"]);
+    notices(9, &[Rule::GateLock], &["DIFFERENT", "a different history", "not what its checksum", "fenced"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_checkpoints_that_are_not_on_the_disk() {
-    notices(14, &[Rule::Checkpoint], &["DIFFERENT", "not what its checksum", "fenced", "not read"]);
+    notices(55, &[Rule::Checkpoint], &["DIFFERENT", "not what its checksum", "fenced", "not read"]);
 }
 
 #[test]
@@ -393,19 +393,19 @@ fn the_simulation_notices_checkpoints_that_do_not_wait_for_the_feed() {
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_replicas_that_are_not_compared_with_their_head() {
-    notices_with(1, &[Rule::Head], (&[Fault::Stale], None), &["STALE"]);
+    notices_with(7, &[Rule::Head], (&[Fault::Stale], None), &["STALE"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_abandoned_large_transactions() {
-    notices_with(25, &[Rule::Abandoned], (&[Fault::Kill], Some(2)), &["is not voided"]);
+    notices_with(23, &[Rule::Abandoned], (&[Fault::Kill], Some(2)), &["is not voided"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_offline_changes_that_are_adopted_without_proof() {
-    notices_with(1, &[Rule::Proof], (&[Fault::Edit], None), &["undoes the commits"]);
+    notices_with(3, &[Rule::Proof], (&[Fault::Edit], None), &["undoes the commits"]);
 }
 
 #[test]
