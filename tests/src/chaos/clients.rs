@@ -6,7 +6,7 @@
 use super::history::{Outcome, Record, Rows};
 use super::http_client;
 use super::run::Shared;
-use super::workload::{Chooser, Level, Request};
+use super::workload::{Chooser, Level, Op, Request};
 use crate::{hosts, programs};
 use anyhow::{Context as _, anyhow};
 use serde_json::{Value, json};
@@ -93,34 +93,50 @@ pub enum Via {
     Http,
 }
 
-/// Runs operations until the run ends.
-pub fn run(shared: &Shared, client: usize, via: &Via) {
-    let mut chooser = Chooser::new(shared.seed, client);
-    let mut app = None;
-    while !shared.should_stop() {
-        let op = chooser.next(shared.phase());
-        let (slot, deferred) = (chooser.index(shared.slots()), chooser.below(4) == 0);
-        let think_time = Duration::from_millis(chooser.below(40));
-        // Keep some transactions open for a while, so that kills hit them and other writers have to wait.
-        let hold_ms = if chooser.below(8) == 0 { chooser.below(400) } else { 0 };
-        // Some HTTP transactions span several requests.
-        let is_interactive = chooser.below(6) == 0;
-        let slot = if let Via::Vfs { slot, .. } = via { *slot } else { slot };
-        let Some(endpoint) = shared.endpoint(slot) else {
-            sleep(think_time);
-            continue;
-        };
-        let request = op.request();
+/// How one operation is sent.
+#[derive(Clone, Copy, Debug)]
+pub enum Transport {
+    /// Through the client's app.
+    Vfs {
+        /// Whether a write transaction takes its snapshot before the write lock.
+        is_deferred: bool,
+        /// How long the transaction stays open before its `COMMIT`.
+        hold_ms: u64,
+    },
+    /// By HTTP.
+    Http {
+        /// Whether a write transaction spans several requests.
+        is_interactive: bool,
+    },
+}
+
+/// Runs one operation at a time, and records it in the history.
+#[derive(Debug)]
+pub struct Client {
+    number: usize,
+    process: Process,
+    /// Started by the first operation that needs it, and again after it was killed.
+    app: Option<App>,
+}
+
+impl Client {
+    /// Client `number` of a run, whose app will be in `process`.
+    pub fn new(number: usize, process: Process) -> Client {
+        Client { number, process, app: None }
+    }
+
+    /// Runs an operation on a node, and returns its record.
+    pub fn execute(&mut self, shared: &Shared, endpoint: &Endpoint, op: Op, transport: Transport) -> Record {
+        let (client, request) = (self.number, op.request());
         let invoked = shared.history.now();
-        let outcome = match via {
-            Via::Http => http_client::run(&endpoint, &request, is_interactive),
-            Via::Vfs { process, .. } => run_on_app(
-                shared,
-                &mut app,
-                process,
-                client,
-                &encode_request(&endpoint, &request, deferred, hold_ms),
-            ),
+        let (how, outcome) = match transport {
+            Transport::Http { is_interactive } => {
+                ("http", http_client::run(endpoint, &request, is_interactive))
+            }
+            Transport::Vfs { is_deferred, hold_ms } => {
+                let line = encode_request(endpoint, &request, is_deferred, hold_ms);
+                ("vfs", run_on_app(shared, &mut self.app, &self.process, client, &line))
+            }
         };
         let returned = shared.history.now();
         if returned - invoked >= HANG_TIMEOUT {
@@ -132,22 +148,43 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
         if outcome.shows_corruption() {
             shared.report_violation(format!("a corrupt database: client {client}: {op:?}: {outcome:?}"));
         }
-        let how = if matches!(via, Via::Http) { "http" } else { "vfs" };
+        let record = Record { client, via: format!("{how} {}", endpoint.id), op, invoked, returned, outcome };
+        shared.history.add(record.clone());
+        record
+    }
+
+    /// Ends its app.
+    pub fn end(&mut self, shared: &Shared) {
+        if let Some(Err(why)) = self.app.take().map(App::end) {
+            shared.report_violation(why.to_string());
+        }
+    }
+}
+
+/// Runs operations until the run ends.
+pub fn run(shared: &Shared, number: usize, via: &Via) {
+    let mut chooser = Chooser::new(shared.seed, number);
+    let process = if let Via::Vfs { process, .. } = via { process.clone() } else { Process::default() };
+    let mut client = Client::new(number, process);
+    while !shared.should_stop() {
+        let op = chooser.next(shared.phase());
+        let think_time = Duration::from_millis(chooser.below(40));
+        let (slot, transport) = match via {
+            Via::Vfs { slot, .. } => {
+                // Keep some transactions open for a while, so that kills hit them and other writers have to wait.
+                let hold_ms = if chooser.below(8) == 0 { chooser.below(400) } else { 0 };
+                (*slot, Transport::Vfs { is_deferred: chooser.below(4) == 0, hold_ms })
+            }
+            Via::Http => {
+                (chooser.index(shared.slots()), Transport::Http { is_interactive: chooser.below(6) == 0 })
+            }
+        };
+        let record = shared.endpoint(slot).map(|endpoint| client.execute(shared, &endpoint, op, transport));
         // Back off after a failure.
-        let delay = if matches!(outcome, Outcome::Done(_)) { think_time } else { think_time * 4 };
-        shared.history.add(Record {
-            client,
-            via: format!("{how} {}", endpoint.id),
-            op,
-            invoked,
-            returned,
-            outcome,
-        });
-        sleep(delay);
+        let is_done = record.is_some_and(|record| matches!(record.outcome, Outcome::Done(_)));
+        sleep(if is_done { think_time } else { think_time * 4 });
     }
-    if let Some(Err(why)) = app.map(App::end) {
-        shared.report_violation(why.to_string());
-    }
+    client.end(shared);
 }
 
 /// Encodes a request as a line for `chaos_app.py`.

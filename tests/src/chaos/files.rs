@@ -136,20 +136,20 @@ pub fn roll_back(
     nodes: &mut Nodes,
     id: u64,
     takes_new_backup: bool,
-    kill_app: impl Fn(),
+    kill_apps: impl Fn(),
 ) -> anyhow::Result<()> {
     let dir = nodes.cluster.node(id)?.dir.clone();
     let backup = Nodes::backup_dir(&dir);
     if takes_new_backup || !backup.exists() {
         ensure!(nodes.cluster.node(id)?.is_ready(), "node {id} isn't ready");
         nodes.end(id, true)?;
-        kill_app();
+        kill_apps();
         replace_directory(&dir, &backup)?;
         nodes.start(id)?;
         commit_everywhere(shared, nodes)?;
     }
     nodes.end(id, true)?;
-    kill_app();
+    kill_apps();
     commit_everywhere(shared, nodes)?;
     replace_directory(&backup, &dir)
 }

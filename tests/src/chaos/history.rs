@@ -83,13 +83,13 @@ impl History {
 
     /// Adds a record.
     pub fn add(&self, record: Record) {
-        if matches!(record.outcome, Outcome::Done(_)) && record.op.request().reads.is_none() {
+        if matches!(record.outcome, Outcome::Done(_)) && record.op.always_changes() {
             self.writes.fetch_add(1, Ordering::Relaxed);
         }
         self.records.lock().unwrap().push(record);
     }
 
-    /// The number of acknowledged writes.
+    /// The number of acknowledged writes that have certainly changed a database.
     pub fn done_writes(&self) -> u64 {
         self.writes.load(Ordering::Relaxed)
     }

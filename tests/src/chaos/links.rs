@@ -10,6 +10,8 @@ use std::time::Duration;
 pub struct Link {
     /// Nothing arrives.
     pub cut: bool,
+    /// A firewall responds to each packet with ICMP "port unreachable", instead of forwarding it.
+    pub rejects: bool,
     /// Lost packets.
     pub loss: u64,
     /// Packets that arrive twice.
@@ -65,7 +67,7 @@ impl Links {
     /// The delay of each delivery of a packet; empty if it is lost.
     pub fn arrival_delays(&mut self, from: u8, to: u8) -> Vec<Duration> {
         let Some(link) = self.rules.get(&(from, to)).copied() else { return vec![Duration::ZERO] };
-        if link.cut || self.rng.below(1000) < link.loss {
+        if link.cut || link.rejects || self.rng.below(1000) < link.loss {
             return Vec::new();
         }
         let copies = 1 + u64::from(self.rng.below(1000) < link.duplication);

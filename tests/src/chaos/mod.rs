@@ -5,6 +5,8 @@
 //! clients ([`clients`], [`http_client`]) use the VFS and HTTP concurrently and record a [`history`], while the
 //! [`nemesis`] injects faults. Finally [`run`] heals everything and checks the history ([`check`]).
 //!
+//! Further clients, the [`pollers`], mostly run write transactions that change nothing.
+//!
 //! The nemesis also corrupts a node's [`files`]. The [`idle`] database, which no client writes, shows what that leaves behind.
 //!
 //! [`archive`] tests point-in-time recovery from a [`store`] that fails intermittently. [`feed`] replicates a
@@ -28,6 +30,7 @@ pub mod nemesis;
 pub mod net;
 pub mod nodes;
 pub mod plan;
+pub mod pollers;
 pub mod run;
 pub mod single;
 pub mod store;

@@ -1,12 +1,13 @@
 //! Injects the faults of a [`Step`], and heals them.
 
-use super::clients::Process;
+use super::clients::{Endpoint, Process};
 use super::files::{self, OfflineChange};
 use super::history::Outcome;
 use super::idle::LargeCommit;
 use super::links::Link;
 use super::nodes::Nodes;
 use super::plan::{Fault, Step, Target};
+use super::pollers::Poller;
 use super::run::Shared;
 use super::store::Store;
 use super::tally::Tally;
@@ -14,6 +15,7 @@ use nix::libc::{EIO, ENOSPC};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 /// How long a node may exit because of a disk fault, unless the fault is healed sooner.
@@ -21,13 +23,17 @@ const DISK_FAULT_EXIT_WINDOW: Duration = Duration::from_secs(120);
 /// How long a node may still exit after its disk fault is healed.
 const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long before its node resumes an app begins the transaction of [`Fault::PauseWithLease`].
+const RESUME_DELAY: Duration = Duration::from_millis(100);
 
 /// The state needed to heal an injected fault.
 #[derive(Debug)]
-enum Injected {
+enum Injected<'a> {
     Nothing,
     Flap(u64),
     PausedApp(Process),
+    /// The poller of the paused node, which waits until the node is about to resume.
+    PausedWithLease(MutexGuard<'a, Poller>, Endpoint),
     Large(LargeCommit),
     AbandonedLarge(LargeCommit),
     OfflineChange(OfflineChange),
@@ -55,7 +61,10 @@ pub struct Nemesis<'a> {
     shared: &'a Shared,
     /// The nodes.
     pub nodes: Nodes,
+    /// Index `i` has an app of slot `i` modulo the number of slots.
     apps: Vec<Process>,
+    /// By slot.
+    pollers: &'a [Mutex<Poller>],
     store: &'a Store,
     /// The faults so far.
     pub tally: Tally,
@@ -64,9 +73,15 @@ pub struct Nemesis<'a> {
 }
 
 impl<'a> Nemesis<'a> {
-    /// A nemesis for these nodes, these apps, and the archive's store.
-    pub fn new(shared: &'a Shared, nodes: Nodes, apps: Vec<Process>, store: &'a Store) -> Nemesis<'a> {
-        Nemesis { shared, nodes, apps, store, tally: Tally::default(), large_commits: 0 }
+    /// A nemesis for these nodes, these apps and pollers, and the archive's store.
+    pub fn new(
+        shared: &'a Shared,
+        nodes: Nodes,
+        apps: Vec<Process>,
+        pollers: &'a [Mutex<Poller>],
+        store: &'a Store,
+    ) -> Nemesis<'a> {
+        Nemesis { shared, nodes, apps, pollers, store, tally: Tally::default(), large_commits: 0 }
     }
 
     /// Injects a step's faults, waits for its duration, and heals them.
@@ -106,7 +121,7 @@ impl<'a> Nemesis<'a> {
         found.ok_or_else(|| anyhow::anyhow!("no node matches {target:?}"))
     }
 
-    fn inject(&mut self, fault: &Fault) -> anyhow::Result<Injected> {
+    fn inject(&mut self, fault: &Fault) -> anyhow::Result<Injected<'a>> {
         if fault.needs_network() && self.nodes.network.is_none() {
             anyhow::bail!("there is no virtual network");
         }
@@ -124,11 +139,9 @@ impl<'a> Nemesis<'a> {
                 }
             }
             Fault::Stop(target) => self.nodes.stop(self.resolve(target)?)?,
-            Fault::Pause(target) => {
-                let id = self.resolve(target)?;
-                self.nodes.cluster.node(id)?.signal(Signal::SIGSTOP)?;
-                self.nodes.paused.insert(id);
-            }
+            Fault::Pause(target) => self.nodes.pause(self.resolve(target)?)?,
+            Fault::PauseWithLease(pick) => return self.pause_with_lease(Target::Follower(pick)),
+            Fault::Reject(target) => self.reject(target)?,
             Fault::Cut(target) => self.nodes.cut(self.resolve(target)?, true, true),
             Fault::OneWay(target, outward) => self.nodes.cut(self.resolve(target)?, outward, !outward),
             Fault::Flap(target) => return Ok(Injected::Flap(self.resolve(target)?)),
@@ -180,9 +193,9 @@ impl<'a> Nemesis<'a> {
             }
             Fault::RollBack(pick, takes_new_backup) => {
                 let id = self.resolve(Target::Follower(pick))?;
-                let app = self.shared.slot_of(id).and_then(|slot| self.apps.get(slot));
-                let kill_app = || _ = app.map(|app| signal(app, Signal::SIGKILL));
-                files::roll_back(self.shared, &mut self.nodes, id, takes_new_backup, kill_app)?;
+                let apps = self.apps.iter().skip(self.slot_of(id)?).step_by(self.shared.slots());
+                let kill_apps = || apps.clone().for_each(|app| _ = signal(app, Signal::SIGKILL));
+                files::roll_back(self.shared, &mut self.nodes, id, takes_new_backup, kill_apps)?;
             }
             Fault::Large(target, pick) => return self.large(target, pick).map(Injected::Large),
             Fault::AbandonedLarge(target, pick) => {
@@ -213,6 +226,37 @@ impl<'a> Nemesis<'a> {
         app.cloned().ok_or_else(|| anyhow::anyhow!("there is no app"))
     }
 
+    fn slot_of(&self, id: u64) -> anyhow::Result<usize> {
+        self.shared.slot_of(id).ok_or_else(|| anyhow::anyhow!("node {id} has no clients"))
+    }
+
+    /// Makes sure that another node changes the version, so that a fault leaves this one with stale state.
+    fn move_writer_from(&self, id: u64) {
+        if self.shared.slot_of(id) == Some(self.shared.writer_slot()) {
+            self.shared.rotate_writer();
+        }
+    }
+
+    fn reject(&self, target: Target) -> anyhow::Result<()> {
+        let id = self.resolve(target)?;
+        self.move_writer_from(id);
+        // Wait until the pollers are idle. An isolated leader grants no lease while a transaction is undecided.
+        let slots = self.nodes.up().into_iter().filter_map(|id| self.shared.slot_of(id));
+        let _idle: Vec<_> = slots.map(|slot| self.pollers[slot].lock().unwrap()).collect();
+        self.nodes.reject(id);
+        Ok(())
+    }
+
+    fn pause_with_lease(&mut self, target: Target) -> anyhow::Result<Injected<'a>> {
+        let id = self.resolve(target)?;
+        self.move_writer_from(id);
+        let endpoint = self.nodes.endpoint(id)?;
+        let mut poller = self.pollers[self.slot_of(id)?].lock().unwrap();
+        poller.write_back_to_back(self.shared, &endpoint)?;
+        self.nodes.pause(id)?;
+        Ok(Injected::PausedWithLease(poller, endpoint))
+    }
+
     fn disk(&self, target: Target) -> anyhow::Result<(u64, &super::disk::Disk)> {
         let id = self.resolve(target)?;
         let disk = self.nodes.disk(id);
@@ -225,7 +269,7 @@ impl<'a> Nemesis<'a> {
         target: Target,
         errno: i32,
         count: Option<i32>,
-    ) -> anyhow::Result<Injected> {
+    ) -> anyhow::Result<Injected<'a>> {
         let (id, disk) = self.disk(target)?;
         let before = disk.injected();
         disk.fail(errno, count)?;
@@ -237,16 +281,16 @@ impl<'a> Nemesis<'a> {
         LargeCommit::begin(self.shared, &self.nodes, self.resolve(target)?, pick)
     }
 
-    fn remove(&mut self, target: Target) -> anyhow::Result<Injected> {
+    fn remove(&mut self, target: Target) -> anyhow::Result<Injected<'a>> {
         let id = self.resolve(target)?;
-        let slot = self.shared.slot_of(id).ok_or_else(|| anyhow::anyhow!("node {id} has no clients"))?;
+        let slot = self.slot_of(id)?;
         request_removal(&self.nodes, id);
         Ok(Injected::Removing { id, slot })
     }
 
-    fn wipe(&mut self, target: Target) -> anyhow::Result<Injected> {
+    fn wipe(&mut self, target: Target) -> anyhow::Result<Injected<'a>> {
         let id = self.resolve(target)?;
-        let slot = self.shared.slot_of(id).ok_or_else(|| anyhow::anyhow!("node {id} has no clients"))?;
+        let slot = self.slot_of(id)?;
         let name = self.nodes.cluster.node(id)?.store()["node_name"].take();
         for other in self.nodes.cluster.nodes.iter().filter(|other| other.id != id) {
             let names: Value = serde_json::from_slice(&std::fs::read(other.dir.join("names"))?)?;
@@ -266,14 +310,30 @@ impl<'a> Nemesis<'a> {
     }
 
     /// Heals all faults, and completes pending operations.
-    fn heal(&mut self, injected: Vec<Injected>) -> anyhow::Result<()> {
+    fn heal(&mut self, mut injected: Vec<Injected<'a>>) -> anyhow::Result<()> {
         self.store.heal()?;
-        self.nodes.heal()?;
+        let shared = self.shared;
+        std::thread::scope(|scope| {
+            for what in &mut injected {
+                match what {
+                    Injected::PausedApp(app) => _ = signal(app, Signal::SIGCONT),
+                    Injected::PausedWithLease(poller, endpoint) => {
+                        let poller = &mut **poller;
+                        scope.spawn(|| poller.poll_from_app(shared, endpoint));
+                        std::thread::sleep(RESUME_DELAY);
+                    }
+                    _ => {}
+                }
+            }
+            self.nodes.heal()
+        })?;
         let mut offline_change = None;
         for what in injected {
             match what {
-                Injected::Nothing | Injected::Flap(_) => {}
-                Injected::PausedApp(app) => drop(signal(&app, Signal::SIGCONT)),
+                Injected::Nothing
+                | Injected::Flap(_)
+                | Injected::PausedApp(_)
+                | Injected::PausedWithLease(..) => {}
                 Injected::Disk { id, kind, before } => {
                     if self.nodes.disk(id).is_some_and(|disk| disk.injected() == before) {
                         self.tally.record_ineffective(kind, "no operation hit it");

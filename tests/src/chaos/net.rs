@@ -188,7 +188,11 @@ fn switch(shared: &Shared) {
                     continue;
                 }
                 let (from, to) = (buffer[15], buffer[19]);
-                for delay in shared.links.lock().unwrap().arrival_delays(from, to) {
+                let mut links = shared.links.lock().unwrap();
+                if links.get(from, to).rejects {
+                    let _ = port_unreachable(&buffer[..len]).map(|reply| port.as_ref().write(&reply));
+                }
+                for delay in links.arrival_delays(from, to) {
                     if heap.len() < MAX_QUEUED_PACKETS {
                         order += 1;
                         heap.push(Reverse((Instant::now() + delay, order, to, buffer[..len].to_vec())));
@@ -202,5 +206,64 @@ fn switch(shared: &Shared) {
             // If the destination is missing or its queue is full, the packet is lost.
             let _ = port.map(|port| port.as_ref().write(&packet));
         }
+    }
+}
+
+/// The ICMP message (RFC 792) with which a firewall at the destination rejects an IPv4 packet. None for ICMP itself.
+fn port_unreachable(packet: &[u8]) -> Option<Vec<u8>> {
+    const ICMP: u8 = 1;
+    const TTL: u8 = 64;
+    /// The type "destination unreachable", the code "port unreachable", the checksum, and four unused bytes.
+    const ICMP_HEADER: [u8; 8] = [3, 3, 0, 0, 0, 0, 0, 0];
+    if packet[9] == ICMP {
+        return None;
+    }
+    // The sender finds its socket by the quoted IP header and the 8 bytes that follow it.
+    let quoted = packet.get(..usize::from(packet[0] & 0xf) * 4 + 8)?;
+    let mut message = [&ICMP_HEADER, quoted].concat();
+    set_checksum(&mut message, 2);
+    let (source, destination, len) = (&packet[12..16], &packet[16..20], 20 + message.len() as u8);
+    let mut header = [&[0x45, 0, 0, len, 0, 0, 0, 0, TTL, ICMP, 0, 0], destination, source].concat();
+    set_checksum(&mut header, 10);
+    Some([header, message].concat())
+}
+
+/// Stores the Internet checksum (RFC 1071) of an even number of bytes at `offset`, where they have two zeros.
+fn set_checksum(bytes: &mut [u8], offset: usize) {
+    let sum = bytes.chunks_exact(2).fold(0u16, |sum, word| {
+        let (sum, carry) = sum.overflowing_add(u16::from_be_bytes([word[0], word[1]]));
+        sum + u16::from(carry)
+    });
+    bytes[offset..offset + 2].copy_from_slice(&(!sum).to_be_bytes());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::chaos::links::Link;
+    use std::net::UdpSocket;
+
+    #[test]
+    fn a_firewall_makes_an_open_port_look_closed() {
+        let mut network = match Network::start(1) {
+            Ok(network) => network,
+            Err(why) => {
+                return crate::hosts::skip(&format!("a firewall, which needs root and /dev/net/tun: {why}"));
+            }
+        };
+        let server = network.add(1).unwrap().run_inside(|| UdpSocket::bind((address(1), RAFT_PORT)).unwrap());
+        let client = UdpSocket::bind((address(HARNESS), 0)).unwrap();
+        client.connect(server.local_addr().unwrap()).unwrap();
+        for socket in [&client, &server] {
+            socket.set_read_timeout(Some(crate::scaled_timeout())).unwrap();
+        }
+        let mut received = [0];
+        network.links().set(HARNESS, 1, Link { rejects: true, ..Link::default() });
+        client.send(&[1]).unwrap();
+        assert_eq!(client.recv(&mut received).unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+        network.links().heal();
+        client.send(&[2]).unwrap();
+        server.recv(&mut received).unwrap();
+        assert_eq!(received, [2], "the rejected packet must not arrive");
     }
 }

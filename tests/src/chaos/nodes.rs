@@ -393,6 +393,25 @@ impl Nodes {
         }
     }
 
+    /// Puts a firewall that rejects all packets between a node and the others.
+    pub fn reject(&self, id: u64) {
+        let Some(network) = &self.network else { return };
+        let mut links = network.links();
+        for other in self.cluster.ids().into_iter().filter(|other| *other != id) {
+            for (from, to) in [(id as u8, other as u8), (other as u8, id as u8)] {
+                let link = links.get(from, to);
+                links.set(from, to, Link { rejects: true, ..link });
+            }
+        }
+    }
+
+    /// Sends SIGSTOP to a node. [`Nodes::heal`] resumes it.
+    pub fn pause(&mut self, id: u64) -> anyhow::Result<()> {
+        self.cluster.node(id)?.signal(Signal::SIGSTOP)?;
+        self.paused.insert(id);
+        Ok(())
+    }
+
     /// Applies `link` to all links between nodes. Partitions stay.
     pub fn set_all_links(&self, link: Link) {
         let Some(network) = &self.network else { return };
@@ -400,8 +419,8 @@ impl Nodes {
         let ids = self.cluster.ids();
         for from in &ids {
             for to in ids.iter().filter(|to| *to != from && *to != &u64::from(HARNESS)) {
-                let cut = links.get(*from as u8, *to as u8).cut;
-                links.set(*from as u8, *to as u8, Link { cut, ..link });
+                let Link { cut, rejects, .. } = links.get(*from as u8, *to as u8);
+                links.set(*from as u8, *to as u8, Link { cut, rejects, ..link });
             }
         }
     }

@@ -29,8 +29,12 @@ pub enum Fault {
     Stop(Target),
     /// SIGSTOP, later SIGCONT.
     Pause(Target),
+    /// The same for a follower that has just prefetched a lease. Its app begins a transaction just before the SIGCONT.
+    PauseWithLease(u64),
     /// Partitions a node from all others.
     Cut(Target),
+    /// The same by a firewall that rejects packets. Both sides conclude at once that the other's processes are gone.
+    Reject(Target),
     /// Drops a node's outgoing packets (true) or its incoming ones.
     OneWay(Target, bool),
     /// Alternately partitions and reconnects a node.
@@ -93,6 +97,9 @@ impl Fault {
             Fault::Stop(_) => "SIGTERM of a node",
             Fault::Pause(Target::Leader) => "SIGSTOP of the leader",
             Fault::Pause(_) => "SIGSTOP of a node",
+            Fault::PauseWithLease(_) => "SIGSTOP of a follower with a lease",
+            Fault::Reject(Target::Leader) => "rejecting firewall, leader in the minority",
+            Fault::Reject(_) => "rejecting firewall, leader in the majority",
             Fault::Cut(Target::Leader) => "partition, leader in the minority",
             Fault::Cut(_) => "partition, leader in the majority",
             Fault::OneWay(..) => "one-way partition",
@@ -126,8 +133,10 @@ impl Fault {
     /// Faults in the same lane exclude each other; faults in different lanes can be combined.
     fn lane(&self) -> u8 {
         match self {
-            Fault::Kill(_) | Fault::KillAll | Fault::Stop(_) | Fault::Pause(_) => 0,
-            Fault::Cut(_) | Fault::OneWay(..) | Fault::Flap(_) => 1,
+            Fault::Kill(_) | Fault::KillAll | Fault::Stop(_) | Fault::Pause(_) | Fault::PauseWithLease(_) => {
+                0
+            }
+            Fault::Cut(_) | Fault::Reject(_) | Fault::OneWay(..) | Fault::Flap(_) => 1,
             Fault::Loss(_) | Fault::Delay(_) | Fault::Disorder => 2,
             Fault::Clock(..) => 3,
             Fault::SlowDisk(..) | Fault::BadDisk(..) | Fault::FullDisk(_) | Fault::FrozenDisk(_) => 4,
@@ -145,12 +154,13 @@ impl Fault {
         }
     }
 
-    /// Its injection order within a step. Faults that need a commit precede those that may prevent one.
+    /// Its injection order within a step. Faults that wait for a commit precede those that may prevent one.
     fn rank(&self) -> u8 {
         match self {
             Fault::OfflineChange(..) | Fault::RollBack(..) | Fault::Wipe(_) => 0,
             Fault::Large(..) | Fault::AbandonedLarge(..) => 1,
-            _ => 2,
+            Fault::PauseWithLease(_) | Fault::Reject(_) => 2,
+            _ => 3,
         }
     }
 
@@ -214,6 +224,8 @@ fn all_kinds(rng: &mut Rng) -> Vec<Fault> {
             Fault::Kill(Target::Any(pick())),
             Fault::Pause(Target::Leader),
             Fault::Pause(Target::Any(pick())),
+            Fault::PauseWithLease(pick()),
+            Fault::Reject(Target::Leader),
             Fault::Cut(Target::Leader),
             Fault::Cut(Target::Follower(pick())),
             Fault::OneWay(
@@ -244,6 +256,7 @@ fn all_kinds(rng: &mut Rng) -> Vec<Fault> {
         Fault::Stop(Target::Leader),
         Fault::Stop(Target::Any(pick())),
         Fault::Flap(Target::Any(pick())),
+        Fault::Reject(Target::Follower(pick())),
         Fault::Disorder,
         Fault::SlowDisk(Target::Leader, pick() % 80 + 5),
         Fault::SlowDisk(Target::Any(pick()), pick() % 80 + 5),
@@ -309,9 +322,9 @@ mod tests {
 
     #[test]
     fn every_kind_occurs_early_and_steps_combine_lanes() {
-        let steps: Vec<Step> = plan(3).take(45).collect();
+        let steps: Vec<Step> = plan(3).take(50).collect();
         let kinds: BTreeSet<_> = steps.iter().flat_map(|step| &step.faults).map(Fault::kind).collect();
-        assert_eq!(kinds.len(), 33, "{kinds:#?}");
+        assert_eq!(kinds.len(), 36, "{kinds:#?}");
         for step in &steps {
             let lanes: BTreeSet<u8> = step.faults.iter().map(Fault::lane).collect();
             assert_eq!(lanes.len(), step.faults.len(), "{step:?}");

@@ -9,9 +9,10 @@ use super::idle::{self, IDLE, Model};
 use super::nemesis::Nemesis;
 use super::nodes::Nodes;
 use super::plan::{Fault, Step, plan};
+use super::pollers::{self, Poller};
 use super::store::Store;
 use super::tally::Tally;
-use super::workload::{BANK, DATABASES, MAIN, schema};
+use super::workload::{BANK, DATABASES, MAIN, POLLED, SELECT_VERSION, schema};
 use crate::cluster::create;
 use crate::feed::Replica;
 use crate::hosts::rows;
@@ -22,7 +23,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -56,6 +57,7 @@ pub struct Shared {
     endpoints: Mutex<Vec<Option<Endpoint>>>,
     violations: Mutex<Vec<String>>,
     phase: AtomicU64,
+    writer_slot: AtomicUsize,
     stop: AtomicBool,
 }
 
@@ -69,6 +71,7 @@ impl Shared {
             endpoints: Mutex::new(endpoints),
             violations: Mutex::default(),
             phase: AtomicU64::new(0),
+            writer_slot: AtomicUsize::new(0),
             stop: AtomicBool::new(false),
         }
     }
@@ -81,6 +84,16 @@ impl Shared {
     /// How many times the workload has moved to new lists and cells.
     pub fn phase(&self) -> u64 {
         self.phase.load(Ordering::Relaxed)
+    }
+
+    /// The slot whose poller changes the version.
+    pub fn writer_slot(&self) -> usize {
+        self.writer_slot.load(Ordering::Relaxed) % self.slots()
+    }
+
+    /// Lets the poller of the next slot change the version.
+    pub fn rotate_writer(&self) {
+        self.writer_slot.fetch_add(1, Ordering::Relaxed);
     }
 
     /// How many nodes have clients.
@@ -185,14 +198,19 @@ pub(super) fn write_verdict(
 
 /// Runs clients against nodes that fail.
 pub fn run(config: &Config) -> anyhow::Result<Report> {
-    run_on_own_thread("chaos", config, run_on_this_thread)
+    run_steps(config, plan(config.seed))
+}
+
+/// The same with these steps, instead of the seed's.
+pub fn run_steps(config: &Config, steps: impl Iterator<Item = Step> + Send) -> anyhow::Result<Report> {
+    run_on_own_thread("chaos", config, |config| run_on_this_thread(config, steps))
 }
 
 /// Runs on a thread of its own, since it enters a network namespace.
 pub(super) fn run_on_own_thread<T: Send>(
     what: &str,
     config: &Config,
-    run: fn(&Config) -> anyhow::Result<T>,
+    run: impl FnOnce(&Config) -> anyhow::Result<T> + Send,
 ) -> anyhow::Result<T> {
     println!("{what}: seed {}, {} nodes, {:?}", config.seed, config.nodes, config.duration);
     crate::programs();
@@ -202,7 +220,7 @@ pub(super) fn run_on_own_thread<T: Send>(
     })
 }
 
-fn run_on_this_thread(config: &Config) -> anyhow::Result<Report> {
+fn run_on_this_thread(config: &Config, steps: impl Iterator<Item = Step>) -> anyhow::Result<Report> {
     let began = Instant::now();
     let dir = tempfile::Builder::new().prefix("quire-chaos-").tempdir()?;
     let mut nodes = Nodes::prepare(dir.path(), config.seed)?;
@@ -229,9 +247,15 @@ fn run_on_this_thread(config: &Config) -> anyhow::Result<Report> {
         Via::Vfs { process, .. } => Some(process.clone()),
         Via::Http => None,
     });
-    let apps: Vec<Process> = apps.collect();
+    let mut apps: Vec<Process> = apps.collect();
     vias.extend((0..HTTP_CLIENTS).map(|_| Via::Http));
-    let mut nemesis = Nemesis::new(&shared, nodes, apps, &store);
+    let mut pollers = Vec::new();
+    for slot in 0..shared.slots() {
+        let process = Process::default();
+        pollers.push(Mutex::new(Poller::new(config.seed, vias.len() + slot, process.clone())));
+        apps.push(process);
+    }
+    let mut nemesis = Nemesis::new(&shared, nodes, apps, &pollers, &store);
     let mut replica = Replica::new(&dir.path().join("replica.db"), 0);
     let (counts, idle_reads) = std::thread::scope(|scope| {
         scope.spawn(|| feed::follow(&shared, &mut replica));
@@ -241,7 +265,11 @@ fn run_on_this_thread(config: &Config) -> anyhow::Result<Report> {
             let shared = &shared;
             scope.spawn(move || clients::run(shared, client, via));
         }
-        inject_faults(config, &shared, &mut nemesis);
+        for (slot, poller) in pollers.iter().enumerate() {
+            let shared = &shared;
+            scope.spawn(move || pollers::run(shared, slot, poller));
+        }
+        inject_faults(config, steps, &shared, &mut nemesis);
         shared.stop.store(true, Ordering::Relaxed);
         (counts.join().unwrap_or_default(), idle_reads.join().unwrap_or_default())
     });
@@ -300,13 +328,19 @@ fn run_on_this_thread(config: &Config) -> anyhow::Result<Report> {
 }
 
 /// Injects the planned faults for the configured duration.
-fn inject_faults(config: &Config, shared: &Shared, nemesis: &mut Nemesis<'_>) {
+fn inject_faults(
+    config: &Config,
+    steps: impl Iterator<Item = Step>,
+    shared: &Shared,
+    nemesis: &mut Nemesis<'_>,
+) {
     let deadline = Instant::now() + config.duration;
-    for (number, step) in plan(config.seed).enumerate() {
+    for (number, step) in steps.enumerate() {
         shared.phase.store(number as u64 / 2, Ordering::Relaxed);
         println!("{:7.1?} {:?}", shared.history.now(), step);
         nemesis.step(&step);
         nemesis.limit_exit_window(&step);
+        shared.rotate_writer();
         sleep(step.cooldown);
         if let Err(why) = check_step(shared, nemesis, &step) {
             shared.report_violation(format!("after {step:?}: {why:#}"));
@@ -339,13 +373,13 @@ fn check_step(shared: &Shared, nemesis: &mut Nemesis<'_>, step: &Step) -> anyhow
 /// Verifies that all replicas are intact and identical, and returns their contents.
 fn verify_final_state(shared: &Shared, nemesis: &mut Nemesis<'_>) -> anyhow::Result<FinalState> {
     let verified = idle::check(shared, &mut nemesis.nodes)
-        .and_then(|()| nemesis.nodes.verify(&[MAIN, BANK, IDLE]))
+        .and_then(|()| nemesis.nodes.verify(&[MAIN, BANK, POLLED, IDLE]))
         .and_then(|()| idle::check_filler(&mut nemesis.nodes));
     nemesis.nodes.violations.drain(..).for_each(|why| shared.report_violation(why));
     verified?;
     let mut last = None;
     for node in &nemesis.nodes.cluster.nodes {
-        let found = read_final_state(&node.database(MAIN), &node.database(BANK))?;
+        let found = read_final_state(&node.database(MAIN), &node.database(BANK), &node.database(POLLED))?;
         let before = last.get_or_insert_with(|| found.clone());
         ensure!(*before == found, "node {} differs from the first node", node.id);
     }
@@ -353,7 +387,7 @@ fn verify_final_state(shared: &Shared, nemesis: &mut Nemesis<'_>) -> anyhow::Res
 }
 
 /// Reads the final state with stock SQLite.
-fn read_final_state(main: &Path, bank: &Path) -> anyhow::Result<FinalState> {
+fn read_final_state(main: &Path, bank: &Path, polled: &Path) -> anyhow::Result<FinalState> {
     let mut last = FinalState::default();
     for line in rows(main, "SELECT k, vs FROM lists") {
         let (key, values) = line.split_once('|').context("a list")?;
@@ -376,5 +410,6 @@ fn read_final_state(main: &Path, bank: &Path) -> anyhow::Result<FinalState> {
         last.transfers.insert(row[0] as u64, (row[1] as u64, row[2] as u64, row[3]));
     }
     last.counter = numbers(bank, "SELECT n FROM counter")?[0][0] as u64;
+    last.version = numbers(polled, SELECT_VERSION)?[0][0] as u64;
     Ok(last)
 }

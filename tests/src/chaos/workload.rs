@@ -4,10 +4,12 @@
 //! | operation | database | must hold |
 //! |---|---|---|
 //! | transactions that append to lists and read them | `main` | strict serializability |
+//! | write transactions that change no list, and read one | `main` | likewise |
 //! | write and read a cell | `main` | linearizability, cell by cell |
 //! | transfers between accounts, and all balances | `bank` | every read sees the same total |
 //! | serial numbers | `bank` | unique, increasing in real time, and never lost |
 //! | a counter | `bank` | likewise |
+//! | compare-and-set of a version, and write transactions that only see it | `polled` | linearizability |
 //!
 //! The workload moves to new lists and cells in each `phase`, so that each has a short history.
 
@@ -18,8 +20,12 @@ use serde_json::{Value, json};
 pub const MAIN: &str = "main";
 /// The database of accounts, serials and the counter.
 pub const BANK: &str = "bank";
-/// Both.
-pub const DATABASES: [&str; 2] = [MAIN, BANK];
+/// The database of the version, which only the [`pollers`](super::pollers) use.
+pub const POLLED: &str = "polled";
+/// All of them.
+pub const DATABASES: [&str; 3] = [MAIN, BANK, POLLED];
+/// The version at the start.
+pub const FIRST_VERSION: u64 = 1;
 /// The number of accounts.
 pub const ACCOUNTS: u64 = 8;
 /// What each account has at the start.
@@ -37,6 +43,9 @@ pub const FILLERS: u64 = 60;
 /// Uses SQLite's own random functions, whose results must be the same on all nodes.
 const BALLAST: &str =
     "INSERT OR REPLACE INTO ballast VALUES (abs(random() % 20), randomblob(10000 + abs(random() % 40000)))";
+
+/// Reads the version.
+pub const SELECT_VERSION: &str = "SELECT n FROM version";
 
 /// Text for pages that no client reads, so that corrupting them never changes a result.
 pub fn filler() -> String {
@@ -62,6 +71,12 @@ pub fn schema(database: &str) -> Vec<Value> {
             json!(["CREATE TABLE ballast(id INTEGER PRIMARY KEY, body BLOB)"]),
         ]);
         return statements;
+    }
+    if database == POLLED {
+        return vec![
+            json!(["CREATE TABLE version(n INTEGER)"]),
+            json!(["INSERT INTO version VALUES (?)", FIRST_VERSION]),
+        ];
     }
     let accounts = format!(
         "WITH RECURSIVE n(i) AS (VALUES(0) UNION ALL SELECT i + 1 FROM n WHERE i < {ACCOUNTS} - 1) \
@@ -97,6 +112,15 @@ pub enum Level {
     Local,
 }
 
+/// A write statement that changes no page. Its transaction commits without a log entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NoOp {
+    /// An `UPDATE` that writes the value that is already there.
+    Rewrite,
+    /// A `DELETE` that matches no row.
+    Delete,
+}
+
 /// An operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
@@ -109,6 +133,8 @@ pub enum Op {
     },
     /// A transaction that only reads lists.
     ReadLists(Vec<u64>, Level),
+    /// A write transaction that changes nothing, and reads a list.
+    PollList(u64, NoOp),
     /// Writes a cell, each time another value.
     WriteCell(u64, u64),
     /// Reads a cell.
@@ -132,6 +158,10 @@ pub enum Op {
     Increment,
     /// Reads the counter.
     ReadCounter,
+    /// Adds one to the version if it has this value, and reads it. Commits either way.
+    CompareAndSet(u64),
+    /// A write transaction that changes nothing, and reads the version.
+    PollVersion(NoOp),
 }
 
 /// An operation as SQL.
@@ -152,6 +182,7 @@ impl Op {
             Op::Lists { .. } => "list transaction",
             Op::ReadLists(_, Level::Local) => "local read of lists",
             Op::ReadLists(..) => "read of lists",
+            Op::PollList(..) => "no-op write and read of a list",
             Op::WriteCell(..) => "cell write",
             Op::ReadCell(_) => "cell read",
             Op::Transfer { .. } => "transfer",
@@ -160,7 +191,17 @@ impl Op {
             Op::Serial(_) => "serial",
             Op::Increment => "increment",
             Op::ReadCounter => "read of counter",
+            Op::CompareAndSet(_) => "compare-and-set of the version",
+            Op::PollVersion(_) => "no-op write and read of the version",
         }
+    }
+
+    /// Whether it changes its database whenever it succeeds.
+    pub fn always_changes(&self) -> bool {
+        matches!(
+            self,
+            Op::Lists { .. } | Op::WriteCell(..) | Op::Transfer { .. } | Op::Serial(_) | Op::Increment
+        )
     }
 
     /// Its SQL.
@@ -185,6 +226,13 @@ impl Op {
                 statement.extend(keys.iter().map(|key| json!(key)));
                 read(MAIN, statement.into(), *level)
             }
+            Op::PollList(key, no_op) => {
+                let statement = match no_op {
+                    NoOp::Rewrite => "UPDATE lists SET vs = vs WHERE k = ?",
+                    NoOp::Delete => "DELETE FROM lists WHERE k = ? AND vs = ''",
+                };
+                write(MAIN, vec![json!([statement, key]), Step::Read(*key).sql()])
+            }
             Op::WriteCell(key, value) => {
                 write(MAIN, vec![json!(["INSERT OR REPLACE INTO cells VALUES (?, ?)", key, value])])
             }
@@ -205,6 +253,17 @@ impl Op {
             }
             Op::Increment => write(BANK, vec![json!(["UPDATE counter SET n = n + 1 RETURNING n"])]),
             Op::ReadCounter => read(BANK, json!(["SELECT n FROM counter"]), Level::Linearizable),
+            Op::CompareAndSet(expected) => {
+                let statement = json!(["UPDATE version SET n = n + 1 WHERE n = ? RETURNING n", expected]);
+                write(POLLED, vec![statement, json!([SELECT_VERSION])])
+            }
+            Op::PollVersion(no_op) => {
+                let statement = match no_op {
+                    NoOp::Rewrite => "UPDATE version SET n = n",
+                    NoOp::Delete => "DELETE FROM version WHERE n = 0",
+                };
+                write(POLLED, vec![json!([statement]), json!([SELECT_VERSION])])
+            }
         }
     }
 }
@@ -259,9 +318,14 @@ impl Chooser {
         if self.below(3) == 0 { Level::Local } else { Level::Linearizable }
     }
 
+    /// A statement that changes nothing.
+    pub fn no_op(&mut self) -> NoOp {
+        self.rng.pick(&[NoOp::Rewrite, NoOp::Delete])
+    }
+
     /// The next operation.
     pub fn next(&mut self, phase: u64) -> Op {
-        match self.below(20) {
+        match self.below(23) {
             0..6 => {
                 let count = self.below(3) + 1;
                 let mut steps: Vec<Step> = (0..count).map(|_| self.step(phase)).collect();
@@ -291,7 +355,8 @@ impl Chooser {
             15..16 => Op::Balances(self.level()),
             16..18 => Op::Serial(self.value()),
             18..19 => Op::Increment,
-            _ => Op::ReadCounter,
+            19..20 => Op::ReadCounter,
+            _ => Op::PollList(self.list(phase), self.no_op()),
         }
     }
 

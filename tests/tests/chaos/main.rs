@@ -3,7 +3,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_tests::chaos::nodes::PIPELINED_SEED;
-use quire_tests::chaos::run::{Config, run};
+use quire_tests::chaos::plan::{Fault, Step, Target};
+use quire_tests::chaos::run::{Config, run, run_steps};
 use quire_tests::chaos::{single, wipes};
 use quire_tests::crash::have_app;
 use std::time::Duration;
@@ -30,6 +31,26 @@ fn histories_are_consistent_under_faults() {
 fn pipelined_histories_are_consistent_under_faults() {
     if have_app() {
         survives(PIPELINED_SEED, 45);
+    }
+}
+
+/// Regression: a write transaction that changed no page succeeded on whatever state its node had. The other short runs
+/// have too few of the faults that leave a node with an outdated lease.
+#[test]
+fn histories_are_consistent_with_outdated_leases() {
+    if !have_app() {
+        return;
+    }
+    let steps =
+        (0..4).flat_map(|pick| [Fault::Reject(Target::Leader), Fault::PauseWithLease(pick)]).map(|fault| {
+            let (duration, cooldown) = (Duration::from_millis(1500), Duration::from_millis(500));
+            Step { faults: vec![fault], duration, cooldown, awaits_recovery: true }
+        });
+    for seed in [0, PIPELINED_SEED] {
+        let config = Config { seed, duration: Duration::from_secs(30), nodes: 3 };
+        let report = run_steps(&config, steps.clone()).unwrap();
+        println!("{report}");
+        assert!(report.violations.is_empty());
     }
 }
 

@@ -4,11 +4,13 @@
 //! |---|---|
 //! | lists | [`lists`]: strict serializability, by cycles |
 //! | cells | [`cells`]: linearizability, by stateright's tester |
-//! | serials, counter | [`numbers`]: unique, and growing in real time |
+//! | serials, counter, version | [`numbers`]: unique, and growing in real time |
 //! | accounts | [`bank`]: the total, and each transfer once |
 //!
 //! Every checker also gets the final state, which must contain every acknowledged write and no refused one. A write
 //! with an unknown outcome may be present or absent, but not partly.
+//!
+//! A write transaction that commits without a change counts as a linearizable read of what it saw.
 
 pub mod bank;
 pub mod cells;
@@ -47,9 +49,10 @@ impl Record {
         if let Outcome::Done(all) = &self.outcome { all.first() } else { None }
     }
 
-    /// The number that it returned, if it was done.
+    /// The number that its last statement returned, if it was done.
     pub fn number(&self) -> Option<u64> {
-        self.rows()?.first()?.first()?.as_u64()
+        let Outcome::Done(all) = &self.outcome else { return None };
+        all.last()?.first()?.first()?.as_u64()
     }
 }
 
@@ -64,6 +67,8 @@ pub struct FinalState {
     pub serials: BTreeMap<u64, u64>,
     /// The counter.
     pub counter: u64,
+    /// The version.
+    pub version: u64,
     /// Balances by account.
     pub balances: BTreeMap<u64, i64>,
     /// Transfers by id: from, to, how much.
@@ -77,6 +82,7 @@ pub fn check(records: &[Record], final_state: &FinalState) -> Vec<String> {
     errors.extend(lists::check(&txns, &final_state.lists));
     errors.extend(cells::check(records, final_state));
     errors.extend(numbers::check(records, final_state));
+    errors.extend(numbers::check_version(records, final_state.version));
     errors.extend(bank::check(records, final_state));
     errors
 }
@@ -100,6 +106,7 @@ fn transaction(record: &Record) -> Option<lists::Txn> {
             };
             steps.iter().enumerate().map(found).collect()
         }
+        Op::PollList(key, _) => vec![(Step::Read(*key), results.and_then(|all| read(all.get(1)?, 0)))],
         Op::ReadLists(keys, _) => {
             let rows = results.and_then(|all| all.first());
             let found = |key: &u64| {
@@ -117,4 +124,39 @@ fn transaction(record: &Record) -> Option<lists::Txn> {
         may_be_stale: matches!(record.op, Op::ReadLists(_, Level::Local)),
         steps,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::chaos::workload::NoOp;
+    use serde_json::json;
+    use std::time::Duration;
+
+    #[test]
+    fn a_write_transaction_that_changes_nothing_must_see_earlier_appends() {
+        let record = |op, (from, to), outcome| {
+            let (invoked, returned) = (Duration::from_millis(from), Duration::from_millis(to));
+            Record { client: 1, via: String::new(), op, invoked, returned, outcome }
+        };
+        let append = |value, span| {
+            let op = Op::Lists { steps: vec![Step::Append(1, value)], ballast: false };
+            record(op, span, Outcome::Done(vec![vec![]]))
+        };
+        let accepts = |span, outcome| {
+            let records = [
+                append(10, (0, 1)),
+                append(11, (2, 4)),
+                record(Op::PollList(1, NoOp::Delete), span, outcome),
+            ];
+            let txns: Vec<_> = records.iter().filter_map(transaction).collect();
+            lists::check(&txns, &[(1, vec![10, 11])].into()).is_empty()
+        };
+        let saw = |list: &str| Outcome::Done(vec![vec![], vec![vec![json!(list)]]]);
+        assert!(accepts((5, 6), saw("10,11")));
+        assert!(accepts((3, 6), saw("10")), "concurrent with the second append");
+        assert!(!accepts((5, 6), saw("10")));
+        assert!(!accepts((5, 6), Outcome::Done(vec![vec![], vec![]])));
+        assert!(accepts((5, 6), Outcome::Refused("stale".into())));
+    }
 }

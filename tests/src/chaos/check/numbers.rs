@@ -1,9 +1,9 @@
-//! Checks serial numbers and the counter. Both issue unique, increasing numbers, so each must exceed every number
-//! returned before it was requested. This checks linearizability in one pass.
+//! Checks serial numbers, the counter and the version. All issue unique, increasing numbers, so each must exceed every
+//! number returned before it was requested. This checks linearizability in one pass.
 
 use super::{FinalState, Status};
 use crate::chaos::history::Record;
-use crate::chaos::workload::Op;
+use crate::chaos::workload::{FIRST_VERSION, Op};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Checks serial numbers and the counter.
@@ -105,10 +105,51 @@ fn check_counter(records: &[Record], final_state: &FinalState, errors: &mut Vec<
     check_monotonic(&issued, errors);
 }
 
+/// Checks the version, whose final value is `last`. A failed compare-and-set counts as a read, like any other
+/// transaction that commits without a change.
+pub fn check_version(records: &[Record], last: u64) -> Vec<String> {
+    let (mut errors, mut seen, mut unknown) = (Vec::new(), Vec::new(), BTreeSet::new());
+    for record in records {
+        let expected = match record.op {
+            Op::CompareAndSet(expected) => Some(expected),
+            Op::PollVersion(_) => None,
+            _ => continue,
+        };
+        match record.status() {
+            Status::Done => {}
+            Status::Unknown => {
+                unknown.extend(expected.map(|expected| expected + 1));
+                continue;
+            }
+            Status::Refused => continue,
+        }
+        let Some(number) = record.number().filter(|number| (FIRST_VERSION..=last).contains(number)) else {
+            errors.push(format!(
+                "lost: the version is {last} in the end, and never had this value: {record:?}"
+            ));
+            continue;
+        };
+        let is_set = record.rows().is_some_and(|rows| !rows.is_empty());
+        let before = number - u64::from(is_set);
+        if is_set != (expected == Some(before)) {
+            errors.push(format!("a wrong comparison with version {before}: {record:?}"));
+        }
+        seen.push((record, number, !is_set));
+    }
+    let set: BTreeSet<u64> =
+        seen.iter().filter(|(.., is_read)| !is_read).map(|(_, number, _)| *number).collect();
+    let unexpected =
+        (FIRST_VERSION + 1..=last).filter(|number| !set.contains(number) && !unknown.contains(number));
+    errors.extend(unexpected.map(|number| format!("unexpected: no client set the version to {number}")));
+    check_monotonic(&seen, &mut errors);
+    errors
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::chaos::history::Outcome;
+    use crate::chaos::workload::NoOp;
     use serde_json::json;
     use std::time::Duration;
 
@@ -161,5 +202,43 @@ mod tests {
         assert!(!check(&two, &state(&[], 3)).is_empty());
         let stale = [two[0].clone(), two[1].clone(), record(Op::ReadCounter, (4, 5), Some(1))];
         assert!(!check(&stale, &state(&[], 2)).is_empty());
+    }
+
+    /// A compare-and-set that has succeeded.
+    fn set(expected: u64, span: (u64, u64)) -> Record {
+        let outcome = Outcome::Done(vec![vec![vec![json!(expected + 1)]]; 2]);
+        Record { outcome, ..record(Op::CompareAndSet(expected), span, None) }
+    }
+
+    /// A transaction that has committed without a change.
+    fn saw(op: Op, span: (u64, u64), version: u64) -> Record {
+        Record { outcome: Outcome::Done(vec![vec![], vec![vec![json!(version)]]]), ..record(op, span, None) }
+    }
+
+    #[test]
+    fn a_write_transaction_that_changes_nothing_must_see_the_current_version() {
+        for op in [Op::PollVersion(NoOp::Rewrite), Op::PollVersion(NoOp::Delete), Op::CompareAndSet(0)] {
+            let errors = |span, version| check_version(&[set(1, (0, 2)), saw(op.clone(), span, version)], 2);
+            assert_eq!((errors((3, 4), 2), errors((1, 4), 1)), (vec![], vec![]), "{op:?}");
+            assert!(errors((3, 4), 1)[0].starts_with("1 came after 2"), "{op:?}");
+            // The write is still in flight, but another poller has seen it.
+            let back = [set(1, (0, 9)), saw(op.clone(), (1, 2), 2), saw(op.clone(), (3, 4), 1)];
+            assert_eq!(check_version(&back, 2).len(), 1, "{op:?}");
+        }
+    }
+
+    #[test]
+    fn a_compare_and_set_succeeds_once_and_only_on_its_value() {
+        let rejects = |records: &[Record], last, why: &str| {
+            let errors = check_version(records, last);
+            assert!(errors.len() == 1 && errors[0].contains(why), "{why}: {errors:#?}");
+        };
+        rejects(&[saw(Op::CompareAndSet(1), (0, 1), 1)], 1, "wrong comparison");
+        rejects(&[Record { op: Op::CompareAndSet(7), ..set(1, (0, 1)) }], 2, "wrong comparison");
+        rejects(&[set(1, (0, 3)), set(1, (1, 2))], 2, "issued twice");
+        rejects(&[set(1, (0, 1))], 1, "lost");
+        rejects(&[Record { outcome: Outcome::Refused("no".into()), ..set(1, (0, 1)) }], 2, "unexpected");
+        let unknown = [record(Op::CompareAndSet(1), (0, 1), None)];
+        assert_eq!((check_version(&unknown, 1), check_version(&unknown, 2)), (vec![], vec![]));
     }
 }
