@@ -1,6 +1,5 @@
 //! The setting `leader`: which nodes should lead.
 
-use super::{ConfigError, bad};
 use quire_raft::NodeId;
 use std::collections::BTreeSet;
 
@@ -19,16 +18,13 @@ pub(crate) enum LeaderPolicy {
 }
 
 impl LeaderPolicy {
-    pub(super) fn parse(value: &str) -> Result<LeaderPolicy, ConfigError> {
-        let ids = |list: &str| {
-            let ids: Option<_> =
-                list.split(',').map(|id| id.trim().parse().ok().filter(|id| *id > 0)).collect();
-            let help = "give auto, manual, node ids such as 1,2, or ids to exclude such as not:3";
-            ids.ok_or_else(|| bad("--leader", format!("{value:?} is not valid: {help}")))
+    pub(super) fn parse(value: &str) -> Option<LeaderPolicy> {
+        let ids = |list: &str| -> Option<_> {
+            list.split(',').map(|id| id.trim().parse().ok().filter(|id| *id > 0)).collect()
         };
         match (value, value.strip_prefix("not:")) {
-            ("auto", _) => Ok(LeaderPolicy::Auto),
-            ("manual", _) => Ok(LeaderPolicy::Manual),
+            ("auto", _) => Some(LeaderPolicy::Auto),
+            ("manual", _) => Some(LeaderPolicy::Manual),
             (_, Some(list)) => ids(list).map(LeaderPolicy::Except),
             (list, None) => ids(list).map(LeaderPolicy::Only),
         }
@@ -55,7 +51,7 @@ mod tests {
         assert_eq!(allowed("1, 3"), [true, false, true]);
         assert_eq!(allowed("not:1"), [false, true, true]);
         for value in ["", "0", "1,", "not:", "-1", "writer"] {
-            assert!(LeaderPolicy::parse(value).is_err(), "{value:?}");
+            assert!(LeaderPolicy::parse(value).is_none(), "{value:?}");
         }
     }
 }

@@ -6,7 +6,7 @@ pub(crate) mod leader;
 pub mod shared;
 
 use crate::config::args::NodeArgs;
-use crate::config::shared::{KEYS, SettingValues, SharedSettings, check_url};
+use crate::config::shared::{SettingValues, SharedSettings, check_url};
 use crate::db::context::Settings;
 use crate::db::registry::OpenLimits;
 use quire_node_archive::url::archive_url;
@@ -133,7 +133,7 @@ pub enum ConfigError {
         reason: String,
     },
     /// No cluster setting has this key.
-    #[error("{0:?} is not a cluster setting; those are {keys}", keys = KEYS.join(", "))]
+    #[error("{0:?} is not a cluster setting; those are {keys}", keys = shared::keys().collect::<Vec<_>>().join(", "))]
     Key(String),
 }
 
@@ -145,7 +145,7 @@ impl Config {
 
     /// Validates the user's settings.
     pub fn new(args: NodeArgs) -> Result<Config, ConfigError> {
-        let shared = shared_flags(&args);
+        let shared = shared::flags(&args);
         let mut parsed = SharedSettings::default();
         shared.iter().try_for_each(|(key, value)| parsed.set(key, value))?;
         let restore_from = args.restore_from.as_deref().map(archive_url);
@@ -293,22 +293,6 @@ pub(crate) fn check_node_name(name: &str) -> Result<(), ConfigError> {
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     let is_valid = is_plain && name.len() <= 253 && !name.bytes().all(|byte| byte.is_ascii_digit());
     ensure(is_valid, "--node-name", "give up to 253 letters, digits, '.', '_' or '-', and not only digits")
-}
-
-/// The flags for cluster settings, by key.
-fn shared_flags(args: &NodeArgs) -> SettingValues {
-    let values = [
-        args.archive.as_deref().map(archive_url),
-        args.archive_interval.map(|seconds| seconds.to_string()),
-        args.archive_keep_days.map(|days| days.to_string()),
-        (!args.changes.is_empty()).then(|| args.changes.join(",")),
-        args.leader.clone(),
-        args.lease_timeout_ms.map(|ms| ms.to_string()),
-        args.max_transaction_mib.map(|mib| mib.to_string()),
-        args.pipeline.clone(),
-        args.remove_dead_after_s.map(|seconds| seconds.to_string()),
-    ];
-    KEYS.into_iter().zip(values).filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
 }
 
 fn bad(flag: &'static str, reason: impl Into<String>) -> ConfigError {

@@ -1,26 +1,135 @@
 //! The settings that all nodes of a cluster share: their keys, and what their values mean. The log has them as
 //! text ([`quire_node_core::settings`]), and each has a flag of the same name.
 
+use super::args::NodeArgs;
 use super::leader::LeaderPolicy;
 use super::{ConfigError, bad, within};
 use object_store::ObjectStoreScheme;
-use quire_node_archive::url::{URL_HELP, url_problem};
+use quire_node_archive::url::{URL_HELP, archive_url, url_problem};
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 use url::Url;
 
-/// The keys of all cluster settings.
-pub const KEYS: [&str; 9] = [
-    "archive",
-    "archive-interval",
-    "archive-keep-days",
-    "changes",
-    "leader",
-    "lease-timeout-ms",
-    "max-transaction-mib",
-    "pipeline",
-    "remove-dead-after-s",
+/// A cluster setting.
+struct Setting {
+    /// Its flag: two dashes and its key.
+    flag: &'static str,
+    /// The value of that flag, as the log stores it.
+    from_args: fn(&NodeArgs) -> Option<String>,
+    /// Checks a value and sets it.
+    parse: fn(&mut SharedSettings, RawValue<'_>) -> Result<(), ConfigError>,
+}
+
+/// All cluster settings, ordered by key.
+const SETTINGS: &[Setting] = &[
+    Setting {
+        flag: "--archive",
+        from_args: |args| args.archive.as_deref().map(archive_url),
+        parse: |settings, value| {
+            settings.archive = Some(check_url(value.flag, value.text)?.to_owned());
+            Ok(())
+        },
+    },
+    Setting {
+        flag: "--archive-interval",
+        from_args: |args| args.archive_interval.map(|seconds| seconds.to_string()),
+        parse: |settings, value| {
+            settings.archive_interval = Some(Duration::from_secs(value.number(1..=3600)?));
+            Ok(())
+        },
+    },
+    Setting {
+        flag: "--archive-keep-days",
+        from_args: |args| args.archive_keep_days.map(|days| days.to_string()),
+        parse: |settings, value| {
+            settings.archive_keep = Some(Duration::from_secs(86_400 * value.number(0..=u32::MAX.into())?));
+            Ok(())
+        },
+    },
+    Setting {
+        flag: "--changes",
+        from_args: |args| (!args.changes.is_empty()).then(|| args.changes.join(",")),
+        parse: |settings, RawValue { flag, text }| {
+            for name in text.split(',').filter(|name| *name != "*") {
+                quire_node_util::name::check(name).map_err(|why| bad(flag, format!("{name:?}: {why}")))?;
+            }
+            settings.changes = text.split(',').map(str::to_owned).collect();
+            Ok(())
+        },
+    },
+    Setting {
+        flag: "--leader",
+        from_args: |args| args.leader.clone(),
+        parse: |settings, RawValue { flag, text }| {
+            let help = "give auto, manual, node ids such as 1,2, or ids to exclude such as not:3";
+            let invalid = || bad(flag, format!("{text:?} is not valid: {help}"));
+            settings.leader = LeaderPolicy::parse(text).ok_or_else(invalid)?;
+            Ok(())
+        },
+    },
+    Setting {
+        flag: "--lease-timeout-ms",
+        from_args: |args| args.lease_timeout_ms.map(|ms| ms.to_string()),
+        parse: |settings, value| {
+            settings.lease_timeout = Some(Duration::from_millis(value.number(100..=3_600_000)?));
+            Ok(())
+        },
+    },
+    Setting {
+        flag: "--max-transaction-mib",
+        from_args: |args| args.max_transaction_mib.map(|mib| mib.to_string()),
+        parse: |settings, value| {
+            let mib = value.number(0..=u64::MAX)?;
+            settings.max_transaction = (mib > 0).then(|| mib.saturating_mul(1 << 20));
+            Ok(())
+        },
+    },
+    Setting {
+        flag: "--pipeline",
+        from_args: |args| args.pipeline.clone(),
+        parse: |settings, RawValue { flag, text }| {
+            settings.pipeline = match text {
+                "on" => true,
+                "off" => false,
+                _ => return Err(bad(flag, format!("{text:?} is not valid: give on or off"))),
+            };
+            Ok(())
+        },
+    },
+    Setting {
+        flag: "--remove-dead-after-s",
+        from_args: |args| args.remove_dead_after_s.map(|seconds| seconds.to_string()),
+        parse: |settings, value| {
+            settings.remove_dead_after = Some(Duration::from_secs(value.number(10..=u32::MAX.into())?));
+            Ok(())
+        },
+    },
 ];
+
+impl Setting {
+    fn find(key: &str) -> Result<&'static Setting, ConfigError> {
+        SETTINGS.iter().find(|setting| setting.key() == key).ok_or_else(|| ConfigError::Key(key.to_owned()))
+    }
+
+    fn key(&self) -> &'static str {
+        self.flag.trim_start_matches('-')
+    }
+}
+
+/// A value to parse, and the flag that an error names.
+#[derive(Clone, Copy)]
+struct RawValue<'a> {
+    flag: &'static str,
+    text: &'a str,
+}
+
+impl RawValue<'_> {
+    fn number(self, range: RangeInclusive<u64>) -> Result<u64, ConfigError> {
+        let RawValue { flag, text } = self;
+        within(range, flag, text.parse().map_err(|_| bad(flag, format!("{text:?} is not a number")))?)
+    }
+}
 
 /// Values by key.
 pub(crate) type SettingValues = BTreeMap<String, String>;
@@ -58,55 +167,27 @@ impl SharedSettings {
 
     /// Checks a value and sets it.
     pub(crate) fn set(&mut self, key: &str, value: &str) -> Result<(), ConfigError> {
-        let number = |flag, range| {
-            let number = value.parse().map_err(|_| bad(flag, format!("{value:?} is not a number")))?;
-            within(range, flag, number)
-        };
-        match key {
-            "archive" => self.archive = Some(check_url("--archive", value)?.to_owned()),
-            "archive-interval" => {
-                self.archive_interval = Some(Duration::from_secs(number("--archive-interval", 1..=3600)?));
-            }
-            "archive-keep-days" => {
-                let days = number("--archive-keep-days", 0..=u32::MAX.into())?;
-                self.archive_keep = Some(Duration::from_secs(86_400 * days));
-            }
-            "changes" => {
-                for name in value.split(',').filter(|name| *name != "*") {
-                    quire_node_util::name::check(name)
-                        .map_err(|why| bad("--changes", format!("{name:?}: {why}")))?;
-                }
-                self.changes = value.split(',').map(str::to_owned).collect();
-            }
-            "leader" => self.leader = LeaderPolicy::parse(value)?,
-            "pipeline" => {
-                self.pipeline = match value {
-                    "on" => true,
-                    "off" => false,
-                    _ => return Err(bad("--pipeline", format!("{value:?} is not valid: give on or off"))),
-                };
-            }
-            "lease-timeout-ms" => {
-                self.lease_timeout =
-                    Some(Duration::from_millis(number("--lease-timeout-ms", 100..=3_600_000)?));
-            }
-            "max-transaction-mib" => {
-                let mib = number("--max-transaction-mib", 0..=u64::MAX)?;
-                self.max_transaction = (mib > 0).then(|| mib.saturating_mul(1 << 20));
-            }
-            "remove-dead-after-s" => {
-                let seconds = number("--remove-dead-after-s", 10..=u32::MAX.into())?;
-                self.remove_dead_after = Some(Duration::from_secs(seconds));
-            }
-            _ => check_key(key)?,
-        }
-        Ok(())
+        let Setting { flag, parse, .. } = Setting::find(key)?;
+        parse(self, RawValue { flag, text: value })
     }
+}
+
+/// The keys of all cluster settings.
+pub fn keys() -> impl Iterator<Item = &'static str> {
+    SETTINGS.iter().map(Setting::key)
 }
 
 /// Fails unless a setting has this key.
 pub fn check_key(key: &str) -> Result<(), ConfigError> {
-    if KEYS.contains(&key) { Ok(()) } else { Err(ConfigError::Key(key.to_owned())) }
+    Setting::find(key).map(drop)
+}
+
+/// The given flags for cluster settings, by key.
+pub(super) fn flags(args: &NodeArgs) -> SettingValues {
+    SETTINGS
+        .iter()
+        .filter_map(|setting| Some((setting.key().to_owned(), (setting.from_args)(args)?)))
+        .collect()
 }
 
 pub(super) fn check_url<'a>(flag: &'static str, text: &'a str) -> Result<&'a str, ConfigError> {
@@ -123,12 +204,28 @@ pub(super) fn check_url<'a>(flag: &'static str, text: &'a str) -> Result<&'a str
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quire_node_archive::url::archive_url;
+    use clap::{Args as _, Command, FromArgMatches as _};
 
     #[test]
-    fn every_key_has_an_effect_and_refuses_bad_values() {
-        let values = ["file:///a", "5", "30", "app,*", "not:3", "100", "1", "on", "3600"];
-        for (key, value) in KEYS.into_iter().zip(values) {
+    fn every_key_has_a_flag_and_an_effect_and_refuses_bad_values() {
+        let examples = [
+            ("archive", "file:///a"),
+            ("archive-interval", "5"),
+            ("archive-keep-days", "30"),
+            ("changes", "app,*"),
+            ("leader", "not:3"),
+            ("lease-timeout-ms", "100"),
+            ("max-transaction-mib", "1"),
+            ("pipeline", "on"),
+            ("remove-dead-after-s", "3600"),
+        ];
+        assert!(keys().eq(examples.map(|(key, _)| key)));
+        let line =
+            ["node".to_owned()].into_iter().chain(examples.map(|(key, value)| format!("--{key}={value}")));
+        let matches = NodeArgs::augment_args(Command::new("node")).try_get_matches_from(line).unwrap();
+        let expected = SettingValues::from(examples.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        assert_eq!(flags(&NodeArgs::from_arg_matches(&matches).unwrap()), expected);
+        for (key, value) in examples {
             let mut settings = SharedSettings::default();
             let why = settings.set(key, "no value").unwrap_err().to_string();
             assert!(why.starts_with(&format!("--{key}")), "{why}");

@@ -12,7 +12,7 @@ use axum::response::Response;
 use quire_node_archive::url::without_credentials;
 use quire_node_core::settings::SettingChange;
 use quire_node_engine::cluster::settings;
-use quire_node_engine::config::shared::KEYS;
+use quire_node_engine::config::shared::keys;
 use quire_node_engine::node::Node;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -43,6 +43,6 @@ pub(super) async fn set(State(api): ApiState, params: Params, request: Bytes) ->
 
 fn describe(node: &Node) -> Value {
     let values = node.settings().values();
-    let settings: Value = KEYS.into_iter().map(|key| (key, json!(values.get(key)))).collect();
+    let settings: Value = keys().map(|key| (key, json!(values.get(key)))).collect();
     json!({ "settings": settings, "ignored_flags": node.settings().ignored() })
 }
