@@ -86,6 +86,25 @@ fn a_flag_takes_effect_when_it_changes_and_is_reported_when_it_disagrees() {
     }
 }
 
+/// Regression: a changed flag had no effect, and nothing said why.
+#[test]
+fn an_unreadable_flags_file_is_reported_and_replaced() {
+    const KEY: &str = "max-transaction-mib";
+    let mut test = TestCluster::start(1, &["--max-transaction-mib 1"]);
+    config(&test, &["set", KEY, "8"]);
+    test.stop(1);
+    let path = test.node(1).dir.join("flags");
+    let warning = format!("can't read {}", path.display());
+    assert!(!test.node(1).log().contains(&warning), "a new node has no such file");
+    std::fs::write(&path, "{").unwrap();
+    test.node_mut(1).set_flags(&["--max-transaction-mib 2"]);
+    test.start_node(1);
+    let stored = json!({ KEY: "2" }).to_string();
+    test.wait("the file to be replaced", || std::fs::read_to_string(&path).unwrap() == stored);
+    wait_setting(&test, KEY, Some("8"));
+    assert!(test.node(1).log().contains(&warning), "{}", test.node(1).log());
+}
+
 #[test]
 fn a_feed_is_turned_on_and_off_while_the_node_runs() {
     let test = TestCluster::start(1, &[]);

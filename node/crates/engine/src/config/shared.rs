@@ -156,13 +156,21 @@ pub struct SharedSettings {
 }
 
 impl SharedSettings {
-    /// Parses values. Skips settings that only a later version knows.
-    pub(crate) fn of(values: &SettingValues) -> SharedSettings {
-        let mut settings = SharedSettings::default();
+    /// Parses values, and describes each one that it can't use. A later version may have put such a key or value into
+    /// the log, which this node must still apply; that setting keeps its default.
+    pub(crate) fn of(values: &SettingValues) -> (SharedSettings, Vec<String>) {
+        let (mut settings, mut ignored) = (SharedSettings::default(), Vec::new());
         for (key, value) in values {
-            let _ = settings.set(key, value);
+            let why = match settings.set(key, value) {
+                Ok(()) => continue,
+                Err(ConfigError::Key(_)) => "doesn't know it".to_owned(),
+                Err(error) => format!("can't use its value ({error})"),
+            };
+            ignored.push(format!(
+                "the cluster's setting {key} is ignored, as this version of Quire {why}. Upgrade this node"
+            ));
         }
-        settings
+        (settings, ignored)
     }
 
     /// Checks a value and sets it.

@@ -7,6 +7,7 @@
 //! | is unchanged or new, and the cluster has a value, or has unset it | the cluster's; a difference is reported |
 //!
 //! `DIR/flags` has each flag's last value, as a JSON object. It is written once the changed flags are in the log.
+//! If it is unreadable, the node warns, counts all flags as new, and writes it again.
 
 use crate::config::shared::{SettingValues, SharedSettings};
 use quire_node_core::settings::{ClusterSettings, SettingChange};
@@ -16,12 +17,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use tokio::sync::{RwLock, watch};
+use tracing::warn;
 
 /// The cluster-wide settings, combined with this node's flags.
 #[derive(Debug)]
 pub struct NodeSettings {
     path: PathBuf,
     flags: SettingValues,
+    /// The content of the file; `None` if it is missing or unreadable.
+    stored: Mutex<Option<SettingValues>>,
     /// Flags that have changed since the last start, and are not in the log yet.
     changed: Mutex<SettingValues>,
     cluster: watch::Receiver<ClusterSettings>,
@@ -33,8 +37,8 @@ pub struct NodeSettings {
     pub(crate) wants_chained_entries: watch::Sender<bool>,
 }
 
-fn read(path: &Path) -> Option<SettingValues> {
-    serde_json::from_slice(&std::fs::read(path).ok()?).ok()
+fn read(path: &Path) -> io::Result<SettingValues> {
+    Ok(serde_json::from_slice(&std::fs::read(path)?)?)
 }
 
 impl NodeSettings {
@@ -45,13 +49,23 @@ impl NodeSettings {
         cluster: watch::Receiver<ClusterSettings>,
     ) -> NodeSettings {
         let path = directory.join("flags");
-        let before = read(&path).unwrap_or_else(|| flags.clone());
+        let stored = match read(&path) {
+            Ok(stored) => Some(stored),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => {
+                let path = path.display();
+                warn!("can't read {path}, so no flag overrides a cluster setting at this start: {error}");
+                None
+            }
+        };
+        let before = stored.as_ref().unwrap_or(&flags);
         let mut changed = flags.clone();
         changed.retain(|key, value| before.get(key) != Some(value));
         let (effective, first_entry, wants_chained_entries) = Default::default();
         let settings = NodeSettings {
             path,
             flags,
+            stored: Mutex::new(stored),
             changed: Mutex::new(changed),
             cluster,
             effective,
@@ -90,9 +104,10 @@ impl NodeSettings {
         self.effective.subscribe()
     }
 
-    /// Recomputes the values in effect, after the cluster's settings have changed.
+    /// Recomputes the values in effect, after the cluster's settings have changed. [`NodeSettings::ignored`] reports
+    /// those that can't be parsed.
     pub(crate) fn refresh(&self) {
-        let now = SharedSettings::of(&self.values());
+        let (now, _) = SharedSettings::of(&self.values());
         self.effective.send_if_modified(|effective| std::mem::replace(effective, now.clone()) != now);
     }
 
@@ -125,18 +140,20 @@ impl NodeSettings {
 
     /// Stores the flags, unless a changed flag is not in the log yet. Blocks.
     pub(crate) fn store(&self) -> io::Result<()> {
-        let before = read(&self.path);
+        let mut stored = lock(&self.stored);
         // Keep the stored values of omitted flags, so that passing the same value again later doesn't count as a
         // change.
-        let mut flags = before.clone().unwrap_or_default();
+        let mut flags = stored.clone().unwrap_or_default();
         flags.extend(self.flags.clone());
-        if !lock(&self.changed).is_empty() || before.as_ref() == Some(&flags) {
+        if !lock(&self.changed).is_empty() || stored.as_ref() == Some(&flags) {
             return Ok(());
         }
-        replace_file(&self.path, &serde_json::to_vec(&flags)?)
+        replace_file(&self.path, &serde_json::to_vec(&flags)?)?;
+        *stored = Some(flags);
+        Ok(())
     }
 
-    /// Describes each flag that has no effect.
+    /// Describes each flag and each cluster setting that has no effect on this node.
     pub fn ignored(&self) -> Vec<String> {
         let values = self.values();
         let ignored = self.flags.iter().filter(|(key, value)| values.get(*key) != Some(value));
@@ -147,7 +164,8 @@ impl NodeSettings {
                  `quire config set {key}`"
             )
         };
-        ignored.map(describe).collect()
+        let (_, unusable) = SharedSettings::of(&values);
+        ignored.map(describe).chain(unusable).collect()
     }
 }
 
@@ -186,5 +204,22 @@ mod tests {
         });
         NodeSettings::new(dir.path(), SettingValues::new(), cluster.subscribe()).store().unwrap();
         assert_eq!(state(&start("c")), (String::new(), 1, None));
+    }
+
+    /// Regression: such settings fell back to their defaults without a word.
+    #[test]
+    fn settings_of_a_later_version_are_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let values = [("archive", "tape://a"), ("compression", "on"), ("pipeline", "on")];
+        let values = values.map(|(key, value)| (key.to_owned(), Some(value.to_owned()))).into();
+        let cluster = watch::Sender::new(ClusterSettings { index: 1, values, epochs: Vec::new() });
+        let settings = NodeSettings::new(dir.path(), SettingValues::new(), cluster.subscribe());
+        assert_eq!(
+            settings.get(Clone::clone),
+            SharedSettings { pipeline: true, ..SharedSettings::default() }
+        );
+        let [invalid, unknown] = settings.ignored().try_into().unwrap();
+        assert!(invalid.contains("archive is ignored") && invalid.contains("tape://a"), "{invalid}");
+        assert!(unknown.contains("compression is ignored"), "{unknown}");
     }
 }

@@ -3,10 +3,13 @@
 //! If it has, other programs have seen everything that the node wrote, synced or not. Otherwise the power may have been
 //! cut, and only changes made since the boot can be attributed to another program.
 
+use quire_node_util::files::remove_if_there;
 use quire_vfs::fault;
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tracing::warn;
 
 /// Holds the kernel's random id of the current boot.
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
@@ -33,8 +36,9 @@ enum LastRun {
 }
 
 impl Boot {
-    /// Compares this boot with that of the directory's last use.
-    pub(crate) fn of(directory: &Path) -> Boot {
+    /// Compares this boot with that of the directory's last use, and records it. Fails if the id of an earlier boot can
+    /// be neither replaced nor removed: the next start would conclude that no process has outlived this node.
+    pub(crate) fn of(directory: &Path) -> io::Result<Boot> {
         let path = directory.join(FILE);
         let (id, began) = now().unwrap_or_else(|| (String::new(), SystemTime::now()));
         let before = std::fs::read_to_string(&path).unwrap_or_default();
@@ -50,11 +54,14 @@ impl Boot {
             .strip_prefix(CUT)
             .and_then(|at| at.parse().ok())
             .map_or(began, |at| UNIX_EPOCH + Duration::from_secs(at));
-        if last_run != LastRun::ThisBoot {
-            // If the file can't be written, the next start doesn't know the boot, either.
-            let _ = std::fs::write(&path, id);
+        if last_run != LastRun::ThisBoot
+            && let Err(error) = std::fs::write(&path, id)
+        {
+            // A full disk must not prevent the start.
+            warn!("can't write {}, so the next start can't detect a reboot: {error}", path.display());
+            remove_if_there(&path)?;
         }
-        Boot { last_run, began }
+        Ok(Boot { last_run, began })
     }
 
     /// Whether the node last ran in this boot, so that no write can have been lost.
@@ -97,4 +104,34 @@ fn now() -> Option<(String, SystemTime)> {
     let seconds: f64 = uptime.split(' ').next()?.parse().ok()?;
     let began = SystemTime::now().checked_sub(Duration::try_from_secs_f64(seconds).ok()?)?;
     Some((std::fs::read_to_string(BOOT_ID_PATH).ok()?, began))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nix::unistd::{Uid, setfsuid};
+    use std::fs::{Permissions, set_permissions};
+    use std::os::unix::fs::PermissionsExt;
+
+    /// Regression: the old id stayed, so every later start concluded that the machine had rebooted.
+    #[test]
+    fn an_earlier_boot_id_never_outlasts_a_start() {
+        let dir = tempfile::tempdir().unwrap();
+        let chmod = |path: &Path, mode| set_permissions(path, Permissions::from_mode(mode)).unwrap();
+        // Root ignores permissions, unless its thread accesses files as another user.
+        let start = || {
+            let unprivileged = || {
+                setfsuid(Uid::from_raw(65534));
+                Boot::of(dir.path()).map(|boot| boot.last_run).map_err(|error| error.kind())
+            };
+            std::thread::scope(|scope| scope.spawn(unprivileged).join().unwrap())
+        };
+        std::fs::write(dir.path().join(FILE), "an earlier boot").unwrap();
+        chmod(&dir.path().join(FILE), 0o444);
+        chmod(dir.path(), 0o555);
+        assert_eq!(start(), Err(io::ErrorKind::PermissionDenied));
+        chmod(dir.path(), 0o777);
+        let expected = [LastRun::EarlierBoot, LastRun::Unknown, LastRun::ThisBoot];
+        assert_eq!([start(), start(), start()], expected.map(Ok));
+    }
 }

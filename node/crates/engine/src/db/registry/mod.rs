@@ -107,7 +107,8 @@ impl Registry {
             sync_dir(&marker).map_err(DbError::io(&marker, "syncing its directory"))?;
         }
         parts::sweep(directory)?;
-        context.boot.get_or_init(|| Boot::of(directory));
+        let boot = Boot::of(directory).map_err(DbError::io(directory, "replacing its file .boot"))?;
+        context.boot.get_or_init(|| boot);
         let (directory, slots) = (directory.to_owned(), Mutex::default());
         let (files_released, tombstones) = (Condvar::new(), Mutex::default());
         let began = clock::now();
