@@ -23,14 +23,17 @@ use tempfile::TempDir;
 /// tests that kill or isolate a leader, or are about elections. A busy machine may cause further elections.
 pub const QUICK_ELECTIONS: &str = "<quick-elections>";
 
+/// Among a node's flags: don't checkpoint a database because it is idle or has doubled in size. For tests that need
+/// commits to stay in the WAL, or must know which checkpoint comes next.
+pub const NO_IDLE_CHECKPOINTS: &str = "--checkpoint-idle-s 0";
+
 /// A node's arguments for these flags. One string may hold several, separated by spaces.
 ///
 /// By default the leader stays and commits wait for it, however busy the machine is. [`QUICK_ELECTIONS`] or an explicit
-/// election timeout turns that off.
+/// election timeout turns that off. All other settings have the product's defaults.
 fn node_args(flags: &[&str]) -> Vec<String> {
     let mut args: Vec<_> = flags.iter().flat_map(|flags| flags.split(' ')).collect();
-    // Zero-filling large segments keeps a shared disk busy for seconds.
-    let mut defaults = vec![["--log-segment-mib", "4"]];
+    let mut defaults = Vec::new();
     if !args.contains(&QUICK_ELECTIONS) && !args.contains(&"--election-timeout-ms") {
         defaults.extend([
             ["--heartbeat-ms", "200"],
@@ -134,8 +137,6 @@ impl TestCluster {
         let mut cluster =
             LocalCluster::on(unique_loopback_address(), &programs().quire, dir.path(), count).unwrap();
         cluster.nodes.iter_mut().for_each(|node| node.set_flags(flags));
-        // A pause of a busy machine causes no checkpoint either, unless the flags have `--checkpoint-idle-s`.
-        cluster.env.push(("QUIRE_CHECKPOINT_IDLE_S".into(), "0".into()));
         TestCluster { cluster, dir }
     }
 

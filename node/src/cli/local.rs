@@ -77,8 +77,6 @@ pub struct LocalCluster {
     next_id: u64,
     /// The nodes, in order of their ids from 1.
     pub nodes: Vec<LocalNode>,
-    /// Environment variables of all nodes.
-    pub env: Vec<(String, String)>,
 }
 
 /// The loadable extension: at the given path, else beside the running program, else as embedded in it.
@@ -176,7 +174,7 @@ impl LocalCluster {
         std::fs::create_dir_all(dir)?;
         ClusterKey::generate(dir.join("cluster.key"))?;
         let (program, dir) = (program.to_owned(), dir.to_owned());
-        let mut cluster = LocalCluster { program, dir, ip, next_id: 1, nodes: Vec::new(), env: Vec::new() };
+        let mut cluster = LocalCluster { program, dir, ip, next_id: 1, nodes: Vec::new() };
         for _ in 0..count {
             cluster.add()?;
         }
@@ -242,7 +240,7 @@ impl LocalCluster {
     /// Starts or restarts a node. Each node but the first joins the first one.
     pub fn start_node(&mut self, id: u64) -> anyhow::Result<()> {
         let join = self.nodes[0].raft.clone();
-        let (key, env) = (self.dir.join("cluster.key"), self.env.clone());
+        let key = self.dir.join("cluster.key");
         let node = self.node_mut(id)?;
         std::fs::create_dir_all(&node.dir)?;
         let log = File::options().create(true).append(true).open(node.log_path())?;
@@ -253,7 +251,7 @@ impl LocalCluster {
         if id != 1 {
             command.args(["--join", &join]);
         }
-        command.envs(env).envs(node.env.iter().map(|(k, v)| (k, v))).env("NO_COLOR", "1");
+        command.envs(node.env.iter().map(|(k, v)| (k, v))).env("NO_COLOR", "1");
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         node.child = Some(command.spawn().with_context(|| format!("can't run {}", node.program.display()))?);
         Ok(())

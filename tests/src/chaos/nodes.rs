@@ -24,6 +24,8 @@ use std::time::{Duration, Instant};
 /// How often a flapping link changes state.
 const FLAP_INTERVAL: Duration = Duration::from_millis(150);
 
+/// Small sizes make checkpoints, purges and snapshots happen within a step. With short timeouts and a fast scrub, the
+/// cluster recovers before the next one.
 const FLAGS: &str = "--log-segment-mib 1 --checkpoint-mib 1 --log-retain-mib 1 --commit-timeout-ms 5000 \
                      --catch-up-ms 5000 --scrub-rate-mib 64 --changes main,idle";
 

@@ -32,6 +32,8 @@ use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
 
+/// Small sizes make new segments, checkpoints and purges frequent, so that cuts hit them. With short timeouts and a
+/// fast scrub, the cluster recovers before the next cut.
 const FLAGS: &str = "--log-segment-mib 1 --checkpoint-mib 1 --log-retain-mib 0 --scrub-rate-mib 64 \
                      --commit-timeout-ms 5000 --catch-up-ms 5000 --changes main,side";
 /// Configurations, selected by the seed: the part size, the idle timeout of databases, and pipelining.

@@ -380,7 +380,8 @@ fn an_app_attaches_a_historical_view() {
 /// The log retains unarchived entries up to a limit. Beyond it, the archive continues with a gap.
 #[test]
 fn an_archive_catches_up_after_an_outage() {
-    let mut archived = Archived::start(&["--archive-log-mib", "8", "--log-retain-mib", "1"]);
+    // The log is purged by whole segments.
+    let mut archived = Archived::start(&["--archive-log-mib 8 --log-retain-mib 1 --log-segment-mib 4"]);
     let first = archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY, body)");
     archived.await_entry(first);
     let url = archived.url.clone();
@@ -422,7 +423,8 @@ fn an_archive_catches_up_after_an_outage() {
 /// Covers deleted archive files, and a directory that is temporarily unavailable, like an unmounted disk.
 #[test]
 fn files_missing_from_an_archive_are_detected_and_archived_again() {
-    let archived = Archived::start(&["--log-retain-mib", "1"]);
+    // The log is purged by whole segments.
+    let archived = Archived::start(&["--log-retain-mib 1 --log-segment-mib 4"]);
     let folder = PathBuf::from(archived.url.strip_prefix("file://").unwrap());
     let first = archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY)");
     let write = |archived: &Archived| {

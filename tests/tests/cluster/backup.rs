@@ -398,7 +398,8 @@ fn a_dropped_database_stays_dropped() {
         return;
     }
     let flags = "--heartbeat-ms 200 --election-timeout-ms 1500 --log-retain-mib 1 --checkpoint-mib 1";
-    let mut fixture = Fixture::start(&[flags]);
+    // The log is purged by whole segments.
+    let mut fixture = Fixture::start(&[flags, "--log-segment-mib 4"]);
     let dir = tempfile::tempdir().unwrap();
     let script = |name: &str, sql: &str| {
         let path = dir.path().join(name);

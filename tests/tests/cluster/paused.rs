@@ -9,6 +9,8 @@ use serde_json::Value;
 
 const FLAGS: &[&str] = &[
     "--queue-mib 1 --lease-timeout-ms 1000 --checkpoint-mib 1 --log-retain-mib 0",
+    // The log is purged by whole segments.
+    "--log-segment-mib 4",
     "--heartbeat-ms 150 --election-timeout-ms 3000",
 ];
 

@@ -2,7 +2,7 @@
 //! leads and what was purged meanwhile.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
-use quire_tests::cluster::{NodeState as _, TestCluster};
+use quire_tests::cluster::{NO_IDLE_CHECKPOINTS, NodeState as _, TestCluster};
 use quire_tests::http;
 use rusqlite::Connection;
 
@@ -64,6 +64,8 @@ fn a_node_killed_in_a_checkpoint_catches_up_by_snapshot() {
     let (leader, others) = test.roles();
     let victim = others[0];
     test.kill(victim);
+    // Its first checkpoint must be that of the next write.
+    test.node_mut(victim).set_flags(&[FLAGS, NO_IDLE_CHECKPOINTS]);
     test.start_with_fault(victim, Some("checkpoint.begun"));
     write(&writer, 1100);
     test.wait_killed(victim);

@@ -3,15 +3,22 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_raft::rng::{Rng, seed};
-use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
+use quire_tests::cluster::{NO_IDLE_CHECKPOINTS, NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{App, DATABASE, Fixture, have_app};
 use quire_tests::step;
 use serde_json::Value;
 use std::thread::sleep;
 use std::time::Duration;
 
+const FLAGS: &str = "--commit-timeout-ms 3000 --checkpoint-mib 1";
+
 fn start() -> Fixture {
-    Fixture::start(&[QUICK_ELECTIONS, "--commit-timeout-ms", "3000", "--checkpoint-mib", "1"])
+    Fixture::start(&[QUICK_ELECTIONS, FLAGS])
+}
+
+/// For tests that restart nodes both before and after their first checkpoint.
+fn start_without_idle_checkpoints() -> Fixture {
+    Fixture::start(&[QUICK_ELECTIONS, FLAGS, NO_IDLE_CHECKPOINTS])
 }
 
 #[test]
@@ -19,7 +26,7 @@ fn restarted_nodes_rebuild_the_wal_if_no_app_is_attached() {
     if !have_app() {
         return;
     }
-    let mut fixture = start();
+    let mut fixture = start_without_idle_checkpoints();
     step("no checkpoint", || restart_without_app(&mut fixture, &[false, true]));
     checkpoints(&fixture);
     step("after checkpoints", || restart_without_app(&mut fixture, &[false]));
@@ -39,7 +46,7 @@ fn restarted_nodes_serve_no_older_state() {
     if !have_app() {
         return;
     }
-    let mut fixture = start();
+    let mut fixture = start_without_idle_checkpoints();
     step("no checkpoint", || never_older(&mut fixture));
     checkpoints(&fixture);
     step("after checkpoints", || never_older(&mut fixture));

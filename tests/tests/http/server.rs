@@ -32,9 +32,7 @@ impl Server {
         let raft = UdpSocket::bind((ip, 0)).unwrap().local_addr().unwrap().to_string();
         let data = dir.path().join("node");
         let location = ["--data-dir", data.to_str().unwrap(), "--http-addr", &address, "--raft-addr", &raft];
-        let defaults = ["--log-segment-mib", "4", "--commit-timeout-ms", "60000"];
-        let flags: Vec<_> =
-            location.iter().chain(&defaults).chain(flags).map(|&flag| flag.to_owned()).collect();
+        let flags: Vec<_> = location.iter().chain(flags).map(|&flag| flag.to_owned()).collect();
         let (stop, stopped) = oneshot::channel();
         let node = thread::spawn(move || in_process::run(&flags, stopped));
 

@@ -4,7 +4,7 @@
 
 use crate::write_with_retry;
 use quire_node::cli::verify::verify;
-use quire_tests::cluster::{NodeState as _, TestCluster};
+use quire_tests::cluster::{NO_IDLE_CHECKPOINTS, NodeState as _, TestCluster};
 use quire_tests::hosts::{Host, Load, Program, skip, stock, uri};
 use quire_tests::{http, scaled_timeout};
 use rusqlite::Connection;
@@ -173,7 +173,8 @@ fn external_changes_to_files_are_detected_and_repaired() {
     if !Program::Cli.is_available() {
         return;
     }
-    let mut test = TestCluster::start(3, &[]);
+    // The changed WALs must have commits that the database files lack.
+    let mut test = TestCluster::start(3, &[NO_IDLE_CHECKPOINTS]);
     let scratch = test.dir.path().join("db-scratch");
     std::fs::create_dir(&scratch).unwrap();
     create(&test, ["witness".to_owned()].into_iter());
@@ -351,7 +352,9 @@ fn writes_resume_after_the_leaders_files_are_emptied_or_removed() {
 /// write to such a page replicated the zeros to all nodes.
 #[test]
 fn a_truncated_wal_is_detected_although_commits_extend_it_again() {
-    for test in [TestCluster::start(3, &[]), TestCluster::start_pipelined(3, &[])] {
+    // The lost frames must be the only copy of their pages.
+    let flags = [NO_IDLE_CHECKPOINTS];
+    for test in [TestCluster::start(3, &flags), TestCluster::start_pipelined(3, &flags)] {
         let [leader, follower] = roles(&test);
         let cases = [
             (leader, Emptied),
@@ -588,7 +591,8 @@ fn a_change_with_a_preserved_mtime_is_detected_at_startup() {
 /// Without a peer, the operator restores the file, or restarts the node so that it replays the log.
 #[test]
 fn a_lone_node_reports_missing_files_and_recovers_them() {
-    let mut test = TestCluster::start(1, &[]);
+    // The emptied WAL must have commits that the database file lacks.
+    let mut test = TestCluster::start(1, &[NO_IDLE_CHECKPOINTS]);
     create(&test, ["moved", "emptied"].map(str::to_owned).into_iter());
     let wait_fenced = |test: &TestCluster, name: &str, text: &str| {
         let fenced = || test.node(1).database_status(name)["fenced"].take();

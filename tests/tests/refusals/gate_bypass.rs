@@ -2,7 +2,7 @@
 //! replica.
 
 use quire_node::cli::verify::verify;
-use quire_tests::cluster::TestCluster;
+use quire_tests::cluster::{NO_IDLE_CHECKPOINTS, TestCluster};
 use quire_tests::hosts::{Host, Program};
 use quire_tests::scaled_timeout;
 use quire_vfs::format::wal::{ByteOrder, Checksum};
@@ -52,7 +52,8 @@ fn writes_that_bypass_the_gate_are_detected_and_repaired() {
     if !Program::Cli.is_available() {
         return;
     }
-    let test = TestCluster::start(3, &[]);
+    // The frame that is changed below must be the only copy of its page.
+    let test = TestCluster::start(3, &[NO_IDLE_CHECKPOINTS]);
     let leader = test.leader();
     let node = (1..=3).find(|id| *id != leader).unwrap();
     let mut writer = Host::open(Program::Cli, &test.node(leader).database("app"));

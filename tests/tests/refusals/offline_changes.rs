@@ -6,7 +6,7 @@ use crate::offline_validation::adopt;
 use crate::write_with_retry;
 use quire_node::cli::verify::verify;
 use quire_raft::rng::{self, Rng};
-use quire_tests::cluster::TestCluster;
+use quire_tests::cluster::{NO_IDLE_CHECKPOINTS, TestCluster};
 use quire_tests::hosts::{Host, Program, stock};
 use quire_tests::scaled_timeout;
 use std::collections::BTreeSet;
@@ -22,6 +22,11 @@ pub(crate) const INSERT: &str = "INSERT INTO orders(what) VALUES ('by hand')";
 pub(crate) enum Shutdown {
     Stopped,
     Killed,
+}
+
+/// Starts nodes for [`write_and_shut_down`]. Those that will be killed must leave all their commits in the WAL.
+fn start(nodes: u64, shutdown: Shutdown) -> TestCluster {
+    TestCluster::start(nodes, if shutdown == Shutdown::Killed { &[NO_IDLE_CHECKPOINTS] } else { &[] })
 }
 
 /// Writes fifty orders through an app, and shuts down all nodes. Returns the former leader.
@@ -101,7 +106,7 @@ fn a_stock_select_after_a_crash_changes_nothing() {
         return;
     }
     for nodes in [1, 3] {
-        let mut test = TestCluster::start(nodes, &[]);
+        let mut test = start(nodes, Shutdown::Killed);
         let node = write_and_shut_down(&mut test, Shutdown::Killed);
         assert_eq!(stock(&test.node(node).database("app"), COUNT).as_deref(), Ok("50"));
         restart_and_check(&mut test, node, (COUNT, "50"));
@@ -139,7 +144,7 @@ fn offline_commits_are_adopted() {
         (3, Shutdown::Killed, INSERT, COUNT, "51"),
     ];
     for (nodes, shutdown, sql, query, expected) in cases {
-        let mut test = TestCluster::start(nodes, &[]);
+        let mut test = start(nodes, shutdown);
         let node = write_and_shut_down(&mut test, shutdown);
         stock(&test.node(node).database("app"), sql).unwrap();
         restart_and_check(&mut test, node, (query, expected));
@@ -154,7 +159,7 @@ fn commits_that_a_killed_program_leaves_in_the_wal_are_kept() {
         return;
     }
     for shutdown in [Shutdown::Stopped, Shutdown::Killed] {
-        let mut test = TestCluster::start(1, &[]);
+        let mut test = start(1, shutdown);
         let node = write_and_shut_down(&mut test, shutdown);
         let path = test.node(node).database("app");
         write_and_die(&path, &format!("{INSERT};\n{INSERT}"));
@@ -169,7 +174,7 @@ fn a_backup_that_is_copied_over_the_file_is_adopted() {
         return;
     }
     for (nodes, shutdown) in [(1, Shutdown::Stopped), (1, Shutdown::Killed), (3, Shutdown::Stopped)] {
-        let mut test = TestCluster::start(nodes, &[]);
+        let mut test = start(nodes, shutdown);
         let node = write_and_shut_down(&mut test, shutdown);
         let path = test.node(node).database("app");
         let backup = path.with_file_name("backup");

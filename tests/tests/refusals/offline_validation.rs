@@ -4,7 +4,7 @@
 use crate::external_changes::quire;
 use crate::offline_changes::{COUNT, INSERT, Shutdown, kept, write_and_die, write_and_shut_down};
 use quire_node::cli::verify::verify;
-use quire_tests::cluster::TestCluster;
+use quire_tests::cluster::{NO_IDLE_CHECKPOINTS, TestCluster};
 use quire_tests::hosts::{Host, Program, stock};
 use quire_tests::{http, programs, retry, scaled_timeout};
 use serde_json::{Value, json};
@@ -27,7 +27,16 @@ fn execute(test: &TestCluster, sql: &str) {
 
 /// A cluster with a fully checkpointed database. Also returns the node whose files the test changes.
 fn bank(nodes: u64) -> (TestCluster, u64) {
-    let test = TestCluster::start(nodes, &[]);
+    bank_with(nodes, &[])
+}
+
+/// The same, for tests whose later commits must stay in the WAL until the test causes a checkpoint.
+fn bank_without_idle_checkpoints(nodes: u64) -> (TestCluster, u64) {
+    bank_with(nodes, &[NO_IDLE_CHECKPOINTS])
+}
+
+fn bank_with(nodes: u64, flags: &[&str]) -> (TestCluster, u64) {
+    let test = TestCluster::start(nodes, flags);
     let created = || http::post(&test.node(1).http, "/db/create?db=app", "").status == 200;
     test.wait("the database", created);
     for table in ["account", "flag", "note", "orders"] {
@@ -214,7 +223,7 @@ fn a_change_after_the_wal_was_removed_does_not_undo_its_commits() {
     if !Program::Cli.is_available() {
         return;
     }
-    let (mut test, node) = bank(3);
+    let (mut test, node) = bank_without_idle_checkpoints(3);
     execute(&test, "INSERT INTO orders VALUES (1), (2), (3)");
     test.wait_applied("app");
     test.kill(node);
@@ -282,7 +291,7 @@ fn a_change_on_top_of_an_adopted_one_is_adopted_after_a_crash() {
         return;
     }
     for point in [Some("takeover.published"), None] {
-        let (mut test, node) = bank(1);
+        let (mut test, node) = bank_without_idle_checkpoints(1);
         let path = test.node(node).database("app");
         test.stop(node);
         stock(&path, "UPDATE flag SET x = 6").unwrap();
@@ -340,7 +349,7 @@ fn a_migration_while_an_app_has_the_database_open_is_kept_aside() {
 /// Regression: the node assumed that the reader had outlived it, and that the truncated WAL was complete.
 #[test]
 fn a_stock_reader_after_a_power_cut_does_not_validate_the_wal() {
-    let (mut test, node) = bank(3);
+    let (mut test, node) = bank_without_idle_checkpoints(3);
     restart_without_scrub(&mut test, node);
     let path = test.node(node).database("app");
     let wal = path.with_extension("db-wal");
@@ -374,7 +383,7 @@ fn a_backup_that_is_copied_over_an_unfinished_checkpoint_is_not_served() {
         return;
     }
     for crashes in [false, true] {
-        let (mut test, node) = bank(3);
+        let (mut test, node) = bank_without_idle_checkpoints(3);
         let path = test.node(node).database("app");
         let backup = std::fs::read(&path).unwrap();
         execute(&test, "INSERT INTO orders VALUES (1)");
@@ -409,7 +418,7 @@ fn a_backup_that_is_copied_over_the_file_just_before_a_stop_is_not_served() {
     if !Program::Cli.is_available() {
         return;
     }
-    let (mut test, node) = bank(3);
+    let (mut test, node) = bank_without_idle_checkpoints(3);
     let path = test.node(node).database("app");
     let backup = std::fs::read(&path).unwrap();
     execute(&test, "INSERT INTO orders VALUES (1)");
@@ -429,7 +438,7 @@ fn a_stock_checkpoint_after_a_power_cut_does_not_fence() {
     if !Program::Cli.is_available() {
         return;
     }
-    let (mut test, node) = bank(1);
+    let (mut test, node) = bank_without_idle_checkpoints(1);
     let path = test.node(node).database("app");
     let side = path.with_file_name("app.db-quire");
     let synced = std::fs::read(&side).unwrap();
@@ -502,7 +511,7 @@ fn a_stock_checkpoint_with_an_app_attached_does_not_fence() {
     if !Program::Cli.is_available() {
         return;
     }
-    let (mut test, node) = bank(1);
+    let (mut test, node) = bank_without_idle_checkpoints(1);
     let path = test.node(node).database("app");
     let mut app = Host::open(Program::Cli, &path);
     app.sql("INSERT INTO orders VALUES (1)").unwrap();

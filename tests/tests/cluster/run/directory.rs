@@ -16,7 +16,7 @@ struct Machines(TestCluster);
 
 impl Machines {
     fn start(count: u64) -> Machines {
-        Machines(TestCluster::start(count, &["--checkpoint-idle-s", "5"]))
+        Machines(TestCluster::start(count, &[]))
     }
 
     fn data(&self, node: u64) -> PathBuf {

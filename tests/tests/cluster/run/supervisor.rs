@@ -5,7 +5,7 @@ use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
 use quire_node::cli::local::LocalNode;
-use quire_tests::cluster::TestCluster;
+use quire_tests::cluster::{NO_IDLE_CHECKPOINTS, TestCluster};
 use quire_tests::hosts::{Program, skip, stock};
 use quire_tests::http::ok;
 use quire_tests::toolchains::{lock_build_dir, require, run_step};
@@ -469,7 +469,8 @@ fn a_program_reads_and_opens_files_while_it_commits() {
     if require("/usr/bin/python3", "-V").is_err() {
         return skip("there is no Python");
     }
-    let mut test = TestCluster::start(3, &[]);
+    // The program waits for its commit to extend the WAL, which a checkpoint would let it restart instead.
+    let mut test = TestCluster::start(3, &[NO_IDLE_CHECKPOINTS]);
     let (leader, followers) = test.roles();
     let dir = test.node(leader).dir.with_extension("app");
     std::fs::create_dir_all(&dir).unwrap();
