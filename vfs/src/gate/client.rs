@@ -140,6 +140,11 @@ impl Wire {
         }
     }
 
+    /// Whether the node has closed the connection. Between requests, nothing else makes it readable.
+    fn is_closed(&self) -> bool {
+        poll(&mut [PollFd::new(self.fd.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO).is_ok_and(|n| n > 0)
+    }
+
     fn wait(&self, flags: PollFlags, deadline: Instant) -> io::Result<()> {
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
@@ -602,10 +607,14 @@ impl Gate for SocketGate {
         }
     }
 
-    fn reopen(&mut self) -> Result<(), Refusal> {
-        // Any request reveals a broken connection, and the Hello of the next one opens the database.
-        let response = self.call_reconnecting(&Request::Status.encode(), RESPONSE_GRACE_PERIOD);
-        response.map(drop).map_err(ClientError::into_refusal)
+    fn is_connected(&self) -> bool {
+        self.check_connected().is_ok() && self.wire.as_ref().is_some_and(|wire| !wire.is_closed())
+    }
+
+    fn reconnect(&mut self) -> Result<(), Refusal> {
+        self.wire = None;
+        let deadline = Instant::now() + RESPONSE_GRACE_PERIOD;
+        self.ensure_connected(deadline).map(drop).map_err(ClientError::into_refusal)
     }
 
     fn read(&mut self, goal: ReadGoal, wait: Duration) -> Result<(u64, Duration), Refusal> {

@@ -114,8 +114,13 @@ pub trait Gate: Send {
         Ok(())
     }
 
-    /// Makes sure that the node has the database open, which it may not after a restart.
-    fn reopen(&mut self) -> Result<(), Refusal> {
+    /// Whether the connection to the node is intact. Doesn't wait.
+    fn is_connected(&self) -> bool {
+        true
+    }
+
+    /// Replaces a broken connection. The node then has the database open.
+    fn reconnect(&mut self) -> Result<(), Refusal> {
         Ok(())
     }
 

@@ -74,8 +74,8 @@ pub struct Connection {
     writer: Option<Writer>,
     /// Set if the last write transaction changed nothing, and its snapshot isn't confirmed.
     unconfirmed: Option<Unconfirmed>,
-    /// The node isn't asked to open the database again before this time.
-    next_reopen: Option<Instant>,
+    /// The end of the backoff after a failed [`Connection::reconnect`].
+    next_reconnect: Option<Instant>,
     /// When a transaction last waited for a checkpoint.
     last_checkpoint_wait: Option<Instant>,
     /// The WAL's length in frames when the current write transaction began.
@@ -145,7 +145,7 @@ impl Connection {
             reservation: None,
             writer: None,
             unconfirmed: None,
-            next_reopen: None,
+            next_reconnect: None,
             last_checkpoint_wait: None,
             frames_before_write: None,
             backpressure: None,
@@ -589,7 +589,7 @@ impl Connection {
         // under the lock, or to recover the WAL (walIndexReadHdr). BUSY makes it retry.
         if self.read_locks == 0 || self.is_checkpointer() || self.writer.is_some() {
             self.is_read_confirmed = false;
-            self.reopen_if_closed();
+            self.request_index();
             return SQLITE_BUSY;
         }
         if self.is_read_only {
@@ -650,27 +650,33 @@ impl Connection {
         SQLITE_OK
     }
 
-    /// Called when SQLite finds no valid wal-index header. A torn header is valid again soon, but only the node can
+    /// Called when SQLite finds no valid wal-index header. A torn header is soon valid again, but only the node can
     /// build a missing one.
-    fn reopen_if_closed(&mut self) {
-        if self.region0.is_none_or(wal_index::is_cleared) {
-            self.reopen();
+    fn request_index(&mut self) {
+        if self.region0.is_none_or(wal_index::is_cleared) && !self.is_connected() {
+            self.reconnect();
         }
     }
 
-    /// Has the node open the database, which it may have left closed after a restart.
-    pub fn reopen(&mut self) {
+    /// Whether the connection to the node is intact, so that the node has the database open.
+    pub fn is_connected(&self) -> bool {
+        self.gate.is_connected()
+    }
+
+    /// Reconnects, which makes a node that has restarted open the database. Returns whether that succeeded.
+    pub fn reconnect(&mut self) -> bool {
         let began = Instant::now();
-        if self.next_reopen.is_some_and(|at| began < at) {
-            return;
+        if self.next_reconnect.is_some_and(|at| began < at) {
+            return false;
         }
-        let Err(refusal) = self.gate.reopen() else { return };
+        let Err(refusal) = self.gate.reconnect() else { return true };
         // SQLite retries 100 times, so a node that doesn't respond must not delay each attempt.
-        self.next_reopen = Some(Instant::now() + 10 * began.elapsed());
+        self.next_reconnect = Some(Instant::now() + 10 * began.elapsed());
         if self.last_logged != refusal.message {
-            self.log(SQLITE_BUSY, &format!("can't read {} yet: {refusal}", self.gate.info().name));
+            self.log(SQLITE_BUSY, &format!("can't reconnect to {}: {refusal}", self.gate.info().name));
             self.last_logged = refusal.message;
         }
+        false
     }
 
     /// Registers the calling handle as writing to this database. Fails if the handle is already writing to another

@@ -29,6 +29,7 @@ use quire_node_util::lock::{lock, try_lock};
 use quire_vfs::capture::Action;
 use quire_vfs::format::wal::HEADER_SIZE;
 use quire_vfs::format::wal_index::{self, REGION_SIZE, Region};
+use quire_vfs::holder::used_by_others;
 use quire_vfs::shim::connection::{Connection, Verdict};
 use quire_vfs::shim::ffi::*;
 use quire_vfs::shim::plain::PlainFile;
@@ -217,6 +218,27 @@ impl SupervisedDb {
         try_lock(&self.state).is_some_and(|state| state.connection.is_replaced() || !has_index())
     }
 
+    /// Handles a lock call on the database file.
+    pub(super) fn lock_file(&self, notification: &Notification<'_>, request: &libc::flock) -> SyscallReply {
+        match c_int::from(request.l_type) {
+            // SQLite requests more than a shared lock to leave WAL mode, or to delete the WAL.
+            libc::F_WRLCK => SyscallReply::Fail(EAGAIN),
+            libc::F_RDLCK if !self.has_index(notification) => SyscallReply::Fail(EAGAIN),
+            _ => SyscallReply::Continue,
+        }
+    }
+
+    /// Whether a connection that begins to read will find a wal-index, which the program may not build. A node that has
+    /// restarted must open the database before the program locks it, or it would take the index for removed.
+    fn has_index(&self, notification: &Notification<'_>) -> bool {
+        let is_detached = |connection: &Connection| !connection.is_writing() && !connection.is_connected();
+        let Some(mut state) = try_lock(&self.state).filter(|state| is_detached(&state.connection)) else {
+            return true;
+        };
+        notification.yield_listener();
+        state.connection.reconnect() || used_by_others(&self.path()).is_ok_and(|(_, is_mapped)| is_mapped)
+    }
+
     /// Handles a lock call on the `-shm` file `open`.
     pub(super) fn lock_index(
         &self,
@@ -243,11 +265,6 @@ impl SupervisedDb {
             libc::F_RDLCK if slots != 0 => self.lock_shared(notification, open, first as c_int, slots),
             libc::F_WRLCK if is_write_lock => self.lock_write(notification, process, open),
             libc::F_WRLCK if first < READER.into() && end > 0 || first <= DMS_LOCK && DMS_LOCK < end => {
-                // A program requests this lock if no other process, not even the node, has the database open.
-                if let Some(mut state) = try_lock(&self.state).filter(|_| first == DMS_LOCK) {
-                    notification.yield_listener();
-                    state.connection.reopen();
-                }
                 SyscallReply::Fail(EAGAIN)
             }
             libc::F_WRLCK if slots != 0 => {

@@ -52,11 +52,8 @@ impl Supervisor {
             (_, FileKind::Index) if is_lock => {
                 database.lock_index(notification, &process, &open, &read_lock(notification, args[2])?)
             }
-            // SQLite requests more than a shared lock to leave WAL mode, or to delete the WAL.
-            (_, FileKind::Main)
-                if is_lock && i32::from(read_lock(notification, args[2])?.l_type) == libc::F_WRLCK =>
-            {
-                SyscallReply::Fail(libc::EAGAIN)
+            (_, FileKind::Main) if is_lock => {
+                database.lock_file(notification, &read_lock(notification, args[2])?)
             }
             _ if is_lock => SyscallReply::Continue,
             (libc::SYS_fsync | libc::SYS_fdatasync, FileKind::Wal) => database.sync_wal(notification),

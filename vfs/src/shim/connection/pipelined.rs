@@ -328,7 +328,7 @@ impl Connection {
                 pipelined.freshness =
                     (code == SQLITE_BUSY && pipelined.failed_attempts > 0).then_some(Ok(()));
                 let gives_up = code == SQLITE_BUSY && pipelined.failed_attempts == 0;
-                self.reopen_if_closed();
+                self.request_index();
                 return Err(if gives_up { SQLITE_PROTOCOL } else { code });
             }
         };
