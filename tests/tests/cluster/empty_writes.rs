@@ -7,6 +7,7 @@ use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{DATABASE, Fixture, have_app};
 use quire_tests::hosts::uri;
 use quire_tests::http::{ok, post};
+use quire_tests::released::released;
 use quire_tests::{programs, retry, scaled_timeout};
 use rusqlite::{Connection, ErrorCode};
 use std::process::{Command, Stdio};
@@ -51,12 +52,12 @@ fn assert_refused(db: &Connection, sql: &str, why: &str) {
     assert!(db.is_autocommit());
 }
 
-/// Three nodes, of which node 1 leads, and keeps granting leases for a minute after it is partitioned.
+/// Three nodes, of which node 1 leads, and keeps granting leases for minutes after it is partitioned.
 fn with_a_stubborn_leader() -> Option<Fixture> {
     let mut fixture = Fixture::start_partitionable(&[QUICK_ELECTIONS, "--leader manual"]);
     fixture.can_cut().then_some(())?;
     fixture.test.stop(1);
-    fixture.test.node_mut(1).set_flags(&["--election-timeout-ms 60000", SHORT_COMMIT_TIMEOUT]);
+    fixture.test.node_mut(1).set_flags(&["--election-timeout-ms 120000", SHORT_COMMIT_TIMEOUT]);
     fixture.restart(1);
     fixture.test.make_leader(1);
     fixture.test.wait_applied(DATABASE);
@@ -83,13 +84,33 @@ fn a_deposed_leader_acknowledges_no_write_that_changes_nothing() {
     let Some(fixture) = have_app().then(with_a_stubborn_leader).flatten() else { return };
     let test = &fixture.test;
     let apps = ["off", "on"].map(|pipeline| open(test, 1, pipeline));
+    // With a super-journal, SQLite ignores the error that refuses a commit without changes.
+    let with_attachments = ["off", "on"].map(|pipeline| {
+        let app = open(test, 1, pipeline);
+        for name in ["a", "b"] {
+            let file = test.dir.path().join(format!("{name}-{pipeline}"));
+            app.execute_batch(&format!("ATTACH 'file:{}?vfs=unix' AS {name}", file.display())).unwrap();
+        }
+        app.execute_batch(&format!("BEGIN IMMEDIATE; {RESET}; COMMIT")).unwrap();
+        app.busy_timeout(Duration::ZERO).unwrap();
+        app
+    });
+    let released = released("8ade02e").map(|programs| fixture.app_with_extension(&programs.extension, 1));
     assert!(supervised(test, 1, RESET, scaled_timeout()));
     depose(&fixture, "BEGIN; UPDATE total SET n = 1; CREATE TABLE IF NOT EXISTS new(a); COMMIT");
 
     for app in &apps {
         assert_refused(app, RESET, "no leader has confirmed");
     }
-    assert!(!supervised(test, 1, RESET, Duration::from_secs(1)));
+    for app in &with_attachments {
+        let error = app.execute_batch(&format!("BEGIN IMMEDIATE; {RESET}; COMMIT")).unwrap_err();
+        assert_eq!(error.sqlite_error_code(), Some(ErrorCode::DatabaseBusy));
+    }
+    if let Some(mut app) = released {
+        app.rows("PRAGMA busy_timeout = 0").unwrap();
+        assert!(app.rows(RESET).unwrap_err().contains("locked"));
+    }
+    assert!(!supervised(test, 1, RESET, Duration::ZERO));
     for body in [format!("[{RESET:?}]"), r#"["PRAGMA foreign_keys=ON", "DROP TABLE IF EXISTS new"]"#.into()] {
         let response = post(&test.node(1).http, "/db/execute?timeout=1s", &body);
         assert!(!response.is_done(), "{body}: {response:?}");
@@ -125,10 +146,13 @@ fn a_rollback_needs_no_quorum() {
     let (leader, followers) = test.roles();
     ok(&test.node(leader).http, "/db/execute", r#"["CREATE TABLE t(a)"]"#);
     let apps = ["off", "on"].map(|pipeline| open(&test, leader, pipeline));
+    let http = test.node(leader).http.clone();
     followers.iter().for_each(|id| test.node(*id).signal(Signal::SIGSTOP).unwrap());
-    let rolling_back = std::thread::spawn(|| {
+    let rolling_back = std::thread::spawn(move || {
+        let begun = post(&http, "/tx", "").json();
+        ok(&http, &format!("/tx/{}/rollback", begun["id"].as_str().unwrap()), "");
         for app in apps {
-            app.execute_batch("BEGIN IMMEDIATE; INSERT INTO t VALUES (1); rollback").unwrap();
+            app.execute_batch("BEGIN IMMEDIATE; INSERT INTO t VALUES (1); /* ORM */ rollback").unwrap();
             // Closing the connection rolls back, too.
             app.execute_batch("BEGIN IMMEDIATE").unwrap();
         }

@@ -607,6 +607,12 @@ impl Gate for SocketGate {
         }
     }
 
+    fn confirm_grants(&mut self) {
+        if std::mem::take(&mut self.hello.can_confirm) {
+            self.wire = None;
+        }
+    }
+
     fn is_connected(&self) -> bool {
         self.check_connected().is_ok() && self.wire.as_ref().is_some_and(|wire| !wire.is_closed())
     }

@@ -114,6 +114,9 @@ pub trait Gate: Send {
         Ok(())
     }
 
+    /// Has the node confirm each snapshot before its grant from now on. May end a reservation.
+    fn confirm_grants(&mut self) {}
+
     /// Whether the connection to the node is intact. Doesn't wait.
     fn is_connected(&self) -> bool {
         true

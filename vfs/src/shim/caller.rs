@@ -1,7 +1,7 @@
 //! The app's connection (`sqlite3*`) that calls the VFS, and the statements that it is running.
 
 use super::ffi::{Api, Statements};
-use super::write_intent::{Fingerprint, always_writes};
+use super::write_intent::{Fingerprint, always_writes, begins_with};
 use std::ffi::{CStr, c_int, c_void};
 use std::marker::PhantomData;
 use std::ptr::null_mut;
@@ -85,13 +85,18 @@ impl Caller<'_> {
     /// Whether the ending transaction is being rolled back by `ROLLBACK`, or by closing the connection. A rollback that
     /// follows an error looks like a commit.
     pub(super) fn is_rolling_back(&self) -> bool {
-        const KEYWORD: &[u8] = b"rollback";
-        let is_rollback = |sql: &[u8]| {
-            sql.trim_ascii_start().get(..KEYWORD.len()).is_some_and(|word| word.eq_ignore_ascii_case(KEYWORD))
-        };
+        let is_rollback = |sql| begins_with(sql, &["rollback"]);
         let mut running = self.running(usize::MAX).peekable();
         self.functions.is_some() && running.peek().is_none()
             || running.any(|statement| statement.text().is_some_and(is_rollback))
+    }
+
+    /// Whether the connection has two attached databases or more, so that a commit may need a super-journal.
+    pub(super) fn may_use_super_journal(&self) -> bool {
+        // The numbers 0 and 1 are those of `main` and `temp`.
+        let db_name = self.functions.and_then(|functions| functions.db_name);
+        // SAFETY: the connection is valid, as `new` requires. The function returns null for a number that is too high.
+        db_name.is_some_and(|db_name| !unsafe { db_name(self.handle, 3) }.is_null())
     }
 
     /// Whether a read-only SQL statement is running.

@@ -331,6 +331,9 @@ impl Connection {
         if self.pipelined.is_some() {
             return Verdict::Return(self.pipelined_lock(offset, flags, caller).err().unwrap_or(SQLITE_OK));
         }
+        if offset == WAL_WRITE_LOCK && flags & SQLITE_SHM_LOCK != 0 {
+            self.choose_confirmation(caller);
+        }
         let ends_write = offset == WAL_WRITE_LOCK && flags == SQLITE_SHM_UNLOCK | SQLITE_SHM_EXCLUSIVE;
         if let Some(writer) = self.writer.take_if(|writer| ends_write && writer.capture.is_empty()) {
             self.release_unchanged(writer, caller);

@@ -158,7 +158,12 @@ pub struct Statements {
     pub stmt_busy: unsafe extern "C" fn(*mut c_void) -> c_int,
     pub stmt_readonly: unsafe extern "C" fn(*mut c_void) -> c_int,
     pub interrupt: unsafe extern "C" fn(*mut c_void),
+    /// `None` before SQLite 3.39.
+    pub db_name: Option<DbName>,
 }
+
+/// `sqlite3_db_name`.
+pub type DbName = unsafe extern "C" fn(*mut c_void, c_int) -> *const c_char;
 
 /// The oldest host whose interface has all of [`Api`] (the version that added `sqlite3_filename_database`).
 pub const MIN_SQLITE: c_int = 3_031_000;
@@ -166,10 +171,10 @@ pub const MIN_SQLITE: c_int = 3_031_000;
 /// The host's `sqlite3_api_routines`: a struct of function pointers to which SQLite only ever adds at the end. The
 /// indexes below are positions in `sqlite3ext.h`; a test compares them with the header.
 #[repr(transparent)]
-pub struct ApiRoutines([*const c_void; 247]);
+pub struct ApiRoutines([*const c_void; 265]);
 
 /// The index of each function in [`ApiRoutines`].
-pub const ROUTINES: [(&str, usize); 15] = [
+pub const ROUTINES: [(&str, usize); 16] = [
     ("libversion_number", 67),
     ("mprintf", 69),
     ("vfs_find", 141),
@@ -185,6 +190,7 @@ pub const ROUTINES: [(&str, usize); 15] = [
     ("stmt_busy", 184),
     ("stmt_readonly", 185),
     ("interruptx", 64),
+    ("db_name", 264),
 ];
 
 /// `void(*)(sqlite3_context*, int, sqlite3_value**)`
@@ -295,6 +301,8 @@ impl Api {
                     interrupt: std::mem::transmute::<*const c_void, unsafe extern "C" fn(*mut c_void)>(
                         routine(14),
                     ),
+                    db_name: (version >= 3_039_000)
+                        .then(|| std::mem::transmute::<*const c_void, DbName>(routine(15))),
                 }),
             })
         }

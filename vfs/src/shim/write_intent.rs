@@ -55,6 +55,11 @@ static HAS_WRITERS: AtomicBool = AtomicBool::new(false);
 /// Whether a statement that isn't read-only writes each time it runs. DDL might not write: `CREATE TABLE IF NOT EXISTS`
 /// would keep a turn for as long as its transaction reads.
 pub(super) fn always_writes(sql: &[u8]) -> bool {
+    begins_with(sql, &["insert", "update", "delete", "replace", "with", "begin"])
+}
+
+/// Whether a statement begins with one of these keywords.
+pub(super) fn begins_with(sql: &[u8], keywords: &[&str]) -> bool {
     let mut rest = sql.trim_ascii_start();
     // ORMs begin statements with comments.
     while let Some(end) = [(&b"--"[..], &b"\n"[..]), (b"/*", b"*/")]
@@ -65,9 +70,9 @@ pub(super) fn always_writes(sql: &[u8]) -> bool {
         let at = rest.windows(end.len()).position(|window| window == end);
         rest = at.map_or(&[][..], |at| rest[at + end.len()..].trim_ascii_start());
     }
-    let begins_with =
-        |word: &&str| rest.get(..word.len()).is_some_and(|it| it.eq_ignore_ascii_case(word.as_bytes()));
-    ["insert", "update", "delete", "replace", "with", "begin"].iter().any(begins_with)
+    keywords
+        .iter()
+        .any(|word| rest.get(..word.len()).is_some_and(|it| it.eq_ignore_ascii_case(word.as_bytes())))
 }
 
 impl Fingerprint {

@@ -65,6 +65,7 @@ pub(crate) fn api() -> Api {
                     unsafe extern "C" fn(*mut ffi::sqlite3),
                     unsafe extern "C" fn(*mut c_void),
                 >(ffi::sqlite3_interrupt),
+                db_name: None,
             }
         }),
     }

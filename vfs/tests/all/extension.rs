@@ -127,7 +127,10 @@ fn routine_indexes_match_the_header() {
     for header in headers {
         let members = members(&std::fs::read_to_string(&header).unwrap());
         assert_eq!(members[0], "aggregate_context", "{}", header.display());
-        for (name, index) in ROUTINES {
+        // An older header ends before the optional functions.
+        for (name, index) in
+            ROUTINES.into_iter().filter(|(name, index)| *name != "db_name" || *index < members.len())
+        {
             // The header calls `sqlite3_vfs_register` by the name that the table's macros give it.
             assert_eq!(members[index], name, "{}", header.display());
         }

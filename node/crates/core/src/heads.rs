@@ -274,6 +274,19 @@ impl Heads {
             })
     }
 
+    /// The transactions that committed after the entry `base`, up to the entry `until`; `None` if they aren't all
+    /// remembered.
+    pub fn commits_between(&self, id: DbId, base: u64, until: u64) -> Option<Vec<TxnId>> {
+        let recent = self.recent.get(&id).filter(|_| self.remembers_commits_on(id, base))?;
+        let later = recent.decided.iter().rev().take_while(|it| it.index > base);
+        Some(
+            later
+                .filter(|it| it.index <= until && it.decision == Decision::Accepted)
+                .map(|it| it.id)
+                .collect(),
+        )
+    }
+
     /// The outcome of a transaction. Returns `None` if this node doesn't know whether it took effect.
     pub fn fate(&self, database: DbId, id: TxnId) -> Option<Fate> {
         let recent = self.recent.get(&database)?;

@@ -189,19 +189,6 @@ impl Transition<'_> {
         Ok(admitted.route)
     }
 
-    /// Checks that the snapshot of a session's transaction, which was granted on `base`, lacks no commit that this node
-    /// knows of.
-    pub fn check_snapshot(&self, session: SessionId, base: u64) -> Result<(), Refusal> {
-        if let Some(refusal) = self.write_refusal() {
-            return Err(refusal);
-        }
-        if self.last_commit() == base || self.is_under_shared_lease(session) {
-            return Ok(());
-        }
-        let why = "its lease had ended, and another transaction has committed; retry it";
-        Err(Refusal::new(RefusalCode::Busy, why))
-    }
-
     /// Releases a session's lease. The caller polls once it has ended the session's publication.
     pub fn release(&mut self, session: SessionId, token: u64, linger: bool) {
         // Only the holder may release a lease, even if another session knows the token.
@@ -309,7 +296,7 @@ impl Transition<'_> {
     }
 
     /// The database's last commit that this node knows of, even if the replica hasn't applied it yet.
-    pub(crate) fn last_commit(&self) -> u64 {
+    pub fn last_commit(&self) -> u64 {
         self.replica.head.map_or(0, |at| at.head.last).max(self.replica.last)
     }
 
@@ -323,7 +310,7 @@ impl Transition<'_> {
     }
 
     /// Why this database can't be written on this node, if so.
-    pub(crate) fn write_refusal(&self) -> Option<Refusal> {
+    pub fn write_refusal(&self) -> Option<Refusal> {
         let name = &self.database.name;
         if self.replica.is_dropped {
             return Some(Refusal::new(RefusalCode::NotFound, format!("{name} was dropped; close it")));

@@ -55,6 +55,10 @@ impl UnpublishedChain {
         self.links.is_empty()
     }
 
+    pub(crate) fn ids(&self) -> Vec<TxnId> {
+        self.links.iter().map(|link| link.id).collect()
+    }
+
     /// Whether a new transaction may begin on top of the chain.
     pub(crate) fn is_extensible(&self) -> bool {
         self.links.len() < MAX_DEPTH && self.links.back().is_none_or(|link| !link.drains)

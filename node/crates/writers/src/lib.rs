@@ -42,7 +42,7 @@ pub use error::ProposalError;
 pub use lessor::{LargeTxnWriterState, ProposalHeader};
 pub use liveness::{AppProcess, LongWriter};
 pub use pending::{Committer, NOT_REMEMBERED, PendingPiece, PreparedProposal, Resolution};
-pub use pipeline::{LinkTo, Submitted, TurnRequest};
+pub use pipeline::{CoveredCommits, LinkTo, Submitted, TurnRequest};
 pub use sequencer::{Base, SharedProposal};
 
 use admission::Writers;

@@ -92,6 +92,15 @@ pub struct Submitted {
     pub decided: oneshot::Receiver<Decided>,
 }
 
+/// The commits that a transaction's snapshot includes, or that began after it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CoveredCommits {
+    /// All commits up to this entry.
+    pub until: u64,
+    /// These transactions, if they commit.
+    pub chained: Vec<TxnId>,
+}
+
 /// What a pipelined transaction was written on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkTo {
@@ -191,7 +200,7 @@ impl Transition<'_> {
     }
 
     /// Passes on the turn of a transaction that has changed nothing. The lease is kept until the session leaves the
-    /// pipeline, so that no other node commits while its snapshot is being confirmed.
+    /// pipeline, so that no other node commits before the read index that confirms its snapshot.
     pub fn pass_turn(&mut self, session: SessionId) {
         if let Some(lease) = &mut self.pipeline.lease
             && lease.turn.take_if(|turn| turn.session == session).is_some()
@@ -201,13 +210,16 @@ impl Transition<'_> {
         }
     }
 
-    /// Whether the session had its turn under the current shared lease, and only that lease has committed since. Each of
-    /// those commits is in the session's snapshot, or began after it.
-    pub(crate) fn is_under_shared_lease(&self, session: SessionId) -> bool {
+    /// The commits that can't have made a session's snapshot stale, which was granted on `base`. Each commit of the
+    /// shared lease under which it had its turn is either in that snapshot, or began after it.
+    pub fn covered_commits(&self, session: SessionId, base: u64) -> CoveredCommits {
         let includes = |lease: &SharedLease| {
             lease.confirming.contains(&session) || lease.turn.as_ref().is_some_and(|it| it.session == session)
         };
-        self.shared_route().is_some() && self.pipeline.lease.as_ref().is_some_and(includes)
+        match self.shared_route().filter(|_| self.pipeline.lease.as_ref().is_some_and(includes)) {
+            Some(route) => CoveredCommits { until: route.lease.head, chained: self.pipeline.chain.ids() },
+            None => CoveredCommits { until: base, chained: Vec::new() },
+        }
     }
 
     /// Checks that a session may send its transaction now. Returns the lease's session and route.

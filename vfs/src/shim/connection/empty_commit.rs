@@ -8,7 +8,8 @@
 //!    committing: afterwards, their commits couldn't be told from those that the snapshot has missed.
 //! 2. If this is a commit and not a rollback, it sends `SQLITE_FCNTL_COMMIT_PHASETWO`, which reports the result.
 //!
-//! A supervised program makes no system call for the second step. Its node confirms each snapshot before the grant.
+//! A supervised program makes no system call for the second step, and a commit with a super-journal ignores its result
+//! (`vdbeCommit`). For such connections, the node confirms each snapshot before the grant.
 
 use super::{Connection, Writer};
 use crate::gate::Grant;
@@ -25,6 +26,13 @@ pub(super) enum Unconfirmed {
 }
 
 impl Connection {
+    /// Has each grant confirmed from now on, if SQLite might ignore the failure of a commit. Precedes a request to write.
+    pub(super) fn choose_confirmation(&mut self, caller: &Caller<'_>) {
+        if self.writer.is_none() && caller.may_use_super_journal() {
+            self.gate.confirm_grants();
+        }
+    }
+
     /// Releases the grant of a transaction that has written nothing, and confirms its snapshot if it may be committing.
     pub(super) fn release_unchanged(&mut self, Writer { grant, stale, .. }: Writer, caller: &Caller<'_>) {
         self.unconfirmed = if stale || caller.is_rolling_back() {

@@ -267,6 +267,7 @@ impl Connection {
             },
         };
         let reserving = ReservationGuard::begin(caller.address(), name)?;
+        self.choose_confirmation(caller);
         // Confirm freshness before requesting the turn, as confirmation may take a round trip.
         let freshness = confirmed.unwrap_or_else(|| self.confirm_freshness());
         let pipelined = self.pipelined.as_mut()?;
@@ -387,6 +388,7 @@ impl Connection {
                 if let Some(statement) = caller.write_fingerprint(usize::MAX) {
                     write_intent::learn_writer(&self.gate.info().name, statement);
                 }
+                self.choose_confirmation(caller);
                 let acquired = self.acquire_turn(reserved.map(|(grant, _)| grant));
                 let pipelined = self.pipelined.as_mut().ok_or(SQLITE_IOERR_SHMLOCK)?;
                 (pipelined.has_written, pipelined.was_stale) = (true, acquired == Err(SQLITE_BUSY_SNAPSHOT));

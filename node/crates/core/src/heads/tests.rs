@@ -198,3 +198,17 @@ fn a_database_knows_nothing_of_transactions_from_before_its_creation() {
         (false, true)
     );
 }
+
+#[test]
+fn commits_between_two_entries_are_listed_only_while_all_are_remembered() {
+    let mut heads = created();
+    // Entry 4 is rejected.
+    [(1, 2), (2, 3), (2, 4), (3, 5)]
+        .into_iter()
+        .for_each(|(base, index)| _ = Written::on(base, index).decide(&mut heads));
+    assert_eq!(heads.commits_between(DB, 2, 4), Some(vec![id(3)]));
+    assert_eq!(heads.commits_between(DB, 3, 4), Some(vec![]));
+    heads.shrink(DB, 1);
+    assert_eq!(heads.commits_between(DB, 2, 4), None);
+    assert_eq!(heads.commits_between(DB, 3, 5), Some(vec![id(5)]));
+}

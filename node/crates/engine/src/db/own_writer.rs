@@ -3,8 +3,9 @@
 
 use quire_node_util::lock::lock;
 use quire_vfs::format::transaction::TxnId;
-use quire_vfs::gate::proto::{NodeStatus, Outcome, ReadGoal, Refusal, WalTarget};
+use quire_vfs::gate::proto::{NodeStatus, Outcome, ReadGoal, Refusal, RefusalCode, WalTarget};
 use quire_vfs::gate::{DatabaseInfo, Gate, Grant};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -31,12 +32,21 @@ pub(crate) type BeforeProposal = Box<dyn FnMut(TxnId) -> Result<(), String> + Se
 pub struct GateLog {
     responses: Arc<Mutex<GateResponses>>,
     before_proposal: Arc<Mutex<Option<BeforeProposal>>>,
+    is_rolling_back: Arc<AtomicBool>,
 }
 
 impl GateLog {
     /// Sets or removes the hook that runs before each transaction is proposed.
     pub fn set_before_proposal(&self, hook: Option<BeforeProposal>) {
         *lock(&self.before_proposal) = hook;
+    }
+
+    /// Runs a rollback. To the VFS, it may look like a commit without changes, which would wait for a quorum.
+    pub fn roll_back<T>(&self, rollback: impl FnOnce() -> T) -> T {
+        self.is_rolling_back.store(true, Relaxed);
+        let result = rollback();
+        self.is_rolling_back.store(false, Relaxed);
+        result
     }
 
     fn record(&self, outcome: &Outcome) {
@@ -102,6 +112,10 @@ impl Gate for WatchedGate {
     }
 
     fn confirm(&mut self, grant: Grant) -> Result<(), Refusal> {
+        if self.gate_log.is_rolling_back.load(Relaxed) {
+            self.inner.release(grant, false);
+            return Err(Refusal::new(RefusalCode::Invalid, "it was rolled back"));
+        }
         let response = self.inner.confirm(grant);
         if let Err(why) = &response {
             self.gate_log.record(&Outcome::Refused(why.message.clone()));

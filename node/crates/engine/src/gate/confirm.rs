@@ -1,22 +1,25 @@
 //! Confirms the snapshots of write transactions that change nothing.
 //!
 //! Such a transaction has no log entry for the commit rule to check, and its lease may have ended without this node's
-//! knowledge. So it succeeds only as a linearizable read would: its snapshot must include every commit up to a position
-//! that a quorum has confirmed since the transaction requested its lease (`node/confirmed.rs`). The lease is kept until
-//! then, so a later commit shows that the lease had ended. Writers that queue meanwhile reuse the same position.
+//! knowledge. So it succeeds only as a linearizable read would: its snapshot must include every commit up to a read index
+//! that a quorum has confirmed since the transaction requested its lease (`node/confirmed.rs`). Writers that queue
+//! meanwhile reuse the same index.
+//!
+//! The lease is kept until the index is known, so another commit up to there shows that the lease had ended. It isn't
+//! kept while the log arrives: a node that lags must not block the writers of other nodes.
 //!
 //! | the app | is confirmed | if its snapshot is stale |
 //! |---|---|---|
 //! | can send Confirm | when a transaction ends without a change | `COMMIT` fails |
-//! | can't: it is supervised, or has an earlier extension | before each grant | it gets BUSY, and retries |
+//! | can't, as it is supervised or has an earlier extension | before each grant | it gets a new grant |
 
 use super::session::{Session, SessionError};
 use crate::cluster::read_index;
 use crate::db::database::Database;
-use crate::node::confirmed;
+use crate::node::{Node, confirmed};
 use crate::runtime::holds;
 use quire_vfs::gate::Grant;
-use quire_vfs::gate::proto::{Refusal, RefusalCode, Response};
+use quire_vfs::gate::proto::{Overlap, Refusal, RefusalCode, Response};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -24,33 +27,75 @@ use tokio::time::{Instant, timeout_at};
 /// How much longer than requested an app waits for the confirmation of its grant. It gives up on its node soon after
 /// (`vfs/src/gate/client.rs`).
 const GRANT_GRACE_PERIOD: Duration = Duration::from_millis(1800);
+/// How long a grant that is being confirmed is kept while the log arrives.
+const MAX_GRANT_LAG: Duration = Duration::from_millis(20);
 
 /// The grant or turn of a session's latest write transaction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LastGrant {
-    pub grant: Grant,
+    grant: Grant,
     /// The transaction began before this instant.
-    pub requested_at: Instant,
+    requested_at: Instant,
 }
 
 impl Session {
-    /// Records a grant that the app is about to get, after a `wait` at most. If the app can't send Confirm, confirms
-    /// the grant now, and releases it on failure.
-    pub(super) async fn accept_grant(
+    /// Waits until the app may write: for a lease, or with `overlap` for a turn in the pipeline.
+    pub(super) async fn grant(
         &mut self,
         database: &Arc<Database>,
-        last: LastGrant,
         wait: Duration,
-    ) -> Result<Result<(), Refusal>, SessionError> {
-        self.last_grant = Some(last);
-        if self.can_confirm {
-            return Ok(Ok(()));
+        overlap: Option<Overlap>,
+    ) -> Result<Response, SessionError> {
+        // Another wait is futile, and would block the readers of a supervised process again.
+        if self.node.dispatched_index() < self.awaited_index {
+            self.end_turn(database);
+            return Ok(Response::Refused(lagging(self.awaited_index)));
         }
-        let checked = self.check_grant(database, last, last.requested_at + wait + GRANT_GRACE_PERIOD).await?;
-        if checked.is_err() {
-            self.release(database, last.grant.token, false);
+        let requested_at = Instant::now();
+        let response = self.request_grant(database, wait, overlap).await?;
+        let grant = match response {
+            Response::Granted { token, base, pages } => Grant { token, base, pages },
+            Response::Turn(ref turn) => turn.grant(),
+            _ => return Ok(response),
+        };
+        self.last_grant = Some(LastGrant { grant, requested_at });
+        if self.can_confirm || !holds!(Confirm) {
+            return Ok(response);
         }
-        Ok(checked)
+        let (node, deadline) = (self.node.clone(), requested_at + wait + GRANT_GRACE_PERIOD);
+        let index = self.while_app_waits(confirmed_index(&node, requested_at, deadline)).await?;
+        if let Ok(&index) = index.as_ref() {
+            let covered = database.write_path(|path| path.covered_commits(self.id, grant.base));
+            let arrived = wait_for_log(&node, index, Instant::now() + MAX_GRANT_LAG).await;
+            if arrived.and_then(|()| database.check_snapshot(&covered, index)).is_ok() {
+                return Ok(response);
+            }
+        }
+        self.release(database, grant.token, false);
+        let arrived = match index {
+            Ok(index) => {
+                self.awaited_index = index;
+                self.while_app_waits(wait_for_log(&node, index, deadline)).await?
+            }
+            Err(refusal) => Err(refusal),
+        };
+        match arrived {
+            // No writer is admitted on a state that lacks a dispatched commit.
+            Ok(()) => self.request_grant(database, wait, overlap).await,
+            Err(refusal) => Ok(Response::Refused(refusal)),
+        }
+    }
+
+    async fn request_grant(
+        &mut self,
+        database: &Arc<Database>,
+        wait: Duration,
+        overlap: Option<Overlap>,
+    ) -> Result<Response, SessionError> {
+        match overlap {
+            Some(overlap) => self.begin_turn(database, wait, false, overlap).await,
+            None => self.wait_for_lease(database, wait, false).await,
+        }
     }
 
     /// Ends a write transaction that has changed nothing.
@@ -60,38 +105,43 @@ impl Session {
         token: u64,
     ) -> Result<Response, SessionError> {
         let last = self.last_grant.take().filter(|last| last.grant.token == token);
-        let last = last.ok_or(SessionError::Order("a Confirm without a grant"))?;
+        let LastGrant { grant, requested_at } =
+            last.ok_or(SessionError::Order("a Confirm without a grant"))?;
+        if !holds!(Confirm) {
+            self.release(database, token, false);
+            return Ok(Response::Confirmed);
+        }
         if self.pipelined.turn.is_some() {
             database.write_path(|path| path.pass_turn(self.id));
         }
-        let checked =
-            self.check_grant(database, last, Instant::now() + self.node.limits().commit_deadline).await?;
+        let (node, deadline) = (self.node.clone(), Instant::now() + self.node.limits().commit_deadline);
+        let index = self.while_app_waits(confirmed_index(&node, requested_at, deadline)).await?;
+        let covered = database.write_path(|path| path.covered_commits(self.id, grant.base));
         self.release(database, token, false);
-        Ok(checked.map_or_else(Response::Refused, |()| Response::Confirmed))
-    }
-
-    /// Checks with a quorum that a grant's snapshot was current when it was requested, or later.
-    async fn check_grant(
-        &mut self,
-        database: &Arc<Database>,
-        LastGrant { grant, requested_at }: LastGrant,
-        deadline: Instant,
-    ) -> Result<Result<(), Refusal>, SessionError> {
-        if !holds!(Confirm) {
-            return Ok(Ok(()));
-        }
-        let (node, session) = (self.node.clone(), self.id);
-        let unavailable = |why: String| Refusal::new(RefusalCode::Unavailable, why);
         let check = async {
-            let position = timeout_at(deadline, confirmed::get(&node, read_index, requested_at)).await;
-            let position = position.map_err(|_| unavailable(node.confirmations.timeout_message()))?;
-            let index = position.map_err(|error| unavailable(error.to_string()))?.index;
-            let dispatched = timeout_at(deadline, node.wait_dispatched(index)).await;
-            dispatched.map_err(|_| unavailable(format!("this node lacks the log up to entry {index}")))?;
-            database.check_wal().map_err(|error| unavailable(error.to_string()))?;
-            database.write_path(|path| path.check_snapshot(session, grant.base))
+            let index = index?;
+            wait_for_log(&node, index, deadline).await?;
+            database.check_snapshot(&covered, index)
         };
-        // Box this large future, which would otherwise be part of every session's future.
-        self.while_app_waits(Box::pin(check)).await
+        Ok(self.while_app_waits(check).await?.map_or_else(Response::Refused, |()| Response::Confirmed))
     }
+}
+
+/// A read index that a quorum has confirmed at `since` or later.
+async fn confirmed_index(node: &Arc<Node>, since: Instant, deadline: Instant) -> Result<u64, Refusal> {
+    // Box this large future, which would otherwise be part of every session's future.
+    let why = match timeout_at(deadline, Box::pin(confirmed::get(node, read_index, since))).await {
+        Ok(Ok(position)) => return Ok(position.index),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => node.confirmations.timeout_message(),
+    };
+    Err(Refusal::new(RefusalCode::Unavailable, why))
+}
+
+async fn wait_for_log(node: &Node, index: u64, deadline: Instant) -> Result<(), Refusal> {
+    timeout_at(deadline, node.wait_dispatched(index)).await.map_err(|_| lagging(index))
+}
+
+fn lagging(index: u64) -> Refusal {
+    Refusal::new(RefusalCode::Unavailable, format!("this node lacks the log up to entry {index}"))
 }

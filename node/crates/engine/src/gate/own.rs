@@ -109,7 +109,7 @@ impl Gate for OwnGate {
     }
 
     fn acquire(&mut self, wait: Duration) -> Result<Grant, Refusal> {
-        let grant = match self.runtime.block_on(self.session.wait_for_lease(&self.database, wait, false)) {
+        let grant = match self.runtime.block_on(self.session.grant(&self.database, wait, None)) {
             Ok(Response::Granted { token, base, pages }) => Grant { token, base, pages },
             other => return Err(refusal(other)),
         };

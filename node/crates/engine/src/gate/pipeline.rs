@@ -1,7 +1,6 @@
 //! The requests of a session whose commits are pipelined. Its app writes no file: it gets the undecided pages with its
 //! turn, and the applier publishes its transaction.
 
-use super::confirm::LastGrant;
 use super::parts::omit_known_pages;
 use super::session::{MAX_WAIT, RETRY_WINDOW, Session, SessionError};
 use crate::cluster::{claims, leases};
@@ -72,10 +71,6 @@ impl Session {
         let turn = match self.await_grant(database, request.timeout, reply).await? {
             Ok(_) if self.is_claim_refused(claim).await => {
                 Err(Refusal::new(RefusalCode::Unavailable, claims::NO_VALID_CLAIM))
-            }
-            Ok(turn) if !reserves => {
-                let last = LastGrant { grant: turn.grant(), requested_at: began.into() };
-                self.accept_grant(database, last, request.timeout).await?.map(|()| turn)
             }
             turn => turn,
         };

@@ -117,6 +117,8 @@ pub(super) struct Session {
     /// Whether the app has its transactions without changes confirmed, so that its grants needn't be.
     pub(super) can_confirm: bool,
     pub(super) last_grant: Option<LastGrant>,
+    /// The read index that a grant last had to wait for.
+    pub(super) awaited_index: u64,
     pub(super) unfinished: Option<Unfinished>,
     pub(super) pipelined: Pipelined,
 }
@@ -142,6 +144,7 @@ impl Session {
             has_reserved: false,
             can_confirm: true,
             last_grant: None,
+            awaited_index: 0,
             unfinished: None,
             pipelined: Pipelined::default(),
         }
@@ -329,7 +332,7 @@ impl Session {
                 }
                 Request::Acquire { wait_ms } => {
                     let wait = Duration::from_millis(wait_ms.into());
-                    let response = self.wait_for_lease(database, wait, false).await?;
+                    let response = self.grant(database, wait, None).await?;
                     trace!(target: "quire_commit", "turn granted");
                     // Only the holder of a lease may send long messages, and each database has one holder.
                     if matches!(response, Response::Granted { .. }) {
@@ -349,7 +352,10 @@ impl Session {
                 }
                 Request::Begin { wait_ms, reserves, overlap } => {
                     let wait = Duration::from_millis(wait_ms.into());
-                    let response = self.begin_turn(database, wait, reserves, overlap).await?;
+                    let response = match reserves {
+                        true => self.begin_turn(database, wait, true, overlap).await?,
+                        false => self.grant(database, wait, Some(overlap)).await?,
+                    };
                     self.inbox.max = if self.pipelined.turn.is_some() { max_message } else { MAX_SMALL };
                     response
                 }
@@ -388,7 +394,7 @@ impl Session {
             Ok(claim) => claim,
             Err(refusal) => return Ok(Response::Refused(refusal)),
         };
-        let (wait, requested_at) = (wait.min(MAX_WAIT), Instant::now());
+        let wait = wait.min(MAX_WAIT);
         // An app under a claim gets no prefetched lease, as the claim is checked for each lease.
         let last = self.committed.filter(|_| claim.is_none()).map(|(index, at)| (index, at.elapsed()));
         // A writer that gets BUSY, or finds its snapshot stale, retries after a delay. After `RETRY_WINDOW`,
@@ -406,17 +412,11 @@ impl Session {
                 _ => None,
             };
         }
-        let granted = match granted {
+        Ok(match granted {
             Ok(grant) if self.is_claim_refused(claim).await => {
                 database.release(self.id, grant.token, false);
-                Err(Refusal::new(RefusalCode::Unavailable, claims::NO_VALID_CLAIM))
+                Response::Refused(Refusal::new(RefusalCode::Unavailable, claims::NO_VALID_CLAIM))
             }
-            Ok(grant) if !reserves => {
-                self.accept_grant(database, LastGrant { grant, requested_at }, wait).await?.map(|()| grant)
-            }
-            granted => granted,
-        };
-        Ok(match granted {
             Ok(grant) => Response::Granted { token: grant.token, base: grant.base, pages: grant.pages },
             Err(refusal) => Response::Refused(refusal),
         })

@@ -138,12 +138,14 @@ pub(super) struct BatchRunner<'a> {
     pub(super) open: Option<WriteConnection>,
     /// The transaction size limit that applied when the connection was opened. A connection never rereads it.
     max_transaction: Option<u64>,
+    /// Why the last commit was refused, until its requests begin again.
+    refusal: Option<String>,
 }
 
 impl<'a> BatchRunner<'a> {
     /// Creates a runner, which opens its connection on first use.
     pub(super) fn new(writer: &'a Writer) -> BatchRunner<'a> {
-        BatchRunner { writer, open: None, max_transaction: None }
+        BatchRunner { writer, open: None, max_transaction: None, refusal: None }
     }
 
     /// Runs requests until each has a response.
@@ -235,6 +237,7 @@ impl<'a> BatchRunner<'a> {
                 }
                 CommitResult::Retryable(why) => {
                     debug!(database = self.writer.database.name, "retrying a batch: {why}");
+                    self.refusal = Some(why);
                     std::thread::sleep(RETRY_DELAY);
                 }
                 CommitResult::Rejected(_) if ran > 1 => max_size = 1,
@@ -251,7 +254,7 @@ impl<'a> BatchRunner<'a> {
     /// Begins a transaction for a batch, and removes requests that have timed out. Returns false if no
     /// requests are left.
     fn begin(&mut self, batch: &mut Vec<BatchItem>) -> bool {
-        let mut why = String::from("the database is busy");
+        let mut why = self.refusal.take().unwrap_or_else(|| "the database is busy".into());
         loop {
             let now = Instant::now();
             let fail = |item: BatchItem, error: &WriteError| item.fail(error.clone());
@@ -542,7 +545,7 @@ impl WriteConnection {
 
     /// Rolls back the open transaction, if any.
     pub(super) fn rollback(&self) {
-        let _ = self.execute_internal("ROLLBACK");
+        let _ = self.gate_log.roll_back(|| self.execute_internal("ROLLBACK"));
     }
 
     fn runner<'a>(&'a self, request: &Request) -> Runner<'a> {
@@ -680,7 +683,7 @@ impl WriteConnection {
     /// Rolls back after a savepoint operation has failed, as the transaction's state is unknown.
     fn abort(&self, error: &rusqlite::Error) -> TransactionAborted {
         error!("a savepoint operation failed, so the transaction is rolled back: {error}");
-        let _ = self.execute_internal("ROLLBACK");
+        self.rollback();
         TransactionAborted
     }
 
@@ -689,7 +692,7 @@ impl WriteConnection {
         let done = self.execute_internal("COMMIT");
         let responses = self.gate_log.take();
         if !self.connection.is_autocommit() {
-            let _ = self.execute_internal("ROLLBACK");
+            self.rollback();
         }
         match (done, responses.outcome) {
             (_, Some(Outcome::Unknown(why))) => CommitResult::Unknown(why),

@@ -362,25 +362,26 @@ fn a_turn_without_changes_passes_on_and_keeps_the_lease_until_it_is_confirmed() 
     node.step(|path| path.pass_turn(1));
     let _next = node.write(2, 2);
     let mut remote = node.acquire_on_node_2();
+    // That transaction began after the turn.
+    let covered = |node: &mut Fixture| node.step(|path| path.covered_commits(1, base));
+    assert_eq!(covered(&mut node), CoveredCommits { until: 1, chained: vec![id(2)] });
     node.commit(2);
     node.publish(2);
     node.elapse(2 * MAX_CONTENDED_TIME);
     assert!(remote.try_recv().is_err(), "the lease has ended early");
-    // That commit began after the turn.
-    assert_eq!(node.step(|path| path.check_snapshot(1, base)), Ok(()));
+    assert_eq!(covered(&mut node), CoveredCommits { until: 2, chained: vec![] });
     node.step(|path| path.leave_pipeline(1));
     node.step(|path| path.poll());
     assert!(remote.try_recv().unwrap().is_ok());
 }
 
 #[test]
-fn a_turn_is_stale_once_another_lease_has_committed() {
+fn a_turn_does_not_cover_the_commit_of_another_lease() {
     let mut node = Fixture::new(false);
     let first = node.begin(1);
     node.grant(PIPELINE, 1);
     let base = turn(first).base;
     node.step(|path| path.pass_turn(1));
-    assert_eq!(node.step(|path| path.check_snapshot(1, base)), Ok(()));
     node.commit(7);
-    assert_eq!(node.step(|path| path.check_snapshot(1, base)).unwrap_err().code, RefusalCode::Busy);
+    assert_eq!(node.step(|path| path.covered_commits(1, base)), CoveredCommits { until: 1, chained: vec![] });
 }

@@ -11,8 +11,8 @@ use quire_node_core::rule::Candidate;
 use quire_node_core::run::LastPart;
 use quire_node_util::process;
 use quire_node_writers::{
-    ClusterView, PendingPiece, PreparedProposal, ProposalError, ReplicaPosition, Resolution, Route,
-    Submitted, Transition, WriteAction,
+    ClusterView, CoveredCommits, PendingPiece, PreparedProposal, ProposalError, ReplicaPosition, Resolution,
+    Route, Submitted, Transition, WriteAction,
 };
 use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::{DbChecksum, HashDelta, PageHashes};
@@ -149,8 +149,28 @@ impl Database {
         Ok((self.step(state, |path| path.submit(route, txn, (delta, checksum), drains)), known))
     }
 
+    /// Checks that a snapshot has missed no commit up to the entry `index`, which must have been dispatched.
+    pub(crate) fn check_snapshot(
+        self: &Arc<Self>,
+        covered: &CoveredCommits,
+        index: u64,
+    ) -> Result<(), Refusal> {
+        self.check_wal().map_err(|error| Refusal::new(RefusalCode::Unavailable, error.to_string()))?;
+        let last = self.write_path(|path| path.write_refusal().map_or(Ok(path.last_commit()), Err))?;
+        let later = || self.context.heads().commits_between(self.id, covered.until, index);
+        if last == covered.until
+            || later().is_some_and(|ids| ids.iter().all(|id| covered.chained.contains(id)))
+        {
+            return Ok(());
+        }
+        Err(Refusal::new(
+            RefusalCode::Busy,
+            "its lease had ended, and another transaction has committed; retry it",
+        ))
+    }
+
     /// Refuses a transaction that may have read zeros in place of lost WAL frames. Its pages would spread them.
-    pub(crate) fn check_wal(&self) -> Result<(), ProposalError> {
+    fn check_wal(&self) -> Result<(), ProposalError> {
         if self.storage.check_wal() { Ok(()) } else { Err(ProposalError::WalTruncated) }
     }
 
