@@ -387,6 +387,29 @@ fn a_truncated_wal_is_detected_although_commits_extend_it_again() {
     }
 }
 
+/// Regression: the next commit of another node extended the truncated WAL again, and the reader got zeros from the hole.
+#[test]
+fn a_reader_gets_no_zeros_from_a_truncated_wal() {
+    let test = TestCluster::start(3, &["--checkpoint-idle-s 0"]);
+    let [leader, follower] = roles(&test);
+    let write = |sql: &str| _ = execute(&test.node(leader).http, "main", sql);
+    let value = |end: char| format!("printf('%.5000c%.1000c', 'a', '{end}')");
+    write(&format!("CREATE TABLE other(b); CREATE TABLE t AS SELECT {} b", value('a')));
+    test.wait_applied("main");
+    http::snapshot(&test.node(follower).http, "");
+    // Only the row's overflow page changes.
+    write(&format!("UPDATE t SET b = {}", value('b')));
+    test.wait_applied("main");
+    let reader = test.open(follower, "main");
+    reader.execute_batch("BEGIN; SELECT b FROM other").unwrap();
+    change_file(&test.node(follower).database("main"), "-wal", Emptied, test.dir.path());
+    write("INSERT INTO other VALUES (randomblob(60000))");
+    test.wait_applied("main");
+    let read =
+        reader.query_row(&format!("SELECT b = {} FROM t", value('b')), [], |row| row.get::<_, bool>(0));
+    assert_ne!(read.ok(), Some(false));
+}
+
 /// Regression: the WAL was truncated after a transaction had spilled pages into it. The commit read them back as zeros,
 /// and replicated those to all nodes.
 #[test]

@@ -7,7 +7,7 @@
 //! restores that header and appends nothing, and the database is fenced ([`Wal::repair_index`]).
 
 use crate::db::DbError;
-use quire_node_util::files::beside;
+use quire_node_util::files::{beside, remove_if_there};
 use quire_vfs::fault;
 use quire_vfs::format::append::Appender;
 use quire_vfs::format::wal::{self, Checksum, FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, Salts, WalHeader};
@@ -16,7 +16,7 @@ use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::holder::{Holder, IndexLock};
 use quire_vfs::pace::Pace;
 use std::fs::{File, OpenOptions};
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind, Seek};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(crate) struct Wal {
     published: Option<IndexHeader>,
     /// The file's header while it is hidden ([`Wal::hide`]).
     hidden: Option<[u8; HEADER_SIZE]>,
-    /// Whether frames were appended beyond the end of the file, after another program truncated it.
+    /// Whether another program has truncated the WAL, so that `file` is a copy ([`Wal::detach`]).
     has_gap: bool,
 }
 
@@ -380,7 +380,9 @@ impl Wal {
             let start = end - self.batch.len() as u64;
             let len = self.file.metadata().map_err(DbError::io(&self.path, "reading its length"))?.len();
             // The header may be hidden.
-            self.has_gap |= len.max(HEADER_SIZE as u64) < start;
+            if len.max(HEADER_SIZE as u64) < start && !self.has_gap {
+                self.detach().map_err(DbError::io(&self.path, "copying it after its truncation"))?;
+            }
             let written = self.file.write_all_at(&self.batch, start);
             written.map_err(DbError::io(&self.path, "writing frames"))?;
             let synced = self.pace.record_write(self.batch.len(), || self.file.sync_data());
@@ -390,7 +392,21 @@ impl Wal {
         Ok(())
     }
 
-    /// Whether an append has hidden a truncation of the file.
+    /// Continues in an unnamed copy of a WAL that another program has truncated, for the rebuild. An append to the WAL
+    /// itself would leave a hole, which readers would take for pages of zeros.
+    fn detach(&mut self) -> io::Result<()> {
+        let path = beside(&self.path, "-old");
+        remove_if_there(&path)?;
+        let mut copy = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
+        remove_if_there(&path)?;
+        let mut rest = &*self.file;
+        rest.rewind()?;
+        io::copy(&mut rest, &mut copy)?;
+        (self.file, self.has_gap) = (Arc::new(copy), true);
+        Ok(())
+    }
+
+    /// Whether an append has found the file truncated.
     pub(crate) fn has_gap(&self) -> bool {
         self.has_gap
     }
