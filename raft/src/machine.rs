@@ -1,8 +1,8 @@
 //! Adapts the caller's state machine to openraft.
 //!
-//! `apply` passes entries on in batches, and then resolves their proposals. Some entries are known to be committed
-//! before openraft detects the commit, from a majority's responses (`majority.rs`) or from the leader's commit notice
-//! (`net/server.rs`). They are applied early, and `apply` skips them.
+//! `apply` reads entries from the log and passes them on in batches, and then resolves their proposals. Some entries
+//! are known to be committed before openraft detects the commit, from a majority's responses (`majority.rs`) or from
+//! the leader's commit notice (`net/server.rs`). They are applied early, and `apply` skips them.
 //!
 //! # Snapshots
 //! A Raft snapshot copies no data. It names the entry up to which the state machine is durable, which permits
@@ -18,7 +18,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
-use futures_util::{FutureExt, Stream, StreamExt, stream};
+use futures_util::{FutureExt, Stream, StreamExt};
 use openraft::errors::Fatal;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftState};
@@ -61,6 +61,7 @@ pub(crate) async fn read_core_state<V: Send + 'static>(
 #[derive(Clone)]
 pub(crate) struct Machine {
     target: Arc<dyn StateMachine>,
+    log: LogStore,
     inner: Arc<Mutex<Inner>>,
     /// Held while entries are applied.
     apply_lock: Arc<Mutex<()>>,
@@ -73,6 +74,7 @@ impl Machine {
     /// An adapter for a state machine that reported `state` as durable.
     pub(crate) fn new(
         target: Arc<dyn StateMachine>,
+        log: LogStore,
         state: AppliedState,
         announced: Arc<AnnouncedCommit>,
     ) -> io::Result<Self> {
@@ -87,7 +89,7 @@ impl Machine {
             is_installing: false,
             failed: None,
         }));
-        Ok(Machine { target, inner, apply_lock: Arc::default(), core_applied, announced })
+        Ok(Machine { target, log, inner, apply_lock: Arc::default(), core_applied, announced })
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
@@ -118,7 +120,8 @@ impl Machine {
     }
 
     /// The highest index known to be committed, from the log or from what the state machine applied before the restart.
-    async fn committed(&self, log: &LogStore) -> io::Result<Option<u64>> {
+    async fn committed(&self) -> io::Result<Option<u64>> {
+        let log = &self.log;
         let known = log.committed().map(|at| at.index).max(self.applied().map(|at| at.index));
         let (first, last) = (log.purged().map_or(0, |at| at.index + 1), log.last().map(|at| at.index));
         let is_candidate = |index: &u64| Some(*index) > known && *index >= first && Some(*index) <= last;
@@ -134,42 +137,52 @@ impl Machine {
 
     /// Applies the committed entries that aren't applied yet, a few megabytes at a time. openraft would apply 64 at
     /// once, whatever their size.
-    pub(crate) async fn replay(&mut self, log: &LogStore) -> io::Result<()> {
+    pub(crate) async fn replay(&self) -> io::Result<()> {
         // Repeat: while applying entries, the state machine may open files that prove later entries to be committed.
-        while let Some(committed) = self.committed(log).await? {
+        while let Some(committed) = self.committed().await? {
             let before = self.applied();
-            self.replay_up_to(log, committed).await?;
+            // After a gap, openraft reports the missing entries.
+            self.apply_up_to(committed).await?;
             if self.applied() == before {
                 break;
             }
         }
+        self.core_applied.send_replace(self.applied());
         Ok(())
     }
 
-    async fn replay_up_to(&mut self, log: &LogStore, committed: u64) -> io::Result<()> {
-        let mut next = self.inner().applied.map_or(0, |at| at.index + 1);
-        while next <= committed {
-            let entries = log.read_batch(next, committed + 1).await?;
-            let (Some(first), Some(last)) = (entries.first(), entries.last()) else { break };
-            // Stop at a gap, and leave it to openraft to report the missing entries.
-            if first.log_id.index() != next {
-                break;
+    /// Applies the log's entries up to `upto` that aren't applied yet, a few megabytes at a time. Stops at a gap.
+    async fn apply_up_to(&self, upto: u64) -> io::Result<()> {
+        loop {
+            let next = self.applied().map_or(0, |at| at.index + 1);
+            if next > upto {
+                return Ok(());
             }
-            next = last.log_id.index() + 1;
-            self.apply(stream::iter(entries.into_iter().map(|entry| Ok((entry, None))))).await?;
+            self.target.wait_for_capacity().await;
+            let mut entries = self.log.read_batch(next, (upto + 1).min(next + BATCH_ENTRIES as u64)).await?;
+            if entries.first().is_none_or(|first| first.log_id.index() != next) {
+                return Ok(());
+            }
+            let _guard = self.apply_lock();
+            if let Some(error) = self.inner().failed.take() {
+                return Err(error);
+            }
+            // Some may have been applied early meanwhile.
+            let applied = self.applied().map(|at| at.index);
+            entries.retain(|entry| Some(entry.log_id.index()) > applied);
+            self.apply_batch(entries.into_iter().map(to_committed).collect())?;
         }
-        Ok(())
     }
 
     /// Applies the next entries up to `upto`, which are committed and locally durable, if all are cached and the state
     /// machine has capacity. Otherwise openraft applies them later.
-    pub(crate) fn apply_early(&self, log: &LogStore, upto: LogPosition) {
+    pub(crate) fn apply_early(&self, upto: LogPosition) {
         let _guard = self.apply_lock();
         let next = match &*self.inner() {
             Inner { is_installing: false, failed: None, applied, .. } => applied.map_or(0, |at| at.index + 1),
             _ => return,
         };
-        let Some(entries) = log.cached_entries(next, upto) else { return };
+        let Some(entries) = self.log.cached_entries(next, upto) else { return };
         let are_commands = entries.iter().all(|entry| matches!(entry.payload, EntryPayload::Normal(_)));
         if !are_commands || self.target.wait_for_capacity().now_or_never().is_none() {
             return;
@@ -179,7 +192,7 @@ impl Machine {
             _ => None,
         });
         let proposers: Vec<_> = proposers.collect();
-        log.advance_committed(upto);
+        self.log.advance_committed(upto);
         match self.apply_batch(entries.into_iter().map(to_committed).collect()) {
             Ok(()) => proposers.iter().for_each(|(proposer, at)| proposer.notify_applied(*at)),
             // openraft learns of the error when it applies these entries, and the node stops.
@@ -233,26 +246,18 @@ impl RaftStateMachine<C> for Machine {
     {
         let mut chunks = entries.ready_chunks(BATCH_ENTRIES);
         while let Some(chunk) = chunks.next().await {
-            self.target.wait_for_capacity().await;
-            let mut batch = Vec::with_capacity(chunk.len());
+            let mut last = None;
             let mut responders = Vec::new();
+            // These entries lack their commands: see `entries_stream` in `log/store.rs`.
             for item in chunk {
                 let (entry, responder) = item?;
-                batch.push(to_committed(entry));
+                last = Some(position(&entry.log_id));
                 responders.extend(responder);
             }
-            let last = batch.last().map(|entry| entry.position);
-            {
-                let _guard = self.apply_lock();
-                let applied = {
-                    let mut s = self.inner();
-                    if let Some(error) = s.failed.take() {
-                        return Err(error);
-                    }
-                    s.applied.map(|at| at.index)
-                };
-                batch.retain(|entry| Some(entry.position.index) > applied);
-                self.apply_batch(batch)?;
+            let Some(upto) = last else { continue };
+            self.apply_up_to(upto.index).await?;
+            if self.applied().is_none_or(|applied| applied.index < upto.index) {
+                return Err(io::Error::other(format!("the log lacks committed entries up to {upto}")));
             }
             self.core_applied.send_replace(last);
             responders.into_iter().for_each(|r| r.send(Applied));

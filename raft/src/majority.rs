@@ -126,7 +126,7 @@ impl Majority {
             self.links.eager.of(member).wake();
         }
         if is_committed {
-            self.machine.apply_early(&self.log, at);
+            self.machine.apply_early(at);
             self.links.eager.notify_committed(at);
         }
         true

@@ -180,8 +180,9 @@ impl Raft {
         let admission = Arc::new(Admission::new(&config, &log, &applied)?);
         let machine_error = |e: std::io::Error| StartError::StateMachine(e.to_string());
         let announced = Arc::<AnnouncedCommit>::default();
-        let mut machine = Machine::new(machine, applied, announced.clone()).map_err(machine_error)?;
-        machine.replay(&log).await.map_err(machine_error)?;
+        let machine =
+            Machine::new(machine, log.clone(), applied, announced.clone()).map_err(machine_error)?;
+        machine.replay().await.map_err(machine_error)?;
         // The state machine may know of later commits than the log, and the log must not truncate those entries either.
         if let Some(applied) = machine.applied().filter(|at| log.position_at(at.index) == Some(*at)) {
             log.advance_committed(applied);

@@ -358,7 +358,8 @@ impl RaftLogReader<C> for LogReader {
         self.read(start, end, self.read_bytes).await
     }
 
-    /// Reads entries for `apply`, piece by piece, so that memory never holds all of a long range.
+    /// Reads entries for `apply`, piece by piece, and omits their commands. openraft collects a whole range in memory,
+    /// whatever its size, so `machine.rs` reads each command when it applies it.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -369,7 +370,10 @@ impl RaftLogReader<C> for LogReader {
             (self.clone(), start, piece),
             move |(reader, mut at, mut piece)| async move {
                 loop {
-                    if let Some(e) = piece.next() {
+                    if let Some(mut e) = piece.next() {
+                        if let EntryPayload::Normal(command) = &mut e.payload {
+                            *command = Bytes::new().into();
+                        }
                         return Some((Ok(e), (reader, at, piece)));
                     }
                     if at >= end {

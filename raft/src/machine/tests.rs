@@ -5,7 +5,8 @@ use crate::NodeId;
 use crate::log::segment::Owner;
 use crate::log::{self, LogOptions};
 use futures_util::future::BoxFuture;
-use openraft::storage::{IOFlushed, RaftLogStorage};
+use futures_util::stream;
+use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -35,6 +36,9 @@ impl StateMachine for Arc<Target> {
     fn apply(&self, batch: Vec<Committed>) -> io::Result<()> {
         if self.is_broken.load(Ordering::Relaxed) {
             return Err(io::Error::other("broken"));
+        }
+        for Committed { position, payload } in &batch {
+            assert!(matches!(payload, Payload::Command(command) if command[..] == [position.index as u8]));
         }
         self.applied_indexes.lock().unwrap().extend(batch.iter().map(|entry| entry.position.index));
         Ok(())
@@ -90,7 +94,8 @@ async fn begin(dir: &std::path::Path) -> (LogStore, Machine, Arc<Target>) {
     log.append((0..10).map(entry), IOFlushed::signal(flushed)).await.unwrap();
     wait.await.unwrap().unwrap();
     let target = Arc::new(Target::default());
-    let machine = Machine::new(Arc::new(target.clone()), AppliedState::default(), Arc::default()).unwrap();
+    let machine =
+        Machine::new(Arc::new(target.clone()), log.clone(), AppliedState::default(), Arc::default()).unwrap();
     (log, machine, target)
 }
 
@@ -98,12 +103,12 @@ async fn begin(dir: &std::path::Path) -> (LogStore, Machine, Arc<Target>) {
 async fn entries_applied_early_are_not_applied_twice() {
     let dir = tempfile::tempdir().unwrap();
     let (log, mut machine, target) = begin(dir.path()).await;
-    machine.apply_early(&log, at(2));
+    machine.apply_early(at(2));
     assert_eq!(target.applied_indexes(), [0, 1, 2]);
     assert_eq!(log.committed(), Some(at(2)));
-    machine.apply_early(&log, at(1));
-    machine.apply_early(&log, LogPosition { term: 2, ..at(4) });
-    machine.apply_early(&log, at(10));
+    machine.apply_early(at(1));
+    machine.apply_early(LogPosition { term: 2, ..at(4) });
+    machine.apply_early(at(10));
     assert_eq!(
         target.applied_indexes(),
         [],
@@ -116,10 +121,10 @@ async fn entries_applied_early_are_not_applied_twice() {
     assert_eq!(target.applied_indexes(), [3, 4]);
 
     target.is_full.store(true, Ordering::Relaxed);
-    machine.apply_early(&log, at(6));
+    machine.apply_early(at(6));
     assert_eq!(target.applied_indexes(), [], "no capacity");
     target.is_full.store(false, Ordering::Relaxed);
-    machine.apply_early(&log, at(6));
+    machine.apply_early(at(6));
     assert_eq!(target.applied_indexes(), [5, 6]);
     log.close(Duration::from_secs(60)).await;
 }
@@ -132,11 +137,11 @@ async fn nothing_is_applied_early_during_a_snapshot_install() {
     let meta = SnapshotMeta { last_log_id: Some(log_id(at(3))), ..SnapshotMeta::default() };
     let mut installing = Box::pin(machine.install_snapshot(&meta, Bytes::new()));
     assert!((&mut installing).now_or_never().is_none());
-    early.apply_early(&log, at(5));
+    early.apply_early(at(5));
     assert_eq!(target.applied_indexes(), []);
     target.installed.notify_one();
     installing.await.unwrap();
-    early.apply_early(&log, at(5));
+    early.apply_early(at(5));
     assert_eq!(target.applied_indexes(), [4, 5]);
     log.close(Duration::from_secs(60)).await;
 }
@@ -145,7 +150,7 @@ async fn nothing_is_applied_early_during_a_snapshot_install() {
 async fn snapshots_wait_for_openraft_and_early_failures_reach_it() {
     let dir = tempfile::tempdir().unwrap();
     let (log, mut machine, target) = begin(dir.path()).await;
-    machine.apply_early(&log, at(1));
+    machine.apply_early(at(1));
     let mut builder = machine.get_snapshot_builder().await;
     let mut building = Box::pin(builder.build_snapshot());
     assert!((&mut building).now_or_never().is_none(), "openraft has yet to apply entry 1");
@@ -153,10 +158,25 @@ async fn snapshots_wait_for_openraft_and_early_failures_reach_it() {
     assert_eq!(building.await.unwrap().meta.last_log_id, Some(log_id(at(1))));
 
     target.is_broken.store(true, Ordering::Relaxed);
-    machine.apply_early(&log, at(2));
+    machine.apply_early(at(2));
     target.is_broken.store(false, Ordering::Relaxed);
-    machine.apply_early(&log, at(3));
+    machine.apply_early(at(3));
     assert_eq!(target.applied_indexes(), [0, 1], "nothing follows a failure");
     assert!(apply(&mut machine, 2..3).await.unwrap_err().to_string().contains("broken"));
+    log.close(Duration::from_secs(60)).await;
+}
+
+/// Regression: openraft held the commands of all committed entries in memory while the state machine was busy.
+#[tokio::test]
+async fn commands_are_read_only_when_they_are_applied() {
+    let dir = tempfile::tempdir().unwrap();
+    let (log, mut machine, target) = begin(dir.path()).await;
+    let entries: Vec<_> = log.reader().entries_stream(0..10).await.map(Result::unwrap).collect().await;
+    assert!(
+        entries.iter().all(|entry| matches!(&entry.payload, EntryPayload::Normal(c) if c.bytes.is_empty()))
+    );
+    machine.apply(stream::iter(entries.into_iter().map(|entry| Ok((entry, None))))).await.unwrap();
+    assert_eq!(target.applied_indexes(), Vec::from_iter(0..10));
+    assert!(apply(&mut machine, 10..11).await.is_err(), "the log lacks that entry");
     log.close(Duration::from_secs(60)).await;
 }

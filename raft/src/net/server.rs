@@ -271,7 +271,7 @@ impl Server {
             // and would install an older snapshot.
             && self.receiving.try_lock().is_ok()
         {
-            self.applier.apply_early(&self.log, position(committed));
+            self.applier.apply_early(position(committed));
         }
     }
 

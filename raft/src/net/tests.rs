@@ -72,7 +72,8 @@ impl Fixture {
         };
         let log = log::open(dir.path(), options).unwrap();
         let target: Arc<dyn StateMachine> = Arc::new(Arc::<Target>::default());
-        let machine = Machine::new(target.clone(), AppliedState::default(), Arc::default()).unwrap();
+        let machine =
+            Machine::new(target.clone(), log.clone(), AppliedState::default(), Arc::default()).unwrap();
         let links = Arc::new(Links::new(local, 1, LONG, Arc::default()));
         let history = Arc::new(History::open(1, dir.path(), log.clone(), machine.clone()).unwrap());
         let majority = Arc::new(Majority::new(log, machine, links.clone()));
