@@ -390,7 +390,7 @@ fn a_truncated_wal_is_detected_although_commits_extend_it_again() {
 /// Regression: the next commit of another node extended the truncated WAL again, and the reader got zeros from the hole.
 #[test]
 fn a_reader_gets_no_zeros_from_a_truncated_wal() {
-    let test = TestCluster::start(3, &["--checkpoint-idle-s 0"]);
+    let test = TestCluster::start(3, &[NO_IDLE_CHECKPOINTS]);
     let [leader, follower] = roles(&test);
     let write = |sql: &str| _ = execute(&test.node(leader).http, "main", sql);
     let value = |end: char| format!("printf('%.5000c%.1000c', 'a', '{end}')");

@@ -1,6 +1,7 @@
 //! SQLite features whose reads or writes take another path on a pipelined connection.
 
 use super::{APPEND, KEYS, NAME, Pending, Rig, assert_cannot_begin, connect, keys, mode, run};
+use quire_tests::cluster::NO_IDLE_CHECKPOINTS;
 use quire_tests::http::{post, snapshot};
 use rusqlite::Connection;
 use std::thread;
@@ -211,7 +212,7 @@ fn ddl_that_changes_nothing_holds_no_turn() {
 /// Regression: SQLite took the short read of the WAL for one of the database file, and returned zeros.
 #[test]
 fn a_read_from_a_truncated_wal_fails() {
-    let rig = Rig::with_nodes(1, &["--checkpoint-idle-s 0"]);
+    let rig = Rig::with_nodes(1, &[NO_IDLE_CHECKPOINTS]);
     let (writer, reader) = (rig.open(), rig.open());
     let value = |end: &str| format!("printf('%.5000c%.1000c', 'a', '{end}')");
     run(&writer, &format!("CREATE TABLE other(k); INSERT INTO t VALUES (1, {})", value("a"))).unwrap();
