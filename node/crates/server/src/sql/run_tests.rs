@@ -270,18 +270,18 @@ fn oversized_results_are_an_error() {
 #[test]
 fn a_text_whose_rollback_fails_aborts_the_transaction() {
     use rusqlite::hooks::{AuthAction, AuthContext, Authorization, TransactionOperation};
-    let fixture = Fixture::new();
+    let mut fixture = Fixture::new();
     fixture.connection.execute_batch("CREATE TABLE t(a); BEGIN").unwrap();
     let text = parse_json(br#"["BEGIN; INSERT INTO t VALUES (1); SELECT missing; COMMIT"]"#).unwrap();
-    let aborts = || {
+    let aborts = |fixture: &Fixture| {
         let (runner, mut json) = (fixture.runner(Kind::Execute, Output::default()), Json::default());
         runner.run_statement(&text[0], &mut json, &mut BoundedSink(1 << 20)).unwrap_err().aborts_transaction
     };
-    assert!(!aborts());
+    assert!(!aborts(&fixture));
     let deny_rollback = |context: AuthContext<'_>| match context.action {
         AuthAction::Savepoint { operation: TransactionOperation::Rollback, .. } => Authorization::Deny,
         _ => Authorization::Allow,
     };
     fixture.connection.authorizer(Some(deny_rollback)).unwrap();
-    assert!(aborts());
+    assert!(aborts(&fixture));
 }
