@@ -351,7 +351,7 @@ fn transactions_on_undecided_ones_commit_and_are_refused() {
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_a_missing_term_check() {
-    notices(36, &[Rule::Term], &["LOST", "reported as refused", "DIFFERENT"]);
+    notices(69, &[Rule::Term], &["LOST", "reported as refused", "DIFFERENT"]);
 }
 
 #[test]
