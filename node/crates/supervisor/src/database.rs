@@ -100,6 +100,8 @@ struct State {
     /// The system's newest pid when the program got its copy of the gate lock. If there is a newer pid now, the program
     /// may have forked.
     gate_lock_installed_at: Option<u32>,
+    /// Whether a signal has interrupted the call that requested the grant.
+    awaits_restart: bool,
     /// When a writer was last refused, and the wal-index header then.
     refused: Option<(Instant, [u32; 12])>,
     /// Whether the watchdog (`locks`) revoked the last grant. All writes fail until the next grant.
@@ -160,6 +162,7 @@ impl SupervisedDb {
             last_write: None,
             header_before_commit: None,
             gate_lock_installed_at: None,
+            awaits_restart: false,
             refused: None,
             is_revoked: false,
             index,
@@ -348,7 +351,9 @@ impl SupervisedDb {
         if !lock(&open.locks).unlock_write() && state.connection.is_writing() {
             return SyscallReply::Fail(EAGAIN);
         }
-        if state.last_write.is_some() {
+        // A grant serves only the restart of the call that requested it: its snapshot isn't confirmed for any later
+        // transaction.
+        if state.connection.is_writing() && (state.last_write.is_some() || !state.awaits_restart) {
             state.release();
         }
         if !state.connection.is_writing()
@@ -376,7 +381,8 @@ impl SupervisedDb {
         }
         // An interrupted call keeps the grant for its restart. Otherwise the restart would wait for a new grant, and
         // could be interrupted again.
-        if state.gate_lock_installed_at.is_none() && notification.is_pending() {
+        state.awaits_restart = !notification.is_pending();
+        if state.gate_lock_installed_at.is_none() && !state.awaits_restart {
             state.release();
             return SyscallReply::Fail(EAGAIN);
         }

@@ -112,6 +112,29 @@ print('written')
     assert_eq!(script.line(), "written");
 }
 
+/// Regression: after a lost unlock, the next transaction reused the grant, whose snapshot nobody confirmed again.
+#[test]
+fn a_write_lock_that_is_requested_again_needs_a_new_grant() {
+    let mut script = Script::start(
+        "
+import fcntl
+db = write()
+db.execute('BEGIN IMMEDIATE')
+index = next(n for n in os.listdir('/proc/self/fd') if os.path.realpath('/proc/self/fd/' + n).endswith('-shm'))
+for _ in range(2):
+    try:
+        fcntl.lockf(int(index), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 120)
+        pause('granted')
+    except BlockingIOError:
+        pause('refused')
+",
+    );
+    assert_eq!(script.line(), "granted");
+    script.test.kill(1);
+    script.resume();
+    assert_eq!(script.line(), "refused");
+}
+
 /// Regression: the kernel restarted a call whose response it had dropped, and the supervisor treated it as a new one.
 /// Python's handler lacks `SA_RESTART`, so this also shows that the flag adds it.
 #[test]
