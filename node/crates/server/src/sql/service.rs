@@ -550,7 +550,7 @@ impl Service {
         let unreachable = |why: &str| Attempt::NotLeader(format!("leader not contactable: {why}"));
         let response = tokio::select! {
             biased;
-            response = node.raft().request(to, message.into(), timeout + OUTCOME_GRACE_PERIOD) => response,
+            response = node.raft().request(to, message, timeout + OUTCOME_GRACE_PERIOD) => response,
             // Stop waiting for a replaced leader, which may never respond: the log has the outcome.
             Ok(()) = replaced(status, term, to), if number.is_some() => {
                 return Some(unknown("the leader has changed"));
