@@ -76,6 +76,25 @@ fn an_empty_commit_has_the_outcome_of_its_tip() {
     assert_eq!(keys(&reader), [1]);
 }
 
+/// Regression: with a super-journal, SQLite ignored that an empty commit had failed with its tip.
+#[test]
+fn a_connection_with_two_attachments_does_not_begin_on_the_tip() {
+    let rig = Rig::start(&[]);
+    let (writer, attaching) = (rig.open(), rig.open());
+    for name in ["a", "b"] {
+        let file = rig.test.dir.path().join(name);
+        run(&attaching, &format!("ATTACH 'file:{}?vfs=unix' AS {name}", file.display())).unwrap();
+    }
+    run(&attaching, "BEGIN IMMEDIATE; COMMIT").unwrap();
+    rig.pause_quorum();
+    let undecided = rig.propose(writer, APPEND);
+    let begin = Pending::start(attaching, &format!("BEGIN IMMEDIATE; {KEYS}; COMMIT"));
+    rig.test.wait("the connection to wait for its turn", || rig.has_waiting_writer());
+    rig.resume_quorum();
+    undecided.assert_committed();
+    assert_eq!(begin.finish().1.unwrap(), [1]);
+}
+
 /// The next schema change gets the cookie and the root page of a refused one. A connection that had parsed the refused
 /// schema would write to the wrong table.
 #[test]

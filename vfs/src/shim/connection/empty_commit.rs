@@ -9,7 +9,8 @@
 //! 2. If this is a commit and not a rollback, it sends `SQLITE_FCNTL_COMMIT_PHASETWO`, which reports the result.
 //!
 //! A supervised program makes no system call for the second step, and a commit with a super-journal ignores its result
-//! (`vdbeCommit`). For such connections, the node confirms each snapshot before the grant.
+//! (`vdbeCommit`). For such connections, the node confirms each snapshot before the grant, and a pipelined
+//! transaction doesn't begin on undecided ones.
 
 use super::{Connection, Writer};
 use crate::gate::Grant;
@@ -29,6 +30,7 @@ impl Connection {
     /// Has each grant confirmed from now on, if SQLite might ignore the failure of a commit. Precedes a request to write.
     pub(super) fn choose_confirmation(&mut self, caller: &Caller<'_>) {
         if self.writer.is_none() && caller.may_use_super_journal() {
+            self.options.ignores_failures = true;
             self.gate.confirm_grants();
         }
     }

@@ -66,6 +66,8 @@ pub(super) struct Options {
     pub wal: Option<HostFile>,
     /// How many `sqlite3` handles have used this connection. More than one means that they share a page cache.
     pub handles: u32,
+    /// Whether SQLite may ignore the failure of a commit without changes (`empty_commit`).
+    pub ignores_failures: bool,
 }
 
 /// The state of a connection whose commits are pipelined.
@@ -197,6 +199,8 @@ impl Connection {
         match self.options.requested {
             // The other handles would find undecided pages in the shared cache.
             _ if self.options.handles > 1 => Overlap::Never,
+            // A void snapshot couldn't be reported.
+            _ if self.options.ignores_failures => Overlap::Never,
             Some(false) => Overlap::Never,
             Some(true) => Overlap::Always,
             None => Overlap::BySetting,
