@@ -79,6 +79,8 @@ pub(crate) struct Inner {
     pub(crate) status: watch::Receiver<RaftStatus>,
     /// The voter that most recently confirmed this node's leadership.
     pub(crate) last_confirmer: AtomicU64,
+    /// The last term in which this node began a leadership transfer.
+    pub(crate) transfer_term: AtomicU64,
     /// Serializes membership changes and purges.
     admin: tokio::sync::Mutex<()>,
 }
@@ -279,6 +281,7 @@ impl Raft {
             inflight,
             status,
             last_confirmer: AtomicU64::default(),
+            transfer_term: AtomicU64::new(0),
             admin,
         };
         Ok(Raft { inner: Arc::new(inner) })
@@ -469,6 +472,7 @@ impl Raft {
         if to == self.node_id() {
             return Ok(());
         }
+        self.inner.transfer_term.store(now.term, Ordering::Relaxed);
         timed(ADMIN_TIMEOUT, "transfer", self.inner.core.trigger().transfer_leader(to))
             .await?
             .map_err(stopped)?;

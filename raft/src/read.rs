@@ -58,12 +58,19 @@ impl Raft {
         let Some(committed) = committed else { return self.barrier_through_core(deadline).await };
         // A leader that has lost its quorum waits no longer than the liveness timeout.
         let timeout = deadline.min(self.inner.timing.liveness_timeout());
+        let no_quorum =
+            || RaftError::NoQuorum(format!("no majority has responded to the leader within {timeout:?}"));
+        // Heartbeats stop after a failed transfer. Voters take a confirmation for one, and would never elect a successor.
+        let is_transferring = self.inner.transfer_term.load(Ordering::Relaxed) == lead.vote.leader_id().term;
+        if is_transferring
+            && !is_majority(&lead.groups, |id| *id == self.node_id() || self.is_responsive(*id))
+        {
+            return Err(no_quorum());
+        }
         match tokio::time::timeout(timeout, self.confirm_quorum(lead)).await {
             Ok(true) => Ok(committed),
             Ok(false) => Err(self.not_leader()),
-            Err(_) => Err(RaftError::NoQuorum(format!(
-                "no majority has responded to the leader within {timeout:?}"
-            ))),
+            Err(_) => Err(no_quorum()),
         }
     }
 

@@ -120,6 +120,35 @@ async fn leadership_transfer_to_a_dead_voter() {
     }
 }
 
+/// Regression: the confirmations of reads kept the followers from electing a successor.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_do_not_delay_the_election_after_a_failed_transfer() {
+    let tmp = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(tmp.path()).await;
+    let l = leader(&nodes).await;
+    nodes.swap(0, l);
+    let gone = nodes.pop().unwrap();
+    gone.raft.shutdown().await;
+    let before = write(&nodes).await;
+    let from = &nodes[leader(&nodes).await].raft;
+    from.set_may_campaign(false);
+    let read = async {
+        loop {
+            let _ = from.read_barrier(TEST_TIMEOUT).await;
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
+    };
+    let transfer_and_write = async {
+        let _ = from.transfer_leader(gone.id).await;
+        write(&nodes).await
+    };
+    tokio::select! {
+        after = transfer_and_write => assert!(after.term > before.term),
+        () = read => {}
+    }
+    shut_down(&nodes).await;
+}
+
 /// openraft renews the lease at startup, and grants no pre-vote during it, not even to the former leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_follower_ends_the_lease_of_its_restarted_leader() {
