@@ -197,6 +197,14 @@ impl Transition<'_> {
         self.release_admitted(is_holder, linger);
     }
 
+    /// Withdraws a session's request for a lease or a turn, even if it has just been granted.
+    pub fn cancel_request(&mut self, session: SessionId) {
+        self.writers.waiters.remove(&session);
+        self.leave_pipeline(session);
+        self.release_admitted(|admitted| admitted.session == session, false);
+        self.poll();
+    }
+
     /// Forgets a session whose connection has ended. True if it was admitted, and so may have died within a write.
     /// The caller polls once it has ended the session's publication.
     pub fn disconnect(&mut self, session: SessionId) -> bool {

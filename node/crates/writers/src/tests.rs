@@ -421,3 +421,16 @@ fn a_leader_whose_replica_is_ahead_of_its_head_waits_for_the_log() {
     node.elapse(Duration::ZERO);
     assert_eq!(grant.try_recv().unwrap().unwrap().base, 2);
 }
+
+#[test]
+fn a_cancelled_request_returns_its_lease_whenever_that_arrives() {
+    let mut node = Fixture::new(false);
+    let _early = node.acquire(5, TIMEOUT);
+    node.grant(5, 1);
+    node.step(|path| path.cancel_request(5));
+    let _late = node.acquire(5, TIMEOUT);
+    node.step(|path| path.cancel_request(5));
+    node.grant(5, 2);
+    assert_eq!(node.messages(), (vec![5, 5], vec![1, 2]));
+    assert!(node.path.is_idle());
+}

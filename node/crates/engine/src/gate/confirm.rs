@@ -79,11 +79,17 @@ impl Session {
             }
             Err(refusal) => Err(refusal),
         };
-        match arrived {
-            // No writer is admitted on a state that lacks a dispatched commit.
-            Ok(()) => self.request_grant(database, wait, overlap).await,
-            Err(refusal) => Ok(Response::Refused(refusal)),
+        if let Err(refusal) = arrived {
+            return Ok(Response::Refused(refusal));
         }
+        // No writer is admitted on a state that lacks a dispatched commit.
+        timeout_at(deadline, self.request_grant(database, wait, overlap)).await.unwrap_or_else(|_| {
+            database.write_path(|path| path.cancel_request(self.id));
+            Ok(Response::Refused(Refusal::new(
+                RefusalCode::Busy,
+                "this node has caught up too late; try again",
+            )))
+        })
     }
 
     async fn request_grant(
