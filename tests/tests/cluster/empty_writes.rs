@@ -6,7 +6,7 @@ use quire_node::cli::host;
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{DATABASE, Fixture, have_app};
 use quire_tests::hosts::uri;
-use quire_tests::http::{ok, post};
+use quire_tests::http::{connect, ok, post, read, send};
 use quire_tests::released::released;
 use quire_tests::{programs, retry, scaled_timeout};
 use rusqlite::{Connection, ErrorCode};
@@ -138,6 +138,26 @@ fn a_commit_without_changes_fails_if_its_snapshot_was_stale() {
         retry(|| Ok(app.execute_batch(RESET)?)).unwrap();
         assert_eq!(newest_total(&fixture.test), "0");
     }
+}
+
+/// Regression: the request waited for the log, and then ran on the dropped database.
+#[test]
+fn a_request_in_autocommit_mode_follows_a_database_that_was_created_again() {
+    const DROP: &str = r#"["PRAGMA foreign_keys=ON", "DROP TABLE IF EXISTS new"]"#;
+    let Some(fixture) = have_app().then(with_a_stubborn_leader).flatten() else { return };
+    let [old, other] = [1, 2].map(|id| fixture.test.node(id).http.as_str());
+    ok(old, "/db/create?db=app", "");
+    fixture.test.wait_applied("app");
+    depose(&fixture, "UPDATE total SET n = 1");
+    ok(other, "/db/drop?db=app", "");
+    ok(other, "/db/create?db=app", "");
+    ok(other, "/db/execute?db=app", r#"["CREATE TABLE new(a)"]"#);
+    let mut stream = connect(old, scaled_timeout()).unwrap();
+    send(&mut stream, "POST", "/db/execute?db=app&timeout=60s", &[], DROP.as_bytes()).unwrap();
+    fixture.heal();
+    let response = read(&mut stream).unwrap();
+    let tables = ok(other, "/db/query?db=app&level=linearizable", r#"["SELECT name FROM sqlite_master"]"#);
+    assert!(!response.is_done() || !tables.contains("new"), "{response:?}, then {tables}");
 }
 
 #[test]

@@ -387,6 +387,10 @@ impl<'a> BatchRunner<'a> {
             let (request_deadline, writer) = (item.job.deadline, self.writer);
             let open = match self.ensure_connection() {
                 Ok(open) => open,
+                // The database's files were replaced, so the sender has to retry.
+                Err(error) if writer.database.storage.retired().is_some() => {
+                    return Err(WriteError::NotLeader(error.to_string()));
+                }
                 Err(error) if Instant::now() >= request_deadline => {
                     return Err(WriteError::TimedOut(error.to_string()));
                 }

@@ -118,7 +118,7 @@ pub(super) async fn wait_until_fresh(
     wait_applied(context, database, index).await
 }
 
-/// Waits until the replica has everything that was committed before this call, unless it is fenced.
+/// Waits until the replica has everything that was committed before this call.
 pub(super) async fn catch_up(context: RequestContext<'_>, database: &Arc<Database>) -> Result<(), String> {
     let RequestContext { node, deadline, .. } = context;
     let until = deadline.min(Instant::now() + LEADER_TIMEOUT);
@@ -128,7 +128,13 @@ pub(super) async fn catch_up(context: RequestContext<'_>, database: &Arc<Databas
         database.wait_until_fresh().await;
     };
     let late = |_| format!("this node has not applied entry {index} in time");
-    tokio::time::timeout_at(deadline.into(), applied).await.map_err(late)
+    tokio::time::timeout_at(deadline.into(), applied).await.map_err(late)?;
+    // The wait also ends if the replica no longer gets the log.
+    let name = &database.name;
+    let unusable = (database.is_dropped().then(|| format!("{name} was dropped")))
+        .or_else(|| database.storage.retired().map(str::to_owned))
+        .or_else(|| database.fenced().map(|why| format!("{name} is fenced on this node: {why}")));
+    unusable.map_or(Ok(()), Err)
 }
 
 /// Waits until readers on this node see all commits up to log index `index`.
