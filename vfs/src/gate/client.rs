@@ -607,8 +607,9 @@ impl Gate for SocketGate {
         }
     }
 
-    fn confirm_grants(&mut self) {
-        if std::mem::take(&mut self.hello.can_confirm) {
+    fn confirm_grants(&mut self, is_on: bool) {
+        let can_confirm = !is_on;
+        if std::mem::replace(&mut self.hello.can_confirm, can_confirm) != can_confirm {
             self.wire = None;
         }
     }

@@ -114,8 +114,8 @@ pub trait Gate: Send {
         Ok(())
     }
 
-    /// Has the node confirm each snapshot before its grant from now on. May end a reservation.
-    fn confirm_grants(&mut self) {}
+    /// Sets whether the node confirms each snapshot before its grant. A change ends any reservation.
+    fn confirm_grants(&mut self, _is_on: bool) {}
 
     /// Whether the connection to the node is intact. Doesn't wait.
     fn is_connected(&self) -> bool {

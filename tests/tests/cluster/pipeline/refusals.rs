@@ -91,8 +91,14 @@ fn a_connection_with_two_attachments_does_not_begin_on_the_tip() {
     let begin = Pending::start(attaching, &format!("BEGIN IMMEDIATE; {KEYS}; COMMIT"));
     rig.test.wait("the connection to wait for its turn", || rig.has_waiting_writer());
     rig.resume_quorum();
-    undecided.assert_committed();
-    assert_eq!(begin.finish().1.unwrap(), [1]);
+    let (writer, (attaching, keys)) = (undecided.assert_committed(), begin.finish());
+    assert_eq!(keys.unwrap(), [1]);
+
+    run(&attaching, "DETACH b").unwrap();
+    rig.pause_quorum();
+    let _undecided = rig.propose(writer, APPEND);
+    assert_eq!(run(&attaching, &format!("BEGIN IMMEDIATE; {KEYS}")).unwrap(), [1, 2]);
+    rig.resume_quorum();
 }
 
 /// The next schema change gets the cookie and the root page of a refused one. A connection that had parsed the refused

@@ -27,11 +27,11 @@ pub(super) enum Unconfirmed {
 }
 
 impl Connection {
-    /// Has each grant confirmed from now on, if SQLite might ignore the failure of a commit. Precedes a request to write.
+    /// Has the next grant confirmed if SQLite might ignore the failure of a commit. Precedes a request to write.
     pub(super) fn choose_confirmation(&mut self, caller: &Caller<'_>) {
-        if self.writer.is_none() && caller.may_use_super_journal() {
-            self.options.ignores_failures = true;
-            self.gate.confirm_grants();
+        if self.writer.is_none() {
+            self.options.ignores_failures = caller.may_use_super_journal();
+            self.gate.confirm_grants(self.options.ignores_failures);
         }
     }
 
