@@ -13,6 +13,7 @@
 
 use super::lineage::writer;
 use super::upload::Batch;
+use futures_util::future::BoxFuture;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::format::journal::JournalRecord;
 use quire_node_archive::history::locate::History;
@@ -40,11 +41,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Builder;
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 
-const RETRY_BACKOFF: Duration = Duration::from_secs(2);
 /// If an attempt reports no progress within this time, the node reports that it is waiting for the archive.
 const REPORT_WAIT_AFTER: Duration = Duration::from_secs(2);
 
@@ -64,24 +64,45 @@ pub(crate) enum BootstrapError {
     #[error(transparent)]
     Install(Box<dyn std::error::Error + Send + Sync>),
     #[error(transparent)]
-    Task(#[from] tokio::task::JoinError),
+    Task(#[from] JoinError),
+}
+
+/// Polls the peers again, and returns whether this node may still start the cluster. It can be awaited on any runtime.
+pub(crate) type Recheck = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
+
+/// The result of an attempt to restore.
+pub(crate) enum Staging {
+    /// There is no archive, or it is empty.
+    Nothing,
+    /// The archive can't be restored now, for this reason.
+    Wait(String),
+    /// The databases are ready for [`install`].
+    Staged(Restoration),
 }
 
 /// An archive to restore.
-#[derive(Clone)]
 struct Source {
     url: String,
     /// Whether the new cluster takes the archive over and appends to it.
     takes_over: bool,
     /// The number of voters in the new cluster.
     voters: usize,
+    peers_are_empty: Recheck,
 }
 
-/// The result of steps 1 to 5.
-struct Restoration {
+/// The databases in `DIR/restore`, and the history that they continue.
+pub(crate) struct Restoration {
+    url: String,
     epochs: Vec<Epoch>,
     position: LogPosition,
     databases: Vec<(DbDescriptor, RestoredFile)>,
+}
+
+impl Restoration {
+    /// The new cluster's epochs. The last one begins with this restore.
+    pub(crate) fn epochs(&self) -> &[Epoch] {
+        &self.epochs
+    }
 }
 
 /// Starts a cluster of these voters from their archive, or else from the archive in `--restore-from`. Returns false if
@@ -91,62 +112,35 @@ pub(crate) async fn restore_cluster(
     members: BTreeMap<NodeId, Peer>,
     archive: Option<String>,
 ) -> Result<bool, BootstrapError> {
+    loop {
+        match stage(node, members.len(), archive.clone(), Arc::new(|| Box::pin(async { true }))).await? {
+            Staging::Nothing => return Ok(false),
+            Staging::Wait(why) => _ = node.restoring.send_replace(Some(why)),
+            Staging::Staged(restoration) => return install(node, restoration, members).await.map(|()| true),
+        }
+        sleep(Duration::from_secs(2)).await;
+    }
+}
+
+/// Makes one attempt to restore `archive`, or else the archive in `--restore-from`, for a cluster of this many voters.
+/// It writes only to the archive and to `DIR/restore`.
+///
+/// Dropping the future doesn't stop the attempt, so the next one must not start before this one has returned.
+pub(crate) async fn stage(
+    node: &Arc<Node>,
+    voters: usize,
+    archive: Option<String>,
+    peers_are_empty: Recheck,
+) -> Result<Staging, BootstrapError> {
     let own = archive.map(|url| (url, true));
     let copied = node.config().restore_from.clone().map(|url| (url, false));
     for (url, takes_over) in own.into_iter().chain(copied) {
-        let source = Source { url: url.clone(), takes_over, voters: members.len() };
-        let Some(Restoration { epochs, position, databases }) = restore_with_retries(node, &source).await?
-        else {
-            if !takes_over {
-                return Err(BootstrapError::EmptySource(url));
-            }
-            continue;
-        };
-        let (machine, count) = (node.machine().clone(), databases.len());
-        let snapshot = spawn_blocking(move || machine.open_restored(position, &databases, epochs)).await;
-        let snapshot = snapshot?;
-        node.raft()
-            .initialize_at(position, members, snapshot)
-            .await
-            .map_err(|error| BootstrapError::Install(error.into()))?;
-        let _ = std::fs::remove_dir_all(staging_dir(node));
-        info!(url, databases = count, entry = position.index, "restored from the archive");
-        node.restoring.send_replace(None);
-        return Ok(true);
-    }
-    node.restoring.send_replace(None);
-    Ok(false)
-}
-
-fn staging_dir(node: &Node) -> PathBuf {
-    node.config().data_dir.join("restore")
-}
-
-/// Retries for as long as the archive is unreachable or in use.
-async fn restore_with_retries(
-    node: &Arc<Node>,
-    source: &Source,
-) -> Result<Option<Restoration>, BootstrapError> {
-    let url = &source.url;
-    loop {
-        let (owned_node, owned_source) = (node.clone(), source.clone());
-        // Use a separate thread, as a restore blocks.
-        let mut attempt = spawn_blocking(move || {
-            let runtime = Builder::new_current_thread().enable_all().build();
-            let runtime = runtime.map_err(|error| ArchiveError::Node(error.to_string()))?;
-            runtime.block_on(try_restore(&owned_node, &owned_source))
-        });
-        let done = match timeout(REPORT_WAIT_AFTER, &mut attempt).await {
-            Ok(done) => done,
-            Err(_) => {
-                if node.restoring.borrow().is_none() {
-                    node.restoring.send_replace(Some(format!("waiting for the archive {url} to respond")));
-                }
-                attempt.await
-            }
-        };
-        match done? {
-            Ok(restored) => return Ok(restored),
+        let source =
+            Source { url: url.clone(), takes_over, voters, peers_are_empty: peers_are_empty.clone() };
+        match restore_on_thread(node, source).await? {
+            Ok(Some(restoration)) => return Ok(Staging::Staged(restoration)),
+            Ok(None) if takes_over => {}
+            Ok(None) => return Err(BootstrapError::EmptySource(url)),
             Err(ArchiveError::Diverged(why)) => return Err(BootstrapError::Diverged(why)),
             Err(
                 why @ (ArchiveError::Url { .. }
@@ -155,15 +149,77 @@ async fn restore_with_retries(
                 | ArchiveError::Gap(_)
                 | ArchiveError::NotYetArchived(_)
                 | ArchiveError::Empty(_)),
-            ) => return Err(BootstrapError::Unrestorable { url: url.clone(), error: Box::new(why) }),
-            Err(why) => node.restoring.send_replace(Some(format!("waiting for the archive {url}: {why}"))),
-        };
-        sleep(RETRY_BACKOFF).await;
+            ) => return Err(BootstrapError::Unrestorable { url, error: Box::new(why) }),
+            Err(why) => return Ok(Staging::Wait(format!("waiting for the archive {url}: {why}"))),
+        }
+    }
+    node.restoring.send_replace(None);
+    Ok(Staging::Nothing)
+}
+
+/// Moves the staged databases into `DIR/db`, and initializes Raft with them as its snapshot.
+pub(crate) async fn install(
+    node: &Arc<Node>,
+    restoration: Restoration,
+    members: BTreeMap<NodeId, Peer>,
+) -> Result<(), BootstrapError> {
+    let epochs = restoration.epochs().to_vec();
+    let Restoration { url, position, databases, .. } = restoration;
+    let (owned_node, count) = (node.clone(), databases.len());
+    let snapshot = spawn_blocking(move || {
+        let (staging, directory) = (staging_dir(&owned_node), owned_node.registry().directory());
+        let imported = databases.iter().try_for_each(|(database, file)| {
+            import_file(&database_path(&staging, &database.name), file, directory, database, position)
+        });
+        imported.map(|()| owned_node.machine().open_restored(position, &databases, epochs))
+    });
+    let snapshot = snapshot.await?.map_err(|error| BootstrapError::Install(error.into()))?;
+    node.raft()
+        .initialize_at(position, members, snapshot)
+        .await
+        .map_err(|error| BootstrapError::Install(error.into()))?;
+    let _ = std::fs::remove_dir_all(staging_dir(node));
+    info!(url, databases = count, entry = position.index, "restored from the archive");
+    node.restoring.send_replace(None);
+    Ok(())
+}
+
+fn staging_dir(node: &Node) -> PathBuf {
+    node.config().data_dir.join("restore")
+}
+
+/// Runs [`try_restore`] on a separate thread, as a restore blocks.
+async fn restore_on_thread(
+    node: &Arc<Node>,
+    source: Source,
+) -> Result<Result<Option<Restoration>, ArchiveError>, JoinError> {
+    let (owned_node, url) = (node.clone(), source.url.clone());
+    let mut attempt = spawn_blocking(move || {
+        let runtime = Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(|error| ArchiveError::Node(error.to_string()))?;
+        runtime.block_on(try_restore(&owned_node, &source))
+    });
+    if let Ok(done) = timeout(REPORT_WAIT_AFTER, &mut attempt).await {
+        return done;
+    }
+    if node.restoring.borrow().is_none() {
+        node.restoring.send_replace(Some(format!("waiting for the archive {url} to respond")));
+    }
+    attempt.await
+}
+
+impl Source {
+    /// Fails unless this node may still start the cluster.
+    async fn check_peers(&self) -> Result<(), ArchiveError> {
+        match (self.peers_are_empty)().await {
+            true => Ok(()),
+            false => Err(ArchiveError::Node("the other nodes are no longer known to be empty".into())),
+        }
     }
 }
 
 async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>, ArchiveError> {
-    let &Source { ref url, takes_over, voters } = source;
+    let &Source { ref url, takes_over, voters, .. } = source;
     let archive = Archive::open(url, takes_over)?;
     let stored_manifest = archive.manifest().await?;
     // The listing also distinguishes a missing bucket from a missing manifest.
@@ -192,13 +248,15 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
     let position = LogPosition { term: 0, leader: node.id(), index: first };
     if !takes_over {
         let databases = restore_all(node, &archive, &old, position).await?;
-        return Ok(Some(Restoration { epochs, position, databases }));
+        source.check_peers().await?;
+        return Ok(Some(Restoration { url: url.clone(), epochs, position, databases }));
     }
 
     let mut manifest = old.clone();
     // Keep the old cluster's voter count, as that cluster may still return until the restore is complete.
     let old_voters = old.writer.as_ref().map_or(voters, |writer| writer.voters);
     manifest.claim(epochs.clone(), ArchiveWriter { voters: old_voters, ..writer(node) });
+    source.check_peers().await?;
     if archive.manifest().await? != stored_manifest {
         return Err(ArchiveError::ManifestChanged);
     }
@@ -206,6 +264,7 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
     fault::point("restore.claimed");
     let work = async {
         let databases = restore_all(node, &archive, &old, position).await?;
+        source.check_peers().await?;
         renew_lease(&archive, &manifest).await?;
         for (database, file) in &databases {
             append_noop(&archive, database, file, first).await?;
@@ -234,7 +293,7 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
     };
     renew_lease(&archive, &manifest).await?;
     fault::point("restore.recorded");
-    Ok(Some(Restoration { epochs, position, databases }))
+    Ok(Some(Restoration { url: url.clone(), epochs, position, databases }))
 }
 
 /// Fails if the cluster has stopped using this archive, which therefore lacks the cluster's later commits.
@@ -297,7 +356,7 @@ async fn hold_lease(archive: &Archive, manifest: &ArchiveManifest) -> ArchiveErr
     }
 }
 
-/// Restores each database into the node's directory of databases, as of `position`.
+/// Restores each database into `DIR/restore`, as of `position`.
 async fn restore_all(
     node: &Node,
     archive: &Archive,
@@ -330,11 +389,8 @@ async fn restore_all(
             .max_by_key(|(_, archived)| archived.last);
         let id = DbId(id.map(|(id, _)| *id).or_else(|| unused.next()).unwrap_or(position.index));
         let database = DbDescriptor { id, name, page_size: state.page_size };
-        let imported = import_file(&file, node.registry().directory(), &database, position, state.checksum);
-        let (first_page, pages) = imported.map_err(|error| ArchiveError::Node(error.to_string()))?;
-        let file =
-            RestoredFile { archived: (state.index, state.time), checksum: state.checksum, pages, first_page };
-        databases.push((database, file));
+        let file = RestoredFile::prepare(&file, state.page_size, state.checksum, (state.index, state.time));
+        databases.push((database, file.map_err(|error| ArchiveError::Node(error.to_string()))?));
     }
     Ok(databases)
 }

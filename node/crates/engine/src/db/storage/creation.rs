@@ -55,36 +55,51 @@ pub struct RestoredFile {
     pub pages: u32,
     /// The image of page 1.
     pub first_page: Vec<u8>,
+    hashes: PageHashes,
 }
 
-/// Moves a restored file into the directory of databases, as the state at `position`. Fails unless it has this
-/// checksum. Returns its first page, and the number of pages.
+impl RestoredFile {
+    /// Switches a restored file to WAL mode, and reads it. Fails unless it has this checksum.
+    pub fn prepare(
+        path: &Path,
+        size: PageSize,
+        checksum: DbChecksum,
+        archived: (u64, u64),
+    ) -> Result<RestoredFile, DbError> {
+        let read = || {
+            let file = File::options().read(true).write(true).open(path)?;
+            let mut first_page = vec![0; size.bytes()];
+            file.read_exact_at(&mut first_page, 0)?;
+            set_journal(&mut first_page, JournalMode::Wal);
+            file.write_all_at(&first_page, 0)?;
+            let (mut reader, mut image) = (BufReader::with_capacity(1 << 20, &file), first_page.clone());
+            let pages =
+                u32::try_from(file.metadata()?.len() / u64::from(size.get())).map_err(io::Error::other)?;
+            let hashes = (1..=pages)
+                .map(|page| reader.read_exact(&mut image).map(|()| page_hash(PageNo(page), &image)));
+            let hashes = PageHashes::from_hashes(size, hashes.collect::<io::Result<_>>()?);
+            if hashes.checksum() != checksum {
+                return Err(io::Error::other(format!(
+                    "its checksum is {}, not {checksum}",
+                    hashes.checksum()
+                )));
+            }
+            file.sync_all()?;
+            Ok(RestoredFile { archived, checksum, pages, first_page, hashes })
+        };
+        read().map_err(DbError::io(path, "reading it"))
+    }
+}
+
+/// Moves the restored file at `restored` into the directory of databases, as the state at `position`.
 pub fn import_file(
     restored: &Path,
+    RestoredFile { first_page, hashes, .. }: &RestoredFile,
     directory: &Path,
     database: &DbDescriptor,
     position: LogPosition,
-    checksum: DbChecksum,
-) -> Result<(Vec<u8>, u32), DbError> {
+) -> Result<(), DbError> {
     let (path, size) = (&database_path(directory, &database.name), database.page_size);
-    let hash = || -> io::Result<(File, Vec<u8>, PageHashes)> {
-        let file = File::options().read(true).write(true).open(restored)?;
-        let mut first = vec![0; size.bytes()];
-        file.read_exact_at(&mut first, 0)?;
-        set_journal(&mut first, JournalMode::Wal);
-        file.write_all_at(&first, 0)?;
-        let (mut reader, mut image) = (BufReader::with_capacity(1 << 20, &file), first.clone());
-        let pages =
-            u32::try_from(file.metadata()?.len() / u64::from(size.get())).map_err(io::Error::other)?;
-        let hashes =
-            (1..=pages).map(|page| reader.read_exact(&mut image).map(|()| page_hash(PageNo(page), &image)));
-        let hashes = PageHashes::from_hashes(size, hashes.collect::<io::Result<_>>()?);
-        if hashes.checksum() != checksum {
-            return Err(io::Error::other(format!("its checksum is {}, not {checksum}", hashes.checksum())));
-        }
-        Ok((file, first, hashes))
-    };
-    let (file, first, hashes) = hash().map_err(DbError::io(restored, "reading it"))?;
     // Remove the files of an interrupted restore.
     if SideFile::read_summary(path, database.id, size)
         .is_ok_and(|(found, ..)| found.position.term == 0 && found.stamp.matches_file(path))
@@ -96,7 +111,7 @@ pub fn import_file(
     move_existing_files_aside(path, &empty_database(size))?;
     let rename = || {
         // Use the group and mode that a new file in this directory gets.
-        let reference = File::create(path)?.metadata()?;
+        let (file, reference) = (File::open(restored)?, File::create(path)?.metadata()?);
         fchown(&file, None, Some(reference.gid()))?;
         file.set_permissions(reference.permissions())?;
         file.sync_all()?;
@@ -104,10 +119,9 @@ pub fn import_file(
     };
     rename().map_err(DbError::io(path, "replacing it with the restored file"))?;
     let durable =
-        Durable { stamp: Stamp::of(path, &first)?, ..Durable::of(position, position.index, &hashes) };
-    SideFile::create(path, database.id, &durable, &hashes)?;
-    sync_dir(path).map_err(DbError::io(path, "syncing its directory"))?;
-    Ok((first, hashes.len()))
+        Durable { stamp: Stamp::of(path, first_page)?, ..Durable::of(position, position.index, hashes) };
+    SideFile::create(path, database.id, &durable, hashes)?;
+    sync_dir(path).map_err(DbError::io(path, "syncing its directory"))
 }
 
 /// The name of the entry in a guard directory. An empty directory has size 0 on some file systems, and SQLite would
