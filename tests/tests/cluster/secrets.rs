@@ -118,12 +118,6 @@ fn a_rotation_revokes_the_old_key_while_clients_write() {
     });
     // The node's --cluster-key flag still names the old key.
     test.stop(3);
-    let file = test.node(3).dir.join("cluster.key");
-    let key = std::fs::read(&file).unwrap();
-    std::fs::write(&file, &key[..40]).unwrap();
-    test.start_node(3);
-    assert!(!test.wait_exit(3).success(), "it must not fall back to the revoked key");
-    std::fs::write(&file, key).unwrap();
     test.start_node(3);
 
     let late = test.cluster.add().unwrap();
@@ -139,6 +133,42 @@ fn a_rotation_revokes_the_old_key_while_clients_write() {
     test.assert_identical("main", &["SELECT * FROM t"]);
     let rows = get(&http, "/db/query?q=SELECT+sum(n)+FROM+t").json()["results"][0]["values"][0][0].as_u64();
     assert!(rows >= Some(acknowledged), "{rows:?} of {acknowledged}");
+}
+
+/// Regression: a node whose rotated key was deleted, or cut to the size of an unrotated one, used `--cluster-key`.
+#[test]
+fn a_node_that_lost_its_rotated_key_refuses_the_revoked_one() {
+    let mut test = TestCluster::start(1, &[]);
+    quire_json(&["rotate-key", "--http-addr", &test.node(1).http]);
+    test.kill(1);
+    let (file, record) = (test.node(1).dir.join("cluster.key"), test.node(1).dir.join("key-generation"));
+    let (given, saved) = (test.dir.path().join("cluster.key"), test.dir.path().join("saved.key"));
+    std::fs::copy(&file, &saved).unwrap();
+    let (key, revoked) = (std::fs::read(&file).unwrap(), std::fs::read(&given).unwrap());
+    let assert_refused = |test: &mut TestCluster, content: Option<&[u8]>| {
+        content.map_or_else(|| std::fs::remove_file(&file), |bytes| std::fs::write(&file, bytes)).unwrap();
+        let logged = test.node(1).log().len();
+        test.start_node(1);
+        assert!(!test.wait_exit(1).success());
+        let log = test.node(1).log().split_off(logged);
+        assert!(log.contains("replace it with cluster.key from another member"), "{log}");
+    };
+    for content in [Some(&key[..40]), Some(&key[..32]), Some(&revoked[..]), None] {
+        assert_refused(&mut test, content);
+    }
+
+    // Earlier versions kept no record. The first start makes one.
+    std::fs::remove_file(record).unwrap();
+    assert_refused(&mut test, Some(&key[..32]));
+    std::fs::copy(&saved, &file).unwrap();
+    test.start_node(1);
+    assert_eq!(test.node(test.leader()).store()["key_generation"], 1);
+    test.kill(1);
+    assert_refused(&mut test, None);
+
+    std::fs::copy(&saved, &given).unwrap();
+    test.start_node(1);
+    assert_eq!(test.node(test.leader()).store()["key_generation"], 1);
 }
 
 #[test]

@@ -5,6 +5,7 @@
 //! DIR/identity      which node of which cluster this directory belongs to
 //! DIR/joiner        empty; exists if the directory was created with --join
 //! DIR/cluster.key   unless --cluster-key names another file, and the key was never rotated
+//! DIR/key-generation  how often the key was rotated; refuses an older key
 //! DIR/archive       the archive that this node has seen
 //! DIR/flags         the flags for cluster settings at the last start
 //! DIR/names         the other members' names
@@ -75,6 +76,7 @@ pub(crate) fn identify(config: &Config) -> Result<ClusterKey, DataDirError> {
     }
     let key = cluster_key(config)?;
     check_or_create_identity(&identity, Identity { cluster: key.cluster_id(), node: config.node_id })?;
+    key::record_generation(&config.data_dir, &key)?;
     Ok(key)
 }
 

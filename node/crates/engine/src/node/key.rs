@@ -1,5 +1,8 @@
 //! The cluster key of a running node. A rotation (`cluster::rotation`) stores the new key as `DIR/cluster.key`, even if
 //! `--cluster-key` names another file. That file may be read-only, so it keeps the old key.
+//!
+//! So that a node never falls back to that revoked key, `DIR/key-generation` records the generation that it has signed
+//! with: a decimal number and a newline. It is written after the key, and is absent before the first rotation.
 
 use crate::node::Node;
 use quire_node_util::files::replace_file;
@@ -13,17 +16,22 @@ use tracing::info;
 
 /// The name of the key file in a data directory.
 pub const KEY_FILE: &str = "cluster.key";
+const GENERATION_FILE: &str = "key-generation";
+const LOST_KEY_REMEDY: &str = "replace it with cluster.key from another member's data directory";
 
 /// Returns the rotated key in the data directory if it belongs to the same cluster as `given` and is not older, or else
 /// `given`. Fails if the rotated key can't be read, as `given` may be revoked.
 pub fn newest(data_dir: &Path, given: ClusterKey) -> Result<ClusterKey, KeyError> {
-    const UNROTATED_BYTES: u64 = 32;
+    const UNROTATED_BYTES: usize = 32;
     let path = data_dir.join(KEY_FILE);
-    if path
-        .metadata()
-        .map_or_else(|error| error.kind() == NotFound, |metadata| metadata.len() == UNROTATED_BYTES)
-    {
-        return Ok(given);
+    match std::fs::read(&path) {
+        Err(error) if error.kind() == NotFound => return Ok(given),
+        Ok(bytes) if ClusterKey::decode(&bytes).is_none() => {
+            let reason = "the file is corrupt, or was written by a later version of Quire".into();
+            return Err(KeyError { path, reason, remedy: LOST_KEY_REMEDY.into() });
+        }
+        Ok(bytes) if bytes.len() == UNROTATED_BYTES => return Ok(given),
+        _ => {}
     }
     let own = ClusterKey::load(path)?;
     Ok(if own.cluster_id() == given.cluster_id() && own.generation() >= given.generation() {
@@ -33,6 +41,34 @@ pub fn newest(data_dir: &Path, given: ClusterKey) -> Result<ClusterKey, KeyError
     })
 }
 
+/// Fails if the node has signed with a later generation than `key` has. Otherwise records the key's generation.
+pub(super) fn record_generation(data_dir: &Path, key: &ClusterKey) -> Result<(), KeyError> {
+    let path = data_dir.join(GENERATION_FILE);
+    let fail = |reason, remedy: &str| KeyError { path: path.clone(), reason, remedy: remedy.into() };
+    let recorded = match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == NotFound => Ok(0),
+        Err(error) => Err(error.to_string()),
+        Ok(text) => text.trim_end().parse::<u64>().map_err(|_| "the file is corrupt".to_owned()),
+    };
+    let recorded =
+        recorded.map_err(|why| fail(why, "delete it if cluster.key beside it is the current key"))?;
+    // After an interrupted rotation, another member's key may only trust the generation that this node has signed with.
+    if key.secrets().all(|secret| secret.generation < recorded) {
+        let reason = format!(
+            "the file is missing or out of date: this node has used key generation {recorded}, but now has only \
+             generation {}, which may be revoked",
+            key.generation()
+        );
+        return Err(KeyError { path: data_dir.join(KEY_FILE), reason, remedy: LOST_KEY_REMEDY.into() });
+    }
+    if key.generation() > recorded {
+        let stored = replace_file(&path, format!("{}\n", key.generation()).as_bytes());
+        stored
+            .map_err(|error| fail(error.to_string(), "make the data directory writable, with free space"))?;
+    }
+    Ok(())
+}
+
 /// A phase of a key rotation failed on this node.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RotateKeyError {
@@ -40,6 +76,8 @@ pub(crate) enum RotateKeyError {
     Rotation(#[from] RotationError),
     #[error("{}: {error}", path.display())]
     Store { path: PathBuf, error: io::Error },
+    #[error(transparent)]
+    Generation(#[from] KeyError),
     #[error(transparent)]
     Transport(#[from] StartError),
 }
@@ -74,6 +112,7 @@ impl Node {
         if key != before {
             let path = self.config().data_dir.join(KEY_FILE);
             replace_file(&path, &key.encode()).map_err(|error| RotateKeyError::Store { path, error })?;
+            record_generation(&self.config().data_dir, &key)?;
             self.raft().set_key(&key)?;
             *lock(&self.parts.key) = key;
             info!(generation = secret.generation, ?phase, "rotating the cluster key");
