@@ -6,7 +6,7 @@ use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 use nix::unistd::getppid;
 use quire_node_engine::config::args::NodeArgs;
-use quire_node_engine::node::{Node, leader};
+use quire_node_engine::node::Node;
 use quire_node_server::api::auth::Auth;
 use quire_node_server::api::server::Tls;
 use quire_node_server::sql::THREAD as HTTP_THREAD;
@@ -24,14 +24,8 @@ pub(super) const PARENT_PID_VARIABLE: &str = "QUIRE_RUN_PID";
 /// The signal by which `quire run` stops its node. A service manager sends SIGTERM to all processes of a
 /// service at once, but the app needs the node until the app has ended.
 pub(super) const STOP_SIGNAL: Signal = Signal::SIGINT;
-/// The notification to the supervisor that the node has a leader. It follows `READY=1`.
-pub(super) const HAS_LEADER: &[u8] = b"X_QUIRE_LEADER=1";
-/// Prefix of a notification that carries a status line for the user.
-pub(super) const STATUS_PREFIX: &str = "STATUS=";
 /// Minimum interval between two status lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
-/// Interval between checks for a leader.
-const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Sends the node's state to its supervisor, with the protocol of systemd (`sd_notify(3)`).
 fn notify_supervisor(state: &[u8]) {
@@ -40,14 +34,10 @@ fn notify_supervisor(state: &[u8]) {
     }
 }
 
-/// Reports when the node has applied its log, and when it has a leader.
+/// Reports when the node has applied its log.
 async fn report(node: Arc<Node>) {
     node.wait_ready().await;
     notify_supervisor(b"READY=1");
-    while leader::current(&node).is_none() {
-        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
-    }
-    notify_supervisor(HAS_LEADER);
 }
 
 /// Reports the progress of a restore during startup, in the log and to the supervisor.
@@ -61,7 +51,7 @@ async fn report_restore(node: Arc<Node>) {
             .and_then(|status| status.clone());
         let Some(progress) = next else { return };
         info!("{progress}");
-        notify_supervisor(format!("{STATUS_PREFIX}{progress}").as_bytes());
+        notify_supervisor(format!("STATUS={progress}").as_bytes());
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         reported = Some(progress);
     }

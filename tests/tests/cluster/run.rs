@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::{ChildStdout, Command, Output, Stdio};
 use tempfile::TempDir;
 
+mod catch_up;
 mod directory;
 mod drivers;
 mod hooks;

@@ -23,6 +23,7 @@
 //!  16 Submit   u8 kind, u8 flags (1 drains), 6 × 0, u64 token, 32 × 0, transaction
 //!  17 Await    u8 kind, 7 × 0, u64 base, [u8;16] transaction id
 //!  18 Confirm  u8 kind, 7 × 0, u64 token
+//!  19 CatchUp  u8 kind, string names of databases, separated by spaces
 //! node → app
 //!   1 Welcome  u8 kind, u8 pipelining (0 unsupported, 1 off, 2 on) + 4 if it can confirm, u16 version, u32 page size,
 //!              u64 node id, u32 commit deadline in ms, u64 max transaction in bytes, u64 WAL limit in bytes,
@@ -45,8 +46,8 @@
 //!
 //! In this table, "header" is the wal-index header, as 12 × `u32`.
 //!
-//! The code in Refused is a [`RefusalCode`], numbered from 0. Nodes of earlier versions refuse Claim, Historical and
-//! Report.
+//! The code in Refused is a [`RefusalCode`], numbered from 0. Nodes of earlier versions refuse Claim, Historical,
+//! Report and CatchUp.
 //!
 //! Hello comes first and gets Welcome or Refused. Acquire gets Granted or Refused; Commit and Resolve get Outcome. Part
 //! gets PartAccepted, or a refusing Outcome. Read gets Reached or Refused, and Status gets Status. Release has no
@@ -64,6 +65,10 @@
 //! Every `quire run` also opens a connection on which it sends Reports about its app instead of Hello; the first Report
 //! is empty. The node responds to each with a Summary of its own state, and keeps the last Report until the connection
 //! ends. `node/crates/core/src/apps.rs` defines the JSON of both.
+//!
+//! Before it starts its app, `quire run` sends CatchUp instead of Hello. The node responds with a Summary of its progress
+//! twice a second, and closes the connection once it has caught up or its leader has refused it. That JSON is in
+//! `apps.rs`, too.
 //!
 //! An app that reads before it writes may send Reserve before it reads. The node responds with Granted or Refused;
 //! Granted blocks other writers until Acquire, Release or a short timeout. Only Acquire grants the right to write. A
@@ -331,6 +336,11 @@ pub enum Request {
     Confirm {
         /// The token of the grant or turn.
         token: u64,
+    },
+    /// Waits until the node has everything that was committed before this request.
+    CatchUp {
+        /// The databases that must catch up even if a stalled app blocks them, separated by spaces.
+        databases: String,
     },
 }
 

@@ -174,6 +174,11 @@ fn golden_messages_of_reports() {
 }
 
 #[test]
+fn golden_catch_up_message() {
+    golden_dialogue("gate-3-catch-up", &[Request::CatchUp { databases: "app jobs".into() }], &[]);
+}
+
+#[test]
 fn golden_point_in_time_messages() {
     let (name, at) = ("app".to_owned(), "-10m".to_owned());
     let requests = [Request::Historical { wait_ms: 30_000, name, at }, Request::Page { page: PageNo(7) }];

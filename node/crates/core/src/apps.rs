@@ -108,6 +108,18 @@ pub struct NodeSummary {
     pub forwarding_keys: Vec<String>,
 }
 
+/// A node's progress in catching up, before `quire run` starts an app.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CatchUpStatus {
+    /// Whether the node has caught up.
+    pub caught_up: bool,
+    /// What the node is doing, as shown to the user; `None` if it only waits for a quorum.
+    pub progress: Option<String>,
+    /// Whether no quorum has responded yet, and the app may start without one.
+    pub may_start: bool,
+}
+
 /// An app in the cluster. An app without `--single` is listed once per `quire run`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

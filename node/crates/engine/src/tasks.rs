@@ -1,6 +1,6 @@
 //! A node's background tasks. A real and a simulated node run the same list.
 
-use crate::cluster::{announce, clocks, membership, names, settings};
+use crate::cluster::{announce, catch_up, clocks, membership, names, settings};
 use crate::db::context::MaintenanceRequests;
 use crate::gate::takeover;
 use crate::maintenance::{checkpointer, disk, leadership, members, repair, runs, seeds};
@@ -49,6 +49,7 @@ impl RunningNode {
         running.spawn(clocks::run(Arc::downgrade(&node)));
         running.spawn(settings::follow(node.clone()));
         running.spawn_once_joined(announce_or_stop(node.clone()));
+        running.spawn_once_joined(catch_up::run(node.clone()));
         running.spawn_once_joined(names::learn(node.clone()));
         running.spawn_once_joined(membership::end_interrupted_changes(node.clone()));
         running.spawn_once_joined(settings::propose_flags(node));

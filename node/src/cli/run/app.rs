@@ -1,6 +1,7 @@
 //! The app's process: starts it, forwards signals to it, and restarts it if requested.
 
 use super::banner::Banner;
+use super::catch_up::CatchUpWaiter;
 use super::claim::ClaimRequest;
 use super::launcher::Launcher;
 use super::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF, NodeProcess};
@@ -33,6 +34,7 @@ pub(super) struct App<'a> {
     /// The app's name in the cluster.
     pub name: String,
     launcher: Launcher<'a>,
+    waiter: CatchUpWaiter<'a>,
     restarts: bool,
     stop_timeout: Duration,
     report: watch::Sender<RunReport>,
@@ -85,12 +87,18 @@ fn name(args: &RunArgs) -> String {
 }
 
 impl<'a> App<'a> {
-    pub(super) fn new(args: &RunArgs, config: &Config, launcher: Launcher<'a>) -> anyhow::Result<App<'a>> {
+    pub(super) fn new(
+        args: &RunArgs,
+        config: &Config,
+        launcher: Launcher<'a>,
+        waiter: CatchUpWaiter<'a>,
+    ) -> anyhow::Result<App<'a>> {
         let name = name(args);
         let report = RunReport { app: name.clone(), single: args.single.is_some(), ..RunReport::default() };
         Ok(App {
             name,
             launcher,
+            waiter,
             restarts: args.restart,
             stop_timeout: Duration::from_secs(args.stop_timeout),
             report: watch::Sender::new(report),
@@ -113,6 +121,12 @@ impl<'a> App<'a> {
         Restarts { backoff }: &mut Restarts,
     ) -> anyhow::Result<AppExit> {
         loop {
+            tokio::select! {
+                biased;
+                signal = signals.next_stop() => return Ok(AppExit::Ended(128 + signal as u8)),
+                why = wait_claim_lost(&mut claim) => return Ok(AppExit::Moved(why)),
+                waited = self.waiter.wait(node) => waited?,
+            }
             let began = Instant::now();
             let run = async {
                 self.report.send_modify(|report| report.since = Some(unix_millis()));

@@ -3,6 +3,7 @@
 //! | module | what it does |
 //! |---|---|
 //! | `node_process` | keeps a node running on the data directory |
+//! | `catch_up` | waits for that node before each start of the app |
 //! | `adopt`, `source` | link an app's database path to a replicated database, and undo that |
 //! | `directory`, `catalog`, `ignore` | the same for all databases below a directory |
 //! | `paths`, `link_monitor` | which paths link to which database, and whether they still do |
@@ -30,6 +31,7 @@ mod adopt;
 mod app;
 mod banner;
 mod catalog;
+mod catch_up;
 mod channel;
 mod claim;
 mod diagnosis;
@@ -56,6 +58,7 @@ use crate::args::RunArgs;
 use adopt::Databases;
 use anyhow::{Context as _, bail, ensure};
 use app::{App, AppExit, Restarts};
+use catch_up::CatchUpWaiter;
 use directory::AppDirectory;
 use hooks::WriteMode;
 use launcher::Launcher;
@@ -126,16 +129,17 @@ async fn run_with_node(args: &RunArgs, config: &Config, program: Option<PathBuf>
         (Some(WriteMode::Extension(_)), Some(program)) => !hooks::has_unhooked_sqlite(program),
         (write_mode, _) => write_mode.is_some(),
     };
+    let waiter = CatchUpWaiter::new(args, &config.data_dir);
     let prepared = tokio::select! {
         signal = signals.next_stop() => Ok(Err(128 + signal as u8)),
-        prepared = prepare(args, config, has_extension, &mut node) => prepared.map(Ok),
+        prepared = prepare(args, config, has_extension, &mut node, &waiter) => prepared.map(Ok),
     };
     let code = match (prepared, program.zip(write_mode)) {
         (Err(why), _) => Err(why),
         (Ok(Err(code)), _) => Ok(code),
         (Ok(Ok(_)), None) => Ok(0),
         (Ok(Ok(directory)), Some((program, write_mode))) => {
-            match app(args, config, (program, write_mode), directory) {
+            match app(args, config, (program, write_mode), directory, waiter) {
                 Ok(app) => run_app(args, config, &app, &mut node, &mut signals).await,
                 Err(why) => Err(why),
             }
@@ -180,8 +184,9 @@ async fn prepare(
     config: &Config,
     has_extension: bool,
     node: &mut NodeProcess,
+    waiter: &CatchUpWaiter<'_>,
 ) -> anyhow::Result<Option<Arc<AppDirectory>>> {
-    node.start(args.undo).await?;
+    node.start().await?;
     let flags = &args.raw.flags;
     if node.pid().is_none() && !flags.is_empty() {
         note!(
@@ -191,6 +196,9 @@ async fn prepare(
             flags.join(", ")
         );
     }
+    // What is imported or linked depends on what the cluster has.
+    waiter.wait(node).await?;
+    node.set_served();
     let stop = Stop::after(IMPORT_TIMEOUT);
     // A signal drops this future, and with it the import.
     let _cancel = stop.cancel_on_drop();
@@ -222,11 +230,12 @@ fn app<'a>(
     config: &Config,
     (program, write_mode): (PathBuf, WriteMode),
     directory: Option<Arc<AppDirectory>>,
+    waiter: CatchUpWaiter<'a>,
 ) -> anyhow::Result<App<'a>> {
     let mut launcher = Launcher::new(args, config, program, write_mode, directory)?;
     if let Some(relay) = Relay::new()? {
         launcher.set_variable(relay.variable());
         tokio::spawn(relay.run());
     }
-    App::new(args, config, launcher)
+    App::new(args, config, launcher, waiter)
 }

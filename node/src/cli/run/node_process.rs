@@ -8,10 +8,11 @@
 //! Only the directory's owner, such as a service's user, may start a node. For other users, this command waits for the
 //! owner's node.
 
-use super::systemd;
+use super::systemd::NOTIFY_SOCKET;
 use anyhow::{Context as _, anyhow, bail};
 use nix::fcntl::Flock;
 use nix::sys::signal::kill;
+use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use nix::unistd::{Gid, Group, Pid, Uid, User, geteuid};
 use quire_node_engine::config::Config;
 use quire_node_engine::node::access::Access;
@@ -26,16 +27,17 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
-use tokio::net::UnixDatagram;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// How often a node that another process started is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long the app's start waits for a leader, once the node is up.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often a node that this command has started is polled until it is up.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long this command waits for a node that another process starts.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay before the command reports what it is waiting for.
-const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(3);
+pub(super) const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(3);
 /// The backoff before a node or an app is restarted. It doubles each time.
 pub(super) const MIN_RESTART_BACKOFF: Duration = Duration::from_millis(200);
 pub(super) const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(10);
@@ -49,8 +51,8 @@ const LOG_FILTER: &str = "warn,openraft=off";
 
 /// Which process runs the node.
 enum Node {
-    /// This command runs the node as a child, and receives its `sd_notify` messages on this socket.
-    Child(Box<Child>, UnixDatagram),
+    /// This command runs the node as a child.
+    Child(Box<Child>),
     /// The node has exited, and will be restarted at this time.
     Exited(Instant),
     /// Another `quire run` has started the node.
@@ -94,6 +96,8 @@ pub(super) struct NodeProcess {
     run_lock: Option<Flock<File>>,
     node: Node,
     restarts: bool,
+    /// Whether the node has served. Until then, its exit is an error even with `restarts`: it has probably been refused.
+    has_served: bool,
     backoff: Duration,
     /// How long the node may take to stop.
     stop_timeout: Duration,
@@ -110,15 +114,15 @@ impl NodeProcess {
             run_lock: None,
             node: Node::Foreign,
             restarts,
+            has_served: false,
             backoff: MIN_RESTART_BACKOFF,
             stop_timeout,
             settings,
         }
     }
 
-    /// Finds or starts the node of the data directory, and waits until it serves. Unless `needs_leader` is set, stops
-    /// waiting for a leader after a timeout, as apps can read without one.
-    pub(super) async fn start(&mut self, needs_leader: bool) -> anyhow::Result<()> {
+    /// Finds or starts the node of the data directory, and waits until it accepts connections.
+    pub(super) async fn start(&mut self) -> anyhow::Result<()> {
         if let Some(owner) = foreign_owner(&self.dir) {
             return self.wait_for_owner(&owner).await;
         }
@@ -134,7 +138,7 @@ impl NodeProcess {
                 self.node = Node::Shared;
                 return Ok(());
             }
-            if began.elapsed() > LEADER_TIMEOUT {
+            if began.elapsed() > START_TIMEOUT {
                 bail!(
                     "{}: another quire run holds this directory, but its node is not responding",
                     self.dir.display()
@@ -143,10 +147,10 @@ impl NodeProcess {
             sleep(POLL_INTERVAL).await;
         }
         self.spawn()?;
-        let Err(why) = self.wait_serving(needs_leader).await else { return Ok(()) };
+        let Err(why) = self.wait_for_child().await else { return Ok(()) };
         // A service of this user may hold the directory; if it is restarting, it will be up soon.
         while matches!(directory::lock(&self.dir.join("lock")), Err(DataDirError::Locked(_)))
-            && began.elapsed() < LEADER_TIMEOUT
+            && began.elapsed() < START_TIMEOUT
         {
             if self.is_up() {
                 note!("using the node that already runs in {}", self.dir.display());
@@ -170,7 +174,7 @@ impl NodeProcess {
                     access_advice(&self.dir)
                 );
             }
-            if began.elapsed() > LEADER_TIMEOUT && !self.restarts {
+            if began.elapsed() > START_TIMEOUT && !self.restarts {
                 bail!(
                     "no node runs in {dir}, and only {owner} may start one there: start its service (`sudo systemctl \
                      start quire`), or run your own node, with another --data-dir"
@@ -185,9 +189,9 @@ impl NodeProcess {
         Ok(())
     }
 
-    fn connect(&self) -> io::Result<()> {
+    fn connect(&self) -> io::Result<UnixStream> {
         let socket = SocketPath::new(&self.dir.join("db").join(SOCKET))?;
-        UnixStream::connect(socket.as_path()).map(drop)
+        UnixStream::connect(socket.as_path())
     }
 
     /// Whether a node accepts connections from apps.
@@ -207,47 +211,37 @@ impl NodeProcess {
         Ok(self.run_lock.is_some())
     }
 
-    /// Starts the node. The node reports its state by systemd's protocol.
+    /// Starts the node.
     fn spawn(&mut self) -> anyhow::Result<()> {
-        let (name, states) = systemd::listen("node")?;
         let mut command = Command::new("/proc/self/exe");
         command.arg0("quire").arg("node").env("QUIRE_LOG", LOG_FILTER).envs(self.settings.clone());
-        command.env("NOTIFY_SOCKET", format!("@{name}"));
+        // A service manager waits for the app, not for the node.
+        command.env_remove(NOTIFY_SOCKET);
         command.env(super::super::node::PARENT_PID_VARIABLE, std::process::id().to_string());
         // Give the node its own process group, so that Ctrl-C at the terminal doesn't stop it before the app.
         command.stdin(Stdio::null()).process_group(0);
         let child = command.spawn().context("can't start a node")?;
-        self.node = Node::Child(Box::new(child), UnixDatagram::from_std(states)?);
+        self.node = Node::Child(Box::new(child));
         Ok(())
     }
 
-    async fn wait_serving(&mut self, needs_leader: bool) -> anyhow::Result<()> {
-        let Node::Child(child, states) = &mut self.node else { return Ok(()) };
-        let mut deadline = None;
-        let mut hint = Some(Instant::now() + WAIT_NOTICE_DELAY);
-        let mut state = [0; 2048];
+    /// Waits until the node that this command has started accepts connections.
+    async fn wait_for_child(&mut self) -> anyhow::Result<()> {
         loop {
-            tokio::select! {
-                received = states.recv(&mut state) => match &state[..received?] {
-                    b"READY=1" if needs_leader => {}
-                    b"READY=1" => deadline = Some(Instant::now() + LEADER_TIMEOUT),
-                    super::super::node::HAS_LEADER => return Ok(()),
-                    other => if let Some(line) = other.strip_prefix(super::super::node::STATUS_PREFIX.as_bytes()) {
-                        hint = None;
-                        note!("{}", String::from_utf8_lossy(line));
-                    },
-                },
-                status = child.wait() => bail!("the node has ended ({}); its last log line says why", status?),
-                () = sleep_until(hint.unwrap_or_else(Instant::now)), if hint.is_some() => {
-                    hint = None;
-                    note!("{NO_MAJORITY}");
-                }
-                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
-                    note!("there is no leader yet; the app can read, and its writes have to wait");
-                    return Ok(());
-                }
+            // The socket may be that of a service that has got the directory first.
+            let peer = self.connect().ok().and_then(|stream| getsockopt(&stream, PeerCredentials).ok());
+            if peer.is_some_and(|peer| u32::try_from(peer.pid()).ok() == self.pid()) {
+                return Ok(());
+            }
+            if let Ok(why) = timeout(START_POLL_INTERVAL, self.keep_running()).await {
+                return Err(why);
             }
         }
+    }
+
+    /// Records that the node has served, so that `--restart` applies to it from now on.
+    pub(super) fn set_served(&mut self) {
+        self.has_served = true;
     }
 
     /// Keeps the node running. Returns only when that fails, with the error. Cancel safe.
@@ -255,14 +249,14 @@ impl NodeProcess {
         loop {
             match &mut self.node {
                 Node::Foreign => std::future::pending().await,
-                Node::Child(child, _) => {
+                Node::Child(child) => {
                     let status = match child.wait().await {
                         Ok(status) => status,
                         Err(error) => return error.into(),
                     };
                     self.node = Node::Exited(Instant::now() + self.backoff);
-                    if !self.restarts {
-                        return anyhow!("the node has ended ({status})");
+                    if !self.restarts || !self.has_served {
+                        return anyhow!("the node has ended ({status}); its last log line says why");
                     }
                     note!("the node has ended ({status}), and is started again");
                     self.backoff = (2 * self.backoff).min(MAX_RESTART_BACKOFF);
@@ -289,13 +283,13 @@ impl NodeProcess {
     /// The node's process id, if this command started the node.
     pub(super) fn pid(&self) -> Option<u32> {
         match &self.node {
-            Node::Child(child, _) => child.id(),
+            Node::Child(child) => child.id(),
             Node::Exited(_) | Node::Shared | Node::Foreign => None,
         }
     }
 
     pub(super) async fn stop(mut self) {
-        let Node::Child(child, _) = &mut self.node else { return };
+        let Node::Child(child) = &mut self.node else { return };
         let Some(pid) = child.id() else { return };
         let _ = kill(Pid::from_raw(pid as i32), super::super::node::STOP_SIGNAL);
         let stop_timeout = self.stop_timeout;

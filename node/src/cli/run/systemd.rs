@@ -31,7 +31,7 @@ use tokio::io::Interest;
 use tokio::net::UnixDatagram;
 
 /// The variable that names the notification socket.
-const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
+pub(super) const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
 /// Variables that name the process for which the sockets or the watchdog are meant.
 const PID_VARIABLES: [&str; 2] = ["LISTEN_PID", "WATCHDOG_PID"];
 /// The first descriptor that a service manager passes (`SD_LISTEN_FDS_START`).
@@ -75,11 +75,11 @@ pub(in crate::cli) fn notify(state: &[u8]) -> io::Result<()> {
     }
 }
 
-/// Binds a socket for a child's notifications, and returns its name without the `@`. The name is random, as
+/// Binds a socket for the app's notifications, and returns its name without the `@`. The name is random, as
 /// containers may share a network namespace and have equal process ids.
-pub(super) fn listen(process: &str) -> io::Result<(String, StdDatagram)> {
+fn listen() -> io::Result<(String, StdDatagram)> {
     let own = std::process::id();
-    let name = format!("quire-{process}-{own}-{:x}", RandomState::new().hash_one(own));
+    let name = format!("quire-app-{own}-{:x}", RandomState::new().hash_one(own));
     let socket = StdDatagram::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
     socket.set_nonblocking(true)?;
     Ok((name, socket))
@@ -115,7 +115,7 @@ impl Relay {
         let Some(to) = std::env::var_os(NOTIFY_SOCKET).filter(is_local) else { return Ok(None) };
         let relay = || -> io::Result<Relay> {
             let to = address(&to)?;
-            let (name, from) = listen("app")?;
+            let (name, from) = listen()?;
             setsockopt(&from, PassCred, &true)?;
             Ok(Relay { name, from: UnixDatagram::from_std(from)?, socket: StdDatagram::unbound()?, to })
         };

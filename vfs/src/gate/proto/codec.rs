@@ -233,6 +233,10 @@ impl Request {
                 out.extend_from_slice(&[18, 0, 0, 0, 0, 0, 0, 0]);
                 out.extend_from_slice(&token.to_le_bytes());
             }
+            Request::CatchUp { databases } => {
+                out.push(19);
+                put_string(&mut out, databases);
+            }
             Request::Reserve { wait_ms } => {
                 out.extend_from_slice(&[13, 0, 0, 0]);
                 out.extend_from_slice(&wait_ms.to_le_bytes());
@@ -359,6 +363,7 @@ impl Request {
                 r.zeros(7)?;
                 Request::Confirm { token: r.u64()? }
             }
+            19 => Request::CatchUp { databases: r.string()? },
             kind => return Err(r.err(format!("unknown kind {kind}"))),
         };
         r.end()?;

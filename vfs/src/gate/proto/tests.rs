@@ -52,6 +52,7 @@ fn request() -> impl Strategy<Value = Request> {
         any::<u32>().prop_map(|page| Request::Page { page: PageNo(page) }),
         any::<u32>().prop_map(|wait_ms| Request::Reserve { wait_ms }),
         ".{0,80}".prop_map(Request::Report),
+        ".{0,80}".prop_map(|databases| Request::CatchUp { databases }),
     ]
 }
 

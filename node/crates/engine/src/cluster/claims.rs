@@ -1,6 +1,7 @@
 //! Acquires and renews claims: the right to run an app that runs on one node at a time. The leader grants claims
 //! ([`quire_node_core::claim`]).
 
+use super::catch_up;
 use super::client::{ATTEMPT_TIMEOUT, attempt};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::nonce;
@@ -29,9 +30,6 @@ const HOLDER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A node gives up a claim that it couldn't renew for this long, before the claim expires on the leader.
 const LOCAL_EXPIRY: Duration = EXPIRY.saturating_sub(Duration::from_secs(1));
-/// How many times an app's start waits for lagging databases. Another app may keep a database from catching up, and
-/// must not delay this start forever.
-const MAX_CATCH_UP_WAITS: u32 = 5;
 /// Timeout for the last holder's proposals to reach Raft.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -152,7 +150,9 @@ impl Claim {
     pub(crate) async fn acquire_and_renew(&mut self) {
         let mut status = self.node.raft().watch();
         let mut renewed_at = Instant::now();
-        let mut catch_up_timeouts = 0;
+        let (node, step) = (self.node.clone(), watch::Sender::default());
+        let wait_applied = |index| Box::pin(catch_up::wait_applied(&node, index, |_| false, &step));
+        let mut applied = wait_applied(0);
         loop {
             let sent_at = Instant::now();
             let leader = {
@@ -180,15 +180,12 @@ impl Claim {
                     renewed_at = sent_at;
                     if self.number.replace(number) != Some(number) {
                         self.node.claims.hold(number);
+                        applied = wait_applied(number);
                     }
                     if matches!(*self.state.borrow(), ClaimState::StandsBy { .. }) {
-                        // The app starts once this node has everything that was written before.
-                        if timeout(RENEW_INTERVAL, self.node.wait_dispatched(number)).await.is_err() {
-                            continue;
-                        }
-                        catch_up_timeouts +=
-                            u32::from(timeout(RENEW_INTERVAL, self.caught_up()).await.is_err());
-                        if (1..MAX_CATCH_UP_WAITS).contains(&catch_up_timeouts) {
+                        // The app starts once this node has everything that was written before. Earlier versions of
+                        // `quire run` don't ask for that themselves.
+                        if timeout(RENEW_INTERVAL, &mut applied).await.is_err() {
                             continue;
                         }
                         self.set(ClaimState::Holds(number));
@@ -220,13 +217,6 @@ impl Claim {
             if let Ok(Err(_)) = timeout(delay, changed).await {
                 return self.lose("the node is stopping");
             }
-        }
-    }
-
-    /// Waits until all open databases have applied this node's log, so that readers see every commit.
-    async fn caught_up(&self) {
-        for database in self.node.registry().open_databases() {
-            database.caught_up().await;
         }
     }
 

@@ -10,6 +10,7 @@
 //! | [`membership`] | on the leader: members join, move and are removed |
 //! | `handover` | on the leader: transfers the leadership between transactions |
 //! | [`catalog`] | the cluster's databases: created, opened, dropped, verified |
+//! | [`catch_up`] | when a node has everything that is committed |
 //! | `settings` | the settings that all nodes share |
 //! | `claims` | apps that run on one node at a time |
 //! | [`leases`] | leases and proposals, for the writers of this node |
@@ -24,6 +25,7 @@
 
 pub mod announce;
 pub mod catalog;
+pub mod catch_up;
 pub(crate) mod claims;
 mod client;
 pub mod clocks;

@@ -135,13 +135,8 @@ impl Session {
 
 /// A read index that a quorum has confirmed at `since` or later.
 async fn confirmed_index(node: &Arc<Node>, since: Instant, deadline: Instant) -> Result<u64, Refusal> {
-    // Box this large future, which would otherwise be part of every session's future.
-    let why = match timeout_at(deadline, Box::pin(confirmed::get(node, read_index, since))).await {
-        Ok(Ok(position)) => return Ok(position.index),
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => node.confirmations.timeout_message(),
-    };
-    Err(Refusal::new(RefusalCode::Unavailable, why))
+    let confirmed = confirmed::get_until(node, read_index, since, deadline).await;
+    confirmed.map(|it| it.index).map_err(|why| Refusal::new(RefusalCode::Unavailable, why.to_string()))
 }
 
 async fn wait_for_log(node: &Node, index: u64, deadline: Instant) -> Result<(), Refusal> {

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`server`] | the socket: who may connect, and how many |
 //! | [`own`] | the node's own writers, which need no socket |
+//! | `catch_up` | `quire run` waits for the node before it starts an app |
 //! | `confirm` | write transactions that change nothing |
 //! | `parts` | large transactions in a session |
 //! | `pipeline` | pipelined commits in a session |
@@ -14,6 +15,7 @@
 //! | `takeover` | turns offline changes of a database file into a transaction |
 //! | `wire` | the socket of one connection |
 
+mod catch_up;
 mod confirm;
 pub mod historical;
 pub mod own;

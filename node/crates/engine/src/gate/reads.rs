@@ -4,7 +4,7 @@ use super::session::{MAX_WAIT, Session, SessionError};
 use crate::cluster::read_index;
 use crate::db::database::Database;
 use crate::node::Node;
-use crate::node::confirmed::{self, Confirmed};
+use crate::node::confirmed::{self, ConfirmError, Confirmed};
 use crate::node::leader;
 use quire_node_core::head::UNVERIFIED;
 use quire_vfs::gate::proto::{NodeStatus, ReadGoal, Refusal, RefusalCode, Response};
@@ -55,14 +55,10 @@ async fn wait_for_goal(
             None => Confirmed { at: requested_at, index },
         },
         ReadGoal::Age(_) | ReadGoal::Newest => {
-            // Box this large future, which would otherwise be part of every session's future.
-            let got = Box::pin(confirmed::get(&node, read_index, since));
-            match timeout_at(deadline, got).await {
-                Ok(confirmed) => {
-                    confirmed.map_err(|why| Refusal::new(RefusalCode::Unavailable, why.to_string()))?
-                }
-                Err(_) => return Err(late(node.confirmations.timeout_message())),
-            }
+            confirmed::get_until(&node, read_index, since, deadline).await.map_err(|error| match error {
+                ConfirmError::Refused(why) => Refusal::new(RefusalCode::Unavailable, why),
+                ConfirmError::TimedOut(what) => late(what),
+            })?
         }
     };
     let index = confirmed.index;

@@ -211,6 +211,7 @@ pub(crate) async fn run(
     let hello = match hello {
         Ok(Request::Hello(hello)) => hello,
         Ok(Request::Claim { app, address }) => return session.claim(app, address).await,
+        Ok(Request::CatchUp { databases }) => return session.serve_catch_up(&databases).await,
         Ok(Request::Report(json)) => {
             let result = session.serve_reports(json).await;
             session.node.apps.remove(id);
@@ -322,6 +323,7 @@ impl Session {
                 Request::Hello(_)
                 | Request::Claim { .. }
                 | Request::Report(_)
+                | Request::CatchUp { .. }
                 | Request::Historical { .. }
                 | Request::Page { .. } => {
                     return Err(SessionError::Order("a request that is valid only on a new connection"));

@@ -100,10 +100,19 @@ pub async fn newest(
     read_index: ReadIndexFn,
     deadline: Instant,
 ) -> Result<u64, ConfirmError> {
-    match timeout_at(deadline, get(node, read_index, Instant::now())).await {
-        Ok(confirmed) => confirmed.map(|confirmed| confirmed.index),
-        Err(_) => Err(ConfirmError::TimedOut(node.confirmations.timeout_message())),
-    }
+    Ok(get_until(node, read_index, Instant::now(), deadline).await?.index)
+}
+
+/// Like [`get`], with a deadline.
+pub(crate) async fn get_until(
+    node: &Arc<Node>,
+    read_index: ReadIndexFn,
+    since: Instant,
+    deadline: Instant,
+) -> Result<Confirmed, ConfirmError> {
+    // Box this large future, which would otherwise be part of every session's future.
+    let confirmed = timeout_at(deadline, Box::pin(get(node, read_index, since))).await;
+    confirmed.unwrap_or_else(|_| Err(ConfirmError::TimedOut(node.confirmations.timeout_message())))
 }
 
 /// Waits for a position that was confirmed at `since` or later. The caller sets a deadline. Fails if the

@@ -89,6 +89,10 @@ pub struct Node {
     archive: ArchiveState,
     /// Whether all entries that were in the log at startup are applied.
     pub(crate) ready: watch::Sender<bool>,
+    /// Whether the node has caught up in this process.
+    caught_up: AtomicBool,
+    /// Whether the Raft log was initialized when this process started.
+    was_initialized: bool,
     /// The progress of a new cluster's first node in restoring its archive; `None` if no restore is pending.
     pub restoring: watch::Sender<Option<String>>,
     /// The latencies of commits through this node's gate.
@@ -128,6 +132,8 @@ impl Node {
         let node = Arc::new(Node {
             peer: Peer { raft_addr: raft_adv_addr.clone(), http_addr: http_adv_addr.clone() },
             names: MemberNames::load(data_dir, (*node_id, node_name.clone())),
+            caught_up: AtomicBool::new(false),
+            was_initialized: raft.is_initialized(),
             parts,
             raft,
             confirmations: Confirmations::default(),
@@ -244,6 +250,21 @@ impl Node {
     /// Whether all entries that were in the log at startup are applied.
     pub fn is_ready(&self) -> bool {
         *self.ready.borrow()
+    }
+
+    /// Records that the node has [caught up](crate::cluster::catch_up).
+    pub(crate) fn record_caught_up(&self) {
+        self.caught_up.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the node has caught up since this process started.
+    pub fn has_caught_up(&self) -> bool {
+        self.caught_up.load(Ordering::Relaxed)
+    }
+
+    /// Whether an app may start if no quorum responds: the replicas may be stale, but aren't those of a new node.
+    pub(crate) fn may_start_app_without_quorum(&self) -> bool {
+        self.was_initialized || self.has_caught_up()
     }
 
     /// Records that the node has begun to shut down.

@@ -9,8 +9,8 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use quire_node_core::apps::{self, AppStatus, NodeApps};
 use quire_node_core::head::UNVERIFIED;
+use quire_node_engine::cluster::catch_up::{CatchUpStep, catch_up};
 use quire_node_engine::cluster::{self, PeerRequest, PeerResponse, read_index, report};
-use quire_node_engine::db::registry::OpenFailed;
 use quire_node_engine::node::Node;
 use quire_node_engine::node::confirmed::{self, ConfirmError};
 use quire_node_engine::node::leader;
@@ -20,6 +20,7 @@ use quire_raft::{NodeId, Peer, RaftStatus, ServerState};
 use serde_json::{Map, Value, json};
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
+use tokio::sync::watch;
 
 /// The default timeout for `/readyz?sync` to wait for this node to catch up with the leader.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,22 +59,27 @@ enum ProbeError {
 /// Reports whether the node is ready: 200, or 503 with the checks that failed.
 ///
 /// A leader counts only if a quorum confirms it now: if the other nodes are paused or disconnected, Raft
-/// still shows this node, or the old leader, as leading.
+/// still shows this node, or the old leader, as leading. The node must have caught up once in this process, or, with
+/// `sync`, since this request.
 pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
     let node = &api.node;
     let (sync, noleader) = (params.flag("sync"), params.flag("noleader"));
     let timeout = params.duration("timeout")?.unwrap_or(if sync { SYNC_TIMEOUT } else { PROBE_TIMEOUT });
-    let deadline = tokio::time::Instant::now() + timeout;
+    let requested_at = tokio::time::Instant::now();
+    let deadline = requested_at + timeout;
     let confirmed = match noleader && !sync {
         true => None,
         false => Some(confirm_leader(node, sync, deadline).await),
     };
     let behind = match &confirmed {
-        Some(Ok(index)) if sync => {
-            Some(match tokio::time::timeout_at(deadline, wait_in_sync(node, *index)).await {
+        Some(Ok(_)) if sync || !node.has_caught_up() => {
+            let step = watch::Sender::<CatchUpStep>::default();
+            let catching_up = catch_up(node, requested_at, |_| sync, &step);
+            let fault = match tokio::time::timeout_at(deadline, catching_up).await {
                 Ok(done) => done.err().map(|error| error.to_string()),
-                Err(_) => Some(format!("not reached within {timeout:?}")),
-            })
+                Err(_) => Some(format!("not reached within {timeout:?}: {}", step.borrow().describe(node))),
+            };
+            (sync || fault.is_some()).then_some(fault)
         }
         Some(Err(why)) if sync => Some(Some(why.to_string())),
         _ => None,
@@ -140,18 +146,6 @@ async fn confirm_leader(
         return Err(LeaderCheckError::NoQuorum);
     }
     confirmed::newest(node, read_index, deadline).await.map_err(LeaderCheckError::Unconfirmed)
-}
-
-/// Waits until this node has applied everything up to an entry.
-async fn wait_in_sync(node: &Arc<Node>, index: u64) -> Result<(), OpenFailed> {
-    node.wait_dispatched(index).await;
-    // A closed database has already applied all its entries.
-    for id in node.registry().in_use() {
-        if let Some(database) = node.registry().open(id).await? {
-            database.caught_up().await;
-        }
-    }
-    Ok(())
 }
 
 /// The full status of the node.

@@ -84,7 +84,9 @@ pub(super) async fn wait_until_fresh(
     }
     // The leader must wait too: it may not yet have applied a commit that an app made on another node.
     if level == Level::Weak && node.leadership().leading().is_ok() {
-        return wait_applied(context, database, node.raft().announced_commit()).await;
+        return wait_applied(context, database, node.raft().announced_commit())
+            .await
+            .map_err(Reply::unavailable);
     }
     let remaining = deadline.saturating_duration_since(Instant::now());
     if options.redirect
@@ -115,7 +117,7 @@ pub(super) async fn wait_until_fresh(
         None => Reply::unavailable(format!("{NO_LEADER}: {why}")),
         Some(_) => Reply::unavailable(why.to_string()),
     })?;
-    wait_applied(context, database, index).await
+    wait_applied(context, database, index).await.map_err(Reply::unavailable)
 }
 
 /// Waits until the replica has everything that was committed before this call.
@@ -123,18 +125,9 @@ pub(super) async fn catch_up(context: RequestContext<'_>, database: &Arc<Databas
     let RequestContext { node, deadline, .. } = context;
     let until = deadline.min(Instant::now() + LEADER_TIMEOUT);
     let index = confirmed::newest(node, read_index, until.into()).await.map_err(|error| error.to_string())?;
-    let applied = async {
-        node.wait_dispatched(index).await;
-        database.wait_until_fresh().await;
-    };
-    let late = |_| format!("this node has not applied entry {index} in time");
-    tokio::time::timeout_at(deadline.into(), applied).await.map_err(late)?;
+    wait_applied(context, database, index).await?;
     // The wait also ends if the replica no longer gets the log.
-    let name = &database.name;
-    let unusable = (database.is_dropped().then(|| format!("{name} was dropped")))
-        .or_else(|| database.storage.retired().map(str::to_owned))
-        .or_else(|| database.fenced().map(|why| format!("{name} is fenced on this node: {why}")));
-    unusable.map_or(Ok(()), Err)
+    if database.is_dropped() { Err(format!("{} was dropped", database.name)) } else { Ok(()) }
 }
 
 /// Waits until readers on this node see all commits up to log index `index`.
@@ -142,7 +135,7 @@ async fn wait_applied(
     context: RequestContext<'_>,
     database: &Arc<Database>,
     index: u64,
-) -> Result<(), Reply> {
+) -> Result<(), String> {
     let RequestContext { node, deadline, .. } = context;
     let applied = async {
         if node.dispatched_index() < index {
@@ -153,16 +146,16 @@ async fn wait_applied(
     let is_timed_out = tokio::time::timeout_at(deadline.into(), applied).await.is_err();
     // While the database's files are being replaced, its entries are queued elsewhere.
     if let Some(why) = database.storage.retired() {
-        return Err(Reply::unavailable(format!("{why}; try again")));
+        return Err(format!("{why}; try again"));
     }
     if let Some(why) = database.fenced() {
-        return Err(Reply::unavailable(format!("{} is fenced on this node: {why}", database.name)));
+        return Err(format!("{} is fenced on this node: {why}", database.name));
     }
     if is_timed_out && database.is_unverified() {
-        return Err(Reply::unavailable(format!("{} {UNVERIFIED}", database.name)));
+        return Err(format!("{} {UNVERIFIED}", database.name));
     }
     if is_timed_out {
-        return Err(Reply::unavailable(format!("this node has not applied entry {index} in time")));
+        return Err(format!("this node has not applied entry {index} in time"));
     }
     Ok(())
 }
