@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::{ClusterKey, NodeId, Peer, StartError};
+use crate::{ClusterKey, NodeId, Participation, Peer, StartError};
 
 /// Everything [`crate::Raft::start`] needs. [`RaftConfig::new`] fills in the defaults.
 #[derive(Clone, Debug)]
@@ -29,8 +29,8 @@ pub struct RaftConfig {
     pub adapts: bool,
     /// Size of one log segment file in bytes. Default 64 MiB.
     pub segment_bytes: u64,
-    /// With an empty log, ignore Raft messages until [`crate::Raft::admit`] is called. Default false.
-    pub await_admission: bool,
+    /// What the node may do until [`crate::Raft::set_participation`] is called. Default: everything.
+    pub participation: Participation,
     /// The newest protocol version to speak, so that a test can emulate an older node. Default: no limit.
     pub protocol: u8,
     /// Bounds on memory and time.
@@ -97,7 +97,7 @@ impl RaftConfig {
             election_max: Duration::from_millis(2000),
             adapts: true,
             segment_bytes: 64 << 20,
-            await_admission: false,
+            participation: Participation::OPEN,
             protocol: u8::MAX,
             limits: Limits::default(),
         }

@@ -20,7 +20,6 @@
 //! lease early ([`Elections::end_lease`]).
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -58,9 +57,8 @@ pub(crate) struct Elections {
     timing: Arc<Timing>,
     status: watch::Receiver<RaftStatus>,
     history: Arc<History>,
-    may_campaign: AtomicBool,
     contact: Mutex<LeaderContact>,
-    /// Wakes the timer when this node's slot has moved earlier.
+    /// Wakes the timer when this node may campaign earlier.
     reschedule: Notify,
 }
 
@@ -107,26 +105,16 @@ impl Elections {
             last_tick: now,
             awake_since: now,
         });
-        Elections {
-            node,
-            core,
-            links,
-            timing,
-            status,
-            history,
-            may_campaign: AtomicBool::new(true),
-            contact,
-            reschedule: Notify::new(),
-        }
+        Elections { node, core, links, timing, status, history, contact, reschedule: Notify::new() }
     }
 
     fn contact(&self) -> MutexGuard<'_, LeaderContact> {
         self.contact.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets whether this node may campaign.
-    pub(crate) fn set_may_campaign(&self, enabled: bool) {
-        self.may_campaign.store(enabled, Ordering::Relaxed);
+    /// Wakes the timer, as this node may campaign now.
+    pub(crate) fn wake(&self) {
+        self.reschedule.notify_one();
     }
 
     /// Records a message from the leader of `term`.
@@ -249,7 +237,7 @@ impl Elections {
             let _ = self.core.trigger().heartbeat().await;
             return self.timing.heartbeat;
         }
-        if !self.may_campaign.load(Ordering::Relaxed) || !status.voters.contains(&self.node) {
+        if !self.links.endpoint.participation.borrow().may_campaign || !status.voters.contains(&self.node) {
             return MAX_TICK_INTERVAL;
         }
         if status.voters.len() == 1 {

@@ -185,6 +185,9 @@ pub enum RequestError {
     /// requests by address; a member with a different key yields [`RequestError::Unreachable`].
     #[error("handshake failed: {0}")]
     KeyMismatch(String),
+    /// Not handled: the node has the same key, but belongs to another [`crate::Incarnation`].
+    #[error("it belongs to another cluster with the same key")]
+    Foreign,
     /// Not sent: the node speaks an older protocol version, which lacks this request.
     #[error("it runs an earlier version of Quire, which can't do this; upgrade it")]
     PeerTooOld,

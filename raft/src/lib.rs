@@ -117,7 +117,6 @@
 //! # }
 //! ```
 
-mod admission;
 mod commands;
 mod config;
 mod election;
@@ -139,6 +138,7 @@ mod majority;
 mod members;
 mod message;
 mod net;
+mod participation;
 mod position;
 mod propose;
 mod raft;
@@ -171,6 +171,7 @@ pub use crate::history::refuse_diverged;
 pub use crate::key::{ClusterKey, KeyPhase, KeySecret};
 pub use crate::message::Message;
 pub use crate::net::bulk::{BULK_FRAME_BYTES, Bulk};
+pub use crate::participation::{Incarnation, Participation};
 pub use crate::position::{AppliedState, LogPosition, NodeId, Peer};
 pub use crate::raft::Raft;
 pub use crate::status::{RaftStatus, ServerState, StopReason};

@@ -1,13 +1,11 @@
 //! Leadership transfer, and queries about the leader and the members. Membership changes are in `raft.rs`.
 
-use std::time::Duration;
-
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 
 use crate::machine::read_core_state;
 use crate::raft::{CORE_CALL_TIMEOUT, stopped, timed};
-use crate::{LogPosition, NodeId, Raft, RaftError, ServerState};
+use crate::{LogPosition, NodeId, Participation, Raft, RaftError, ServerState};
 
 impl Raft {
     /// The best target for a leadership transfer: the responsive voter with the longest log. Leader only.
@@ -82,15 +80,6 @@ impl Raft {
         timed(CORE_CALL_TIMEOUT, "membership", is_member).await?.map_err(stopped)
     }
 
-    /// The time since this node last heard from its leader; `None` if no leader is known.
-    pub async fn time_since_leader_message(&self) -> Option<Duration> {
-        let silence = read_core_state(&self.inner.core, |state| {
-            let vote = state.vote_ref();
-            vote.is_committed().then(|| state.vote_last_modified().map(|at| at.elapsed())).flatten()
-        });
-        timed(CORE_CALL_TIMEOUT, "state", silence).await.ok()?.ok()?
-    }
-
     /// The last entry that this node knows to be committed.
     pub fn committed_position(&self) -> Option<LogPosition> {
         self.inner.log.position_at(self.status().committed_index?)
@@ -102,10 +91,12 @@ impl Raft {
             || self.inner.log.position_at(at.index) == Some(at)
     }
 
-    /// Sets whether this node campaigns when it has no leader. True at start.
-    pub fn set_may_campaign(&self, stand: bool) {
-        self.inner.core.runtime_config().elect(stand);
-        self.inner.elections.set_may_campaign(stand);
+    /// Changes what this node may do in Raft. Streams that it no longer accepts are closed.
+    pub fn set_participation(&self, participation: Participation) {
+        if self.inner.links.endpoint.participation.send_replace(participation) != participation {
+            self.inner.core.runtime_config().elect(participation.may_campaign);
+            self.inner.elections.wake();
+        }
     }
 
     /// Whether a recovery ([`crate::recover`]) has abandoned the node `id`. Such an id must never be used again.

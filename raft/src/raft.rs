@@ -15,7 +15,6 @@ use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, ForwardTo
 use openraft::{ChangeMembers, SnapshotPolicy};
 use tokio::sync::{Semaphore, watch};
 
-use crate::admission::Admission;
 use crate::election::Elections;
 use crate::history::{History, refuse_diverged};
 use crate::log::{self, LogOptions, LogStore};
@@ -70,7 +69,6 @@ pub(crate) struct Inner {
     /// Members that a recovery has abandoned.
     pub(crate) abandoned: BTreeSet<NodeId>,
     recovered_at: u64,
-    admission: Arc<Admission>,
     history: Arc<History>,
     /// Limits the total bytes of unresolved proposals.
     pub(crate) capacity: Arc<Semaphore>,
@@ -91,7 +89,7 @@ impl std::fmt::Debug for Raft {
     }
 }
 
-fn core_config(timing: &Timing) -> Result<openraft::Config, StartError> {
+fn core_config(timing: &Timing, may_campaign: bool) -> Result<openraft::Config, StartError> {
     let ms = |d: Duration| d.as_millis() as u64;
     let times = timing.core_timeouts();
     let core = openraft::Config {
@@ -109,6 +107,7 @@ fn core_config(timing: &Timing) -> Result<openraft::Config, StartError> {
         // Only the caller triggers purges; see `Raft::purge`.
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: MAX_CAUGHT_UP_LAG,
+        enable_elect: may_campaign,
         enable_pre_vote: Some(true),
         // A restarted leader begins with a pre-vote like any other node. openraft would raise its term at once, which
         // deposes its successor if there is one.
@@ -174,12 +173,11 @@ impl Raft {
         handler: Arc<dyn RequestHandler>,
     ) -> Result<Raft, StartError> {
         let applied = applied?;
-        let core_config = core_config(&timing)?;
+        let core_config = core_config(&timing, config.participation.may_campaign)?;
         recover::check_applied(&applied, &log)?;
         machine.log_opened(Commands(log.reader()));
         let target = machine.clone();
         let (abandoned, recovered_at) = recover::abandoned(&config.dir, &log)?;
-        let admission = Arc::new(Admission::new(&config, &log, &applied)?);
         let machine_error = |e: std::io::Error| StartError::StateMachine(e.to_string());
         let announced = Arc::<AnnouncedCommit>::default();
         let machine =
@@ -241,7 +239,6 @@ impl Raft {
             append_window: limits.append_window_bytes,
             request_bytes: limits.request_bytes,
             abandoned: abandoned.clone(),
-            admission: admission.clone(),
             node_id: config.node_id,
             status: status.clone(),
             request_budget: Arc::new(Semaphore::new(limits.requests_inflight_bytes)),
@@ -275,7 +272,6 @@ impl Raft {
             timing,
             abandoned,
             recovered_at,
-            admission,
             history,
             capacity,
             inflight,
@@ -309,18 +305,6 @@ impl Raft {
     pub fn is_initialized(&self) -> bool {
         let s = self.status();
         s.term > 0 || s.last_log_index.is_some() || !s.voters.is_empty()
-    }
-
-    /// Whether this node takes part in Raft ([`RaftConfig::await_admission`]).
-    pub fn is_admitted(&self) -> bool {
-        self.inner.admission.is_admitted()
-    }
-
-    /// Durably admits this node to Raft. The caller must know that its id was never used with another directory.
-    pub async fn admit(&self) -> Result<(), StartError> {
-        let admission = self.inner.admission.clone();
-        let stored = tokio::task::spawn_blocking(move || admission.admit()).await;
-        Ok(stored.map_err(|e| StartError::Raft(e.to_string()))??)
     }
 
     /// Forms a new cluster of the given voters (this node among them). Call this once, on one voter; returns when the

@@ -20,10 +20,12 @@ pub fn run(flags: &[String], shutdown: impl Future) -> anyhow::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(async {
         let server = start::start(config, Http { auth: None, tls: None }).await?;
-        start::enter_cluster(&server).await?;
-        shutdown.await;
+        let result = tokio::select! {
+            error = server.failed() => Err(error.into()),
+            _ = shutdown => Ok(()),
+        };
         start::stop(server).await;
-        Ok(())
+        result
     });
     // Leak the runtime: writers on other threads may still wait on its timers, which panic after a shutdown.
     std::mem::forget(runtime);

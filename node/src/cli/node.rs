@@ -5,12 +5,13 @@ use super::run::systemd;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 use nix::unistd::getppid;
+use quire_node_core::lifecycle::Lifecycle;
 use quire_node_engine::config::args::NodeArgs;
 use quire_node_engine::node::Node;
 use quire_node_server::api::auth::Auth;
 use quire_node_server::api::server::Tls;
 use quire_node_server::sql::THREAD as HTTP_THREAD;
-use quire_node_server::start::{self, Http, NodeError, NodeServer};
+use quire_node_server::start::{self, Http, NodeServer};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +37,7 @@ fn notify_supervisor(state: &[u8]) {
 
 /// Reports when the node has applied its log.
 async fn report(node: Arc<Node>) {
+    node.wait_for_lifecycle(Lifecycle::is_in_cluster).await;
     node.wait_ready().await;
     notify_supervisor(b"READY=1");
 }
@@ -127,29 +129,14 @@ async fn serve(server: NodeServer) -> anyhow::Result<ExitCode> {
     let mut int = signal(SignalKind::interrupt())?;
     let gate = start::open_gate(&node)?;
     tokio::spawn(report_restore(node.clone()));
-    let mut entering = Box::pin(start::enter_cluster(&server));
-    let mut entered = false;
-    let mut fatal = node.fatal.subscribe();
+    tokio::spawn(report(node));
     let is_supervised = std::env::var_os(PARENT_PID_VARIABLE).is_some();
-    let result = loop {
-        tokio::select! {
-            result = &mut entering, if !entered => match result {
-                Ok(()) => {
-                    entered = true;
-                    tokio::spawn(report(node.clone()));
-                }
-                Err(error) => break Err(error.into()),
-            },
-            error = server.failed() => break Err(error.into()),
-            Ok(why) = fatal.wait_for(Option::is_some) => {
-                break Err(NodeError::Cluster(why.clone().unwrap_or_default()).into());
-            }
-            _ = term.recv(), if !is_supervised => break Ok(ExitCode::SUCCESS),
-            _ = int.recv() => break Ok(ExitCode::SUCCESS),
-        }
+    let result = tokio::select! {
+        error = server.failed() => Err(error.into()),
+        _ = term.recv(), if !is_supervised => Ok(ExitCode::SUCCESS),
+        _ = int.recv() => Ok(ExitCode::SUCCESS),
     };
     gate.abort();
-    drop(entering);
     start::stop(server).await;
     result
 }

@@ -5,7 +5,6 @@
 //! DIR/raft/recovered                     members abandoned by a recovery         (../recovered.rs)
 //! DIR/raft/history, diverged             boundaries, rollback, divergence        (../history/file.rs)
 //! DIR/raft/log/vote                      two vote slots                          (vote.rs)
-//! DIR/raft/log/admitted                  marker: the node takes part although its log is empty (../admission.rs)
 //! DIR/raft/log/0000000000000007.seg      segments: contiguous sequences          (segment.rs, record.rs)
 //! DIR/raft/log/0000000000000002.free     preallocated spares, content irrelevant (pool.rs)
 //! DIR/raft/log/*.tmp                     spares being prepared, removed at start

@@ -2,7 +2,8 @@
 //!
 //! # Streams
 //! Every stream is bidirectional and starts with a hello: u8 stream kind, u64 node id of the opener (which must match
-//! the id in its certificate).
+//! the id in its certificate). Since protocol 5, a u64 follows: the opener's incarnation, or 0. A node of another
+//! incarnation resets the stream with the code 1.
 //!
 //! | kind | connection | opener sends | response |
 //! |---|---|---|---|

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 
 use super::socket::{MAX_PACKET_BYTES, Sent, Socket};
 use super::tls::{self, Tls};
-use crate::{ClusterKey, RaftConfig, StartError};
+use crate::{ClusterKey, Participation, RaftConfig, StartError};
 
 /// The maximum number of streams that one peer may have open on one connection.
 const MAX_STREAMS: u32 = 256;
@@ -52,6 +52,7 @@ pub(crate) struct Endpoint {
     addr: SocketAddr,
     sent: Arc<Sent>,
     verifier: watch::Sender<Verifier>,
+    pub(crate) participation: watch::Sender<Participation>,
 }
 
 /// Checks a peer's certificate against the trusted secrets.
@@ -185,7 +186,8 @@ pub(crate) async fn bind(config: &RaftConfig) -> Result<Endpoint, StartError> {
     let endpoint = quinn::Endpoint::new_with_abstract_socket(endpoint_config, Some(server), socket, runtime);
     let mut endpoint = endpoint.map_err(|e| network(&config.listen.to_string(), &e))?;
     endpoint.set_default_client_config(client);
-    Ok(Endpoint { current: Mutex::new(Some(endpoint)), addr, sent, verifier: watch::Sender::new(verifier) })
+    let (verifier, participation) = (watch::Sender::new(verifier), watch::Sender::new(config.participation));
+    Ok(Endpoint { current: Mutex::new(Some(endpoint)), addr, sent, verifier, participation })
 }
 
 fn transport(config: &RaftConfig) -> Result<quinn::TransportConfig, StartError> {

@@ -2,9 +2,12 @@
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use quinn::{ReadError, RecvStream, SendStream, WriteError};
+use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
 
 use super::buffer::{Buffer, PREALLOCATE_BYTES};
+
+/// The code with which a node resets a stream of another incarnation.
+pub(crate) const FOREIGN_CODE: VarInt = VarInt::from_u32(1);
 
 /// A protocol violation, or the end of the stream.
 #[derive(Debug, thiserror::Error)]
@@ -18,6 +21,9 @@ pub(crate) enum FrameError {
     /// This node lacks the content to restore an abridged append.
     #[error("this node lacks the data that the leader omitted from an append request")]
     MissingContent,
+    /// The peer belongs to another incarnation.
+    #[error("{}", crate::RequestError::Foreign)]
+    Foreign,
 }
 
 impl From<super::buffer::FrameTooLong> for FrameError {
@@ -36,6 +42,7 @@ impl From<crate::encode::Malformed> for FrameError {
 impl From<ReadError> for FrameError {
     fn from(error: ReadError) -> Self {
         FrameError::Gone(match error {
+            ReadError::Reset(FOREIGN_CODE) => return FrameError::Foreign,
             ReadError::ConnectionLost(cause) => cause.to_string(),
             other => other.to_string(),
         })

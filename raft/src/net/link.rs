@@ -20,7 +20,7 @@ use super::pack::Packer;
 use super::snapshot::Offers;
 use super::tls;
 use crate::read::AnnouncedCommit;
-use crate::{Message, NodeId, RequestError, StateMachine};
+use crate::{Incarnation, Message, NodeId, RequestError, StateMachine};
 
 /// Consecutive timed-out calls after which a connection is closed.
 const MAX_UNANSWERED_CALLS: u32 = 3;
@@ -339,6 +339,10 @@ impl Link {
     ) -> Result<(SendStream, FrameReader), LinkError> {
         let (mut send, recv) = connection.open_bi().await?;
         send.write_all(&codec::hello(kind, self.node)).await?;
+        if tls::version(connection) >= tls::INCARNATION_SINCE {
+            let incarnation = self.endpoint.participation.borrow().incarnation;
+            send.write_all(&Incarnation::encode(incarnation).to_le_bytes()).await?;
+        }
         Ok((send, FrameReader::new(recv)))
     }
 
@@ -403,7 +407,10 @@ impl Link {
         max: usize,
     ) -> Result<Bytes, RequestError> {
         let (mut send, mut recv) = self.open_on(connection, kind).await?;
-        let lost = |e: FrameError| RequestError::Lost(e.to_string());
+        let lost = |error| match error {
+            FrameError::Foreign => RequestError::Foreign,
+            error => RequestError::Lost(error.to_string()),
+        };
         frame::write(&mut send, body).await.map_err(lost)?;
         // Fails only if the stream is gone, which the read reports.
         let _ = send.finish();

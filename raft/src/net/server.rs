@@ -4,7 +4,8 @@
 //! - Each stream names its opener, and each vote request, heartbeat and append names its sender. These ids must match
 //!   the certificate.
 //! - A member that a recovery has abandoned may send requests, but no Raft messages.
-//! - This node accepts no Raft messages from any peer while it is not admitted (`admission.rs`), or while it is the
+//! - A node of another incarnation gets no response at all (`participation.rs`).
+//! - This node accepts no Raft messages from any peer while it is closed (`participation.rs`), or while it is the
 //!   only voter. A sole voter is the only possible leader, so a peer that claims to lead must belong to another
 //!   cluster, in which an earlier node with this id lost its disk.
 //! - A leader's messages are checked against this node's history (`history.rs`). A node that has diverged serves
@@ -31,13 +32,12 @@ use super::link::Links;
 use super::pack::{Unpacked, Unpacker};
 use super::tls;
 use super::{bulk::Bulk, snapshot};
-use crate::admission::Admission;
 use crate::election::Elections;
 use crate::history::{Contradiction, History};
 use crate::log::LogStore;
 use crate::machine::{Core, Machine, read_core_state};
 use crate::types::{C, LogId, Vote, log_id, position};
-use crate::{LogPosition, NodeId, RaftStatus, RequestHandler, StateMachine};
+use crate::{Incarnation, LogPosition, NodeId, RaftStatus, RequestHandler, StateMachine};
 
 /// The maximum number of connections; more are refused.
 const MAX_CONNECTIONS: usize = 512;
@@ -77,7 +77,6 @@ pub(crate) struct Server {
     pub(crate) request_bytes: usize,
     /// Members that a recovery has abandoned (`recover.rs`).
     pub(crate) abandoned: BTreeSet<NodeId>,
-    pub(crate) admission: Arc<Admission>,
     pub(crate) node_id: NodeId,
     pub(crate) status: watch::Receiver<RaftStatus>,
     /// Limits the total bytes of request bodies in memory.
@@ -136,6 +135,7 @@ impl Server {
             );
         }
         let mut distrusted = std::pin::pin!(self.links.endpoint.wait_until_untrusted(&connection));
+        let version = tls::version(&connection);
         let reason = loop {
             let accepted = tokio::select! {
                 biased;
@@ -149,9 +149,13 @@ impl Server {
                 Ok((send, recv)) => {
                     let (server, connection) = (self.clone(), connection.clone());
                     tokio::spawn(async move {
-                        match server.serve_stream((peer, addr), send, FrameReader::new(recv)).await {
+                        match server.serve_stream((peer, addr), version, send, FrameReader::new(recv)).await {
                             Ok(()) => {}
-                            Err(error @ (FrameError::Gone(_) | FrameError::MissingContent)) => {
+                            Err(
+                                error @ (FrameError::Gone(_)
+                                | FrameError::MissingContent
+                                | FrameError::Foreign),
+                            ) => {
                                 tracing::debug!(peer, %error, "stream ended");
                             }
                             Err(FrameError::Malformed(e)) => {
@@ -170,23 +174,50 @@ impl Server {
     async fn serve_stream(
         self: &Arc<Self>,
         (peer, addr): (NodeId, SocketAddr),
-        send: SendStream,
+        version: u8,
+        mut send: SendStream,
         mut recv: FrameReader,
     ) -> Result<(), FrameError> {
         let (kind, from) = codec::read_hello(with_timeout(TRANSFER_TIMEOUT, recv.take()).await?)?;
         if from != peer {
             return Err(malformed(format!("the stream claims to be from node {from}")));
         }
+        let mut incarnation = None;
+        if version >= tls::INCARNATION_SINCE {
+            incarnation =
+                Incarnation::decode(u64::from_le_bytes(with_timeout(TRANSFER_TIMEOUT, recv.take()).await?));
+        }
+        let mut participation = self.links.endpoint.participation.subscribe();
+        if participation.borrow().is_foreign(incarnation) {
+            // Fails only if the peer is gone.
+            let _ = send.reset(frame::FOREIGN_CODE);
+            return Err(FrameError::Foreign);
+        }
         if self.history.divergence_reason().is_some() {
             return Err(gone(DIVERGED));
         }
-        if self.abandoned.contains(&peer) && !matches!(kind, StreamKind::Request) {
+        if matches!(kind, StreamKind::Request) {
+            return self.serve_request(peer, send, recv).await;
+        }
+        if self.abandoned.contains(&peer) {
             return Err(gone("the cluster was recovered without this peer"));
         }
-        // Send no response, as if this node were down: nothing may count as a vote or an acknowledgement.
-        if !self.admission.is_admitted() && !matches!(kind, StreamKind::Request) {
-            return Err(gone("this node is not admitted yet"));
+        let refused = async { drop(participation.wait_for(|now| !now.accepts(incarnation)).await) };
+        tokio::select! {
+            biased;
+            // Send no response, as if this node were down: nothing may count as a vote or an acknowledgement.
+            () = refused => Err(gone("this node takes no part in Raft")),
+            served = self.serve_raft_stream((peer, addr), kind, send, recv) => served,
         }
+    }
+
+    async fn serve_raft_stream(
+        self: &Arc<Self>,
+        (peer, addr): (NodeId, SocketAddr),
+        kind: StreamKind,
+        send: SendStream,
+        recv: FrameReader,
+    ) -> Result<(), FrameError> {
         match kind {
             StreamKind::Call => self.serve_call((peer, addr), send, recv).await,
             StreamKind::Append => self.serve_appends((peer, addr), send, recv, None).await,
@@ -194,7 +225,7 @@ impl Server {
                 let unpacker = Unpacker::new().map_err(gone)?;
                 self.serve_appends((peer, addr), send, recv, Some(unpacker)).await
             }
-            StreamKind::Request => self.serve_request(peer, send, recv).await,
+            StreamKind::Request => Err(malformed("a request is not a Raft message")),
             StreamKind::Bulk => {
                 let _permit = self.bulk.acquire().await.map_err(gone)?;
                 self.handler.bulk(peer, Bulk::new(send, recv)).await;

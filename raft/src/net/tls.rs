@@ -32,7 +32,7 @@ use crate::{ClusterKey, NodeId};
 /// | 2 | packed appends (`pack.rs`), and new node requests |
 /// | 3 | new node requests only |
 /// | 4 | snapshots in a newer format ([`crate::StateMachine::snapshot_for`]), with the boundaries of their history |
-/// | 5 | the vote request of a leadership transfer names the leader that asked for it |
+/// | 5 | the vote request of a leadership transfer names the leader that asked for it; streams name their incarnation |
 ///
 /// Each request declares the version that introduced it ([`crate::Message`]).
 pub(crate) const ALPN: [&[u8]; 5] =
@@ -43,6 +43,8 @@ const PACKED_SINCE: u8 = 2;
 pub(crate) const BOUNDARIES_SINCE: u8 = 4;
 /// The protocol version that added the leader's vote to the vote request of a leadership transfer.
 pub(crate) const TRANSFER_FROM_SINCE: u8 = 5;
+/// The protocol version that added the opener's incarnation to each stream.
+pub(crate) const INCARNATION_SINCE: u8 = 5;
 /// The name that every node's certificate has.
 pub(crate) const ANY_NODE: &str = "cluster.quire";
 /// DER of a PKCS#8 v1 Ed25519 private key, up to the 32 byte seed.

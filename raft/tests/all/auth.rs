@@ -188,7 +188,7 @@ async fn send(endpoint: &quinn::Endpoint, addr: SocketAddr, bytes: &[u8]) -> Res
 /// Makes a call as the member `from`, in a version of the protocol. Returns the response's frame.
 pub(crate) async fn call(from: NodeId, version: u8, to: SocketAddr, body: &[u8]) -> Vec<u8> {
     let name = format!("node-{from}.quire").leak();
-    let mut stream = request(from, body);
+    let mut stream = if version >= 5 { request_of(from, 0, body) } else { request(from, body) };
     stream[0] = 1;
     send(&client(issued(name), &format!("quire-raft/{version}")), to, &stream).await.unwrap().split_off(4)
 }
@@ -201,6 +201,38 @@ fn request(from: u64, body: &[u8]) -> Vec<u8> {
     b
 }
 
+/// A request as of protocol 5.
+fn request_of(from: u64, incarnation: u64, body: &[u8]) -> Vec<u8> {
+    let mut stream = request(from, body);
+    stream.splice(9..9, incarnation.to_le_bytes());
+    stream
+}
+
+/// Regression: a node of another cluster with the same key and ids followed the leader, with its own entries.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_of_another_incarnation_gets_no_entry_and_no_response() {
+    let tmp = tempfile::tempdir().unwrap();
+    let nodes = steady_cluster(tmp.path()).await;
+    let at = leader(&nodes).await;
+    let (lead, other, stranger) = (&nodes[at], &nodes[(at + 1) % 3], &nodes[(at + 2) % 3]);
+    let of = |number| Participation { incarnation: Incarnation::decode(number), ..Participation::OPEN };
+    lead.raft.set_participation(of(7));
+    propose(&rafts(&nodes), Bytes::from_static(b"first")).await;
+    for refusing in [Participation::default(), of(8)] {
+        stranger.raft.set_participation(Participation { may_campaign: false, ..refusing });
+        let ping = lead.raft.request(stranger.id, Bytes::from_static(b"ping"), TEST_TIMEOUT).await;
+        assert_eq!(matches!(ping, Err(RequestError::Foreign)), refusing.is_open, "{ping:?}");
+    }
+    let at = lead.raft.propose(Bytes::from_static(b"second")).await.unwrap();
+    until("a node without an incarnation has the entry", || other.raft.has_entry(at)).await;
+    assert!(!stranger.raft.has_entry(at));
+    stranger.raft.set_participation(of(7));
+    converge(&nodes, at.index).await;
+    for node in &nodes {
+        node.raft.shutdown().await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_holders_of_the_key_get_a_response() {
     let tmp = tempfile::tempdir().unwrap();
@@ -211,8 +243,8 @@ async fn only_holders_of_the_key_get_a_response() {
 
     let newest = client(issued("node-9.quire"), "quire-raft/5");
     let nine = client(issued("node-9.quire"), "quire-raft/1");
-    for endpoint in [&newest, &nine] {
-        let reply = send(endpoint, node.addr, &good).await.unwrap();
+    for (endpoint, stream) in [(&newest, &request_of(9, 0, b"ping")), (&nine, &good)] {
+        let reply = send(endpoint, node.addr, stream).await.unwrap();
         assert_eq!(&reply[12..], b"gnip", "the test speaks the protocol");
     }
     // Any peer can obtain a node's certificate, but it is useless without the private key.

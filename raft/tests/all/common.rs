@@ -330,3 +330,8 @@ pub(crate) fn numbers(all: &[u64]) -> Vec<u8> {
 pub(crate) fn rafts(nodes: &[Node]) -> Vec<Raft> {
     nodes.iter().map(|n| n.raft.clone()).collect()
 }
+
+/// An open node that may or may not campaign.
+pub(crate) fn member(may_campaign: bool) -> quire_raft::Participation {
+    quire_raft::Participation { may_campaign, ..quire_raft::Participation::OPEN }
+}

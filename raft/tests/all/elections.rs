@@ -63,7 +63,7 @@ async fn only_a_transfer_by_the_present_leader_gets_a_vote() {
     nodes[0].raft.transfer_leader(2).await.unwrap();
     let last = write(&nodes).await;
     assert_eq!((earlier.leader, last.leader, last.term), (1, 2, earlier.term + 1));
-    nodes.iter().for_each(|node| node.raft.set_may_campaign(false));
+    nodes.iter().for_each(|node| node.raft.set_participation(member(false)));
 
     // Node 3 asks with a complete log. In one term, a higher id beats the leader's.
     let is_granted = async |voter: &Node, version: u8, from: LogPosition| {
@@ -100,13 +100,13 @@ async fn leadership_transfer_to_a_dead_voter() {
         gone.raft.shutdown().await;
         let before = write(&nodes).await;
         let from = &nodes[leader(&nodes).await];
-        from.raft.set_may_campaign(may_campaign);
+        from.raft.set_participation(member(may_campaign));
         // Unlike `hand_over`, this begins a transfer whether or not the voter responds.
         let transferred = from.raft.transfer_leader(gone.id).await;
         assert!(matches!(transferred, Ok(()) | Err(RaftError::TimedOut(_))), "{transferred:?}");
         let after = write(&nodes).await;
         assert!(after.term > before.term && (may_campaign || after.leader != from.id), "{before}, {after}");
-        from.raft.set_may_campaign(true);
+        from.raft.set_participation(member(true));
 
         // Once the voter is known to be unresponsive, the transfer is refused.
         let l = leader(&nodes).await;
@@ -131,7 +131,7 @@ async fn reads_do_not_delay_the_election_after_a_failed_transfer() {
     gone.raft.shutdown().await;
     let before = write(&nodes).await;
     let from = &nodes[leader(&nodes).await].raft;
-    from.set_may_campaign(false);
+    from.set_participation(member(false));
     let read = async {
         loop {
             let _ = from.read_barrier(TEST_TIMEOUT).await;
@@ -171,7 +171,7 @@ async fn a_restarted_follower_ends_the_lease_of_its_restarted_leader() {
 async fn a_restarted_sole_voter_does_not_wait_for_a_lease() {
     let tmp = tempfile::tempdir().unwrap();
     let nodes = without_timeouts(tmp.path(), &[5; 2]).await;
-    nodes[1].raft.set_may_campaign(false);
+    nodes[1].raft.set_participation(member(false));
     tokio::select! {
         // The sole voter refuses the leader's messages, so the change may not end.
         _ = async { (nodes[0].raft.demote(1).await, std::future::pending::<()>().await) } => {}

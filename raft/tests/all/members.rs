@@ -57,7 +57,7 @@ async fn the_quorum_depends_on_a_voter_that_moved() {
     // Keep the moved node from being elected, which would also restore the quorum.
     nodes[f].raft.shutdown().await;
     let moved = start_with(config(nodes[f].id, &nodes[f].dir, any_port()), Arc::default()).await.unwrap();
-    moved.raft.set_may_campaign(false);
+    moved.raft.set_participation(member(false));
     nodes[f] = moved;
     let (id, peer) = (nodes[f].id, nodes[f].peer());
     nodes[l].raft.record_peer_address(id, &peer.raft_addr);
@@ -195,8 +195,6 @@ async fn a_cluster_is_recovered_from_one_survivor() {
     let as_before = start_with(config(1, &before, any_port()), Arc::default()).await.unwrap();
     assert!(!as_before.raft.is_abandoned(2));
     assert_eq!(as_before.raft.status().voters.len(), 3);
-    let heard = as_before.raft.time_since_leader_message().await;
-    assert!(heard.is_none_or(|d| d < Duration::from_secs(60)), "{heard:?}");
     as_before.raft.shutdown().await;
 }
 
@@ -248,7 +246,7 @@ async fn a_joint_configuration_of_an_earlier_version_is_ended() {
         }
         let append = joint_configuration(&nodes, [&[1, 2, 3], &[1, 2]]);
         for node in &nodes {
-            node.raft.set_may_campaign(node.id == leader);
+            node.raft.set_participation(member(node.id == leader));
             auth::call(9, 4, node.addr, &append).await;
         }
         propose(&rafts(&nodes), Bytes::from_static(b"joint")).await;

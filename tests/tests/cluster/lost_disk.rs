@@ -14,6 +14,10 @@ fn node(fixture: &Fixture, id: u64) -> &LocalNode {
     fixture.test.node(id)
 }
 
+fn is_admitted(node: &LocalNode) -> bool {
+    std::fs::read_to_string(node.dir.join("state")).unwrap().contains(r#""entering":"joiner""#)
+}
+
 fn lose_disk(fixture: &mut Fixture, id: u64) {
     if node(fixture, id).is_running() {
         fixture.test.kill(id);
@@ -38,7 +42,7 @@ fn assert_refused(fixture: &mut Fixture, id: u64, before: usize, what: &str) {
     for part in [what, "data directory is empty", &format!("quire remove {id}"), "never used"] {
         assert!(output.contains(part), "{part:?} is not in\n{output}");
     }
-    assert!(!node(fixture, id).dir.join("raft/log/admitted").exists());
+    assert!(!is_admitted(node(fixture, id)));
 }
 
 /// Starts a node that lost its disk, and asserts that it is refused. Does so twice: had it stored a vote or an entry,
@@ -198,14 +202,14 @@ fn a_new_node_killed_after_admission_still_joins() {
     if !have_app() {
         return;
     }
-    for victim in [1, 3] {
+    for victim in [2, 3] {
         let mut test = prepare_bootstrap();
         test.node_mut(victim).env = vec![("QUIRE_FAULT".into(), FAULT.into())];
         for id in 1..=3 {
             test.start_node(id);
         }
         test.wait_killed(victim);
-        assert!(test.node(victim).dir.join("raft/log/admitted").exists());
+        assert!(is_admitted(test.node(victim)));
         test.start_with_fault(victim, None);
         test.wait_voters(&[1, 2, 3]);
         let mut fixture = Fixture::on(test);

@@ -108,7 +108,6 @@ fn a_two_node_cluster_stays_writable_when_either_node_stops() {
         test.wait_voters(&[other]);
         test.start_node(stopped);
         test.wait_voters(&[1, 2]);
-        test.wait("the lent vote to be returned", || !test.node(stopped).dir.join("vote-lent").exists());
     }
     // Both at once, as when their machines are shut down.
     test.stop(1);

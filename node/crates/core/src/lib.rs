@@ -2,6 +2,7 @@
 //!
 //! | module | what it decides |
 //! |---|---|
+//! | [`lifecycle`] | whether a node votes, campaigns, serves or is ready |
 //! | [`lease`] | who may write a database next |
 //! | [`claim`] | which node runs a single-instance app |
 //! | [`apps`] | where apps run, and whether they are healthy |
@@ -25,6 +26,7 @@ pub mod head;
 pub mod head_table;
 pub mod heads;
 pub mod lease;
+pub mod lifecycle;
 pub mod recovery;
 pub mod rule;
 pub mod run;

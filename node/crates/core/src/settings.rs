@@ -3,11 +3,12 @@
 //!
 //! A history is a list of *epochs*. An index and a term don't identify a state, as another cluster, or the same one
 //! after a recovery, uses the same numbers. An epoch's random id tells these histories apart. The first epoch begins
-//! when the cluster first has an archive or a change feed, and each recovery and each restore from an archive adds one.
+//! with the cluster, or once all its members can read it. Each recovery and each restore from an archive adds one.
 //!
 //! A restored cluster continues the log at the next multiple of [`EPOCH_SPAN`]. So it never reuses the index of a lost
 //! entry, and a plain index, such as a session token or a feed position, identifies its epoch.
 
+use quire_raft::Incarnation;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -96,6 +97,14 @@ impl ClusterSettings {
         }
     }
 
+    /// The cluster's incarnation: the first 64 bits of the id of its last restored epoch, or else of its first. A
+    /// recovery keeps it, so that former members still learn of their removal.
+    pub fn incarnation(&self) -> Option<Incarnation> {
+        let Epoch { id, .. } =
+            self.epochs.iter().rfind(|epoch| epoch.is_restored()).or(self.epochs.first())?;
+        Incarnation::decode(u64::from_str_radix(id.get(..16).unwrap_or(id), 16).ok()?)
+    }
+
     /// Whether the history has no epoch, or none since the recovery at this entry.
     pub fn needs_epoch(&self, recovered: u64) -> bool {
         self.epochs.last().is_none_or(|last| last.first < recovered)
@@ -167,6 +176,24 @@ mod tests {
             foreign.map(|(id, at)| settings.foreign_entry_reason(id, at).is_some()),
             [true, false, true, false, true]
         );
+    }
+
+    #[test]
+    fn a_restore_changes_the_incarnation_and_a_recovery_does_not() {
+        let epoch = |digit: &str, branch, first| Epoch { id: digit.repeat(32), branch, first };
+        let history = [
+            epoch("a", 2, 3),
+            epoch("b", 19, 20),
+            epoch("c", 50, EPOCH_SPAN),
+            epoch("d", EPOCH_SPAN + 4, EPOCH_SPAN + 5),
+        ];
+        let after = |count: usize| {
+            let settings =
+                ClusterSettings { epochs: history[..count].to_vec(), ..ClusterSettings::default() };
+            settings.incarnation().map(|incarnation| incarnation.to_string())
+        };
+        let (first, restored) = (Some("a".repeat(16)), Some("c".repeat(16)));
+        assert_eq!([0, 1, 2, 3, 4].map(after), [None, first.clone(), first, restored.clone(), restored]);
     }
 
     #[test]

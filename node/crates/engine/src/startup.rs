@@ -4,6 +4,7 @@
 //! 2. The caller starts Raft, real or simulated, on [`Opened::machine`].
 //! 3. [`Opened::start`] connects the two, and starts the [background tasks](crate::tasks).
 
+use crate::cluster::lifecycle::Restorer;
 use crate::config::Config;
 use crate::db::context::{Context, MaintenanceRequests};
 use crate::db::registry::Registry;
@@ -13,9 +14,10 @@ use crate::node::access::{Access, AccessError};
 use crate::node::directory::{self, DataDirError};
 use crate::node::machine::{Machine, MachineError};
 use crate::node::settings::NodeSettings;
-use crate::node::{Node, Parts};
+use crate::node::{Node, Parts, state};
 use crate::runtime::consensus::Consensus;
 use crate::tasks::RunningNode;
+use quire_node_core::lifecycle::{Lifecycle, Plan};
 use quire_node_util::lock::lock;
 use quire_raft::{ClusterKey, StartError};
 use std::sync::Arc;
@@ -72,6 +74,8 @@ pub(crate) fn open_with(
     Access::check_user(dir)?;
     Access::restrict_node_files(dir)?;
     let _lock = directory::lock(&dir.join("lock"))?;
+    // Before the key is stored: a node that was to join must not start a cluster with that key.
+    let lifecycle = Lifecycle::new(plan(&config), state::load(&config)?);
     let key = directory::identify(&config)?.into();
     quire_raft::refuse_diverged(&dir.join("raft"))?;
     sql::register()?;
@@ -96,7 +100,19 @@ pub(crate) fn open_with(
     if !changes.is_empty() {
         context.feed_watermark.get_or_init(|| FeedWatermark::new(changes));
     }
-    Ok(Opened { parts: Parts { config, access, key, context, registry, machine, settings, _lock }, requests })
+    let parts = Parts { config, access, key, context, registry, machine, settings, lifecycle, _lock };
+    Ok(Opened { parts, requests })
+}
+
+fn plan(config: &Config) -> Plan {
+    let has_join = !config.join.is_empty();
+    Plan {
+        id: config.node_id,
+        founders: config.bootstrap_expect.filter(|expect| *expect > 1).or((!has_join).then_some(1)),
+        has_join,
+        non_voter: config.non_voter,
+        takes_over: config.archive_takeover,
+    }
 }
 
 impl Opened {
@@ -115,8 +131,8 @@ impl Opened {
         self.parts.machine.clone()
     }
 
-    /// Starts the node, on a Raft that runs its state machine.
-    pub fn start(self, raft: Arc<dyn Consensus>) -> RunningNode {
+    /// Starts the node, on a closed Raft that runs its state machine. The node's lifecycle opens it.
+    pub fn start(self, raft: Arc<dyn Consensus>, restorer: Restorer) -> RunningNode {
         let node = Node::new(self.parts, raft);
         // Log the databases that were found changed or corrupt when they were opened.
         for database in node.registry().open_databases() {
@@ -124,6 +140,6 @@ impl Opened {
                 warn!(database = database.name, "fenced: {why}");
             }
         }
-        RunningNode::start(node, self.requests)
+        RunningNode::start(node, self.requests, restorer)
     }
 }

@@ -1,14 +1,15 @@
 //! A node's background tasks. A real and a simulated node run the same list.
 
+use crate::cluster::lifecycle::{self, Restorer};
 use crate::cluster::{announce, catch_up, clocks, membership, names, settings};
 use crate::db::context::MaintenanceRequests;
 use crate::gate::takeover;
 use crate::maintenance::{checkpointer, disk, leadership, members, repair, runs, seeds};
 use crate::node::Node;
+use quire_node_core::lifecycle::Lifecycle;
 use quire_raft::ServerState;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tracing::{error, info, warn};
@@ -25,13 +26,12 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub struct RunningNode {
     node: Arc<Node>,
     tasks: JoinSet<()>,
-    has_joined: watch::Sender<bool>,
 }
 
 impl RunningNode {
-    pub(crate) fn start(node: Arc<Node>, requests: MaintenanceRequests) -> RunningNode {
-        let mut running =
-            RunningNode { node: node.clone(), tasks: JoinSet::new(), has_joined: watch::Sender::new(false) };
+    pub(crate) fn start(node: Arc<Node>, requests: MaintenanceRequests, restorer: Restorer) -> RunningNode {
+        let mut running = RunningNode { node: node.clone(), tasks: JoinSet::new() };
+        running.spawn(lifecycle::run(node.clone(), restorer));
         running.spawn(follow_leadership(node.clone()));
         running.spawn(become_ready(node.clone()));
         running.spawn(seeds::verify(node.clone()));
@@ -48,8 +48,8 @@ impl RunningNode {
         running.spawn(members::remove_dead(node.clone()));
         running.spawn(clocks::run(Arc::downgrade(&node)));
         running.spawn(settings::follow(node.clone()));
-        running.spawn_once_joined(announce_or_stop(node.clone()));
         running.spawn_once_joined(catch_up::run(node.clone()));
+        running.spawn_once_joined(announce::find_moved_members(node.clone()));
         running.spawn_once_joined(names::learn(node.clone()));
         running.spawn_once_joined(membership::end_interrupted_changes(node.clone()));
         running.spawn_once_joined(settings::propose_flags(node));
@@ -67,29 +67,16 @@ impl RunningNode {
     }
 
     fn spawn_once_joined(&mut self, task: impl Future<Output = ()> + Send + 'static) {
-        let mut has_joined = self.has_joined.subscribe();
+        let node = self.node.clone();
         self.spawn(async move {
-            if has_joined.wait_for(|has_joined| *has_joined).await.is_ok() {
-                task.await;
-            }
+            node.wait_for_lifecycle(Lifecycle::is_in_cluster).await;
+            task.await;
         });
-    }
-
-    /// Records that the node is a member of a cluster, which starts the tasks that need one.
-    pub fn set_joined(&self) {
-        self.has_joined.send_replace(true);
     }
 
     /// Aborts the tasks, and waits until they have ended.
     pub async fn shutdown(mut self) {
         self.tasks.shutdown().await;
-    }
-}
-
-/// Keeps the node's entry in the membership up to date, and stops the node if it is a duplicate.
-async fn announce_or_stop(node: Arc<Node>) {
-    if let Err(error) = announce::run(node.clone()).await {
-        node.fatal.send_replace(Some(error.to_string()));
     }
 }
 

@@ -13,18 +13,15 @@ use crate::uploader::resolver::ViewResolver;
 use crate::uploader::{bootstrap, shutdown, task as archive_task};
 use quire_node_archive::ArchiveError;
 use quire_node_archive::store::{Archive, abort_unfinished};
-use quire_node_engine::cluster::join::{self, ClusterJoinError};
 use quire_node_engine::cluster::vote_lending;
 use quire_node_engine::config::Config;
 use quire_node_engine::gate::server::{self, SocketError};
 use quire_node_engine::maintenance::checkpointer::{self, checkpoint};
 use quire_node_engine::node::Node;
-use quire_node_engine::node::directory::JOINER_FILE;
 use quire_node_engine::startup::{self, StartupError};
 use quire_node_engine::tasks::{REPLAY_TIMEOUT, RunningNode};
-use quire_raft::{ClusterKey, NodeId, Peer, Raft, RaftConfig, RaftError, StartError};
+use quire_raft::{ClusterKey, Participation, Peer, Raft, RaftConfig, StartError};
 use quire_vfs::fault;
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -77,9 +74,6 @@ pub enum NodeError {
     /// The socket for apps can't be created.
     #[error(transparent)]
     Socket(#[from] SocketError),
-    /// Forming or joining a cluster failed.
-    #[error("can't become part of a cluster: {0}")]
-    Enter(#[from] ClusterJoinError),
     /// The node's flags don't allow it to join, or the cluster has rejected it as a member.
     #[error("can't become part of a cluster: {0}")]
     Cluster(String),
@@ -139,14 +133,18 @@ impl NodeServer {
         self.running.node()
     }
 
-    /// Waits until Raft or its state machine stops after a fatal error.
+    /// Waits until the node is refused, or Raft or its state machine stops after a fatal error.
     pub async fn failed(&self) -> NodeError {
-        NodeError::Stopped(self.raft.stopped().await)
+        let mut fatal = self.node().fatal.subscribe();
+        tokio::select! {
+            why = self.raft.stopped() => NodeError::Stopped(why),
+            Ok(why) = fatal.wait_for(Option::is_some) => NodeError::Cluster(why.clone().unwrap_or_default()),
+        }
     }
 }
 
 /// Starts a node on the current runtime: locks and checks the directory, opens the databases, starts Raft and HTTP. Apps
-/// can't reach it yet ([`open_gate`]), and it isn't part of a cluster yet ([`enter_cluster`]).
+/// can't reach it yet ([`open_gate`]). It enters its cluster in the background.
 pub async fn start(config: Config, http: Http) -> Result<NodeServer, NodeError> {
     if let Some(url) = config.shared.get("archive").cloned() {
         // Only checks the URL. An unreachable network file system blocks the thread, hence the timeout.
@@ -160,7 +158,7 @@ pub async fn start(config: Config, http: Http) -> Result<NodeServer, NodeError> 
     let peers = Arc::new(PeerHandler::default());
     let raft =
         Raft::start(raft_config(opened.config(), opened.key()), opened.machine(), peers.clone()).await?;
-    let mut running = opened.start(Arc::new(raft.clone()));
+    let mut running = opened.start(Arc::new(raft.clone()), bootstrap::restorer);
     let node = running.node().clone();
     peers.attach(&node);
     running.spawn(archive_task::run(node.clone()));
@@ -209,75 +207,11 @@ fn raft_config(config: &Config, key: ClusterKey) -> RaftConfig {
     raft.election_max = 2 * config.election_timeout;
     raft.adapts = config.adapts;
     raft.segment_bytes = config.segment_bytes;
-    raft.await_admission = true;
+    raft.participation = Participation::default();
     if fault::emulates_old_protocol() {
         raft.protocol = 1;
     }
     raft
-}
-
-/// Forms a new cluster or joins the one named by `--join`, unless the node is a member already.
-pub async fn enter_cluster(server: &NodeServer) -> Result<(), NodeError> {
-    let node = server.node();
-    if node.raft().is_initialized() {
-        join::check_join_flag(node, &node.config().join).await?;
-    } else {
-        let config = node.config();
-        let voter = !config.non_voter;
-        let entered = match config.bootstrap_expect {
-            Some(expect) if expect > 1 => {
-                join::bootstrap(node, &config.join, expect, voter, async |members, archive| {
-                    start_cluster(server, members, archive).await
-                })
-                .await
-            }
-            _ if !config.join.is_empty() => join::join_cluster(node, &config.join, voter).await,
-            _ if config.non_voter => {
-                return Err(NodeError::Cluster(
-                    "--non-voter needs --join: a cluster's first node votes".into(),
-                ));
-            }
-            _ if config.data_dir.join(JOINER_FILE).exists() && !config.archive_takeover => {
-                return Err(NodeError::Cluster(
-                    "this node was started with --join, but hasn't joined yet. Start it with --join or --join-file \
-                     again. To start a new cluster instead, use an empty --data-dir and a new key".into()
-                ));
-            }
-            _ => start_single_node_cluster(server).await,
-        };
-        entered?;
-    }
-    server.running.set_joined();
-    Ok(())
-}
-
-async fn start_single_node_cluster(server: &NodeServer) -> Result<(), ClusterJoinError> {
-    let node = server.node();
-    info!("starting a cluster of one");
-    let started = start_cluster(server, [(node.id(), node.peer.clone())].into(), node.archive().url()).await;
-    started.map_err(|error| ClusterJoinError::Start(error.into()))?;
-    join::admit(node).await
-}
-
-/// Why a new cluster can't be started.
-#[derive(Debug, thiserror::Error)]
-enum StartClusterError {
-    #[error(transparent)]
-    Restore(#[from] bootstrap::BootstrapError),
-    #[error(transparent)]
-    Initialize(#[from] RaftError),
-}
-
-/// Starts a cluster of these voters: from an archive that has data, or else empty.
-async fn start_cluster(
-    server: &NodeServer,
-    members: BTreeMap<NodeId, Peer>,
-    archive: Option<String>,
-) -> Result<(), StartClusterError> {
-    if bootstrap::restore_cluster(server.node(), members.clone(), archive).await? {
-        return Ok(());
-    }
-    Ok(server.raft.initialize(members).await?)
 }
 
 /// Stops the node. It checkpoints all databases first, so that the next start has little to replay. A cluster's last

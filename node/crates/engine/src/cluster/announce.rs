@@ -1,286 +1,214 @@
-//! Keeps a node's own entry in the membership up to date.
+//! A node's requests about its own entry in the membership: to be admitted, added, promoted or moved.
 //!
-//! A node *announces* itself to the leader while the membership lists outdated addresses for it, or lists it without
-//! the vote that it wants. The node may know no leader, and the leader may not know the node's address. So the request
-//! goes to every known peer, and each peer learns the new address from it.
-//!
-//! If the leader has moved, too, neither can reach the other. So a leader probes for silent members at its own
-//! `--join` addresses.
-//!
-//! A node also announces itself when it has heard from no leader for a while. That is how it learns that it was
-//! removed: Raft sends nothing to a former member.
+//! The node may know no leader, and the leader may not know the node's address. So a request goes to every known peer,
+//! and each peer learns the new address from it. If the leader has moved, too, neither can reach the other. So a leader
+//! looks for silent members at its own `--join` addresses.
 //!
 //! A member's address isn't changed while the member still responds at the old one. The announcing node is then a
 //! duplicate, such as a cloned VM, and stops: two processes with one id could both be elected in a term.
 
 use super::client::{ATTEMPT_TIMEOUT, call_address};
+use super::discovery::{describe_failure, greet, seeds};
+use super::membership::{PROBE_TIMEOUT, find_running_original};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::serve;
-use super::{membership, vote_lending};
 use crate::node::Node;
-use futures_util::StreamExt;
-use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
-use quire_raft::{NodeId, Peer, RaftStatus, ServerState};
+use futures_util::future::{join_all, join3};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use quire_node_core::lifecycle::Outcome;
+use quire_raft::{Incarnation, NodeId, Peer, RequestError, ServerState};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
-use tracing::{debug, error, info, warn};
+use tokio::time::sleep;
+use tracing::warn;
 
-/// A node that has heard from no leader for this multiple of the liveness timeout checks whether it still is a member.
-const SILENCE_FACTOR: u32 = 2;
-/// The longest backoff between announcements.
-const MAX_BACKOFF: Duration = Duration::from_secs(5);
-/// Minimum interval between log lines about the same failure.
-const LOG_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval between a leader's searches for silent members.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The reason for an announcement.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum AnnounceReason {
-    /// The membership lists outdated addresses for this node.
-    Address,
-    /// The membership lists this node without the vote that it wants.
-    Vote,
-    /// This node has heard from no leader for a while.
-    Silence,
+/// An outcome, and its description for the operator.
+pub(super) type Explained = (Outcome, String);
+
+/// Asks whether this node, which has no log, may join under its id.
+pub(super) async fn request_admission(node: &Arc<Node>) -> Explained {
+    let Peer { raft_addr, http_addr } = node.peer.clone();
+    ask_leader(node, PeerRequest::MayJoin { node_id: node.id(), raft_addr, http_addr }, ATTEMPT_TIMEOUT).await
 }
 
-/// The reason to announce this node, if any. `listed` and `is_voter` describe this node's entry in the membership.
-fn announce_reason(
-    listed: Option<&Peer>,
-    is_voter: bool,
-    me: &Peer,
-    wants_vote: bool,
-    silent: bool,
-) -> Option<AnnounceReason> {
-    match listed {
-        Some(listed) if listed != me => Some(AnnounceReason::Address),
-        Some(_) if wants_vote && !is_voter => Some(AnnounceReason::Vote),
-        // This includes a node that its own log doesn't list yet: it may lose its leader while catching up.
-        _ => silent.then_some(AnnounceReason::Silence),
-    }
+/// Asks the leader to add this node, and to promote it once it has caught up. The request can be repeated.
+pub(super) async fn join(node: &Arc<Node>) -> Explained {
+    let (Peer { raft_addr, http_addr }, voter) = (node.peer.clone(), node.lifecycle().wants_vote());
+    let request = PeerRequest::Join { node_id: node.id(), raft_addr, http_addr, voter };
+    ask_leader(node, request, node.config().catch_up_timeout + ATTEMPT_TIMEOUT).await
 }
 
-/// The result of an announcement.
-enum AnnounceResult {
-    Accepted,
-    NotMember(String),
-    /// The member with this node's id runs at this address.
-    Duplicate(String),
-    Failed(String),
+/// Tells the leader this member's addresses, and whether it wants a vote.
+pub(super) async fn announce(node: &Arc<Node>) -> Explained {
+    let (Peer { raft_addr, http_addr }, voter) = (node.peer.clone(), node.lifecycle().wants_vote());
+    let committed = node.raft().committed_position().map(|at| (at.term, at.leader, at.index));
+    let request = PeerRequest::Announce { node_id: node.id(), raft_addr, http_addr, voter, committed };
+    ask_leader(node, request, ATTEMPT_TIMEOUT).await
 }
 
-/// The member with this node's id is running elsewhere, so this node must stop.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "node {id} is already running at {address}, and this data directory is a copy of that node's. To add a node, start \
-     it with an empty data directory; to move one, stop it first"
-)]
-pub struct DuplicateNode {
-    id: NodeId,
-    address: String,
-}
-
-/// Keeps this node's entry in the membership correct, for as long as the node runs. Fails if the node must stop.
-pub async fn run(node: Arc<Node>) -> Result<(), DuplicateNode> {
-    // Check before campaigning: without a leader, no node would reject a duplicate, which might then be elected.
-    node.raft().set_may_campaign(false);
-    if let Some(address) = membership::find_running_original(&node, node.id(), &node.peer).await {
-        return Err(stop_duplicate(&node, address));
-    }
-    node.raft().set_may_campaign(true);
-    let config = node.config();
-    let mut has_lent = vote_lending::has_lent(&node);
-    let wants_vote = wants_vote(&node);
-    let tick = config.election_timeout.min(Duration::from_secs(1));
-    let mut leader_heard_at = Instant::now();
-    let mut next_attempt = Instant::now();
-    let mut backoff = tick;
-    let mut logged_at = None::<Instant>;
-    let mut last_leader = (0, None);
-    let mut probed_at = None::<Instant>;
-    loop {
-        let status = node.raft_status();
-        // A stopping node has lent its vote, and must not reclaim it now.
-        if status.running.is_err() || node.is_stopping() {
-            return Ok(());
-        }
-        if status.state == ServerState::Leader {
-            leader_heard_at = Instant::now();
-        } else if let Some(at) =
-            node.raft().time_since_leader_message().await.and_then(|ago| Instant::now().checked_sub(ago))
-        {
-            leader_heard_at = leader_heard_at.max(at);
-        }
-        let is_unreachable = |id: &NodeId| *id != status.node_id && !node.raft().is_responsive(*id);
-        let has_unreachable_member =
-            status.state == ServerState::Leader && status.peers.keys().any(is_unreachable);
-        if has_unreachable_member && probed_at.is_none_or(|at| at.elapsed() >= MAX_BACKOFF) {
-            // If the leader and a member have both moved, the member can't reach the leader to announce itself. The
-            // member may be at one of the `--join` addresses.
-            let is_known = |address: &str| status.peers.values().any(|peer| peer.raft_addr == address);
-            let seeds = config.join.iter().filter(|address| !is_known(address));
-            join_all(seeds.map(|address| learn_address(&node, address))).await;
-            probed_at = Some(Instant::now());
-        }
-        let silent = leader_heard_at.elapsed() >= status.liveness_timeout * SILENCE_FACTOR;
-        if !silent && node.leadership().removed().is_some() {
-            info!("a leader replicates to this node again, so it is still a member");
-            node.leadership().set_removed(None);
-            node.raft().set_may_campaign(true);
-        }
-        if last_leader != (status.term, status.leader) {
-            // A new leader may succeed where the last one could not.
-            last_leader = (status.term, status.leader);
-            (next_attempt, backoff) = (Instant::now(), tick);
-        }
-        let (listed, is_voter) = (status.peers.get(&status.node_id), status.voters.contains(&status.node_id));
-        if has_lent && is_voter {
-            vote_lending::clear_lent(&node);
-            has_lent = false;
-        }
-        // The only voter will elect itself shortly, and then announce to itself.
-        let will_lead = status.state != ServerState::Leader && status.voters.iter().eq([&status.node_id]);
-        match announce_reason(listed, is_voter, &node.peer, wants_vote, silent) {
-            None => {
-                (next_attempt, backoff) = (Instant::now(), tick);
-                if logged_at.take().is_some() {
-                    info!("this node's membership is up to date again");
-                }
-            }
-            Some(_) if will_lead || Instant::now() < next_attempt => {}
-            Some(cause) => {
-                match announce(&node, &status, wants_vote).await {
-                    AnnounceResult::Accepted => debug!(?cause, "announced"),
-                    AnnounceResult::NotMember(by) => record_removal(&node, &by),
-                    AnnounceResult::Duplicate(address) => return Err(stop_duplicate(&node, address)),
-                    AnnounceResult::Failed(why) if cause == AnnounceReason::Silence => {
-                        debug!("no member knows a leader: {why}")
-                    }
-                    AnnounceResult::Failed(why) => {
-                        if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
-                            logged_at = Some(Instant::now());
-                            warn!(?cause, "can't update this node's membership yet; retrying: {why}");
-                        }
-                    }
-                }
-                next_attempt = Instant::now() + backoff;
-                backoff = (2 * backoff).min(MAX_BACKOFF);
-            }
-        }
-        tokio::time::sleep(tick).await;
-    }
-}
-
-/// Whether this node requests a vote if it has none.
-pub(crate) fn wants_vote(node: &Node) -> bool {
-    let config = node.config();
-    !config.non_voter && (vote_lending::has_lent(node) || !config.join.is_empty())
-}
-
-/// Announces this node to the leader. The leader may be unknown, so the request goes to every known node.
-async fn announce(node: &Arc<Node>, status: &RaftStatus, voter: bool) -> AnnounceResult {
-    let me = &node.peer;
-    let committed = node.raft().committed_position().map(|p| (p.term, p.leader, p.index));
-    let request = PeerRequest::Announce {
-        node_id: node.id(),
-        raft_addr: me.raft_addr.clone(),
-        http_addr: me.http_addr.clone(),
-        voter,
-        committed,
-    };
+/// Sends a request to all known nodes at once, and to the leaders that they name, until one response is definite.
+async fn ask_leader(node: &Arc<Node>, request: PeerRequest, timeout: Duration) -> Explained {
+    let (status, request) = (node.raft_status(), &request);
     if status.state == ServerState::Leader {
-        return match serve(node, request).await {
-            PeerResponse::Index(_) => AnnounceResult::Accepted,
-            PeerResponse::Duplicate(member) => AnnounceResult::Duplicate(member),
-            other => AnnounceResult::Failed(format!("{other:?}")),
-        };
+        let response = serve(node, request.clone()).await;
+        return interpret(node, request, &node.peer.raft_addr, response);
     }
-    // The requests are concurrent, as some nodes may not respond.
-    let mut contacted = BTreeSet::from([me.raft_addr.clone()]);
-    let addresses = status.peers.values().map(|peer| &peer.raft_addr).chain(&node.config().join).cloned();
-    let addresses: Vec<String> = addresses.filter(|address| contacted.insert(address.clone())).collect();
-    let request = &request;
-    let is_known = |address: &str| status.peers.values().any(|peer| peer.raft_addr == address);
-    let send = |address: String| async move {
-        if !is_known(&address) {
-            learn_address(node, &address).await;
-        }
-        let response = call_address(node, &address, request, ATTEMPT_TIMEOUT).await;
-        (address, response.map_err(|error| error.to_string()))
+    let send = async |address: String| {
+        // The short timeout of a greeting keeps a dead address from delaying the next attempt.
+        let response = match learn_address(node, &address).await {
+            Ok(()) => call_address(node, &address, request, timeout).await,
+            Err(error) => Err(error),
+        };
+        (address, response)
     };
-    let mut responses: FuturesUnordered<_> = addresses.into_iter().map(send).collect();
-    let mut why = "no other member is known".to_owned();
+    let mut contacted = seeds(node).await;
+    contacted.extend(status.peers.values().map(|peer| peer.raft_addr.clone()));
+    contacted.remove(&node.peer.raft_addr);
+    let mut responses: FuturesUnordered<_> = contacted.iter().cloned().map(send).collect();
+    let (mut failure, mut foreign) = (None, BTreeSet::new());
+    let mut why =
+        "no other node is known: --join has to name a member, not only this node's own address".to_owned();
     while let Some((address, response)) = responses.next().await {
         match response {
-            Ok(PeerResponse::Index(_)) => return AnnounceResult::Accepted,
-            Ok(PeerResponse::NotMember) => return AnnounceResult::NotMember(address),
-            Ok(PeerResponse::Duplicate(member)) => return AnnounceResult::Duplicate(member),
             Ok(PeerResponse::NotLeader(leader)) => {
-                why = format!("{address} is not the leader");
+                why = format!("{address} is not the leader; a cluster needs a majority of its voters");
                 responses.extend(leader.filter(|leader| contacted.insert(leader.clone())).map(send));
             }
-            Ok(PeerResponse::Refused(reason) | PeerResponse::Unavailable(reason)) => {
-                why = format!("{address}: {reason}");
+            Ok(response) => match interpret(node, request, &address, response) {
+                failed @ (Outcome::Failed, _) => failure = Some(failed),
+                definite => return definite,
+            },
+            Err(RequestError::PeerTooOld) => {
+                warn!(address, "runs a version of Quire that doesn't check who joins");
+                return (Outcome::Accepted(None), String::new());
             }
-            Ok(PeerResponse::Hello { .. } | PeerResponse::Report(_) | PeerResponse::Claim { .. }) => {
-                why = format!("{address}: malformed response");
+            Err(RequestError::Foreign) => {
+                why = describe_failure(&address, &RequestError::Foreign);
+                foreign.extend(
+                    status.peers.iter().filter(|(_, peer)| peer.raft_addr == address).map(|(id, _)| *id),
+                );
             }
-            Err(reason) => why = reason,
+            Err(error) => why = describe_failure(&address, &error),
         }
     }
-    AnnounceResult::Failed(why)
+    failure.unwrap_or_else(|| no_leader(node, &foreign, why))
 }
 
-/// Requests the id of the node at an address. Connections to a member that has moved use that address from now
-/// on.
-async fn learn_address(node: &Arc<Node>, address: &str) {
-    let hello = call_address(node, address, &PeerRequest::Hello, ATTEMPT_TIMEOUT).await;
-    if let Ok(PeerResponse::Hello { node_id, raft_addr, .. }) = hello {
-        node.raft().record_peer_address(node_id, &raft_addr);
+fn interpret(node: &Node, request: &PeerRequest, address: &str, response: PeerResponse) -> Explained {
+    let id = node.id();
+    match response {
+        PeerResponse::Index(incarnation) => {
+            (Outcome::Accepted(Incarnation::decode(incarnation)), String::new())
+        }
+        PeerResponse::NotMember => (
+            Outcome::NotMember,
+            format!(
+                "node {id} was removed from its cluster; stop it. It can't come back under this id: let the machine \
+                 join under a new one, with an empty data directory"
+            ),
+        ),
+        PeerResponse::Duplicate(original) => duplicate(node, &original),
+        // A member keeps running, whatever the leader thinks of its announcement.
+        PeerResponse::Refused(why) if !matches!(request, PeerRequest::Announce { .. }) => {
+            (Outcome::Rejected, format!("{address} refused: {why}"))
+        }
+        PeerResponse::Refused(why) | PeerResponse::Unavailable(why) => {
+            (Outcome::Failed, format!("{address}: {why}"))
+        }
+        other => (Outcome::Failed, format!("{address}: unexpected response: {other:?}")),
     }
 }
 
-/// Keeps this node, a duplicate, from acting as the real member during shutdown. Returns the error to exit with.
-fn stop_duplicate(node: &Node, address: String) -> DuplicateNode {
-    let error = DuplicateNode { id: node.id(), address };
-    node.raft().set_may_campaign(false);
-    node.leadership().set_removed(Some(error.to_string()));
-    error
-}
-
-fn record_removal(node: &Arc<Node>, by: &str) {
-    if node.leadership().removed().is_some() {
-        return;
-    }
+fn duplicate(node: &Node, original: &str) -> Explained {
     let why = format!(
-        "node {} was removed from its cluster; stop it. It can't come back under this id: let the machine join \
-         under a new one, with an empty data directory",
+        "node {} is already running at {original}, and this data directory is a copy of that node's. To add a node, \
+         start it with an empty data directory; to move one, stop it first",
         node.id()
     );
-    error!(leader = by, "{why}");
-    node.raft().set_may_campaign(false);
-    node.leadership().set_removed(Some(why));
-    node.registry().open_databases().iter().for_each(|database| database.poll_writers());
+    (Outcome::Rejected, why)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// The outcome of a request that no leader has seen. `foreign` are members that belong to another incarnation.
+fn no_leader(node: &Node, foreign: &BTreeSet<NodeId>, why: String) -> Explained {
+    let voters: Vec<_> = node.raft_status().voters.intersection(foreign).copied().collect();
+    let why = match voters[..] {
+        [] => why,
+        _ => format!(
+            "this data directory belongs to another cluster than the nodes {voters:?}, although they have the same \
+             key: one of the two was started anew, or restored from an archive. Give all nodes the volumes of one \
+             cluster, or let this machine join with an empty data directory and a new node id"
+        ),
+    };
+    (Outcome::NoLeader { foreign: voters.len() }, why)
+}
 
-    #[test]
-    fn an_announcement_is_due_for_a_new_address_a_vote_or_silence() {
-        let peer = |n: u64| Peer { raft_addr: format!("h:{n}"), http_addr: format!("h:1{n}") };
-        let known = peer(2);
-        let of =
-            |votes, me: u64, wants, silent| announce_reason(Some(&known), votes, &peer(me), wants, silent);
-        assert_eq!(of(true, 2, true, false), None);
-        assert_eq!(of(true, 2, true, true), Some(AnnounceReason::Silence));
-        assert_eq!(of(true, 3, true, false), Some(AnnounceReason::Address));
-        assert_eq!(of(false, 2, true, false), Some(AnnounceReason::Vote));
-        assert_eq!(of(false, 2, false, false), None);
-        assert_eq!(announce_reason(None, false, &peer(2), true, false), None, "it catches up");
-        assert_eq!(announce_reason(None, false, &peer(2), true, true), Some(AnnounceReason::Silence));
+/// Checks that this node has moved, and isn't a clone: neither it nor a member that it reaches gets a response at its
+/// old address. It must reach one, unless it is the only voter, as a clone may be cut off from the original.
+pub(super) async fn check_address(node: &Arc<Node>) -> Explained {
+    let (status, request) = (node.raft_status(), &address_check(node));
+    let ask = async |id| (id, node.raft().request(id, request.message(), 2 * PROBE_TIMEOUT).await);
+    let members = join_all(status.peers.keys().copied().filter(|id| *id != node.id()).map(ask));
+    let own_probe = find_running_original(node, node.id(), &node.peer.raft_addr);
+    let (original, responses, ()) = join3(own_probe, members, introduce_to_seeds(node)).await;
+    if let Some(original) = original {
+        return duplicate(node, &original);
     }
+    let (mut is_checked, mut foreign) = (status.voters.iter().eq([&node.id()]), BTreeSet::new());
+    for (id, response) in responses {
+        match response.map(|bytes| PeerResponse::decode(&bytes)) {
+            Ok(PeerResponse::Duplicate(original)) => return duplicate(node, &original),
+            // An earlier version checks only as the leader, when this node announces itself.
+            Ok(PeerResponse::Index(_)) | Err(RequestError::PeerTooOld) => is_checked = true,
+            Err(RequestError::Foreign) => _ = foreign.insert(id),
+            _ => {}
+        }
+    }
+    let why =
+        "this node has a new address, and no member responds; name one with --join if they have moved, too";
+    if is_checked { (Outcome::Accepted(None), String::new()) } else { no_leader(node, &foreign, why.into()) }
+}
+
+fn address_check(node: &Node) -> PeerRequest {
+    PeerRequest::CheckAddress { node_id: node.id(), raft_addr: node.peer.raft_addr.clone() }
+}
+
+/// Whenever this node leads and a member is silent, looks for it at the `--join` addresses.
+pub(crate) async fn find_moved_members(node: Arc<Node>) {
+    loop {
+        sleep(SEARCH_INTERVAL).await;
+        let status = node.raft_status();
+        let is_silent = |id: &NodeId| *id != status.node_id && !node.raft().is_responsive(*id);
+        if status.state == ServerState::Leader && status.peers.keys().any(is_silent) {
+            introduce_to_seeds(&node).await;
+        }
+    }
+}
+
+/// Exchanges addresses with the nodes at those `--join` addresses that the membership doesn't have.
+async fn introduce_to_seeds(node: &Arc<Node>) {
+    let (peers, request) = (node.raft_status().peers, &address_check(node));
+    let is_new = |address: &String| {
+        *address != node.peer.raft_addr && peers.values().all(|peer| peer.raft_addr != *address)
+    };
+    let introduce = async |address: String| {
+        if learn_address(node, &address).await.is_ok() {
+            // The node learns the address from the request; its response doesn't matter.
+            let _ = call_address(node, &address, request, PROBE_TIMEOUT).await;
+        }
+    };
+    join_all(seeds(node).await.into_iter().filter(is_new).map(introduce)).await;
+}
+
+/// Greets the node at an address. If it is a member that has moved, connections to it use its new address from now on.
+async fn learn_address(node: &Arc<Node>, address: &str) -> Result<(), RequestError> {
+    if let PeerResponse::Hello { node_id, raft_addr, .. } = greet(node, address).await?
+        && node.raft_status().peers.get(&node_id).is_some_and(|listed| listed.raft_addr != raft_addr)
+    {
+        node.raft().record_peer_address(node_id, &raft_addr);
+    }
+    Ok(())
 }

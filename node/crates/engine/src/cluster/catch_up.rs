@@ -11,6 +11,7 @@ use super::client::{RETRY_DELAY, read_index};
 use crate::db::repair::Progress;
 use crate::node::Node;
 use crate::node::confirmed::{self, ConfirmError};
+use quire_node_core::lifecycle::Lifecycle;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +50,9 @@ impl CatchUpStep {
                 Some(database) => format!("{name} has {} entries to apply", database.status().queued),
                 None => format!("{name} is being opened"),
             },
-            CatchUpStep::Startup => "this node is still starting".into(),
+            CatchUpStep::Startup => {
+                format!("this node {}", node.not_member_reason().unwrap_or("is starting".into()))
+            }
         }
     }
 }
@@ -76,9 +79,7 @@ pub async fn catch_up(
     let index = confirmed::get(node, read_index, since).await?.index;
     wait_applied(node, index, is_needed, step).await;
     step.send_replace(CatchUpStep::Startup);
-    while !node.has_caught_up() {
-        sleep(POLL_INTERVAL).await;
-    }
+    node.wait_for_lifecycle(Lifecycle::is_ready).await;
     Ok(())
 }
 

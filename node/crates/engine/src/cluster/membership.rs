@@ -1,6 +1,6 @@
 //! Changes the membership on the leader: nodes join, move and are removed, and leadership is transferred.
 
-use super::client::{Attempts, LeaderError, attempt, call_address};
+use super::client::{Attempts, LeaderError, attempt, call, call_address};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::nonce;
 use super::{replacement, settings};
@@ -31,10 +31,21 @@ pub(crate) async fn join(node: &Arc<Node>, id: NodeId, peer: Peer, voter: bool) 
     raft.add_learner(id, peer.clone(), node.config().catch_up_timeout).await?;
     drop(settings_guard);
     if voter && !raft.status().voters.contains(&id) {
-        raft.promote(id).await?;
+        promote(node, id).await?;
     }
     info!(node = id, raft_addr = peer.raft_addr, voter, "joined");
     Ok(())
+}
+
+/// On the leader: promotes a learner, unless it is stopping (`vote_lending.rs`).
+async fn promote(node: &Arc<Node>, id: NodeId) -> Result<(), RaftError> {
+    let _guard = node.changing_voters.lock().await;
+    match call(node, id, &PeerRequest::Hello, PROBE_TIMEOUT).await {
+        PeerResponse::Hello { stopping: None | Some(false), .. } => node.raft().promote(id).await,
+        _ => {
+            Err(RaftError::TimedOut(format!("node {id} is stopping or doesn't respond, so it gets no vote")))
+        }
+    }
 }
 
 /// Checks whether a node with an empty directory may join under this id. Fails if a member with this id is a voter or
@@ -50,7 +61,7 @@ pub(crate) async fn may_join(node: &Arc<Node>, id: NodeId, peer: Peer) -> Result
 }
 
 /// Fails if a member has this id at another address. The new node probably uses the id by mistake.
-fn check_address(status: &RaftStatus, id: NodeId, peer: &Peer) -> Result<(), RaftError> {
+fn check_id(status: &RaftStatus, id: NodeId, peer: &Peer) -> Result<(), RaftError> {
     match status.peers.get(&id) {
         Some(listed) if listed != peer => Err(RaftError::Refused(format!(
             "node id {id} belongs to the member at {}; give the new node an id of its own",
@@ -61,7 +72,7 @@ fn check_address(status: &RaftStatus, id: NodeId, peer: &Peer) -> Result<(), Raf
 }
 
 fn check_lost_disk(status: &RaftStatus, id: NodeId, peer: &Peer) -> Result<(), RaftError> {
-    check_address(status, id, peer)?;
+    check_id(status, id, peer)?;
     let what = if status.voters.contains(&id) {
         "is a voter of this cluster"
     } else if status.replication.get(&id).is_some_and(|&matched| matched > 0) {
@@ -80,6 +91,9 @@ fn check_lost_disk(status: &RaftStatus, id: NodeId, peer: &Peer) -> Result<(), R
 async fn check_new_member(node: &Arc<Node>, id: NodeId, peer: &Peer) -> Result<(), RaftError> {
     let raft = node.raft();
     let status = raft.status();
+    if !node.lifecycle().admits_nodes() {
+        return Err(RaftError::NoQuorum("the cluster is still being started".into()));
+    }
     if raft.is_abandoned(id) {
         return Err(RaftError::Refused(format!(
             "node id {id} belonged to a member that this cluster was recovered without; use an id that was never used"
@@ -96,7 +110,7 @@ async fn check_new_member(node: &Arc<Node>, id: NodeId, peer: &Peer) -> Result<(
              --node-id that was never used, and an empty data directory"
         )));
     }
-    check_address(&status, id, peer)
+    check_id(&status, id, peer)
 }
 
 /// On the leader: updates a member's addresses, and promotes it if it wants a vote.
@@ -108,7 +122,7 @@ pub(crate) async fn serve_announce(
     committed: Option<LogPosition>,
 ) -> Result<PeerResponse, RaftError> {
     let raft = node.raft();
-    if let Some(address) = find_running_original(node, id, &peer).await {
+    if let Some(address) = find_running_original(node, id, &peer.raft_addr).await {
         // Only the leader knows which of the two processes is the member.
         raft.confirm_member(id).await?;
         warn!(
@@ -137,26 +151,36 @@ pub(crate) async fn serve_announce(
         }
     }
     if voter && !status.voters.contains(&id) {
-        raft.promote(id).await?;
+        promote(node, id).await?;
         info!(node = id, "a learner has caught up and is now a voter");
     }
     Ok(PeerResponse::Index(0))
 }
 
+/// On any member: learns the new address of a member, unless it still responds at its old one.
+pub(super) async fn check_address(node: &Arc<Node>, id: NodeId, moved: &str) -> PeerResponse {
+    if node.raft_status().peers.is_empty() {
+        return PeerResponse::Unavailable("this node knows no members".into());
+    }
+    if let Some(original) = find_running_original(node, id, moved).await {
+        return PeerResponse::Duplicate(original);
+    }
+    node.raft().record_peer_address(id, moved);
+    PeerResponse::Index(0)
+}
+
 /// Checks a member that seems to have moved. Returns its old address if another process with its id still responds
 /// there.
-pub(super) async fn find_running_original(node: &Arc<Node>, id: NodeId, moved: &Peer) -> Option<String> {
+pub(super) async fn find_running_original(node: &Arc<Node>, id: NodeId, moved: &str) -> Option<String> {
     let mut status = node.raft_status();
     let listed = status.peers.remove(&id)?.raft_addr;
     // The clone of a lone node is a cluster of its own.
-    if listed == moved.raft_addr || status.peers.is_empty() {
+    if listed == moved || status.peers.is_empty() {
         return None;
     }
     match call_address(node, &listed, &PeerRequest::Hello, PROBE_TIMEOUT).await.ok()? {
         // A node that has only changed its advertised address responds at both, and is not a duplicate.
-        PeerResponse::Hello { node_id, raft_addr, .. } if node_id == id && raft_addr != moved.raft_addr => {
-            Some(listed)
-        }
+        PeerResponse::Hello { node_id, raft_addr, .. } if node_id == id && raft_addr != moved => Some(listed),
         _ => None,
     }
 }
@@ -189,8 +213,8 @@ pub(crate) async fn serve_remove(node: &Arc<Node>, id: NodeId) -> Result<PeerRes
 
 /// On the leader: removes another member, unless that would cost the quorum.
 pub(crate) async fn remove_other(node: &Node, id: NodeId) -> Result<(), RaftError> {
-    // Serialize removals: the quorum check is valid only for the current set of voters.
-    let _guard = node.removing.lock().await;
+    // The quorum check is valid only for the current set of voters.
+    let _guard = node.changing_voters.lock().await;
     node.raft().leave_joint().await?;
     check_quorum_without(node, id).await?;
     node.raft().remove(id).await

@@ -25,7 +25,8 @@ pub enum PeerRequest {
         voter: bool,
     },
     /// Checks whether a node with an empty directory may join under this id. For the leader, but any node may
-    /// refuse. Sent before [`PeerRequest::Join`], and before the sender takes part in Raft.
+    /// refuse. Sent before [`PeerRequest::Join`], and before the sender takes part in Raft. Returns the cluster's
+    /// incarnation as an index.
     MayJoin {
         /// The sender's id.
         node_id: NodeId,
@@ -83,6 +84,14 @@ pub enum PeerRequest {
         /// Term, leader and index of the last entry that the sender knows to be committed. Used to detect a diverged
         /// log.
         committed: Option<(u64, NodeId, u64)>,
+    },
+    /// Has the receiver probe the sender's address in its membership, and learn the new one if that is silent. For any
+    /// member; returns [`PeerResponse::Duplicate`], or a dummy index.
+    CheckAddress {
+        /// The sender's id.
+        node_id: NodeId,
+        /// The sender's Raft address.
+        raft_addr: String,
     },
     /// Remove a member. For the leader.
     Remove {
@@ -172,6 +181,9 @@ pub enum PeerResponse {
         /// versions always do, and lack this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         admitted: Option<bool>,
+        /// Whether the sender has a log, or may be about to get one. Versions up to 0.2.0 lack this field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        busy: Option<bool>,
         /// The sender's clock, in milliseconds since 1970. Earlier versions lack this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         time: Option<u64>,
@@ -195,7 +207,7 @@ pub enum PeerResponse {
     Refused(String),
     /// The node in the request isn't a member.
     NotMember,
-    /// The response to [`PeerRequest::Announce`]: another process with the sender's id runs at this address.
+    /// Another process with the sender's id runs at this address.
     Duplicate(String),
     /// The response to [`PeerRequest::Report`] and [`PeerRequest::Archive`], as HTTP clients get it.
     Report(serde_json::Value),
@@ -217,6 +229,7 @@ impl PeerRequest {
             PeerRequest::Join { node_id, .. }
             | PeerRequest::MayJoin { node_id, .. }
             | PeerRequest::Announce { node_id, .. }
+            | PeerRequest::CheckAddress { node_id, .. }
             | PeerRequest::LendVote { node_id }
             | PeerRequest::Claim { node_id, .. }
             | PeerRequest::GiveUp { node_id, .. } => Some(*node_id),
@@ -232,6 +245,7 @@ impl PeerRequest {
                 | PeerRequest::Join { .. }
                 | PeerRequest::MayJoin { .. }
                 | PeerRequest::Announce { .. }
+                | PeerRequest::CheckAddress { .. }
         )
     }
 
@@ -243,6 +257,7 @@ impl PeerRequest {
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
+            PeerRequest::CheckAddress { .. } => 5,
             PeerRequest::KeyGeneration
             | PeerRequest::RotateKey(_)
             | PeerRequest::Configure(_)

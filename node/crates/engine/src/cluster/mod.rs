@@ -6,7 +6,8 @@
 //! | `message` | the requests and responses |
 //! | `client` | sends requests to the leader, or to another node |
 //! | [`serve`] | handles requests on this node |
-//! | [`join`] | a node enters a cluster, or starts one with others |
+//! | [`lifecycle`] | runs the state machine that takes a node into its cluster |
+//! | `discovery` | finds the nodes that `--join` names |
 //! | [`membership`] | on the leader: members join, move and are removed |
 //! | `handover` | on the leader: transfers the leadership between transactions |
 //! | [`catalog`] | the cluster's databases: created, opened, dropped, verified |
@@ -21,17 +22,18 @@
 //! | `report` | the progress of a node's databases, for the status of the cluster |
 //! | `outcome` | finds the outcome of a transaction |
 //! | `vote_lending` | one of two voters lends its vote before it stops |
-//! | [`announce`] | a member keeps its own entry in the membership up to date |
+//! | `announce` | a node's requests about its own entry in the membership |
 
-pub mod announce;
+pub(crate) mod announce;
 pub mod catalog;
 pub mod catch_up;
 pub(crate) mod claims;
 mod client;
 pub mod clocks;
+mod discovery;
 pub(crate) mod handover;
-pub mod join;
 pub mod leases;
+pub mod lifecycle;
 pub mod membership;
 mod message;
 pub mod names;

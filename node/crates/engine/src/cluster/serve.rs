@@ -13,7 +13,8 @@ use crate::runtime::clock;
 use futures_util::FutureExt as _;
 use quire_node_core::command::{Command, DbId};
 use quire_node_core::lease::Who;
-use quire_raft::{LogPosition, NodeId, Peer, ProposeError, ServerState};
+use quire_node_core::lifecycle::Founder;
+use quire_raft::{Incarnation, LogPosition, NodeId, Peer, ProposeError, ServerState};
 use quire_vfs::format::PageSize;
 use quire_vfs::format::transaction::TxnId;
 use serde_json::json;
@@ -54,13 +55,14 @@ fn unfit_to_lead(node: &Node) -> Option<String> {
 async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerResponse, PeerResponse> {
     let command = match request {
         PeerRequest::Hello => {
-            let me = &node.peer;
+            let (me, lifecycle) = (&node.peer, node.lifecycle());
             return Ok(PeerResponse::Hello {
                 node_id: node.id(),
                 initialized: node.raft().is_initialized(),
                 raft_addr: me.raft_addr.clone(),
                 http_addr: me.http_addr.clone(),
-                admitted: Some(node.raft().is_admitted()),
+                admitted: Some(lifecycle.participation().is_open),
+                busy: Some(lifecycle.as_founder() != Founder::Empty),
                 time: Some(clock::unix_millis()),
                 stopping: node.is_stopping().then_some(true),
                 archive: node.archive().url(),
@@ -74,7 +76,12 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         }
         PeerRequest::MayJoin { node_id, raft_addr, http_addr } => {
             membership::may_join(node, node_id, Peer { raft_addr, http_addr }).await?;
-            return Ok(PeerResponse::Index(0));
+            return Ok(PeerResponse::Index(Incarnation::encode(
+                node.lifecycle().participation().incarnation,
+            )));
+        }
+        PeerRequest::CheckAddress { node_id, raft_addr } => {
+            return Ok(membership::check_address(node, node_id, &raft_addr).await);
         }
         PeerRequest::Announce { node_id, raft_addr, http_addr, voter, committed } => {
             let peer = Peer { raft_addr, http_addr };

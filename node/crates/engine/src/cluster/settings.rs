@@ -15,6 +15,7 @@ use quire_node_core::command::Command;
 use quire_node_core::settings::SettingChange;
 use quire_node_util::text::hex;
 use quire_raft::{Peer, RaftError, RequestError};
+use quire_vfs::fault;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -82,7 +83,7 @@ async fn check_members(node: &Arc<Node>) -> Result<(), PeerResponse> {
 
 /// Fails unless a joining node can read this cluster's log.
 pub(super) async fn check_joining(node: &Arc<Node>, peer: &Peer) -> Result<(), RaftError> {
-    if node.settings().cluster().borrow().index == 0 {
+    if node.settings().cluster().borrow().index == 0 || fault::emulates_old_protocol() {
         return Ok(());
     }
     match call_address(node, &peer.raft_addr, &PeerRequest::KnowsSettings, PROBE_TIMEOUT).await {
@@ -151,9 +152,7 @@ pub async fn propose_flags(node: Arc<Node>) {
 
 fn next_change(node: &Node) -> Option<SettingChange> {
     let (settings, recovered) = (node.settings(), node.raft().recovered_at());
-    let has_positions = settings.values().keys().any(|key| ["archive", "changes"].contains(&key.as_ref()));
-    let cluster = settings.cluster().borrow().clone();
-    if (has_positions || !cluster.epochs.is_empty()) && cluster.needs_epoch(recovered) {
+    if settings.cluster().borrow().needs_epoch(recovered) {
         let id = epoch_id().inspect_err(|why| warn!("can't begin a new epoch: {why}")).ok()?;
         return Some(SettingChange::Epoch { id, recovered });
     }

@@ -41,11 +41,13 @@ fn progress(node: &Node, step: &CatchUpStep, refusal: Option<&ConfirmError>) -> 
     let progress = match is_confirmed {
         true => Some(step.describe(node)),
         // A new node can't reach the leader before it has the membership, which comes with the log or a snapshot.
-        false => refusal.map(ToString::to_string).or_else(|| describe_snapshot(node)),
+        false => describe_snapshot(node)
+            .or_else(|| node.not_member_reason().map(|why| format!("this node {why}")))
+            .or_else(|| refusal.map(ToString::to_string)),
     };
     CatchUpStatus {
         caught_up: false,
         progress: node.restoring.borrow().clone().or(progress),
-        may_start: !is_confirmed && node.is_ready() && node.may_start_app_without_quorum(),
+        may_start: !is_confirmed && node.is_ready() && node.lifecycle().may_start_app_without_quorum(),
     }
 }

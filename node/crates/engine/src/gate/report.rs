@@ -1,7 +1,6 @@
 //! The connection on which `quire run` reports its app, and gets a summary of the node ([`quire_node_core::apps`]).
 
 use super::session::{Session, SessionError};
-use crate::cluster::announce;
 use crate::node::Node;
 use quire_node_core::apps::NodeSummary;
 use quire_vfs::gate::proto::{MAX_REPORT, Request, Response};
@@ -29,7 +28,7 @@ impl Session {
 fn summary(node: &Node) -> NodeSummary {
     let (status, config) = (node.raft_status(), node.config());
     let is_replica = status.peers.contains_key(&node.id()) && !status.voters.contains(&node.id());
-    let voters = status.voters.len() + usize::from(is_replica && announce::wants_vote(node));
+    let voters = status.voters.len() + usize::from(is_replica && node.lifecycle().wants_vote());
     NodeSummary {
         console: format!("{}://{}/console/", config.http_scheme(), node.peer.http_addr),
         auth: config.auth.is_some(),

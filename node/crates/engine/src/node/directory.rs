@@ -3,7 +3,7 @@
 //! ```text
 //! DIR/lock          one process at a time
 //! DIR/identity      which node of which cluster this directory belongs to
-//! DIR/joiner        empty; exists if the directory was created with --join
+//! DIR/state         how far the node has come in entering its cluster
 //! DIR/cluster.key   unless --cluster-key names another file, and the key was never rotated
 //! DIR/key-generation  how often the key was rotated; refuses an older key
 //! DIR/archive       the archive that this node has seen
@@ -27,9 +27,6 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-
-/// Marks a data directory that was created to join a cluster, and so must not start one.
-pub const JOINER_FILE: &str = "joiner";
 
 /// Why a node can't use a data directory.
 #[derive(Debug, thiserror::Error)]
@@ -69,11 +66,6 @@ pub enum DataDirError {
 /// its identity.
 pub(crate) fn identify(config: &Config) -> Result<ClusterKey, DataDirError> {
     let identity = config.data_dir.join("identity");
-    // Before the key is stored: a cluster that is started with that key would have the id of the existing one.
-    if !config.join.is_empty() && !identity.exists() {
-        let path = config.data_dir.join(JOINER_FILE);
-        quire_node_util::files::replace_file(&path, &[]).map_err(|error| DataDirError::Io { path, error })?;
-    }
     let key = cluster_key(config)?;
     check_or_create_identity(&identity, Identity { cluster: key.cluster_id(), node: config.node_id })?;
     key::record_generation(&config.data_dir, &key)?;

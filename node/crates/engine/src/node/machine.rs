@@ -174,6 +174,10 @@ impl Machine {
         lock(&self.state).manifest.position
     }
 
+    pub(crate) fn has_removed_members(&self) -> bool {
+        !lock(&self.state).removed.is_empty()
+    }
+
     pub(crate) fn was_removed(&self, id: NodeId) -> bool {
         lock(&self.state).removed.contains(&id)
     }

@@ -15,6 +15,7 @@ pub mod machine;
 pub mod manifest;
 pub(crate) mod names;
 pub mod settings;
+pub(crate) mod state;
 
 use crate::config::{Config, Limits};
 use crate::db::context::{Context, Leases};
@@ -33,6 +34,7 @@ use crate::runtime::leadership::Leadership;
 use nix::fcntl::Flock;
 use quire_node_core::head::Decision;
 use quire_node_core::lease::SessionId;
+use quire_node_core::lifecycle::{Lifecycle, Phase};
 use quire_node_util::lock::lock;
 use quire_node_util::text::hex;
 use quire_raft::{ClusterKey, Latencies, NodeId, Peer, RaftStatus};
@@ -68,6 +70,8 @@ pub(crate) struct Parts {
     pub(crate) machine: Arc<Machine>,
     /// The cluster-wide settings in effect on this node.
     pub(crate) settings: NodeSettings,
+    /// The state of the lifecycle before its first step.
+    pub(crate) lifecycle: Lifecycle,
     /// The lock of the data directory.
     pub(crate) _lock: Flock<File>,
 }
@@ -91,8 +95,6 @@ pub struct Node {
     pub(crate) ready: watch::Sender<bool>,
     /// Whether the node has caught up in this process.
     caught_up: AtomicBool,
-    /// Whether the Raft log was initialized when this process started.
-    was_initialized: bool,
     /// The progress of a new cluster's first node in restoring its archive; `None` if no restore is pending.
     pub restoring: watch::Sender<Option<String>>,
     /// The latencies of commits through this node's gate.
@@ -101,8 +103,12 @@ pub struct Node {
     pub log_times: Mutex<LogTimes>,
     /// Why the node has to stop.
     pub fatal: watch::Sender<Option<String>>,
-    /// Held during a member's removal, from the quorum check on.
-    pub(crate) removing: tokio::sync::Mutex<()>,
+    /// The state of the lifecycle, and why its last task has not succeeded.
+    lifecycle: watch::Sender<(Lifecycle, String)>,
+    /// Signals that the node has caught up, or has begun to stop.
+    pub(crate) lifecycle_inputs: watch::Sender<()>,
+    /// Held during a change of voters, from the check of its precondition on.
+    pub(crate) changing_voters: tokio::sync::Mutex<()>,
     /// Held while the cluster key is stored.
     rotating: Mutex<()>,
     stopping: AtomicBool,
@@ -133,7 +139,7 @@ impl Node {
             peer: Peer { raft_addr: raft_adv_addr.clone(), http_addr: http_adv_addr.clone() },
             names: MemberNames::load(data_dir, (*node_id, node_name.clone())),
             caught_up: AtomicBool::new(false),
-            was_initialized: raft.is_initialized(),
+            lifecycle: watch::Sender::new((parts.lifecycle, String::new())),
             parts,
             raft,
             confirmations: Confirmations::default(),
@@ -145,7 +151,8 @@ impl Node {
             commit_latencies: Latencies::default(),
             log_times: Mutex::default(),
             fatal: watch::Sender::default(),
-            removing: tokio::sync::Mutex::default(),
+            lifecycle_inputs: watch::Sender::default(),
+            changing_voters: tokio::sync::Mutex::default(),
             rotating: Mutex::default(),
             stopping: AtomicBool::new(false),
             started: SystemTime::now(),
@@ -255,21 +262,49 @@ impl Node {
     /// Records that the node has [caught up](crate::cluster::catch_up).
     pub(crate) fn record_caught_up(&self) {
         self.caught_up.store(true, Ordering::Relaxed);
+        self.lifecycle_inputs.send_replace(());
     }
 
     /// Whether the node has caught up since this process started.
-    pub fn has_caught_up(&self) -> bool {
+    pub(crate) fn has_caught_up(&self) -> bool {
         self.caught_up.load(Ordering::Relaxed)
     }
 
-    /// Whether an app may start if no quorum responds: the replicas may be stale, but aren't those of a new node.
-    pub(crate) fn may_start_app_without_quorum(&self) -> bool {
-        self.was_initialized || self.has_caught_up()
+    /// The state that decides whether this node votes, campaigns, serves or is ready.
+    pub fn lifecycle(&self) -> Lifecycle {
+        self.lifecycle.borrow().0
+    }
+
+    pub(crate) fn publish_lifecycle(&self, lifecycle: Lifecycle, detail: &str) {
+        let now = (lifecycle, detail.to_owned());
+        self.lifecycle.send_if_modified(|published| std::mem::replace(published, now) != *published);
+    }
+
+    /// Waits for a state of the lifecycle.
+    pub async fn wait_for_lifecycle(&self, is_reached: impl Fn(&Lifecycle) -> bool) {
+        let _ = self.lifecycle.subscribe().wait_for(|(lifecycle, _)| is_reached(lifecycle)).await;
+    }
+
+    /// What the node is doing instead, if it isn't a member of a cluster.
+    pub fn not_member_reason(&self) -> Option<String> {
+        let (lifecycle, detail) = &*self.lifecycle.borrow();
+        let what = match lifecycle.phase() {
+            Phase::Member => return None,
+            Phase::Removed | Phase::Refused(_) => {
+                return Some(format!("is out of service: {}", self.leadership().removed()?));
+            }
+            Phase::Starting | Phase::Checking => "is checking its addresses",
+            Phase::Empty | Phase::Restoring => "has no cluster yet",
+            Phase::Founding => "has started a cluster, and waits for the other nodes to join it",
+            Phase::Joining => "is joining its cluster",
+        };
+        Some(if detail.is_empty() { what.to_owned() } else { format!("{what}: {detail}") })
     }
 
     /// Records that the node has begun to shut down.
     pub fn set_stopping(&self) {
         self.stopping.store(true, Ordering::Relaxed);
+        self.lifecycle_inputs.send_replace(());
     }
 
     pub(crate) fn is_stopping(&self) -> bool {

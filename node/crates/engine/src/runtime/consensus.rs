@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quire_raft::{
-    Bulk, ClusterKey, Committed, Latencies, LogPosition, Message, NodeId, Peer, ProposeError, Raft,
-    RaftError, RaftStatus, RequestError, StartError,
+    Bulk, ClusterKey, Committed, Latencies, LogPosition, Message, NodeId, Participation, Peer, ProposeError,
+    Raft, RaftError, RaftStatus, RequestError, StartError,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -87,7 +87,6 @@ raft_interface! {
         fn status(&self) -> RaftStatus;
         fn watch(&self) -> watch::Receiver<RaftStatus>;
         fn leader(&self) -> Result<NodeId, Duration>;
-        fn set_may_campaign(&self, may_campaign: bool);
         fn announced_commit(&self) -> u64;
         fn notify_eagerly(&self, member: NodeId);
         fn is_responsive(&self, member: NodeId) -> bool;
@@ -100,7 +99,6 @@ raft_interface! {
         async fn read_barrier(&self, timeout: Duration) -> Result<u64, RaftError>;
         async fn hand_over(&self, to: Option<NodeId>) -> Result<NodeId, RaftError>;
         async fn transfer_leader(&self, to: NodeId) -> Result<(), RaftError>;
-        async fn time_since_leader_message(&self) -> Option<Duration>;
         async fn time_since_leader_or_vote(&self) -> Option<Duration>;
     }
 }
@@ -131,12 +129,12 @@ raft_interface! {
     /// The cluster's members.
     trait RaftMembership {
         fn is_initialized(&self) -> bool;
-        fn is_admitted(&self) -> bool;
+        fn set_participation(&self, participation: Participation);
         fn is_abandoned(&self, id: NodeId) -> bool;
         fn joint_voters(&self) -> Option<[BTreeSet<NodeId>; 2]>;
         fn record_peer_address(&self, id: NodeId, raft_addr: &str);
         fn set_key(&self, key: &ClusterKey) -> Result<(), StartError>;
-        async fn admit(&self) -> Result<(), StartError>;
+        async fn initialize(&self, members: BTreeMap<NodeId, Peer>) -> Result<(), RaftError>;
         async fn initialize_at(
             &self,
             position: LogPosition,

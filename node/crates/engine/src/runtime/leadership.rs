@@ -30,6 +30,8 @@ pub struct Leadership {
     /// When the leader last announced a transfer.
     transfer_announced: Mutex<Option<Instant>>,
     has_paused_grants: AtomicBool,
+    /// Whether the lifecycle forbids leases.
+    withholds_leases: AtomicBool,
 }
 
 impl Leadership {
@@ -38,9 +40,10 @@ impl Leadership {
         self.status.get_or_init(|| status);
     }
 
-    /// Records that this node was removed from its cluster. `None` clears that state.
-    pub(crate) fn set_removed(&self, why: Option<String>) {
-        *lock(&self.removed) = why;
+    /// Records the lifecycle's decisions: whether this node grants leases, and why it is out of service, if it is.
+    pub(crate) fn set_service(&self, grants_leases: bool, removed: Option<String>) {
+        self.withholds_leases.store(!grants_leases, Ordering::SeqCst);
+        *lock(&self.removed) = removed;
     }
 
     /// Why this node is out of service, if its cluster has removed it.
@@ -136,6 +139,11 @@ impl Leadership {
                 ),
                 None => unavailable("there is no leader at present; try again"),
             });
+        }
+        if self.withholds_leases.load(Ordering::SeqCst) {
+            return Err(unavailable(
+                "the new cluster is waiting for a majority of its nodes to join; try again",
+            ));
         }
         if !Self::has_quorum(&status) {
             return Err(unavailable(&format!("{NO_QUORUM}; try again")));

@@ -10,8 +10,8 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use quire_raft::simulation::Log;
 use quire_raft::{
-    ClusterKey, Committed, Latencies, LogPosition, NodeId, Payload, Peer, ProposeError, RaftError,
-    RaftStatus, RequestError, StartError,
+    ClusterKey, Committed, Latencies, LogPosition, NodeId, Participation, Payload, Peer, ProposeError,
+    RaftError, RaftStatus, RequestError, StartError,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
@@ -73,10 +73,6 @@ impl RaftLeadership for RaftHandle {
     fn leader(&self) -> Result<NodeId, Duration> {
         let silence = self.leader_silence().unwrap_or_default();
         self.status().leader.filter(|id| *id == self.id || silence < self.liveness_timeout()).ok_or(silence)
-    }
-
-    fn set_may_campaign(&self, may_campaign: bool) {
-        self.member(|member| member.replica.may_campaign = may_campaign);
     }
 
     fn announced_commit(&self) -> u64 {
@@ -149,10 +145,6 @@ impl RaftLeadership for RaftHandle {
 
     fn transfer_leader(&self, to: NodeId) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move { self.hand_over(Some(to)).await.map(drop) })
-    }
-
-    fn time_since_leader_message(&self) -> BoxFuture<'_, Option<Duration>> {
-        Box::pin(ready(self.status().leader.and(self.leader_silence())))
     }
 
     fn time_since_leader_or_vote(&self) -> BoxFuture<'_, Option<Duration>> {
@@ -234,8 +226,8 @@ impl RaftMembership for RaftHandle {
         true
     }
 
-    fn is_admitted(&self) -> bool {
-        true
+    fn set_participation(&self, participation: Participation) {
+        self.member(|member| member.replica.may_campaign = participation.may_campaign);
     }
 
     fn is_abandoned(&self, _: NodeId) -> bool {
@@ -254,8 +246,8 @@ impl RaftMembership for RaftHandle {
         Ok(())
     }
 
-    fn admit(&self) -> BoxFuture<'_, Result<(), StartError>> {
-        Box::pin(ready(Ok(())))
+    fn initialize(&self, _: BTreeMap<NodeId, Peer>) -> BoxFuture<'_, Result<(), RaftError>> {
+        self.refuse_change("start another cluster")
     }
 
     fn initialize_at(

@@ -120,15 +120,15 @@ impl World {
             (watch::Sender::new(member.replica.status()), member.incarnations)
         };
         let flushed = watch::Sender::new(0);
-        let mut running = opened.start(Arc::new(RaftHandle {
+        let raft = Arc::new(RaftHandle {
             world: self.this(),
             id,
             incarnation,
             watch: status.subscribe(),
             flushed: flushed.subscribe(),
             log_syncs: Latencies::default(),
-        }));
-        running.set_joined();
+        });
+        let mut running = opened.start(raft, |_, _, _, _| unreachable!("simulated nodes have a log"));
         let node = running.node().clone();
         check::fences(self, &node);
         running.spawn(check::watch(self.this(), node.clone()));

@@ -72,7 +72,7 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
         false => Some(confirm_leader(node, sync, deadline).await),
     };
     let behind = match &confirmed {
-        Some(Ok(_)) if sync || !node.has_caught_up() => {
+        Some(Ok(_)) if sync || !node.lifecycle().is_ready() => {
             let step = watch::Sender::<CatchUpStep>::default();
             let catching_up = catch_up(node, requested_at, |_| sync, &step);
             let fault = match tokio::time::timeout_at(deadline, catching_up).await {
@@ -101,7 +101,7 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
     if let Some(behind) = behind {
         line("sync", behind);
     }
-    line("member", node.leadership().removed());
+    line("member", node.leadership().removed().or_else(|| node.not_member_reason().filter(|_| !noleader)));
     if let Some(why) = node.raft().rollback_reason() {
         line("log", Some(why));
     }
@@ -206,6 +206,7 @@ fn describe(Api { node, sql, feeds, .. }: &Api) -> Value {
             "db_applied_index": main.map(|db| db.index),
             "ready": report::is_ready(node),
             "rolled_back": node.raft().rollback_reason(),
+            "phase": node.lifecycle().phase().as_str(),
             "removed": node.leadership().removed(),
             "raft": raft(&status),
             "round_trips_ms": round_trips(node),

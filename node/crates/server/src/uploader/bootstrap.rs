@@ -13,6 +13,7 @@
 
 use super::lineage::writer;
 use super::upload::Batch;
+use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::format::journal::JournalRecord;
@@ -25,11 +26,12 @@ use quire_node_archive::store::{
 use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_core::settings::{EPOCH_SPAN, Epoch};
 use quire_node_core::uncertain::{UncertainPeriod, Uncertainty};
+use quire_node_engine::cluster::lifecycle::{Recheck, Staging};
 use quire_node_engine::cluster::settings::epoch_id;
 use quire_node_engine::db::storage::creation::{RestoredFile, import_file};
 use quire_node_engine::db::storage::database_path;
 use quire_node_engine::node::Node;
-use quire_raft::{LogPosition, NodeId, Peer};
+use quire_raft::LogPosition;
 use quire_vfs::fault;
 use quire_vfs::format::PageNo;
 use quire_vfs::format::transaction::{TxnId, encode_head};
@@ -50,7 +52,7 @@ const REPORT_WAIT_AFTER: Duration = Duration::from_secs(2);
 
 /// A cluster could not be started from an archive.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum BootstrapError {
+enum BootstrapError {
     #[error("--restore-from {0}: this archive is empty")]
     EmptySource(String),
     #[error("{0}")]
@@ -67,19 +69,6 @@ pub(crate) enum BootstrapError {
     Task(#[from] JoinError),
 }
 
-/// Polls the peers again, and returns whether this node may still start the cluster. It can be awaited on any runtime.
-pub(crate) type Recheck = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
-
-/// The result of an attempt to restore.
-pub(crate) enum Staging {
-    /// There is no archive, or it is empty.
-    Nothing,
-    /// The archive can't be restored now, for this reason.
-    Wait(String),
-    /// The databases are ready for [`install`].
-    Staged(Restoration),
-}
-
 /// An archive to restore.
 struct Source {
     url: String,
@@ -91,42 +80,30 @@ struct Source {
 }
 
 /// The databases in `DIR/restore`, and the history that they continue.
-pub(crate) struct Restoration {
+struct Restoration {
     url: String,
     epochs: Vec<Epoch>,
     position: LogPosition,
     databases: Vec<(DbDescriptor, RestoredFile)>,
 }
 
-impl Restoration {
-    /// The new cluster's epochs. The last one begins with this restore.
-    pub(crate) fn epochs(&self) -> &[Epoch] {
-        &self.epochs
-    }
-}
-
-/// Starts a cluster of these voters from their archive, or else from the archive in `--restore-from`. Returns false if
-/// there is nothing to restore.
-pub(crate) async fn restore_cluster(
-    node: &Arc<Node>,
-    members: BTreeMap<NodeId, Peer>,
+/// The engine's [`Restorer`](quire_node_engine::cluster::lifecycle::Restorer).
+pub(crate) fn restorer(
+    node: Arc<Node>,
+    voters: usize,
     archive: Option<String>,
-) -> Result<bool, BootstrapError> {
-    loop {
-        match stage(node, members.len(), archive.clone(), Arc::new(|| Box::pin(async { true }))).await? {
-            Staging::Nothing => return Ok(false),
-            Staging::Wait(why) => _ = node.restoring.send_replace(Some(why)),
-            Staging::Staged(restoration) => return install(node, restoration, members).await.map(|()| true),
-        }
-        sleep(Duration::from_secs(2)).await;
-    }
+    peers_are_empty: Recheck,
+) -> BoxFuture<'static, Result<Staging, String>> {
+    Box::pin(async move {
+        stage(&node, voters, archive, peers_are_empty).await.map_err(|error| error.to_string())
+    })
 }
 
 /// Makes one attempt to restore `archive`, or else the archive in `--restore-from`, for a cluster of this many voters.
 /// It writes only to the archive and to `DIR/restore`.
 ///
 /// Dropping the future doesn't stop the attempt, so the next one must not start before this one has returned.
-pub(crate) async fn stage(
+async fn stage(
     node: &Arc<Node>,
     voters: usize,
     archive: Option<String>,
@@ -138,7 +115,10 @@ pub(crate) async fn stage(
         let source =
             Source { url: url.clone(), takes_over, voters, peers_are_empty: peers_are_empty.clone() };
         match restore_on_thread(node, source).await? {
-            Ok(Some(restoration)) => return Ok(Staging::Staged(restoration)),
+            Ok(Some(restoration)) => {
+                let installed = install(node.clone(), restoration).map_err(|error| error.to_string());
+                return Ok(Staging::Staged(Box::pin(installed)));
+            }
             Ok(None) if takes_over => {}
             Ok(None) => return Err(BootstrapError::EmptySource(url)),
             Err(ArchiveError::Diverged(why)) => return Err(BootstrapError::Diverged(why)),
@@ -158,13 +138,8 @@ pub(crate) async fn stage(
 }
 
 /// Moves the staged databases into `DIR/db`, and initializes Raft with them as its snapshot.
-pub(crate) async fn install(
-    node: &Arc<Node>,
-    restoration: Restoration,
-    members: BTreeMap<NodeId, Peer>,
-) -> Result<(), BootstrapError> {
-    let epochs = restoration.epochs().to_vec();
-    let Restoration { url, position, databases, .. } = restoration;
+async fn install(node: Arc<Node>, restoration: Restoration) -> Result<(), BootstrapError> {
+    let Restoration { url, epochs, position, databases } = restoration;
     let (owned_node, count) = (node.clone(), databases.len());
     let snapshot = spawn_blocking(move || {
         let (staging, directory) = (staging_dir(&owned_node), owned_node.registry().directory());
@@ -175,12 +150,11 @@ pub(crate) async fn install(
     });
     let snapshot = snapshot.await?.map_err(|error| BootstrapError::Install(error.into()))?;
     node.raft()
-        .initialize_at(position, members, snapshot)
+        .initialize_at(position, [(node.id(), node.peer.clone())].into(), snapshot)
         .await
         .map_err(|error| BootstrapError::Install(error.into()))?;
-    let _ = std::fs::remove_dir_all(staging_dir(node));
+    let _ = std::fs::remove_dir_all(staging_dir(&node));
     info!(url, databases = count, entry = position.index, "restored from the archive");
-    node.restoring.send_replace(None);
     Ok(())
 }
 

@@ -1,0 +1,140 @@
+//! Finds the nodes that `--join` names, and asks who they are.
+
+use super::client::call_address;
+use super::membership::PROBE_TIMEOUT;
+use super::message::{PeerRequest, PeerResponse};
+use crate::node::Node;
+use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use quire_node_core::lifecycle::Founder;
+use quire_raft::{NodeId, RequestError};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use tokio::net::lookup_host;
+use tracing::warn;
+
+/// The responses of the nodes that are to start a cluster together.
+#[derive(Debug, Default)]
+pub(super) struct Founders {
+    /// All that have responded, except this node.
+    pub(super) others: BTreeMap<NodeId, Founder>,
+    /// The archive that any of them is configured with, this node included.
+    pub(super) archive: Option<String>,
+    /// What keeps a node from counting.
+    pub(super) problem: Option<String>,
+}
+
+/// Why the flags of the founders can't start a cluster.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DiscoveryError {
+    #[error(
+        "--join names {found} addresses, and --bootstrap-expect is {expect}: name only the nodes that start the cluster"
+    )]
+    TooManyAddresses { found: usize, expect: usize },
+    #[error("another node, at {raft_addr}, has the node id {node_id}, too")]
+    DuplicateId { node_id: NodeId, raft_addr: String },
+    #[error("the nodes have different archives, {0:?}: give them the same --archive")]
+    DifferentArchives(BTreeSet<String>),
+    #[error(
+        "--join {0}: this node already has a cluster, and that address belongs to a different one. To join it, start \
+         with an empty --data-dir; `quire backup --all DIR` saves the databases first. To stay, leave --join out"
+    )]
+    OtherCluster(String),
+}
+
+/// The addresses of `--join`. A DNS name may stand for all nodes, including this one.
+pub(super) async fn seeds(node: &Node) -> BTreeSet<String> {
+    join_all(node.config().join.iter().map(|name| resolve(name))).await.into_iter().flatten().collect()
+}
+
+/// A name with at most one address is returned unchanged. If there are IPv4 addresses, IPv6 addresses are ignored, so
+/// that each node counts once.
+async fn resolve(name: &str) -> Vec<String> {
+    let resolved: Vec<_> = lookup_host(name).await.map(Iterator::collect).unwrap_or_default();
+    let has_ipv4 = resolved.iter().any(SocketAddr::is_ipv4);
+    let all: BTreeSet<_> = resolved.into_iter().filter(|address| address.is_ipv4() == has_ipv4).collect();
+    if all.len() > 1 { all.iter().map(SocketAddr::to_string).collect() } else { vec![name.to_owned()] }
+}
+
+/// Requests the identity of the node at an address.
+pub(super) async fn greet(node: &Arc<Node>, address: &str) -> Result<PeerResponse, RequestError> {
+    call_address(node, address, &PeerRequest::Hello, PROBE_TIMEOUT).await
+}
+
+/// Describes a failed request to an address, with its likely cause.
+pub(super) fn describe_failure(address: &str, error: &RequestError) -> String {
+    let hint = match error {
+        RequestError::KeyMismatch(_) => {
+            "; does it have a different cluster key, or was the key rotated since this invitation or key file was made?"
+        }
+        RequestError::Unreachable(_) | RequestError::TimedOut(_) => {
+            "; is a node running there? --join takes --raft-addr (UDP) of a member, not its HTTP address"
+        }
+        _ => "",
+    };
+    format!("{address}: {error}{hint}")
+}
+
+/// Polls the founders once. Returns early if one of them belongs to a cluster.
+pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, DiscoveryError> {
+    let plan = node.lifecycle().plan();
+    let (addresses, expect) = (seeds(node).await, plan.founders.unwrap_or(1));
+    if addresses.len() > expect {
+        // Otherwise two groups of `expect` nodes could each start a cluster.
+        return Err(DiscoveryError::TooManyAddresses { found: addresses.len(), expect });
+    }
+    let mut responses: FuturesUnordered<_> =
+        addresses.into_iter().map(async |address| (greet(node, &address).await, address)).collect();
+    let (mut founders, mut archives) = (Founders::default(), BTreeSet::from_iter(node.archive().url()));
+    while let Some((response, address)) = responses.next().await {
+        let Ok(PeerResponse::Hello { node_id, initialized, raft_addr, archive, busy, .. }) = response else {
+            founders.problem =
+                response.err().map(|error| describe_failure(&address, &error)).or(founders.problem);
+            continue;
+        };
+        if node_id == plan.id && raft_addr != node.peer.raft_addr {
+            return Err(DiscoveryError::DuplicateId { node_id, raft_addr });
+        }
+        let founder = match busy {
+            _ if node_id == plan.id => continue,
+            _ if initialized => Founder::InCluster,
+            None if node_id < plan.id => {
+                founders.problem =
+                    Some(format!("node {node_id} runs an earlier version of Quire: upgrade it"));
+                Founder::Busy
+            }
+            Some(true) => Founder::Busy,
+            _ => Founder::Empty,
+        };
+        archives.extend(archive);
+        founders.others.insert(node_id, founder);
+        if initialized {
+            break;
+        }
+    }
+    if archives.len() > 1 && plan.may_found(&founders.others) {
+        return Err(DiscoveryError::DifferentArchives(archives));
+    }
+    Ok(Founders { archive: archives.pop_first(), ..founders })
+}
+
+/// Checks `--join` on a node that has started a cluster and never had a peer. It would run alone, while its operator
+/// believes that it has joined the other cluster. Only another key or incarnation proves that.
+pub(super) async fn check_join_flag(node: &Arc<Node>) -> Result<(), DiscoveryError> {
+    let greetings = seeds(node).await.into_iter().map(async |address| (greet(node, &address).await, address));
+    for (response, address) in join_all(greetings).await {
+        match response {
+            Err(RequestError::KeyMismatch(_) | RequestError::Foreign) => {
+                return Err(DiscoveryError::OtherCluster(address));
+            }
+            Ok(PeerResponse::Hello { node_id, .. }) if node_id == node.id() => {}
+            _ if node.lifecycle().record().entering.is_some() => {}
+            _ => warn!(
+                address,
+                "--join is ignored: this node already has a cluster, of which it is the only voter"
+            ),
+        }
+    }
+    Ok(())
+}

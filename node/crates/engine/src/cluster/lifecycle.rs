@@ -1,0 +1,317 @@
+//! Drives a node's [`Lifecycle`]: collects its evidence, stores its record, applies its decisions, and runs its task.
+//! Nothing here decides what the node may do.
+
+use super::announce::{self, Explained};
+use super::client::RETRY_DELAY;
+use super::discovery::{self, Founders};
+use crate::node::directory::DataDirError;
+use crate::node::{Node, state};
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use quire_node_core::lifecycle::{
+    Evidence, LeaderState, Lifecycle, Listing, Observation, Outcome, Phase, Record, Refusal, Task,
+};
+use quire_raft::ServerState;
+use quire_vfs::fault;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use tracing::{debug, error, info, warn};
+
+/// A leader is silent after this multiple of the liveness timeout.
+const SILENCE_FACTOR: u32 = 2;
+/// How often the node is observed while Raft's status doesn't change.
+const OBSERVE_INTERVAL: Duration = Duration::from_millis(250);
+/// The backoff between attempts to restore the archive.
+const RESTORE_BACKOFF: Duration = Duration::from_secs(2);
+/// The longest backoff between announcements.
+const MAX_ANNOUNCE_BACKOFF: Duration = Duration::from_secs(5);
+/// How long tasks may fail before that is logged.
+const LOG_DELAY: Duration = Duration::from_secs(5);
+/// The interval between further log lines.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Polls the other founders, and returns whether this node may still start the cluster. It can be awaited on any runtime.
+pub type Recheck = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
+
+/// Makes one attempt to restore a cluster of so many voters from the archive at a URL. An error is permanent.
+pub type Restorer =
+    fn(Arc<Node>, usize, Option<String>, Recheck) -> BoxFuture<'static, Result<Staging, String>>;
+
+/// Starts the log with restored databases, and this node as the only voter.
+pub type Install = BoxFuture<'static, Result<(), String>>;
+
+/// The result of an attempt to restore.
+pub enum Staging {
+    /// There is no archive, or it is empty.
+    Nothing,
+    /// The archive can't be restored now, for this reason.
+    Wait(String),
+    /// The databases are ready to be installed.
+    Staged(Install),
+}
+
+/// The result of a task.
+enum Finished {
+    Discovery(Founders),
+    Restore(Staging),
+    Other(Explained),
+}
+
+struct Driver {
+    node: Arc<Node>,
+    restorer: Restorer,
+    lifecycle: Lifecycle,
+    /// What `DIR/state` has.
+    stored: Record,
+    /// The founders' archive.
+    archive: Option<String>,
+    staged: Option<Install>,
+    /// Why the last task has not succeeded.
+    detail: String,
+    /// Consecutive tasks without progress, and when that is logged next.
+    failures: Option<(u32, Instant)>,
+}
+
+/// Runs for as long as the node does.
+pub(crate) async fn run(node: Arc<Node>, restorer: Restorer) {
+    let (mut status, mut changes) = (node.raft().watch(), node.lifecycle_inputs.subscribe());
+    let (mut settings, lifecycle) = (node.settings().cluster(), node.lifecycle());
+    let (stored, detail) = (lifecycle.record(), String::new());
+    let mut driver =
+        Driver { node, restorer, lifecycle, stored, archive: None, staged: None, detail, failures: None };
+    let (mut task, mut running, mut finished) = (None, pending().boxed(), None);
+    let mut leader = None;
+    loop {
+        driver.lifecycle.step(Evidence::Observed(observe(&driver.node)));
+        // The result of a task that this observation has cancelled is out of date.
+        let current = task.filter(|_| task == driver.lifecycle.task());
+        let backoff = finished.take().zip(current).map(|(finished, task)| driver.finish(task, finished));
+        if let Err(error) = driver.apply().await {
+            driver.node.fatal.send_replace(Some(error.to_string()));
+            return;
+        }
+        // A new leader may succeed where the last one could not.
+        let last_leader = std::mem::replace(&mut leader, driver.node.raft().leader().ok());
+        let has_new_leader = leader.is_some() && leader != last_leader && task == Some(Task::Announce);
+        if backoff.is_some() || has_new_leader || task != driver.lifecycle.task() {
+            task = driver.lifecycle.task();
+            running = driver.start(task, backoff.unwrap_or_default());
+        }
+        tokio::select! {
+            biased;
+            result = &mut running => finished = Some(result),
+            Ok(()) = changes.changed() => {}
+            Ok(()) = status.changed() => {}
+            Ok(()) = settings.changed() => {}
+            () = sleep(OBSERVE_INTERVAL) => {}
+        }
+    }
+}
+
+/// What the node's log and Raft show now.
+pub(super) fn observe(node: &Node) -> Observation {
+    let status = node.raft_status();
+    let (listed, is_voter) = (status.peers.get(&node.id()), status.voters.contains(&node.id()));
+    Observation {
+        has_log: node.raft().is_initialized(),
+        is_committed: status.committed_index >= status.last_log_index,
+        incarnation: node.settings().cluster().borrow().incarnation(),
+        listing: match listed {
+            None => Listing::Absent,
+            Some(listed) if *listed == node.peer => Listing::Current,
+            Some(listed) if listed.raft_addr == node.peer.raft_addr => Listing::Outdated,
+            Some(_) => Listing::Moved,
+        },
+        is_voter,
+        other_voters: status.voters.len() - usize::from(is_voter),
+        other_members: status.peers.len() - usize::from(listed.is_some()),
+        has_removed_members: node.machine().has_removed_members() || node.raft().recovered_at() > 0,
+        leader: match node.raft().leader() {
+            _ if status.state == ServerState::Leader => LeaderState::Live,
+            Ok(_) => LeaderState::Live,
+            Err(silence) if silence < status.liveness_timeout * SILENCE_FACTOR => LeaderState::Unknown,
+            Err(_) => LeaderState::Silent,
+        },
+        has_caught_up: node.has_caught_up(),
+        is_stopping: node.is_stopping(),
+    }
+}
+
+impl Driver {
+    /// Passes a task's result to the state machine, and returns the backoff before the next task.
+    fn finish(&mut self, task: Task, finished: Finished) -> Duration {
+        let (outcome, detail) = match finished {
+            Finished::Discovery(Founders { others, archive, problem }) => {
+                let met: Vec<_> = others.keys().copied().chain([self.node.id()]).collect();
+                let problem = problem.map(|problem| format!("; {problem}")).unwrap_or_default();
+                self.archive = archive;
+                self.lifecycle.step(Evidence::Discovered(others));
+                if self.lifecycle.task() != Some(Task::Discover) {
+                    return Duration::ZERO;
+                }
+                let expect = self.lifecycle.plan().founders.unwrap_or(1);
+                self.detail = format!(
+                    "waiting for the nodes that are to start the cluster: met {met:?} of {expect}{problem}"
+                );
+                return self.record_failure(task);
+            }
+            Finished::Restore(Staging::Wait(why)) => {
+                self.node.restoring.send_replace(Some(why.clone()));
+                (Outcome::Failed, why)
+            }
+            Finished::Restore(staging) => {
+                self.staged = if let Staging::Staged(install) = staging { Some(install) } else { None };
+                (Outcome::Accepted(None), String::new())
+            }
+            Finished::Other(explained) => explained,
+        };
+        self.lifecycle.step(Evidence::Finished(outcome));
+        self.detail = detail;
+        if !matches!(outcome, Outcome::Accepted(_)) {
+            return self.record_failure(task);
+        }
+        self.failures = None;
+        // The log may not show the effect yet.
+        if self.lifecycle.task() == Some(task) { RETRY_DELAY } else { Duration::ZERO }
+    }
+
+    fn record_failure(&mut self, task: Task) -> Duration {
+        let (count, log_at) = self.failures.get_or_insert((0, Instant::now() + LOG_DELAY));
+        *count += 1;
+        if Instant::now() >= *log_at {
+            *log_at = Instant::now() + LOG_INTERVAL;
+            match task {
+                Task::Discover => info!("{}", self.detail),
+                Task::RequestAdmission | Task::Join => warn!("can't join yet: {}", self.detail),
+                // A restore reports its own progress, and Raft the lack of a leader.
+                Task::Restore => {}
+                Task::Announce if self.node.raft().leader().is_err() => debug!("no leader: {}", self.detail),
+                _ => warn!("can't update this node's membership yet; retrying: {}", self.detail),
+            }
+        }
+        match task {
+            Task::Restore => RESTORE_BACKOFF,
+            Task::Announce => (RETRY_DELAY * 2_u32.pow((*count).min(8))).min(MAX_ANNOUNCE_BACKOFF),
+            _ => RETRY_DELAY,
+        }
+    }
+
+    /// Puts the state into effect. Fails if the node can't record that it is entering a cluster.
+    async fn apply(&mut self) -> Result<(), DataDirError> {
+        let (node, now) = (self.node.clone(), self.lifecycle);
+        let (before, record) = (node.lifecycle(), now.record());
+        if record != self.stored {
+            let directory = node.config().data_dir.clone();
+            match node.context().on_thread(move || state::store(&directory, record)).await {
+                Ok(Ok(())) => self.stored = record,
+                Ok(Err(error)) if !node.raft().is_initialized() => return Err(error),
+                // Each later change follows from the log again after a restart, so a full disk must not stop a member.
+                failed if record != before.record() => {
+                    warn!("can't store the node's state; retrying: {failed:?}")
+                }
+                _ => {}
+            }
+        }
+        if now.phase() != before.phase() {
+            if (before.phase(), now.phase()) == (Phase::Empty, Phase::Joining) {
+                fault::point("admission.stored");
+            }
+            self.change_phase();
+        }
+        if now.task().is_none() && !matches!(now.phase(), Phase::Refused(_)) {
+            (self.failures, self.detail) = (None, String::new());
+        }
+        node.raft().set_participation(now.participation());
+        node.publish_lifecycle(now, &self.detail);
+        Ok(())
+    }
+
+    fn change_phase(&mut self) {
+        let (node, phase) = (&self.node, self.lifecycle.phase());
+        info!(phase = phase.as_str(), "lifecycle");
+        if !matches!(phase, Phase::Restoring | Phase::Founding) {
+            self.staged = None;
+        }
+        if phase != Phase::Restoring {
+            node.restoring.send_replace(None);
+        }
+        let why = match phase {
+            Phase::Refused(Refusal::NonVoterAlone) => {
+                Some("--non-voter needs --join: a cluster's first node votes")
+            }
+            Phase::Refused(Refusal::NeverJoined) => Some(
+                "this node was started with --join, but hasn't joined yet. Start it with --join or --join-file again. \
+                 To start a new cluster instead, use an empty --data-dir and a new key",
+            ),
+            Phase::Refused(Refusal::Rejected) | Phase::Removed => Some(self.detail.as_str()),
+            _ => None,
+        };
+        match phase {
+            Phase::Refused(_) => _ = node.fatal.send_replace(why.map(str::to_owned)),
+            Phase::Removed => error!("{}", self.detail),
+            _ => {}
+        }
+        node.leadership().set_service(self.lifecycle.grants_leases(), why.map(str::to_owned));
+        node.registry().open_databases().iter().for_each(|database| database.poll_writers());
+    }
+
+    fn start(&mut self, task: Option<Task>, backoff: Duration) -> BoxFuture<'static, Finished> {
+        let Some(task) = task else { return pending().boxed() };
+        let (node, restorer, archive) = (self.node.clone(), self.restorer, self.archive.clone());
+        let staged = self.staged.take_if(|_| task == Task::Found);
+        Box::pin(async move {
+            if !backoff.is_zero() {
+                sleep(backoff).await;
+            }
+            let result = match task {
+                Task::RequestAdmission => Ok(Finished::Other(announce::request_admission(&node).await)),
+                Task::Join => Ok(Finished::Other(announce::join(&node).await)),
+                Task::Announce => Ok(Finished::Other(announce::announce(&node).await)),
+                Task::CheckAddress => Ok(Finished::Other(announce::check_address(&node).await)),
+                Task::CheckJoinFlag => discovery::check_join_flag(&node).await.map(accepted).map_err(text),
+                Task::Discover => {
+                    discovery::poll_founders(&node).await.map(Finished::Discovery).map_err(text)
+                }
+                Task::Restore => {
+                    let voters = node.lifecycle().plan().founders.unwrap_or(1);
+                    restorer(node.clone(), voters, archive, recheck(node)).await.map(Finished::Restore)
+                }
+                Task::Found => match staged {
+                    Some(install) => install.await.map(accepted),
+                    None => {
+                        info!("starting a cluster");
+                        node.raft()
+                            .initialize([(node.id(), node.peer.clone())].into())
+                            .await
+                            .map(accepted)
+                            .map_err(text)
+                    }
+                },
+            };
+            result.unwrap_or_else(|why| Finished::Other((Outcome::Rejected, why)))
+        })
+    }
+}
+
+fn accepted((): ()) -> Finished {
+    Finished::Other((Outcome::Accepted(None), String::new()))
+}
+
+fn text(error: impl ToString) -> String {
+    error.to_string()
+}
+
+fn recheck(node: Arc<Node>) -> Recheck {
+    Arc::new(move || {
+        let task_node = node.clone();
+        let polled = node.spawn(async move {
+            let founders = discovery::poll_founders(&task_node).await;
+            let lifecycle = task_node.lifecycle();
+            lifecycle.task() == Some(Task::Restore)
+                && founders.is_ok_and(|founders| lifecycle.plan().may_found(&founders.others))
+        });
+        Box::pin(async move { polled.await.unwrap_or(false) })
+    })
+}

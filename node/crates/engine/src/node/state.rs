@@ -1,0 +1,85 @@
+//! What a node's lifecycle remembers across restarts: `DIR/state`, one JSON object.
+//!
+//! | key | value |
+//! |---|---|
+//! | `version` | 1 |
+//! | `joiner` | whether the directory was created with `--join` |
+//! | `entering` | `"founder"` or `"joiner"` until the node has become a member, else `null` |
+//! | `wants_vote` | whether the node asks for a vote when it has none |
+//! | `incarnation` | the cluster's incarnation, as a number; 0 if it is unknown |
+//!
+//! Versions up to 0.2.0 have the empty files `joiner`, `vote-lent` and `raft/log/admitted` instead.
+
+use super::directory::DataDirError;
+use crate::config::Config;
+use quire_node_core::lifecycle::{Entrance, Record};
+use quire_node_util::files::replace_file;
+use quire_raft::Incarnation;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::path::Path;
+
+const FILE: &str = "state";
+const VERSION: u32 = 1;
+
+#[derive(Serialize, Deserialize)]
+struct StateFile {
+    version: u32,
+    joiner: bool,
+    entering: Option<Entrance>,
+    wants_vote: bool,
+    incarnation: u64,
+}
+
+pub(crate) fn encode(record: Record) -> Vec<u8> {
+    let Record { is_joiner: joiner, entering, wants_vote, incarnation } = record;
+    let incarnation = Incarnation::encode(incarnation);
+    serde_json::to_vec(&StateFile { version: VERSION, joiner, entering, wants_vote, incarnation })
+        .unwrap_or_default()
+}
+
+pub(crate) fn decode(bytes: &[u8]) -> Result<Record, String> {
+    match serde_json::from_slice(bytes) {
+        Ok(StateFile { version: VERSION, joiner: is_joiner, entering, wants_vote, incarnation }) => {
+            Ok(Record { is_joiner, entering, wants_vote, incarnation: Incarnation::decode(incarnation) })
+        }
+        Ok(StateFile { version, .. }) => Err(format!(
+            "it has version {version}, and this build of Quire reads version {VERSION}: run the version that wrote it"
+        )),
+        Err(error) => Err(format!(
+            "it is corrupt ({error}). If this node was a member of its cluster, delete the file; otherwise use an \
+             empty data directory"
+        )),
+    }
+}
+
+/// Durably replaces the file. Blocks.
+pub(crate) fn store(directory: &Path, record: Record) -> Result<(), DataDirError> {
+    let path = directory.join(FILE);
+    replace_file(&path, &encode(record)).map_err(|error| DataDirError::Io { path, error })
+}
+
+/// Reads the file of a locked directory. Creates it for a new directory, and from an earlier version's files.
+pub(crate) fn load(config: &Config) -> Result<Record, DataDirError> {
+    let directory = &config.data_dir;
+    let path = directory.join(FILE);
+    let stored = match std::fs::read(&path) {
+        Ok(bytes) => Some(decode(&bytes).map_err(|reason| DataDirError::Identity { path, reason })?),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => return Err(DataDirError::Io { path, error }),
+    };
+    let markers = ["joiner", "vote-lent", "raft/log/admitted"].map(|name| directory.join(name));
+    let [was_joiner, has_lent, _] = markers.each_ref().map(|marker| marker.exists());
+    let mut record = stored.unwrap_or_default();
+    record.is_joiner |= was_joiner || !config.join.is_empty() && !directory.join("identity").exists();
+    record.wants_vote |= has_lent;
+    // A default record says no more than a missing file, and the disk may be full.
+    if record != stored.unwrap_or_default() {
+        store(directory, record)?;
+    }
+    for marker in markers {
+        // One that remains is read again at the next start.
+        let _ = std::fs::remove_file(marker);
+    }
+    Ok(record)
+}
