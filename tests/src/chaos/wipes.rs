@@ -1,27 +1,43 @@
-//! Chaos that loses disks: of one member, of all, and of a lone node. It also runs `quire recover`, and adds members
-//! without the archive's flag. The archive is on an S3 server that fails at times.
+//! Chaos that loses disks, and returns them late. Nodes run as services that restart whenever they exit, and are
+//! killed while they join, found or restore a cluster. The archive is on an S3 server that fails at times.
 //!
-//! Commits may be lost here, so the clients' record is a [`ledger`], and the promises are those of the archive:
+//! Commits may be lost here, so the clients' record is a [`ledger`]. The checks use only HTTP, exit codes and data:
 //!
+//! - Empty nodes give a member no quorum.
+//! - A lost volume is refused or learns of its removal, and gets no rows of another incarnation. Only a former sole
+//!   voter may serve, as a cluster of its own.
+//! - Every member has every commit that was acknowledged since the last restore or recovery, and no foreign row. Nor
+//!   does the archive, so a takeover is never undone.
+//! - A clean stop of one of two voters leaves the other writable.
+//! - Once a fault ends, all members vote and are ready. No node ever crashes.
 //! - A restored cluster has all commits before any `complete_until` that a node has reported.
 //! - No node reports a healthy archive while that lacks an old commit.
 //! - A restore by entry or time is correct, or refused. It isn't refused for a time before `complete_until`.
+//!
+//! No fault clones a volume, returns a quorum of lost ones, or wipes a founder before it has promoted the others: the
+//! guarantees exclude these.
 
+mod faults;
 pub mod ledger;
+mod node;
+mod service;
 mod site;
+
+pub use faults::Fault;
 
 use super::run::{Config, run_on_own_thread};
 use super::store::Store;
-use crate::cluster::create;
 use crate::hosts::rows;
-use crate::http::{post, request};
-use crate::{programs, wait};
+use crate::http::request;
+use crate::{StopOnDrop, programs, retry, wait};
 use anyhow::{Context as _, ensure};
+use faults::Round;
 use ledger::{Insert, Ledger, State};
+use node::{Node, SELECT};
 use quire_node::{now, rfc3339};
 use quire_raft::rng::Rng;
 use serde_json::{Value, json};
-use site::Site;
+use site::{MACHINES, Site};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
@@ -31,32 +47,17 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 const DATABASES: [&str; 2] = ["main", "shop"];
-const SELECT: &str = "SELECT id FROM t";
 /// How long a commit may be missing from an archive that is reported as healthy. A node allows 63 s for the commits
 /// that it saw last, and only then checks later ones.
 const MAX_UNREPORTED_LAG_MS: u64 = 2 * 63_000 + 10_000;
 /// How far a commit's time may be from the client's clock, in milliseconds.
 const CLOCK_TOLERANCE_MS: u64 = 600;
 
-/// What happens in a round.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Fault {
-    /// A member loses its disk, and a new one without flags replaces it.
-    WipeOne,
-    /// All nodes lose their disks, and as many new ones start.
-    WipeAll,
-    /// The same for a lone node.
-    WipeLone,
-    /// Two of three nodes are lost, and the third one, which may lag, is recovered.
-    Recover,
-    /// A lone node gets two members without flags.
-    Grow,
-    /// The leader is killed, and starts again.
-    Restart,
-}
-
-/// Each run begins with these.
-const FIRST: [Fault; 5] = [Fault::WipeOne, Fault::WipeAll, Fault::Recover, Fault::WipeLone, Fault::Grow];
+/// Each run begins with these. Nodes have fixed ids until the lone one is wiped.
+const FIRST: [Fault; 11] = {
+    use Fault::{Grow, Recover, Return, Unmount, WipeAll, WipeLone, WipeOne};
+    [WipeOne, Return, Unmount, WipeAll, Return, Recover, Return, WipeLone, Grow, Return, WipeOne]
+};
 
 /// The result of a run that found nothing wrong.
 #[derive(Debug, Default)]
@@ -100,26 +101,16 @@ struct Clients {
     stop: AtomicBool,
 }
 
-/// Sets a flag when it is dropped, also by a panic.
-struct SetOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for SetOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Relaxed);
-    }
-}
-
 impl Clients {
     fn connect(&self, site: &Site<'_>) {
-        *self.addresses.lock().unwrap() =
-            site.test.cluster.nodes.iter().map(|node| node.http.clone()).collect();
+        *self.addresses.lock().unwrap() = site.nodes.iter().map(|node| node.machine.http()).collect();
     }
 
     /// Runs a writer for each database and a monitor, for as long as `work` takes.
     fn run_during<T>(&self, seed: u64, work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
         self.stop.store(false, Relaxed);
         std::thread::scope(|scope| {
-            let stop = SetOnDrop(&self.stop);
+            let stop = StopOnDrop(&self.stop);
             for database in 0..DATABASES.len() {
                 scope.spawn(move || self.write(database, Rng::new(seed.wrapping_add(database as u64))));
             }
@@ -131,7 +122,7 @@ impl Clients {
     }
 
     fn write(&self, database: usize, mut rng: Rng) {
-        let path = format!("/db/execute?db={}&transaction&raft_index&timeout=8s", DATABASES[database]);
+        let path = format!("/db/execute?db={}&transaction&raft_index&timeout=4s", DATABASES[database]);
         while !self.stop.load(Relaxed) {
             sleep(rng.millis(0, 60));
             let addresses = self.addresses.lock().unwrap().clone();
@@ -204,106 +195,126 @@ struct Run<'a> {
     dir: &'a Path,
     rng: Rng,
     eras: Vec<Era>,
+    /// The last row's id that was sent before the current cluster was founded.
+    last_id_of_earlier_incarnations: u64,
     report: Report,
 }
 
-/// Runs rounds of faults, at least one of each kind that loses a disk. Then restores one point in time for every two
-/// seconds of the duration.
+/// Runs rounds of faults, at least one of each kind that loses or returns a disk. Then restores one point in time for
+/// every two seconds of the duration. A failed run keeps its volumes and logs.
 pub fn run(config: &Config) -> anyhow::Result<Report> {
     run_on_own_thread("chaos with lost disks", config, |config| {
         let dir = tempfile::Builder::new().prefix("quire-wipes-").tempdir()?;
         let (store, clients) = (Store::server(None)?, Clients::default());
-        let site = Site::start(&store, store.url(), 3, false);
-        site.wait_ready()?;
-        let tables = json!(["CREATE TABLE t(id)", "CREATE TABLE filler(n INTEGER PRIMARY KEY, body)"]);
-        DATABASES.iter().try_for_each(|name| create(&site.test.cluster, name, &tables))?;
-        clients.era.lock().unwrap().url.clone_from(&site.url);
-        let (rng, report) = (Rng::new(config.seed), Report::default());
-        let mut run = Run { site, clients: &clients, dir: dir.path(), rng, eras: Vec::new(), report };
-        run.run_rounds(config.duration).with_context(|| run.site.test.cluster.logs(25))?;
-        Ok(Report { healthy_reports: clients.healthy_reports.load(Relaxed), ..run.report })
+        let mut run = Run {
+            site: Site::new(&store, dir.path())?,
+            clients: &clients,
+            dir: dir.path(),
+            rng: Rng::new(config.seed),
+            eras: Vec::new(),
+            last_id_of_earlier_incarnations: 0,
+            report: Report::default(),
+        };
+        let result = run.start().and_then(|()| run.run_rounds(config.duration));
+        let Run { site, report, .. } = run;
+        let logs: String = site.nodes.iter().map(Node::log_tail).collect();
+        drop(site);
+        result.map_err(|why| anyhow::anyhow!("{why:#}\n{logs}The files are in {}", dir.keep().display()))?;
+        Ok(Report { healthy_reports: clients.healthy_reports.load(Relaxed), ..report })
     })
 }
 
 impl Run<'_> {
+    fn start(&mut self) -> anyhow::Result<()> {
+        self.site.found(MACHINES, true, false)?;
+        self.site.kill_at_steps(0, 2, &mut self.rng)?;
+        self.site.wait_ready()?;
+        let tables = json!([
+            "CREATE TABLE IF NOT EXISTS t(id)",
+            "CREATE TABLE IF NOT EXISTS filler(n INTEGER PRIMARY KEY, body)"
+        ]);
+        for name in DATABASES {
+            retry(|| {
+                let leader = self.site.leader()?;
+                // This is refused if the database exists.
+                leader.request("POST", &format!("/db/create?db={name}"), "")?;
+                leader.post(&format!("/db/execute?db={name}&transaction"), &tables)
+            })?;
+        }
+        self.clients.era.lock().unwrap().url.clone_from(&self.site.url);
+        self.check_archive()
+    }
+
     fn run_rounds(&mut self, duration: Duration) -> anyhow::Result<()> {
         let began = Instant::now();
-        for round in 0.. {
-            let fault = match FIRST.get(round) {
-                Some(fault) => *fault,
-                None if began.elapsed() >= duration => break,
-                None if self.site.test.cluster.nodes.len() == 1 => {
-                    self.rng.pick(&[Fault::WipeLone, Fault::Grow, Fault::Restart])
-                }
-                None => self.rng.pick(&[Fault::WipeOne, Fault::WipeAll, Fault::Recover, Fault::Restart]),
-            };
-            let store_fault = self.rng.chance(400).then(|| self.rng.number());
-            // Otherwise the new nodes wait a minute for the previous writer.
-            let takes_over = round < FIRST.len() || self.rng.chance(850);
-            println!(
-                "{:7.1?} {fault:?}, store fails: {}, takeover: {takes_over}",
-                began.elapsed(),
-                store_fault.is_some()
-            );
-            *self.report.faults.entry(fault).or_default() += 1;
-            self.report.store_failures += u64::from(store_fault.is_some());
-            self.check_archive()?;
-            self.round(fault, store_fault, takes_over)
-                .with_context(|| format!("round {round}, {fault:?}"))?;
+        for number in (0..).take_while(|number| *number < FIRST.len() || began.elapsed() < duration) {
+            let round = self.plan(FIRST.get(number).copied());
+            println!("{:7.1?} {round:?}", began.elapsed());
+            *self.report.faults.entry(round.fault).or_default() += 1;
+            self.report.store_failures += u64::from(round.store_fault.is_some());
+            self.inject(round)
+                .and_then(|()| self.check_members())
+                .and_then(|()| self.check_archive())
+                .with_context(|| format!("round {number}, {:?}", round.fault))?;
         }
-        self.check_archive()?;
-        self.begin_era(false)?;
+        let ended = self.end_era();
+        self.begin_era(ended, false)?;
         (0..(duration.as_secs() / 2).max(20)).try_for_each(|_| self.restore_point_in_time())
     }
 
-    fn round(&mut self, fault: Fault, store_fault: Option<u64>, takes_over: bool) -> anyhow::Result<()> {
-        let (clients, store, ids) = (self.clients, self.site.store, self.site.test.cluster.ids());
-        let (victim, lags, delay) = (self.rng.pick(&ids), self.rng.chance(500), self.rng.millis(0, 2500));
-        let site = &mut self.site;
-        clients.run_during(self.rng.number(), || {
-            store_fault.into_iter().try_for_each(|pick| store.fail(pick))?;
-            if fault == Fault::Recover && lags {
-                site.test.kill(victim);
-            }
-            clients.wait_commits()?;
-            sleep(delay);
-            match fault {
-                Fault::WipeOne => site.remove_member(victim).and_then(|()| site.add_member())?,
-                Fault::Grow => site.add_member().and_then(|()| site.add_member())?,
-                Fault::Restart => {
-                    let leader = site.test.leader();
-                    site.test.kill(leader);
-                    site.test.start_node(leader);
-                }
-                Fault::WipeAll | Fault::WipeLone | Fault::Recover => site.kill_all(),
-            }
-            Ok(())
-        })?;
-        match fault {
-            Fault::WipeAll | Fault::WipeLone => {
-                *site = Site::start(store, site.url.clone(), ids.len() as u64, takes_over)
-            }
-            Fault::Recover => site.recover(victim),
-            _ => {}
+    /// Chooses a round: for one of the first faults, or for any that the cluster allows.
+    fn plan(&mut self, first: Option<Fault>) -> Round {
+        let mut faults = match self.site.nodes.len() {
+            1 => vec![Fault::WipeLone, Fault::Grow, Fault::StopOneOfTwo, Fault::Restart],
+            _ => vec![Fault::WipeOne, Fault::WipeAll, Fault::Unmount, Fault::Recover, Fault::Restart],
+        };
+        if !self.site.lost.is_empty() {
+            faults.extend([Fault::Return; 2]);
         }
-        if store_fault.is_some() {
-            // The nodes start while the store fails.
-            sleep(delay);
-            store.heal()?;
-        }
-        site.wait_ready()?;
-        match fault {
-            Fault::WipeAll | Fault::WipeLone | Fault::Recover => self.begin_era(fault == Fault::Recover),
-            _ => Ok(()),
+        let rng = &mut self.rng;
+        Round {
+            fault: first.unwrap_or_else(|| rng.pick(&faults)),
+            store_fault: rng.chance(400).then(|| rng.number()),
+            kills: rng.index(6),
+            has_fixed_ids: first.map_or_else(|| rng.chance(600), |fault| fault != Fault::WipeLone),
+            takes_over: first.is_some() || rng.chance(850),
+            returns_last: first.is_some(),
         }
     }
 
-    /// Checks the cluster's state against the era that has ended, and begins the next one with it.
-    fn begin_era(&mut self, is_recovered: bool) -> anyhow::Result<()> {
-        let ended = Era { is_recovered, ..std::mem::take(&mut *self.clients.era.lock().unwrap()) };
-        let (mut next, mut has_lost_archived) = (Era::default(), false);
+    /// Runs the clients against the current members, for as long as `work` takes.
+    fn with_clients<T>(&mut self, work: impl FnOnce(&mut Self) -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let clients = self.clients;
+        clients.connect(&self.site);
+        clients.run_during(self.rng.number(), || work(self))
+    }
+
+    /// Checks that every member has all commits of this era, and no other rows.
+    fn check_members(&self) -> anyhow::Result<()> {
+        let era = self.clients.era.lock().unwrap();
+        for node in &self.site.nodes {
+            for (name, ledger) in DATABASES.iter().zip(&era.ledgers) {
+                let state = retry(|| node.read(name, "linearizable"))?;
+                ledger.check_time(&state, u64::MAX, u64::MAX).with_context(|| format!("{name} of {node}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the era while no client runs. Later inserts belong to the next one.
+    fn end_era(&self) -> Era {
+        std::mem::take(&mut *self.clients.era.lock().unwrap())
+    }
+
+    /// Checks the cluster's state against the era that has ended, and makes it the base of the current one.
+    fn begin_era(&mut self, ended: Era, is_recovered: bool) -> anyhow::Result<()> {
+        let ended = Era { is_recovered, ..ended };
+        let (mut next, mut has_lost_archived) = (self.end_era(), false);
         for ((name, before), after) in DATABASES.iter().zip(&ended.ledgers).zip(&mut next.ledgers) {
-            after.base = self.read(name)?;
+            after.base = retry(|| self.site.leader()?.read(name, "linearizable"))?;
+            for insert in &after.inserts {
+                after.base.remove(&insert.id);
+            }
             // A survivor may have lagged behind the archive.
             let until = if is_recovered { 0 } else { ended.complete_until };
             before
@@ -320,7 +331,7 @@ impl Run<'_> {
             if is_refused {
                 self.report.refused_archives += 1;
                 self.site.url = format!("{}-{}", self.site.store.url(), self.report.refused_archives);
-                self.site.command(&["config", "set", "archive", &self.site.url])?;
+                retry(|| self.site.command(&["config", "set", "archive", &self.site.url]))?;
             }
         }
         next.url.clone_from(&self.site.url);
@@ -333,7 +344,7 @@ impl Run<'_> {
     fn wait_archive_verdict(&self) -> anyhow::Result<bool> {
         let (since, mut is_refused) = (now(), false);
         wait("the archive to be continued or refused", || {
-            let archive = self.site.test.cluster.nodes[0].store()["archive"].take();
+            let archive = self.site.nodes[0].store()["archive"].take();
             is_refused =
                 archive["error"].as_str().is_some_and(|why| why.contains("that this cluster has lost"));
             is_refused || archive["complete_until"].as_u64() > Some(since)
@@ -341,18 +352,9 @@ impl Run<'_> {
         Ok(is_refused)
     }
 
-    fn read(&self, name: &str) -> anyhow::Result<State> {
-        let leader = &self.site.test.node(self.site.test.leader()).http;
-        let response =
-            post(leader, &format!("/db/query?db={name}&level=linearizable"), &json!([SELECT]).to_string());
-        ensure!(response.is_done(), "{name}: {response:?}");
-        let values = response.json()["results"][0]["values"].take();
-        Ok(values.as_array().into_iter().flatten().filter_map(|row| row[0].as_u64()).collect())
-    }
-
     /// Waits until every node reports new commits as archived, and checks that by restores.
     fn check_archive(&mut self) -> anyhow::Result<()> {
-        let (clients, nodes) = (self.clients, &self.site.test.cluster.nodes);
+        let (clients, nodes) = (self.clients, &self.site.nodes);
         clients.connect(&self.site);
         let since = clients.run_during(self.rng.number(), || {
             clients.wait_commits()?;
@@ -377,7 +379,7 @@ impl Run<'_> {
         let list = self.site.command(&["restore", "--from", &era.url, "--list", "--json"])?;
         let databases = serde_json::from_str::<Value>(&list)?["archive"].take();
         ensure!((0..DATABASES.len()).all(|at| databases[at]["gaps"] == json!([])), "{list}");
-        self.site.command(&["verify", "--archive"]).map(drop)
+        retry(|| self.site.command(&["verify", "--archive"])).map(drop)
     }
 
     /// Restores a random point in time of any era, often near its end.

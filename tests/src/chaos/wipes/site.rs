@@ -1,97 +1,254 @@
-//! The cluster of a run with lost disks, and what its operator does.
+//! The machines of a run with lost disks, and what their operator does.
 
+use super::node::{Machine, Node};
 use crate::admin::quire_json;
 use crate::chaos::store::Store;
-use crate::cluster::{Members as _, NodeState as _, TestCluster};
-use crate::http::request;
-use crate::{programs, retry, wait};
-use anyhow::ensure;
+use crate::cluster::unique_loopback_address;
+use crate::{poll, programs, retry, scaled_timeout};
+use anyhow::{Context as _, ensure};
+use nix::sys::signal::Signal;
+use quire_raft::ClusterKey;
+use quire_raft::rng::Rng;
+use serde_json::{Value, json};
+use std::net::IpAddr;
+use std::path::Path;
 use std::process::Command;
 
 /// Small logs, so that new members get snapshots.
-const FLAGS: &str = "--log-segment-mib 1 --log-retain-mib 1 --checkpoint-mib 1";
+const FLAGS: &str = "--log-segment-mib 1 --log-retain-mib 1 --checkpoint-mib 1 --heartbeat-ms 200 \
+                     --election-timeout-ms 1000";
+/// The machines that members run on. One more is a spare, for volumes that return elsewhere.
+pub(super) const MACHINES: usize = 3;
+const MAX_LOST_VOLUMES: usize = 8;
 
-/// A cluster and its archive.
+/// A volume that the cluster has gone on without.
+#[derive(Debug)]
+pub(super) struct LostVolume {
+    pub(super) node: Node,
+    /// [`Site::incarnation`] when it was lost.
+    pub(super) incarnation: u64,
+    /// Whether it was its cluster's only voter, and so is a quorum by itself.
+    pub(super) was_alone: bool,
+}
+
+/// A cluster and its archive. The key and the addresses never change.
 #[derive(Debug)]
 pub(super) struct Site<'a> {
-    /// The current nodes.
-    pub(super) test: TestCluster,
+    /// The current members.
+    pub(super) nodes: Vec<Node>,
+    /// Oldest first.
+    pub(super) lost: Vec<LostVolume>,
+    /// Counts the clusters that were founded.
+    pub(super) incarnation: u64,
     /// The current archive's URL.
     pub(super) url: String,
     /// The archive's store.
     pub(super) store: &'a Store,
+    dir: &'a Path,
+    ip: IpAddr,
+    volumes: u64,
+    /// The last `--node-id` of this incarnation, as with Compose. `None`: nodes choose their ids, as with Helm.
+    last_id: Option<u64>,
 }
 
 impl<'a> Site<'a> {
-    /// Starts empty nodes together. Only the last one has the archive's flag.
-    pub(super) fn start(store: &'a Store, url: String, nodes: u64, takes_over: bool) -> Site<'a> {
-        let mut test = TestCluster::prepare(nodes, &[]);
-        let all: Vec<_> = test.cluster.nodes.iter().map(|node| node.raft.clone()).collect();
-        for id in 1..=nodes {
-            // Each node but the first joins the first.
-            let others = all[usize::from(id > 1)..].join(",");
-            let flags = [
-                Some(FLAGS.to_owned()),
-                (nodes > 1).then(|| format!("--bootstrap-expect {nodes} --join {others}")),
-                (id == nodes).then(|| format!("--archive {url}")),
-                takes_over.then(|| "--archive-takeover".to_owned()),
-            ];
-            test.node_mut(id).set_flags(&flags.iter().flatten().map(String::as_str).collect::<Vec<_>>());
-            test.node_mut(id).env = store.environment();
-            test.start_node(id);
-        }
-        Site { test, url, store }
+    /// A site without nodes.
+    pub(super) fn new(store: &'a Store, dir: &'a Path) -> anyhow::Result<Site<'a>> {
+        ClusterKey::generate(dir.join("cluster.key"))?;
+        let (nodes, lost, url, ip) = (Vec::new(), Vec::new(), store.url(), unique_loopback_address());
+        Ok(Site { nodes, lost, incarnation: 0, url, store, dir, ip, volumes: 0, last_id: None })
     }
 
-    /// Waits until all nodes vote and are ready.
-    pub(super) fn wait_ready(&self) -> anyhow::Result<()> {
-        self.test.cluster.wait_voters(&self.test.cluster.ids())?;
-        let is_ready =
-            |address| request(address, "GET", "/readyz?sync", &[], b"").is_ok_and(|it| it.status == 200);
-        wait("all nodes to be ready", || self.test.cluster.nodes.iter().all(|node| is_ready(&node.http)))
+    pub(super) fn machine(&self, number: usize) -> Machine {
+        Machine { ip: self.ip, number }
     }
 
-    /// Adds a member without the archive's flag, and makes it the leader.
-    pub(super) fn add_member(&mut self) -> anyhow::Result<()> {
-        let id = self.test.cluster.add()?;
-        self.test.node_mut(id).set_flags(&[FLAGS]);
-        self.test.node_mut(id).env = self.store.environment();
-        self.test.start_node(id);
-        self.test.cluster.wait_voters(&self.test.cluster.ids())?;
-        self.test.make_leader(id);
+    fn join_flag(&self) -> String {
+        let all: Vec<_> = (0..MACHINES).map(|number| self.machine(number).raft()).collect();
+        format!("--join {}", all.join(","))
+    }
+
+    /// The flags with which a machine founds a cluster of `count`. Only the last one has the archive's flag.
+    pub(super) fn founding_flags(&self, machine: Machine, count: usize) -> String {
+        let flags = [
+            (count > 1).then(|| format!("--bootstrap-expect {count} {}", self.join_flag())),
+            (machine.number + 1 == count).then(|| format!("--archive {}", self.url)),
+        ];
+        flags.map(Option::unwrap_or_default).join(" ")
+    }
+
+    /// A node on an empty volume, which isn't started.
+    pub(super) fn empty_node(&mut self, machine: Machine, fixed_id: Option<u64>, flags: &str) -> Node {
+        self.volumes += 1;
+        let volume = self.dir.join(format!("volume{}", self.volumes));
+        let flags = FLAGS.split_whitespace().chain(flags.split_whitespace()).map(str::to_owned).collect();
+        Node { machine, volume, fixed_id, flags, env: self.store.environment(), service: None }
+    }
+
+    fn start_member(&mut self, machine: Machine, flags: &str, extra: &[&str]) -> anyhow::Result<()> {
+        self.last_id = self.last_id.map(|id| id + 1);
+        let mut node = self.empty_node(machine, self.last_id, flags);
+        node.start(extra)?;
+        self.nodes.push(node);
         Ok(())
     }
 
-    /// Loses a node with its disk, and removes it from the cluster.
-    pub(super) fn remove_member(&mut self, id: u64) -> anyhow::Result<()> {
-        self.test.cluster.forget(id)?;
+    /// Loses all volumes, and starts `count` empty nodes together. Fixed ids start at 1 again.
+    pub(super) fn found(
+        &mut self,
+        count: usize,
+        has_fixed_ids: bool,
+        takes_over: bool,
+    ) -> anyhow::Result<()> {
+        let was_alone = self.nodes.len() == 1;
+        while let Some(node) = self.nodes.pop() {
+            self.lose(node, was_alone)?;
+        }
+        (self.incarnation, self.last_id) = (self.incarnation + 1, has_fixed_ids.then_some(0));
+        let extra: &[&str] = if takes_over { &["--archive-takeover"] } else { &[] };
+        for number in 0..count {
+            let machine = self.machine(number);
+            self.start_member(machine, &self.founding_flags(machine, count), extra)?;
+        }
+        Ok(())
+    }
+
+    /// Kills a node, and keeps its volume for a late return.
+    pub(super) fn lose(&mut self, mut node: Node, was_alone: bool) -> anyhow::Result<()> {
+        node.stop(Signal::SIGKILL)?;
+        self.lost.push(LostVolume { node, incarnation: self.incarnation, was_alone });
+        if self.lost.len() > MAX_LOST_VOLUMES {
+            std::fs::remove_dir_all(self.lost.remove(0).node.volume)?;
+        }
+        Ok(())
+    }
+
+    /// Starts a node on a free machine, with only `--join`.
+    pub(super) fn add_member(&mut self) -> anyhow::Result<()> {
+        let mut machines = (0..MACHINES).map(|number| self.machine(number));
+        let free = machines.find(|machine| self.nodes.iter().all(|node| node.machine != *machine));
+        self.start_member(free.context("a free machine")?, &self.join_flag(), &[])
+    }
+
+    /// Gives a member's machine an empty volume. A node without a fixed id replaces the member by itself. One with a
+    /// fixed id must be refused, until the operator removes the member and configures a new id.
+    pub(super) fn replace_member(&mut self, index: usize) -> anyhow::Result<()> {
+        let old = self.nodes.remove(index);
+        let (machine, fixed_id) = (old.machine, old.fixed_id);
+        self.lose(old, false)?;
+        let flags = self.founding_flags(machine, MACHINES);
+        let Some(id) = fixed_id else { return self.start_member(machine, &flags, &[]) };
+        let mut empty = self.empty_node(machine, fixed_id, &flags);
+        empty.start(&[])?;
+        self.wait(&format!("{empty} to be refused twice"), || {
+            empty.check_not_serving()?;
+            Ok(empty.failures() >= 2)
+        })?;
+        empty.stop(Signal::SIGKILL)?;
+        let id = id.to_string();
         retry(|| {
-            let leader = self.test.node(self.test.leader());
-            if leader.voters().is_none_or(|voters| voters.contains(&id)) {
-                self.command(&["remove", &id.to_string()])?;
+            let members = self.leader()?.store()["nodes"].take();
+            if members.as_array().is_none_or(|members| members.iter().any(|member| member["id"] == id)) {
+                self.command(&["remove", &id])?;
+            }
+            Ok(())
+        })?;
+        self.add_member()
+    }
+
+    /// Kills nodes from index `first` on, `times` in all. Each kill follows the node's next visible step, such as the
+    /// start of a restore, its first entry or its promotion, or else a random delay.
+    pub(super) fn kill_at_steps(&self, first: usize, times: usize, rng: &mut Rng) -> anyhow::Result<()> {
+        for _ in 0..times {
+            let node = &self.nodes[first + rng.index(self.nodes.len() - first)];
+            let step = || {
+                let store = node.store();
+                let raft = &store["raft"];
+                json!([store["restoring"], store["nodes"], store["epochs"], raft["state"], raft["term"]])
+            };
+            let (mut last, mut steps) = (step(), 1 + rng.index(3));
+            poll(rng.millis(200, 2500), || {
+                let next = step();
+                steps -= usize::from(next != last);
+                last = next;
+                Ok((steps == 0).then_some(()))
+            })?;
+            node.restart(Signal::SIGKILL);
+        }
+        Ok(())
+    }
+
+    /// Waits for a condition, and fails if a member crashes meanwhile.
+    pub(super) fn wait(
+        &self,
+        what: &str,
+        mut condition: impl FnMut() -> anyhow::Result<bool>,
+    ) -> anyhow::Result<()> {
+        let timeout = scaled_timeout();
+        let met = poll(timeout, || {
+            self.nodes.iter().try_for_each(Node::check_crash)?;
+            Ok(condition()?.then_some(()))
+        })?;
+        met.with_context(|| format!("waited {timeout:?} for {what}"))
+    }
+
+    /// Waits until all nodes are ready, and list exactly each other as members, all of them voters.
+    pub(super) fn wait_ready(&self) -> anyhow::Result<()> {
+        self.wait("all nodes to vote and be ready", || {
+            let stores: Vec<_> = self.nodes.iter().map(Node::store).collect();
+            let member =
+                |store: &Value| json!({ "id": store["node_id"], "addr": store["addr"], "suffrage": "voter" });
+            let lists_all = |store: &Value| {
+                store["nodes"].as_array().is_some_and(|listed| {
+                    listed.len() == stores.len() && stores.iter().all(|other| listed.contains(&member(other)))
+                })
+            };
+            Ok(stores.iter().all(lists_all) && self.nodes.iter().all(|node| node.is_ready("sync")))
+        })
+    }
+
+    /// The leader, once there is one.
+    pub(super) fn leader(&self) -> anyhow::Result<&Node> {
+        let leads = |node: &&Node| node.store()["raft"]["state"] == "Leader" && node.is_ready("");
+        retry(|| self.nodes.iter().find(leads).context("there is no leader"))
+    }
+
+    /// Transfers the leadership to the newest member, which may lack the archive's flag.
+    pub(super) fn make_newest_lead(&self) -> anyhow::Result<()> {
+        let newest = self.nodes.last().context("a member")?;
+        retry(|| {
+            let leader = self.leader()?;
+            if leader.machine != newest.machine {
+                leader.post("/leader?wait", &json!({ "id": newest.id()? }))?;
             }
             Ok(())
         })
     }
 
-    /// Kills all nodes that still run.
-    pub(super) fn kill_all(&mut self) {
-        let running = self.test.cluster.nodes.iter().filter(|node| node.is_running());
-        running.map(|node| node.id).collect::<Vec<_>>().into_iter().for_each(|id| self.test.kill(id));
+    /// Kills all nodes at once, and doesn't restart them.
+    pub(super) fn kill_all(&mut self) -> anyhow::Result<()> {
+        let services = self.nodes.iter().filter_map(|node| node.service.as_ref());
+        services.for_each(|service| service.stop(Signal::SIGKILL));
+        self.nodes.iter_mut().try_for_each(|node| node.stop(Signal::SIGKILL))
     }
 
     /// Continues with one of the killed nodes alone.
-    pub(super) fn recover(&mut self, survivor: u64) {
-        self.test.cluster.nodes.retain(|node| node.id == survivor);
-        let dir = self.test.node(survivor).dir.display().to_string();
+    pub(super) fn recover(&mut self, index: usize) -> anyhow::Result<()> {
+        let mut survivor = self.nodes.remove(index);
+        while let Some(node) = self.nodes.pop() {
+            self.lose(node, false)?;
+        }
+        let dir = survivor.volume.display().to_string();
         quire_json(&["recover", "--data-dir", &dir, "--yes-i-know-what-may-be-lost"]);
-        self.test.start_node(survivor);
+        survivor.start(&[])?;
+        self.nodes.push(survivor);
+        Ok(())
     }
 
     /// Runs a command against the leader, and returns its output.
     pub(super) fn command(&self, args: &[&str]) -> anyhow::Result<String> {
         let mut command = Command::new(&programs().quire);
-        command.args(args).args(["--http-addr", &self.test.node(self.test.leader()).http]);
+        command.args(args).args(["--http-addr", &self.leader()?.machine.http()]);
         let done = command.envs(self.store.environment()).output()?;
         let printed = [&done.stdout[..], &done.stderr].concat();
         ensure!(done.status.success(), "quire {args:?}: {}", String::from_utf8_lossy(&printed));
