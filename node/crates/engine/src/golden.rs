@@ -5,7 +5,7 @@ mod files;
 
 use crate::cluster::leases::message as writers;
 use crate::cluster::{PeerRequest, PeerResponse};
-use crate::db::storage::incoming::{Incoming, Staging, Target, incoming_path};
+use crate::db::storage::incoming::{Incoming, StagingFile, Target, incoming_path};
 use crate::db::storage::side_file::{Durable, Record, SideFile, Stamp, side_path};
 use crate::node::identity::Identity;
 use crate::node::manifest::{Dropped, Manifest};
@@ -193,7 +193,7 @@ fn golden_incoming_state() {
     let dir = tempfile::tempdir().unwrap();
     let db = dir.path().join("a.db");
     let image = [9; 512];
-    let mut staging = Staging::open(&db, DB, small()).unwrap();
+    let mut staging = StagingFile::open(&db, DB, small()).unwrap();
     staging.stage(PageNo(2), &[1; 512]).unwrap();
     staging.stage(PageNo(2), &image).unwrap();
     let hashes = [5, page_hash(PageNo(2), &image)];
@@ -206,7 +206,8 @@ fn golden_incoming_state() {
     assert_eq!((found.target, found.hashes.as_slice()), (target, &hashes[..]));
     kept[8] = 2;
     std::fs::write(incoming_path(&db), &kept).unwrap();
-    for refused in [Incoming::find(&db, DB, small()).map(drop), Staging::open(&db, DB, small()).map(drop)] {
+    for refused in [Incoming::find(&db, DB, small()).map(drop), StagingFile::open(&db, DB, small()).map(drop)]
+    {
         let why = refused.unwrap_err().to_string();
         assert!(why.contains("a.db-incoming: the incoming state has version 2"), "{why}");
     }

@@ -1,7 +1,7 @@
 //! A node's binary files. `fix_checksums` corrects the checksums first, so that the code behind them is reached too.
 
 use crate::db::DbError;
-use crate::db::storage::incoming::{Incoming, Staging, incoming_path};
+use crate::db::storage::incoming::{Incoming, StagingFile, incoming_path};
 use crate::db::storage::side_file;
 use crate::node::manifest::Manifest;
 use quire_node_core::command::DbId;
@@ -93,7 +93,7 @@ pub fn incoming(directory: &Path, bytes: &mut Vec<u8>, fix_checksums: bool) {
             assert!(!valid || incoming.hashes.get(page) == Some(page_hash(page, image)));
         }
     }
-    let mut staging = match Staging::open(&db, ID, size) {
+    let mut staging = match StagingFile::open(&db, ID, size) {
         Ok(staging) => staging,
         Err(error) => {
             assert!(matches!(error, DbError::Version { .. }), "an invalid file is started over: {error}");
@@ -112,7 +112,7 @@ pub fn incoming(directory: &Path, bytes: &mut Vec<u8>, fix_checksums: bool) {
     }
     staging.stage(PageNo(1), &[7; 512]).expect("the disk has space");
     drop(staging);
-    let staging = Staging::open(&db, ID, size).expect("staging resumes");
+    let staging = StagingFile::open(&db, ID, size).expect("staging resumes");
     assert!(staging.len() == before || staging.len() == before + 1);
     staging.discard();
 }

@@ -7,7 +7,7 @@ use crate::db::apply::applied::Applied;
 use crate::db::database::Database;
 use crate::db::repair::Progress;
 use crate::db::repair::install::Received;
-use crate::db::storage::incoming::{Staging, Target};
+use crate::db::storage::incoming::{StagingFile, Target};
 use crate::runtime::blocking;
 use crate::runtime::consensus::{Consensus, Frames};
 use bytes::Bytes;
@@ -115,7 +115,7 @@ pub(super) async fn receive(
     database.is_snapshot_waiting.fetch_and(purpose != Purpose::Snapshot, Relaxed);
     let fenced = database.fenced().is_some();
     let task_database = database.clone();
-    let prepare = move || -> Result<(Staging, Vec<u64>, u64, bool), DbError> {
+    let prepare = move || -> Result<(StagingFile, Vec<u64>, u64, bool), DbError> {
         task_database.flush_installed()?;
         // The pages that will be overwritten may hold an offline change that the user still needs.
         if let Some(kept) = task_database.keep_offline_change()? {
@@ -125,7 +125,7 @@ pub(super) async fn receive(
                 kept.display()
             );
         }
-        let staging = Staging::open(task_database.path(), task_database.id, task_database.page_size)?;
+        let staging = StagingFile::open(task_database.path(), task_database.id, task_database.page_size)?;
         let view = match task_database.wait_view() {
             Ok(view) => view,
             // SQLite can't open the file, or a checkpoint was interrupted: all pages are needed.
@@ -206,9 +206,9 @@ async fn receive_pages(
     stream: &mut dyn Frames,
     peer: NodeId,
     database: &Arc<Database>,
-    mut staging: Staging,
+    mut staging: StagingFile,
     (pages, total): (u32, u64),
-) -> Result<Staging, TransferError> {
+) -> Result<StagingFile, TransferError> {
     let (frames, mut staged) = mpsc::channel::<Bytes>(MAX_QUEUED_FRAMES);
     let task_database = database.clone();
     let writing = database.context.on_thread(move || {

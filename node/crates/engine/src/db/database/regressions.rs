@@ -10,7 +10,7 @@ use crate::db::registry::{OpenLimits, Registry};
 use crate::db::repair::install::{InstallError, Received};
 use crate::db::storage::behind::behind_path;
 use crate::db::storage::feed_watermark::{FeedWatermark, SHORT_FEED_TIMEOUT};
-use crate::db::storage::incoming::{Incoming, Staging, Target, incoming_path};
+use crate::db::storage::incoming::{Incoming, StagingFile, Target, incoming_path};
 use crate::db::storage::side_file::{Durable, SideFile};
 use crate::db::storage::stamp::Stamp;
 use crate::db::storage::wal::{Wal, wal_path};
@@ -109,7 +109,7 @@ async fn incomplete(dir: &Path) -> Arc<Database> {
 
 /// A state as of entry 10, received on top of entry 1.
 fn sealed(path: &Path, pages: &[(PageNo, Vec<u8>)]) -> Incoming {
-    let mut staging = Staging::open(path, DbId(1), SIZE).unwrap();
+    let mut staging = StagingFile::open(path, DbId(1), SIZE).unwrap();
     pages.iter().for_each(|(page, image)| staging.stage(*page, image).unwrap());
     let checksum = hashes(pages).checksum();
     let target = Target { position: at(10), as_of: 10, base: 1, checksum };
@@ -260,7 +260,11 @@ async fn a_repair_that_waited_for_the_gate_accounts_for_entries_discarded_meanwh
     let result = installed.await.unwrap();
     assert!(matches!(result, Err(InstallError::Behind(20))), "{result:?}");
     assert!(Incoming::find(&path, DbId(1), SIZE).unwrap().is_none(), "a refused state is unsealed");
-    assert_eq!(Staging::open(&path, DbId(1), SIZE).unwrap().len(), 2, "the next transfer reuses its pages");
+    assert_eq!(
+        StagingFile::open(&path, DbId(1), SIZE).unwrap().len(),
+        2,
+        "the next transfer reuses its pages"
+    );
     database.wait_until_applied().await;
     assert!(database.fenced().is_some() && behind_path(&path).exists());
     assert_eq!(database.state().applied.position(), at(1));
@@ -589,7 +593,7 @@ async fn a_state_that_is_completed_at_a_start_does_not_hide_an_offline_change() 
         let path = database.path().to_owned();
         let first = std::fs::read(&path).unwrap()[..SIZE.bytes()].to_vec();
         let state = [(PageNo(1), first), (PageNo(2), vec![7; SIZE.bytes()])];
-        let mut staging = Staging::open(&path, DbId(1), SIZE).unwrap();
+        let mut staging = StagingFile::open(&path, DbId(1), SIZE).unwrap();
         staging.stage(PageNo(2), &state[1].1).unwrap();
         let checksum = hashes(&state).checksum();
         let base = hashes(&state[..1]).as_slice().to_vec();
@@ -693,7 +697,7 @@ async fn restart_with_state(is_sent: bool, page: impl FnOnce(&mut [u8])) -> Opti
     let mut image = vec![0; SIZE.bytes()];
     app.read_page(PageNo(1), SIZE, &mut image).unwrap();
     page(&mut image);
-    let mut staging = Staging::open(&path, DbId(1), SIZE).unwrap();
+    let mut staging = StagingFile::open(&path, DbId(1), SIZE).unwrap();
     if is_sent {
         staging.stage(PageNo(1), &image).unwrap();
     }

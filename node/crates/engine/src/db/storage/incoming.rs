@@ -57,7 +57,7 @@ pub(crate) struct Target {
 
 /// An unsealed incoming file, to which received pages are appended.
 #[derive(Debug)]
-pub(crate) struct Staging {
+pub(crate) struct StagingFile {
     path: PathBuf,
     file: File,
     page_size: PageSize,
@@ -111,17 +111,17 @@ fn decode_header(bytes: &[u8], id: DbId, page_size: PageSize) -> Option<u64> {
     (is_plausible && bytes == encode_header(id, page_size, seal)).then_some(seal)
 }
 
-impl Staging {
+impl StagingFile {
     /// Opens or creates the incoming file of a database. Complete records from any earlier transfer are kept. No
     /// installed state may still depend on the file.
-    pub(crate) fn open(database: &Path, id: DbId, page_size: PageSize) -> Result<Staging, DbError> {
+    pub(crate) fn open(database: &Path, id: DbId, page_size: PageSize) -> Result<StagingFile, DbError> {
         let path = incoming_path(database);
         let io = |what| DbError::io(&path, what);
-        let (file, len) = Staging::unseal(&path, id, page_size)?;
+        let (file, len) = StagingFile::unseal(&path, id, page_size)?;
         if let Some(len) = len {
             file.set_len(len).map_err(io("truncating it"))?;
         }
-        let mut staging = Staging {
+        let mut staging = StagingFile {
             path: path.clone(),
             file,
             page_size,
@@ -270,7 +270,7 @@ impl Incoming {
             Some(at) => at,
         };
         // SAFETY: the file is this node's own. Once sealed, it is neither written nor truncated while an `Incoming`
-        // exists: `Staging::open` changes it only after the state was installed or refused.
+        // exists: `StagingFile::open` changes it only after the state was installed or refused.
         let map = unsafe { Mmap::map(file) }.map_err(DbError::io(path, "mapping it"))?;
         let err = |at: usize, reason: &str| {
             let error =
@@ -352,7 +352,7 @@ impl Incoming {
     pub(crate) fn unseal(self, id: DbId) -> Result<(), DbError> {
         let Incoming { path, hashes, map, .. } = self;
         drop(map);
-        Staging::unseal(&path, id, hashes.page_size()).map(drop)
+        StagingFile::unseal(&path, id, hashes.page_size()).map(drop)
     }
 
     /// Removes the file, once the database file has the state.
@@ -398,14 +398,14 @@ mod tests {
             let dir = tempfile::tempdir_in("/dev/shm").unwrap();
             let db = dir.path().join("a.db");
             let base: Vec<u64> = (1..=10).map(|page| page_hash(PageNo(page), &image(page, 0))).collect();
-            let mut staging = Staging::open(&db, ID, size()).unwrap();
+            let mut staging = StagingFile::open(&db, ID, size()).unwrap();
             for (page, version, breaks, cut) in &sent {
                 staging.stage(PageNo(*page), &image(*page, *version)).unwrap();
                 if *breaks {
                     drop(staging);
                     let file = OpenOptions::new().write(true).open(incoming_path(&db)).unwrap();
                     file.set_len(file.metadata().unwrap().len().saturating_sub(*cut)).unwrap();
-                    staging = Staging::open(&db, ID, size()).unwrap();
+                    staging = StagingFile::open(&db, ID, size()).unwrap();
                 }
             }
             // Pages lost to a truncation are sent again, as their hashes differ.
@@ -456,11 +456,11 @@ mod tests {
         let db = dir.path().join("a.db");
         for seal in [65, 1 << 40, u64::MAX] {
             std::fs::write(incoming_path(&db), encode_header(ID, size(), seal)).unwrap();
-            let mut staging = Staging::open(&db, ID, size()).unwrap();
+            let mut staging = StagingFile::open(&db, ID, size()).unwrap();
             assert_eq!(staging.len(), 0);
             staging.stage(PageNo(1), &image(1, 1)).unwrap();
             drop(staging);
-            assert_eq!(Staging::open(&db, ID, size()).unwrap().len(), 1);
+            assert_eq!(StagingFile::open(&db, ID, size()).unwrap().len(), 1);
         }
     }
 
@@ -472,10 +472,10 @@ mod tests {
         for seal in [1, 8, RECORDS_OFFSET - 1] {
             std::fs::write(incoming_path(&db), encode_header(ID, size(), seal)).unwrap();
             assert!(Incoming::find(&db, ID, size()).unwrap().is_none(), "{seal}");
-            let mut staging = Staging::open(&db, ID, size()).unwrap();
+            let mut staging = StagingFile::open(&db, ID, size()).unwrap();
             staging.stage(PageNo(1), &image(1, 1)).unwrap();
             drop(staging);
-            assert_eq!(Staging::open(&db, ID, size()).unwrap().len(), 1, "{seal}");
+            assert_eq!(StagingFile::open(&db, ID, size()).unwrap().len(), 1, "{seal}");
             std::fs::remove_file(incoming_path(&db)).unwrap();
         }
     }
@@ -486,20 +486,20 @@ mod tests {
     fn a_crash_while_reopening_a_sealed_file_leaves_it_unsealed() {
         let dir = tempfile::tempdir().unwrap();
         let db = dir.path().join("a.db");
-        let mut staging = Staging::open(&db, ID, size()).unwrap();
+        let mut staging = StagingFile::open(&db, ID, size()).unwrap();
         staging.stage(PageNo(1), &image(1, 1)).unwrap();
         let hashes = [page_hash(PageNo(1), &image(1, 1)), 5];
         let sealed = staging.seal(target(8, &hashes), 2, vec![0, 5]).unwrap();
         drop(sealed);
         // Simulate a crash before the truncation, then one after it.
-        let (file, cut) = Staging::unseal(&incoming_path(&db), ID, size()).unwrap();
+        let (file, cut) = StagingFile::unseal(&incoming_path(&db), ID, size()).unwrap();
         assert!(Incoming::find(&db, ID, size()).unwrap().is_none(), "it is unsealed");
         let cut = cut.unwrap();
         assert!(cut > RECORDS_OFFSET && cut < file.metadata().unwrap().len());
         file.set_len(cut).unwrap();
         drop(file);
         assert!(Incoming::find(&db, ID, size()).unwrap().is_none());
-        let staging = Staging::open(&db, ID, size()).unwrap();
+        let staging = StagingFile::open(&db, ID, size()).unwrap();
         assert_eq!(staging.len(), 1, "and what was received isn't sent again");
     }
 
@@ -507,7 +507,7 @@ mod tests {
     fn corruption_and_a_wrong_checksum_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let db = dir.path().join("a.db");
-        let mut staging = Staging::open(&db, ID, size()).unwrap();
+        let mut staging = StagingFile::open(&db, ID, size()).unwrap();
         staging.stage(PageNo(1), &image(1, 1)).unwrap();
         let hashes = [page_hash(PageNo(1), &image(1, 1)), 5];
         assert!(matches!(
@@ -515,7 +515,7 @@ mod tests {
             Err(DbError::Diverged { index: 8, .. })
         ));
         assert!(!incoming_path(&db).exists(), "pages with a wrong checksum are discarded");
-        let mut staging = Staging::open(&db, ID, size()).unwrap();
+        let mut staging = StagingFile::open(&db, ID, size()).unwrap();
         staging.stage(PageNo(1), &image(1, 1)).unwrap();
         staging.seal(target(8, &hashes), 2, vec![0, 5]).unwrap();
         let good = std::fs::read(incoming_path(&db)).unwrap();
@@ -535,6 +535,6 @@ mod tests {
         }
         // Sealed but not installed: the staged pages are kept for the next transfer.
         std::fs::write(incoming_path(&db), &good).unwrap();
-        assert_eq!(Staging::open(&db, ID, size()).unwrap().len(), 1);
+        assert_eq!(StagingFile::open(&db, ID, size()).unwrap().len(), 1);
     }
 }
