@@ -56,15 +56,36 @@ impl Cursor {
     }
 
     /// Processes a part of a large transaction, other than the last one.
-    pub fn part(&mut self, decision: Decision, at: LogPosition, txn: &Transaction<'_>) {
-        let id = txn.id();
-        if decision != Decision::Accepted || at.index <= self.last {
-            self.void(id);
-        } else if txn.piece() == (Piece::Part { sequence: 0 }) {
+    pub fn part(
+        &mut self,
+        decision: Decision,
+        at: LogPosition,
+        head: &TransactionHead,
+        txn: &Transaction<'_>,
+    ) {
+        let (id, piece) = (txn.id(), txn.piece());
+        let is_skipped = self.skips(decision, at, head);
+        let is_next = |parts: &&mut PartEntries| {
+            !is_skipped && parts.id == id && piece == Piece::Part { sequence: parts.entries.len() as u32 }
+        };
+        if !is_skipped && piece == (Piece::Part { sequence: 0 }) {
             self.unfinished = Some(PartEntries { id, term: at.term, entries: vec![at.index] });
-        } else if let Some(parts) = self.unfinished.as_mut().filter(|parts| parts.id == id) {
+        } else if let Some(parts) = self.unfinished.as_mut().filter(is_next) {
             parts.entries.push(at.index);
+        } else {
+            self.void(id);
         }
+    }
+
+    /// Whether an entry was rejected, or the reader has it already.
+    fn skips(&self, decision: Decision, at: LogPosition, head: &TransactionHead) -> bool {
+        let is_void = match decision {
+            Decision::Accepted => false,
+            Decision::Rejected(_) => true,
+            // Entries from before an upgrade have no decision. They count as accepted if their term and base fit.
+            Decision::Unknown => head.lease_term != at.term || head.base < self.last,
+        };
+        is_void || at.index <= self.last
     }
 
     /// Processes a transaction, or the last part of a large one. The cursor advances if the entry changes the database.
@@ -75,14 +96,7 @@ impl Cursor {
         head: &TransactionHead,
         txn: &Transaction<'_>,
     ) -> Effect {
-        let is_void = match decision {
-            Decision::Accepted => false,
-            Decision::Rejected(_) => true,
-            // Entries from before an upgrade have no decision. They count as accepted if their term and base fit;
-            // the parts of large transactions are unknown.
-            Decision::Unknown => head.lease_term != at.term || head.base < self.last,
-        };
-        if is_void || at.index <= self.last {
+        if self.skips(decision, at, head) {
             return Effect::Nothing;
         }
         let parts = self.unfinished.take().filter(|parts| parts.id == txn.id());
@@ -111,10 +125,6 @@ mod tests {
         encode_piece(&mut body, piece, TxnId([1; 16]), PageSize::new(512).unwrap(), 9, &[PageNo(9)], 0);
         body.extend([0; 512]);
         let (at, txn) = (LogPosition { term: 1, leader: 1, index }, Transaction::decode(&body).unwrap());
-        if matches!(piece, Piece::Part { .. }) {
-            cursor.part(decision, at, &txn);
-            return Effect::Nothing;
-        }
         let head = TransactionHead {
             database: DbId(1),
             base,
@@ -123,6 +133,10 @@ mod tests {
             origin: 1,
             is_chained: false,
         };
+        if matches!(piece, Piece::Part { .. }) {
+            cursor.part(decision, at, &head, &txn);
+            return Effect::Nothing;
+        }
         cursor.transaction(decision, at, &head, &txn)
     }
 
@@ -145,6 +159,20 @@ mod tests {
         assert_eq!(take(&mut Cursor::new(5), rejected, 8, 5, Piece::Complete), Effect::Nothing);
         assert_eq!(take(&mut Cursor::new(5), Decision::Accepted, 8, 4, Piece::Complete), Effect::Gap);
         assert_eq!(take(&mut Cursor::new(8), Decision::Accepted, 8, 5, Piece::Complete), Effect::Nothing);
+    }
+
+    /// Regression: parts from before an upgrade were discarded, which left a gap in the archive.
+    #[test]
+    fn parts_without_a_decision_are_collected_if_they_fit() {
+        let effect = |parts: &[(u64, u32)]| {
+            let mut cursor = Cursor::new(5);
+            for (index, &(base, sequence)) in (6..).zip(parts) {
+                take(&mut cursor, Decision::Unknown, index, base, Piece::Part { sequence });
+            }
+            take(&mut cursor, Decision::Unknown, 8, 5, LAST)
+        };
+        assert_eq!(effect(&[(5, 0), (5, 1)]), Effect::Change(vec![6, 7]));
+        assert_eq!((effect(&[(5, 0), (5, 2)]), effect(&[(4, 0), (5, 1)])), (Effect::Gap, Effect::Gap));
     }
 
     #[test]

@@ -37,8 +37,8 @@ impl Follower {
                 let txn = Transaction::decode(body).expect("a transaction");
                 (head.database, self.cursor.transaction(decision, at, head, &txn))
             }
-            Command::Part { body, .. } => {
-                self.cursor.part(decision, at, &Transaction::decode(body).expect("a part"));
+            Command::Part { head, body } => {
+                self.cursor.part(decision, at, head, &Transaction::decode(body).expect("a part"));
                 return Effect::Nothing;
             }
             Command::Void { transaction, .. } => {

@@ -221,7 +221,7 @@ impl Reader {
             Command::Part { head, body } => {
                 let decision = self.node.decision(position.index);
                 self.with_producer(head.database, open, |producer, _| {
-                    producer.cursor.part(decision, position, &Transaction::decode(&body)?);
+                    producer.cursor.part(decision, position, &head, &Transaction::decode(&body)?);
                     Ok(())
                 });
             }

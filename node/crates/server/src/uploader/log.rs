@@ -81,7 +81,7 @@ pub(super) async fn add_recent(
                 }
                 Command::Part { head, body } if head.database == id => {
                     let txn = Transaction::decode(&body).map_err(|error| failed(&error))?;
-                    cursor.part(node.decision(position.index), position, &txn);
+                    cursor.part(node.decision(position.index), position, &head, &txn);
                 }
                 Command::Void { database, transaction } if database == id => cursor.void(transaction),
                 _ => {}

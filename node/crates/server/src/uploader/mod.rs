@@ -393,7 +393,7 @@ impl<'a> Uploader<'a> {
                 let txn = Transaction::decode(&body).map_err(|error| malformed(&error))?;
                 self.find_unrecorded_files(head.database).await?;
                 if let Some(state) = self.states.get_mut(&head.database) {
-                    state.cursor.part(node.decision(position.index), position, &txn);
+                    state.cursor.part(node.decision(position.index), position, &head, &txn);
                 }
             }
             Command::Void { database, transaction } => {
