@@ -3,7 +3,8 @@
 Its arguments are HOST:PORT, the key, the secret, its faults as JSON, and how many objects it lists at a time. `PUT
 /faults` changes the faults: each with how often it happens, such as 9 for every ninth time. `GET /uploads` has the
 ids of the uploads that are open, `GET /parts` the sizes of the parts that files were made of. `PUT /load` and `PUT
-/save` copy a bucket from and to a directory.
+/save` copy a bucket from and to a directory. `GET /traffic` counts the requests by kind, and the bytes of
+all responses.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import re
 import sys
 import threading
 import time
+from collections import Counter
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -23,6 +25,8 @@ from urllib.parse import parse_qs, quote, unquote, urlsplit
 from xml.sax.saxutils import escape
 
 PAGE = int(sys.argv[5]) if len(sys.argv) > 5 else 7
+# An allowance for the headers of a response.
+HEADER_BYTES = 500
 FAULTS = {
     "refuse": "responds with 503 SlowDown",
     "cut": "breaks the connection in the middle of a body that it sends",
@@ -48,13 +52,18 @@ uploads: dict[str, Upload] = {}
 made_of: dict[str, list[int]] = {}
 faults: dict[str, int] = {}
 counts = {name: itertools.count(1) for name in FAULTS}
+traffic: Counter[str] = Counter()
 numbers = itertools.count(1)
-lock = threading.Lock()
+lock = threading.RLock()
 
 
 def happens(fault: str) -> bool:
     """Whether it is time for a fault again."""
     return faults.get(fault, 0) > 0 and next(counts[fault]) % faults[fault] == 0
+
+
+def etag(content: bytes) -> str:
+    return f'"{hashlib.sha256(content).hexdigest()[:32]}"'
 
 
 def signature(secret: str, date: str, scope: list[str], canonical: str) -> str:
@@ -90,6 +99,10 @@ class Handler(BaseHTTPRequestHandler):
         return found[4] == signature(sys.argv[3], self.headers["x-amz-date"], found[2].split("/"), canonical)
 
     def reply(self, code: int, body: bytes = b"", **headers: str) -> None:
+        kind = "LIST" if "list-type" in self.path else self.command
+        with lock:
+            traffic[f"{kind} {code}"] += 1
+            traffic["bytes"] += HEADER_BYTES + (0 if kind == "HEAD" else len(body))
         self.send_response(code)
         for name, value in headers.items():
             self.send_header(name.replace("_", "-"), value)
@@ -108,7 +121,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def serve(self) -> None:
         size = int(self.headers.get("content-length") or 0)
-        if self.path in ("/faults", "/uploads", "/parts", "/load", "/save"):
+        if self.path in ("/faults", "/uploads", "/parts", "/traffic", "/load", "/save"):
             return self.control(self.rfile.read(size))
         if size > 1 and happens("drop"):
             self.rfile.read(size // 2)
@@ -146,7 +159,7 @@ class Handler(BaseHTTPRequestHandler):
                     file = Path(args["directory"], name)
                     file.parent.mkdir(parents=True, exist_ok=True)
                     file.write_bytes(found)
-        state = {"/uploads": list(uploads), "/parts": made_of}.get(self.path, faults)
+        state = {"/uploads": list(uploads), "/parts": made_of, "/traffic": dict(traffic)}.get(self.path, faults)
         body = json.dumps(state).encode()
         self.send_response(200)
         self.send_header("content-length", str(len(body)))
@@ -173,7 +186,9 @@ class Handler(BaseHTTPRequestHandler):
         if found is None:
             return self.refuse(404, "NoSuchKey")
         wanted = re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("range", ""))
-        headers = {"etag": f'"{len(found)}"', "last_modified": "Thu, 01 Jan 2026 00:00:00 GMT"}
+        headers = {"etag": etag(found), "last_modified": "Thu, 01 Jan 2026 00:00:00 GMT"}
+        if self.headers.get("if-none-match") == headers["etag"]:
+            return self.reply(304, **headers)
         if not wanted:
             return self.reply(200, found, **headers)
         first, last = int(wanted[1]), min(int(wanted[2] or len(found)), len(found) - 1)
@@ -200,7 +215,7 @@ class Handler(BaseHTTPRequestHandler):
             self.close_connection = True
             return None
         text = "<CompleteMultipartUploadResult><ETag>whole</ETag></CompleteMultipartUploadResult>"
-        return self.reply(200, text.encode() if "uploadId" in query else b"", etag='"whole"')
+        return self.reply(200, text.encode() if "uploadId" in query else b"", etag=etag(body))
 
     def objection(self, key: str) -> tuple[int, str] | None:
         """Why a file can't be written."""

@@ -7,7 +7,7 @@ use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::chaos::disk::{self, Disk};
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::{Host, Program, stock};
-use quire_tests::http::{get, post, snapshot};
+use quire_tests::http::{get, post, request, snapshot};
 use quire_tests::programs;
 use quire_tests::released::released;
 use serde_json::{Value, json};
@@ -592,4 +592,111 @@ fn archives_of_released_versions_are_restored_and_continued() {
             ("1,2".to_owned(), "1".to_owned())
         );
     }
+}
+
+/// Regression: a write that the previous owner had retried removed the new epoch, and the restored cluster stopped
+/// archiving for good.
+#[test]
+fn a_late_manifest_does_not_undo_a_takeover() {
+    let site = Site::new();
+    let mut old = site.start(&[]);
+    old.kill(1);
+    let late = site.record().to_string();
+    let write_late = || {
+        let file = site.0.path().join("late");
+        std::fs::write(&file, &late).and_then(|()| std::fs::rename(&file, site.record_path())).unwrap();
+    };
+    let mut new = TestCluster::start(1, &["--archive", &site.path(), TAKEOVER]);
+    site.wait_recorded(&new, write(&new, "main", 3));
+    write_late();
+    site.wait_recorded(&new, write(&new, "main", 4));
+    assert_eq!(new.node(1).store()["archive"]["gaps"], 0);
+
+    new.kill(1);
+    write_late();
+    site.expire_lease();
+    assert_eq!(site.rows(&[]), "1,2,3,4");
+    old.start_node(1);
+    wait_status(&old, 1, "/archive/error", "has taken it over");
+    // The late write has erased the owner's lease.
+    let mut empty = TestCluster::prepare(1, &["--archive", &site.path()]);
+    empty.start_node(1);
+    wait_status(&empty, 1, "/restoring", "may still be writing it");
+    empty.kill(1);
+    new.start_node(1);
+    site.wait_recorded(&new, write(&new, "main", 5));
+    assert_eq!(site.rows(&[]), "1,2,3,4,5");
+}
+
+/// Regression: a restore to a time after the leader had lost its quorum lacked the other voters' commits.
+#[test]
+fn a_leader_without_a_quorum_does_not_call_the_archive_complete() {
+    let site = Site::new();
+    let mut test = TestCluster::start(3, &["--archive", &site.path()]);
+    site.wait_recorded(&test, write(&test, "main", 1));
+    test.followers().into_iter().for_each(|id| test.kill(id));
+    let cut_off = now() + 5000;
+    test.wait("the lease to be renewed", || site.record()["writer"]["time"].as_u64() > Some(cut_off + 5000));
+    assert!(site.record()["time"].as_u64() < Some(cut_off), "{}", site.record());
+}
+
+/// Regression: the first manifest listed no database until the next upload interval, so a restore started without any.
+#[test]
+fn a_new_archive_lists_its_databases_from_the_start() {
+    for is_purged in [false, true] {
+        let site = Site::new();
+        let test = TestCluster::start(1, &["--archive-interval 3600 --log-retain-mib 0"]);
+        let (address, entry) = (&test.node(1).http, write(&test, "main", 1));
+        if is_purged {
+            snapshot(address, "");
+            test.wait("a purge", || test.node(1).raft()["purged_index"].as_u64() >= Some(1));
+        }
+        let obstacle = Path::new(&site.path()).join("main");
+        std::fs::create_dir(site.path()).and_then(|()| std::fs::write(&obstacle, "")).unwrap();
+        quire_json(&["config", "set", "archive", &site.path(), "--http-addr", address]);
+        test.wait("the first manifest", || !site.record().is_null());
+        assert!(site.record()["open"].to_string().contains("main"), "{}", site.record());
+        std::fs::remove_file(&obstacle).unwrap();
+        site.wait_recorded(&test, entry);
+        assert_eq!(site.rows(&[]), "1");
+    }
+}
+
+/// Regression: the manifest counted one voter, so the other, on an empty disk, started a second cluster.
+#[test]
+fn a_lent_vote_counts_until_its_member_is_removed() {
+    let site = Site::new();
+    let mut test = TestCluster::start(2, &["--archive", &site.path()]);
+    site.wait_recorded(&test, write(&test, "main", 1));
+    test.stop(1);
+    test.wait_voters(&[2]);
+    site.wait_recorded(&test, write(&test, "main", 2));
+    assert_eq!(site.record()["writer"]["voters"], 2);
+    let removed = request(&test.node(2).http, "DELETE", "/remove", &[], br#"{"id":"1"}"#).unwrap();
+    assert_eq!(removed.status, 200, "{removed:?}");
+    test.wait("the removal to be recorded", || site.record()["writer"]["voters"] == 1);
+}
+
+/// Regression: a member that replayed the earlier setting marked the current archive as replaced by the former one.
+#[test]
+fn a_new_member_does_not_mark_the_current_archive_as_superseded() {
+    let (former, current) = (Site::new(), Site::new());
+    let mut test = former.start(&[]);
+    let address = test.node(1).http.clone();
+    // Enough entries that the new member applies the two settings separately.
+    let fill = json!(["CREATE TABLE IF NOT EXISTS b(x)", "INSERT INTO b VALUES (randomblob(500000))"]);
+    (0..40).for_each(|_| assert!(post(&address, "/db/execute", &fill.to_string()).is_done()));
+    quire_json(&["config", "set", "archive", &current.path(), "--http-addr", &address]);
+    current.wait_recorded(&test, write(&test, "main", 3));
+    // The leader would remove a wrong mark at its next check.
+    quire_json(&["config", "set", "archive-interval", "3600", "--http-addr", &address]);
+    let new = test.cluster.add().unwrap();
+    test.node_mut(new).set_flags(&["--non-voter --archive", &current.path()]);
+    test.start_node(new);
+    assert_eq!(read(&test, new, "main"), "1,2,3");
+    test.wait("the member to read the manifest", || {
+        test.node(new).store()["archive"]["complete_until"].is_u64()
+    });
+    assert_eq!(current.record()["successor"], Value::Null);
+    assert_eq!(former.record()["successor"], format!("file://{}", current.path()));
 }

@@ -3,7 +3,7 @@
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use quire_tests::cluster::unique_loopback_address;
+use quire_tests::cluster::{TestCluster, unique_loopback_address};
 use quire_tests::hosts::{skip, stock};
 use quire_tests::http::{get, request};
 use quire_tests::toolchains::litestream;
@@ -362,4 +362,28 @@ fn aws_variables_are_honored_and_missing_ones_reported() {
     assert!(done, "{printed}");
     let (done, printed) = list(&[&key[..], &[("AWS_ALLOW_HTTP", "false")]].concat());
     assert!(!done && printed.contains("scheme is not allowed"), "{printed}");
+}
+
+/// Regression: every node downloaded the manifest every two seconds, and the leader listed an empty archive as often.
+#[test]
+fn an_idle_cluster_downloads_nothing() {
+    let store = S3::start(&json!({}));
+    let mut test = TestCluster::prepare(3, &["--archive", URL]);
+    let command = store.with_key(&programs().quire, "secret");
+    for node in &mut test.cluster.nodes {
+        let text = |text: &std::ffi::OsStr| text.to_str().unwrap().to_owned();
+        node.env.extend(command.get_envs().filter_map(|(name, value)| Some((text(name), text(value?)))));
+    }
+    test.cluster.start().unwrap();
+    // Each renewal of the lease advances the time that all nodes report.
+    let traffic_at_next_renewal = || {
+        let since = quire_node::now();
+        let is_renewed = |id| test.node(id).store()["archive"]["complete_until"].as_u64() > Some(since);
+        test.wait("the lease to be renewed", || (1..=3).all(is_renewed));
+        get(&store.address, "/traffic").json()
+    };
+    let (before, after) = (traffic_at_next_renewal(), traffic_at_next_renewal());
+    let count = |kind: &str| after[kind].as_u64().unwrap_or(0) - before[kind].as_u64().unwrap_or(0);
+    // A first renewal may still record the last join.
+    assert!(count("GET 200") <= 2 && count("LIST 200") <= 4, "{before} {after}");
 }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! ROOT/quire.json                     the manifest: the owning cluster, and the entry up to which it is complete
+//! ROOT/.takeovers/FIRST-EPOCH.json    a restored cluster's first manifest; the greatest name owns the archive
 //! ROOT/NAME/ltx/LEVEL/MIN-MAX.ltx     pages changed by entries MIN to MAX, as of MAX; level 9: a full snapshot
 //! ROOT/NAME/journal/MIN-MAX.zst       the same transactions one by one
 //! ```
@@ -36,6 +37,8 @@ use tokio::task::JoinError;
 
 /// The manifest's file name.
 const MANIFEST: &str = "quire.json";
+/// The folder of claims and takeover records. No database can have this name.
+const TAKEOVERS: &str = ".takeovers";
 
 /// An archive operation failed.
 #[derive(Debug, thiserror::Error)]

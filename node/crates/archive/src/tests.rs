@@ -48,7 +48,7 @@ impl Fixture {
     pub(super) async fn in_directory(directory: &Path) -> Fixture {
         let archive = Archive::open(&format!("file://{}", directory.display()), true).unwrap();
         archive
-            .write_manifest(&ArchiveManifest { version: VERSION, ..ArchiveManifest::default() }, true)
+            .create_manifest(&ArchiveManifest { version: VERSION, ..ArchiveManifest::default() })
             .await
             .unwrap();
         Fixture::of(archive)
@@ -135,7 +135,10 @@ impl Fixture {
             databases,
             ..ArchiveManifest::default()
         };
-        self.archive.write_manifest(&manifest, false).await.unwrap();
+        match self.archive.manifest().await.unwrap() {
+            Some(stored) => self.archive.replace_manifest(&stored, &manifest).await.unwrap(),
+            None => self.archive.create_manifest(&manifest).await.unwrap(),
+        }
     }
 
     pub(super) async fn restored(&self, point: PointInTime) -> Result<(u64, DbChecksum), String> {

@@ -14,6 +14,8 @@ use std::collections::{BTreeMap, VecDeque};
 pub struct Survey {
     /// Size of all files, in bytes.
     pub size: u64,
+    /// The number of archived files.
+    pub files: usize,
     /// The oldest restorable time, in milliseconds since 1970.
     pub oldest: Option<u64>,
     /// The result for each expected database, by name.
@@ -64,6 +66,7 @@ pub async fn survey(
     let mut first = None::<(u64, String, ArchiveFiles)>;
     let (mut to_compact, mut unknown, mut ahead) = (VecDeque::new(), Vec::new(), Vec::new());
     let visit = |name: String, files: ArchiveFiles| {
+        found.files += files.all().count();
         if let (Some(&last), Some(found)) = (expected.get(&name), found.databases.get_mut(&name)) {
             *found = DatabaseSurvey::of(&files, last, retention);
             ahead.extend(files.last_file().filter(|file| file.max > last).map(|file| (name.clone(), file)));

@@ -2,6 +2,7 @@
 //!
 //! | module | what it does |
 //! |---|---|
+//! | `manifest`, `takeover` | the manifest, and the records that decide who owns the archive |
 //! | `client`, `listing` | the clients of object stores, and resumable listings |
 //! | `multipart`, `open_uploads`, `retry` | uploads to an object store, their cleanup, and retries |
 //! | `directory` | durable writes to a directory |
@@ -11,37 +12,41 @@ mod client;
 mod directory;
 pub(super) mod download;
 mod listing;
+mod manifest;
 mod multipart;
 mod open_uploads;
 pub(super) mod reader;
 mod retry;
+mod takeover;
 
+#[cfg(test)]
+pub(crate) use manifest::VERSION;
+pub use manifest::{ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL};
+pub use takeover::{Takeover, Takeovers};
+
+use super::ArchiveError;
 use super::format::chain::{ArchiveFiles, File, JOURNAL};
 use super::format::journal::JournalEncoder;
 use super::history::point_in_time::rfc3339;
-use super::{ArchiveError, MANIFEST, corrupt};
 use crate::url::{URL_HELP, archive_url, url_problem};
 use bytes::Bytes;
 use chrono::DateTime;
 use client::{Dialect, StoreClient};
 use directory::{Directory, DirectoryUpload};
 use download::{Download, MAX_ATTEMPTS, RETRY_BACKOFF, RangeRequest};
+use futures_util::FutureExt as _;
 use listing::{Listing, is_transient};
+use manifest::ManifestCache;
 use multipart::{StoreUpload, UploadClient};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{
-    AttributeValue, Attributes, Error, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt as _,
-    ObjectStoreScheme, PutMode,
+    AttributeValue, Attributes, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt as _, ObjectStoreScheme,
 };
 use open_uploads::{OpenUpload, OpenUploads};
-use quire_node_core::settings::Epoch;
-use quire_node_core::uncertain::UncertainPeriod;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::sleep;
 use url::Url;
@@ -50,12 +55,6 @@ use url::Url;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(100);
 /// The directory of markers for running multipart uploads, in a node's data directory.
 const OPEN_UPLOADS_DIR: &str = "uploads";
-/// The manifest's format versions: without epochs, and with epochs.
-pub(crate) const VERSION: u32 = 1;
-const VERSION_WITH_EPOCHS: u32 = 2;
-/// The manifest is rewritten this often even without commits, to advance the time up to which the archive is
-/// complete, and to renew its writer's lease.
-pub const MANIFEST_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A handle to an archive in an object store or a directory. Clones share the client.
 #[derive(Clone, Debug)]
@@ -64,6 +63,7 @@ pub struct Archive {
     backend: Backend,
     root: Path,
     dialect: Dialect,
+    cache: Arc<Mutex<ManifestCache>>,
 }
 
 /// Where an archive's files are written.
@@ -72,116 +72,6 @@ enum Backend {
     Store(UploadClient),
     /// A local directory; `root` is relative to it.
     Directory(Arc<Directory>),
-}
-
-/// The content of `quire.json`. Its field names are part of the format.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ArchiveManifest {
-    /// The format version: 2 if the manifest has epochs, otherwise 1.
-    pub version: u32,
-    /// Identifies the cluster that owns the archive.
-    pub cluster: String,
-    /// Everything up to this entry is archived.
-    pub index: u64,
-    /// The term of the entry at `index`.
-    pub term: u64,
-    /// What is archived of each database, by its id.
-    pub databases: BTreeMap<u64, Archived>,
-    /// Everything that was committed before this time is archived, in milliseconds since 1970. Earlier
-    /// versions lack this field.
-    #[serde(default)]
-    pub time: Option<u64>,
-    /// Databases whose current state isn't archived yet, by id.
-    #[serde(default)]
-    pub open: BTreeMap<u64, String>,
-    /// The size of all files, in bytes.
-    #[serde(default)]
-    pub size: u64,
-    /// The oldest restorable time, in milliseconds since 1970, if it is known.
-    #[serde(default)]
-    pub oldest: Option<u64>,
-    /// How often the leader uploads, in milliseconds.
-    #[serde(default)]
-    pub interval: u64,
-    /// The epochs of the archive's history, oldest first. Empty in version 1.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub epochs: Vec<Epoch>,
-    /// The process that last wrote the manifest; `None` in version 1.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub writer: Option<ArchiveWriter>,
-    /// Set once the cluster has stopped using this archive: the URL of the next archive, or "" if there is none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub successor: Option<String>,
-    /// The periods in which a time doesn't identify a single state, oldest first.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub uncertain: Vec<UncertainPeriod>,
-}
-
-/// The process that last wrote the manifest.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ArchiveWriter {
-    /// The writer's node id.
-    pub node: u64,
-    /// The writer's host name.
-    pub host: String,
-    /// The writer's instance id. Two processes share an id only if they can't run at the same time.
-    pub instance: String,
-    /// The number of voters in the writer's cluster.
-    pub voters: usize,
-    /// When the writer wrote the manifest, in milliseconds since 1970.
-    pub time: u64,
-    /// Whether the writer was shutting down at that time.
-    pub stopped: bool,
-}
-
-impl std::fmt::Display for ArchiveWriter {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "node {} on {}", self.node, self.host.escape_debug())
-    }
-}
-
-/// How far a database is archived.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Archived {
-    /// The database's name.
-    pub name: String,
-    /// The last archived entry that changed the database.
-    pub last: u64,
-}
-
-impl ArchiveManifest {
-    /// Sets the epochs and the writer. Without epochs, the manifest stays at version 1 and names no writer, as some
-    /// members may read only that version.
-    pub fn claim(&mut self, epochs: Vec<Epoch>, writer: ArchiveWriter) {
-        self.version = if epochs.is_empty() { VERSION } else { VERSION_WITH_EPOCHS };
-        self.writer = (!epochs.is_empty()).then_some(writer);
-        (self.epochs, self.successor) = (epochs, None);
-    }
-
-    /// A copy without the timestamps that every write updates.
-    pub fn without_times(&self) -> ArchiveManifest {
-        let writer = self.writer.clone().map(|writer| ArchiveWriter { time: 0, ..writer });
-        ArchiveManifest { time: None, writer, ..self.clone() }
-    }
-
-    /// The duration of the writer's lease. A running writer rewrites the manifest well within this time.
-    pub(crate) fn lease(&self) -> Duration {
-        2 * (MANIFEST_REFRESH_INTERVAL + Duration::from_millis(self.interval))
-    }
-
-    /// When the writer's lease expires, in milliseconds since 1970.
-    pub fn lease_end(&self) -> u64 {
-        let written = self.writer.as_ref().map(|writer| writer.time).or(self.time);
-        written.map_or(0, |time| time.saturating_add(self.lease().as_millis() as u64))
-    }
-
-    /// The last archived entry of the newest database with this name; `u64::MAX` if its current state isn't
-    /// archived yet.
-    pub(crate) fn last_of(&self, database: &str) -> u64 {
-        let of_name = self.databases.values().filter(|archived| archived.name == database);
-        let is_open = self.open.values().any(|name| name == database);
-        if is_open { u64::MAX } else { of_name.map(|archived| archived.last).max().unwrap_or_default() }
-    }
 }
 
 impl Archive {
@@ -204,7 +94,13 @@ impl Archive {
             })?;
             let store = LocalFileSystem::new_with_prefix(&path).map_err(failed)?.with_automatic_cleanup(true);
             let (store, backend) = (Arc::new(store), Backend::Directory(Arc::new(Directory::new(path))));
-            return Ok(Archive { store, backend, root: Path::default(), dialect: Dialect::File });
+            return Ok(Archive {
+                store,
+                backend,
+                root: Path::default(),
+                dialect: Dialect::File,
+                cache: Arc::default(),
+            });
         }
         let client = StoreClient::open(&scheme, text).map_err(failed)?;
         Ok(Archive::new(text, client.ok_or_else(|| invalid(URL_HELP.to_owned()))?, root))
@@ -212,7 +108,7 @@ impl Archive {
 
     fn new(url: &str, client: StoreClient, root: Path) -> Archive {
         let backend = Backend::Store(UploadClient::new(url, &client));
-        Archive { store: client.store, backend, root, dialect: client.dialect }
+        Archive { store: client.store, backend, root, dialect: client.dialect, cache: Arc::default() }
     }
 
     #[cfg(test)]
@@ -307,6 +203,20 @@ impl Archive {
         }
     }
 
+    /// Like [`Self::request`], for several requests that must be repeated together.
+    async fn retry<T, F>(&self, requests: impl Fn() -> F) -> Result<T, ArchiveError>
+    where
+        F: Future<Output = Result<T, ArchiveError>>,
+    {
+        let attempt = || {
+            requests().map(|done| match done {
+                Err(ArchiveError::Store(error)) => Err(error),
+                done => Ok(done),
+            })
+        };
+        self.request(attempt).await?
+    }
+
     /// Waits until a retried request fails again or ends. Returns the current error, if any request is still failing.
     pub async fn next_error(&self) -> Option<String> {
         let Backend::Store(uploads) = &self.backend else { return std::future::pending().await };
@@ -354,73 +264,6 @@ impl Archive {
             names.filter(|name| quire_node_util::name::check(name).is_ok()).map(str::to_owned).collect();
         names.sort();
         Ok(names)
-    }
-
-    fn manifest_path(&self) -> Path {
-        self.root.clone().join(MANIFEST)
-    }
-
-    /// Reads the manifest; `None` for a new archive.
-    pub async fn manifest(&self) -> Result<Option<ArchiveManifest>, ArchiveError> {
-        let path = self.manifest_path();
-        let bytes = match self.request(async || self.store.get(&path).await?.bytes().await).await {
-            Ok(bytes) => bytes,
-            Err(ArchiveError::Store(Error::NotFound { .. })) => return Ok(None),
-            Err(error) => return Err(error),
-        };
-        let manifest: ArchiveManifest =
-            serde_json::from_slice(&bytes).map_err(|error| corrupt(&path, error.to_string()))?;
-        if ![VERSION, VERSION_WITH_EPOCHS].contains(&manifest.version) {
-            let reason =
-                format!("it has version {}, and this build reads {VERSION_WITH_EPOCHS}", manifest.version);
-            return Err(corrupt(&path, reason));
-        }
-        Ok(Some(manifest))
-    }
-
-    /// Writes the manifest. With `is_new`, it fails if another cluster has created one.
-    pub async fn write_manifest(&self, manifest: &ArchiveManifest, is_new: bool) -> Result<(), ArchiveError> {
-        let text =
-            serde_json::to_vec_pretty(manifest).map_err(|error| ArchiveError::Node(error.to_string()))?;
-        let text = Bytes::from(text);
-        match &self.backend {
-            Backend::Store(_) if is_new => self.create_manifest(manifest, text).await,
-            Backend::Store(_) => self.put_manifest(text).await,
-            Backend::Directory(directory) => {
-                if !is_new {
-                    directory.check_mounted().await?;
-                }
-                let mode = if is_new { PutMode::Create } else { PutMode::Overwrite };
-                with_timeout(self.store.put_opts(&self.manifest_path(), text.into(), mode.into())).await?;
-                let file = directory.path().join(MANIFEST);
-                let synced = directory.sync(file.clone()).await;
-                synced.map_err(|error| ArchiveError::Io { path: file, error })
-            }
-        }
-    }
-
-    async fn put_manifest(&self, text: Bytes) -> Result<(), ArchiveError> {
-        let path = self.manifest_path();
-        self.request(|| self.store.put(&path, text.clone().into())).await.map(drop)
-    }
-
-    /// Creates the manifest of a new archive in an object store.
-    async fn create_manifest(&self, manifest: &ArchiveManifest, text: Bytes) -> Result<(), ArchiveError> {
-        let path = self.manifest_path();
-        match with_timeout(self.store.put_opts(&path, text.clone().into(), PutMode::Create.into())).await {
-            Err(ArchiveError::Store(Error::Generic { .. } | Error::NotImplemented { .. })) => {}
-            done => return done.map(drop),
-        }
-        // Not every store supports conditional creation. So the manifest is read before and after the write, and
-        // checked at every later read.
-        if self.manifest().await?.is_some_and(|found| found != *manifest) {
-            return Err(ArchiveError::ManifestChanged);
-        }
-        self.put_manifest(text).await?;
-        match self.manifest().await?.as_ref() == Some(manifest) {
-            true => Ok(()),
-            false => Err(ArchiveError::ManifestChanged),
-        }
     }
 }
 

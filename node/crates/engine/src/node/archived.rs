@@ -116,6 +116,10 @@ pub struct LeaderReport {
     foreign: bool,
     gaps: u64,
     holes: usize,
+    recorded: u64,
+    complete_until: Option<u64>,
+    size: u64,
+    oldest: Option<u64>,
 }
 
 impl ArchiveStatus {
@@ -177,8 +181,22 @@ impl ArchiveStatus {
         Some(format!("it has lacked entry {last} of {name}{others} since {}", rfc3339(backlog.since)))
     }
 
-    /// Records the leader's report.
-    pub fn record_report(&mut self, leader: u64, report: LeaderReport) {
+    /// Whether this follower needn't read the archive's record again: it has read that all its entries up to
+    /// `dispatched` are archived, the leader has recorded no more, and neither node has found a fault.
+    pub fn is_current(&self, report: &LeaderReport, dispatched: u64) -> bool {
+        let is_complete =
+            self.read_at.is_some() && self.complete_until.is_some() && self.recorded >= dispatched;
+        let agrees = report.recorded == self.recorded && report.complete_until.is_some();
+        is_complete && agrees && self.fault.is_none() && report.error.is_none()
+    }
+
+    /// Records the leader's report. If the record [`is_current`](Self::is_current), the report also supplies the fields
+    /// that change without commits.
+    pub fn record_report(&mut self, leader: u64, report: LeaderReport, is_current: bool) {
+        if is_current {
+            (self.complete_until, self.size, self.oldest) =
+                (report.complete_until, report.size, report.oldest);
+        }
         (self.waits_since, self.delay_ms) = (report.waits_since, report.delay_ms);
         (self.gaps, self.holes, self.foreign) = (report.gaps, report.holes, report.foreign);
         self.leader_fault = report.error.map(|why| (leader, why));
@@ -554,7 +572,7 @@ mod tests {
         let follow = |report: Option<(u64, LeaderReport)>| {
             archive.update(|status| {
                 status.record_followed(Some(7));
-                report.into_iter().for_each(|(leader, report)| status.record_report(leader, report));
+                report.into_iter().for_each(|(leader, report)| status.record_report(leader, report, false));
             });
         };
         follow(Some((2, report(Some("denied")))));

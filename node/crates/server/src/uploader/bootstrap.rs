@@ -1,15 +1,16 @@
 //! Starts a new cluster from an archive, on an empty data directory.
 //!
 //! 1. Wait until the archive is readable and its writer's lease has expired.
-//! 2. Take it over: the manifest gets a new epoch, which fences any previous writer ([`super::lineage`]).
+//! 2. Ask the peers again, and claim the archive ([`Archive::claim`]). The manifest gets a new epoch, which fences any
+//!    previous writer ([`super::lineage`]).
 //! 3. Restore the newest state of each database into `DIR/restore`.
-//! 4. Append a no-op transaction to each database, at the epoch's first entry. Files that the previous writer
-//!    still had in flight end earlier, so no restore prefers them.
-//! 5. Record that entry as the archive's last one.
+//! 4. Check the peers and the claim again. Append a no-op transaction to each database, at the epoch's first entry.
+//!    Files that the previous writer still had in flight end earlier, so no restore prefers them.
+//! 5. Write the takeover record and the manifest, with that entry as the archive's last one.
 //! 6. Install the files as a Raft snapshot at that entry. Other members fetch it as they do any snapshot.
 //!
-//! The data directory counts as empty until step 6, so a restart after a crash repeats the steps. `--restore-from`
-//! skips the steps that write to the archive.
+//! [`stage`] runs steps 1 to 5, and [`install`] step 6. The data directory counts as empty until then, so a restart
+//! after a crash repeats the steps. `--restore-from` skips the steps that write to the archive.
 
 use super::lineage::writer;
 use super::upload::Batch;
@@ -21,7 +22,7 @@ use quire_node_archive::history::locate::History;
 use quire_node_archive::history::point_in_time::{PointInTime, now, rfc3339};
 use quire_node_archive::history::restore::{RestoreProgress, restore};
 use quire_node_archive::store::{
-    Archive, ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL,
+    Archive, ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL, Takeover,
 };
 use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_core::settings::{EPOCH_SPAN, Epoch};
@@ -195,12 +196,17 @@ impl Source {
 async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>, ArchiveError> {
     let &Source { ref url, takes_over, voters, .. } = source;
     let archive = Archive::open(url, takes_over)?;
+    // List these first, so that the lease is that of their owner or a later one.
+    let takeovers = archive.takeovers().await?;
     let stored_manifest = archive.manifest().await?;
     // The listing also distinguishes a missing bucket from a missing manifest.
     let mut last = stored_manifest.as_ref().map(|manifest| manifest.index);
     archive.list_all(|_, files| last = last.max(files.last_file().map(|file| file.max))).await?;
     let Some(last) = last else { return Ok(None) };
-    let old = stored_manifest.clone().unwrap_or_default();
+    let old = match (&stored_manifest, &takeovers.owner) {
+        (None, Some(owner)) => archive.takeover_record(owner).await?,
+        _ => stored_manifest.clone().unwrap_or_default(),
+    };
     if takes_over {
         check_not_superseded(url, &old)?;
         check_lease(node, &old, voters)?;
@@ -210,45 +216,46 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
         History::look_up(&archive.of(&name), PointInTime::Newest, false).await?;
     }
 
-    let first = (last / EPOCH_SPAN + 1).saturating_mul(EPOCH_SPAN);
-    let mut epochs = if takes_over { old.epochs.clone() } else { Vec::new() };
-    // Drop the epoch of an earlier attempt that failed before it appended anything.
-    epochs.retain(|epoch| epoch.first < first);
-    epochs.push(Epoch {
-        id: epoch_id().map_err(|error| ArchiveError::Node(error.to_string()))?,
-        branch: old.index,
-        first,
-    });
-    let position = LogPosition { term: 0, leader: node.id(), index: first };
+    let next_span = (last.max(old.index) / EPOCH_SPAN + 1).saturating_mul(EPOCH_SPAN);
+    let id = epoch_id().map_err(|error| ArchiveError::Node(error.to_string()))?;
     if !takes_over {
+        let position = LogPosition { term: 0, leader: node.id(), index: next_span };
         let databases = restore_all(node, &archive, &old, position).await?;
         source.check_peers().await?;
+        let epochs = vec![Epoch { id, branch: old.index, first: next_span }];
         return Ok(Some(Restoration { url: url.clone(), epochs, position, databases }));
     }
 
-    let mut manifest = old.clone();
-    // Keep the old cluster's voter count, as that cluster may still return until the restore is complete.
-    let old_voters = old.writer.as_ref().map_or(voters, |writer| writer.voters);
-    manifest.claim(epochs.clone(), ArchiveWriter { voters: old_voters, ..writer(node) });
     source.check_peers().await?;
-    if archive.manifest().await? != stored_manifest {
-        return Err(ArchiveError::ManifestChanged);
+    let own = || ArchiveWriter { voters, voter_ids: [node.id()].into(), ..writer(node) };
+    let takeover = archive.claim(&takeovers, last, id, &own()).await?;
+    let Takeover { first, id } = takeover.clone();
+    let position = LogPosition { term: 0, leader: node.id(), index: first };
+    let mut epochs = old.epochs.clone();
+    // Drop the epoch of an earlier attempt that failed before it appended anything.
+    epochs.retain(|epoch| epoch.first < next_span);
+    epochs.push(Epoch { id, branch: old.index, first });
+    // Keep the old cluster's voters, as that cluster may still return until the restore is complete.
+    let ArchiveWriter { voters: old_voters, voter_ids, .. } = old.writer.clone().unwrap_or_else(own);
+    let mut manifest = ArchiveManifest { overwritten_at: None, ..old.clone() };
+    manifest.claim(epochs.clone(), ArchiveWriter { voters: old_voters, voter_ids, ..own() });
+    match &stored_manifest {
+        Some(stored_manifest) => archive.replace_manifest(stored_manifest, &manifest).await?,
+        None => archive.create_manifest(&manifest).await?,
     }
-    archive.write_manifest(&manifest, stored_manifest.is_none()).await?;
     fault::point("restore.claimed");
-    let work = async {
+    let restored = async {
         let databases = restore_all(node, &archive, &old, position).await?;
-        source.check_peers().await?;
-        renew_lease(&archive, &manifest).await?;
+        source.check_peers().await.map(|()| databases)
+    };
+    let databases = with_lease(&archive, &takeover, &manifest, restored).await?;
+    let appended = async {
         for (database, file) in &databases {
             append_noop(&archive, database, file, first).await?;
         }
-        Ok(databases)
+        Ok(())
     };
-    let databases = tokio::select! {
-        databases = work => databases,
-        lost = hold_lease(&archive, &manifest) => Err(lost),
-    }?;
+    with_lease(&archive, &takeover, &manifest, appended).await?;
     fault::point("restore.appended");
     let archived = databases.iter().map(|(db, _)| (db.id.0, Archived { name: db.name.clone(), last: first }));
     let (cluster, open, time) = (node.cluster_id(), BTreeMap::new(), Some(now()));
@@ -262,10 +269,10 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
         databases: archived.collect(),
         open,
         time,
-        writer: Some(ArchiveWriter { voters, ..writer(node) }),
+        writer: Some(own()),
         ..manifest
     };
-    renew_lease(&archive, &manifest).await?;
+    archive.complete_takeover(&takeover, &manifest).await?;
     fault::point("restore.recorded");
     Ok(Some(Restoration { url: url.clone(), epochs, position, databases }))
 }
@@ -311,23 +318,39 @@ fn check_lease(node: &Node, manifest: &ArchiveManifest, voters: usize) -> Result
     )))
 }
 
-/// Rewrites the manifest with the current time, unless another node has taken the archive over.
-async fn renew_lease(archive: &Archive, manifest: &ArchiveManifest) -> Result<(), ArchiveError> {
-    if archive.manifest().await?.is_none_or(|found| found.epochs != manifest.epochs) {
-        return Err(ArchiveError::ManifestChanged);
-    }
-    let writer = manifest.writer.clone().map(|writer| ArchiveWriter { time: now(), ..writer });
-    archive.write_manifest(&ArchiveManifest { writer, ..manifest.clone() }, false).await
+/// Runs `work` while renewing the lease, so that other empty nodes wait. Fails unless the claim still holds afterwards.
+async fn with_lease<T>(
+    archive: &Archive,
+    takeover: &Takeover,
+    manifest: &ArchiveManifest,
+    work: impl Future<Output = Result<T, ArchiveError>>,
+) -> Result<T, ArchiveError> {
+    let renewals = async {
+        loop {
+            sleep(MANIFEST_REFRESH_INTERVAL / 2).await;
+            if let Err(error) = renew_lease(archive, takeover, manifest).await {
+                return error;
+            }
+        }
+    };
+    let done = tokio::select! {
+        done = work => done,
+        lost = renewals => Err(lost),
+    }?;
+    renew_lease(archive, takeover, manifest).await.map(|()| done)
 }
 
-/// Keeps renewing the lease, so that other empty nodes wait. Returns only when a renewal fails.
-async fn hold_lease(archive: &Archive, manifest: &ArchiveManifest) -> ArchiveError {
-    loop {
-        sleep(MANIFEST_REFRESH_INTERVAL / 2).await;
-        if let Err(error) = renew_lease(archive, manifest).await {
-            return error;
-        }
-    }
+/// Rewrites the manifest with the current time, unless another node has claimed or reclaimed the archive.
+async fn renew_lease(
+    archive: &Archive,
+    takeover: &Takeover,
+    manifest: &ArchiveManifest,
+) -> Result<(), ArchiveError> {
+    archive.check_claim(takeover).await?;
+    let found = archive.manifest().await?.filter(|found| found.epochs == manifest.epochs);
+    let writer = manifest.writer.clone().map(|writer| ArchiveWriter { time: now(), ..writer });
+    let renewed = ArchiveManifest { writer, ..manifest.clone() };
+    archive.replace_manifest(&found.ok_or(ArchiveError::ManifestChanged)?, &renewed).await
 }
 
 /// Restores each database into `DIR/restore`, as of `position`.

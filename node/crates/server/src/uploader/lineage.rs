@@ -33,13 +33,25 @@ pub(super) fn writer(node: &Node) -> ArchiveWriter {
     // The lock file's identity and the boot id identify this process, as only one process can hold the lock.
     let (device, inode) =
         node.config().data_dir.join("lock").metadata().map_or((0, 0), |found| (found.dev(), found.ino()));
+    let voter_ids = node.raft_status().voters;
     ArchiveWriter {
         node: node.id(),
         host: read("hostname").trim().to_owned(),
         instance: format!("{}/{device}/{inode}", read("random/boot_id").trim()),
-        voters: node.raft_status().voters.len(),
+        voters: voter_ids.len(),
+        voter_ids,
         time: now(),
         stopped: false,
+    }
+}
+
+/// Describes this process as the writer that follows the one in `previous`.
+pub(super) fn next_writer(node: &Node, previous: Option<&ArchiveManifest>) -> ArchiveWriter {
+    let own = writer(node);
+    match previous.and_then(|manifest| manifest.writer.as_ref()) {
+        Some(previous) => own.succeeding(previous, &node.raft_status().peers.into_keys().collect()),
+        // A new cluster's first node is its only voter until the others have joined.
+        None => ArchiveWriter { voters: own.voters.max(node.config().bootstrap_expect.unwrap_or(1)), ..own },
     }
 }
 
@@ -82,12 +94,8 @@ pub(super) async fn supersede(node: &Node, archive: &Archive, successor: &str) -
         Some(manifest)
             if manifest.successor.is_none() && manifest.epochs.last().is_some_and(is_cluster_epoch) =>
         {
-            archive
-                .write_manifest(
-                    &ArchiveManifest { successor: Some(successor.to_owned()), ..manifest.clone() },
-                    false,
-                )
-                .await
+            let marked = ArchiveManifest { successor: Some(successor.to_owned()), ..manifest.clone() };
+            archive.replace_manifest(&manifest, &marked).await
         }
         _ => Ok(()),
     }

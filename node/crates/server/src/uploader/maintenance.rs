@@ -3,20 +3,26 @@
 use super::monitor::record_manifest;
 use super::{MANIFEST_INTERVAL, POLL_INTERVAL, Uploader, lineage};
 use quire_node_archive::compaction::retention::Retention;
-use quire_node_archive::compaction::survey::{Survey, survey};
+use quire_node_archive::compaction::survey::{DatabaseSurvey, Survey, survey};
 use quire_node_archive::store::{ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL};
 use quire_node_archive::{ArchiveError, compaction};
 use quire_node_core::command::DbId;
 use quire_node_engine::node::archived::{ArchiveStatus, ShutdownPhase};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
 /// The interval between surveys, which list and check the archive's files. It is longer for an object store, which may
 /// charge for listings.
 const DIRECTORY_SURVEY_INTERVAL: Duration = Duration::from_secs(10);
 const STORE_SURVEY_INTERVAL: Duration = Duration::from_secs(300);
+/// While nothing is uploaded to an object store, the interval is at least this long for each file, which limits
+/// listings to about 200 MB a month. With a retention period, it is at most a day.
+const IDLE_SURVEY_INTERVAL_PER_FILE: Duration = Duration::from_secs(5);
+const MAX_RETENTION_SURVEY_INTERVAL: Duration = Duration::from_secs(86_400);
+/// Timeout for a quorum to confirm this leader before it writes the manifest.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// The survey interval is at least this multiple of the last survey's duration.
 const SURVEY_INTERVAL_FACTOR: u32 = 20;
 /// The manifest is written early after this many bytes of log.
@@ -33,6 +39,16 @@ impl Uploader<'_> {
         }
         self.maintained_at = Instant::now();
         self.poll_snapshot_uploads().await?;
+        if self.first_unarchived() > self.initial_index {
+            self.initial.clear();
+        }
+        // A restore refuses a database in `open`, so update the manifest before reporting that it is archived.
+        let is_archived = |id: &u64| !self.initial.contains_key(id) && !self.delayed.contains_key(&DbId(*id));
+        if self.written.as_ref().is_some_and(|written| written.open.keys().any(is_archived))
+            && self.states.values().all(|state| state.has_base)
+        {
+            self.update_manifest().await?;
+        }
         // Report no progress while a database lacks its first snapshot, as its later files are useless without it.
         let index = self.states.values().all(|state| state.has_base).then(|| self.first_unarchived() - 1);
         let oldest = self.oldest_pending_time();
@@ -73,45 +89,66 @@ impl Uploader<'_> {
         let max_bytes = MANIFEST_AFTER_BYTES.min(self.node.config().archive_log_bytes / 4);
         let is_urgent =
             || self.node.archive().awaited() > written || self.node.raft().bytes_after(written) > max_bytes;
-        elapsed >= self.interval.max(MANIFEST_INTERVAL) || elapsed >= MANIFEST_INTERVAL && is_urgent()
+        // The number of voters keeps an empty node from restoring the archive alone.
+        let writer = self.written.as_ref().and_then(|manifest| manifest.writer.as_ref());
+        writer.is_some_and(|writer| !self.node.raft_status().voters.is_subset(&writer.voter_ids))
+            || elapsed >= self.interval.max(MANIFEST_INTERVAL)
+            || elapsed >= MANIFEST_INTERVAL && is_urgent()
     }
 
-    /// Writes the manifest, unless another node has changed it.
+    /// Writes the manifest if that is needed, unless another node has changed it.
     pub(super) async fn update_manifest(&mut self) -> Result<(), ArchiveError> {
         self.manifest_checked_at = Instant::now();
-        let stored_manifest = self.archive.manifest().await?;
-        if stored_manifest != self.written {
-            // A new leader has continued the archive, or the archive was replaced by an older copy.
-            record_manifest(self.node, stored_manifest.as_ref())?;
-            return Err(ArchiveError::ManifestChanged);
-        }
-        let manifest = self.build_manifest();
-        let is_same =
-            self.written.as_ref().is_some_and(|written| written.without_times() == manifest.without_times());
+        let written = self.written.clone().unwrap_or_default();
         let archive = self.node.archive();
         let is_due = archive.shutdown_phase() == ShutdownPhase::FinalUpload
             || archive.status().is_some_and(|status| status.has_failed())
-            || self.manifest_written_at.elapsed() >= MANIFEST_REFRESH_INTERVAL;
-        if is_same && !is_due {
-            record_manifest(self.node, self.written.as_ref())?;
-            return Ok(());
+            || self.manifest_written_at.elapsed() >= MANIFEST_REFRESH_INTERVAL
+            || self.build_manifest().without_times() != written.without_times();
+        // An object store charges for requests, so an idle writer reads the manifest only when it renews its lease.
+        if !is_due && (!self.archive.is_directory() || self.archive.manifest().await? == self.written) {
+            return record_manifest(self.node, self.written.as_ref());
         }
-        self.archive.write_manifest(&manifest, false).await?;
+        self.confirm_leadership().await;
+        let manifest = self.build_manifest();
+        let replaced = self.archive.replace_manifest(&written, &manifest).await;
+        if let Err(ArchiveError::ManifestChanged) = replaced {
+            // A new leader has continued the archive, or the archive was replaced by an older copy.
+            record_manifest(self.node, self.archive.manifest().await?.as_ref())?;
+        }
+        replaced?;
         archive.update(ArchiveStatus::record_write);
         record_manifest(self.node, Some(&manifest))?;
         (self.written, self.manifest_written_at) = (Some(manifest), Instant::now());
         Ok(())
     }
 
+    /// Advances the time up to which the manifest may call the archive complete. A leader without a quorum can't, as
+    /// the other voters may be committing without it.
+    pub(super) async fn confirm_leadership(&mut self) {
+        let (node, now) = (self.node, self.node.machine().commit_clock().now());
+        let confirmed = async {
+            // The final upload runs after Raft has stopped. A sole voter then still has every commit.
+            if node.archive().shutdown_phase() == ShutdownPhase::FinalUpload {
+                return node.raft_status().voters == [node.id()].into();
+            }
+            let Ok(index) = node.raft().read_barrier(CONFIRM_TIMEOUT).await else { return false };
+            node.wait_dispatched(index).await;
+            true
+        };
+        if timeout(CONFIRM_TIMEOUT, confirmed).await == Ok(true) {
+            self.confirmed_until = now.saturating_sub(1);
+        }
+    }
+
     pub(super) fn build_manifest(&self) -> ArchiveManifest {
-        let now = self.node.machine().commit_clock().now();
         let dispatched = self.node.dispatched_index();
         // The next leader must reread an unfinished large transaction from its first part.
         let needed = self.states.values().filter_map(|state| state.cursor.first_needed_index()).min();
         let missing = self.first_unarchived();
         let index = needed.unwrap_or(self.next).min(missing) - 1;
         let unread = (self.next <= dispatched).then(|| self.node.machine().commit_clock().time(self.next));
-        let time = self.oldest_pending_time().into_iter().chain(unread).min().unwrap_or(now);
+        let pending = self.oldest_pending_time().into_iter().chain(unread).map(|time| time.saturating_sub(1));
         let with_snapshot = self.states.iter().filter(|(_, state)| state.has_base);
         let databases = with_snapshot
             .map(|(id, state)| (id.0, Archived { name: state.name.clone(), last: state.archived }))
@@ -124,6 +161,7 @@ impl Uploader<'_> {
             .iter()
             .map(|(id, delayed)| (id.0, delayed.name.clone()))
             .chain(without_snapshot)
+            .chain(self.initial.clone())
             .collect();
         let status = self.node.archive().status().unwrap_or_default();
         let mut manifest = ArchiveManifest {
@@ -133,7 +171,7 @@ impl Uploader<'_> {
             index,
             term: self.node.raft().term_at(index).unwrap_or_default(),
             databases: databases.collect(),
-            time: Some(time.saturating_sub(1)),
+            time: Some(pending.fold(self.confirmed_until, u64::min)),
             open,
             interval: self.interval.as_millis() as u64,
             uncertain: self.node.archive().uncertain().clone(),
@@ -141,7 +179,10 @@ impl Uploader<'_> {
         };
         let stopped = self.node.archive().shutdown_phase() == ShutdownPhase::FinalUpload;
         let epochs = self.node.settings().cluster().borrow().epochs.clone();
-        manifest.claim(epochs, ArchiveWriter { stopped, ..lineage::writer(self.node) });
+        manifest.claim(
+            epochs,
+            ArchiveWriter { stopped, ..lineage::next_writer(self.node, self.written.as_ref()) },
+        );
         manifest
     }
 
@@ -161,9 +202,16 @@ impl Uploader<'_> {
         let next = self.to_compact.iter().position(|name| !awaits_snapshot(name));
         let Some(name) = next.and_then(|next| self.to_compact.remove(next)) else { return };
         let (archive, policy) = (self.archive.clone(), self.retention());
+        let epochs = self.node.settings().cluster().borrow().epochs.clone();
         self.compactions.spawn(async move {
-            let done = compaction::compact(&archive.of(&name), policy.as_ref()).await;
-            let has_more = done.unwrap_or_else(|why| {
+            let done = async {
+                // Compaction removes files, which a former owner must not do.
+                if archive.takeovers().await?.owner.is_some_and(|owner| !owner.is_in(&epochs)) {
+                    return Err(ArchiveError::ManifestChanged);
+                }
+                compaction::compact(&archive.of(&name), policy.as_ref()).await
+            };
+            let has_more = done.await.unwrap_or_else(|why| {
                 warn!(database = name, "archive compaction failed: {why}");
                 false
             });
@@ -190,6 +238,7 @@ impl Uploader<'_> {
                         STORE_SURVEY_INTERVAL
                     };
                     self.next_survey_at = Instant::now() + interval.max(duration * SURVEY_INTERVAL_FACTOR);
+                    self.next_idle_survey_at = Instant::now() + self.idle_survey_interval(&found);
                     self.apply_survey(found).await?;
                 }
                 Err(why) => warn!("failed to list the archive's files: {why}"),
@@ -209,12 +258,31 @@ impl Uploader<'_> {
         // If several databases have had one name, the last one wins.
         let expected: BTreeMap<String, u64> =
             uploaded.map(|state| (state.name.clone(), state.archived)).collect();
+        let inputs = (expected.clone(), self.node.settings().get(|shared| shared.archive_keep));
+        if inputs == self.surveyed && self.surveyed_at < self.next_idle_survey_at {
+            return Ok(());
+        }
+        (self.surveyed, self.next_idle_survey_at) = (inputs, self.surveyed_at);
         let (archive, policy) = (self.archive.clone(), self.retention());
         self.surveys.spawn(async move {
             let began = Instant::now();
             Ok((survey(&archive, &expected, policy.as_ref()).await?, began.elapsed()))
         });
         Ok(())
+    }
+
+    /// How long the next survey can wait if nothing is uploaded meanwhile.
+    fn idle_survey_interval(&self, found: &Survey) -> Duration {
+        let is_settled = |it: &DatabaseSurvey| it.is_restorable && it.has_ltx && !it.needs_snapshot;
+        if self.archive.is_directory()
+            || !found.to_compact.is_empty()
+            || !found.databases.values().all(is_settled)
+        {
+            return Duration::ZERO;
+        }
+        let files = u32::try_from(found.files).unwrap_or(u32::MAX);
+        let interval = STORE_SURVEY_INTERVAL.max(IDLE_SURVEY_INTERVAL_PER_FILE * files);
+        self.retention().map_or(interval, |_| interval.min(MAX_RETENTION_SURVEY_INTERVAL))
     }
 
     async fn apply_survey(&mut self, found: Survey) -> Result<(), ArchiveError> {

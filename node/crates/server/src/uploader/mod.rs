@@ -94,7 +94,8 @@ pub(super) async fn run_uploader(node: &Arc<Node>, archive: &Archive) -> Result<
         let phase = node.archive().shutdown_phase();
         uploader.interval = interval(node, archive);
         uploader.read_log().await?;
-        let due = uploader.start_uploads(|_| phase != ShutdownPhase::Running);
+        let is_urgent = phase != ShutdownPhase::Running || !uploader.initial.is_empty();
+        let due = uploader.start_uploads(|_| is_urgent);
         uploader.run_maintenance().await?;
         if phase == ShutdownPhase::FinalUpload && uploader.is_complete() {
             uploader.update_manifest().await?;
@@ -162,6 +163,12 @@ struct Uploader<'a> {
     uploads: JoinSet<Result<FinishedUpload, ArchiveError>>,
     /// When the uploader started: as an `Instant`, and by the node's clock in milliseconds since 1970.
     began: (Instant, u64),
+    /// The databases that the manifest listed in `open` when the uploader started, and the last entry at that time.
+    /// They stay there until that entry is archived.
+    initial: BTreeMap<u64, String>,
+    initial_index: u64,
+    /// A quorum has confirmed that this node has every commit before this time, in milliseconds since 1970.
+    confirmed_until: u64,
     /// When maintenance last ran.
     maintained_at: Instant,
     /// The manifest as last read or written, when it was last checked, and when it was last written.
@@ -178,6 +185,10 @@ struct Uploader<'a> {
     surveys: JoinSet<Result<(Survey, Duration), ArchiveError>>,
     surveyed_at: Instant,
     next_survey_at: Instant,
+    /// The last uploaded entry of each database and the retention period when the last survey started, and until when
+    /// no survey is needed unless these change.
+    surveyed: (BTreeMap<String, u64>, Option<Duration>),
+    next_idle_survey_at: Instant,
 }
 
 impl DatabaseState {
@@ -227,6 +238,9 @@ impl<'a> Uploader<'a> {
             queued_bytes: 0,
             uploads: JoinSet::new(),
             began: (now, node.machine().commit_clock().clock()),
+            initial: BTreeMap::new(),
+            initial_index: 0,
+            confirmed_until: 0,
             maintained_at: now,
             written: None,
             manifest_checked_at: now,
@@ -238,6 +252,8 @@ impl<'a> Uploader<'a> {
             surveys: JoinSet::new(),
             surveyed_at: now,
             next_survey_at: now,
+            surveyed: Default::default(),
+            next_idle_survey_at: now,
         };
         match archive.manifest().await? {
             None => {
@@ -246,11 +262,17 @@ impl<'a> Uploader<'a> {
                 lineage::verify_files(node, archive).await?;
                 // If the log was never purged, the archive can be built from it without snapshots.
                 let has_entire_log = node.raft().term_at(0).is_some();
-                if has_entire_log {
-                    uploader.next = 1;
-                }
+                uploader.confirm_leadership().await;
+                uploader.initial_index = node.dispatched_index();
+                uploader.next = if has_entire_log { 1 } else { uploader.initial_index + 1 };
+                // Without these names, a restore would take the archive for that of a cluster without databases.
+                let known = node.registry().manifest_entries().into_iter().map(|known| known.database);
+                let has_commits =
+                    |id: DbId| node.context().heads().get(id).is_none_or(|head| head.last > id.0);
+                uploader.initial =
+                    known.filter(|it| has_commits(it.id)).map(|it| (it.id.0, it.name)).collect();
                 let manifest = uploader.build_manifest();
-                archive.write_manifest(&manifest, true).await?;
+                archive.create_manifest(&manifest).await?;
                 uploader.written = Some(manifest);
                 if node.archive().record_new_archive() && !has_entire_log {
                     warn!("the archive is gone; starting a new one from snapshots of the current databases");
@@ -263,18 +285,19 @@ impl<'a> Uploader<'a> {
             Some(manifest) => {
                 lineage::verify(node, archive, &manifest).await?;
                 // Claim the archive at once, to fence a previous writer.
-                let mut claimed = manifest.clone();
-                claimed.claim(node.settings().cluster().borrow().epochs.clone(), lineage::writer(node));
+                let mut claimed = ArchiveManifest { overwritten_at: None, ..manifest.clone() };
+                let epochs = node.settings().cluster().borrow().epochs.clone();
+                claimed.claim(epochs, lineage::next_writer(node, Some(&manifest)));
                 if claimed.without_times() == manifest.without_times() {
                     claimed.clone_from(&manifest);
-                } else if archive.manifest().await?.as_ref() == Some(&manifest) {
-                    archive.write_manifest(&claimed, false).await?;
                 } else {
-                    return Err(ArchiveError::ManifestChanged);
+                    archive.replace_manifest(&manifest, &claimed).await?;
                 }
                 uploader.written = Some(claimed);
                 record_manifest(node, Some(&manifest))?;
                 uploader.next = manifest.index + 1;
+                uploader.confirmed_until = manifest.time.unwrap_or_default();
+                (uploader.initial, uploader.initial_index) = (manifest.open, node.dispatched_index());
                 manifest.uncertain.iter().for_each(|period| period.add_to(&mut node.archive().uncertain()));
                 for (id, archived) in manifest.databases {
                     let state = DatabaseState {
@@ -349,6 +372,8 @@ impl<'a> Uploader<'a> {
         };
         let malformed =
             |error: &dyn std::fmt::Display| ArchiveError::Node(format!("log entry {position}: {error}"));
+        // The entry is committed, and so is everything that was acknowledged before it was proposed.
+        self.confirmed_until = self.confirmed_until.max(timestamp_of(bytes).unwrap_or_default());
         let node = self.node;
         let time =
             || timestamp_of(bytes).unwrap_or_else(|| node.machine().commit_clock().time(position.index));

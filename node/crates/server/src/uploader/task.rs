@@ -4,10 +4,10 @@
 use super::monitor::{record_failure, record_manifest};
 use super::{MANIFEST_INTERVAL, interval, is_uploader, lineage, monitor, run_uploader};
 use quire_node_archive::ArchiveError;
-use quire_node_archive::store::{Archive, abort_unfinished};
-use quire_node_engine::cluster::{self, PeerRequest, PeerResponse};
-use quire_node_engine::node::Node;
-use quire_node_engine::node::archived::{FinalUploadError, LeaderReport, ShutdownPhase};
+use quire_node_archive::store::{Archive, MANIFEST_REFRESH_INTERVAL, abort_unfinished};
+use quire_node_engine::cluster::{self, PeerRequest, PeerResponse, read_index};
+use quire_node_engine::node::archived::{ArchiveStatus, FinalUploadError, LeaderReport, ShutdownPhase};
+use quire_node_engine::node::{Node, confirmed};
 use quire_raft::{NodeId, ServerState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,8 +42,7 @@ pub(crate) async fn run(node: Arc<Node>) {
                     // The cluster may switch back to a former archive, which must then not be marked as superseded.
                     next.iter().filter_map(|next| superseding.remove(next)).for_each(|task| task.abort());
                     if let Some(url) = url {
-                        let task = tokio::spawn(supersede(node.clone(), url.clone(), next.clone().unwrap_or_default()));
-                        superseding.insert(url, task);
+                        superseding.insert(url.clone(), tokio::spawn(supersede(node.clone(), url)));
                     }
                     node.archive().reset(next);
                 }
@@ -54,8 +53,18 @@ pub(crate) async fn run(node: Arc<Node>) {
 }
 
 /// Marks a former archive as out of date, as soon as it is reachable.
-async fn supersede(node: Arc<Node>, url: String, successor: String) {
+async fn supersede(node: Arc<Node>, url: String) {
     loop {
+        // A node that replays the log passes through outdated settings, so it must catch up before each attempt.
+        let Ok(index) = confirmed::newest(&node, read_index, Instant::now() + MAX_BACKOFF).await else {
+            sleep(MAX_BACKOFF).await;
+            continue;
+        };
+        node.wait_dispatched(index).await;
+        let current = node.settings().cluster().borrow().values.get("archive").cloned();
+        let Some(successor) = current.map(Option::unwrap_or_default).filter(|current| *current != url) else {
+            return;
+        };
         let owned_url = url.clone();
         let marked = async {
             let archive = spawn_blocking(move || Archive::open(&owned_url, false)).await??;
@@ -63,6 +72,11 @@ async fn supersede(node: Arc<Node>, url: String, successor: String) {
         };
         match marked.await {
             Ok(()) | Err(ArchiveError::DirectoryMissing(_)) => return,
+            // The leader's last write, or another member's mark, came in between.
+            Err(ArchiveError::ManifestChanged) => {
+                sleep(MIN_BACKOFF).await;
+                continue;
+            }
             Err(why) => {
                 warn!("the former archive {url} can't be marked as out of date; don't restore it: {why}")
             }
@@ -184,6 +198,7 @@ async fn clean_up(node: &Node, archive: &Archive) {
 async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveError> {
     let mut raft = node.raft().watch();
     let (mut awaited, interval) = (node.archive().watch_awaited(), interval(node, archive));
+    let mut reached_at = Instant::now();
     while !is_uploader(node) {
         let phase = node.archive().shutdown_phase();
         // Ask the leader first, as this node may not reach the archive.
@@ -191,21 +206,28 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
             report = leader_report(node) => report,
             () = node.archive().wait_phase_change(&phase) => None,
         };
+        let is_current = !archive.is_directory()
+            && report.as_ref().is_some_and(|(_, report)| {
+                node.archive()
+                    .status()
+                    .is_some_and(|status| status.is_current(report, node.dispatched_index()))
+            });
         if let Some((leader, report)) = report {
-            node.archive().update(|status| status.record_report(leader, report));
+            node.archive().update(|status| status.record_report(leader, report, is_current));
         }
-        let began = std::time::Instant::now();
-        let manifest = archive.manifest().await?;
-        manifest.iter().try_for_each(|manifest| lineage::check_manifest(node, manifest))?;
-        record_manifest(node, manifest.as_ref())?;
-        let index = manifest.as_ref().map(|manifest| manifest.index);
-        node.archive().update(|status| {
-            status.record_followed(index);
-            status.read_at = index.and(Some(began));
-            if let Some(manifest) = &manifest {
-                (status.size, status.oldest) = (manifest.size, manifest.oldest);
+        // An object store charges for downloads, so a manifest in which only the time advances isn't read again.
+        if !is_current {
+            read_manifest(node, archive).await?;
+            reached_at = Instant::now();
+        } else if reached_at.elapsed() >= MANIFEST_REFRESH_INTERVAL {
+            if !archive.has_manifest().await? {
+                read_manifest(node, archive).await?;
             }
-        });
+            reached_at = Instant::now();
+        }
+        let ArchiveStatus { index, complete_until, .. } = node.archive().status().unwrap_or_default();
+        // The leader rewrites a manifest that lacks databases as soon as it has uploaded them.
+        let interval = complete_until.map_or(MANIFEST_INTERVAL, |_| interval);
         let next = async {
             sleep(MANIFEST_INTERVAL).await;
             // Poll early if a client waits for transactions that aren't archived yet.
@@ -219,6 +241,23 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
         }
     }
     Ok(false)
+}
+
+/// On a follower: reads the manifest, and compares it with the log.
+async fn read_manifest(node: &Node, archive: &Archive) -> Result<(), ArchiveError> {
+    let began = std::time::Instant::now();
+    let manifest = archive.manifest().await?;
+    manifest.iter().try_for_each(|manifest| lineage::check_manifest(node, manifest))?;
+    record_manifest(node, manifest.as_ref())?;
+    let index = manifest.as_ref().map(|manifest| manifest.index);
+    node.archive().update(|status| {
+        status.record_followed(index);
+        status.read_at = index.and(Some(began));
+        if let Some(manifest) = &manifest {
+            (status.size, status.oldest) = (manifest.size, manifest.oldest);
+        }
+    });
+    Ok(())
 }
 
 /// The leader's report on its uploads, if it responds. Earlier versions refuse the request.

@@ -1,0 +1,369 @@
+//! The manifest, `quire.json`: whose history the archive has, how far it is complete, and its writer's lease.
+//!
+//! It is the only file that is overwritten, and stores needn't support conditional writes, so a late write can replace
+//! it. It is *stale* if it predates the record of the archive's owner ([`super::takeover`]). Readers then get the
+//! record instead, only the owner may replace it, and the owner's lease runs from the late write.
+
+use super::takeover::Takeover;
+use super::{Archive, Backend, with_timeout};
+use crate::history::point_in_time::now;
+use crate::{ArchiveError, MANIFEST, TAKEOVERS, corrupt};
+use object_store::path::Path;
+use object_store::{Error, GetOptions, ObjectStoreExt as _, PutMode};
+use quire_node_core::settings::Epoch;
+use quire_node_core::uncertain::UncertainPeriod;
+use quire_node_util::lock::lock;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The manifest's format versions: without epochs, and with epochs.
+pub(crate) const VERSION: u32 = 1;
+const VERSION_WITH_EPOCHS: u32 = 2;
+/// The manifest is rewritten this often even without commits, to advance the time up to which the archive is
+/// complete, and to renew its writer's lease.
+pub const MANIFEST_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The content of `quire.json`. Its field names are part of the format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchiveManifest {
+    /// The format version: 2 if the manifest has epochs, otherwise 1.
+    pub version: u32,
+    /// Identifies the cluster that owns the archive.
+    pub cluster: String,
+    /// Everything up to this entry is archived.
+    pub index: u64,
+    /// The term of the entry at `index`.
+    pub term: u64,
+    /// What is archived of each database, by its id.
+    pub databases: BTreeMap<u64, Archived>,
+    /// Everything that was committed before this time is archived, in milliseconds since 1970. Earlier
+    /// versions lack this field.
+    #[serde(default)]
+    pub time: Option<u64>,
+    /// Databases whose current state isn't archived yet, by id.
+    #[serde(default)]
+    pub open: BTreeMap<u64, String>,
+    /// The size of all files, in bytes.
+    #[serde(default)]
+    pub size: u64,
+    /// The oldest restorable time, in milliseconds since 1970, if it is known.
+    #[serde(default)]
+    pub oldest: Option<u64>,
+    /// How often the leader uploads, in milliseconds.
+    #[serde(default)]
+    pub interval: u64,
+    /// The epochs of the archive's history, oldest first. Empty in version 1.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub epochs: Vec<Epoch>,
+    /// The process that last wrote the manifest; `None` in version 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub writer: Option<ArchiveWriter>,
+    /// Set once the cluster has stopped using this archive: the URL of the next archive, or "" if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub successor: Option<String>,
+    /// The periods in which a time doesn't identify a single state, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub uncertain: Vec<UncertainPeriod>,
+    /// Set if `quire.json` is stale and this is the owner's takeover record: when that file was written, in
+    /// milliseconds since 1970. It isn't stored.
+    #[serde(skip)]
+    pub overwritten_at: Option<u64>,
+}
+
+/// The process that last wrote the manifest.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchiveWriter {
+    /// The writer's node id.
+    pub node: u64,
+    /// The writer's host name.
+    pub host: String,
+    /// The writer's instance id. Two processes share an id only if they can't run at the same time.
+    pub instance: String,
+    /// The number of voters in the writer's cluster, including those that have lent their vote or have yet to join.
+    pub voters: usize,
+    /// The members that have been voters. Earlier versions lack this field.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub voter_ids: BTreeSet<u64>,
+    /// When the writer wrote the manifest, in milliseconds since 1970.
+    pub time: u64,
+    /// Whether the writer was shutting down at that time.
+    pub stopped: bool,
+}
+
+impl ArchiveWriter {
+    /// Adds the voters that the previous writer counted, except for those that were removed from the `members`. A voter
+    /// that has merely lent its vote may return with an empty disk, and must not restore the archive alone.
+    pub fn succeeding(mut self, previous: &ArchiveWriter, members: &BTreeSet<u64>) -> ArchiveWriter {
+        let remaining = match previous.voter_ids.is_empty() {
+            true => previous.voters.min(members.len()),
+            false => previous.voters.saturating_sub(previous.voter_ids.difference(members).count()),
+        };
+        self.voter_ids.extend(previous.voter_ids.intersection(members));
+        self.voters = remaining.max(self.voter_ids.len());
+        self
+    }
+}
+
+impl std::fmt::Display for ArchiveWriter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "node {} on {}", self.node, self.host.escape_debug())
+    }
+}
+
+/// How far a database is archived.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Archived {
+    /// The database's name.
+    pub name: String,
+    /// The last archived entry that changed the database.
+    pub last: u64,
+}
+
+impl ArchiveManifest {
+    pub(super) fn parse(path: &Path, bytes: &[u8]) -> Result<ArchiveManifest, ArchiveError> {
+        let manifest: ArchiveManifest =
+            serde_json::from_slice(bytes).map_err(|error| corrupt(path, error))?;
+        if ![VERSION, VERSION_WITH_EPOCHS].contains(&manifest.version) {
+            let reason =
+                format!("it has version {}, and this build reads {VERSION_WITH_EPOCHS}", manifest.version);
+            return Err(corrupt(path, reason));
+        }
+        Ok(manifest)
+    }
+
+    /// Sets the epochs and the writer. Without epochs, the manifest stays at version 1 and names no writer, as some
+    /// members may read only that version.
+    pub fn claim(&mut self, epochs: Vec<Epoch>, writer: ArchiveWriter) {
+        self.version = if epochs.is_empty() { VERSION } else { VERSION_WITH_EPOCHS };
+        self.writer = (!epochs.is_empty()).then_some(writer);
+        (self.epochs, self.successor) = (epochs, None);
+    }
+
+    /// A copy without the timestamps that every write updates.
+    pub fn without_times(&self) -> ArchiveManifest {
+        let writer = self.writer.clone().map(|writer| ArchiveWriter { time: 0, ..writer });
+        ArchiveManifest { time: None, writer, ..self.clone() }
+    }
+
+    /// The duration of the writer's lease. A running writer rewrites the manifest well within this time.
+    pub(crate) fn lease(&self) -> Duration {
+        2 * (MANIFEST_REFRESH_INTERVAL + Duration::from_millis(self.interval))
+    }
+
+    /// When the writer's lease expires, in milliseconds since 1970.
+    pub fn lease_end(&self) -> u64 {
+        let written = self.writer.as_ref().map(|writer| writer.time).or(self.time).max(self.overwritten_at);
+        written.map_or(0, |time| time.saturating_add(self.lease().as_millis() as u64))
+    }
+
+    /// The last archived entry of the newest database with this name; `u64::MAX` if its current state isn't
+    /// archived yet.
+    pub(crate) fn last_of(&self, database: &str) -> u64 {
+        let of_name = self.databases.values().filter(|archived| archived.name == database);
+        let is_open = self.open.values().any(|name| name == database);
+        if is_open { u64::MAX } else { of_name.map(|archived| archived.last).max().unwrap_or_default() }
+    }
+}
+
+/// What a handle remembers of an object store, which charges for listings and for downloaded bytes.
+#[derive(Debug, Default)]
+pub(super) struct ManifestCache {
+    file: Option<ManifestFile>,
+    owner: Option<ListedOwner>,
+}
+
+/// `quire.json`, as it was last read or written.
+#[derive(Clone, Debug)]
+struct ManifestFile {
+    manifest: ArchiveManifest,
+    e_tag: Option<String>,
+    /// In milliseconds since 1970.
+    modified: u64,
+}
+
+/// The owner, when it was listed, and the epochs that `quire.json` had then.
+#[derive(Clone, Debug)]
+struct ListedOwner {
+    owner: Option<Takeover>,
+    at: Instant,
+    epochs: Vec<Epoch>,
+}
+
+impl Archive {
+    pub(super) fn manifest_path(&self) -> Path {
+        self.root.clone().join(MANIFEST)
+    }
+
+    /// Reads the manifest; `None` for a new archive. If `quire.json` is stale, returns the owner's takeover record.
+    pub async fn manifest(&self) -> Result<Option<ArchiveManifest>, ArchiveError> {
+        self.retry(|| self.read_manifest()).await
+    }
+
+    /// Whether the archive has a manifest. It isn't downloaded.
+    pub async fn has_manifest(&self) -> Result<bool, ArchiveError> {
+        let path = self.manifest_path();
+        match self.request(|| self.store.head(&path)).await {
+            Err(ArchiveError::Store(Error::NotFound { .. })) => Ok(false),
+            found => found.map(|_| true),
+        }
+    }
+
+    async fn read_manifest(&self) -> Result<Option<ArchiveManifest>, ArchiveError> {
+        let Some(ManifestFile { manifest, modified, .. }) = self.read_file().await? else { return Ok(None) };
+        Ok(Some(match self.owner(&manifest.epochs).await?.filter(|owner| !owner.precedes(&manifest)) {
+            Some(owner) => {
+                ArchiveManifest { overwritten_at: Some(modified), ..self.read_record(&owner).await? }
+            }
+            None => manifest,
+        }))
+    }
+
+    async fn read_file(&self) -> Result<Option<ManifestFile>, ArchiveError> {
+        let path = self.manifest_path();
+        let cached = lock(&self.cache).file.clone().filter(|_| !self.is_directory());
+        let if_none_match = cached.as_ref().and_then(|cached| cached.e_tag.clone());
+        let found =
+            match self.store.get_opts(&path, GetOptions { if_none_match, ..GetOptions::default() }).await {
+                Err(Error::NotModified { .. }) if cached.is_some() => return Ok(cached),
+                Err(Error::NotFound { .. }) => return Ok(None),
+                found => found?,
+            };
+        let (e_tag, modified) = (found.meta.e_tag.clone(), found.meta.last_modified.timestamp_millis());
+        let manifest = ArchiveManifest::parse(&path, &found.bytes().await?)?;
+        let file = ManifestFile { manifest, e_tag, modified: modified.max(0) as u64 };
+        lock(&self.cache).file = Some(file.clone());
+        Ok(Some(file))
+    }
+
+    /// The owner of an archive whose `quire.json` has these epochs. A takeover changes them, so an object store is
+    /// otherwise listed only once per [`MANIFEST_REFRESH_INTERVAL`], in case a late write has changed them back.
+    async fn owner(&self, epochs: &[Epoch]) -> Result<Option<Takeover>, ArchiveError> {
+        let is_current = |listed: &ListedOwner| {
+            !self.is_directory() && listed.epochs == epochs && listed.at.elapsed() < MANIFEST_REFRESH_INTERVAL
+        };
+        let listed = lock(&self.cache).owner.clone();
+        if let Some(listed) = listed.filter(is_current) {
+            return Ok(listed.owner);
+        }
+        let at = Instant::now();
+        let owner = self.list_takeovers().await?.owner;
+        lock(&self.cache).owner = Some(ListedOwner { owner: owner.clone(), at, epochs: epochs.to_vec() });
+        Ok(owner)
+    }
+
+    /// Makes the next read list the takeover records.
+    pub(super) fn forget_owner(&self) {
+        lock(&self.cache).owner = None;
+    }
+
+    /// Replaces the manifest if it is still `expected`, or if it is stale and the new one is the owner's. Otherwise
+    /// fails with [`ArchiveError::ManifestChanged`].
+    pub async fn replace_manifest(
+        &self,
+        expected: &ArchiveManifest,
+        manifest: &ArchiveManifest,
+    ) -> Result<(), ArchiveError> {
+        self.retry(|| self.compare_and_put(Some(expected), manifest)).await
+    }
+
+    /// Writes the manifest of a new archive. Fails if another cluster has created one, or has taken the archive over.
+    pub async fn create_manifest(&self, manifest: &ArchiveManifest) -> Result<(), ArchiveError> {
+        if self.takeovers().await?.owner.is_some_and(|owner| !owner.precedes(manifest)) {
+            return Err(ArchiveError::Diverged(format!(
+                "its folder {TAKEOVERS} shows that it belongs to another cluster: give this cluster a new one with \
+                 `quire config set archive URL`"
+            )));
+        }
+        let path = self.manifest_path();
+        match with_timeout(async { Ok(self.put_json(&path, manifest, PutMode::Create).await) }).await? {
+            Err(ArchiveError::Store(
+                Error::Generic { .. } | Error::NotImplemented { .. } | Error::AlreadyExists { .. },
+            )) => {}
+            done => return done.map(drop),
+        }
+        // Not every store supports conditional creation. So the manifest is read before and after the write, and
+        // checked at every later read.
+        self.retry(|| self.compare_and_put(None, manifest)).await?;
+        match self.manifest().await?.as_ref() == Some(manifest) {
+            true => Ok(()),
+            false => Err(ArchiveError::ManifestChanged),
+        }
+    }
+
+    /// One attempt to write the manifest. It begins with the read, as another node may have taken over since the last
+    /// attempt.
+    async fn compare_and_put(
+        &self,
+        expected: Option<&ArchiveManifest>,
+        manifest: &ArchiveManifest,
+    ) -> Result<(), ArchiveError> {
+        let manifest = ArchiveManifest { overwritten_at: None, ..manifest.clone() };
+        let found = self.read_manifest().await?;
+        let may_write = match &found {
+            Some(record) if record.overwritten_at.is_some() => {
+                manifest.epochs.starts_with(&record.epochs) && manifest.index >= record.index
+            }
+            // The response to an earlier attempt may have been lost.
+            found => found.as_ref() == expected || found.as_ref() == Some(&manifest),
+        };
+        if !may_write {
+            return Err(ArchiveError::ManifestChanged);
+        }
+        // A write that fails may still arrive, and hide a takeover. So the next read must list the records.
+        let owner = lock(&self.cache).owner.take();
+        let e_tag = self.put_json(&self.manifest_path(), &manifest, PutMode::Overwrite).await?;
+        let file = Some(ManifestFile { manifest, e_tag, modified: now() });
+        *lock(&self.cache) = ManifestCache { file, owner };
+        Ok(())
+    }
+
+    /// Writes a file durably, without retries, and returns its ETag.
+    pub(super) async fn put_json(
+        &self,
+        path: &Path,
+        value: &impl Serialize,
+        mode: PutMode,
+    ) -> Result<Option<String>, ArchiveError> {
+        let text = serde_json::to_vec_pretty(value).map_err(|error| ArchiveError::Node(error.to_string()))?;
+        let written = self.store.put_opts(path, text.into(), mode.into()).await?;
+        if let Backend::Directory(directory) = &self.backend {
+            let file = directory.path().join(path.as_ref());
+            directory.sync(file.clone()).await.map_err(|error| ArchiveError::Io { path: file, error })?;
+        }
+        Ok(written.e_tag)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_voters(voters: usize, ids: &[u64]) -> ArchiveWriter {
+        ArchiveWriter { voters, voter_ids: ids.iter().copied().collect(), ..ArchiveWriter::default() }
+    }
+
+    #[test]
+    fn the_number_of_voters_falls_only_with_a_removal() {
+        let next = |previous: ArchiveWriter, voters: &[u64], members: &[u64]| {
+            with_voters(voters.len(), voters).succeeding(&previous, &members.iter().copied().collect())
+        };
+        // A lent vote, a removal, a promotion, and the removal of a read replica.
+        assert_eq!(next(with_voters(2, &[1, 2]), &[2], &[1, 2]), with_voters(2, &[1, 2]));
+        assert_eq!(next(with_voters(2, &[1, 2]), &[2], &[2, 3]), with_voters(1, &[2]));
+        assert_eq!(next(with_voters(1, &[1]), &[1, 2], &[1, 2]), with_voters(2, &[1, 2]));
+        assert_eq!(next(with_voters(2, &[1, 2]), &[1, 2], &[1, 2]), with_voters(2, &[1, 2]));
+        // The first of three nodes, before the others have joined.
+        assert_eq!(next(with_voters(3, &[1]), &[1], &[1]), with_voters(3, &[1]));
+        // An earlier version has recorded no ids.
+        assert_eq!(next(with_voters(3, &[]), &[1], &[1, 2]), with_voters(2, &[1]));
+    }
+
+    #[test]
+    fn a_manifest_without_voter_ids_is_read_and_written_unchanged() {
+        let text = r#"{"version":2,"cluster":"c","index":7,"term":1,"databases":{"3":{"name":"app","last":7}},"time":5,"open":{},"size":9,"oldest":null,"interval":500,"epochs":[{"id":"a","branch":1,"first":2}],"writer":{"node":1,"host":"h","instance":"i","voters":3,"time":6,"stopped":false}}"#;
+        let manifest = ArchiveManifest::parse(&Path::default(), text.as_bytes()).unwrap();
+        assert_eq!(serde_json::to_string(&manifest).unwrap(), text);
+    }
+}
