@@ -31,6 +31,7 @@ mod imports;
 mod integrity;
 mod large;
 mod leadership;
+mod lifecycle;
 mod lost_disk;
 mod many_databases;
 mod membership;

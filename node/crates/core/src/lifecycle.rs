@@ -1,6 +1,6 @@
 //! A node's lifecycle: the one place that decides whether it votes, campaigns, serves or is ready.
 //!
-//! [`Lifecycle::step`] takes [`Evidence`]. The caller then stores [`Lifecycle::record`], applies
+//! [`Lifecycle::step`] takes [`LifecycleEvent`]. The caller then stores [`Lifecycle::record`], applies
 //! [`Lifecycle::participation`], and runs [`Lifecycle::task`], in that order. A task's result is the next evidence; a task
 //! that is no longer named is cancelled.
 //!
@@ -28,7 +28,7 @@ use std::collections::BTreeMap;
 
 /// What a node's flags ask for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Plan {
+pub struct StartupPlan {
     /// This node's id.
     pub id: NodeId,
     /// How many nodes start a cluster together: `--bootstrap-expect`, or 1. `None` for a node that only joins.
@@ -43,7 +43,7 @@ pub struct Plan {
 
 /// What a node remembers across restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Record {
+pub struct LifecycleRecord {
     /// Whether the directory was created to join other nodes, and so must not start a cluster alone.
     pub is_joiner: bool,
     /// How the node began to enter its cluster, until it has become a member.
@@ -93,7 +93,7 @@ pub enum Refusal {
 /// What a node does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Task {
-    /// Polls the other founders. Ends with [`Evidence::Discovered`].
+    /// Polls the other founders. Ends with [`LifecycleEvent::Discovered`].
     Discover,
     /// Asks the leader whether this id is new.
     RequestAdmission,
@@ -121,7 +121,7 @@ pub struct Observation {
     /// The incarnation in the applied entries.
     pub incarnation: Option<Incarnation>,
     /// How the log's last membership lists this node.
-    pub listing: Listing,
+    pub listing: MemberListing,
     /// Whether the node votes in that membership.
     pub is_voter: bool,
     /// The number of its other voters.
@@ -140,7 +140,7 @@ pub struct Observation {
 
 /// A node's entry in a membership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Listing {
+pub enum MemberListing {
     /// There is none.
     #[default]
     Absent,
@@ -195,7 +195,7 @@ pub enum Outcome {
 
 /// What a node has learned.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Evidence {
+pub enum LifecycleEvent {
     /// The current state of its log.
     Observed(Observation),
     /// The responses of the other founders, by id.
@@ -204,7 +204,7 @@ pub enum Evidence {
     Finished(Outcome),
 }
 
-impl Plan {
+impl StartupPlan {
     /// Whether this node starts the cluster, given the responses of the other founders. Silence proves nothing, so all
     /// must have responded.
     pub fn may_found(&self, others: &BTreeMap<NodeId, Founder>) -> bool {
@@ -216,8 +216,8 @@ impl Plan {
 /// The state of one node's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Lifecycle {
-    plan: Plan,
-    record: Record,
+    plan: StartupPlan,
+    record: LifecycleRecord,
     observed: Observation,
     phase: Phase,
     task: Option<Task>,
@@ -227,17 +227,17 @@ pub struct Lifecycle {
 
 impl Lifecycle {
     /// A node that has just started.
-    pub fn new(plan: Plan, record: Record) -> Lifecycle {
+    pub fn new(plan: StartupPlan, record: LifecycleRecord) -> Lifecycle {
         let observed = Observation::default();
         Lifecycle { plan, record, observed, phase: Phase::Starting, task: None, is_restored: false }
     }
 
     /// Advances the state.
-    pub fn step(&mut self, evidence: Evidence) {
+    pub fn step(&mut self, evidence: LifecycleEvent) {
         match evidence {
-            Evidence::Observed(observed) => self.observed = observed,
-            Evidence::Discovered(others) => self.discovered(&others),
-            Evidence::Finished(outcome) => self.finished(outcome),
+            LifecycleEvent::Observed(observed) => self.observed = observed,
+            LifecycleEvent::Discovered(others) => self.discovered(&others),
+            LifecycleEvent::Finished(outcome) => self.finished(outcome),
         }
         if self.phase == Phase::Starting {
             self.start();
@@ -264,7 +264,7 @@ impl Lifecycle {
         // The clone of a lone node is a cluster of its own. A node that once had peers may have outlived those that
         // `--join` names.
         (self.phase, self.task) = match observed.other_members {
-            1.. if observed.listing == Listing::Moved => (Phase::Checking, Some(Task::CheckAddress)),
+            1.. if observed.listing == MemberListing::Moved => (Phase::Checking, Some(Task::CheckAddress)),
             0 if plan.has_join && !observed.has_removed_members => {
                 (Phase::Checking, Some(Task::CheckJoinFlag))
             }
@@ -292,7 +292,7 @@ impl Lifecycle {
 
     fn enter(&mut self, entrance: Entrance, incarnation: Option<Incarnation>) {
         let wants_vote = !self.plan.non_voter;
-        self.record = Record { entering: Some(entrance), wants_vote, incarnation, ..self.record };
+        self.record = LifecycleRecord { entering: Some(entrance), wants_vote, incarnation, ..self.record };
         (self.phase, self.task) = (self.open_phase(), (entrance == Entrance::Founder).then_some(Task::Found));
     }
 
@@ -353,7 +353,7 @@ impl Lifecycle {
                 has_majority && observed.is_committed && observed.incarnation.is_some()
             }
             Phase::Joining => {
-                observed.has_caught_up && observed.listing != Listing::Absent && !self.lacks_vote()
+                observed.has_caught_up && observed.listing != MemberListing::Absent && !self.lacks_vote()
             }
             _ => false,
         };
@@ -378,9 +378,9 @@ impl Lifecycle {
             return None;
         }
         let is_due = match listing {
-            Listing::Outdated | Listing::Moved => return Some(Task::Announce),
-            Listing::Current => self.lacks_vote(),
-            Listing::Absent => is_joining,
+            MemberListing::Outdated | MemberListing::Moved => return Some(Task::Announce),
+            MemberListing::Current => self.lacks_vote(),
+            MemberListing::Absent => is_joining,
         };
         (is_due || leader == LeaderState::Silent).then_some(if is_joining {
             Task::Join
@@ -398,7 +398,7 @@ impl Lifecycle {
     }
 
     /// The flags.
-    pub fn plan(&self) -> Plan {
+    pub fn plan(&self) -> StartupPlan {
         self.plan
     }
 
@@ -408,7 +408,7 @@ impl Lifecycle {
     }
 
     /// What must be stored before the node acts on this state.
-    pub fn record(&self) -> Record {
+    pub fn record(&self) -> LifecycleRecord {
         self.record
     }
 

@@ -9,6 +9,7 @@ use crate::db::storage::incoming::{Incoming, StagingFile, Target, incoming_path}
 use crate::db::storage::side_file::{Durable, Record, SideFile, Stamp, side_path};
 use crate::node::identity::Identity;
 use crate::node::manifest::{Dropped, Manifest};
+use crate::node::state;
 use crate::transfer::frames::{
     DONE, Offer, TransferRequest, decode_pages, encode_hashes, encode_refusal, pages_frame,
 };
@@ -17,8 +18,9 @@ use files::golden;
 use quire_node_core::command::{Command, DbDescriptor, DbId, TransactionHead, set_timestamp, timestamp_of};
 use quire_node_core::head_table::HeadTable;
 use quire_node_core::lease::{Lease, ProbeReply};
+use quire_node_core::lifecycle::{Entrance, LifecycleRecord};
 use quire_node_core::settings::{ClusterSettings, Epoch, SettingChange};
-use quire_raft::LogPosition;
+use quire_raft::{Incarnation, LogPosition};
 use quire_vfs::format::checksum::{DbChecksum, PageHashes, page_hash};
 use quire_vfs::format::transaction::{Piece, TxnId, encode_piece};
 use quire_vfs::format::wal::Salts;
@@ -92,6 +94,17 @@ fn golden_identity() {
     let identity = Identity { cluster: *b"0123456789abcdef", node: 7 };
     let kept = golden("identity-1", identity.encode().as_bytes());
     assert_eq!(Identity::decode(std::str::from_utf8(&kept).unwrap()), Ok(identity));
+}
+
+#[test]
+fn golden_state() {
+    let incarnation = Incarnation::decode(u64::MAX - 1);
+    let record =
+        LifecycleRecord { is_joiner: true, entering: Some(Entrance::Founder), wants_vote: true, incarnation };
+    let kept = golden("state-1.json", &state::encode(record));
+    assert_eq!(state::decode(&kept), Ok(record));
+    assert!(state::decode(&kept[..20]).unwrap_err().contains("it is corrupt"));
+    assert!(state::decode(br#"{"version":2}"#).unwrap_err().contains("it has version 2"));
 }
 
 #[test]

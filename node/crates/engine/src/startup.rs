@@ -17,7 +17,7 @@ use crate::node::settings::NodeSettings;
 use crate::node::{Node, Parts, state};
 use crate::runtime::consensus::Consensus;
 use crate::tasks::RunningNode;
-use quire_node_core::lifecycle::{Lifecycle, Plan};
+use quire_node_core::lifecycle::{Lifecycle, StartupPlan};
 use quire_node_util::lock::lock;
 use quire_raft::{ClusterKey, StartError};
 use std::sync::Arc;
@@ -104,9 +104,9 @@ pub(crate) fn open_with(
     Ok(Opened { parts, requests })
 }
 
-fn plan(config: &Config) -> Plan {
+fn plan(config: &Config) -> StartupPlan {
     let has_join = !config.join.is_empty();
-    Plan {
+    StartupPlan {
         id: config.node_id,
         founders: config.bootstrap_expect.filter(|expect| *expect > 1).or((!has_join).then_some(1)),
         has_join,

@@ -9,7 +9,8 @@ use crate::node::{Node, state};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use quire_node_core::lifecycle::{
-    Evidence, LeaderState, Lifecycle, Listing, Observation, Outcome, Phase, Record, Refusal, Task,
+    LeaderState, Lifecycle, LifecycleEvent, LifecycleRecord, MemberListing, Observation, Outcome, Phase,
+    Refusal, Task,
 };
 use quire_raft::ServerState;
 use quire_vfs::fault;
@@ -37,13 +38,13 @@ pub type Recheck = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
 /// Makes one attempt to restore a cluster of so many voters from the archive at a URL. An error is permanent.
 pub type Restorer =
-    fn(Arc<Node>, usize, Option<String>, Recheck) -> BoxFuture<'static, Result<Staging, String>>;
+    fn(Arc<Node>, usize, Option<String>, Recheck) -> BoxFuture<'static, Result<RestoreAttempt, String>>;
 
 /// Starts the log with restored databases, and this node as the only voter.
 pub type Install = BoxFuture<'static, Result<(), String>>;
 
 /// The result of an attempt to restore.
-pub enum Staging {
+pub enum RestoreAttempt {
     /// There is no archive, or it is empty.
     Nothing,
     /// The archive can't be restored now, for this reason.
@@ -55,7 +56,7 @@ pub enum Staging {
 /// The result of a task.
 enum Finished {
     Discovery(Founders),
-    Restore(Staging),
+    Restore(RestoreAttempt),
     Other(Explained),
 }
 
@@ -64,7 +65,7 @@ struct Driver {
     restorer: Restorer,
     lifecycle: Lifecycle,
     /// What `DIR/state` has.
-    stored: Record,
+    stored: LifecycleRecord,
     /// The founders' archive.
     archive: Option<String>,
     staged: Option<Install>,
@@ -84,7 +85,7 @@ pub(crate) async fn run(node: Arc<Node>, restorer: Restorer) {
     let (mut task, mut running, mut finished) = (None, pending().boxed(), None);
     let mut leader = None;
     loop {
-        driver.lifecycle.step(Evidence::Observed(observe(&driver.node)));
+        driver.lifecycle.step(LifecycleEvent::Observed(observe(&driver.node)));
         // The result of a task that this observation has cancelled is out of date.
         let current = task.filter(|_| task == driver.lifecycle.task());
         let backoff = finished.take().zip(current).map(|(finished, task)| driver.finish(task, finished));
@@ -119,10 +120,10 @@ pub(super) fn observe(node: &Node) -> Observation {
         is_committed: status.committed_index >= status.last_log_index,
         incarnation: node.settings().cluster().borrow().incarnation(),
         listing: match listed {
-            None => Listing::Absent,
-            Some(listed) if *listed == node.peer => Listing::Current,
-            Some(listed) if listed.raft_addr == node.peer.raft_addr => Listing::Outdated,
-            Some(_) => Listing::Moved,
+            None => MemberListing::Absent,
+            Some(listed) if *listed == node.peer => MemberListing::Current,
+            Some(listed) if listed.raft_addr == node.peer.raft_addr => MemberListing::Outdated,
+            Some(_) => MemberListing::Moved,
         },
         is_voter,
         other_voters: status.voters.len() - usize::from(is_voter),
@@ -147,7 +148,7 @@ impl Driver {
                 let met: Vec<_> = others.keys().copied().chain([self.node.id()]).collect();
                 let problem = problem.map(|problem| format!("; {problem}")).unwrap_or_default();
                 self.archive = archive;
-                self.lifecycle.step(Evidence::Discovered(others));
+                self.lifecycle.step(LifecycleEvent::Discovered(others));
                 if self.lifecycle.task() != Some(Task::Discover) {
                     return Duration::ZERO;
                 }
@@ -157,17 +158,18 @@ impl Driver {
                 );
                 return self.record_failure(task);
             }
-            Finished::Restore(Staging::Wait(why)) => {
+            Finished::Restore(RestoreAttempt::Wait(why)) => {
                 self.node.restoring.send_replace(Some(why.clone()));
                 (Outcome::Failed, why)
             }
             Finished::Restore(staging) => {
-                self.staged = if let Staging::Staged(install) = staging { Some(install) } else { None };
+                self.staged =
+                    if let RestoreAttempt::Staged(install) = staging { Some(install) } else { None };
                 (Outcome::Accepted(None), String::new())
             }
             Finished::Other(explained) => explained,
         };
-        self.lifecycle.step(Evidence::Finished(outcome));
+        self.lifecycle.step(LifecycleEvent::Finished(outcome));
         self.detail = detail;
         if !matches!(outcome, Outcome::Accepted(_)) {
             return self.record_failure(task);

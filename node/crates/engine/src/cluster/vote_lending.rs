@@ -9,7 +9,7 @@ use super::client::call_leader;
 use super::lifecycle::observe;
 use super::message::PeerRequest;
 use crate::node::Node;
-use quire_node_core::lifecycle::Evidence;
+use quire_node_core::lifecycle::LifecycleEvent;
 use quire_raft::{NodeId, RaftError, ServerState};
 use quire_vfs::fault;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ const TEST_EXIT_DELAY: Duration = Duration::from_millis(1500);
 /// Lends this node's vote, if there is one other voter, and it responds.
 pub async fn lend_vote(node: &Arc<Node>) {
     let mut lifecycle = node.lifecycle();
-    lifecycle.step(Evidence::Observed(observe(node)));
+    lifecycle.step(LifecycleEvent::Observed(observe(node)));
     let status = node.raft_status();
     let other = status.voters.iter().copied().find(|id| *id != node.id());
     let Some(other) = other.filter(|_| lifecycle.lends_vote()) else { return };

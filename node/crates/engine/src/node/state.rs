@@ -12,7 +12,7 @@
 
 use super::directory::DataDirError;
 use crate::config::Config;
-use quire_node_core::lifecycle::{Entrance, Record};
+use quire_node_core::lifecycle::{Entrance, LifecycleRecord};
 use quire_node_util::files::replace_file;
 use quire_raft::Incarnation;
 use serde::{Deserialize, Serialize};
@@ -20,47 +20,55 @@ use std::io;
 use std::path::Path;
 
 const FILE: &str = "state";
-const VERSION: u32 = 1;
+const VERSION: u64 = 1;
 
 #[derive(Serialize, Deserialize)]
 struct StateFile {
-    version: u32,
+    version: u64,
     joiner: bool,
     entering: Option<Entrance>,
     wants_vote: bool,
     incarnation: u64,
 }
 
-pub(crate) fn encode(record: Record) -> Vec<u8> {
-    let Record { is_joiner: joiner, entering, wants_vote, incarnation } = record;
+pub(crate) fn encode(record: LifecycleRecord) -> Vec<u8> {
+    let LifecycleRecord { is_joiner: joiner, entering, wants_vote, incarnation } = record;
     let incarnation = Incarnation::encode(incarnation);
     serde_json::to_vec(&StateFile { version: VERSION, joiner, entering, wants_vote, incarnation })
         .unwrap_or_default()
 }
 
-pub(crate) fn decode(bytes: &[u8]) -> Result<Record, String> {
-    match serde_json::from_slice(bytes) {
-        Ok(StateFile { version: VERSION, joiner: is_joiner, entering, wants_vote, incarnation }) => {
-            Ok(Record { is_joiner, entering, wants_vote, incarnation: Incarnation::decode(incarnation) })
-        }
-        Ok(StateFile { version, .. }) => Err(format!(
-            "it has version {version}, and this build of Quire reads version {VERSION}: run the version that wrote it"
-        )),
-        Err(error) => Err(format!(
+pub(crate) fn decode(bytes: &[u8]) -> Result<LifecycleRecord, String> {
+    let corrupt = |error| {
+        format!(
             "it is corrupt ({error}). If this node was a member of its cluster, delete the file; otherwise use an \
              empty data directory"
-        )),
+        )
+    };
+    let value: serde_json::Value = serde_json::from_slice(bytes).map_err(corrupt)?;
+    if let Some(version) = value["version"].as_u64().filter(|version| *version != VERSION) {
+        return Err(format!(
+            "it has version {version}, and this build of Quire reads version {VERSION}: run the version that wrote it"
+        ));
     }
+    let StateFile { joiner, entering, wants_vote, incarnation, .. } =
+        serde_json::from_value(value).map_err(corrupt)?;
+    Ok(LifecycleRecord {
+        is_joiner: joiner,
+        entering,
+        wants_vote,
+        incarnation: Incarnation::decode(incarnation),
+    })
 }
 
 /// Durably replaces the file. Blocks.
-pub(crate) fn store(directory: &Path, record: Record) -> Result<(), DataDirError> {
+pub(crate) fn store(directory: &Path, record: LifecycleRecord) -> Result<(), DataDirError> {
     let path = directory.join(FILE);
     replace_file(&path, &encode(record)).map_err(|error| DataDirError::Io { path, error })
 }
 
 /// Reads the file of a locked directory. Creates it for a new directory, and from an earlier version's files.
-pub(crate) fn load(config: &Config) -> Result<Record, DataDirError> {
+pub(crate) fn load(config: &Config) -> Result<LifecycleRecord, DataDirError> {
     let directory = &config.data_dir;
     let path = directory.join(FILE);
     let stored = match std::fs::read(&path) {

@@ -27,7 +27,7 @@ use quire_node_archive::store::{
 use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_core::settings::{EPOCH_SPAN, Epoch};
 use quire_node_core::uncertain::{UncertainPeriod, Uncertainty};
-use quire_node_engine::cluster::lifecycle::{Recheck, Staging};
+use quire_node_engine::cluster::lifecycle::{Recheck, RestoreAttempt};
 use quire_node_engine::cluster::settings::epoch_id;
 use quire_node_engine::db::storage::creation::{RestoredFile, import_file};
 use quire_node_engine::db::storage::database_path;
@@ -94,7 +94,7 @@ pub(crate) fn restorer(
     voters: usize,
     archive: Option<String>,
     peers_are_empty: Recheck,
-) -> BoxFuture<'static, Result<Staging, String>> {
+) -> BoxFuture<'static, Result<RestoreAttempt, String>> {
     Box::pin(async move {
         stage(&node, voters, archive, peers_are_empty).await.map_err(|error| error.to_string())
     })
@@ -109,7 +109,7 @@ async fn stage(
     voters: usize,
     archive: Option<String>,
     peers_are_empty: Recheck,
-) -> Result<Staging, BootstrapError> {
+) -> Result<RestoreAttempt, BootstrapError> {
     let own = archive.map(|url| (url, true));
     let copied = node.config().restore_from.clone().map(|url| (url, false));
     for (url, takes_over) in own.into_iter().chain(copied) {
@@ -118,7 +118,7 @@ async fn stage(
         match restore_on_thread(node, source).await? {
             Ok(Some(restoration)) => {
                 let installed = install(node.clone(), restoration).map_err(|error| error.to_string());
-                return Ok(Staging::Staged(Box::pin(installed)));
+                return Ok(RestoreAttempt::Staged(Box::pin(installed)));
             }
             Ok(None) if takes_over => {}
             Ok(None) => return Err(BootstrapError::EmptySource(url)),
@@ -131,11 +131,11 @@ async fn stage(
                 | ArchiveError::NotYetArchived(_)
                 | ArchiveError::Empty(_)),
             ) => return Err(BootstrapError::Unrestorable { url, error: Box::new(why) }),
-            Err(why) => return Ok(Staging::Wait(format!("waiting for the archive {url}: {why}"))),
+            Err(why) => return Ok(RestoreAttempt::Wait(format!("waiting for the archive {url}: {why}"))),
         }
     }
     node.restoring.send_replace(None);
-    Ok(Staging::Nothing)
+    Ok(RestoreAttempt::Nothing)
 }
 
 /// Moves the staged databases into `DIR/db`, and initializes Raft with them as its snapshot.

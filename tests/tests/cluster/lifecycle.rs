@@ -1,0 +1,222 @@
+//! How nodes enter and leave a cluster when volumes go missing, return late, or are copied.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
+
+use crate::archive_history::{Site, write};
+use nix::sys::signal::Signal;
+use quire_tests::admin::quire_json;
+use quire_tests::cluster::{Members as _, NodeState as _, QUICK_ELECTIONS, TestCluster};
+use quire_tests::http::{get, post, request};
+use quire_tests::programs;
+use quire_tests::released::released;
+use serde_json::{Value, json};
+use std::path::PathBuf;
+use std::process::Command;
+
+/// Three nodes with `--bootstrap-expect`, not started yet.
+fn founders(flags: &[&str]) -> TestCluster {
+    let mut test = TestCluster::prepare(3, &[]);
+    let all: Vec<_> = test.cluster.nodes.iter().map(|node| node.raft.clone()).collect();
+    let all = all.join(",");
+    let flags = [&[QUICK_ELECTIONS, "--bootstrap-expect 3 --join", &all], flags].concat();
+    test.cluster.nodes.iter_mut().for_each(|node| node.set_flags(&flags));
+    test
+}
+
+fn start_all(test: &mut TestCluster) {
+    (1..=3).for_each(|id| test.start_node(id));
+    (1..=3).for_each(|id| wait_ready(test, id));
+}
+
+fn is_ready(test: &TestCluster, id: u64) -> bool {
+    request(&test.node(id).http, "GET", "/readyz", &[], b"").is_ok_and(|response| response.status == 200)
+}
+
+fn wait_ready(test: &TestCluster, id: u64) {
+    test.wait(&format!("node {id} to be ready"), || is_ready(test, id));
+}
+
+fn wait_phase(test: &TestCluster, id: u64, phase: &str) {
+    test.wait(&format!("node {id} to be {phase}"), || test.node(id).store()["phase"] == phase);
+}
+
+fn rows(test: &TestCluster, id: u64) -> Value {
+    wait_ready(test, id);
+    let query = json!(["SELECT group_concat(n) FROM t"]).to_string();
+    post(&test.node(id).http, "/db/query?level=linearizable", &query).json()["results"][0]["values"][0][0]
+        .take()
+}
+
+fn volume(test: &TestCluster, id: u64) -> PathBuf {
+    test.dir.path().join(format!("volume{id}"))
+}
+
+/// Kills a node, and leaves it an empty directory.
+fn unmount(test: &mut TestCluster, id: u64) {
+    if test.node(id).is_running() {
+        test.kill(id);
+    }
+    std::fs::rename(&test.node(id).dir, volume(test, id)).unwrap();
+}
+
+/// Starts a node on the volume that it had before [`unmount`].
+fn remount(test: &mut TestCluster, id: u64) {
+    if test.node(id).is_running() {
+        test.kill(id);
+    }
+    std::fs::remove_dir_all(&test.node(id).dir).unwrap();
+    std::fs::rename(volume(test, id), &test.node(id).dir).unwrap();
+    test.start_node(id);
+}
+
+fn assert_exits(test: &mut TestCluster, id: u64, words: &str) {
+    assert!(!test.wait_exit(id).success());
+    let log = test.node(id).log();
+    assert!(log.lines().last().unwrap().contains(words), "{log}");
+}
+
+/// Regression: the node became a ready member, with the other cluster's rows.
+#[test]
+fn a_volume_of_another_incarnation_is_refused() {
+    let mut test = founders(&[]);
+    start_all(&mut test);
+    write(&test, "main", 1);
+    assert_eq!(rows(&test, 3), "1");
+    (1..=3).for_each(|id| unmount(&mut test, id));
+    start_all(&mut test);
+    write(&test, "main", 2);
+    remount(&mut test, 3);
+    assert_exits(&mut test, 3, "this data directory belongs to another cluster than the nodes [1, 2]");
+    assert_eq!([rows(&test, 1), rows(&test, 2)], ["2", "2"]);
+    // The old cluster is intact, once a majority of its volumes is back.
+    remount(&mut test, 1);
+    remount(&mut test, 2);
+    assert_eq!([rows(&test, 1), rows(&test, 2)], ["1", "1"]);
+}
+
+/// Regression: the empty nodes elected the one that lacked a commit. Or the first of them took the archive over later,
+/// and overwrote its databases.
+#[test]
+fn empty_nodes_that_wait_for_the_archive_neither_vote_nor_restore_once_a_volume_is_back() {
+    let site = Site::new();
+    let mut test = founders(&["--archive", &site.path()]);
+    start_all(&mut test);
+    site.wait_recorded(&test, write(&test, "main", 1));
+    test.make_leader(1);
+    test.stop(3);
+    write(&test, "main", 2);
+    (1..=3).for_each(|id| unmount(&mut test, id));
+    let epochs = site.record()["epochs"].take();
+    (1..=3).for_each(|id| test.start_node(id));
+    wait_phase(&test, 1, "restoring");
+    remount(&mut test, 3);
+    for id in [1, 2] {
+        assert_exits(&mut test, id, &format!("node id {id} is a voter"));
+    }
+    assert!(!is_ready(&test, 3));
+    remount(&mut test, 1);
+    remount(&mut test, 2);
+    (1..=3).for_each(|id| assert_eq!(rows(&test, id), "1,2"));
+    assert_eq!(site.record()["epochs"], epochs);
+}
+
+#[test]
+fn a_founder_acknowledges_no_commit_until_a_majority_has_joined() {
+    let mut test = founders(&["--commit-timeout-ms 1000"]);
+    test.start_node(1);
+    for id in [2, 3] {
+        test.start_with_fault(id, Some("admission.stored"));
+    }
+    [2, 3].into_iter().for_each(|id| test.wait_killed(id));
+    for _ in 0..2 {
+        wait_phase(&test, 1, "founding");
+        test.wait("node 1 to lead", || test.node(1).is_leader());
+        let response = post(&test.node(1).http, "/db/execute?timeout=1s", r#"["CREATE TABLE lost(n)"]"#);
+        assert!(!response.is_done(), "{response:?}");
+        let ready = get(&test.node(1).http, "/readyz?timeout=100ms");
+        assert!(ready.status == 503 && ready.body.contains("waits for the other nodes to join"), "{ready:?}");
+        test.kill(1);
+        test.start_node(1);
+    }
+    test.start_with_fault(2, None);
+    wait_ready(&test, 1);
+    write(&test, "main", 1);
+    assert_eq!(rows(&test, 2), "1");
+}
+
+/// Regression: the clone elected itself before it was refused, and the replica stopped as diverged.
+#[test]
+fn the_clone_of_a_sole_voter_exits_without_campaigning() {
+    let mut test = TestCluster::prepare(2, &[]);
+    test.node_mut(2).set_flags(&["--non-voter"]);
+    (1..=2).for_each(|id| test.start_node(id));
+    wait_ready(&test, 2);
+    write(&test, "main", 1);
+    let (copy, original) = (test.dir.path().join("clone"), test.node(1));
+    original.signal(Signal::SIGSTOP).unwrap();
+    assert!(Command::new("cp").arg("-a").arg(&original.dir).arg(&copy).status().unwrap().success());
+    original.signal(Signal::SIGCONT).unwrap();
+    write(&test, "main", 2);
+    let vote = std::fs::read(copy.join("raft/log/vote")).unwrap();
+    let (http, raft) = test.cluster.unused_ports().unwrap();
+    let mut clone = Command::new(&programs().quire);
+    clone.args(["node", "--http-addr", &http, "--raft-addr", &raft, "--data-dir"]).arg(&copy);
+    let output = clone.arg("--cluster-key").arg(test.dir.path().join("cluster.key")).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("node 1 is already running at"), "{output:?}");
+    assert!(std::fs::read(copy.join("raft/log/vote")).unwrap() == vote, "the clone has voted");
+    write(&test, "main", 3);
+    assert_eq!(rows(&test, 2), "1,2,3");
+}
+
+/// Regression: the node stopped without lending the vote that it was just getting back.
+#[test]
+fn one_of_two_voters_that_stops_right_after_its_start_leaves_the_other_writable() {
+    let mut test = TestCluster::start(2, &[QUICK_ELECTIONS]);
+    test.stop(2);
+    for row in 0..20 {
+        test.start_node(2);
+        if row % 2 == 0 {
+            test.wait("node 2 to respond", || test.node(2).is_responding());
+        }
+        test.stop(2);
+        write(&test, "main", row);
+        assert_eq!(test.node(1).voters(), Some(vec![1]));
+    }
+}
+
+/// Regression: the node took the address in `--join` for another cluster, and advised an empty directory.
+#[test]
+fn the_last_member_restarts_after_a_rotation_has_locked_out_the_node_that_it_joined() {
+    let mut test = TestCluster::start(2, &[]);
+    write(&test, "main", 1);
+    let http = test.node(2).http.clone();
+    quire_json(&["remove", "1", "--http-addr", &http]);
+    quire_json(&["rotate-key", "--http-addr", &http]);
+    test.stop(2);
+    test.start_node(2);
+    assert_eq!(rows(&test, 2), "1");
+}
+
+/// Node 1 has no `--join`, so only the marker says that it wants its vote back.
+#[test]
+fn a_vote_that_a_released_version_has_lent_is_returned_and_the_cluster_gets_an_incarnation() {
+    let Some(released) = released("8ade02e") else { return };
+    let mut test = TestCluster::prepare(2, &[]);
+    test.cluster.nodes.iter_mut().for_each(|node| node.program.clone_from(&released.quire));
+    test.cluster.start().unwrap();
+    write(&test, "main", 1);
+    for id in [1, 2] {
+        test.stop(id);
+        let marker = test.node(id).dir.join("vote-lent");
+        assert!(marker.exists());
+        test.node_mut(id).program.clone_from(&programs().quire);
+        test.start_node(id);
+        test.wait_voters(&[1, 2]);
+        assert!(!marker.exists());
+    }
+    let incarnation = |id| {
+        let state = std::fs::read(test.node(id).dir.join("state")).unwrap();
+        serde_json::from_slice::<Value>(&state).unwrap()["incarnation"].as_u64()
+    };
+    test.wait("one incarnation", || incarnation(1) > Some(0) && incarnation(1) == incarnation(2));
+    test.cluster.forget(2).unwrap();
+}
