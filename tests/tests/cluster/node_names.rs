@@ -96,7 +96,7 @@ fn nodes_that_lose_their_disks_one_after_the_other_start_a_cluster() {
         restart_empty(&mut test, address);
     }
     test.wait("both nodes to try to join the survivor", || {
-        [4, 5].iter().all(|id| test.node(*id).log().contains("joining another node's existing cluster"))
+        [4, 5].iter().all(|id| test.node(*id).log().contains("can't join yet"))
     });
     test.cluster.forget(1).unwrap();
     restart_empty(&mut test, &addresses[0]);

@@ -149,8 +149,14 @@ fn a_feed_is_turned_on_and_off_while_the_node_runs() {
 fn settings_require_all_members_to_be_upgraded() {
     let Some(old) = released("ed28026") else { return };
     let mut test = TestCluster::prepare(2, &[]);
-    let new = std::mem::replace(&mut test.node_mut(2).program, old.quire.clone());
+    let new = test.node(1).program.clone();
+    test.cluster.nodes.iter_mut().for_each(|node| node.program.clone_from(&old.quire));
     test.cluster.start().unwrap();
+    test.stop(1);
+    test.node_mut(1).program.clone_from(&new);
+    test.start_node(1);
+    test.wait_voters(&[1, 2]);
+    test.make_leader(1);
     let output = quire_fails(&["config", "set", "changes", "*", "--http-addr", &test.node(1).http]);
     assert!(output.contains("node 2 runs an earlier version"), "{output}");
     test.stop(2);

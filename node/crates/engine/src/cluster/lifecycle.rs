@@ -115,10 +115,12 @@ pub(crate) async fn run(node: Arc<Node>, restorer: Restorer) {
 pub(super) fn observe(node: &Node) -> Observation {
     let status = node.raft_status();
     let (listed, is_voter) = (status.peers.get(&node.id()), status.voters.contains(&node.id()));
+    // Not in the expression below, which would keep the borrow: the state machine changes settings under its lock.
+    let incarnation = node.settings().cluster().borrow().incarnation();
     Observation {
         has_log: node.raft().is_initialized(),
         is_committed: status.committed_index >= status.last_log_index,
-        incarnation: node.settings().cluster().borrow().incarnation(),
+        incarnation,
         listing: match listed {
             None => MemberListing::Absent,
             Some(listed) if *listed == node.peer => MemberListing::Current,
