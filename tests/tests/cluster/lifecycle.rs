@@ -156,13 +156,13 @@ fn the_clone_of_a_sole_voter_exits_without_campaigning() {
     assert!(Command::new("cp").arg("-a").arg(&original.dir).arg(&copy).status().unwrap().success());
     original.signal(Signal::SIGCONT).unwrap();
     write(&test, "main", 2);
-    let vote = std::fs::read(copy.join("raft/log/vote")).unwrap();
     let (http, raft) = test.cluster.unused_ports().unwrap();
     let mut clone = Command::new(&programs().quire);
     clone.args(["node", "--http-addr", &http, "--raft-addr", &raft, "--data-dir"]).arg(&copy);
     let output = clone.arg("--cluster-key").arg(test.dir.path().join("cluster.key")).output().unwrap();
-    assert!(String::from_utf8_lossy(&output.stderr).contains("node 1 is already running at"), "{output:?}");
-    assert!(std::fs::read(copy.join("raft/log/vote")).unwrap() == vote, "the clone has voted");
+    let log = String::from_utf8(output.stderr).unwrap();
+    assert!(log.contains("node 1 is already running at"), "{log}");
+    assert!(log.contains(r#"state="shutdown" term=1"#), "the clone has raised its term: {log}");
     write(&test, "main", 3);
     assert_eq!(rows(&test, 2), "1,2,3");
 }
