@@ -9,7 +9,7 @@
 //! | starting | no | it has looked at its log |
 //! | empty | no | a leader admits it: joining. All founders are empty, and its id is the lowest: restoring |
 //! | restoring | no | a founder isn't empty: empty. The archive is restored, or has nothing: founding |
-//! | founding | yes, but grants no lease | the cluster has an incarnation, and a majority of the founders vote: member |
+//! | founding | once it has its log; it grants no lease | the cluster has an incarnation, and a majority of the founders vote: member |
 //! | joining | yes | it has caught up, and has the vote that it wants: member. It finds no leader, and has no log: empty |
 //! | checking | no | nothing shows that it is a clone, or that `--join` names another cluster |
 //! | member | yes | a leader says that it was removed, or that it is a duplicate |
@@ -420,7 +420,9 @@ impl Lifecycle {
     /// What the node may do in Raft.
     pub fn participation(&self) -> Participation {
         let is_active = matches!(self.phase, Phase::Founding | Phase::Joining | Phase::Member);
-        let is_open = is_active || self.phase == Phase::Removed;
+        // A founder without its log has no incarnation, so any cluster could send it entries or get its vote.
+        let is_installing = self.phase == Phase::Founding && !self.observed.has_log;
+        let is_open = is_active && !is_installing || self.phase == Phase::Removed;
         Participation {
             is_open,
             may_campaign: is_active && !self.observed.is_stopping,
