@@ -496,3 +496,6 @@ impl Phase {
         }
     }
 }
+
+#[cfg(test)]
+mod model;

@@ -1,0 +1,222 @@
+//! The model of a node's tasks, and of the peers that serve them. It follows `engine/src/cluster` and
+//! `server/src/uploader/bootstrap.rs`.
+
+use super::world::{Address, Log, Stop, World};
+use super::{Invariant, Safeguard, Scenario};
+use crate::lifecycle::{Founder, LifecycleEvent, Outcome, Task};
+use quire_raft::NodeId;
+use std::collections::BTreeMap;
+
+const ACCEPTED: Outcome = Outcome::Accepted(None);
+
+impl Scenario {
+    /// Runs a step of a node's task. `peer` is the node whose response arrives first, if the task asks a leader.
+    pub(super) fn run(&self, world: &mut World, at: Address, peer: Option<Address>) {
+        let lifecycle = world.process(at).lifecycle;
+        let evidence = match (lifecycle.task().unwrap(), peer) {
+            (Task::Discover, _) => Some(LifecycleEvent::Discovered(self.poll(world, at))),
+            (Task::Restore, _) => self.restore(world, at).map(LifecycleEvent::Finished),
+            (Task::Found, _) => Some(LifecycleEvent::Finished(found(world, at))),
+            (Task::CheckJoinFlag, _) => Some(LifecycleEvent::Finished(ACCEPTED)),
+            (Task::CheckAddress, _) => Some(LifecycleEvent::Finished(self.check_address(world, at))),
+            (task, Some(peer)) => self.serve(world, peer, at, task).map(LifecycleEvent::Finished),
+            (_, None) => Some(LifecycleEvent::Finished(self.no_leader(world, at))),
+        };
+        // A result that changes nothing only makes the node try again.
+        world.process(at).response = evidence.filter(|evidence| {
+            let mut after = lifecycle;
+            after.step(evidence.clone());
+            after != lifecycle
+        });
+    }
+
+    /// Passes a task's result to the state machine.
+    pub(super) fn finish(&self, world: &mut World, at: Address) {
+        let process = world.process(at);
+        process.lifecycle.step(process.response.take().unwrap());
+        let lifecycle = &mut process.lifecycle;
+        if self.lacks(Safeguard::PollFollowsRestore) && lifecycle.is_restored {
+            lifecycle.step(LifecycleEvent::Discovered(
+                [(NodeId::MAX - 1, Founder::Empty), (NodeId::MAX, Founder::Empty)].into(),
+            ));
+        }
+        if !lifecycle.is_restored {
+            process.claim = 0;
+        }
+    }
+
+    fn poll(&self, world: &World, at: Address) -> BTreeMap<NodeId, Founder> {
+        let response = |peer| match world.running(peer).filter(|_| world.reaches(at, peer)) {
+            Some(process) => match process.lifecycle.as_founder() {
+                Founder::Busy if self.lacks(Safeguard::BusyFounderIsNotEmpty) => Some(Founder::Empty),
+                founder => Some(founder),
+            },
+            None => self.lacks(Safeguard::SilentFounderIsNotEmpty).then_some(Founder::Empty),
+        };
+        let peers = (0..self.nodes).filter(|peer| *peer != at && self.bootstraps);
+        peers.filter_map(|peer| Some((world.id(peer).into(), response(peer)?))).collect()
+    }
+
+    /// Claims the archive in one step, and records the takeover in the next. The owner's lease may end at any time.
+    fn restore(&self, world: &mut World, at: Address) -> Option<Outcome> {
+        if world.archive.manifest == 0 {
+            return Some(ACCEPTED);
+        }
+        let (plan, claim) = (world.process(at).lifecycle.plan(), world.process(at).claim);
+        if !plan.may_found(&self.poll(world, at)) || claim != 0 && claim != world.clusters {
+            return Some(Outcome::Failed);
+        }
+        if claim == 0 {
+            world.clusters += 1;
+            (world.process(at).claim, world.archive.manifest) = (world.clusters, world.clusters);
+            return None;
+        }
+        if !self.lacks(Safeguard::TakeoverIsRecorded) {
+            world.archive.record = claim;
+        }
+        (world.archive.manifest, world.archive.completed) = (claim, claim);
+        Some(ACCEPTED)
+    }
+
+    fn no_leader(&self, world: &World, at: Address) -> Outcome {
+        let Log { voters, listed, .. } = world.log(at).copied().unwrap_or_default();
+        let is_foreign = |peer: &Address| {
+            voters & listed[*peer] != 0 && world.reaches(at, *peer) && self.is_foreign(world, at, *peer)
+        };
+        Outcome::NoLeader { foreign: (0..4).filter(is_foreign).count() }
+    }
+
+    fn check_address(&self, world: &mut World, at: Address) -> Outcome {
+        let (log, id) = (*world.log(at).unwrap(), world.id(at));
+        let old = log.listed.iter().position(|listed| *listed == id).unwrap();
+        let is_member = |peer| peer != old && log.members() & world.id(peer) != 0 && world.reaches(at, peer);
+        if world.ids(|peer| (peer == at || is_member(peer)) && world.reaches(peer, old)) != 0 {
+            return Outcome::Rejected;
+        }
+        if log.voters != id && world.ids(is_member) == 0 {
+            return self.no_leader(world, at);
+        }
+        // The original is down or cut off, and may return; or it is the only voter, and the clone is cut off.
+        let is_undetectable = world.running(old).is_none() || world.isolated == Some(old) || log.voters == id;
+        world.is_excluded |= world.id(old) == id && is_undetectable;
+        ACCEPTED
+    }
+
+    /// Whether `peer` gives a response other than "not the leader".
+    pub(super) fn responds(&self, world: &World, peer: Address, at: Address, task: Task) -> bool {
+        if world.leader(at).is_some() {
+            return peer == at;
+        }
+        world.reaches(at, peer)
+            && !self.is_foreign(world, at, peer)
+            && (world.leader(peer).is_some() || task == Task::RequestAdmission && self.knows(world, peer, at))
+    }
+
+    /// Whether `peer` knows that a node's id has had a log.
+    fn knows(&self, world: &World, peer: Address, at: Address) -> bool {
+        let voters = world.log(peer).map_or(0, |log| log.voters);
+        let replicated = world.leader(peer).map_or(0, |leader| leader.replicated);
+        (voters | replicated) & world.id(at) != 0 && !self.lacks(Safeguard::LostDiskIsRefused)
+    }
+
+    /// Serves a request about the membership. It waits while an entry is uncommitted, or a voter is being promoted.
+    fn serve(&self, world: &mut World, peer: Address, at: Address, task: Task) -> Option<Outcome> {
+        if task == Task::RequestAdmission && self.knows(world, peer, at) {
+            return Some(Outcome::Rejected);
+        }
+        let (log, leader, id) = (*world.log(peer)?, world.leader(peer)?, world.id(at));
+        let admits =
+            world.process(peer).lifecycle.admits_nodes() || self.lacks(Safeguard::EpochPrecedesAdmission);
+        if !self.is_confirmed(world, peer) || task != Task::Announce && !admits {
+            return Some(Outcome::Failed);
+        }
+        if !log.is_committed || leader.is_promoting {
+            return None;
+        }
+        let old = log.listed.iter().position(|listed| *listed == id);
+        match (task, old) {
+            (Task::Announce, None) => return Some(Outcome::NotMember),
+            _ if log.removed & id != 0 => return Some(Outcome::Rejected),
+            (Task::RequestAdmission, _) => {
+                return Some(Outcome::Accepted(self.participation(world, peer).incarnation));
+            }
+            (Task::Join, Some(_)) if self.lacks(Safeguard::JoinIsRepeated) => return None,
+            (_, Some(old)) if old == at => {}
+            (_, Some(old)) if world.reaches(peer, old) => return Some(Outcome::Rejected),
+            (_, Some(old)) => world.append(peer, |log| (log.listed[old], log.listed[at]) = (0, id)),
+            (_, None) if log.listed[at] == 0 => world.append(peer, |log| log.listed[at] = id),
+            // The node replaces the member that had its address.
+            (_, None) => {
+                self.remove(world, peer, at);
+                return None;
+            }
+        }
+        if world.process(at).lifecycle.wants_vote() && log.voters & id == 0 {
+            world.process(peer).leader.as_mut()?.candidate = id;
+        }
+        Some(ACCEPTED)
+    }
+
+    /// Removes the member at an address, if the others have a quorum without it.
+    pub(super) fn remove(&self, world: &mut World, leader: Address, at: Address) {
+        let mut log = *world.log(leader).unwrap();
+        let id = std::mem::take(&mut log.listed[at]);
+        (log.voters, log.removed) = (log.voters & !id, log.removed | id);
+        if log.is_quorum(world.ids(|other| other == leader || self.follows(world, other, leader))) {
+            world.append(leader, |own| *own = Log { position: own.position, is_committed: false, ..log });
+        }
+    }
+
+    /// Greets a leader's candidate in one step, and promotes it in the next.
+    pub(super) fn promote(&self, world: &mut World, at: Address) {
+        let mut leader = world.leader(at).unwrap();
+        let id = leader.candidate;
+        let is_fit = |peer| {
+            world.reaches(at, peer)
+                && (world.running(peer).unwrap().stop.is_none()
+                    || self.lacks(Safeguard::StoppingNodeIsNotPromoted))
+        };
+        let was_promoting = leader.is_promoting;
+        leader.is_promoting = !was_promoting && world.ids(is_fit) & leader.replicated & id != 0;
+        leader.candidate = if leader.is_promoting { id } else { 0 };
+        world.process(at).leader = Some(leader);
+        if was_promoting {
+            world.append(at, |log| log.voters |= id & log.members());
+        }
+    }
+
+    /// A step of a stopping node, in a cluster of two: it transfers the leadership, or lends its vote.
+    pub(super) fn lend_vote(&self, world: &mut World, at: Address) {
+        let (other, id, lifecycle) = (1 - at, world.id(at), world.process(at).lifecycle);
+        let lends = lifecycle.lends_vote()
+            && (lifecycle.observed.is_voter || !self.lacks(Safeguard::LearnerLendsItsVote));
+        let is_clean = lifecycle.observed.other_voters == 1
+            && world.running(other).is_some_and(|process| process.stop.is_none())
+            && (self.is_confirmed(world, at) || self.is_confirmed(world, other) && world.reaches(at, other));
+        if lends && is_clean {
+            let Some(leader) = world.leader(other) else { return self.campaign(world, other, true) };
+            let log = *world.log(other).unwrap();
+            if leader.is_promoting || !log.is_committed {
+                return;
+            }
+            if log.voters & id != 0 {
+                world.append(other, |log| log.voters &= !id);
+            }
+        }
+        world.process(at).stop = Some(Stop::Ending { is_clean });
+    }
+}
+
+/// Starts a log. A restored one has its epoch from the start.
+fn found(world: &mut World, at: Address) -> Outcome {
+    world.require(Invariant::RestoreSparesMembers, world.log(at).is_none());
+    let is_alone = world.ids(|peer| peer != at && world.log(peer).is_some()) == 0;
+    world.require(Invariant::NoSecondCluster, is_alone || world.returned_late == Some(true));
+    let (claim, mut listed) = (std::mem::take(&mut world.process(at).claim), [0; 4]);
+    listed[at] = world.id(at);
+    world.clusters += u8::from(claim == 0);
+    let cluster = if claim == 0 { world.clusters } else { claim };
+    let log = Log { cluster, has_epoch: claim != 0, listed, voters: listed[at], ..Log::default() };
+    world.machines[at].disk.log = Some(log);
+    ACCEPTED
+}
