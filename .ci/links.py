@@ -11,7 +11,7 @@ FENCE = re.compile(r"^(```+).*?^\1", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 SOURCE = re.compile(r"[\w.*/{},-]*\w[\w*}-]*\.(?:rs|py|sh|tcl|c|toml|json|jsonl)\b")
 MADE = {".git", "target", "corpus", "artifacts", "node_modules", "__pycache__"}
-READERS = {"manage.py", "settings.py", "quire.json", "users.json"}  # Files that are made elsewhere.
+READERS = {"FIRST-EPOCH.json", "manage.py", "settings.py", "quire.json", "users.json"}  # Files that are made elsewhere.
 SOURCE_FOLDER = re.compile(r"`((?:\w+/src|tests|docs)(?:/[\w-]+)+)/?`")
 
 
