@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::errors::{ClientWriteError, ForwardReason};
+use openraft::impls::leader_id_adv::LeaderId;
+use openraft::vote::RaftLeaderId as _;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::log::LogStore;
@@ -33,6 +35,21 @@ impl Raft {
         &self,
         command: Bytes,
         appended: Option<oneshot::Sender<LogPosition>>,
+    ) -> Result<LogPosition, ProposeError> {
+        self.submit(command, appended, None).await
+    }
+
+    /// As [`Raft::propose`], but the command is appended in this term or not at all. For a command whose precondition
+    /// the leader has checked: other leaders may have appended entries before a later term of this node.
+    pub async fn propose_in_term(&self, command: Bytes, term: u64) -> Result<LogPosition, ProposeError> {
+        self.submit(command, None, Some(term)).await
+    }
+
+    async fn submit(
+        &self,
+        command: Bytes,
+        appended: Option<oneshot::Sender<LogPosition>>,
+        term: Option<u64>,
     ) -> Result<LogPosition, ProposeError> {
         let inner = &self.inner;
         let (size, limit) = (command.len(), inner.config.limits.command_bytes);
@@ -66,7 +83,11 @@ impl Raft {
         loop {
             let (responder, response) = openraft::impls::ProgressResponder::<C, WriteResult>::complete_only();
             let command = Command { bytes: command.clone(), proposer: Some(proposer.clone()) };
-            let sent = inner.core.write(command).responder(responder).await;
+            let mut write = inner.core.write(command);
+            if let Some(term) = term {
+                write = write.with_leader(LeaderId::new(term, inner.config.node_id).to_committed());
+            }
+            let sent = write.responder(responder).await;
             sent.map_err(|e| ProposeError::Stopped(e.to_string()))?;
             let mut pending = Pending { response: Some(response), capacity: reservation.take() };
             let result = tokio::time::timeout(timeout.saturating_sub(start.elapsed()), pending.response());

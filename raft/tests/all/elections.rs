@@ -54,6 +54,22 @@ async fn leadership_is_transferred_between_protocol_versions() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_proposal_for_one_term_is_not_appended_in_a_later_one() {
+    let tmp = tempfile::tempdir().unwrap();
+    let nodes = without_timeouts(tmp.path(), &[5, 5]).await;
+    let (first, before) = (leader(&nodes).await, write(&nodes).await);
+    for (from, to) in [(first, 1 - first), (1 - first, first)] {
+        nodes[from].raft.transfer_leader(nodes[to].id).await.unwrap();
+        write(&nodes).await;
+    }
+    let now = write(&nodes).await;
+    let propose = |term| nodes[first].raft.propose_in_term(Bytes::from_static(b"entry"), term);
+    assert!(matches!(propose(before.term).await, Err(ProposeError::NotLeader { .. })));
+    assert_eq!(propose(now.term).await.unwrap().index, now.index + 1);
+    shut_down(&nodes).await;
+}
+
 /// Regression: a delayed vote request of an earlier leader's transfer could depose a live leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_transfer_by_the_present_leader_gets_a_vote() {

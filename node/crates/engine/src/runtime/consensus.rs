@@ -162,6 +162,8 @@ pub trait Consensus: RaftLeadership + RaftLog + RaftMembership + Debug + Send + 
         command: Bytes,
         appended: Option<oneshot::Sender<LogPosition>>,
     ) -> BoxFuture<'static, Result<LogPosition, ProposeError>>;
+    /// Like `propose`, but the command is appended in this term or not at all.
+    fn propose_in_term(&self, command: Bytes, term: u64) -> BoxFuture<'_, Result<LogPosition, ProposeError>>;
     /// Sends a request to a member, and returns its response.
     fn request(
         &self,
@@ -188,6 +190,10 @@ impl Consensus for Raft {
     ) -> BoxFuture<'static, Result<LogPosition, ProposeError>> {
         let raft = self.clone();
         Box::pin(async move { raft.propose_observed(command, appended).await })
+    }
+
+    fn propose_in_term(&self, command: Bytes, term: u64) -> BoxFuture<'_, Result<LogPosition, ProposeError>> {
+        Box::pin(Raft::propose_in_term(self, command, term))
     }
 
     fn request(

@@ -287,11 +287,12 @@ impl RaftMembership for RaftHandle {
     }
 }
 
-impl Consensus for RaftHandle {
-    fn propose_observed(
+impl RaftHandle {
+    fn submit(
         &self,
         command: Bytes,
         appended: Option<oneshot::Sender<LogPosition>>,
+        in_term: Option<u64>,
     ) -> BoxFuture<'static, Result<LogPosition, ProposeError>> {
         let (world, id, incarnation) = (self.world.clone(), self.id, self.incarnation);
         Box::pin(async move {
@@ -308,6 +309,9 @@ impl Consensus for RaftHandle {
                 });
                 let Some(member) = member else { return Err(ProposeError::Stopped("crashed".into())) };
                 let term = member.replica.term;
+                if in_term.is_some_and(|wanted| wanted != term) {
+                    return Err(ProposeError::NotLeader { leader: None });
+                }
                 let proposed = member.replica.propose(Payload::Command(command), clock::now());
                 let Some((index, outputs)) = proposed else {
                     return Err(ProposeError::NotLeader { leader: None });
@@ -325,6 +329,20 @@ impl Consensus for RaftHandle {
                 _ => unknown("no commit in time"),
             }
         })
+    }
+}
+
+impl Consensus for RaftHandle {
+    fn propose_observed(
+        &self,
+        command: Bytes,
+        appended: Option<oneshot::Sender<LogPosition>>,
+    ) -> BoxFuture<'static, Result<LogPosition, ProposeError>> {
+        self.submit(command, appended, None)
+    }
+
+    fn propose_in_term(&self, command: Bytes, term: u64) -> BoxFuture<'_, Result<LogPosition, ProposeError>> {
+        self.submit(command, None, Some(term))
     }
 
     fn request(
