@@ -33,7 +33,7 @@ use quire_node_engine::db::repair::offline::IS_COMPARED;
 use quire_node_engine::db::sql;
 use quire_node_engine::db::storage::creation;
 use quire_node_engine::db::storage::side_file::side_path;
-use quire_node_server::backup::load::{self, LoadError};
+use quire_node_server::backup::load::{self, LoadError, Overwrite};
 use quire_node_server::backup::stop::Stop;
 use quire_node_util::files::{beside, remove_if_there, sync_dir};
 use quire_node_util::name;
@@ -407,21 +407,16 @@ impl Databases {
         let writer = || anyhow::Ok(sql::writer(database, Box::new(self.gate(database, false)?))?);
         let size = page_size(found)?;
         // An app on another machine may be writing to the database.
-        let is_empty = || match has_content(found) {
-            Ok(false) => Ok(()),
-            _ => Err(LoadError::Refused(
-                "another app has just written to the database; nothing was imported".into(),
-            )),
-        };
+        let overwrite = Overwrite::IfEmpty;
         let copied = if size == source.page_size {
-            load::copy_if(&source.reader, writer()?, stop, is_empty)
+            load::copy(&source.reader, writer()?, overwrite, stop)
         } else {
             // The database already existed, empty, with a different page size.
             let staging =
                 tempfile::Builder::new().prefix(".quire-").tempdir_in(self.directory.join("../staging"))?;
             let converted = staging.path().join("converted");
             load::convert(&source.reader, size, &converted, stop)?;
-            load::copy_if(&Connection::open(&converted)?, writer()?, stop, is_empty)
+            load::copy(&Connection::open(&converted)?, writer()?, overwrite, stop)
         };
         match copied {
             Err(LoadError::Unknown(why)) => {
@@ -429,6 +424,9 @@ impl Databases {
                 if !are_same(&source.reader, &found) {
                     bail!(LoadError::Unknown(why));
                 }
+            }
+            Err(LoadError::NotEmpty(_)) => {
+                bail!("another app has just written to the database; nothing was imported")
             }
             copied => copied?,
         }

@@ -17,6 +17,8 @@ const ACQUIRE_TIMEOUT: Duration = Duration::from_millis(100);
 pub struct GateResponses {
     /// Why the last request for the lease was refused.
     pub refusal: Option<Refusal>,
+    /// The database's size in pages when the last lease was granted.
+    pub granted_pages: Option<u32>,
     /// The outcome of the last transaction.
     pub outcome: Option<Outcome>,
     /// The index of the last commit.
@@ -85,7 +87,9 @@ impl Gate for WatchedGate {
     fn acquire(&mut self, wait: Duration) -> Result<Grant, Refusal> {
         // Connections that write for clients have no busy handler; they retry for as long as the clients wait.
         let response = self.inner.acquire(wait.max(ACQUIRE_TIMEOUT));
-        lock(&self.gate_log.responses).refusal = response.as_ref().err().cloned();
+        let mut responses = lock(&self.gate_log.responses);
+        responses.refusal = response.as_ref().err().cloned();
+        responses.granted_pages = response.as_ref().ok().map(|grant| grant.pages);
         response
     }
 

@@ -6,8 +6,8 @@
 //!
 //! The response is `{"results", "database", "kind", "bytes", "pages", "index"}`, once the transaction is
 //! committed; `results` has rqlite's form: the result of a script's last writing statement, and empty for a
-//! file. A failure before the commit changes nothing. With `replace`, a database that is corrupt on all nodes
-//! is dropped and created again. 504 means that the outcome is unknown. A database that doesn't exist is
+//! file. A failure before the commit changes nothing. With `replace`, a database is dropped and created again if
+//! every member reports that its replica is unusable. 504 means that the outcome is unknown. A database that doesn't exist is
 //! created once the file was checked. The load is cancelled if the client disconnects before the commit. With
 //! `Expect: 100-continue`, a client needn't send a body that is refused.
 
@@ -15,14 +15,15 @@ use super::common::{self, Api, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::upload::{self, LoadPermit};
 use super::{Params, body};
-use crate::backup::load::{self, LoadError, ScriptResult, UploadKind};
+use crate::backup::load::{self, LoadError, Overwrite, ScriptResult, UploadKind};
 use crate::backup::stop::Stop;
 use axum::Json;
 use axum::extract::{Request, State};
-use axum::http::StatusCode;
 use axum::response::IntoResponse;
+use futures_util::future::join_all;
 use quire_node_core::command::DbId;
 use quire_node_engine::cluster::catalog::{self, OpenError};
+use quire_node_engine::cluster::report;
 use quire_node_engine::db::database::Database;
 use quire_node_engine::node::Node;
 use quire_node_engine::node::leader;
@@ -35,6 +36,8 @@ use tracing::{info, warn};
 /// How long a load waits for the repair of a fenced database, before it replaces the database.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Timeout for a member to report the state of its replica.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for dropping a database that could not be repaired.
 const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -93,11 +96,39 @@ async fn find_existing(
         };
         let fault = node.registry().faults().into_iter().find(|(faulty, _)| faulty == name);
         match fault.filter(|_| replaces) {
-            Some((_, why)) if Instant::now() >= deadline => return Ok((None, Some((id, why)))),
+            Some((_, why)) if Instant::now() >= deadline => {
+                check_unusable_everywhere(node, id, name).await?;
+                return Ok((None, Some((id, why))));
+            }
             Some(_) => sleep(REPAIR_POLL_INTERVAL).await,
             None => return Err(error.into()),
         }
     }
+}
+
+/// Fails unless every member reports that it has no usable replica. One node's fault must not cost the apps on other
+/// nodes their database.
+async fn check_unusable_everywhere(node: &Arc<Node>, id: DbId, name: &str) -> Result<(), Refused> {
+    let members = node.raft_status().peers.into_keys();
+    let reports =
+        members.map(async |member| (member, report::fetch(node, member, None, REPORT_TIMEOUT).await));
+    let is_unusable = |report: &Value| {
+        let list = |key: &str| report[key].as_array().into_iter().flatten();
+        list("databases").any(|database| database["id"] == id.0 && database["fenced"].is_string())
+            || list("awaited").any(|awaited| awaited == name)
+    };
+    for (member, report) in join_all(reports).await {
+        let why = match report {
+            Ok(report) if is_unusable(&report) => continue,
+            Ok(_) => format!("node {member} has a replica that isn't fenced: send the request there"),
+            Err(why) => format!(
+                "node {member}, which may have a usable replica, doesn't respond ({why}): start it, or first run \
+                 quire db drop {name} --force"
+            ),
+        };
+        return Err(Refused::unavailable(format!("{name} is unusable on node {}, and {why}", node.id())));
+    }
+    Ok(())
 }
 
 async fn run_load(
@@ -112,8 +143,11 @@ async fn run_load(
     // Fail before the body is sent, if the database can't be written.
     let (existing, unrepairable) = find_existing(node, name, params.flag("replace") || is_boot).await?;
     if params.flag("noreplace") && existing.as_ref().is_some_and(|database| database.pages() > 1) {
-        return Err(Refused(StatusCode::CONFLICT, format!("{name} exists and is not empty")));
+        return Err(LoadError::NotEmpty(name.to_owned()).into());
     }
+    // Another client may write to the database before this load has the write lock.
+    let overwrite =
+        if existing.is_none() || params.flag("noreplace") { Overwrite::IfEmpty } else { Overwrite::Anything };
     let idle = params.duration("idle")?;
     let staged = upload::receive(api, permit, idle, request).await?;
     let kind = staged.kind()?;
@@ -125,7 +159,10 @@ async fn run_load(
     let bytes = staged.bytes;
     info!(database = name, bytes, ?kind, "upload received");
     // A failed script must not leave an empty database.
-    let (database, written) = if kind == UploadKind::Script && !params.flag("replace") && existing.is_some() {
+    let (database, written) = if kind == UploadKind::Script
+        && !params.flag("replace")
+        && overwrite == Overwrite::Anything
+    {
         let database = catalog::open(node, name, false, None).await?;
         let target = permit.target(&database);
         let written = permit.blocking(move || load::apply_script(&staged, &target, &stop)).await??;
@@ -135,20 +172,18 @@ async fn run_load(
         let prepare_stop = stop.clone();
         let prepared = permit.blocking(move || load::prepare(staged, page_size, &prepare_stop)).await??;
         if let Some((id, why)) = unrepairable {
+            // A replica may have been repaired during the upload.
+            check_unusable_everywhere(node, id, name).await?;
             warn!(database = name, "dropping the database to recreate it from the upload: {why}");
             let dropped = catalog::drop_database(node, id, DROP_TIMEOUT).await;
             dropped.map_err(|error| Refused::unavailable(error.to_string()))?;
         }
         let database = catalog::open(node, name, true, Some(prepared.page_size)).await?;
-        // Another client may have written to the database meanwhile.
-        if (existing.is_none() || params.flag("noreplace")) && database.pages() > 1 {
-            return Err(Refused(StatusCode::CONFLICT, format!("{name} exists and is not empty")));
-        }
         let target = permit.target(&database);
         let written = prepared.written;
-        let replaced = permit.blocking(move || load::replace(&prepared, &target, &stop)).await?;
+        let replaced = permit.blocking(move || load::replace(&prepared, &target, overwrite, &stop)).await?;
         replaced.map_err(|error| match (&error, &existing) {
-            (LoadError::Unknown(_), _) | (_, Some(_)) => error.into(),
+            (LoadError::Unknown(_) | LoadError::NotEmpty(_), _) | (_, Some(_)) => error.into(),
             // Don't drop the new database: an app may have opened it by now, and be writing.
             (_, None) => {
                 let Refused(code, why) = error.into();
@@ -173,6 +208,7 @@ async fn run_load(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use axum::http::StatusCode;
 
     /// 503 promises that nothing was changed.
     #[test]

@@ -80,6 +80,7 @@ impl From<LoadError> for Refused {
             | LoadError::Corrupt(_)
             | LoadError::Script(_)
             | LoadError::Rows(_) => StatusCode::BAD_REQUEST,
+            LoadError::NotEmpty(_) => StatusCode::CONFLICT,
             LoadError::Stopped(_) => StatusCode::REQUEST_TIMEOUT,
             LoadError::NoSpace { .. } => StatusCode::INSUFFICIENT_STORAGE,
             LoadError::Refused(_) | LoadError::Database(_) => StatusCode::SERVICE_UNAVAILABLE,

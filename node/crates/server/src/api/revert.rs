@@ -15,11 +15,10 @@
 use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::{Params, body, revert_job};
-use crate::backup::load;
+use crate::backup::load::{self, Overwrite};
 use crate::backup::revert::{self, EARLIER, Policy, Reverted};
 use crate::backup::revert_job::RevertJob;
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
 use quire_node_archive::history::point_in_time::rfc3339;
 use quire_node_archive::history::view::HistoricalView;
@@ -42,9 +41,7 @@ pub(super) async fn revert(State(api): ApiState, params: Params) -> HttpResult {
     let permit = api.load_permit()?;
     let view = Box::pin(api.historical_view(&name, at)).await?;
     let database = catalog::open(&api.node, &target, true, Some(view.page_size())).await?;
-    if target != name && database.pages() > 1 {
-        return Err(Refused(StatusCode::CONFLICT, format!("{target} exists and is not empty")));
-    }
+    let overwrite = if target == name { Overwrite::Anything } else { Overwrite::IfEmpty };
     if database.page_size != view.page_size() {
         return Err(Refused::from(format!(
             "{name} had pages of {} bytes then, and has pages of {} bytes now: \
@@ -56,7 +53,7 @@ pub(super) async fn revert(State(api): ApiState, params: Params) -> HttpResult {
     let source = view.clone();
     let revert = move |target: &WriteTarget, stop: &_| {
         let source = source.connect().map_err(load::sqlite("opening the historical state"))?;
-        load::copy(&source, target.connect()?, stop).map(|()| target.last_commit())
+        load::copy(&source, target.connect()?, overwrite, stop).map(|()| target.last_commit())
     };
     let (commit, status) = permit.write(&database, timeout, revert).await?;
     info!(database = target, index = status.index, of = name, at = view.index, "restored a historical state");

@@ -75,6 +75,9 @@ pub enum LoadError {
     /// The rows of a text file can't be imported.
     #[error("{0}")]
     Rows(String),
+    /// The database with this name has content, which the request may not overwrite.
+    #[error("{0} exists and is not empty")]
+    NotEmpty(String),
     /// The request was cancelled or timed out before the commit.
     #[error("the operation was cancelled, and nothing was changed: {0}")]
     Stopped(String),
@@ -420,23 +423,34 @@ fn build_from_script(
 }
 
 /// Makes the file the database's content, in one transaction.
-pub(crate) fn replace(ready: &Ready, at: &WriteTarget, stop: &Stop) -> Result<(), LoadError> {
-    copy(&open_staged(&ready.path)?, at.connect()?, stop)
+pub(crate) fn replace(
+    ready: &Ready,
+    at: &WriteTarget,
+    overwrite: Overwrite,
+    stop: &Stop,
+) -> Result<(), LoadError> {
+    copy(&open_staged(&ready.path)?, at.connect()?, overwrite, stop)
+}
+
+/// What a copy may overwrite.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Overwrite {
+    /// Any content.
+    Anything,
+    /// Only a database that is empty under the write lock.
+    IfEmpty,
 }
 
 /// Copies the database of `from` over the database of `to`, in one transaction. Both must have the same page size.
-pub(crate) fn copy(from: &Connection, to: (Connection, GateLog), stop: &Stop) -> Result<(), LoadError> {
-    copy_if(from, to, stop, || Ok(()))
-}
-
-/// Copies the database of `from` over the database of `to`, in one transaction, if `check` passes under the write lock.
-pub fn copy_if(
+pub fn copy(
     from: &Connection,
     (mut to, gate_log): (Connection, GateLog),
+    overwrite: Overwrite,
     stop: &Stop,
-    check: impl FnOnce() -> Result<(), LoadError>,
 ) -> Result<(), LoadError> {
-    let mut check = Some(check);
+    let name =
+        to.path().and_then(|path| Path::new(path).file_stem()).unwrap_or_default().display().to_string();
+    let mut may_write = overwrite == Overwrite::Anything;
     let backup = Backup::new(from, &mut to).map_err(sqlite("beginning to write"))?;
     let deadline = Instant::now() + WRITE_LOCK_TIMEOUT;
     loop {
@@ -444,10 +458,15 @@ pub fn copy_if(
             return Err(LoadError::Stopped(why.into()));
         }
         // A step of no pages only takes the write lock.
-        let pages = if check.is_some() { 0 } else { PAGES_PER_STEP };
+        let pages = if may_write { PAGES_PER_STEP } else { 0 };
         match backup.step(pages).map_err(|error| write_failure(&error, gate_log.take()))? {
             StepResult::Done => return Ok(()),
-            StepResult::More => check.take().map_or(Ok(()), |check| check())?,
+            StepResult::More
+                if may_write || gate_log.take().granted_pages.is_some_and(|pages| pages <= 1) =>
+            {
+                may_write = true
+            }
+            StepResult::More => return Err(LoadError::NotEmpty(name)),
             _ if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(20)),
             _ => {
                 let why = gate_log.take().refusal.map(|refusal| refusal.to_string());

@@ -26,7 +26,7 @@ pub(super) fn classify(
     responses: GateResponses,
     is_single_statement: bool,
 ) -> AutocommitResult {
-    let GateResponses { refusal, outcome, committed } = responses;
+    let GateResponses { refusal, outcome, committed, .. } = responses;
     if let Some(Outcome::Unknown(why)) = outcome {
         return AutocommitResult::Failed(WriteError::Unknown(why));
     }
@@ -93,29 +93,40 @@ mod tests {
             assert!(message.contains(why) && message.contains("is committed, up to index 7"), "{message}");
         };
         let committed = Some(7);
-        partial(GateResponses { refusal: None, outcome: refused(), committed }, "the leader has changed");
+        partial(
+            GateResponses { refusal: None, outcome: refused(), committed, granted_pages: None },
+            "the leader has changed",
+        );
         let outcome = || Some(Outcome::Committed(7));
-        partial(GateResponses { refusal: not_leader(), outcome: outcome(), committed }, "does not lead");
-        partial(GateResponses { refusal: None, outcome: outcome(), committed }, "database is locked");
+        partial(
+            GateResponses { refusal: not_leader(), outcome: outcome(), committed, granted_pages: None },
+            "does not lead",
+        );
+        partial(
+            GateResponses { refusal: None, outcome: outcome(), committed, granted_pages: None },
+            "database is locked",
+        );
         // A single statement that committed, but could not be published.
-        let responses = GateResponses { refusal: None, outcome: outcome(), committed };
+        let responses = GateResponses { refusal: None, outcome: outcome(), committed, granted_pages: None };
         assert!(matches!(
             classify(busy("x"), responses, true),
             AutocommitResult::Failed(WriteError::Unknown(_))
         ));
         let outcome = Some(Outcome::Unknown("gone".into()));
-        let responses = GateResponses { refusal: None, outcome, committed };
+        let responses = GateResponses { refusal: None, outcome, committed, granted_pages: None };
         assert_eq!(
             classify(busy("x"), responses, false),
             AutocommitResult::Failed(WriteError::Unknown("gone".into()))
         );
         // Nothing committed: retry, on this node or another.
-        let responses = GateResponses { refusal: None, outcome: refused(), committed: None };
+        let responses =
+            GateResponses { refusal: None, outcome: refused(), committed: None, granted_pages: None };
         assert_eq!(
             classify(busy("x"), responses, false),
             AutocommitResult::NoEffect("the leader has changed".into())
         );
-        let responses = GateResponses { refusal: not_leader(), outcome: None, committed: None };
+        let responses =
+            GateResponses { refusal: not_leader(), outcome: None, committed: None, granted_pages: None };
         let expected = AutocommitResult::Failed(WriteError::NotLeader("node 1 does not lead".into()));
         assert_eq!(classify(busy("x"), responses, false), expected);
         assert_eq!(
@@ -126,7 +137,12 @@ mod tests {
             classify(Err(Failure::new("its own")), GateResponses::default(), true),
             AutocommitResult::Done(None)
         );
-        let responses = GateResponses { refusal: None, outcome: Some(Outcome::Committed(7)), committed };
+        let responses = GateResponses {
+            refusal: None,
+            outcome: Some(Outcome::Committed(7)),
+            committed,
+            granted_pages: None,
+        };
         assert_eq!(classify(Ok(()), responses, false), AutocommitResult::Done(committed));
     }
 }
