@@ -3,7 +3,7 @@
 use super::client::{Client, print, text};
 use super::{backup, confirm, database, diff, import, revert};
 use crate::args::Db;
-use anyhow::bail;
+use anyhow::{anyhow, bail};
 use serde_json::json;
 use std::process::ExitCode;
 
@@ -32,8 +32,13 @@ pub fn run(what: &Db) -> anyhow::Result<ExitCode> {
             {
                 confirm::ask(&format!("This deletes {content} on all nodes."), Some(name))?;
             }
-            let path = format!("/db/drop?db={name}&id={}", entry["id"]);
-            let dropped = client.post_json(&path, &json!({}))?;
+            // The list may be stale, so the leader checks again.
+            let condition = if *force { "" } else { "&ifempty" };
+            let path = format!("/db/drop?db={name}&id={}{condition}", entry["id"]);
+            let dropped = client.post_json(&path, &json!({})).map_err(|why| match why.to_string() {
+                message if message.ends_with("is not empty") => anyhow!("{message}; drop it with --force"),
+                _ => why,
+            })?;
             print(args.json, &dropped, format_args!("Dropped {name}."));
         }
         Db::List { client: args } => {

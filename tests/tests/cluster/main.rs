@@ -18,6 +18,7 @@ mod corruption;
 mod crash_app;
 mod crash_node;
 mod creation;
+mod destructive;
 mod disk_rollback;
 mod distance;
 mod django;

@@ -238,15 +238,23 @@ fn golden_requests_of_writers() {
         attempts: 2,
         claim,
     };
+    let propose = |ahead, by_name| writers::LeaseRequest::Propose {
+        database: DB,
+        token: 7,
+        ahead,
+        by_name,
+        command: Bytes::new(),
+    };
     let requests = [
         acquire(None),
-        writers::LeaseRequest::Propose { database: DB, token: 7, ahead: None, command: Bytes::new() },
+        propose(None, false),
         writers::LeaseRequest::Release { database: DB, token: 7, linger: true },
         writers::LeaseRequest::Settle { database: DB, token: 7, incarnation: 4, id: ID },
         acquire(Some(77)),
-        writers::LeaseRequest::Propose { database: DB, token: 7, ahead: Some((5, 6)), command: Bytes::new() },
+        propose(Some((5, 6)), false),
         writers::LeaseRequest::Probe { database: DB, token: 7, session: 5 },
         writers::LeaseRequest::ProposeLink { database: DB, token: 7, after: Some(ID), command: Bytes::new() },
+        propose(None, true),
     ];
     let names = [
         "acquire",
@@ -257,6 +265,7 @@ fn golden_requests_of_writers() {
         "propose-ahead",
         "probe",
         "propose-link",
+        "propose-by-name",
     ];
     for (name, request) in names.iter().zip(requests) {
         let kept = golden(&format!("writers-1-{name}"), &request.encode());
@@ -379,6 +388,13 @@ fn golden_requests_of_nodes() {
         let read: PeerResponse = serde_json::from_str(line).unwrap();
         assert_eq!(json(&read), json(response));
     }
+}
+
+#[test]
+fn golden_request_to_drop_an_empty_database() {
+    let json = serde_json::to_string(&PeerRequest::DropEmptyDatabase { id: 4 }).unwrap();
+    let kept = golden("peers-5-drop-empty.json", json.as_bytes());
+    assert!(matches!(serde_json::from_slice(&kept).unwrap(), PeerRequest::DropEmptyDatabase { id: 4 }));
 }
 
 #[test]

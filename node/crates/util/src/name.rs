@@ -2,6 +2,8 @@
 
 /// The maximum length of a name, in bytes.
 pub const MAX_LEN: usize = 64;
+/// The catalog of a directory of `quire run --dir` is the database with the directory's name and this suffix.
+pub const CATALOG_SUFFIX: &str = ".dir";
 
 /// The name isn't valid for a database.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -58,6 +58,8 @@ pub enum ProposalError {
     InProgress,
     #[error("another transaction came first")]
     Conflict,
+    #[error("the leader has not applied the database's latest transaction yet; try again")]
+    Unsettled,
 }
 
 fn expiry_cause(LeaseTimeouts { silence, progress }: &LeaseTimeouts) -> String {

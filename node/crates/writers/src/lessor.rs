@@ -24,6 +24,9 @@ use std::time::Instant;
 use tokio::sync::oneshot;
 use tracing::{trace, warn};
 
+/// A token that no lease has.
+pub const NO_TOKEN: u64 = 0;
+
 /// The writers of a database, as the leader knows them.
 #[derive(Debug, Default)]
 pub(crate) struct Lessor {
@@ -65,6 +68,15 @@ pub(crate) struct Proposal {
     is_sent: bool,
     /// Dropped, to wake the receivers, when the proposal reaches Raft or ends.
     watchers: Vec<oneshot::Sender<()>>,
+}
+
+/// A drop that the lessor has accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AcceptedDrop {
+    /// The number of its proposal.
+    pub number: u64,
+    /// The only term in which it may be appended.
+    pub term: u64,
 }
 
 /// How the log has decided a proposal's entry.
@@ -254,6 +266,21 @@ impl Transition<'_> {
         }
         self.put_in_flight(token, header, false);
         Ok(())
+    }
+
+    /// Accepts the entry that drops the database, if the database is empty; returns `None` if it has content. The entry
+    /// is in flight like a transaction, so that no commit comes between this check and the drop.
+    pub fn accept_drop(&mut self) -> Result<Option<AcceptedDrop>, ProposalError> {
+        let GrantCondition { term, head } = self.grant_condition().map_err(ProposalError::Unavailable)?;
+        if self.replica.last == head && self.replica.pages > 1 {
+            return Ok(None);
+        }
+        if self.replica.last != head || !self.lessor.in_flight.is_empty() {
+            return Err(ProposalError::Unsettled);
+        }
+        let header = ProposalHeader { id: TxnId::default(), base: head, term, origin: self.node };
+        self.put_in_flight(NO_TOKEN, header, false);
+        Ok(Some(AcceptedDrop { number: self.lessor.proposal_counter, term }))
     }
 
     /// Checks that this node leads in the term of a proposal's lease.

@@ -39,7 +39,7 @@ mod tests;
 
 pub use admission::{LocalRequest, Route};
 pub use error::ProposalError;
-pub use lessor::{LargeTxnWriterState, ProposalHeader};
+pub use lessor::{AcceptedDrop, LargeTxnWriterState, NO_TOKEN, ProposalHeader};
 pub use liveness::{AppProcess, LongWriter};
 pub use pending::{Committer, NOT_REMEMBERED, PendingPiece, PreparedProposal, Resolution};
 pub use pipeline::{CoveredCommits, LinkTo, Submitted, TurnRequest};

@@ -88,6 +88,7 @@ struct Fixture {
     position: (u64, u64),
     /// How far the head is behind the replica instead.
     head_lag: u64,
+    pages: u32,
     is_idle: bool,
     divergence: Option<String>,
     fenced: Option<String>,
@@ -105,6 +106,7 @@ impl Fixture {
             now: Instant::now(),
             position: (1, 1),
             head_lag: 0,
+            pages: 1,
             is_idle: true,
             divergence: None,
             fenced: None,
@@ -120,6 +122,7 @@ impl Fixture {
         let replica = ReplicaPosition {
             last,
             published,
+            pages: self.pages,
             head: Some(HeadAt { head: Head::created(head, DbChecksum(1)), index: head }),
             is_idle: self.is_idle,
             divergence: self.divergence.clone(),
@@ -209,6 +212,26 @@ fn granted(mut grant: GrantReceiver) -> u64 {
 
 fn refused(mut grant: GrantReceiver) -> RefusalCode {
     grant.try_recv().unwrap().unwrap_err().code
+}
+
+#[test]
+fn a_drop_and_a_transaction_are_never_in_flight_together() {
+    let mut node = Fixture::new(true);
+    let token = granted(node.acquire(5, TIMEOUT));
+    let header = ProposalHeader { id: ID, base: 1, term: 1, origin: 1 };
+    let drop = node.step(|path| path.accept_drop()).unwrap().unwrap();
+    let commit = |node: &mut Fixture| node.step(|path| path.accept_proposal(1, token, header));
+    assert!(matches!(commit(&mut node), Err(ProposalError::InProgress)));
+
+    // The drop was not appended.
+    node.step(|path| path.end_proposal(drop.number));
+    commit(&mut node).unwrap();
+    assert!(matches!(node.step(|path| path.accept_drop()), Err(ProposalError::Unsettled)));
+    node.step(|path| path.end_proposal_of(ID));
+    (node.position, node.pages, node.head_lag) = ((2, 2), 2, 1);
+    assert!(matches!(node.step(|path| path.accept_drop()), Err(ProposalError::Unsettled)));
+    node.head_lag = 0;
+    assert_eq!(node.step(|path| path.accept_drop()).unwrap(), None);
 }
 
 /// Regression: a node that was paused past a writer's deadline refused the writer without checking the lease.

@@ -101,6 +101,15 @@ impl Databases {
         self.open_or_create(&self.path(name), PageSize::DEFAULT)
     }
 
+    /// Opens a database, if the cluster has it.
+    pub(super) fn connect_if_exists(&self, name: &str) -> anyhow::Result<Option<Connection>> {
+        let path = self.path(name);
+        match self.open(&path, None, ReadLevel::Local) {
+            Err(_) if !self.exists_in_cluster(&path)? => Ok(None),
+            opened => opened.map(Some),
+        }
+    }
+
     /// Opens a database as an app does; creates it if a page size is given.
     fn open(&self, database: &Path, new: Option<PageSize>, reads: ReadLevel) -> anyhow::Result<Connection> {
         let request = OpenRequest {

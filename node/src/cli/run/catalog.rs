@@ -6,36 +6,47 @@
 //! ```sql
 //! PRAGMA user_version = 1;
 //! CREATE TABLE databases(name TEXT PRIMARY KEY, path TEXT UNIQUE) WITHOUT ROWID;
+//! CREATE TABLE deleted(name TEXT PRIMARY KEY) WITHOUT ROWID;
 //! ```
 //!
-//! `path` is relative to the directory, in the file system's bytes. It is NULL once the app has deleted the
-//! database. The row is kept so that the name isn't reused, and so that machines that were offline remove their link.
+//! `path` is relative to the directory, in the file system's bytes. It is NULL while the database is imported, and once
+//! the app has deleted it. The row is kept so that the name isn't reused, and so that machines that were offline remove
+//! their link.
+//!
+//! A database without a path is read-only for apps if it is also in `deleted` ([`quire_node_engine::node::deletions`]).
+//! The first deletion creates that table. Earlier versions ignore it, and don't add to it.
 
 use anyhow::{Context as _, ensure};
 use rusqlite::Connection;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-/// A catalog's name is its directory's name with this suffix.
-pub(super) const SUFFIX: &str = ".dir";
 const VERSION: u32 = 1;
 const SCHEMA: &str = "CREATE TABLE databases(name TEXT PRIMARY KEY, path TEXT UNIQUE) WITHOUT ROWID";
+const DELETED: &str = "CREATE TABLE IF NOT EXISTS deleted(name TEXT PRIMARY KEY) WITHOUT ROWID";
 /// How long a change waits for other writers, and for a leader.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The names of databases, by their relative paths.
 pub(super) type Layout = BTreeMap<PathBuf, String>;
 
-pub(super) struct Catalog(Connection);
+/// A connection, and the inode of its file.
+pub(super) struct Catalog(Connection, Option<u64>);
+
+fn inode(connection: &Connection) -> Option<u64> {
+    Some(Path::new(connection.path()?).metadata().ok()?.ino())
+}
 
 impl Catalog {
     /// Opens a catalog, and creates its table if the database is empty.
     pub(super) fn new(connection: Connection) -> anyhow::Result<Catalog> {
         connection.busy_timeout(BUSY_TIMEOUT)?;
-        let catalog = Catalog(connection);
+        let inode = inode(&connection);
+        let catalog = Catalog(connection, inode);
         let pragma = |name| catalog.0.pragma_query_value(None, name, |row| row.get::<_, u32>(0));
         let is_empty = || pragma("page_count").map(|pages| pages <= 1);
         if is_empty()? {
@@ -71,6 +82,11 @@ impl Catalog {
         self.0.pragma_query(None, "quire_barrier", |_| Ok(())).is_ok()
     }
 
+    /// Whether the file is still the node's. A connection to a dropped database keeps reading its last state.
+    pub(super) fn is_current(&self) -> bool {
+        self.1.is_some() && self.1 == inode(&self.0)
+    }
+
     /// A number that changes with each commit of another connection.
     pub(super) fn version(&self) -> rusqlite::Result<i64> {
         self.0.pragma_query_value(None, "data_version", |row| row.get(0))
@@ -101,11 +117,18 @@ impl Catalog {
         let upsert = "INSERT INTO databases VALUES (?1, CAST(?2 AS TEXT)) ON CONFLICT (name) DO UPDATE SET path = excluded.path";
         self.0.execute(upsert, (name, path.map(|path| path.as_os_str().as_bytes()))).map(drop)
     }
+
+    /// Records that a database has lost its path, so that apps may no longer write it.
+    pub(super) fn mark_deleted(&self, name: &str) -> rusqlite::Result<()> {
+        self.0.execute_batch(DELETED)?;
+        self.0.execute("INSERT OR IGNORE INTO deleted VALUES (?)", [name]).map(drop)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quire_node_engine::node::deletions::CatalogRows;
 
     fn catalog(sql: &str) -> anyhow::Result<Catalog> {
         let connection = Connection::open_in_memory()?;
@@ -123,6 +146,26 @@ mod tests {
         let stored = stored.unwrap();
         assert_eq!(stored.layout().unwrap(), Layout::from([("users/a.db".into(), "data.a".into())]));
         assert!(stored.has("data.b").unwrap() && !stored.has("data.c").unwrap());
+    }
+
+    #[test]
+    fn a_node_finds_the_deleted_databases_and_no_others() {
+        let catalog = catalog("").unwrap();
+        for name in ["app", "data.importing", "data.deleted", "data.moved-back", "zoo"] {
+            catalog.set(name, None).unwrap();
+        }
+        let read = || CatalogRows::read(&catalog.0, "data.").unwrap();
+        let adopted = ["app", "zoo"].map(String::from).into();
+        assert_eq!(read(), CatalogRows { adopted, ..CatalogRows::default() });
+        for name in ["data.deleted", "data.moved-back", "zoo"] {
+            catalog.mark_deleted(name).unwrap();
+        }
+        catalog.set("data.moved-back", Some(Path::new("back.db"))).unwrap();
+        assert_eq!(Vec::from_iter(read().deleted), ["data.deleted", "zoo"]);
+
+        let other = Connection::open_in_memory().unwrap();
+        other.execute_batch("CREATE TABLE databases(id); CREATE TABLE deleted(name)").unwrap();
+        assert_eq!(CatalogRows::read(&other, "data.").unwrap(), CatalogRows::default());
     }
 
     #[test]

@@ -10,10 +10,13 @@
 //! | deletes, replaces or moves out a database | the path is removed | runs within the catalog's transaction |
 //!
 //! A deleted database isn't dropped. `mv` to another file system and `tar` copy only the link before they delete
-//! it, so a deletion doesn't prove that the content is unwanted.
+//! it, so a deletion doesn't prove that the content is unwanted. But apps can no longer write it.
+//!
+//! A link is removed only if the catalog has a row for its database: a catalog that was dropped, or restored to an
+//! earlier state, proves no deletion.
 
 use super::adopt::{self, Databases};
-use super::catalog::{self, Catalog, Layout};
+use super::catalog::{Catalog, Layout};
 use super::ignore::Ignored;
 use super::paths::{AppPath, follow, locate, sanitize};
 use super::source::{ImportSource, NOT_A_DATABASE, ORIGINAL_SUFFIX};
@@ -29,6 +32,7 @@ use quire_node_util::name;
 use std::io;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use walkdir::{DirEntry, WalkDir};
@@ -50,6 +54,8 @@ pub(super) struct AppDirectory {
     excluded: Vec<PathBuf>,
     databases: Databases,
     links: Mutex<Links>,
+    /// Whether the user was told that the catalog lacks some of the links.
+    has_unknown_links: AtomicBool,
 }
 
 /// The links on this machine. The mutex around this struct serializes changes to them.
@@ -77,14 +83,15 @@ impl AppDirectory {
         let given = args.name.clone().filter(|_| args.db.is_empty());
         let may_share = given.is_some() || args.undo;
         let name = given.unwrap_or_else(own);
-        name::check(&format!("{name}{}", catalog::SUFFIX)).context("name the directory with --name")?;
+        name::check(&format!("{name}{}", name::CATALOG_SUFFIX)).context("name the directory with --name")?;
         ensure!(
             name.len() <= MAX_NAME_LEN,
             "give the directory a --name of at most {MAX_NAME_LEN} characters"
         );
         let excluded = args.db.iter().filter_map(|file| locate(file)).chain([data_dir.clone()]).collect();
         let (ignored, databases) = (Ignored::new(&args.ignore)?, Databases::new(&data_dir)?);
-        let directory = AppDirectory { root, name, ignored, excluded, databases, links: Mutex::default() };
+        let (links, has_unknown_links) = Default::default();
+        let directory = AppDirectory { root, name, ignored, excluded, databases, links, has_unknown_links };
         directory.reserve_name(may_share)?;
         Ok(directory)
     }
@@ -107,14 +114,33 @@ impl AppDirectory {
         Ok(())
     }
 
+    fn catalog_name(&self) -> String {
+        format!("{}{}", self.name, name::CATALOG_SUFFIX)
+    }
+
+    /// Opens the catalog at startup, and creates it if necessary.
+    fn open_or_create_catalog(&self) -> anyhow::Result<Catalog> {
+        let name = self.catalog_name();
+        self.databases.connect(&name).and_then(Catalog::new).context(name)
+    }
+
+    /// Opens the catalog while the app runs. A new one would lack the paths that are in use.
     fn catalog(&self, claim: Option<u64>) -> anyhow::Result<Catalog> {
-        let name = format!("{}{}", self.name, catalog::SUFFIX);
-        self.databases.with_claim(claim).connect(&name).and_then(Catalog::new).context(name)
+        let name = self.catalog_name();
+        let Some(connection) =
+            self.databases.with_claim(claim).connect_if_exists(&name).context(name.clone())?
+        else {
+            bail!(
+                "its catalog, the database {name}, was dropped. Restore that, or restart quire run, which rebuilds it \
+                 from the links"
+            );
+        };
+        Catalog::new(connection).context(name)
     }
 
     /// Imports the existing databases, and creates the links that the catalog lists.
     pub(super) fn prepare(&self, stop: &Stop) -> anyhow::Result<()> {
-        let catalog = self.catalog(None)?;
+        let catalog = self.open_or_create_catalog()?;
         if !catalog.catch_up() {
             note!(
                 "no leader: {} may lack the newest databases until a majority of nodes is up",
@@ -220,7 +246,7 @@ impl AppDirectory {
             note!("{} has no replicated databases; nothing to undo", self.root.display());
             return Ok(());
         }
-        let catalog = self.catalog(None)?;
+        let catalog = self.open_or_create_catalog()?;
         while !catalog.catch_up() {
             note!("{}", super::node_process::NO_MAJORITY);
             if let Some(why) = stop.reason() {
@@ -263,12 +289,37 @@ impl AppDirectory {
     pub(super) fn refresh(&self) -> anyhow::Result<()> {
         let Links { layout, reader } = &mut *lock(&self.links);
         // After an error, the next attempt connects again.
-        let (catalog, applied) = reader.take().map_or_else(|| anyhow::Ok((self.catalog(None)?, None)), Ok)?;
+        let current = reader.take().filter(|(catalog, _)| catalog.is_current());
+        let (catalog, applied) = current.map_or_else(|| anyhow::Ok((self.catalog(None)?, None)), Ok)?;
         let version = Some(catalog.version()?);
         if version != applied {
-            self.apply(layout, catalog.layout()?);
+            self.sync(&catalog, layout)?;
         }
         *reader = Some((catalog, version));
+        Ok(())
+    }
+
+    /// Changes the links from `layout` to the catalog's, but keeps those to databases that the catalog doesn't know.
+    fn sync(&self, catalog: &Catalog, layout: &mut Layout) -> anyhow::Result<()> {
+        let (mut next, mut unknown) = (catalog.layout()?, Vec::new());
+        for (path, name) in layout.iter() {
+            if !next.contains_key(path) && !catalog.has(name)? {
+                next.insert(path.clone(), name.clone());
+                unknown.push(path);
+            }
+        }
+        if !self.has_unknown_links.swap(!unknown.is_empty(), Ordering::Relaxed)
+            && let Some(path) = unknown.first()
+        {
+            note!(
+                "ATTENTION: the catalog {} was replaced, and lacks {} of this machine's links, such as {}. They are kept; \
+                 restart quire run to add them to the catalog",
+                self.catalog_name(),
+                unknown.len(),
+                path.display()
+            );
+        }
+        self.apply(layout, next);
         Ok(())
     }
 
@@ -421,8 +472,7 @@ impl AppDirectory {
             remove_if_there(&beside(path, "-journal"))?;
             self.set_link(path, Some(&name))?;
         }
-        self.apply(&mut links.layout, catalog.layout()?);
-        Ok(())
+        self.sync(&catalog, &mut links.layout)
     }
 
     /// Runs an operation at these paths. If it renames an ordinary database over a replicated one, the content is
@@ -436,59 +486,64 @@ impl AppDirectory {
         let (catalog, layout) = (self.catalog(claim)?, &mut lock(&self.links).layout);
         let (from, to) = match paths {
             [from, to] if has_sqlite_header(from) && self.covers(to) => (from, to),
-            _ => return self.run_and_record(&catalog, layout, paths, operation),
+            _ => return self.run_and_record(&catalog, layout, paths, None, operation),
         };
         ImportSource::with(from, |source| {
             let (databases, name) =
                 (self.databases.with_claim(claim), catalog.write(|| self.add(&catalog, to))?);
             databases.copy_into(source, from, &name, &Stop::after(super::IMPORT_TIMEOUT))?;
-            let mut replace = || {
-                operation().and_then(|()| adopt::link(&databases.path(&name), to).map_err(io::Error::other))
-            };
-            self.run_and_record(&catalog, layout, paths, &mut replace)
+            self.run_and_record(&catalog, layout, paths, Some((to, &name)), operation)
         })
     }
 
-    /// Runs an operation, and records what it has done to the links at these paths.
+    /// Runs an operation, and records what it has done to the links at these paths. `imported` is where it puts an
+    /// ordinary database, and the replicated one with that content. The file stays until the catalog has committed.
     fn run_and_record(
         &self,
         catalog: &Catalog,
         layout: &mut Layout,
         paths: &[PathBuf],
+        imported: Option<(&Path, &str)>,
         operation: &mut dyn FnMut() -> io::Result<()>,
     ) -> anyhow::Result<io::Result<()>> {
-        let (mut deleted, mut has_run) = (Layout::new(), false);
+        let (mut deleted, mut has_run, mut has_exchanged) = (Layout::new(), false, false);
+        let is_affected = |path: &Path| paths.iter().any(|changed| self.root.join(path).starts_with(changed));
         let recorded = catalog.write(|| {
-            self.apply(layout, catalog.layout()?);
+            self.sync(catalog, layout)?;
             if let Err(error) = operation() {
                 return Ok(Err(error));
             }
-            has_run = true;
-            let is_affected =
-                |path: &Path| paths.iter().any(|changed| self.root.join(path).starts_with(changed));
+            (has_run, has_exchanged) = (true, paths.iter().all(|path| path.symlink_metadata().is_ok()));
             (deleted, *layout) = std::mem::take(layout).into_iter().partition(|(path, _)| is_affected(path));
             // Copying a link doesn't change the database's path in the catalog.
             let mut moved: Layout = paths.iter().flat_map(|path| self.links_at(path)).collect();
             moved.retain(|_, name| !layout.values().any(|other| other == name));
+            moved.extend(imported.map(|(to, name)| (self.relative(to).to_owned(), name.to_owned())));
             layout.extend(moved.clone());
             deleted.values().try_for_each(|name| catalog.set(name, None))?;
             moved.iter().try_for_each(|(path, name)| catalog.set(name, Some(path)))?;
             deleted.retain(|_, name| !moved.values().any(|other| other == name));
+            deleted.values().try_for_each(|name| catalog.mark_deleted(name))?;
             Ok(Ok(()))
         });
-        // If the change isn't known to be committed, undo the rename, which also moves a directory's other files back.
-        if let (Err(_), [from, to]) = (&recorded, paths)
-            && has_run
-            && from.symlink_metadata().is_err()
-        {
-            let _ = std::fs::rename(to, from);
-            layout.extend(self.links_at(from));
-            layout.retain(|path, _| self.root.join(path).is_symlink());
+        match (&recorded, paths, imported) {
+            (Ok(Ok(())), _, Some((to, name))) => adopt::link(&self.databases.path(name), to)?,
+            // The change isn't known to be committed. Undo the rename, which also moves a directory's other files back.
+            (Err(_), [from, to], _) if has_run => {
+                if has_exchanged {
+                    let _ = operation();
+                } else if from.symlink_metadata().is_err() {
+                    let _ = std::fs::rename(to, from);
+                }
+                layout.retain(|path, _| !is_affected(path));
+                layout.extend(paths.iter().flat_map(|path| self.links_at(path)));
+            }
+            _ => {}
         }
-        self.apply(layout, catalog.layout()?);
+        self.sync(catalog, layout)?;
         for (path, name) in deleted.iter().filter(|_| recorded.is_ok()) {
             note!(
-                "{} was deleted, replaced or moved out. Its content is kept as the database {name}; if you don't need it, run: \
+                "{} was deleted, replaced or moved out. Its content is kept as the database {name}, which apps can only read; if you don't need it, run: \
                  quire db drop {name}",
                 path.display()
             );

@@ -148,7 +148,9 @@ fn machines_that_create_the_same_path_at_once_share_the_database() {
 fn a_file_that_replaces_a_database_overwrites_no_commit_of_another_machine() {
     let machines = Machines::start(3);
     machines.run(1, "sql a.db 'CREATE TABLE t(a)'");
-    let writes = "until [ -e ../stop ]; do sql a.db 'INSERT INTO t VALUES (1)' && echo ok; done";
+    // A connection to a database that is replaced waits for its whole busy timeout.
+    let writes =
+        "until [ -e ../stop ]; do sql a.db '.timeout 1000' 'INSERT INTO t VALUES (1)' && echo ok; done";
     let writer = machines.command(2, writes).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let mut writer = KillOnDrop(writer);
     let mut lines = BufReader::new(writer.0.stdout.take().unwrap()).lines();
@@ -193,6 +195,103 @@ try:
 except sqlite3.OperationalError:
     print('refused')\"; sql a.db .tables";
     assert_eq!(printed(&machines.command(1, script).output().unwrap()), "refused\nt");
+}
+
+/// Regression: such commits were acknowledged, and no path led to them.
+#[test]
+fn no_app_commits_to_a_deleted_database() {
+    let machines = Machines::start(3);
+    let test = &machines.0;
+    let (leader, followers) = test.roles();
+    let (deleting, writing) = (followers[0], followers[1]);
+    // This database keeps its name, without the directory's prefix.
+    test.open(deleting, "adopted").execute_batch("CREATE TABLE t AS SELECT 0 AS a").unwrap();
+    let adopted = test.node(deleting).database("adopted").canonicalize().unwrap();
+    std::os::unix::fs::symlink(adopted, machines.data(deleting).join("adopted.db")).unwrap();
+    machines.run(deleting, "for db in a b c; do sql $db.db 'CREATE TABLE t AS SELECT 0 AS a'; done");
+
+    for (file, name, node, pipeline) in [
+        ("a.db", "data.a", writing, "off"),
+        ("b.db", "data.b", writing, "on"),
+        ("c.db", "data.c", leader, "on"),
+        ("adopted.db", "adopted", leader, "off"),
+    ] {
+        test.wait_applied(name);
+        let app = test.open(node, name);
+        app.execute_batch(&format!("PRAGMA quire_pipeline = {pipeline}; UPDATE t SET a = 1")).unwrap();
+        // The transaction has its lease before the deletion.
+        app.execute_batch("BEGIN IMMEDIATE; UPDATE t SET a = 2").unwrap();
+        machines.run(deleting, &format!("mv {file} ../{file}"));
+        let large = "INSERT INTO t VALUES (randomblob(5000000))";
+        for sql in ["COMMIT", "UPDATE t SET a = 3", "UPDATE t SET a = 1", large] {
+            app.execute_batch(sql).expect_err(sql);
+            let why: String = app.query_row("PRAGMA quire_error", [], |row| row.get(0)).unwrap();
+            assert!(why.contains(&format!("{name} was deleted")), "{sql}: {why}");
+        }
+        // A request that names the database may write it.
+        ok(&test.node(writing).http, &format!("/db/load?db={name}"), "UPDATE t SET a = a + 10");
+        machines.run(deleting, &format!("mv ../{file} {file}"));
+        app.execute_batch("UPDATE t SET a = a + 100").unwrap();
+        assert_eq!(app.query_row("SELECT sum(a) FROM t", [], |row| row.get(0)), Ok(111), "{name}");
+    }
+
+    let supervised = "/usr/bin/python3 -I -c \"
+import os, sqlite3
+db = sqlite3.connect('a.db', timeout=60, isolation_level=None)
+db.execute('BEGIN IMMEDIATE'); db.execute('UPDATE t SET a = 4')
+os.remove('a.db')
+db.execute('PRAGMA busy_timeout = 0')
+for sql in 'COMMIT', 'UPDATE t SET a = 5', 'UPDATE t SET a = a':
+    try: db.execute(sql)
+    except sqlite3.OperationalError: print('refused')\"";
+    assert_eq!(
+        printed(&machines.command(writing, supervised).output().unwrap()),
+        "refused\nrefused\nrefused"
+    );
+}
+
+/// Regression: the source had been replaced with a link, which was then removed.
+#[test]
+fn a_rename_that_the_catalog_refuses_keeps_its_source() {
+    let machines = Machines::start(1);
+    machines.run(1, "sql a.db 'CREATE TABLE t AS SELECT 1 AS a'");
+    create(&machines.data(1).join("scratch/new.db"), 2);
+    let refuse =
+        r#"["CREATE TRIGGER refuse BEFORE UPDATE ON databases BEGIN SELECT RAISE(ABORT, 'no'); END"]"#;
+    ok(&machines.0.node(1).http, "/db/execute?db=data.dir", refuse);
+    let script = "if mv scratch/new.db a.db; then exit 1; fi
+        sql scratch/new.db 'SELECT a FROM t'; sql a.db 'UPDATE t SET a = a + 10 RETURNING a'";
+    assert_eq!(printed(&machines.command(1, script).output().unwrap()), "2\n11");
+    assert_eq!(machines.links(1), "a.db");
+}
+
+/// Regression: all links were removed, without a message.
+#[test]
+fn a_dropped_catalog_removes_no_link() {
+    let machines = Machines::start(3);
+    machines.run(1, "sql a.db 'CREATE TABLE t AS SELECT 1 AS a'");
+    let log = machines.0.dir.path().join("run.log");
+    let mut running = machines.command(2, "touch ../started; exec sleep 600");
+    let _running = KillOnDrop(running.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap());
+    machines.0.wait("the app", || {
+        machines.data(2).with_file_name("started").exists() && machines.links(2) == "a.db"
+    });
+    let drop = format!(
+        "{} db drop data.dir --force --http-addr {}",
+        programs().quire.display(),
+        machines.0.node(1).http
+    );
+    let output = machines.command(1, &format!("{drop}; ! sql b.db 'CREATE TABLE t(a)'")).output().unwrap();
+    printed(&output);
+    assert!(String::from_utf8_lossy(&output.stderr).contains("data.dir, was dropped"), "{output:?}");
+    assert_eq!(machines.links(1), "a.db");
+
+    // A machine without the link creates a new catalog.
+    machines.run(3, "sql c.db 'CREATE TABLE t(a)'");
+    machines.0.wait("the new link", || machines.links(2) == "a.db c.db");
+    assert!(std::fs::read_to_string(&log).unwrap().contains("lacks 1 of this machine's links, such as a.db"));
+    machines.run(1, "true");
+    machines.expect(3, "sql a.db 'SELECT a FROM t'", "1");
 }
 
 /// Regression: `cp -r` copied the links, so two tenants shared one database.

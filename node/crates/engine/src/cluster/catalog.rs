@@ -1,12 +1,13 @@
 //! Creates, drops and verifies the cluster's databases through log entries that the leader appends, and opens this
 //! node's replicas.
 
-use crate::cluster::{LeaderError, PeerRequest, call_leader, read_index};
+use crate::cluster::{LeaderError, PeerRequest, call_leader, leases, read_index};
 use crate::db::apply::applied::Applied;
 use crate::db::database::Database;
 use crate::db::repair::fence::Fence;
 use crate::node::{Node, confirmed};
 use quire_node_core::command::DbId;
+use quire_raft::RequestError;
 use quire_vfs::format::PageSize;
 use std::sync::Arc;
 use std::time::Duration;
@@ -191,8 +192,33 @@ fn check_page_size(name: &str, actual: PageSize, wanted: Option<PageSize>) -> Re
 
 /// Drops a database on all nodes. Returns once this node has applied the drop.
 pub async fn drop_database(node: &Arc<Node>, id: DbId, timeout: Duration) -> Result<(), LeaderError> {
+    request_drop(node, PeerRequest::DropDatabase { id: id.0 }, timeout).await
+}
+
+/// Like [`drop_database`], but is refused if the database has content.
+pub async fn drop_if_empty(node: &Arc<Node>, id: DbId, timeout: Duration) -> Result<(), LeaderError> {
+    match request_drop(node, PeerRequest::DropEmptyDatabase { id: id.0 }, timeout).await {
+        Err(LeaderError::Refused(why)) if why == RequestError::PeerTooOld.to_string() => {}
+        result => return result,
+    }
+    // A leader of an earlier version can't check. A check after a read barrier misses only concurrent commits.
+    let Some(name) = node.registry().name_of(id) else { return Ok(()) };
+    let unavailable = |error: OpenError| LeaderError::Unavailable(error.to_string());
+    catch_up(node, &name).await.map_err(unavailable)?;
+    let database = open(node, &name, false, None).await.map_err(unavailable)?;
+    let applied = timeout_at(Instant::now() + OPEN_TIMEOUT, database.caught_up()).await;
+    if applied.is_err() || database.unreadable().is_some() {
+        return Err(LeaderError::Unavailable(format!("this node's replica of {name} lags; try again")));
+    }
+    if database.pages() > 1 {
+        return Err(LeaderError::Refused(leases::not_empty(&name)));
+    }
+    drop_database(node, id, timeout).await
+}
+
+async fn request_drop(node: &Arc<Node>, request: PeerRequest, timeout: Duration) -> Result<(), LeaderError> {
     let deadline = Instant::now() + timeout;
-    let index = call_leader(node, PeerRequest::DropDatabase { id: id.0 }, timeout).await?;
+    let index = call_leader(node, request, timeout).await?;
     let applied = timeout_at(deadline, node.wait_dispatched(index)).await;
     applied.map_err(|_| {
         LeaderError::Unavailable("the drop is committed, but this node has not applied it yet".into())

@@ -17,6 +17,7 @@
 //! No response carries the outcome itself: this node learns it from its own log. So the leader sends each commit
 //! notification immediately to members that request leases (`Raft::notify_eagerly`).
 
+mod drop;
 pub(crate) mod message;
 mod proposal;
 
@@ -28,12 +29,13 @@ use crate::db::registry::OpenFailed;
 use crate::node::Node;
 use crate::runtime::clock;
 use bytes::Bytes;
+pub(crate) use drop::{drop_if_empty, not_empty};
 pub use message::is_lease_request;
 use message::{LeaseRequest, LeaseResponse, SHARED_LEASES};
 pub(crate) use proposal::{follow_up, propose, propose_link};
 use quire_node_core::command::{Command, DbId};
 use quire_node_core::lease::{ProbeReply, SessionId, Who};
-use quire_node_writers::LocalRequest;
+use quire_node_writers::{LocalRequest, NO_TOKEN};
 use quire_raft::{Message, NodeId, ProposeError, RequestError};
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
@@ -57,8 +59,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(25);
 const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The response to a probe of an unknown lease. It is part of the protocol.
 const NO_SUCH_LEASE: &str = "it has no such lease";
-/// A token that no lease has.
-const NO_TOKEN: u64 = 0;
 
 /// The response of a node that hasn't opened its databases yet.
 pub fn starting() -> Bytes {
@@ -125,9 +125,9 @@ async fn handle(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseR
             node.raft().notify_eagerly(from);
             response
         }
-        LeaseRequest::Propose { token, ahead, command, .. } => {
+        LeaseRequest::Propose { token, ahead, by_name, command, .. } => {
             node.raft().notify_eagerly(from);
-            proposal::serve(node, &database, (from, token), ahead, command).await
+            proposal::serve(node, &database, (from, token), ahead, by_name, command).await
         }
         LeaseRequest::ProposeLink { token, after, command, .. } => {
             node.raft().notify_eagerly(from);

@@ -47,6 +47,11 @@ pub enum PeerRequest {
         /// The database's id.
         id: u64,
     },
+    /// Drop a database, unless it has content. For the leader; returns the index to wait for.
+    DropEmptyDatabase {
+        /// The database's id.
+        id: u64,
+    },
     /// Append an entry that does nothing. For the leader; returns its index.
     Barrier,
     /// Requests the index that a node must apply before its reads are as current as the leader's. For the leader;
@@ -257,7 +262,7 @@ impl PeerRequest {
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
-            PeerRequest::CheckAddress { .. } => 5,
+            PeerRequest::CheckAddress { .. } | PeerRequest::DropEmptyDatabase { .. } => 5,
             PeerRequest::KeyGeneration
             | PeerRequest::RotateKey(_)
             | PeerRequest::Configure(_)

@@ -2,6 +2,7 @@
 
 use super::claims;
 use super::client::ATTEMPT_TIMEOUT;
+use super::leases;
 use super::membership;
 use super::message::{PeerRequest, PeerResponse};
 use super::report;
@@ -151,6 +152,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             Command::CreateDatabase { name, page_size }
         }
         PeerRequest::DropDatabase { id } => Command::DropDatabase { database: DbId(id) },
+        PeerRequest::DropEmptyDatabase { id } => return leases::drop_if_empty(node, DbId(id)).boxed().await,
         PeerRequest::Barrier => Command::Barrier { nonce: nonce() },
         PeerRequest::ReadIndex { confirm: false } => {
             node.leadership().leading()?;

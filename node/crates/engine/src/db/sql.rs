@@ -97,6 +97,12 @@ pub fn checkpointer(database: &Path) -> Result<Connection, DbError> {
     Connection::open_with_flags_and_vfs(database, flags, c"quire").map_err(error(database, "opening it"))
 }
 
+/// Opens a connection that only reads.
+pub fn reader(database: &Path, name: &str, page_size: PageSize) -> Result<Connection, DbError> {
+    let gate = ReadOnlyGate::new(name.to_owned(), page_size, false);
+    open(database, OpenFlags::SQLITE_OPEN_READ_ONLY, Box::new(gate))
+}
+
 /// Opens a connection that writes through this gate, with a [`GateLog`] of the gate's responses. Use it only on threads
 /// that may block.
 pub fn writer(database: &Path, gate: Box<dyn Gate>) -> Result<(Connection, GateLog), DbError> {

@@ -8,6 +8,9 @@
 //! The lease is kept until the index is known, so another commit up to there shows that the lease had ended. It isn't
 //! kept while the log arrives: a node that lags must not block the writers of other nodes.
 //!
+//! As no entry reaches the leader, the node also checks that the database wasn't deleted up to that index
+//! (`node/deletions.rs`).
+//!
 //! | the app | is confirmed | if its snapshot is stale |
 //! |---|---|---|
 //! | can send Confirm | when a transaction ends without a change | `COMMIT` fails |
@@ -16,7 +19,7 @@
 use super::session::{Session, SessionError};
 use crate::cluster::read_index;
 use crate::db::database::Database;
-use crate::node::{Node, confirmed};
+use crate::node::{Node, confirmed, deletions};
 use crate::runtime::holds;
 use quire_vfs::gate::Grant;
 use quire_vfs::gate::proto::{Overlap, Refusal, RefusalCode, Response};
@@ -67,7 +70,9 @@ impl Session {
         if let Ok(&index) = index.as_ref() {
             let covered = database.write_path(|path| path.covered_commits(self.id, grant.base));
             let arrived = wait_for_log(&node, index, Instant::now() + MAX_GRANT_LAG).await;
-            if arrived.and_then(|()| database.check_snapshot(&covered, index)).is_ok() {
+            if arrived.and_then(|()| database.check_snapshot(&covered, index)).is_ok()
+                && deletions::check(&node, database, MAX_GRANT_LAG).await.is_ok()
+            {
                 return Ok(response);
             }
         }
@@ -75,7 +80,12 @@ impl Session {
         let arrived = match index {
             Ok(index) => {
                 self.awaited_index = index;
-                self.while_app_waits(wait_for_log(&node, index, deadline)).await?
+                let check = async {
+                    wait_for_log(&node, index, deadline).await?;
+                    deletions::check(&node, database, deadline.saturating_duration_since(Instant::now()))
+                        .await
+                };
+                self.while_app_waits(check).await?
             }
             Err(refusal) => Err(refusal),
         };
@@ -124,9 +134,13 @@ impl Session {
         let index = self.while_app_waits(confirmed_index(&node, requested_at, deadline)).await?;
         let covered = database.write_path(|path| path.covered_commits(self.id, grant.base));
         self.release(database, token, false);
+        let by_name = self.by_name;
         let check = async {
             let index = index?;
             wait_for_log(&node, index, deadline).await?;
+            if !by_name {
+                deletions::check(&node, database, deletions::READ_TIMEOUT).await?;
+            }
             database.check_snapshot(&covered, index)
         };
         Ok(self.while_app_waits(check).await?.map_or_else(Response::Refused, |()| Response::Confirmed))

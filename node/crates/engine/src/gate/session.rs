@@ -116,6 +116,8 @@ pub(super) struct Session {
     has_reserved: bool,
     /// Whether the app has its transactions without changes confirmed, so that its grants needn't be.
     pub(super) can_confirm: bool,
+    /// Whether the node itself writes, to a database that was named in a request. An app comes by a path instead.
+    pub(super) by_name: bool,
     pub(super) last_grant: Option<LastGrant>,
     /// The read index that a grant last had to wait for.
     pub(super) awaited_index: u64,
@@ -143,6 +145,7 @@ impl Session {
             idle_time: None,
             has_reserved: false,
             can_confirm: true,
+            by_name: false,
             last_grant: None,
             awaited_index: 0,
             unfinished: None,
@@ -153,7 +156,9 @@ impl Session {
     /// Creates an in-process session for the node's own writers. Its methods are called directly: it receives no
     /// messages, and discards what it sends.
     pub(super) fn of_node(node: Arc<Node>) -> Session {
-        Session::new(node.new_session(), node, SimplexStream::new_unsplit(1), tokio::io::sink())
+        let session =
+            Session::new(node.new_session(), node, SimplexStream::new_unsplit(1), tokio::io::sink());
+        Session { by_name: true, ..session }
     }
 
     /// Releases the session's lease or turn.
@@ -552,8 +557,9 @@ impl Session {
     ) -> Outcome {
         head.write_over(&mut message);
         let (task_database, node, command) = (database.clone(), self.node.clone(), message.freeze());
+        let by_name = self.by_name;
         let proposal = async move {
-            let fate = leases::propose(&node, &task_database, route, id, command, writer).await;
+            let fate = leases::propose(&node, &task_database, route, id, by_name, command, writer).await;
             leases::follow_up(&node, &task_database, route, id, fate).await;
         };
         self.outcome(database, id, outcome, proposal).await

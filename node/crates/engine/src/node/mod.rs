@@ -6,6 +6,7 @@ pub mod archived;
 pub(crate) mod claims;
 pub(crate) mod commit_clock;
 pub mod confirmed;
+pub mod deletions;
 pub mod directory;
 pub mod identity;
 pub mod key;
@@ -25,6 +26,7 @@ use crate::node::apps::LocalApps;
 use crate::node::archived::ArchiveState;
 use crate::node::claims::Claims;
 use crate::node::confirmed::Confirmations;
+use crate::node::deletions::Deletions;
 use crate::node::log_times::LogTimes;
 use crate::node::machine::Machine;
 use crate::node::names::MemberNames;
@@ -90,6 +92,7 @@ pub struct Node {
     /// The claims of apps that run on one node at a time.
     pub(crate) claims: Claims,
     pub(crate) apps: LocalApps,
+    deletions: Deletions,
     archive: ArchiveState,
     /// Whether all entries that were in the log at startup are applied.
     pub(crate) ready: watch::Sender<bool>,
@@ -145,6 +148,7 @@ impl Node {
             confirmations: Confirmations::default(),
             claims: Claims::default(),
             apps: LocalApps::default(),
+            deletions: Deletions::default(),
             archive,
             ready: watch::Sender::new(false),
             restoring: watch::Sender::default(),

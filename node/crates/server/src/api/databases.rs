@@ -3,7 +3,7 @@
 //! `GET /db/list` returns `{"databases": [{"name", "id", "page_size", "pages", "bytes", "index", "fenced"},
 //! …]}`, sorted by name. `POST /db/create?db=NAME&page_size=N` creates a database on all nodes, whichever node receives
 //! the request; 409 if the name is taken. `POST /db/drop?db=NAME` drops a database on all nodes; with `id=N`, only if
-//! it has that id.
+//! it has that id; with `ifempty`, only if it has no content. 409 otherwise.
 
 use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};
@@ -11,6 +11,7 @@ use super::{Params, body};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
+use quire_node_engine::cluster::LeaderError;
 use quire_node_engine::cluster::catalog::{self, OpenError};
 use quire_vfs::format::PageSize;
 use serde_json::{Value, json};
@@ -76,6 +77,13 @@ pub(super) async fn drop(State(api): ApiState, params: Params) -> HttpResult {
         let why = format!("{name} was dropped and created again: its id is {id}");
         return Err(Refused(StatusCode::CONFLICT, why));
     }
-    catalog::drop_database(&api.node, id, DROP_TIMEOUT).await?;
+    if params.flag("ifempty") {
+        catalog::drop_if_empty(&api.node, id, DROP_TIMEOUT).await.map_err(|error| match error {
+            LeaderError::Refused(why) => Refused(StatusCode::CONFLICT, why),
+            LeaderError::Unavailable(_) => error.into(),
+        })?;
+    } else {
+        catalog::drop_database(&api.node, id, DROP_TIMEOUT).await?;
+    }
     Ok(body(&json!({ "name": name, "id": id.0 }), params.flag("pretty")))
 }

@@ -3,11 +3,10 @@
 
 use quire_node_engine::db::database::Database;
 pub(crate) use quire_node_engine::db::own_writer::{GateLog, GateResponses};
-use quire_node_engine::db::sql::ReadOnlyGate;
 use quire_node_engine::db::{DbError, sql};
 use quire_node_engine::gate::own::WriteTarget;
 use quire_node_engine::node::Node;
-use rusqlite::{Connection, ErrorCode, OpenFlags};
+use rusqlite::{Connection, ErrorCode};
 use std::sync::{Arc, Weak};
 
 #[derive(Debug, thiserror::Error)]
@@ -31,8 +30,7 @@ pub(crate) fn open_writer(
 }
 
 pub(crate) fn open_reader(database: &Database) -> Result<Connection, ConnectError> {
-    let gate = ReadOnlyGate::new(database.name.clone(), database.page_size, false);
-    let connection = sql::open(database.path(), OpenFlags::SQLITE_OPEN_READ_ONLY, Box::new(gate))?;
+    let connection = sql::reader(database.path(), &database.name, database.page_size)?;
     database.storage.ensure_present()?;
     Ok(connection)
 }

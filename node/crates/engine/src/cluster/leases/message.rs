@@ -17,6 +17,8 @@
 //!              24 [u8;16] the lease's previous transaction, or zeros · 40 an entry
 //! ```
 //!
+//! Kinds 2 and 6 have the flag 1 if the node itself writes, to a database that was named in a request.
+//!
 //! A *session* is one app's connection; its number is unique on its node, across restarts. A *ticket* numbers the session's
 //! attempts. An *incarnation* is the node's start time in microseconds, which all its session numbers exceed.
 //!
@@ -64,6 +66,8 @@ pub(crate) enum LeaseRequest {
         token: u64,
         /// Prefetches the next lease with the response: the session that wants it, and the ticket of that attempt.
         ahead: Option<(SessionId, u64)>,
+        /// Whether the writer has chosen the database by its name, and needs no path (`node/deletions.rs`).
+        by_name: bool,
         command: Bytes,
     },
     /// Proposes a pipelined transaction. The lease stays valid afterwards, and the leader sets the transaction's base.
@@ -112,6 +116,7 @@ impl LeaseRequest {
     /// The version of the protocol between nodes that introduced this request.
     pub(super) fn since(&self) -> u8 {
         match self {
+            LeaseRequest::Propose { by_name: true, .. } => 5,
             LeaseRequest::ProposeLink { .. } => SHARED_LEASES,
             LeaseRequest::Probe { .. } => 3,
             LeaseRequest::Acquire { claim: Some(_), .. } | LeaseRequest::Propose { ahead: Some(_), .. } => 2,
@@ -133,9 +138,11 @@ impl LeaseRequest {
                 words.extend(claim);
                 (if claim.is_some() { 5 } else { 1 }, 0, database, words)
             }
-            LeaseRequest::Propose { database, token, ahead: None, .. } => (2, 0, database, vec![*token]),
-            LeaseRequest::Propose { database, token, ahead: Some((session, ticket)), .. } => {
-                (6, 0, database, vec![*token, *session, *ticket])
+            LeaseRequest::Propose { database, token, ahead: None, by_name, .. } => {
+                (2, u8::from(*by_name), database, vec![*token])
+            }
+            LeaseRequest::Propose { database, token, ahead: Some((session, ticket)), by_name, .. } => {
+                (6, u8::from(*by_name), database, vec![*token, *session, *ticket])
             }
             LeaseRequest::ProposeLink { database, token, .. } => (8, 0, database, vec![*token]),
             LeaseRequest::Release { database, token, linger } => {
@@ -186,7 +193,7 @@ impl LeaseRequest {
                 let ahead = if kind == 6 { Some((word(1)?, word(2)?)) } else { None };
                 let begin = HEADER_LEN + if kind == 6 { 24 } else { 8 };
                 let (token, command) = (word(0)?, bytes.slice(begin..));
-                (LeaseRequest::Propose { database, token, ahead, command }, bytes.len())
+                (LeaseRequest::Propose { database, token, ahead, by_name: flags == 1, command }, bytes.len())
             }
             3 => (LeaseRequest::Release { database, token: word(0)?, linger: flags == 1 }, 24),
             4 => {
@@ -202,7 +209,7 @@ impl LeaseRequest {
             }
             _ => return None,
         };
-        (bytes.len() == len && (flags == 0 || kind == 3)).then_some(request)
+        (bytes.len() == len && (flags == 0 || matches!(kind, 2 | 3 | 6))).then_some(request)
     }
 
     pub(crate) fn database(&self) -> DbId {
@@ -304,9 +311,17 @@ mod tests {
                     LeaseRequest::Acquire { database, session, ticket, incarnation, wait_ms, attempts, claim }
                 }
             ),
-            any::<(u64, u64, Option<(u64, u64)>, Vec<u8>)>().prop_map(|(db, token, ahead, command)| {
-                LeaseRequest::Propose { database: DbId(db), token, ahead, command: command.into() }
-            }),
+            any::<(u64, u64, Option<(u64, u64)>, bool, Vec<u8>)>().prop_map(
+                |(db, token, ahead, by_name, command)| {
+                    LeaseRequest::Propose {
+                        database: DbId(db),
+                        token,
+                        ahead,
+                        by_name,
+                        command: command.into(),
+                    }
+                }
+            ),
             any::<(u64, u64, bool)>().prop_map(|(db, token, linger)| LeaseRequest::Release {
                 database: DbId(db),
                 token,

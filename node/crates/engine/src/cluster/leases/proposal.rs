@@ -3,7 +3,7 @@
 use super::message::{LeaseRequest, LeaseResponse};
 use super::{SETTLE_RETRY_DELAY, barrier, conclude};
 use crate::db::database::Database;
-use crate::node::Node;
+use crate::node::{Node, deletions};
 use crate::runtime::clock;
 use crate::runtime::consensus::replaced;
 use bytes::Bytes;
@@ -42,6 +42,7 @@ pub(super) async fn serve(
     database: &Arc<Database>,
     (from, token): (NodeId, u64),
     ahead: Option<(SessionId, u64)>,
+    by_name: bool,
     command: Bytes,
 ) -> LeaseResponse {
     let accepted = ProposalHeader::decode(&command, database.id).and_then(|header| {
@@ -52,7 +53,8 @@ pub(super) async fn serve(
         Err(error) => return LeaseResponse::refused(error.to_string()),
     };
     let (task_node, task_database) = (node.clone(), database.clone());
-    let proposal = async move { propose_locally(&task_node, &task_database, id, command, None).await };
+    let proposal =
+        async move { propose_locally(&task_node, &task_database, id, by_name, command, None).await };
     respond(node, proposal, || {
         let lease = ahead.filter(|_| node.disk_full().is_none()).and_then(|(session, ticket)| {
             database.write_path(|path| path.grant_prefetch(Who { node: from, session }, ticket))
@@ -122,7 +124,8 @@ async fn propose_link_locally(
     };
     let command = set_base(command, index, is_chained);
     let (appended, position) = oneshot::channel();
-    let mut proposal = std::pin::pin!(propose_locally(node, database, header.id, command, Some(appended)));
+    let mut proposal =
+        std::pin::pin!(propose_locally(node, database, header.id, false, command, Some(appended)));
     tokio::select! {
         biased;
         fate = &mut proposal => return fate,
@@ -131,21 +134,33 @@ async fn propose_link_locally(
     proposal.await
 }
 
-/// Proposes an entry that this node's lessor has accepted.
+/// Proposes an entry that this node's lessor has accepted. All transactions and parts come through here.
 async fn propose_locally(
     node: &Arc<Node>,
     database: &Arc<Database>,
     id: TxnId,
+    by_name: bool,
     command: Bytes,
     appended: Option<oneshot::Sender<LogPosition>>,
 ) -> ProposalFate {
     let proposal = database.write_path(|path| path.proposal_number(id));
+    if !by_name && let Err(refusal) = deletions::check(node, database, deletions::READ_TIMEOUT).await {
+        proposal.into_iter().for_each(|proposal| database.write_path(|path| path.end_proposal(proposal)));
+        return ProposalFate::NotProposed(refusal.message);
+    }
     // The leader's clock timestamps the entry for all nodes, and for the archive.
-    match node
-        .raft()
-        .propose_observed(set_timestamp(command, node.machine().commit_clock().now()), appended)
-        .await
-    {
+    let command = set_timestamp(command, node.machine().commit_clock().now());
+    record_result(node, database, proposal, node.raft().propose_observed(command, appended).await)
+}
+
+/// Tells the lessor what Raft has done with the proposal of this number.
+pub(super) fn record_result(
+    node: &Arc<Node>,
+    database: &Arc<Database>,
+    proposal: Option<u64>,
+    result: Result<LogPosition, ProposeError>,
+) -> ProposalFate {
+    match result {
         Ok(_) => {
             // Applying the entry ends the proposal. A file rebuild delays the entry, so end the proposal here.
             if let Some(proposal) = proposal.filter(|_| database.storage.retired().is_some()) {
@@ -188,33 +203,37 @@ async fn end_when_decided(node: Arc<Node>, database: Arc<Database>, proposal: u6
 
 /// Proposes an entry for an app of this node, through its lessor. `writer` is the session and its idle time, from its
 /// last commit to its lease request. If the session writes transactions back to back, a lessor on another node sends
-/// the next lease with its response.
+/// the next lease with its response. `by_name` exempts the entry from [`deletions::check`].
 pub(crate) async fn propose(
     node: &Arc<Node>,
     database: &Arc<Database>,
     route: Route,
     id: TxnId,
+    by_name: bool,
     command: Bytes,
     writer: Option<(SessionId, Duration)>,
 ) -> ProposalFate {
     if route.lessor == node.id() {
-        return propose_locally(node, database, id, command, None).await;
+        return propose_locally(node, database, id, by_name, command, None).await;
     }
     let ttl = prefetch::ttl(node.is_far(|id| id == route.lessor));
     let writer = writer.filter(|(_, idle_time)| *idle_time < ttl);
     let ahead =
         writer.map(|(session, _)| (session, database.write_path(|path| path.begin_prefetch(session, ttl))));
-    let request = |ahead| LeaseRequest::Propose {
+    let request = |(ahead, by_name)| LeaseRequest::Propose {
         database: database.id,
         token: route.lease.token,
         ahead,
+        by_name,
         command: Bytes::new(),
     };
-    let response = match send(node, route, request(ahead), &command).await {
-        // A lessor of an earlier version doesn't support lease prefetch.
-        Err(Failure::Request(RequestError::PeerTooOld)) => send(node, route, request(None), &command).await,
-        response => response,
-    };
+    let mut response = send(node, route, request((ahead, by_name)), &command).await;
+    // A lessor of an earlier version doesn't check for deletions, and may not support lease prefetch either.
+    for fallback in [(ahead, false), (None, false)] {
+        if matches!(response, Err(Failure::Request(RequestError::PeerTooOld))) {
+            response = send(node, route, request(fallback), &command).await;
+        }
+    }
     if let Some((_, ticket)) = ahead {
         let lease = if let Ok(LeaseResponse::Leased(lease)) = response { Some(lease) } else { None };
         database.write_path(|path| path.finish_prefetch(ticket, lease, route.lessor));
@@ -230,7 +249,9 @@ pub(crate) async fn propose_link(
     (id, link): (TxnId, LinkTo),
     command: Bytes,
 ) -> ProposalFate {
-    let LinkTo::Shared(after) = link else { return propose(node, database, route, id, command, None).await };
+    let LinkTo::Shared(after) = link else {
+        return propose(node, database, route, id, false, command, None).await;
+    };
     let token = route.lease.token;
     if route.lessor == node.id() {
         return propose_link_locally(node, database, (node.id(), token), after, command).await;

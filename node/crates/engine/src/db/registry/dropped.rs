@@ -48,6 +48,7 @@ impl Registry {
             Some(Slot::Dropped(_) | Slot::Arriving(_)) | None => return Ok(None),
         };
         slots.names.remove(&name);
+        slots.catalogs.remove(&name);
         slots.retention.forget(id);
         drop(slots);
         if has_files {

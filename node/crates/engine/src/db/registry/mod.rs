@@ -139,6 +139,11 @@ impl Registry {
         lock(&self.slots).names.get(name).copied()
     }
 
+    /// The databases whose names are those of directories' catalogs, each with the result of `inspect` for its name.
+    pub(crate) fn catalogs<T>(&self, inspect: impl Fn(&str) -> T) -> Vec<(DbId, T)> {
+        lock(&self.slots).catalogs.iter().map(|(name, id)| (*id, inspect(name))).collect()
+    }
+
     /// Returns a database only if it is open already. Doesn't count as a use; see [`Registry::open`].
     pub fn get(&self, id: DbId) -> Option<Arc<Database>> {
         match lock(&self.slots).get(id)? {

@@ -20,6 +20,7 @@ use crate::db::database::Database;
 use crate::db::registry::closed::Closed;
 use crate::runtime::clock;
 use quire_node_core::command::DbId;
+use quire_node_util::name::CATALOG_SUFFIX;
 use quire_vfs::format::PageSize;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -119,6 +120,8 @@ pub(super) struct Slots {
     all: BTreeMap<DbId, Slot>,
     /// The ids of this node's databases, by name.
     pub names: BTreeMap<String, DbId>,
+    /// Those of `names` that may be catalogs of directories.
+    pub catalogs: BTreeMap<String, DbId>,
     /// The log entries that each database still needs.
     pub retention: LogRetention,
     /// The closed database that was checked last (`repair.rs`).
@@ -148,6 +151,9 @@ impl Slots {
         if let Some((name, _)) = slot.name_and_page_size().filter(|(name, _)| !self.names.contains_key(*name))
         {
             self.names.insert(name.to_owned(), id);
+            if name.ends_with(CATALOG_SUFFIX) {
+                self.catalogs.insert(name.to_owned(), id);
+            }
         }
         self.all.insert(id, slot);
     }

@@ -1,0 +1,156 @@
+//! Refuses apps' writes to a database that was deleted from its directory (`quire run --dir`). Such a database is kept,
+//! and an app may still reach it: through an open connection, or through a link that a lagging machine hasn't removed.
+//!
+//! The directory's catalog, itself a database (`cli/run/catalog.rs`), lists the deletions. The leader checks it before it
+//! proposes an entry, so neither the kind of lease nor the state of the app's node matters. A transaction can follow
+//! the deletion in the log only if the deletion was undecided at its `COMMIT`: the two are concurrent then.
+//!
+//! The node's own writers are exempt. They are given a database's name, and a restore of all databases must be able to
+//! write one that the present catalog lists as deleted.
+//!
+//! A catalog is read once after each change. Only its own databases wait until this node has applied it, and fail if it
+//! can't be read. Those are the databases with its prefix, and those that it listed when it was last read.
+
+use super::Node;
+use crate::db::apply::applied::Applied;
+use crate::db::database::Database;
+use crate::db::sql;
+use quire_node_core::command::DbId;
+use quire_node_util::lock::lock;
+use quire_node_util::name::CATALOG_SUFFIX;
+use quire_vfs::gate::proto::{Refusal, RefusalCode};
+use rusqlite::Connection;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// How long a commit waits for a catalog. Its lease is held meanwhile.
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What this node has last read from each catalog.
+#[derive(Debug, Default)]
+pub(crate) struct Deletions(Mutex<BTreeMap<DbId, CachedCatalog>>);
+
+#[derive(Clone, Debug, Default)]
+struct CachedCatalog {
+    rows: Arc<CatalogRows>,
+    /// The catalog's last entry that `rows` includes.
+    index: u64,
+    /// The catalog's head when reading it last failed.
+    failed_at: u64,
+}
+
+/// The names in a catalog that decide about writes.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct CatalogRows {
+    /// The databases that were deleted, and haven't got a path since.
+    pub deleted: BTreeSet<String>,
+    /// The databases without the directory's prefix, as they were first replicated with `--db`.
+    pub adopted: BTreeSet<String>,
+}
+
+impl CatalogRows {
+    /// Reads the catalog whose databases' names begin with `prefix`. Any other database has no rows.
+    pub fn read(catalog: &Connection, prefix: &str) -> rusqlite::Result<CatalogRows> {
+        let has = |table, column| {
+            catalog.prepare("SELECT 1 FROM pragma_table_info(?) WHERE name = ?")?.exists([table, column])
+        };
+        let mut rows = CatalogRows::default();
+        if !(has("databases", "name")? && has("databases", "path")?) {
+            return Ok(rows);
+        }
+        // Two ranges of the primary key: names are ASCII, and `~` sorts after all their characters.
+        let adopted = "SELECT name FROM databases WHERE name < ?1 UNION ALL SELECT name FROM databases WHERE name > ?1 || '~'";
+        rows.adopted =
+            catalog.prepare(adopted)?.query_map([prefix], |row| row.get(0))?.collect::<Result<_, _>>()?;
+        if has("deleted", "name")? {
+            let deleted =
+                "SELECT name FROM deleted CROSS JOIN databases USING (name) WHERE databases.path IS NULL";
+            rows.deleted =
+                catalog.prepare(deleted)?.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
+        }
+        Ok(rows)
+    }
+}
+
+/// Fails if a database was deleted by an entry that this node knows to be committed.
+pub(crate) async fn check(node: &Node, database: &Database, wait: Duration) -> Result<(), Refusal> {
+    let name = &database.name;
+    if name.ends_with(CATALOG_SUFFIX) {
+        return Ok(());
+    }
+    for (id, has_prefix) in node.registry().catalogs(|catalog| name.starts_with(prefix(catalog))) {
+        let cached = lock(&node.deletions.0).get(&id).cloned().unwrap_or_default();
+        let is_member = has_prefix || cached.rows.adopted.contains(name);
+        // Box this large future, which would otherwise be part of every session's future.
+        let rows = Box::pin(timeout(wait, current_rows(node, id, cached, is_member))).await;
+        match rows.unwrap_or_else(|_| Err("this node has not applied it yet".into())) {
+            Ok(rows) if rows.deleted.contains(name) => {
+                let why = format!(
+                    "{name} was deleted, replaced or moved out of its directory, and is read-only; open the path again"
+                );
+                return Err(Refusal::new(RefusalCode::NotFound, why));
+            }
+            Ok(_) => {}
+            Err(why) if is_member => {
+                let why =
+                    format!("node {} can't read the catalog of the directory of {name}: {why}", node.id());
+                return Err(Refusal::new(RefusalCode::Unavailable, why));
+            }
+            Err(_) => lock(&node.deletions.0).entry(id).or_default().failed_at = last_entry(node, id),
+        }
+    }
+    Ok(())
+}
+
+/// The prefix of the names of a catalog's databases: `data.` for `data.dir`.
+fn prefix(catalog: &str) -> &str {
+    catalog.strip_suffix(&CATALOG_SUFFIX[1..]).unwrap_or(catalog)
+}
+
+fn last_entry(node: &Node, catalog: DbId) -> u64 {
+    node.context().heads().get(catalog).map_or(u64::MAX, |head| head.last)
+}
+
+/// A catalog's rows: after all committed entries for one of its members, and otherwise as readers see them.
+async fn current_rows(
+    node: &Node,
+    id: DbId,
+    cached: CachedCatalog,
+    is_member: bool,
+) -> Result<Arc<CatalogRows>, String> {
+    if is_member {
+        // Another node may have acknowledged a deletion that the leader hasn't dispatched yet.
+        node.wait_dispatched(node.raft().announced_commit()).await;
+    }
+    let last = last_entry(node, id);
+    if cached.index >= last || !is_member && cached.failed_at >= last {
+        return Ok(cached.rows);
+    }
+    let Some(catalog) = node.registry().open(id).await.map_err(|why| why.to_string())? else {
+        return Ok(Arc::default());
+    };
+    if is_member {
+        catalog.caught_up().await;
+    }
+    if let Some(why) = catalog.unreadable() {
+        return Err(why);
+    }
+    let index = catalog.with_applied(Applied::published);
+    if index == cached.index {
+        return Ok(cached.rows);
+    }
+    let read = node.context().on_thread(move || {
+        let connection = sql::reader(catalog.path(), &catalog.name, catalog.page_size)?;
+        catalog.storage.ensure_present()?;
+        CatalogRows::read(&connection, prefix(&catalog.name))
+            .map_err(sql::error(catalog.path(), "reading it"))
+    });
+    let rows = Arc::new(read.await.map_err(|why| why.to_string())?.map_err(|why| why.to_string())?);
+    let existing = node.registry().catalogs(|_| ());
+    let mut all = lock(&node.deletions.0);
+    all.retain(|id, _| existing.contains(&(*id, ())));
+    all.insert(id, CachedCatalog { rows: rows.clone(), index, failed_at: 0 });
+    Ok(rows)
+}

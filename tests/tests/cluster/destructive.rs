@@ -1,0 +1,109 @@
+//! Restore, fork and drop destroy only what they were allowed to, whatever commits meanwhile and whichever node lags.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
+
+use quire_tests::admin::{quire_fails, quire_json};
+use quire_tests::cluster::TestCluster;
+use quire_tests::crash::{DATABASE, Fixture, have_app};
+use quire_tests::hosts::stock;
+use quire_tests::http::{ok, post};
+use quire_tests::released::released;
+use rusqlite::Connection;
+
+const WRITE: &str = "BEGIN IMMEDIATE; CREATE TABLE t AS SELECT 'acknowledged' AS a";
+
+fn content(db: &Connection) -> String {
+    db.query_row("SELECT a FROM t", [], |row| row.get(0)).unwrap()
+}
+
+/// A SQLite file with other content.
+fn backup(test: &TestCluster) -> String {
+    let file = test.dir.path().join("backup.db");
+    stock(&file, "CREATE TABLE t AS SELECT 'restored' AS a").unwrap();
+    file.to_str().unwrap().to_owned()
+}
+
+/// Regression: they checked for content before they had the write lock.
+#[test]
+fn a_restore_or_fork_overwrites_no_commit_that_it_has_waited_for() {
+    let archive = tempfile::tempdir().unwrap();
+    let test = TestCluster::start(3, &["--leader manual --archive", archive.path().to_str().unwrap()]);
+    let (leader, followers) = test.roles();
+    let (file, script) = (backup(&test), test.dir.path().join("backup.sql"));
+    std::fs::write(&script, "DROP TABLE IF EXISTS t; CREATE TABLE t AS SELECT 'restored' AS a;").unwrap();
+    let address = &test.node(followers[0]).http;
+    quire_json(&["restore", &file, "--db", "source", "--http-addr", address]);
+    let fork = |name| vec!["db", "fork", name, "--db", "source", "--at", "now"];
+    for (name, command) in [
+        ("file", vec!["restore", &file, "--db", "file"]),
+        ("script", vec!["restore", script.to_str().unwrap(), "--db", "script"]),
+        ("fork", fork("fork")),
+    ] {
+        let app = test.open(leader, name);
+        app.execute_batch(WRITE).unwrap();
+        let why = std::thread::scope(|scope| {
+            let command = scope.spawn(|| quire_fails(&[&command[..], &["--http-addr", address]].concat()));
+            let is_waiting = || test.node(leader).database_status(name)["waiting"] == 1;
+            test.wait("the command to wait for the write lock", || is_waiting() || command.is_finished());
+            app.execute_batch("COMMIT").unwrap();
+            command.join().unwrap()
+        });
+        assert!(why.contains(&format!("{name} exists and is not empty")), "{why}");
+        test.wait_applied(name);
+        assert_eq!(content(&app), "acknowledged");
+    }
+}
+
+fn assert_drops_only_if_empty(test: &TestCluster, node: u64) {
+    let drop = |name| post(&test.node(node).http, &format!("/db/drop?db={name}&ifempty"), "");
+    let [full, empty] = ["full", "empty"].map(|name| test.open(node, name));
+    full.execute_batch(&format!("{WRITE}; COMMIT")).unwrap();
+    let refused = drop("full");
+    assert_eq!((refused.status, &refused.json()["error"]), (409, &"full is not empty".into()));
+    full.execute_batch("CREATE TABLE later(a)").unwrap();
+
+    // A transaction that is still open doesn't count, and is refused.
+    empty.execute_batch(WRITE).unwrap();
+    assert_eq!(drop("empty").status, 200);
+    empty.execute_batch("COMMIT").unwrap_err();
+    assert_eq!(drop("empty").status, 404);
+}
+
+#[test]
+fn the_leader_checks_that_a_database_to_drop_is_empty() {
+    let test = TestCluster::start(3, &["--leader manual"]);
+    assert_drops_only_if_empty(&test, test.followers()[0]);
+}
+
+#[test]
+fn drops_and_loads_work_under_a_leader_of_the_last_release() {
+    let Some(old) = released("8ade02e") else { return };
+    let mut test = TestCluster::prepare(3, &["--leader manual"]);
+    test.node_mut(1).program = old.quire;
+    test.cluster.start().unwrap();
+    test.make_leader(1);
+    assert_drops_only_if_empty(&test, 2);
+    quire_json(&["restore", &backup(&test), "--db", "new", "--http-addr", &test.node(2).http]);
+}
+
+/// Regression: the restore dropped the database on all nodes, and their apps kept reading the old content.
+#[test]
+fn a_restore_through_a_fenced_replica_does_not_drop_the_database() {
+    if !have_app() {
+        return;
+    }
+    let fixture = Fixture::start(&["--leader manual --queue-mib 1"]);
+    let (test, leader, follower) = (&fixture.test, fixture.leader(), fixture.followers()[0]);
+    let stalled = fixture.app_stopped_at(follower, "commit.decided", "CREATE TABLE ballast AS SELECT 0 AS a");
+    test.wait("the follower to discard entries", || {
+        ok(&test.node(leader).http, "/db/execute", r#"["UPDATE ballast SET a = randomblob(50000)"]"#);
+        test.node(follower).database_status(DATABASE)["fenced"].is_string()
+    });
+    let (app, file) = (test.open(leader, DATABASE), backup(test));
+    let restore =
+        |node| ["restore", &file, "--db", DATABASE, "--force", "--http-addr", &test.node(node).http];
+    let why = quire_fails(&restore(follower));
+    assert!(why.contains("has a replica that isn't fenced"), "{why}");
+    quire_json(&restore(leader));
+    assert_eq!(content(&app), "restored");
+    stalled.kill();
+}
