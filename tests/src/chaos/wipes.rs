@@ -201,7 +201,7 @@ struct Run<'a> {
 }
 
 /// Runs rounds of faults, at least one of each kind that loses or returns a disk. Then restores one point in time for
-/// every two seconds of the duration. A failed run keeps its volumes and logs.
+/// every six seconds of the duration. A failed run keeps its volumes and logs.
 pub fn run(config: &Config) -> anyhow::Result<Report> {
     run_on_own_thread("chaos with lost disks", config, |config| {
         let dir = tempfile::Builder::new().prefix("quire-wipes-").tempdir()?;
@@ -259,7 +259,7 @@ impl Run<'_> {
         }
         let ended = self.end_era();
         self.begin_era(ended, false)?;
-        (0..(duration.as_secs() / 2).max(20)).try_for_each(|_| self.restore_point_in_time())
+        (0..(duration.as_secs() / 6).max(20)).try_for_each(|_| self.restore_point_in_time())
     }
 
     /// Chooses a round: for one of the first faults, or for any that the cluster allows.

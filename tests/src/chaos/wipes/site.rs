@@ -101,6 +101,8 @@ impl<'a> Site<'a> {
         takes_over: bool,
     ) -> anyhow::Result<()> {
         let was_alone = self.nodes.len() == 1;
+        // The volume that is lost last has the lowest id, which the new cluster is likely to use again.
+        self.nodes.sort_by_key(|node| node.fixed_id);
         while let Some(node) = self.nodes.pop() {
             self.lose(node, was_alone)?;
         }
