@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// Interval between the starts of two rounds, if the earlier round hasn't ended by then.
 const ROUND_INTERVAL: Duration = Duration::from_millis(20);
-/// Delay after a failed round.
+/// Delay after a failed round, unless the leader changes earlier.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The result of one ReadIndex request to the leader.
@@ -137,8 +137,18 @@ pub(crate) async fn get(
         match response.await {
             Some(Confirmation::Confirmed(index)) => return Ok(Confirmed { at, index }),
             Some(Confirmation::Refused(why)) => return Err(ConfirmError::Refused(why)),
-            Some(Confirmation::Failed(_)) | None => sleep(RETRY_DELAY).await,
+            Some(Confirmation::Failed(_)) | None => wait_before_retry(node).await,
         }
+    }
+}
+
+async fn wait_before_retry(node: &Node) {
+    let mut status = node.raft().watch();
+    let leader = status.borrow().leader;
+    tokio::select! {
+        biased;
+        true = async { status.wait_for(|now| now.leader != leader).await.is_ok() } => {}
+        () = sleep(RETRY_DELAY) => {}
     }
 }
 
