@@ -180,7 +180,7 @@ fn without_a_quorum_an_app_starts_only_on_a_node_that_has_caught_up_before() {
     let join = ["--join", &test.node(1).raft, "--cluster-key", key.to_str().unwrap(), "--", "echo", "up"];
     let joining = Run::start(&new, run_on(&new, &new.data(), &join));
     // This gives the new node's timeout a head start.
-    joining.wait_note(NO_QUORUM);
+    joining.wait_note("waiting for the node to catch up: this node ");
     test.wait("the old node", || test.node(1).is_ready());
 
     let run = Run::start(&old, run_on(&old, &test.node(1).dir, &["--", "echo", "up"]));
