@@ -93,6 +93,27 @@ fn a_volume_of_another_incarnation_is_refused() {
     assert_eq!([rows(&test, 1), rows(&test, 2)], ["1", "1"]);
 }
 
+/// Regression: the node asked its former peers by id, got no response, and waited forever.
+#[test]
+fn a_volume_of_another_incarnation_is_refused_at_a_new_address_and_among_other_ids() {
+    let mut test = TestCluster::start(3, &[QUICK_ELECTIONS]);
+    let addresses: Vec<_> = (1..=2).map(|id| test.node(id).raft.clone()).collect();
+    test.kill(3);
+    let mut ids = Vec::new();
+    for (old, address) in (1..=2).zip(&addresses) {
+        test.kill(old);
+        let id = test.cluster.add().unwrap();
+        test.node_mut(id).set_flags(&[QUICK_ELECTIONS, "--bootstrap-expect 2 --join", &addresses.join(",")]);
+        test.node_mut(id).raft.clone_from(address);
+        ids.push(id);
+    }
+    ids.iter().for_each(|id| test.start_node(*id));
+    ids.iter().for_each(|id| wait_ready(&test, *id));
+    test.cluster.readdress(3).unwrap();
+    test.start_node(3);
+    assert_exits(&mut test, 3, "this data directory belongs to another cluster");
+}
+
 /// Regression: the empty nodes elected the one that lacked a commit. Or the first of them took the archive over later,
 /// and overwrote its databases.
 #[test]

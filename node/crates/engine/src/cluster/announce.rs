@@ -16,7 +16,7 @@ use crate::node::Node;
 use futures_util::future::{join_all, join3};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quire_node_core::lifecycle::Outcome;
-use quire_raft::{Incarnation, NodeId, Peer, RequestError, ServerState};
+use quire_raft::{Incarnation, NodeId, Peer, RaftStatus, RequestError, ServerState};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,27 +52,18 @@ pub(super) async fn announce(node: &Arc<Node>) -> Explained {
 
 /// Sends a request to all known nodes at once, and to the leaders that they name, until one response is definite.
 async fn ask_leader(node: &Arc<Node>, request: PeerRequest, timeout: Duration) -> Explained {
-    let (status, request) = (node.raft_status(), &request);
-    if status.state == ServerState::Leader {
+    let request = &request;
+    if node.raft_status().state == ServerState::Leader {
         let response = serve(node, request.clone()).await;
         return interpret(node, request, &node.peer.raft_addr, response);
     }
-    let send = async |address: String| {
-        // The short timeout of a greeting keeps a dead address from delaying the next attempt.
-        let response = match learn_address(node, &address).await {
-            Ok(()) => call_address(node, &address, request, timeout).await,
-            Err(error) => Err(error),
-        };
-        (address, response)
-    };
-    let mut contacted = seeds(node).await;
-    contacted.extend(status.peers.values().map(|peer| peer.raft_addr.clone()));
-    contacted.remove(&node.peer.raft_addr);
+    let send = async |address: String| (contact(node, &address, request, timeout).await, address);
+    let mut contacted = known_addresses(node).await;
     let mut responses: FuturesUnordered<_> = contacted.iter().cloned().map(send).collect();
     let (mut failure, mut foreign) = (None, BTreeSet::new());
     let mut why =
         "no other node is known: --join has to name a member, not only this node's own address".to_owned();
-    while let Some((address, response)) = responses.next().await {
+    while let Some((response, address)) = responses.next().await {
         match response {
             Ok(PeerResponse::NotLeader(leader)) => {
                 why = format!("{address} is not the leader; a cluster needs a majority of its voters");
@@ -88,9 +79,7 @@ async fn ask_leader(node: &Arc<Node>, request: PeerRequest, timeout: Duration) -
             }
             Err(RequestError::Foreign) => {
                 why = describe_failure(&address, &RequestError::Foreign);
-                foreign.extend(
-                    status.peers.iter().filter(|(_, peer)| peer.raft_addr == address).map(|(id, _)| *id),
-                );
+                foreign.insert(address);
             }
             Err(error) => why = describe_failure(&address, &error),
         }
@@ -132,9 +121,11 @@ fn duplicate(node: &Node, original: &str) -> Explained {
     (Outcome::Rejected, why)
 }
 
-/// The outcome of a request that no leader has seen. `foreign` are members that belong to another incarnation.
-fn no_leader(node: &Node, foreign: &BTreeSet<NodeId>, why: String) -> Explained {
-    let voters: Vec<_> = node.raft_status().voters.intersection(foreign).copied().collect();
+/// The outcome of a request that no leader has seen. Nodes of another incarnation are at the `foreign` addresses.
+fn no_leader(node: &Node, foreign: &BTreeSet<String>, why: String) -> Explained {
+    let RaftStatus { voters, peers, .. } = node.raft_status();
+    let is_foreign = |id: &NodeId| peers.get(id).is_some_and(|peer| foreign.contains(&peer.raft_addr));
+    let voters: Vec<_> = voters.into_iter().filter(|id| *id != node.id() && is_foreign(id)).collect();
     let why = match voters[..] {
         [] => why,
         _ => format!(
@@ -149,21 +140,26 @@ fn no_leader(node: &Node, foreign: &BTreeSet<NodeId>, why: String) -> Explained 
 /// Checks that this node has moved, and isn't a clone: neither it nor a member that it reaches gets a response at its
 /// old address. It must reach one, unless it is the only voter, as a clone may be cut off from the original.
 pub(super) async fn check_address(node: &Arc<Node>) -> Explained {
-    let (status, request) = (node.raft_status(), &address_check(node));
-    let ask = async |id| (id, node.raft().request(id, request.message(), 2 * PROBE_TIMEOUT).await);
-    let members = join_all(status.peers.keys().copied().filter(|id| *id != node.id()).map(ask));
+    let status = node.raft_status();
+    // Only a request by id finds a member that has moved, too; only one by address finds its successor.
+    let ask = async |id| node.raft().request(id, address_check(node).message(), 2 * PROBE_TIMEOUT).await;
+    let by_id = join_all(status.peers.keys().copied().filter(|id| *id != node.id()).map(ask));
+    let addresses = known_addresses(node).await.into_iter();
+    let by_address = join_all(addresses.map(async |address| (introduce(node, &address).await, address)));
     let own_probe = find_running_original(node, node.id(), &node.peer.raft_addr);
-    let (original, responses, ()) = join3(own_probe, members, introduce_to_seeds(node)).await;
+    let (original, by_id, by_address) = join3(own_probe, by_id, by_address).await;
     if let Some(original) = original {
         return duplicate(node, &original);
     }
-    let (mut is_checked, mut foreign) = (status.voters.iter().eq([&node.id()]), BTreeSet::new());
-    for (id, response) in responses {
-        match response.map(|bytes| PeerResponse::decode(&bytes)) {
+    let is_foreign = |(response, _): &&(_, String)| matches!(response, Err(RequestError::Foreign));
+    let foreign = by_address.iter().filter(is_foreign).map(|(_, address)| address.clone()).collect();
+    let by_id = by_id.into_iter().map(|response| response.map(|bytes| PeerResponse::decode(&bytes)));
+    let mut is_checked = status.voters.iter().eq([&node.id()]);
+    for response in by_id.chain(by_address.into_iter().map(|(response, _)| response)) {
+        match response {
             Ok(PeerResponse::Duplicate(original)) => return duplicate(node, &original),
             // An earlier version checks only as the leader, when this node announces itself.
             Ok(PeerResponse::Index(_)) | Err(RequestError::PeerTooOld) => is_checked = true,
-            Err(RequestError::Foreign) => _ = foreign.insert(id),
             _ => {}
         }
     }
@@ -183,32 +179,43 @@ pub(crate) async fn find_moved_members(node: Arc<Node>) {
         let status = node.raft_status();
         let is_silent = |id: &NodeId| *id != status.node_id && !node.raft().is_responsive(*id);
         if status.state == ServerState::Leader && status.peers.keys().any(is_silent) {
-            introduce_to_seeds(&node).await;
+            let is_new = |address: &String| status.peers.values().all(|peer| peer.raft_addr != *address);
+            let addresses = known_addresses(&node).await.into_iter().filter(is_new);
+            // A member learns this node's address from the request; its response doesn't matter.
+            join_all(addresses.map(async |address| introduce(&node, &address).await)).await;
         }
     }
 }
 
-/// Exchanges addresses with the nodes at those `--join` addresses that the membership doesn't have.
-async fn introduce_to_seeds(node: &Arc<Node>) {
-    let (peers, request) = (node.raft_status().peers, &address_check(node));
-    let is_new = |address: &String| {
-        *address != node.peer.raft_addr && peers.values().all(|peer| peer.raft_addr != *address)
-    };
-    let introduce = async |address: String| {
-        if learn_address(node, &address).await.is_ok() {
-            // The node learns the address from the request; its response doesn't matter.
-            let _ = call_address(node, &address, request, PROBE_TIMEOUT).await;
-        }
-    };
-    join_all(seeds(node).await.into_iter().filter(is_new).map(introduce)).await;
+/// The addresses of the membership and of `--join`, except this node's.
+async fn known_addresses(node: &Node) -> BTreeSet<String> {
+    let mut addresses = seeds(node).await;
+    addresses.extend(node.raft_status().peers.into_values().map(|peer| peer.raft_addr));
+    addresses.remove(&node.peer.raft_addr);
+    addresses
 }
 
-/// Greets the node at an address. If it is a member that has moved, connections to it use its new address from now on.
-async fn learn_address(node: &Arc<Node>, address: &str) -> Result<(), RequestError> {
-    if let PeerResponse::Hello { node_id, raft_addr, .. } = greet(node, address).await?
-        && node.raft_status().peers.get(&node_id).is_some_and(|listed| listed.raft_addr != raft_addr)
-    {
-        node.raft().record_peer_address(node_id, &raft_addr);
+/// Exchanges addresses with the node at an address.
+async fn introduce(node: &Arc<Node>, address: &str) -> Result<PeerResponse, RequestError> {
+    contact(node, address, &address_check(node), 2 * PROBE_TIMEOUT).await
+}
+
+/// Sends a request to the node at an address, after a greeting, whose short timeout keeps a dead address from delaying
+/// the next attempt. If that node is a member that has moved, connections to it use its new address from now on.
+async fn contact(
+    node: &Arc<Node>,
+    address: &str,
+    request: &PeerRequest,
+    timeout: Duration,
+) -> Result<PeerResponse, RequestError> {
+    if let PeerResponse::Hello { node_id, raft_addr, .. } = greet(node, address).await? {
+        if (node_id, &raft_addr) == (node.id(), &node.peer.raft_addr) {
+            // One of the addresses of a DNS name is this node's own.
+            return Ok(PeerResponse::NotLeader(None));
+        }
+        if node.raft_status().peers.get(&node_id).is_some_and(|listed| listed.raft_addr != raft_addr) {
+            node.raft().record_peer_address(node_id, &raft_addr);
+        }
     }
-    Ok(())
+    call_address(node, address, request, timeout).await
 }
