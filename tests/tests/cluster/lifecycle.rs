@@ -114,6 +114,43 @@ fn a_volume_of_another_incarnation_is_refused_at_a_new_address_and_among_other_i
     assert_exits(&mut test, 3, "this data directory belongs to another cluster");
 }
 
+/// Regression: the last of two voters to stop needed no other vote, and acknowledged writes beside the new cluster.
+#[test]
+fn the_volume_of_a_sole_voter_is_refused_among_nodes_of_another_incarnation() {
+    let mut test = TestCluster::start(2, &[QUICK_ELECTIONS]);
+    (1..=2).for_each(|id| test.stop(id));
+    (1..=2).for_each(|id| unmount(&mut test, id));
+    test.cluster.start().unwrap();
+    test.stop(2);
+    test.wait("node 2 to be refused", || {
+        // On a busy machine, node 1 may respond too late for one start.
+        let node = test.node(2);
+        let mut command = Command::new("timeout");
+        command.args(["10".as_ref(), programs().quire.as_os_str()]).args(["node", "--raft-addr", &node.raft]);
+        command.args(["--http-addr", &node.http, "--data-dir"]).arg(volume(&test, 2));
+        let output = command.arg("--cluster-key").arg(test.dir.path().join("cluster.key")).output().unwrap();
+        String::from_utf8_lossy(&output.stderr).contains("belongs to another cluster than the nodes [1]")
+    });
+}
+
+/// Regression: a node that was killed while it installed a restored archive joined the old cluster later. It took its
+/// files for replicas that were ahead of the log, and served them.
+#[test]
+fn a_node_without_a_log_does_not_use_the_replicas_in_its_directory() {
+    let mut other = TestCluster::start(1, &[]);
+    (1..=30).for_each(|row| _ = write(&other, "main", row));
+    other.stop(1);
+    let mut test = TestCluster::start(1, &[]);
+    write(&test, "main", 77);
+    let id = test.cluster.add().unwrap();
+    std::fs::create_dir(&test.node(id).dir).unwrap();
+    std::fs::rename(other.node(1).dir.join("db"), test.node(id).dir.join("db")).unwrap();
+    test.start_node(id);
+    assert_eq!(rows(&test, id), "77");
+    let mut files = test.node(id).dir.join("db").read_dir().unwrap();
+    assert!(files.any(|file| file.unwrap().file_name().to_string_lossy().starts_with("main.db.aside-")));
+}
+
 /// Regression: the empty nodes elected the one that lacked a commit. Or the first of them took the archive over later,
 /// and overwrote its databases.
 #[test]
@@ -204,6 +241,19 @@ fn one_of_two_voters_that_stops_right_after_its_start_leaves_the_other_writable(
     }
 }
 
+/// Regression: each node asked the others only at their old addresses, and all waited.
+#[test]
+fn voters_can_exchange_their_addresses() {
+    let mut test = TestCluster::start(3, &[QUICK_ELECTIONS]);
+    write(&test, "main", 1);
+    (1..=3).for_each(|id| test.kill(id));
+    let mut addresses: Vec<_> = test.cluster.nodes.iter().map(|node| node.raft.clone()).collect();
+    addresses.rotate_left(1);
+    test.cluster.nodes.iter_mut().zip(addresses).for_each(|(node, address)| node.raft = address);
+    start_all(&mut test);
+    (1..=3).for_each(|id| assert_eq!(rows(&test, id), "1"));
+}
+
 /// Regression: the node took the address in `--join` for another cluster, and advised an empty directory.
 #[test]
 fn the_last_member_restarts_after_a_rotation_has_locked_out_the_node_that_it_joined() {
@@ -212,7 +262,7 @@ fn the_last_member_restarts_after_a_rotation_has_locked_out_the_node_that_it_joi
     let http = test.node(2).http.clone();
     quire_json(&["remove", "1", "--http-addr", &http]);
     quire_json(&["rotate-key", "--http-addr", &http]);
-    test.stop(2);
+    test.kill(2);
     test.start_node(2);
     assert_eq!(rows(&test, 2), "1");
 }

@@ -11,7 +11,7 @@
 //! | restoring | no | a founder isn't empty: empty. The archive is restored, or has nothing: founding |
 //! | founding | once it has its log; it grants no lease | the cluster has an incarnation, and a majority of the founders vote: member |
 //! | joining | yes | it has caught up, and has the vote that it wants: member. It finds no leader, and has no log: empty |
-//! | checking | no | nothing shows that it is a clone, or that `--join` names another cluster |
+//! | checking | no | nothing shows that it is a clone, or that its peers are of another cluster |
 //! | member | yes | a leader says that it was removed, or that it is a duplicate |
 //! | removed | yes, but doesn't campaign | a leader replicates to it again |
 //! | refused | no | never: the process exits |
@@ -50,6 +50,8 @@ pub struct LifecycleRecord {
     pub entering: Option<Entrance>,
     /// Whether the node asks for a vote when it has none, also without `--join`.
     pub wants_vote: bool,
+    /// Whether the cluster has ever had another member.
+    pub had_peers: bool,
     /// The cluster's incarnation. The log has it too, but a joining node needs it before its first entry.
     pub incarnation: Option<Incarnation>,
 }
@@ -105,8 +107,8 @@ pub enum Task {
     Join,
     /// Has this node and the members that it reaches probe its old address.
     CheckAddress,
-    /// Checks that `--join` doesn't name another cluster.
-    CheckJoinFlag,
+    /// Checks that a node which needs no other vote isn't among the nodes of another cluster.
+    CheckPeers,
     /// Tells the leader this node's addresses, and whether it wants a vote.
     Announce,
 }
@@ -261,15 +263,23 @@ impl Lifecycle {
                 _ => self.become_empty(),
             };
         }
-        // The clone of a lone node is a cluster of its own. A node that once had peers may have outlived those that
-        // `--join` names.
-        (self.phase, self.task) = match observed.other_members {
-            1.. if observed.listing == MemberListing::Moved => (Phase::Checking, Some(Task::CheckAddress)),
-            0 if plan.has_join && !observed.has_removed_members => {
-                (Phase::Checking, Some(Task::CheckJoinFlag))
-            }
-            _ => (self.open_phase(), None),
+        // The clone of a lone node is a cluster of its own.
+        match observed.other_members > 0 && observed.listing == MemberListing::Moved {
+            true => (self.phase, self.task) = (Phase::Checking, Some(Task::CheckAddress)),
+            false => self.check_peers(),
+        }
+    }
+
+    /// A node that needs other votes learns of another cluster when it asks for them. A sole voter has to look.
+    fn check_peers(&mut self) {
+        let Observation { other_members, other_voters, has_removed_members, .. } = self.observed;
+        let is_due = match other_members {
+            // A node that once had peers may have outlived those that `--join` names.
+            0 => self.plan.has_join && !self.record.had_peers && !has_removed_members,
+            _ => other_voters == 0,
         };
+        (self.phase, self.task) =
+            if is_due { (Phase::Checking, Some(Task::CheckPeers)) } else { (self.open_phase(), None) };
     }
 
     fn become_empty(&mut self) {
@@ -292,7 +302,13 @@ impl Lifecycle {
 
     fn enter(&mut self, entrance: Entrance, incarnation: Option<Incarnation>) {
         let wants_vote = !self.plan.non_voter;
-        self.record = LifecycleRecord { entering: Some(entrance), wants_vote, incarnation, ..self.record };
+        self.record = LifecycleRecord {
+            entering: Some(entrance),
+            wants_vote,
+            had_peers: false,
+            incarnation,
+            ..self.record
+        };
         (self.phase, self.task) = (self.open_phase(), (entrance == Entrance::Founder).then_some(Task::Found));
     }
 
@@ -329,7 +345,8 @@ impl Lifecycle {
                 (self.task, self.is_restored) =
                     (Some(Task::Discover), matches!(outcome, Outcome::Accepted(_)));
             }
-            (Task::Found | Task::CheckAddress | Task::CheckJoinFlag, Outcome::Accepted(_)) => {
+            (Task::CheckAddress, Outcome::Accepted(_)) => self.check_peers(),
+            (Task::Found | Task::CheckPeers, Outcome::Accepted(_)) => {
                 (self.phase, self.task) = (self.open_phase(), None);
             }
             (Task::Announce, Outcome::NotMember) => self.phase = Phase::Removed,
@@ -347,6 +364,7 @@ impl Lifecycle {
         let observed = self.observed;
         self.record.incarnation = observed.incarnation.or(self.record.incarnation);
         self.record.wants_vote = observed.is_voter || self.record.wants_vote && !self.plan.non_voter;
+        self.record.had_peers |= observed.other_members > 0;
         let has_entered = match self.phase {
             Phase::Founding => {
                 let has_majority = 2 * self.voters() > self.plan.founders.unwrap_or(1);
@@ -461,10 +479,10 @@ impl Lifecycle {
     }
 
     /// Whether a stopping node asks the leader to demote it, so that the one other voter can write alone. It does so
-    /// without a vote too, as its promotion may be under way.
+    /// without a vote too, as its promotion may be under way. A founder doesn't: the other voter would grant leases.
     pub fn lends_vote(&self) -> bool {
         let Observation { is_voter, other_voters, .. } = self.observed;
-        matches!(self.phase, Phase::Joining | Phase::Member | Phase::Founding)
+        matches!(self.phase, Phase::Joining | Phase::Member)
             && other_voters == 1
             && (is_voter || self.wants_vote())
     }
@@ -476,7 +494,8 @@ impl Lifecycle {
 
     /// Whether an app may start on the local replicas if there is no quorum: they were current at some time.
     pub fn may_start_app_without_quorum(&self) -> bool {
-        matches!(self.phase, Phase::Member | Phase::Checking) && self.record.entering.is_none()
+        matches!(self.phase, Phase::Member | Phase::Checking | Phase::Removed)
+            && self.record.entering.is_none()
     }
 }
 

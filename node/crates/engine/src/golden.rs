@@ -99,8 +99,13 @@ fn golden_identity() {
 #[test]
 fn golden_state() {
     let incarnation = Incarnation::decode(u64::MAX - 1);
-    let record =
-        LifecycleRecord { is_joiner: true, entering: Some(Entrance::Founder), wants_vote: true, incarnation };
+    let record = LifecycleRecord {
+        is_joiner: true,
+        entering: Some(Entrance::Founder),
+        wants_vote: true,
+        had_peers: true,
+        incarnation,
+    };
     let kept = golden("state-1.json", &state::encode(record));
     assert_eq!(state::decode(&kept), Ok(record));
     assert!(state::decode(&kept[..20]).unwrap_err().contains("it is corrupt"));

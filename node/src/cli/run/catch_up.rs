@@ -2,7 +2,8 @@
 //! progress. An app that started on an old state could, for example, repeat a migration.
 //!
 //! Apps can read without a quorum. So if none responds within [`QUORUM_TIMEOUT`], the app starts anyway, but only on a
-//! node that has caught up at some time before. Once a quorum has responded, the wait has no limit.
+//! node that has caught up at some time before. The same holds for a node that can't catch up, as it was removed or its
+//! disk is full. Otherwise the wait has no limit.
 
 use super::channel::GateChannel;
 use super::node_process::{NO_MAJORITY, NodeProcess, WAIT_NOTICE_DELAY};
@@ -66,12 +67,18 @@ impl<'a> CatchUpWaiter<'a> {
     async fn report_until_timeout(&self, status: &watch::Sender<Option<CatchUpStatus>>) {
         // Don't wait out the same outage twice in a row.
         let has_given_up = self.gave_up_at.take().is_some_and(|at| at.elapsed() < QUORUM_TIMEOUT);
-        let deadline = Instant::now() + if has_given_up { WAIT_NOTICE_DELAY } else { QUORUM_TIMEOUT };
+        let mut deadline = Instant::now() + if has_given_up { WAIT_NOTICE_DELAY } else { QUORUM_TIMEOUT };
         let (mut printed, mut printed_at) = (String::new(), Instant::now());
-        loop {
+        let cause = loop {
             sleep(POLL_INTERVAL).await;
+            if !status.borrow().as_ref().is_some_and(|status| status.may_start) {
+                // A node looks stuck for a moment between a snapshot and its next request to the leader.
+                deadline = deadline.max(Instant::now() + WAIT_NOTICE_DELAY);
+            }
             let line = match &*status.borrow() {
-                Some(status) if status.may_start && !self.args.undo && Instant::now() >= deadline => break,
+                Some(status) if !self.args.undo && Instant::now() >= deadline => {
+                    break status.progress.clone();
+                }
                 Some(CatchUpStatus { progress: Some(progress), .. }) => {
                     format!("waiting for the node to catch up: {}", printable(progress))
                 }
@@ -84,11 +91,10 @@ impl<'a> CatchUpWaiter<'a> {
                 note!("{line}");
                 (printed, printed_at) = (line, Instant::now());
             }
-        }
+        };
         if !has_given_up {
-            note!(
-                "warning: there is no leader yet; the app starts, but may read old data, and its writes have to wait"
-            );
+            let cause = cause.map_or("there is no leader yet".into(), |cause| printable(&cause).to_string());
+            note!("warning: {cause}; the app starts, but may read old data, and its writes have to wait");
         }
         self.gave_up_at.set(Some(Instant::now()));
     }

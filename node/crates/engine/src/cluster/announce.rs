@@ -8,7 +8,7 @@
 //! duplicate, such as a cloned VM, and stops: two processes with one id could both be elected in a term.
 
 use super::client::{ATTEMPT_TIMEOUT, call_address};
-use super::discovery::{describe_failure, greet, seeds};
+use super::discovery::{describe_failure, describe_foreign, greet, seeds};
 use super::membership::{PROBE_TIMEOUT, find_running_original};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::serve;
@@ -39,7 +39,14 @@ pub(super) async fn request_admission(node: &Arc<Node>) -> Explained {
 pub(super) async fn join(node: &Arc<Node>) -> Explained {
     let (Peer { raft_addr, http_addr }, voter) = (node.peer.clone(), node.lifecycle().wants_vote());
     let request = PeerRequest::Join { node_id: node.id(), raft_addr, http_addr, voter };
-    ask_leader(node, request, node.config().catch_up_timeout + ATTEMPT_TIMEOUT).await
+    let joined = ask_leader(node, request, node.config().catch_up_timeout + ATTEMPT_TIMEOUT).await;
+    if joined.0 == Outcome::Rejected && node.raft().is_initialized() {
+        // This node may have moved before it got the membership that has its old address.
+        if let moved @ (Outcome::Accepted(_), _) = announce(node).await {
+            return moved;
+        }
+    }
+    joined
 }
 
 /// Tells the leader this member's addresses, and whether it wants a vote.
@@ -126,14 +133,7 @@ fn no_leader(node: &Node, foreign: &BTreeSet<String>, why: String) -> Explained 
     let RaftStatus { voters, peers, .. } = node.raft_status();
     let is_foreign = |id: &NodeId| peers.get(id).is_some_and(|peer| foreign.contains(&peer.raft_addr));
     let voters: Vec<_> = voters.into_iter().filter(|id| *id != node.id() && is_foreign(id)).collect();
-    let why = match voters[..] {
-        [] => why,
-        _ => format!(
-            "this data directory belongs to another cluster than the nodes {voters:?}, although they have the same \
-             key: one of the two was started anew, or restored from an archive. Give all nodes the volumes of one \
-             cluster, or let this machine join with an empty data directory and a new node id"
-        ),
-    };
+    let why = if voters.is_empty() { why } else { describe_foreign(&voters) };
     (Outcome::NoLeader { foreign: voters.len() }, why)
 }
 

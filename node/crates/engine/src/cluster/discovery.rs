@@ -11,8 +11,12 @@ use quire_raft::{NodeId, RequestError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::net::lookup_host;
 use tracing::warn;
+
+/// How long a sole voter waits for its members at startup. It is short, as they are often down.
+const PEER_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The responses of the nodes that are to start a cluster together.
 #[derive(Debug, Default)]
@@ -25,7 +29,7 @@ pub(super) struct Founders {
     pub(super) problem: Option<String>,
 }
 
-/// Why the flags of the founders can't start a cluster.
+/// Why a node can't run among the nodes that it has found.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DiscoveryError {
     #[error(
@@ -41,6 +45,8 @@ pub(super) enum DiscoveryError {
          with an empty --data-dir; `quire backup --all DIR` saves the databases first. To stay, leave --join out"
     )]
     OtherCluster(String),
+    #[error("{}", describe_foreign(.0))]
+    OtherIncarnation(Vec<NodeId>),
 }
 
 /// The addresses of `--join`. A DNS name may stand for all nodes, including this one.
@@ -119,9 +125,33 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
     Ok(Founders { archive: archives.pop_first(), ..founders })
 }
 
+/// Explains that these members' addresses belong to nodes of another incarnation.
+pub(super) fn describe_foreign(members: &[NodeId]) -> String {
+    format!(
+        "this data directory belongs to another cluster than the nodes {members:?}, although they have the same key: \
+         one of the two was started anew, or restored from an archive. Give all nodes the volumes of one cluster, or \
+         let this machine join with an empty data directory and a new node id"
+    )
+}
+
+/// On a sole voter: fails if all other members have been replaced by nodes of another incarnation.
+pub(super) async fn check_peers(node: &Arc<Node>) -> Result<(), DiscoveryError> {
+    let mut members = node.raft_status().peers;
+    members.remove(&node.id());
+    if members.is_empty() {
+        return check_join_flag(node).await;
+    }
+    let greetings =
+        members.values().map(|peer| call_address(node, &peer.raft_addr, &PeerRequest::Hello, PEER_TIMEOUT));
+    match join_all(greetings).await.iter().all(|response| matches!(response, Err(RequestError::Foreign))) {
+        true => Err(DiscoveryError::OtherIncarnation(members.into_keys().collect())),
+        false => Ok(()),
+    }
+}
+
 /// Checks `--join` on a node that has started a cluster and never had a peer. It would run alone, while its operator
 /// believes that it has joined the other cluster. Only another key or incarnation proves that.
-pub(super) async fn check_join_flag(node: &Arc<Node>) -> Result<(), DiscoveryError> {
+async fn check_join_flag(node: &Arc<Node>) -> Result<(), DiscoveryError> {
     let greetings = seeds(node).await.into_iter().map(async |address| (greet(node, &address).await, address));
     for (response, address) in join_all(greetings).await {
         match response {

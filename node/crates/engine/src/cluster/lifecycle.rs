@@ -4,7 +4,6 @@
 use super::announce::{self, Explained};
 use super::client::RETRY_DELAY;
 use super::discovery::{self, Founders};
-use crate::node::directory::DataDirError;
 use crate::node::{Node, state};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -89,8 +88,8 @@ pub(crate) async fn run(node: Arc<Node>, restorer: Restorer) {
         // The result of a task that this observation has cancelled is out of date.
         let current = task.filter(|_| task == driver.lifecycle.task());
         let backoff = finished.take().zip(current).map(|(finished, task)| driver.finish(task, finished));
-        if let Err(error) = driver.apply().await {
-            driver.node.fatal.send_replace(Some(error.to_string()));
+        if let Err(why) = driver.apply().await {
+            driver.node.fatal.send_replace(Some(why));
             return;
         }
         // A new leader may succeed where the last one could not.
@@ -202,15 +201,24 @@ impl Driver {
         }
     }
 
-    /// Puts the state into effect. Fails if the node can't record that it is entering a cluster.
-    async fn apply(&mut self) -> Result<(), DataDirError> {
+    /// Puts the state into effect. Fails if the node can't prepare its directory for entering a cluster.
+    async fn apply(&mut self) -> Result<(), String> {
         let (node, now) = (self.node.clone(), self.lifecycle);
         let (before, record) = (node.lifecycle(), now.record());
+        let was_empty =
+            matches!(before.phase(), Phase::Empty | Phase::Restoring) && !node.raft().is_initialized();
+        // A restore replaces the files that it needs.
+        if was_empty
+            && (now.phase() == Phase::Joining || now.phase() == Phase::Founding && self.staged.is_none())
+        {
+            let registry = node.registry().clone();
+            node.context().on_thread(move || registry.disown_files()).await.map_err(text)?.map_err(text)?;
+        }
         if record != self.stored {
             let directory = node.config().data_dir.clone();
             match node.context().on_thread(move || state::store(&directory, record)).await {
                 Ok(Ok(())) => self.stored = record,
-                Ok(Err(error)) if !node.raft().is_initialized() => return Err(error),
+                Ok(Err(error)) if !node.raft().is_initialized() => return Err(error.to_string()),
                 // Each later change follows from the log again after a restart, so a full disk must not stop a member.
                 failed if record != before.record() => {
                     warn!("can't store the node's state; retrying: {failed:?}")
@@ -274,7 +282,7 @@ impl Driver {
                 Task::Join => Ok(Finished::Other(announce::join(&node).await)),
                 Task::Announce => Ok(Finished::Other(announce::announce(&node).await)),
                 Task::CheckAddress => Ok(Finished::Other(announce::check_address(&node).await)),
-                Task::CheckJoinFlag => discovery::check_join_flag(&node).await.map(accepted).map_err(text),
+                Task::CheckPeers => discovery::check_peers(&node).await.map(accepted).map_err(text),
                 Task::Discover => {
                     discovery::poll_founders(&node).await.map(Finished::Discovery).map_err(text)
                 }

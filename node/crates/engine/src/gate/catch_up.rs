@@ -45,9 +45,14 @@ fn progress(node: &Node, step: &CatchUpStep, refusal: Option<&ConfirmError>) -> 
             .or_else(|| node.not_member_reason().map(|why| format!("this node {why}")))
             .or_else(|| refusal.map(ToString::to_string)),
     };
+    let restoring = node.restoring.borrow().clone();
+    let full = node.disk_full().map(|why| format!("the disk is full: {why}"));
+    // A leader that has joined while this node was down is known only after the snapshot.
+    let is_receiving = node.raft().leader().is_ok_and(|id| !node.raft_status().peers.contains_key(&id));
+    let is_stuck = full.is_some() || !is_confirmed && !is_receiving;
     CatchUpStatus {
         caught_up: false,
-        progress: node.restoring.borrow().clone().or(progress),
-        may_start: !is_confirmed && node.is_ready() && node.lifecycle().may_start_app_without_quorum(),
+        progress: restoring.or(full).or(progress),
+        may_start: is_stuck && node.is_ready() && node.lifecycle().may_start_app_without_quorum(),
     }
 }

@@ -6,6 +6,7 @@
 //! | `joiner` | whether the directory was created with `--join` |
 //! | `entering` | `"founder"` or `"joiner"` until the node has become a member, else `null` |
 //! | `wants_vote` | whether the node asks for a vote when it has none |
+//! | `had_peers` | whether the cluster has ever had another member |
 //! | `incarnation` | the cluster's incarnation, as a number; 0 if it is unknown |
 //!
 //! Versions up to 0.2.0 have the empty files `joiner`, `vote-lent` and `raft/log/admitted` instead.
@@ -28,13 +29,14 @@ struct StateFile {
     joiner: bool,
     entering: Option<Entrance>,
     wants_vote: bool,
+    had_peers: bool,
     incarnation: u64,
 }
 
 pub(crate) fn encode(record: LifecycleRecord) -> Vec<u8> {
-    let LifecycleRecord { is_joiner: joiner, entering, wants_vote, incarnation } = record;
+    let LifecycleRecord { is_joiner: joiner, entering, wants_vote, had_peers, incarnation } = record;
     let incarnation = Incarnation::encode(incarnation);
-    serde_json::to_vec(&StateFile { version: VERSION, joiner, entering, wants_vote, incarnation })
+    serde_json::to_vec(&StateFile { version: VERSION, joiner, entering, wants_vote, had_peers, incarnation })
         .unwrap_or_default()
 }
 
@@ -51,12 +53,13 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<LifecycleRecord, String> {
             "it has version {version}, and this build of Quire reads version {VERSION}: run the version that wrote it"
         ));
     }
-    let StateFile { joiner, entering, wants_vote, incarnation, .. } =
+    let StateFile { joiner, entering, wants_vote, had_peers, incarnation, .. } =
         serde_json::from_value(value).map_err(corrupt)?;
     Ok(LifecycleRecord {
         is_joiner: joiner,
         entering,
         wants_vote,
+        had_peers,
         incarnation: Incarnation::decode(incarnation),
     })
 }
@@ -79,11 +82,16 @@ pub(crate) fn load(config: &Config) -> Result<LifecycleRecord, DataDirError> {
     let markers = ["joiner", "vote-lent", "raft/log/admitted"].map(|name| directory.join(name));
     let [was_joiner, has_lent, _] = markers.each_ref().map(|marker| marker.exists());
     let mut record = stored.unwrap_or_default();
-    record.is_joiner |= was_joiner || !config.join.is_empty() && !directory.join("identity").exists();
+    let is_new = !directory.join("identity").exists();
+    record.is_joiner |= was_joiner || is_new && !config.join.is_empty();
     record.wants_vote |= has_lent;
-    // A default record says no more than a missing file, and the disk may be full.
+    // A default record says no more than a missing file.
     if record != stored.unwrap_or_default() {
-        store(directory, record)?;
+        match store(directory, record) {
+            // A node is upgraded on a full disk, too: the markers stay until the next start.
+            Err(_) if !is_new => return Ok(record),
+            stored => stored?,
+        }
     }
     for marker in markers {
         // One that remains is read again at the next start.

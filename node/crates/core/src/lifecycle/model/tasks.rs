@@ -17,7 +17,7 @@ impl Scenario {
             (Task::Discover, _) => Some(LifecycleEvent::Discovered(self.poll(world, at))),
             (Task::Restore, _) => self.restore(world, at).map(LifecycleEvent::Finished),
             (Task::Found, _) => Some(LifecycleEvent::Finished(found(world, at))),
-            (Task::CheckJoinFlag, _) => Some(LifecycleEvent::Finished(ACCEPTED)),
+            (Task::CheckPeers, _) => Some(LifecycleEvent::Finished(ACCEPTED)),
             (Task::CheckAddress, _) => Some(LifecycleEvent::Finished(self.check_address(world, at))),
             (task, Some(peer)) => self.serve(world, peer, at, task).map(LifecycleEvent::Finished),
             (_, None) => Some(LifecycleEvent::Finished(self.no_leader(world, at))),

@@ -25,7 +25,7 @@ use crate::db::context::Context;
 use crate::db::database::Database;
 use crate::db::registry::closed::Closed;
 use crate::db::repair::rebuild::has_files;
-use crate::db::storage::creation::{create_files, empty_state};
+use crate::db::storage::creation::{create_files, empty_state, move_aside};
 use crate::db::storage::database_path;
 use crate::db::storage::side_file::{Durable, ScrubMark};
 use crate::runtime::boot::Boot;
@@ -39,6 +39,7 @@ use quire_vfs::format::PageSize;
 use quire_vfs::shim::vfs::MARKER;
 use slots::{Moving, Open, Slot, Slots, Step};
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex};
@@ -420,6 +421,24 @@ impl Registry {
     /// At startup, removes the tombstones of databases that the manifest doesn't name.
     pub(crate) fn sweep(&self, named: &BTreeSet<DbId>) -> Result<(), DbError> {
         tombstone::sweep(&self.directory, named)
+    }
+
+    /// Before a node begins a log: sets aside the side files of databases that it doesn't have, such as those of an
+    /// interrupted restore. Their positions are of another history, and would make the node skip entries. Without its side
+    /// file, a database file is set aside once its name is needed. Blocks.
+    pub(crate) fn disown_files(&self) -> Result<(), DbError> {
+        let failed = || DbError::io(&self.directory, "reading it");
+        for entry in std::fs::read_dir(&self.directory).map_err(failed())? {
+            let path = entry.map_err(failed())?.path();
+            let name = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".db-quire"));
+            if let Some(name) = name.filter(|name| self.id_of(name).is_none()) {
+                warn!(database = name, "this node has no log, so it doesn't use the files that it has found");
+                move_aside(&path)?;
+            }
+        }
+        File::open(&self.directory)
+            .and_then(|it| it.sync_all())
+            .map_err(DbError::io(&self.directory, "syncing it"))
     }
 
     /// Creates a database for the entry at `position`, initially closed. Its files may exist already, from a snapshot
