@@ -357,7 +357,7 @@ impl Lifecycle {
     /// Whether this node is the stranger: it has just started, and its cluster can't have a quorum without the voters
     /// that belong to another incarnation.
     fn is_outvoted_by(&self, foreign: usize) -> bool {
-        !self.observed.has_caught_up && foreign > 0 && 2 * foreign >= self.voters()
+        !self.observed.has_caught_up && self.observed.has_log && foreign > 0 && 2 * foreign >= self.voters()
     }
 
     fn follow_log(&mut self) {

@@ -133,8 +133,14 @@ fn no_leader(node: &Node, foreign: &BTreeSet<String>, why: String) -> Explained 
     let RaftStatus { voters, peers, .. } = node.raft_status();
     let is_foreign = |id: &NodeId| peers.get(id).is_some_and(|peer| foreign.contains(&peer.raft_addr));
     let voters: Vec<_> = voters.into_iter().filter(|id| *id != node.id() && is_foreign(id)).collect();
-    let why = if voters.is_empty() { why } else { describe_foreign(&voters) };
-    (Outcome::NoLeader { foreign: voters.len() }, why)
+    // If all nodes have moved, only `--join` names their successors.
+    let seeds: Vec<_> =
+        foreign.iter().filter(|it| peers.values().all(|peer| peer.raft_addr != **it)).collect();
+    match (voters.len(), seeds.len()) {
+        (0, 0) => (Outcome::NoLeader { foreign: 0 }, why),
+        (listed, foreign) if foreign > listed => (Outcome::NoLeader { foreign }, describe_foreign(&seeds)),
+        (foreign, _) => (Outcome::NoLeader { foreign }, describe_foreign(&voters)),
+    }
 }
 
 /// Checks that this node has moved, and isn't a clone: neither it nor a member that it reaches gets a response at its

@@ -125,10 +125,10 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
     Ok(Founders { archive: archives.pop_first(), ..founders })
 }
 
-/// Explains that these members' addresses belong to nodes of another incarnation.
-pub(super) fn describe_foreign(members: &[NodeId]) -> String {
+/// Explains that the nodes with these ids or addresses belong to another incarnation.
+pub(super) fn describe_foreign(nodes: &[impl std::fmt::Debug]) -> String {
     format!(
-        "this data directory belongs to another cluster than the nodes {members:?}, although they have the same key: \
+        "this data directory belongs to another cluster than the nodes {nodes:?}, although they have the same key: \
          one of the two was started anew, or restored from an archive. Give all nodes the volumes of one cluster, or \
          let this machine join with an empty data directory and a new node id"
     )
