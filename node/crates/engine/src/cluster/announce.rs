@@ -42,7 +42,7 @@ pub(super) async fn join(node: &Arc<Node>) -> Explained {
     let joined = ask_leader(node, request, node.config().catch_up_timeout + ATTEMPT_TIMEOUT).await;
     if joined.0 == Outcome::Rejected && node.raft().is_initialized() {
         // This node may have moved before it got the membership that has its old address.
-        if let moved @ (Outcome::Accepted(_), _) = announce(node).await {
+        if let moved @ (Outcome::Accepted(_), _) = announce(node, false).await {
             return moved;
         }
     }
@@ -50,8 +50,8 @@ pub(super) async fn join(node: &Arc<Node>) -> Explained {
 }
 
 /// Tells the leader this member's addresses, and whether it wants a vote.
-pub(super) async fn announce(node: &Arc<Node>) -> Explained {
-    let (Peer { raft_addr, http_addr }, voter) = (node.peer.clone(), node.lifecycle().wants_vote());
+pub(super) async fn announce(node: &Arc<Node>, voter: bool) -> Explained {
+    let Peer { raft_addr, http_addr } = node.peer.clone();
     let committed = node.raft().committed_position().map(|at| (at.term, at.leader, at.index));
     let request = PeerRequest::Announce { node_id: node.id(), raft_addr, http_addr, voter, committed };
     ask_leader(node, request, ATTEMPT_TIMEOUT).await

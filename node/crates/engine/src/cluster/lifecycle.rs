@@ -280,7 +280,9 @@ impl Driver {
             let result = match task {
                 Task::RequestAdmission => Ok(Finished::Other(announce::request_admission(&node).await)),
                 Task::Join => Ok(Finished::Other(announce::join(&node).await)),
-                Task::Announce => Ok(Finished::Other(announce::announce(&node).await)),
+                Task::Announce => {
+                    Ok(Finished::Other(announce::announce(&node, node.lifecycle().wants_vote()).await))
+                }
                 Task::CheckAddress => Ok(Finished::Other(announce::check_address(&node).await)),
                 Task::CheckPeers => discovery::check_peers(&node).await.map(accepted).map_err(text),
                 Task::Discover => {

@@ -248,7 +248,7 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
         let databases = restore_all(node, &archive, &old, position).await?;
         source.check_peers().await.map(|()| databases)
     };
-    let databases = with_lease(&archive, &takeover, &manifest, restored).await?;
+    let databases = with_lease(&archive, &takeover, &manifest, Box::pin(restored)).await?;
     let appended = async {
         for (database, file) in &databases {
             append_noop(&archive, database, file, first).await?;
