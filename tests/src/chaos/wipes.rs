@@ -102,6 +102,18 @@ struct Clients {
 }
 
 impl Clients {
+    /// Waits for new commits, and until every node reports them as archived. Returns a time after them.
+    fn wait_archived(&self, site: &Site) -> anyhow::Result<u64> {
+        self.wait_commits()?;
+        let since = now();
+        let is_complete =
+            |archive: &Value| archive["error"].is_null() && archive["complete_until"].as_u64() > Some(since);
+        wait("all nodes to report the archive", || {
+            site.nodes.iter().all(|node| is_complete(&node.store()["archive"]))
+        })?;
+        Ok(since)
+    }
+
     fn connect(&self, site: &Site<'_>) {
         *self.addresses.lock().unwrap() = site.nodes.iter().map(|node| node.machine.http()).collect();
     }
@@ -354,19 +366,9 @@ impl Run<'_> {
 
     /// Waits until every node reports new commits as archived, and checks that by restores.
     fn check_archive(&mut self) -> anyhow::Result<()> {
-        let (clients, nodes) = (self.clients, &self.site.nodes);
+        let clients = self.clients;
         clients.connect(&self.site);
-        let since = clients.run_during(self.rng.number(), || {
-            clients.wait_commits()?;
-            let since = now();
-            let is_complete = |archive: &Value| {
-                archive["error"].is_null() && archive["complete_until"].as_u64() > Some(since)
-            };
-            wait("all nodes to report the archive", || {
-                nodes.iter().all(|node| is_complete(&node.store()["archive"]))
-            })?;
-            Ok(since)
-        })?;
+        let since = clients.run_during(self.rng.number(), || clients.wait_archived(&self.site))?;
         let mut era = clients.era.lock().unwrap();
         era.complete_until = era.complete_until.max(since);
         for (name, ledger) in DATABASES.iter().zip(&era.ledgers) {
