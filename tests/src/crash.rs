@@ -336,9 +336,15 @@ impl Fixture {
 
     /// An app that has run `sql` up to a fault point, and is stopped there until it gets SIGCONT.
     pub fn app_stopped_at(&self, node: u64, point: &str, sql: &str) -> App {
+        self.app_stopped_in(&self.test.node(node).database(DATABASE), point, sql)
+    }
+
+    /// The same for any database.
+    pub fn app_stopped_in(&self, file: &Path, point: &str, sql: &str) -> App {
         let env = breakpoint::environment(point).unwrap();
         let env: Vec<_> = env.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
-        let mut app = self.app_with(node, &env, scaled_timeout().as_secs());
+        let mut app = App::start(&programs().extension, &self.journal, &env);
+        self.open_file(&mut app, file, scaled_timeout().as_secs());
         app.send(&format!("sql {sql}"));
         self.test.wait(&format!("the app to stop at {point}"), || {
             let lines = app.lines();

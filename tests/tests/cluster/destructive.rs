@@ -7,6 +7,7 @@ use quire_tests::crash::{DATABASE, Fixture, have_app};
 use quire_tests::hosts::stock;
 use quire_tests::http::{ok, post};
 use quire_tests::released::released;
+use quire_tests::retry;
 use rusqlite::Connection;
 
 const WRITE: &str = "BEGIN IMMEDIATE; CREATE TABLE t AS SELECT 'acknowledged' AS a";
@@ -83,6 +84,24 @@ fn drops_and_loads_work_under_a_leader_of_the_last_release() {
     test.make_leader(1);
     assert_drops_only_if_empty(&test, 2);
     quire_json(&["restore", &backup(&test), "--db", "new", "--http-addr", &test.node(2).http]);
+}
+
+/// Regression: all commits in the directory failed, on all nodes, until the app continued.
+#[test]
+fn a_leader_whose_catalog_is_blocked_by_a_stalled_app_hands_over() {
+    if !have_app() {
+        return;
+    }
+    let fixture = Fixture::start(&["--leader manual"]);
+    let (test, leader, follower) = (&fixture.test, fixture.leader(), fixture.followers()[0]);
+    let app = test.open(follower, "data.a");
+    test.open(leader, "data.dir").execute_batch("CREATE TABLE databases(name, path)").unwrap();
+    let catalog = test.node(leader).database("data.dir");
+    let stalled =
+        fixture.app_stopped_in(&catalog, "commit.decided", "INSERT INTO databases VALUES ('a', 'a')");
+    retry(|| Ok(app.execute_batch("CREATE TABLE t(a)")?)).unwrap();
+    assert_ne!(fixture.leader(), leader);
+    stalled.kill();
 }
 
 /// Regression: the restore dropped the database on all nodes, and their apps kept reading the old content.

@@ -6,7 +6,7 @@
 //! ```sql
 //! PRAGMA user_version = 1;
 //! CREATE TABLE databases(name TEXT PRIMARY KEY, path TEXT UNIQUE) WITHOUT ROWID;
-//! CREATE TABLE deleted(name TEXT PRIMARY KEY) WITHOUT ROWID;
+//! CREATE TABLE deleted(name TEXT PRIMARY KEY, id INTEGER) WITHOUT ROWID;
 //! ```
 //!
 //! `path` is relative to the directory, in the file system's bytes. It is NULL while the database is imported, and once
@@ -14,9 +14,11 @@
 //! their link.
 //!
 //! A database without a path is read-only for apps if it is also in `deleted` ([`quire_node_engine::node::deletions`]).
+//! `id` limits that to one database of this name; NULL means any.
 //! The first deletion creates that table. Earlier versions ignore it, and don't add to it.
 
 use anyhow::{Context as _, ensure};
+use quire_node_core::command::DbId;
 use rusqlite::Connection;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -27,7 +29,7 @@ use std::time::Duration;
 
 const VERSION: u32 = 1;
 const SCHEMA: &str = "CREATE TABLE databases(name TEXT PRIMARY KEY, path TEXT UNIQUE) WITHOUT ROWID";
-const DELETED: &str = "CREATE TABLE IF NOT EXISTS deleted(name TEXT PRIMARY KEY) WITHOUT ROWID";
+const DELETED: &str = "CREATE TABLE IF NOT EXISTS deleted(name TEXT PRIMARY KEY, id INTEGER) WITHOUT ROWID";
 /// How long a change waits for other writers, and for a leader.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -119,9 +121,10 @@ impl Catalog {
     }
 
     /// Records that a database has lost its path, so that apps may no longer write it.
-    pub(super) fn mark_deleted(&self, name: &str) -> rusqlite::Result<()> {
+    pub(super) fn mark_deleted(&self, name: &str, id: Option<DbId>) -> rusqlite::Result<()> {
         self.0.execute_batch(DELETED)?;
-        self.0.execute("INSERT OR IGNORE INTO deleted VALUES (?)", [name]).map(drop)
+        let id = id.map(|id| id.0.cast_signed());
+        self.0.execute("INSERT OR REPLACE INTO deleted VALUES (?, ?)", (name, id)).map(drop)
     }
 }
 
@@ -158,10 +161,11 @@ mod tests {
         let adopted = ["app", "zoo"].map(String::from).into();
         assert_eq!(read(), CatalogRows { adopted, ..CatalogRows::default() });
         for name in ["data.deleted", "data.moved-back", "zoo"] {
-            catalog.mark_deleted(name).unwrap();
+            catalog.mark_deleted(name, (name == "zoo").then_some(DbId(7))).unwrap();
         }
         catalog.set("data.moved-back", Some(Path::new("back.db"))).unwrap();
-        assert_eq!(Vec::from_iter(read().deleted), ["data.deleted", "zoo"]);
+        assert_eq!(read().deleted, [("data.deleted".into(), None), ("zoo".into(), Some(DbId(7)))].into());
+        assert_eq!(Vec::from_iter(read().present), ["data.moved-back"]);
 
         let other = Connection::open_in_memory().unwrap();
         other.execute_batch("CREATE TABLE databases(id); CREATE TABLE deleted(name)").unwrap();

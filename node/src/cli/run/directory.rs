@@ -13,16 +13,16 @@
 //! it, so a deletion doesn't prove that the content is unwanted. But apps can no longer write it.
 //!
 //! A link is removed only if the catalog has a row for its database: a catalog that was dropped, or restored to an
-//! earlier state, proves no deletion.
+//! earlier state, proves no deletion. The links that it lacks are added to it.
 
 use super::adopt::{self, Databases};
 use super::catalog::{Catalog, Layout};
 use super::ignore::Ignored;
-use super::paths::{AppPath, follow, locate, sanitize};
+use super::paths::{AppPath, IMPORT_SUFFIX, follow, locate, sanitize};
 use super::source::{ImportSource, NOT_A_DATABASE, ORIGINAL_SUFFIX};
 use crate::args::RunArgs;
 use anyhow::{Context as _, bail, ensure};
-use quire_node_engine::db::storage::side_file::side_path;
+use quire_node_engine::db::storage::side_file::{SideFile, side_path};
 use quire_node_server::backup::stop::Stop;
 use quire_node_supervisor::{DirectoryError, ManagedDirectory};
 use quire_node_util::files::{beside, remove_if_there};
@@ -32,7 +32,6 @@ use quire_node_util::name;
 use std::io;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use walkdir::{DirEntry, WalkDir};
@@ -54,8 +53,6 @@ pub(super) struct AppDirectory {
     excluded: Vec<PathBuf>,
     databases: Databases,
     links: Mutex<Links>,
-    /// Whether the user was told that the catalog lacks some of the links.
-    has_unknown_links: AtomicBool,
 }
 
 /// The links on this machine. The mutex around this struct serializes changes to them.
@@ -90,8 +87,8 @@ impl AppDirectory {
         );
         let excluded = args.db.iter().filter_map(|file| locate(file)).chain([data_dir.clone()]).collect();
         let (ignored, databases) = (Ignored::new(&args.ignore)?, Databases::new(&data_dir)?);
-        let (links, has_unknown_links) = Default::default();
-        let directory = AppDirectory { root, name, ignored, excluded, databases, links, has_unknown_links };
+        let links = Mutex::default();
+        let directory = AppDirectory { root, name, ignored, excluded, databases, links };
         directory.reserve_name(may_share)?;
         Ok(directory)
     }
@@ -293,34 +290,66 @@ impl AppDirectory {
         let (catalog, applied) = current.map_or_else(|| anyhow::Ok((self.catalog(None)?, None)), Ok)?;
         let version = Some(catalog.version()?);
         if version != applied {
-            self.sync(&catalog, layout)?;
+            let unknown = self.sync(&catalog, layout)?;
+            if !unknown.is_empty() {
+                self.record_unknown(&catalog, &unknown)
+                    .context("can't add this machine's links to the catalog")?;
+                self.sync(&catalog, layout)?;
+            }
         }
         *reader = Some((catalog, version));
         Ok(())
     }
 
-    /// Changes the links from `layout` to the catalog's, but keeps those to databases that the catalog doesn't know.
-    fn sync(&self, catalog: &Catalog, layout: &mut Layout) -> anyhow::Result<()> {
-        let (mut next, mut unknown) = (catalog.layout()?, Vec::new());
+    /// Changes the links from `layout` to the catalog's. Keeps and returns those to databases that the catalog doesn't
+    /// know.
+    fn sync(&self, catalog: &Catalog, layout: &mut Layout) -> anyhow::Result<Layout> {
+        let (mut next, mut unknown) = (catalog.layout()?, Layout::new());
         for (path, name) in layout.iter() {
-            if !next.contains_key(path) && !catalog.has(name)? {
-                next.insert(path.clone(), name.clone());
-                unknown.push(path);
+            if next.get(path) != Some(name) && !catalog.has(name)? {
+                unknown.insert(path.clone(), name.clone());
             }
         }
-        if !self.has_unknown_links.swap(!unknown.is_empty(), Ordering::Relaxed)
-            && let Some(path) = unknown.first()
-        {
+        next.extend(unknown.clone());
+        self.apply(layout, next);
+        Ok(unknown)
+    }
+
+    /// Adds links to a catalog that was replaced. A database whose path is taken there is recorded as deleted.
+    fn record_unknown(&self, catalog: &Catalog, unknown: &Layout) -> anyhow::Result<()> {
+        let displaced = catalog.write(|| {
+            let (current, mut displaced) = (catalog.layout()?, Vec::new());
+            for (path, name) in unknown {
+                let has_row = catalog.has(name)?;
+                if let Some(other) = current.get(path).filter(|other| *other != name) {
+                    displaced.push((path, name, other.clone()));
+                    if !has_row {
+                        catalog.set(name, None)?;
+                        self.mark_deleted(catalog, name)?;
+                    }
+                } else if !has_row && self.databases.exists_in_cluster(&self.databases.path(name))? {
+                    catalog.set(name, Some(path))?;
+                }
+            }
+            Ok(displaced)
+        })?;
+        for (path, name, other) in displaced {
             note!(
-                "ATTENTION: the catalog {} was replaced, and lacks {} of this machine's links, such as {}. They are kept; \
-                 restart quire run to add them to the catalog",
+                "ATTENTION: the catalog {} was replaced, and now has the database {other} at {}. The previous content \
+                 is kept as the database {name}, which apps can only read; to get it, run: quire backup FILE --db {name}",
                 self.catalog_name(),
-                unknown.len(),
                 path.display()
             );
         }
-        self.apply(layout, next);
         Ok(())
+    }
+
+    /// Makes a database without a path read-only for apps. A name with the directory's prefix is never reused, so it
+    /// needs no id, which would change in a restore. Any other name may be given to a new database.
+    fn mark_deleted(&self, catalog: &Catalog, name: &str) -> rusqlite::Result<()> {
+        let is_adopted = !name.starts_with(&format!("{}.", self.name));
+        let found = is_adopted.then(|| SideFile::identify(&self.databases.path(name)).ok().flatten());
+        catalog.mark_deleted(name, found.flatten().map(|(id, _)| id))
     }
 
     /// Changes the links from one layout to the next.
@@ -472,11 +501,14 @@ impl AppDirectory {
             remove_if_there(&beside(path, "-journal"))?;
             self.set_link(path, Some(&name))?;
         }
-        self.sync(&catalog, &mut links.layout)
+        self.sync(&catalog, &mut links.layout).map(drop)
     }
 
     /// Runs an operation at these paths. If it renames an ordinary database over a replicated one, the content is
     /// imported first, so that all machines have either the old or the new database at any time.
+    ///
+    /// What is renamed is a link to the import, so the target is never an ordinary file. Until the catalog has
+    /// committed, the file is kept beside the target, where the next start finds it as the original of an import.
     fn run_change(
         &self,
         paths: &[PathBuf],
@@ -486,24 +518,38 @@ impl AppDirectory {
         let (catalog, layout) = (self.catalog(claim)?, &mut lock(&self.links).layout);
         let (from, to) = match paths {
             [from, to] if has_sqlite_header(from) && self.covers(to) => (from, to),
-            _ => return self.run_and_record(&catalog, layout, paths, None, operation),
+            _ => return self.run_and_record(&catalog, layout, paths, operation),
         };
         ImportSource::with(from, |source| {
             let (databases, name) =
                 (self.databases.with_claim(claim), catalog.write(|| self.add(&catalog, to))?);
             databases.copy_into(source, from, &name, &Stop::after(super::IMPORT_TIMEOUT))?;
-            self.run_and_record(&catalog, layout, paths, Some((to, &name)), operation)
+            let (kept, mut is_kept) = (beside(to, IMPORT_SUFFIX), false);
+            let result = self.run_and_record(&catalog, layout, paths, &mut || {
+                if !is_kept {
+                    remove_if_there(&kept)?;
+                    std::fs::hard_link(from, &kept)?;
+                    is_kept = true;
+                    adopt::link(&databases.path(&name), from).map_err(io::Error::other)?;
+                }
+                operation()
+            });
+            if is_kept {
+                if !matches!(result, Ok(Ok(()))) {
+                    std::fs::rename(&kept, from).with_context(|| kept.display().to_string())?;
+                }
+                remove_if_there(&kept)?;
+            }
+            result
         })
     }
 
-    /// Runs an operation, and records what it has done to the links at these paths. `imported` is where it puts an
-    /// ordinary database, and the replicated one with that content. The file stays until the catalog has committed.
+    /// Runs an operation, and records what it has done to the links at these paths.
     fn run_and_record(
         &self,
         catalog: &Catalog,
         layout: &mut Layout,
         paths: &[PathBuf],
-        imported: Option<(&Path, &str)>,
         operation: &mut dyn FnMut() -> io::Result<()>,
     ) -> anyhow::Result<io::Result<()>> {
         let (mut deleted, mut has_run, mut has_exchanged) = (Layout::new(), false, false);
@@ -518,33 +564,28 @@ impl AppDirectory {
             // Copying a link doesn't change the database's path in the catalog.
             let mut moved: Layout = paths.iter().flat_map(|path| self.links_at(path)).collect();
             moved.retain(|_, name| !layout.values().any(|other| other == name));
-            moved.extend(imported.map(|(to, name)| (self.relative(to).to_owned(), name.to_owned())));
             layout.extend(moved.clone());
             deleted.values().try_for_each(|name| catalog.set(name, None))?;
             moved.iter().try_for_each(|(path, name)| catalog.set(name, Some(path)))?;
             deleted.retain(|_, name| !moved.values().any(|other| other == name));
-            deleted.values().try_for_each(|name| catalog.mark_deleted(name))?;
+            deleted.values().try_for_each(|name| self.mark_deleted(catalog, name))?;
             Ok(Ok(()))
         });
-        match (&recorded, paths, imported) {
-            (Ok(Ok(())), _, Some((to, name))) => adopt::link(&self.databases.path(name), to)?,
-            // The change isn't known to be committed. Undo the rename, which also moves a directory's other files back.
-            (Err(_), [from, to], _) if has_run => {
-                if has_exchanged {
-                    let _ = operation();
-                } else if from.symlink_metadata().is_err() {
-                    let _ = std::fs::rename(to, from);
-                }
-                layout.retain(|path, _| !is_affected(path));
-                layout.extend(paths.iter().flat_map(|path| self.links_at(path)));
+        // The change isn't known to be committed. Undo the rename, which also moves a directory's other files back.
+        if let (Err(_), [from, to], true) = (&recorded, paths, has_run) {
+            if has_exchanged {
+                let _ = operation();
+            } else if from.symlink_metadata().is_err() {
+                let _ = std::fs::rename(to, from);
             }
-            _ => {}
+            layout.retain(|path, _| !is_affected(path));
+            layout.extend(paths.iter().flat_map(|path| self.links_at(path)));
         }
         self.sync(catalog, layout)?;
         for (path, name) in deleted.iter().filter(|_| recorded.is_ok()) {
             note!(
                 "{} was deleted, replaced or moved out. Its content is kept as the database {name}, which apps can only read; if you don't need it, run: \
-                 quire db drop {name}",
+                 quire db drop {name} --force",
                 path.display()
             );
         }

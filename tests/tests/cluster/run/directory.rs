@@ -118,7 +118,7 @@ fn other_machines_follow_renames_and_deletions_and_no_content_is_lost() {
     let output = machines.command(1, script).output().unwrap();
     printed(&output);
     let text = String::from_utf8_lossy(&output.stderr);
-    assert!(text.contains("quire db drop data.b\n") && !text.contains("drop data.a"), "{text}");
+    assert!(text.contains("quire db drop data.b --force\n") && !text.contains("drop data.a"), "{text}");
 
     let read = "for db in renamed b c back moved/e; do sql $db.db 'SELECT a FROM t'; done";
     let all = "b.db back.db c.db moved/e.db renamed.db";
@@ -270,9 +270,7 @@ fn a_rename_that_the_catalog_refuses_keeps_its_source() {
 fn a_dropped_catalog_removes_no_link() {
     let machines = Machines::start(3);
     machines.run(1, "sql a.db 'CREATE TABLE t AS SELECT 1 AS a'");
-    let log = machines.0.dir.path().join("run.log");
-    let mut running = machines.command(2, "touch ../started; exec sleep 600");
-    let _running = KillOnDrop(running.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap());
+    let _running = KillOnDrop(machines.command(2, "touch ../started; exec sleep 600").spawn().unwrap());
     machines.0.wait("the app", || {
         machines.data(2).with_file_name("started").exists() && machines.links(2) == "a.db"
     });
@@ -286,12 +284,68 @@ fn a_dropped_catalog_removes_no_link() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("data.dir, was dropped"), "{output:?}");
     assert_eq!(machines.links(1), "a.db");
 
-    // A machine without the link creates a new catalog.
+    // A machine without the link creates a new catalog, and the running one adds its link.
     machines.run(3, "sql c.db 'CREATE TABLE t(a)'");
     machines.0.wait("the new link", || machines.links(2) == "a.db c.db");
-    assert!(std::fs::read_to_string(&log).unwrap().contains("lacks 1 of this machine's links, such as a.db"));
-    machines.run(1, "true");
     machines.expect(3, "sql a.db 'SELECT a FROM t'", "1");
+}
+
+/// Regression: the link changed without a message, and open connections kept committing to the previous database.
+#[test]
+fn a_database_that_a_restored_catalog_displaces_is_read_only() {
+    let machines = Machines::start(1);
+    let (test, backup) = (&machines.0, machines.0.dir.path().join("catalog.db"));
+    let target = ["--db", "data.dir", "--http-addr", &test.node(1).http];
+    machines.run(1, "sql a.db 'CREATE TABLE t(a)'");
+    quire_json(&[&["backup", backup.to_str().unwrap()], &target[..]].concat());
+    let log = test.dir.path().join("run.log");
+    let mut running =
+        machines.command(1, "rm a.db; sql a.db 'CREATE TABLE t(a)'; touch ../started; exec sleep 600");
+    let _running = KillOnDrop(running.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap());
+    test.wait("the app", || machines.data(1).with_file_name("started").exists());
+    let app = test.open(1, "data.a.2");
+    quire_json(&[&["restore", backup.to_str().unwrap(), "--force"], &target[..]].concat());
+    test.wait("the link", || machines.data(1).join("a.db").read_link().unwrap().ends_with("data.a.db"));
+    app.execute_batch("INSERT INTO t VALUES (1)").unwrap_err();
+    assert!(std::fs::read_to_string(&log).unwrap().contains("kept as the database data.a.2"));
+}
+
+/// Regression: a deletion applied to every database of that name, wherever it was.
+#[test]
+fn a_deletion_affects_neither_a_later_database_nor_one_in_another_directory() {
+    let machine = Machine::new();
+    let dir = machine.app_dir("app");
+    let run = |flag, path, script: &str| {
+        printed(&machine.quire(&dir, &["run", flag, path, "--", "sh", "-ec", script]).output().unwrap())
+    };
+    create(&dir.join("data/app.db"), 1);
+    create(&dir.join("data/a.db"), 1);
+    run("--db", "data/app.db", "true");
+    let drop = format!("{} db drop app --force", programs().quire.display());
+    run("--dir", "data", &format!("rm data/app.db*; mkdir done; mv data/a.db done; {drop}"));
+    run("--db", "data/app.db", "sqlite3 data/app.db 'CREATE TABLE t(a)'");
+    run("--dir", "done", "sqlite3 done/a.db 'UPDATE t SET a = 2'; mv done/a.db a.db");
+    run("--dir", "data", "mv a.db data; sqlite3 data/a.db 'UPDATE t SET a = 3'");
+}
+
+/// Regression: the target was an ordinary file until the catalog had committed, which the next start refused.
+#[test]
+fn a_kill_during_a_rename_over_a_database_loses_neither_database() {
+    let machines = Machines::start(1);
+    machines.run(1, "sql a.db 'CREATE TABLE t AS SELECT 1 AS a'");
+    let (source, target) = (machines.data(1).join("scratch/new.db"), machines.data(1).join("a.db"));
+    create(&source, 2);
+    let execute = |sql| ok(&machines.0.node(1).http, "/db/execute?db=data.dir", &format!(r#"["{sql}"]"#));
+    execute(
+        "CREATE TRIGGER stall BEFORE UPDATE ON databases BEGIN \
+         SELECT count(*) FROM (WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT i FROM n); END",
+    );
+    let running = KillOnDrop(machines.command(1, "exec mv scratch/new.db a.db").spawn().unwrap());
+    machines.0.wait("the rename", || source.symlink_metadata().is_err());
+    drop(running);
+    assert!(target.is_symlink());
+    machines.expect(1, "sql a.db 'SELECT a FROM t'", "1");
+    assert_eq!(stock(&target.with_extension("db.before-quire"), "SELECT a FROM t").unwrap(), "2");
 }
 
 /// Regression: `cp -r` copied the links, so two tenants shared one database.

@@ -153,6 +153,10 @@ async fn repair_one(node: &Arc<Node>, id: DbId, handover: &Handover) {
             continue;
         }
         if !needs_repair(&database) {
+            // Other databases' commits wait for this replica (`node/deletions.rs`).
+            if database.has_stalled_app() {
+                handover.transfer(node, None).await;
+            }
             return;
         }
         // No state can be installed while an app is stalled in the database.
@@ -208,13 +212,18 @@ impl Handover {
         is_allowed
     }
 
-    /// Waits for a repair of this node's replica. If that takes long, leadership goes to `to`, or else to the
-    /// responsive voter with the longest log.
+    /// Waits for a repair of this node's replica. If that takes long, leadership is transferred.
     async fn transfer_if_slow<T>(&self, node: &Node, to: Option<u64>, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         if let Ok(done) = timeout(HANDOVER_DELAY, &mut work).await {
             return done;
         }
+        self.transfer(node, to).await;
+        work.await
+    }
+
+    /// Transfers the leadership to `to`, or else to the responsive voter with the longest log.
+    async fn transfer(&self, node: &Node, to: Option<u64>) {
         let status = node.raft_status();
         let is_voter =
             |id: &u64| *id != node.id() && status.voters.contains(id) && node.raft().is_responsive(*id);
@@ -235,7 +244,6 @@ impl Handover {
                 warn!(to, "leadership transfer failed: {error}");
             }
         }
-        work.await
     }
 }
 

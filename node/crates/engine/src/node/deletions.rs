@@ -9,7 +9,8 @@
 //! write one that the present catalog lists as deleted.
 //!
 //! A catalog is read once after each change. Only its own databases wait until this node has applied it, and fail if it
-//! can't be read. Those are the databases with its prefix, and those that it listed when it was last read.
+//! can't be read. Those are the databases with its prefix, and those that it listed when it was last read. If a stalled
+//! app keeps the leader from applying it, the leadership is transferred.
 
 use super::Node;
 use crate::db::apply::applied::Applied;
@@ -44,8 +45,11 @@ struct CachedCatalog {
 /// The names in a catalog that decide about writes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct CatalogRows {
-    /// The databases that were deleted, and haven't got a path since.
-    pub deleted: BTreeSet<String>,
+    /// The databases that were deleted, and haven't got a path since. With an id, a later database of that name isn't
+    /// affected.
+    pub deleted: BTreeMap<String, Option<DbId>>,
+    /// The adopted or once deleted databases that have a path, which overrides a deletion from another directory.
+    pub present: BTreeSet<String>,
     /// The databases without the directory's prefix, as they were first replicated with `--db`.
     pub adopted: BTreeSet<String>,
 }
@@ -61,14 +65,23 @@ impl CatalogRows {
             return Ok(rows);
         }
         // Two ranges of the primary key: names are ASCII, and `~` sorts after all their characters.
-        let adopted = "SELECT name FROM databases WHERE name < ?1 UNION ALL SELECT name FROM databases WHERE name > ?1 || '~'";
-        rows.adopted =
-            catalog.prepare(adopted)?.query_map([prefix], |row| row.get(0))?.collect::<Result<_, _>>()?;
-        if has("deleted", "name")? {
-            let deleted =
-                "SELECT name FROM deleted CROSS JOIN databases USING (name) WHERE databases.path IS NULL";
-            rows.deleted =
-                catalog.prepare(deleted)?.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
+        let adopted = "SELECT name, path NOT NULL FROM databases WHERE name < ?1
+             UNION ALL SELECT name, path NOT NULL FROM databases WHERE name > ?1 || '~'";
+        for row in catalog.prepare(adopted)?.query_map([prefix], |row| row.try_into())? {
+            let (name, has_path): (String, bool) = row?;
+            rows.present.extend(has_path.then(|| name.clone()));
+            rows.adopted.insert(name);
+        }
+        if has("deleted", "name")? && has("deleted", "id")? {
+            let deleted = "SELECT name, id, path NOT NULL FROM deleted CROSS JOIN databases USING (name)";
+            for row in catalog.prepare(deleted)?.query_map([], |row| row.try_into())? {
+                let (name, id, has_path): (String, Option<i64>, bool) = row?;
+                if has_path {
+                    rows.present.insert(name);
+                } else {
+                    rows.deleted.insert(name, id.map(|id| DbId(id.cast_unsigned())));
+                }
+            }
         }
         Ok(rows)
     }
@@ -80,26 +93,33 @@ pub(crate) async fn check(node: &Node, database: &Database, wait: Duration) -> R
     if name.ends_with(CATALOG_SUFFIX) {
         return Ok(());
     }
+    let (mut is_deleted, mut has_path) = (false, false);
     for (id, has_prefix) in node.registry().catalogs(|catalog| name.starts_with(prefix(catalog))) {
         let cached = lock(&node.deletions.0).get(&id).cloned().unwrap_or_default();
         let is_member = has_prefix || cached.rows.adopted.contains(name);
         // Box this large future, which would otherwise be part of every session's future.
         let rows = Box::pin(timeout(wait, current_rows(node, id, cached, is_member))).await;
         match rows.unwrap_or_else(|_| Err("this node has not applied it yet".into())) {
-            Ok(rows) if rows.deleted.contains(name) => {
-                let why = format!(
-                    "{name} was deleted, replaced or moved out of its directory, and is read-only; open the path again"
-                );
-                return Err(Refusal::new(RefusalCode::NotFound, why));
+            Ok(rows) => {
+                is_deleted |= rows.deleted.get(name).is_some_and(|id| id.is_none_or(|id| id == database.id));
+                has_path |= rows.present.contains(name);
             }
-            Ok(_) => {}
             Err(why) if is_member => {
+                if let Some(catalog) = node.registry().get(id).filter(|catalog| catalog.has_stalled_app()) {
+                    catalog.storage.request_repair();
+                }
                 let why =
                     format!("node {} can't read the catalog of the directory of {name}: {why}", node.id());
                 return Err(Refusal::new(RefusalCode::Unavailable, why));
             }
             Err(_) => lock(&node.deletions.0).entry(id).or_default().failed_at = last_entry(node, id),
         }
+    }
+    if is_deleted && !has_path {
+        let why = format!(
+            "{name} was deleted, replaced or moved out of its directory, and is read-only; open the path again"
+        );
+        return Err(Refusal::new(RefusalCode::NotFound, why));
     }
     Ok(())
 }
