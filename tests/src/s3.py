@@ -188,7 +188,7 @@ class Handler(BaseHTTPRequestHandler):
         wanted = re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("range", ""))
         headers = {"etag": etag(found), "last_modified": "Thu, 01 Jan 2026 00:00:00 GMT"}
         if self.headers.get("if-none-match") == headers["etag"]:
-            return self.reply(304, **headers)
+            return self.reply(304, b"", **headers)
         if not wanted:
             return self.reply(200, found, **headers)
         first, last = int(wanted[1]), min(int(wanted[2] or len(found)), len(found) - 1)

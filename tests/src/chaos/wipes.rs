@@ -103,7 +103,7 @@ struct Clients {
 
 impl Clients {
     /// Waits for new commits, and until every node reports them as archived. Returns a time after them.
-    fn wait_archived(&self, site: &Site) -> anyhow::Result<u64> {
+    fn wait_archived(&self, site: &Site<'_>) -> anyhow::Result<u64> {
         self.wait_commits()?;
         let since = now();
         let is_complete =
