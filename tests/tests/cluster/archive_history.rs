@@ -544,6 +544,27 @@ fn a_superseded_archive_is_not_restored() {
     assert!(test.node(1).log().contains(&printed), "{}", test.node(1).log());
 }
 
+/// Regression: the new cluster started, and never archived anything.
+#[test]
+fn an_archive_with_only_takeover_records_is_refused_at_startup() {
+    let site = Site::new();
+    let mut test = site.start(&[TAKEOVER]);
+    lose_disk(&mut test, 1);
+    test.start_node(1);
+    assert_eq!(read(&test, 1, "main"), "1,2");
+    lose_disk(&mut test, 1);
+    std::fs::remove_file(site.record_path()).unwrap();
+    std::fs::remove_dir_all(Path::new(&site.path()).join("main")).unwrap();
+    test.start_node(1);
+    assert!(!test.wait_exit(1).success());
+    let folder = format!("{}/.takeovers", site.path());
+    assert!(test.node(1).log().contains(&folder), "{}", test.node(1).log());
+    std::fs::remove_dir_all(folder).unwrap();
+    test.start_node(1);
+    site.wait_recorded(&test, write(&test, "main", 3));
+    assert_eq!(site.rows(&[]), "3");
+}
+
 #[test]
 fn files_of_another_cluster_are_not_continued_without_their_record() {
     let site = Site::new();
@@ -638,6 +659,28 @@ fn a_leader_without_a_quorum_does_not_call_the_archive_complete() {
     let cut_off = now() + 5000;
     test.wait("the lease to be renewed", || site.record()["writer"]["time"].as_u64() > Some(cut_off + 5000));
     assert!(site.record()["time"].as_u64() < Some(cut_off), "{}", site.record());
+}
+
+/// Regression: a deposed leader removed the mark, and a later cluster started from the outdated archive.
+#[test]
+fn only_a_leader_with_a_quorum_removes_the_successor() {
+    let site = Site::new();
+    let mut test = TestCluster::start(3, &["--archive", &site.path()]);
+    site.wait_recorded(&test, write(&test, "main", 1));
+    let (leader, followers) = (test.leader(), test.followers());
+    followers.iter().for_each(|id| test.kill(*id));
+    test.wait("the leader to leave the mark", || {
+        // A write that the leader had already begun may replace the mark.
+        let mut record = site.record();
+        if record["successor"].is_null() {
+            record["successor"] = "".into();
+            std::fs::write(site.record_path(), record.to_string()).unwrap();
+        }
+        test.node(leader).log().contains("it is marked as out of date")
+    });
+    assert_eq!(site.record()["successor"], "");
+    followers.iter().for_each(|id| test.start_node(*id));
+    test.wait("the mark to be removed", || site.record()["successor"].is_null());
 }
 
 /// Regression: the first manifest listed no database until the next upload interval, so a restore started without any.

@@ -38,7 +38,7 @@ use tokio::task::JoinError;
 /// The manifest's file name.
 const MANIFEST: &str = "quire.json";
 /// The folder of claims and takeover records. No database can have this name.
-const TAKEOVERS: &str = ".takeovers";
+pub const TAKEOVERS: &str = ".takeovers";
 
 /// An archive operation failed.
 #[derive(Debug, thiserror::Error)]

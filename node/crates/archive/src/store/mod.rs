@@ -48,6 +48,7 @@ use std::io::ErrorKind;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use takeover::AbandonedFiles;
 use tokio::time::sleep;
 use url::Url;
 
@@ -236,9 +237,13 @@ impl Archive {
     pub async fn list_all(&self, mut take: impl FnMut(String, ArchiveFiles)) -> Result<u64, ArchiveError> {
         let (mut size, mut current) = (0, None::<(String, ArchiveFiles)>);
         let mut found = Listing::new(self.store.clone(), self.prefix().cloned());
+        let mut abandoned = AbandonedFiles::new(self);
         while let Some(object) = found.next().await? {
             size += object.size;
             let Some((database, file)) = self.file_of(&object) else { continue };
+            if abandoned.contains(&file).await? {
+                continue;
+            }
             if current.as_ref().is_none_or(|(name, _)| *name != database)
                 && let Some((name, files)) = current.replace((database, ArchiveFiles::default()))
             {
@@ -286,8 +291,12 @@ impl Folder {
         let (archive, mut files) = (&self.archive, ArchiveFiles::default());
         let mut found =
             Listing::new(archive.store.clone(), Some(archive.root.clone().join(self.database.as_str())));
+        let mut abandoned = AbandonedFiles::new(archive);
         while let Some(object) = found.next().await? {
-            files.extend(archive.file_of(&object).map(|(_, file)| file));
+            let Some((_, file)) = archive.file_of(&object) else { continue };
+            if !abandoned.contains(&file).await? {
+                files.extend([file]);
+            }
         }
         Ok(files.sorted())
     }

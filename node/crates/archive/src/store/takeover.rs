@@ -12,14 +12,18 @@
 //! another claim with the same or a greater `FIRST`. After its record, it gives up if there is a claim with a greater
 //! `FIRST`. So if it starts its cluster, every later record comes from a restorer that saw this one before it began,
 //! and that has checked its lease.
+//!
+//! A takeover is *abandoned* if the manifest lacks its epoch: the owner has resumed, or another restorer has started
+//! over. The files that it appended may still arrive, and would hide later commits, so listings skip them.
 
 use super::{Archive, ArchiveManifest, ArchiveWriter};
+use crate::format::chain::File;
 use crate::{ArchiveError, TAKEOVERS};
 use futures_util::TryStreamExt as _;
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt as _, PutMode};
 use quire_node_core::settings::{EPOCH_SPAN, Epoch};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 const CLAIM: &str = "claim";
 const RECORD: &str = "json";
@@ -74,7 +78,43 @@ impl Takeovers {
     }
 }
 
+/// Recognizes the files of abandoned takeovers, during one listing.
+pub(super) struct AbandonedFiles<'a> {
+    archive: &'a Archive,
+    /// The results so far, by a takeover's first entry.
+    known: BTreeMap<u64, bool>,
+}
+
+impl<'a> AbandonedFiles<'a> {
+    pub(super) fn new(archive: &'a Archive) -> AbandonedFiles<'a> {
+        AbandonedFiles { archive, known: BTreeMap::new() }
+    }
+
+    pub(super) async fn contains(&mut self, file: &File) -> Result<bool, ArchiveError> {
+        // A restorer's files end with the first entry of its epoch.
+        if !file.max.is_multiple_of(EPOCH_SPAN) {
+            return Ok(false);
+        }
+        if let Some(is_abandoned) = self.known.get(&file.max) {
+            return Ok(*is_abandoned);
+        }
+        // Box this large future, which would otherwise be part of every listing's future.
+        let is_abandoned = Box::pin(self.archive.is_abandoned(file.max)).await?;
+        self.known.insert(file.max, is_abandoned);
+        Ok(is_abandoned)
+    }
+}
+
 impl Archive {
+    /// Whether a takeover with this first entry has begun, and the manifest lacks its epoch. A missing record isn't
+    /// enough: the record may be in flight, and earlier versions restore without writing one.
+    async fn is_abandoned(&self, first: u64) -> Result<bool, ArchiveError> {
+        let lacks_epoch =
+            |manifest: ArchiveManifest| manifest.epochs.iter().all(|epoch| epoch.first != first);
+        Ok(self.manifest().await?.is_some_and(lacks_epoch)
+            && self.takeovers().await?.begun.iter().any(|takeover| takeover.first == first))
+    }
+
     fn takeover_path(&self, takeover: &Takeover, extension: &str) -> Path {
         let name = format!("{:016x}-{}.{extension}", takeover.first, takeover.id);
         self.root.clone().join(TAKEOVERS).join(name)
@@ -144,6 +184,10 @@ impl Archive {
             latest.first > last && before.is_sole_latest(latest) && before.owner.as_ref() != Some(latest)
         };
         let Some(latest) = before.begun.last().filter(is_unused) else { return Ok(None) };
+        // Its reuse would make the files of an abandoned takeover part of the history.
+        if self.is_abandoned(latest.first).await? {
+            return Ok(None);
+        }
         let path = self.takeover_path(latest, CLAIM);
         let bytes = self.request(async || self.store.get(&path).await?.bytes().await).await?;
         let claimant = serde_json::from_slice::<ArchiveWriter>(&bytes);
@@ -261,6 +305,29 @@ mod tests {
             spans.push(archive.claim(&before, last, id, &writer(instance)).await.unwrap().first / EPOCH_SPAN);
         }
         assert_eq!(spans, [1, 1, 2, 3]);
+    }
+
+    #[tokio::test]
+    async fn the_files_of_an_abandoned_takeover_are_never_listed() {
+        let (archive, first, old) = original().await;
+        let listed = async || {
+            let mut all = 0;
+            archive.list_all(|_, files| all += files.all().count()).await.unwrap();
+            assert_eq!(archive.of("app").list().await.unwrap().all().count(), all);
+            all
+        };
+        let abandoned = claim(&archive, &Takeovers::default(), "a").await.unwrap();
+        let claimed = ArchiveManifest { index: old.index, ..manifest_of(&[&first, &abandoned]) };
+        archive.replace_manifest(&old, &claimed).await.unwrap();
+        archive.of("app").create(File::new(0, 10, abandoned.first), 0).finish(vec![0]).await.unwrap();
+        assert_eq!(listed().await, 1);
+        // The owner resumes.
+        archive.replace_manifest(&claimed, &old).await.unwrap();
+        assert_eq!(listed().await, 0);
+        // The same restorer tries again.
+        let next = claim(&archive, &archive.takeovers().await.unwrap(), "a").await.unwrap();
+        archive.complete_takeover(&next, &manifest_of(&[&first, &next])).await.unwrap();
+        assert_eq!(listed().await, 0);
     }
 
     #[tokio::test]

@@ -16,7 +16,6 @@ use super::lineage::writer;
 use super::upload::Batch;
 use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
-use quire_node_archive::ArchiveError;
 use quire_node_archive::format::journal::JournalRecord;
 use quire_node_archive::history::locate::History;
 use quire_node_archive::history::point_in_time::{PointInTime, now, rfc3339};
@@ -24,6 +23,7 @@ use quire_node_archive::history::restore::{RestoreProgress, restore};
 use quire_node_archive::store::{
     Archive, ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL, Takeover,
 };
+use quire_node_archive::{ArchiveError, TAKEOVERS};
 use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_core::settings::{EPOCH_SPAN, Epoch};
 use quire_node_core::uncertain::{UncertainPeriod, Uncertainty};
@@ -202,7 +202,16 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
     // The listing also distinguishes a missing bucket from a missing manifest.
     let mut last = stored_manifest.as_ref().map(|manifest| manifest.index);
     archive.list_all(|_, files| last = last.max(files.last_file().map(|file| file.max))).await?;
-    let Some(last) = last else { return Ok(None) };
+    let Some(last) = last else {
+        if takes_over && takeovers.owner.is_some() {
+            return Err(ArchiveError::Diverged(format!(
+                "the archive {url} is empty, but its folder {TAKEOVERS} shows that it belongs to another cluster. If \
+                 that cluster is gone for good, remove {}/{TAKEOVERS}; otherwise pass a new --archive",
+                url.trim_end_matches('/')
+            )));
+        }
+        return Ok(None);
+    };
     let old = match (&stored_manifest, &takeovers.owner) {
         (None, Some(owner)) => archive.takeover_record(owner).await?,
         _ => stored_manifest.clone().unwrap_or_default(),

@@ -86,6 +86,12 @@ pub(super) async fn verify_files(node: &Node, archive: &Archive) -> Result<(), A
         .await
 }
 
+/// The archive that has replaced `url` in the settings that this node has applied; "" if archiving is off.
+pub(super) fn successor(node: &Node, url: &str) -> Option<String> {
+    let current = node.settings().cluster().borrow().values.get("archive").cloned();
+    current.map(Option::unwrap_or_default).filter(|current| current != url)
+}
+
 /// Marks an archive of this cluster as superseded: the cluster has switched to another archive, or turned archiving
 /// off. Otherwise a node with an outdated flag and a new disk would restore an outdated state.
 pub(super) async fn supersede(node: &Node, archive: &Archive, successor: &str) -> Result<(), ArchiveError> {

@@ -124,8 +124,8 @@ impl Uploader<'_> {
     }
 
     /// Advances the time up to which the manifest may call the archive complete. A leader without a quorum can't, as
-    /// the other voters may be committing without it.
-    pub(super) async fn confirm_leadership(&mut self) {
+    /// the other voters may be committing without it. Returns whether this node is confirmed to have every commit.
+    pub(super) async fn confirm_leadership(&mut self) -> bool {
         let (node, now) = (self.node, self.node.machine().commit_clock().now());
         let confirmed = async {
             // The final upload runs after Raft has stopped. A sole voter then still has every commit.
@@ -136,9 +136,11 @@ impl Uploader<'_> {
             node.wait_dispatched(index).await;
             true
         };
-        if timeout(CONFIRM_TIMEOUT, confirmed).await == Ok(true) {
+        let is_confirmed = timeout(CONFIRM_TIMEOUT, confirmed).await == Ok(true);
+        if is_confirmed {
             self.confirmed_until = now.saturating_sub(1);
         }
+        is_confirmed
     }
 
     pub(super) fn build_manifest(&self) -> ArchiveManifest {

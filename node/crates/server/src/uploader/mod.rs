@@ -284,6 +284,12 @@ impl<'a> Uploader<'a> {
             }
             Some(manifest) => {
                 lineage::verify(node, archive, &manifest).await?;
+                // The claim removes this mark, and a deposed leader may not know that the setting has changed.
+                if manifest.successor.is_some() && !uploader.confirm_archive_setting().await {
+                    return Err(ArchiveError::Node(
+                        "it is marked as out of date, and no quorum has confirmed that the cluster uses it again".into(),
+                    ));
+                }
                 // Claim the archive at once, to fence a previous writer.
                 let mut claimed = ArchiveManifest { overwritten_at: None, ..manifest.clone() };
                 let epochs = node.settings().cluster().borrow().epochs.clone();
@@ -323,6 +329,12 @@ impl<'a> Uploader<'a> {
         node.archive()
             .update(|status| (status.uploads, status.foreign, status.index) = (true, false, Some(archived)));
         Ok(uploader)
+    }
+
+    /// Whether a quorum confirms that the cluster's settings name this archive.
+    async fn confirm_archive_setting(&mut self) -> bool {
+        self.confirm_leadership().await
+            && self.node.archive().url().is_some_and(|url| lineage::successor(self.node, &url).is_none())
     }
 
     /// Whether everything is archived, except for databases that can't be read.

@@ -61,10 +61,7 @@ async fn supersede(node: Arc<Node>, url: String) {
             continue;
         };
         node.wait_dispatched(index).await;
-        let current = node.settings().cluster().borrow().values.get("archive").cloned();
-        let Some(successor) = current.map(Option::unwrap_or_default).filter(|current| *current != url) else {
-            return;
-        };
+        let Some(successor) = lineage::successor(&node, &url) else { return };
         let owned_url = url.clone();
         let marked = async {
             let archive = spawn_blocking(move || Archive::open(&owned_url, false)).await??;
