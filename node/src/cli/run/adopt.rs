@@ -553,8 +553,13 @@ pub(super) fn remove_with_journals(file: &Path) -> std::io::Result<()> {
 
 /// Atomically replaces a file with a link.
 pub(super) fn link(target: &Path, file: &Path) -> anyhow::Result<()> {
+    link_via(target, file, file)
+}
+
+/// The same with the temporary link beside `neighbor`, which must be on the same file system.
+pub(super) fn link_via(target: &Path, file: &Path, neighbor: &Path) -> anyhow::Result<()> {
     // Another `quire run` may make the same link.
-    let new = beside(file, &format!(".quire-link{}", std::process::id()));
+    let new = beside(neighbor, &format!(".quire-link{}", std::process::id()));
     let linked = remove_if_there(&new).and_then(|_| symlink(target, &new));
     let linked = linked.and_then(|()| std::fs::rename(&new, file)).and_then(|()| sync_dir(file));
     linked.with_context(|| format!("can't create a link to the database at {}", file.display()))

@@ -145,6 +145,9 @@ impl AppDirectory {
             );
         }
         let mut links = lock(&self.links);
+        if let Err(why) = self.remove_interrupted_source(&catalog) {
+            note!("ATTENTION: can't remove the link that an interrupted rename may have left: {why:#}");
+        }
         let mut files = Vec::new();
         for entry in self.walk(&self.root) {
             let (path, is_link) = entry.map(|entry| (entry.path().to_owned(), entry.path_is_symlink()))?;
@@ -201,6 +204,29 @@ impl AppDirectory {
         Ok(())
     }
 
+    /// A link to `SOURCE/NAME`, while the source of a rename may be a link to its import, the database `NAME`.
+    fn rename_record(&self) -> PathBuf {
+        self.databases.directory().join(format!(".{}.renaming", self.name))
+    }
+
+    /// Removes the link that a killed rename has left at its source, which may be outside the directory.
+    fn remove_interrupted_source(&self, catalog: &Catalog) -> anyhow::Result<()> {
+        let record = self.rename_record();
+        if !record.is_symlink() {
+            return Ok(());
+        }
+        // The write lock waits for a rename that another process is still running.
+        catalog.write(|| {
+            if let Ok(recorded) = std::fs::read_link(&record)
+                && let Some(source) = recorded.parent()
+                && self.databases.linked(source).is_some_and(|name| recorded.ends_with(name))
+            {
+                remove_if_there(source).with_context(|| source.display().to_string())?;
+            }
+            Ok(remove_if_there(&record).map(drop)?)
+        })
+    }
+
     /// Adopts a link found at startup, and returns its database's name; `None` if the link isn't this directory's.
     fn adopt_link(
         &self,
@@ -217,19 +243,28 @@ impl AppDirectory {
             }
             return Ok(Some(name));
         }
-        // An earlier run with `--db` has created the link.
         if self.databases.exists_in_cluster(database)? {
             let path = self.relative(link);
+            if self.has_prefix(&name) {
+                self.record_unknown(catalog, &Layout::from([(path.to_owned(), name.clone())]))?;
+                return Ok(Some(name));
+            }
+            // An earlier run with `--db` has created the link.
             let added = catalog.write(|| Ok(catalog.set(&name, Some(path))?));
             return added.map(|()| Some(name)).context("the cluster has another database at this path");
         }
         self.check_not_lost(&name).map(|()| None)
     }
 
+    /// Whether a database was created in this directory, rather than adopted.
+    fn has_prefix(&self, name: &str) -> bool {
+        name.starts_with(&format!("{}.", self.name))
+    }
+
     /// Refuses a link to a database that the cluster doesn't have, if the database's name has this directory's prefix.
     fn check_not_lost(&self, name: &str) -> anyhow::Result<()> {
         ensure!(
-            !name.starts_with(&format!("{}.", self.name)),
+            !self.has_prefix(name),
             "the cluster has no database {name}: its data directory may have been lost. Restore it from the archive, or \
              join this node to its cluster. To begin with an empty database, remove this link"
         );
@@ -346,10 +381,20 @@ impl AppDirectory {
 
     /// Makes a database without a path read-only for apps. A name with the directory's prefix is never reused, so it
     /// needs no id, which would change in a restore. Any other name may be given to a new database.
-    fn mark_deleted(&self, catalog: &Catalog, name: &str) -> rusqlite::Result<()> {
-        let is_adopted = !name.starts_with(&format!("{}.", self.name));
-        let found = is_adopted.then(|| SideFile::identify(&self.databases.path(name)).ok().flatten());
-        catalog.mark_deleted(name, found.flatten().map(|(id, _)| id))
+    /// Returns false if such a database was dropped, so that there is nothing to mark.
+    fn mark_deleted(&self, catalog: &Catalog, name: &str) -> anyhow::Result<bool> {
+        if self.has_prefix(name) {
+            catalog.mark_deleted(name, None)?;
+            return Ok(true);
+        }
+        let database = self.databases.path(name);
+        let identify = || SideFile::identify(&database).ok().flatten().map(|(id, _)| id);
+        if identify().is_none() && !self.databases.exists_in_cluster(&database)? {
+            return Ok(false);
+        }
+        let id = identify().with_context(|| format!("this node has no replica of {name} yet; try again"))?;
+        catalog.mark_deleted(name, Some(id))?;
+        Ok(true)
     }
 
     /// Changes the links from one layout to the next.
@@ -524,13 +569,20 @@ impl AppDirectory {
             let (databases, name) =
                 (self.databases.with_claim(claim), catalog.write(|| self.add(&catalog, to))?);
             databases.copy_into(source, from, &name, &Stop::after(super::IMPORT_TIMEOUT))?;
-            let (kept, mut is_kept) = (beside(to, IMPORT_SUFFIX), false);
+            let (mut kept, mut is_kept) = (beside(to, IMPORT_SUFFIX), false);
+            if kept == *from {
+                kept = beside(&kept, ".1");
+            }
+            let record = self.rename_record();
             let result = self.run_and_record(&catalog, layout, paths, &mut || {
                 if !is_kept {
                     remove_if_there(&kept)?;
                     std::fs::hard_link(from, &kept)?;
                     is_kept = true;
-                    adopt::link(&databases.path(&name), from).map_err(io::Error::other)?;
+                    // The rename runs even if the record can't be written.
+                    let _ = remove_if_there(&record).and_then(|_| symlink(from.join(&name), &record));
+                    // The source's name may be too long for a suffix.
+                    adopt::link_via(&databases.path(&name), from, to).map_err(io::Error::other)?;
                 }
                 operation()
             });
@@ -539,6 +591,9 @@ impl AppDirectory {
                     std::fs::rename(&kept, from).with_context(|| kept.display().to_string())?;
                 }
                 remove_if_there(&kept)?;
+                if std::fs::read_link(&record).is_ok_and(|recorded| recorded.ends_with(&name)) {
+                    let _ = remove_if_there(&record);
+                }
             }
             result
         })
@@ -568,7 +623,11 @@ impl AppDirectory {
             deleted.values().try_for_each(|name| catalog.set(name, None))?;
             moved.iter().try_for_each(|(path, name)| catalog.set(name, Some(path)))?;
             deleted.retain(|_, name| !moved.values().any(|other| other == name));
-            deleted.values().try_for_each(|name| self.mark_deleted(catalog, name))?;
+            for (path, name) in std::mem::take(&mut deleted) {
+                if self.mark_deleted(catalog, &name)? {
+                    deleted.insert(path, name);
+                }
+            }
             Ok(Ok(()))
         });
         // The change isn't known to be committed. Undo the rename, which also moves a directory's other files back.

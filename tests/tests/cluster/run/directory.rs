@@ -328,6 +328,35 @@ fn a_deletion_affects_neither_a_later_database_nor_one_in_another_directory() {
     run("--dir", "data", "mv a.db data; sqlite3 data/a.db 'UPDATE t SET a = 3'");
 }
 
+/// Regression: the deletion found no id, so every later database of that name was read-only.
+#[test]
+fn deleting_the_link_of_a_dropped_database_leaves_its_name_usable() {
+    let machine = Machine::new();
+    let dir = machine.app_dir("app");
+    let run = |flag, path, script: &str| {
+        printed(&machine.quire(&dir, &["run", flag, path, "--", "sh", "-ec", script]).output().unwrap())
+    };
+    create(&dir.join("data/app.db"), 1);
+    run("--db", "data/app.db", "true");
+    let drop = format!("{} db drop app --force", programs().quire.display());
+    let wait = "while [ -e data/app.db ]; do sleep 0.05; done";
+    run("--dir", "data", &format!("{drop}; timeout 60 sh -c '{wait}'; rm data/app.db*"));
+    run("--db", "data/app.db", "sqlite3 data/app.db 'CREATE TABLE t(a)'");
+}
+
+/// Regression: the first source was deleted, and the second was refused.
+#[test]
+fn a_source_of_any_name_is_renamed_over_a_database() {
+    let machines = Machines::start(1);
+    machines.run(1, "sql a.db 'CREATE TABLE t(a)'");
+    let long = format!("scratch/{}", "l".repeat(245));
+    for (value, source) in [(1, "a.db.quire-import"), (2, &long)] {
+        create(&machines.data(1).join("scratch/new.db"), value);
+        machines.run(1, &format!("mv scratch/new.db {source}; mv {source} a.db"));
+        machines.expect(1, "sql a.db 'SELECT a FROM t'", &value.to_string());
+    }
+}
+
 /// Regression: the target was an ordinary file until the catalog had committed, which the next start refused.
 #[test]
 fn a_kill_during_a_rename_over_a_database_loses_neither_database() {
