@@ -178,6 +178,11 @@ pub(crate) async fn receive(
         peer,
         &leader_node.map_or_else(|| addr.to_string(), |at| at.raft_addr.clone()),
     );
+    // The leader may have moved since this node's membership, or since the snapshot's.
+    let listed = server.status.borrow().peers.get(&peer).map(|at| at.raft_addr.clone());
+    if listed.is_some_and(|listed| listed != addr.to_string()) {
+        server.links.record_move(peer, &addr.to_string());
+    }
     let task_server = server.clone();
     // Run in a separate task, so that a broken stream doesn't cancel the fetch or the installation.
     let mut work = tokio::spawn(async move {

@@ -241,6 +241,24 @@ fn one_of_two_voters_that_stops_right_after_its_start_leaves_the_other_writable(
     }
 }
 
+/// Regression: a member took the nodes that its outdated `--join` named for its own voters, and exited.
+#[test]
+fn a_member_without_a_leader_waits_although_join_names_another_incarnation() {
+    let mut test = TestCluster::start(3, &[QUICK_ELECTIONS]);
+    write(&test, "main", 1);
+    quire_json(&["remove", "1", "--http-addr", &test.node(2).http]);
+    unmount(&mut test, 1);
+    (2..=3).for_each(|id| test.kill(id));
+    (1..=2).for_each(|id| test.start_node(id));
+    wait_ready(&test, 1);
+    test.wait("node 2 to find no leader", || {
+        assert_ne!(test.node(2).store()["phase"], "refused");
+        test.node(2).log().matches("standing for election").count() >= 6
+    });
+    test.start_node(3);
+    assert_eq!(rows(&test, 2), "1");
+}
+
 /// Regression: each node asked the others only at their old addresses, and all waited.
 #[test]
 fn voters_can_exchange_their_addresses() {

@@ -132,6 +132,8 @@ pub struct Observation {
     pub other_members: usize,
     /// Whether a member was ever removed.
     pub has_removed_members: bool,
+    /// Whether `quire recover` has made this node the only voter at some time.
+    pub was_recovered: bool,
     /// What the node knows of a leader.
     pub leader: LeaderState,
     /// Whether the node has caught up since its process started.
@@ -272,10 +274,11 @@ impl Lifecycle {
 
     /// A node that needs other votes learns of another cluster when it asks for them. A sole voter has to look.
     fn check_peers(&mut self) {
-        let Observation { other_members, other_voters, has_removed_members, .. } = self.observed;
+        let Observation { other_members, other_voters, has_removed_members, was_recovered, .. } =
+            self.observed;
         let is_due = match other_members {
             // A node that once had peers may have outlived those that `--join` names.
-            0 => self.plan.has_join && !self.record.had_peers && !has_removed_members,
+            0 => self.plan.has_join && !self.record.had_peers && !has_removed_members && !was_recovered,
             _ => other_voters == 0,
         };
         (self.phase, self.task) =
@@ -368,7 +371,9 @@ impl Lifecycle {
         let has_entered = match self.phase {
             Phase::Founding => {
                 let has_majority = 2 * self.voters() > self.plan.founders.unwrap_or(1);
-                has_majority && observed.is_committed && observed.incarnation.is_some()
+                (has_majority || observed.was_recovered)
+                    && observed.is_committed
+                    && observed.incarnation.is_some()
             }
             Phase::Joining => {
                 observed.has_caught_up && observed.listing != MemberListing::Absent && !self.lacks_vote()

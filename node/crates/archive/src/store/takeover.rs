@@ -147,15 +147,17 @@ impl Archive {
     }
 
     /// Claims an archive whose last entry is `last`, for an epoch that is normally named `id`. `before` must have been
-    /// listed before the caller checked the owner's lease.
+    /// listed before the caller checked the owner's lease. `appended_at` is the first entry of the last takeover under
+    /// which this writer has begun to append files, or 0.
     pub async fn claim(
         &self,
         before: &Takeovers,
         last: u64,
         id: String,
         writer: &ArchiveWriter,
+        appended_at: u64,
     ) -> Result<Takeover, ArchiveError> {
-        let takeover = match self.unused_claim(before, last, writer).await? {
+        let takeover = match self.unused_claim(before, last, writer, appended_at).await? {
             Some(takeover) => takeover,
             None => {
                 let last = before.begun.last().map_or(last, |latest| latest.first.max(last));
@@ -179,13 +181,14 @@ impl Archive {
         before: &Takeovers,
         last: u64,
         writer: &ArchiveWriter,
+        appended_at: u64,
     ) -> Result<Option<Takeover>, ArchiveError> {
         let is_unused = |latest: &&Takeover| {
             latest.first > last && before.is_sole_latest(latest) && before.owner.as_ref() != Some(latest)
         };
         let Some(latest) = before.begun.last().filter(is_unused) else { return Ok(None) };
         // Its reuse would make the files of an abandoned takeover part of the history.
-        if self.is_abandoned(latest.first).await? {
+        if latest.first == appended_at && self.is_abandoned(latest.first).await? {
             return Ok(None);
         }
         let path = self.takeover_path(latest, CLAIM);
@@ -247,7 +250,7 @@ mod tests {
     }
 
     async fn claim(archive: &Archive, before: &Takeovers, id: &str) -> Result<Takeover, ArchiveError> {
-        archive.claim(before, 9, id.into(), &writer(id)).await
+        archive.claim(before, 9, id.into(), &writer(id), 0).await
     }
 
     async fn write_late(archive: &Archive, manifest: &ArchiveManifest) {
@@ -298,11 +301,14 @@ mod tests {
 
     #[tokio::test]
     async fn only_an_unused_claim_of_the_same_writer_is_reused() {
-        let archive = Archive::in_memory();
+        // The manifest never gets the epoch, as when the store refuses to overwrite it.
+        let (archive, ..) = original().await;
         let mut spans = Vec::new();
         for (instance, last) in [("a", 9), ("a", 9), ("b", 9), ("b", 2 * EPOCH_SPAN)] {
             let (before, id) = (archive.takeovers().await.unwrap(), spans.len().to_string());
-            spans.push(archive.claim(&before, last, id, &writer(instance)).await.unwrap().first / EPOCH_SPAN);
+            spans.push(
+                archive.claim(&before, last, id, &writer(instance), 0).await.unwrap().first / EPOCH_SPAN,
+            );
         }
         assert_eq!(spans, [1, 1, 2, 3]);
     }
@@ -325,7 +331,8 @@ mod tests {
         archive.replace_manifest(&claimed, &old).await.unwrap();
         assert_eq!(listed().await, 0);
         // The same restorer tries again.
-        let next = claim(&archive, &archive.takeovers().await.unwrap(), "a").await.unwrap();
+        let before = archive.takeovers().await.unwrap();
+        let next = archive.claim(&before, 9, "a".into(), &writer("a"), abandoned.first).await.unwrap();
         archive.complete_takeover(&next, &manifest_of(&[&first, &next])).await.unwrap();
         assert_eq!(listed().await, 0);
     }

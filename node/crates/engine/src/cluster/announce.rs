@@ -86,7 +86,10 @@ async fn ask_leader(node: &Arc<Node>, request: PeerRequest, timeout: Duration) -
             }
             Err(RequestError::Foreign) => {
                 why = describe_failure(&address, &RequestError::Foreign);
-                foreign.insert(address);
+                // An outdated `--join` may name another cluster's nodes, which says nothing about this one's voters.
+                if node.raft_status().peers.values().any(|peer| peer.raft_addr == address) {
+                    foreign.insert(address);
+                }
             }
             Err(error) => why = describe_failure(&address, &error),
         }
@@ -158,9 +161,10 @@ pub(super) async fn check_address(node: &Arc<Node>) -> Explained {
         return duplicate(node, &original);
     }
     let is_foreign = |(response, _): &&(_, String)| matches!(response, Err(RequestError::Foreign));
-    let foreign = by_address.iter().filter(is_foreign).map(|(_, address)| address.clone()).collect();
+    let foreign: BTreeSet<_> =
+        by_address.iter().filter(is_foreign).map(|(_, address)| address.clone()).collect();
     let by_id = by_id.into_iter().map(|response| response.map(|bytes| PeerResponse::decode(&bytes)));
-    let mut is_checked = status.voters.iter().eq([&node.id()]);
+    let mut is_checked = status.voters.iter().eq([&node.id()]) && foreign.is_empty();
     for response in by_id.chain(by_address.into_iter().map(|(response, _)| response)) {
         match response {
             Ok(PeerResponse::Duplicate(original)) => return duplicate(node, &original),

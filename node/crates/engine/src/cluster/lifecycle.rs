@@ -129,7 +129,8 @@ pub(super) fn observe(node: &Node) -> Observation {
         is_voter,
         other_voters: status.voters.len() - usize::from(is_voter),
         other_members: status.peers.len() - usize::from(listed.is_some()),
-        has_removed_members: node.machine().has_removed_members() || node.raft().recovered_at() > 0,
+        has_removed_members: node.machine().has_removed_members(),
+        was_recovered: node.raft().recovered_at() > 0,
         leader: match node.raft().leader() {
             _ if status.state == ServerState::Leader => LeaderState::Live,
             Ok(_) => LeaderState::Live,

@@ -15,6 +15,7 @@ use futures_util::FutureExt as _;
 use quire_node_core::command::{Command, DbId};
 use quire_node_core::lease::Who;
 use quire_node_core::lifecycle::Founder;
+use quire_node_util::name::CATALOG_SUFFIX;
 use quire_raft::{Incarnation, LogPosition, NodeId, Peer, ProposeError, ServerState};
 use quire_vfs::format::PageSize;
 use quire_vfs::format::transaction::TxnId;
@@ -49,8 +50,13 @@ fn unfit_to_lead(node: &Node) -> Option<String> {
     if !node.is_ready() || node.is_stopping() {
         return Some("it is starting or stopping".into());
     }
-    node.disk_fault()
-        .or_else(|| node.registry().open_databases().iter().find_map(|database| database.unreadable()))
+    let databases = node.registry().open_databases();
+    // The leader checks a directory's commits against its replica of the catalog.
+    if databases.iter().any(|database| database.name.ends_with(CATALOG_SUFFIX) && database.has_stalled_app())
+    {
+        return Some("a stalled app blocks the catalog of a directory".into());
+    }
+    node.disk_fault().or_else(|| databases.iter().find_map(|database| database.unreadable()))
 }
 
 async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerResponse, PeerResponse> {

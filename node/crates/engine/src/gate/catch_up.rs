@@ -47,8 +47,10 @@ fn progress(node: &Node, step: &CatchUpStep, refusal: Option<&ConfirmError>) -> 
     };
     let restoring = node.restoring.borrow().clone();
     let full = node.disk_full().map(|why| format!("the disk is full: {why}"));
-    // A leader that has joined while this node was down is known only after the snapshot.
-    let is_receiving = node.raft().leader().is_ok_and(|id| !node.raft_status().peers.contains_key(&id));
+    // The address of a leader that has joined or moved while this node was down is known only after the snapshot.
+    let is_receiving = node.raft().leader().is_ok_and(|id| {
+        !node.raft_status().peers.contains_key(&id) || !node.registry().arriving().is_empty()
+    });
     let is_stuck = full.is_some() || !is_confirmed && !is_receiving;
     CatchUpStatus {
         caught_up: false,

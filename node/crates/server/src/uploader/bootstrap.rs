@@ -42,6 +42,7 @@ use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::runtime::Builder;
 use tokio::task::{JoinError, spawn_blocking};
@@ -50,6 +51,9 @@ use tracing::info;
 
 /// If an attempt reports no progress within this time, the node reports that it is waiting for the archive.
 const REPORT_WAIT_AFTER: Duration = Duration::from_secs(2);
+
+/// The first entry of the last takeover under which this process has begun to append files. A claim belongs to a process.
+static APPENDED_AT: AtomicU64 = AtomicU64::new(0);
 
 /// A cluster could not be started from an archive.
 #[derive(Debug, thiserror::Error)]
@@ -237,7 +241,7 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
 
     source.check_peers().await?;
     let own = || ArchiveWriter { voters, voter_ids: [node.id()].into(), ..writer(node) };
-    let takeover = archive.claim(&takeovers, last, id, &own()).await?;
+    let takeover = archive.claim(&takeovers, last, id, &own(), APPENDED_AT.load(Ordering::SeqCst)).await?;
     let Takeover { first, id } = takeover.clone();
     let position = LogPosition { term: 0, leader: node.id(), index: first };
     let mut epochs = old.epochs.clone();
@@ -258,6 +262,7 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
         source.check_peers().await.map(|()| databases)
     };
     let databases = with_lease(&archive, &takeover, &manifest, Box::pin(restored)).await?;
+    APPENDED_AT.store(first, Ordering::SeqCst);
     let appended = async {
         for (database, file) in &databases {
             append_noop(&archive, database, file, first).await?;

@@ -311,6 +311,7 @@ impl Scenario {
                 other_voters: (log.voters & !id).count_ones() as usize,
                 other_members: (log.members() & !id).count_ones() as usize,
                 has_removed_members: log.removed != 0,
+                was_recovered: false,
                 leader: if live[at] { LeaderState::Live } else { LeaderState::Silent },
                 has_caught_up: process.lifecycle.observed.has_caught_up || caught_up[at],
                 is_stopping: process.stop.is_some(),
