@@ -2,10 +2,12 @@
 
 use super::session::{Session, SessionError};
 use crate::cluster::catch_up::{CatchUpStep, catch_up, describe_snapshot};
+use crate::cluster::{PeerRequest, PeerResponse, call};
 use crate::node::Node;
 use crate::node::confirmed::ConfirmError;
 use quire_node_core::apps::CatchUpStatus;
 use quire_vfs::gate::proto::Response;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -24,8 +26,11 @@ impl Session {
             let result = self.while_app_waits(timeout(PROGRESS_INTERVAL, &mut catching_up)).await?;
             let status = match &result {
                 Ok(Ok(())) => CatchUpStatus { caught_up: true, ..CatchUpStatus::default() },
-                Ok(Err(refusal)) => progress(&node, &CatchUpStep::Quorum, Some(refusal)),
-                Err(_) => progress(&node, &step.borrow().clone(), None),
+                Ok(Err(refusal)) => progress(&node, &CatchUpStep::Quorum, Some(refusal)).await,
+                Err(_) => {
+                    let step = step.borrow().clone();
+                    progress(&node, &step, None).await
+                }
             };
             let json = serde_json::to_string(&status).map_err(SessionError::Report)?;
             self.send(&Response::Summary(json)).await?;
@@ -36,7 +41,15 @@ impl Session {
     }
 }
 
-fn progress(node: &Node, step: &CatchUpStep, refusal: Option<&ConfirmError>) -> CatchUpStatus {
+/// Whether this node hears from a leader that it can't reach. A leader that has joined or moved while this node was down
+/// is reachable only once its entries or its snapshot have arrived, so that says nothing about the quorum.
+async fn is_receiving(node: &Arc<Node>) -> bool {
+    let Some(leader) = node.raft().leader().ok().filter(|id| *id != node.id()) else { return false };
+    let hello = call(node, leader, &PeerRequest::Hello, PROGRESS_INTERVAL).await;
+    !matches!(hello, PeerResponse::Hello { .. }) || !node.registry().arriving().is_empty()
+}
+
+async fn progress(node: &Arc<Node>, step: &CatchUpStep, refusal: Option<&ConfirmError>) -> CatchUpStatus {
     let is_confirmed = *step != CatchUpStep::Quorum;
     let progress = match is_confirmed {
         true => Some(step.describe(node)),
@@ -47,11 +60,7 @@ fn progress(node: &Node, step: &CatchUpStep, refusal: Option<&ConfirmError>) -> 
     };
     let restoring = node.restoring.borrow().clone();
     let full = node.disk_full().map(|why| format!("the disk is full: {why}"));
-    // The address of a leader that has joined or moved while this node was down is known only after the snapshot.
-    let is_receiving = node.raft().leader().is_ok_and(|id| {
-        !node.raft_status().peers.contains_key(&id) || !node.registry().arriving().is_empty()
-    });
-    let is_stuck = full.is_some() || !is_confirmed && !is_receiving;
+    let is_stuck = full.is_some() || !is_confirmed && !is_receiving(node).await;
     CatchUpStatus {
         caught_up: false,
         progress: restoring.or(full).or(progress),
