@@ -30,6 +30,9 @@ const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(10);
 /// request the claim twice a second, so they get it first.
 pub(super) const HANDOVER_DELAY: Duration = Duration::from_secs(2);
 
+/// How long a node may take to catch up while it has the claim. After that, a standby gets its chance.
+const CLAIMED_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+
 pub(super) struct App<'a> {
     /// The app's name in the cluster.
     pub name: String,
@@ -121,11 +124,16 @@ impl<'a> App<'a> {
         Restarts { backoff }: &mut Restarts,
     ) -> anyhow::Result<AppExit> {
         loop {
+            let give_up_at = claim.is_some().then(|| Instant::now() + CLAIMED_CATCH_UP_TIMEOUT);
             tokio::select! {
                 biased;
                 signal = signals.next_stop() => return Ok(AppExit::Ended(128 + signal as u8)),
                 why = wait_claim_lost(&mut claim) => return Ok(AppExit::Moved(why)),
                 waited = self.waiter.wait(node) => waited?,
+                () = sleep_until_some(give_up_at) => {
+                    note!("this node has not caught up yet, so another one may take the app over");
+                    return Ok(AppExit::Failed { backoff: HANDOVER_DELAY });
+                }
             }
             let began = Instant::now();
             let run = async {

@@ -362,7 +362,8 @@ impl AppDirectory {
                         catalog.set(name, None)?;
                         self.mark_deleted(catalog, name)?;
                     }
-                } else if !has_row && self.databases.exists_in_cluster(&self.databases.path(name))? {
+                } else if !has_row {
+                    // Also if the cluster lacks the database, as an app can create it through the link.
                     catalog.set(name, Some(path))?;
                 }
             }

@@ -101,8 +101,9 @@ impl<'a> Launcher<'a> {
             return command.spawn().context("can't start the app");
         }
         // Another machine may have created databases just before the app moved here.
-        if let Some(directory) = &self.directory {
-            directory.refresh().context("--dir")?;
+        // An error must not end this command, as its node would end with it.
+        if let Some(Err(error)) = self.directory.as_ref().map(|directory| directory.refresh()) {
+            note!("warning: --dir: {error:#}; the app starts with the links that this machine has");
         }
         // Database drivers often hide the reason of an error, so the extension prints it.
         report::begin_with(Some(std::env::var_os(report::VARIABLE).unwrap_or_else(|| "stderr".into())));

@@ -14,6 +14,9 @@ pub(crate) struct Fence {
     unrepaired: Option<String>,
 }
 
+/// Bounds the reason of a failed repair. It quotes the peers' reasons, which quote this node's if they are fenced, too.
+const MAX_UNREPAIRED_CHARS: usize = 1000;
+
 impl<W: Into<String>> From<W> for Fence {
     fn from(why: W) -> Fence {
         Fence { why: why.into(), is_disk_full: false, unrepaired: None }
@@ -49,6 +52,21 @@ impl Fence {
     }
 
     pub(super) fn set_unrepaired(&mut self, why: String) {
-        self.unrepaired = Some(why);
+        self.unrepaired = Some(why.chars().take(MAX_UNREPAIRED_CHARS).collect());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: with all replicas fenced, the text doubled with each attempt, until no status fitted into a response.
+    #[test]
+    fn a_reason_that_quotes_itself_stays_short() {
+        let mut fence = Fence::from("its files are gone");
+        for _ in 0..12 {
+            fence.set_unrepaired(format!("node 2: {fence}; node 3: {fence}"));
+        }
+        assert!(fence.to_string().len() < 2 * MAX_UNREPAIRED_CHARS);
     }
 }
