@@ -164,7 +164,9 @@ pub(super) async fn check_address(node: &Arc<Node>) -> Explained {
     let foreign: BTreeSet<_> =
         by_address.iter().filter(is_foreign).map(|(_, address)| address.clone()).collect();
     let by_id = by_id.into_iter().map(|response| response.map(|bytes| PeerResponse::decode(&bytes)));
-    let mut is_checked = status.voters.iter().eq([&node.id()]) && foreign.is_empty();
+    // Strangers at a sole voter's members' addresses are for its next check to judge.
+    let is_listed = |address: &String| status.peers.values().any(|peer| peer.raft_addr == *address);
+    let mut is_checked = status.voters.iter().eq([&node.id()]) && foreign.iter().all(is_listed);
     for response in by_id.chain(by_address.into_iter().map(|(response, _)| response)) {
         match response {
             Ok(PeerResponse::Duplicate(original)) => return duplicate(node, &original),

@@ -15,6 +15,9 @@ use tokio::time::{Instant, timeout};
 /// Interval between two reports of the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
+/// For how long after its start a node expects the entries of a leader that it can't reach. The cause may also be DNS.
+const UNREACHABLE_LEADER_TIMEOUT: Duration = Duration::from_secs(90);
+
 impl Session {
     /// Reports the progress until this node has caught up, or the leader has refused it. `databases` are the names of the
     /// app's databases, separated by spaces.
@@ -46,7 +49,8 @@ impl Session {
 async fn is_receiving(node: &Arc<Node>) -> bool {
     let Some(leader) = node.raft().leader().ok().filter(|id| *id != node.id()) else { return false };
     let hello = call(node, leader, &PeerRequest::Hello, PROGRESS_INTERVAL).await;
-    !matches!(hello, PeerResponse::Hello { .. }) || !node.registry().arriving().is_empty()
+    let (is_unreachable, (_, uptime)) = (!matches!(hello, PeerResponse::Hello { .. }), node.started());
+    is_unreachable && uptime < UNREACHABLE_LEADER_TIMEOUT || !node.registry().arriving().is_empty()
 }
 
 async fn progress(node: &Arc<Node>, step: &CatchUpStep, refusal: Option<&ConfirmError>) -> CatchUpStatus {
