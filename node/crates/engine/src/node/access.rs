@@ -12,7 +12,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// The node's own files in its data directory, beside the databases.
-const NODE_FILES: [&str; 11] = [
+const NODE_FILES: [&str; 13] = [
     "lock",
     "identity",
     "flags",
@@ -24,6 +24,8 @@ const NODE_FILES: [&str; 11] = [
     "raft",
     "restore",
     "staging",
+    "state",
+    "key-generation",
 ];
 
 /// The access rights can't be set, or are unsafe.
