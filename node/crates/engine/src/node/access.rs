@@ -12,7 +12,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// The node's own files in its data directory, beside the databases.
-const NODE_FILES: [&str; 13] = [
+const NODE_FILES: [&str; 14] = [
     "lock",
     "identity",
     "flags",
@@ -25,6 +25,7 @@ const NODE_FILES: [&str; 13] = [
     "restore",
     "staging",
     "state",
+    "state.new",
     "key-generation",
 ];
 
