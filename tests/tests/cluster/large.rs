@@ -286,7 +286,7 @@ fn leader_killed(fixture: &mut Fixture, batch: &mut u64) {
         begin_large(fixture, &mut app, *batch, leader);
         fixture.test.kill(leader);
         let why = verdict(&mut app).unwrap_err();
-        assert!(why.contains("refused at part"), "{why}");
+        assert!(why.contains("refused: part"), "{why}");
         // The app doesn't see any of it either.
         assert_eq!(count(&mut app, *batch), 0);
         if !attached {

@@ -561,6 +561,22 @@ impl Gate for SocketGate {
         self.await_outcome(message, &Request::Resolve { base: grant.base, target, id }).outcome
     }
 
+    fn resume(&mut self, grant: &Grant, wait: Duration) -> Option<Result<(), Refusal>> {
+        // Never on a new connection: while the node was down, stock SQLite could have overwritten the frames.
+        self.check_connected().ok()?;
+        let wait_ms = wait.as_millis().try_into().unwrap_or(u32::MAX);
+        let message = Request::Resume { token: grant.token, wait_ms }.encode();
+        match self.call(&message, Instant::now() + wait + RESPONSE_GRACE_PERIOD).ok()? {
+            Response::Granted { token, base, pages } if *grant == (Grant { token, base, pages }) => {
+                Some(Ok(()))
+            }
+            Response::Refused(refusal) => (refusal.code != RefusalCode::Invalid).then_some(Err(refusal)),
+            other => {
+                Some(Err(self.protocol_error(format!("{other:?} in response to Resume")).into_refusal()))
+            }
+        }
+    }
+
     fn pipeline(&mut self) -> Option<&mut dyn PipelineGate> {
         Some(self)
     }

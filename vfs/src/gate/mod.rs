@@ -104,6 +104,12 @@ pub trait Gate: Send {
     /// waits for its outcome.
     fn commit(&mut self, grant: &Grant, id: TxnId, target: WalTarget, message: Vec<u8>) -> Outcome;
 
+    /// Waits until a transaction that was definitely refused may be sent again, under a new id. Returns `None` if its
+    /// refusal is final, and an error if it had to wait for a new leader in vain.
+    fn resume(&mut self, _grant: &Grant, _wait: Duration) -> Option<Result<(), Refusal>> {
+        None
+    }
+
     /// Releases the grant. `linger` means that the writer is about to request another grant.
     fn release(&mut self, grant: Grant, linger: bool);
 

@@ -24,6 +24,7 @@
 //!  17 Await    u8 kind, 7 × 0, u64 base, [u8;16] transaction id
 //!  18 Confirm  u8 kind, 7 × 0, u64 token
 //!  19 CatchUp  u8 kind, string names of databases, separated by spaces
+//!  20 Resume   u8 kind, 3 × 0, u32 wait in ms, u64 token
 //! node → app
 //!   1 Welcome  u8 kind, u8 pipelining (0 unsupported, 1 off, 2 on) + 4 if it can confirm, u16 version, u32 page size,
 //!              u64 node id, u32 commit deadline in ms, u64 max transaction in bytes, u64 WAL limit in bytes,
@@ -85,6 +86,11 @@
 //! A transaction that doesn't fit into one message is sent as Parts, followed by a Commit with the last part. The node
 //! acknowledges each Part once it is in the log. Without that Commit no part ever takes effect, so a failed Part is a
 //! definite refusal.
+//!
+//! After the refusal of a Commit or Part, an app may keep its gate lock and send Resume. The node responds with the same
+//! Granted as before if the leader has changed and the transaction's base is still the head. The app then sends the
+//! whole transaction again, under a new id. Otherwise it gets Refused, with the code `Invalid` if that adds nothing to
+//! the first refusal. A node that doesn't know Resume closes the connection.
 //!
 //! An app whose connection broke while it waited for an Outcome reconnects, and sends Hello and then Resolve. The node
 //! closes a connection that violates this protocol. The fixed part of Commit and Part has the same length as a log
@@ -341,6 +347,13 @@ pub enum Request {
     CatchUp {
         /// The databases that must catch up even if a stalled app blocks them, separated by spaces.
         databases: String,
+    },
+    /// Waits until a refused transaction may be sent again, under a new leader.
+    Resume {
+        /// The token of the grant.
+        token: u64,
+        /// How long the app waits, in milliseconds.
+        wait_ms: u32,
     },
 }
 

@@ -1,6 +1,7 @@
 //! The VFS's logic for one open database: which locks go to the gate, which writes are captured, and when the
 //! transaction commits. Safe code; the trampolines in [`super::file`] only convert arguments and results.
 
+mod commit;
 mod empty_commit;
 mod pipelined;
 
@@ -9,16 +10,14 @@ use super::busy_timeout::{Attempt, BusyTimeout};
 use super::caller::{Caller, HandleSlot};
 use super::ffi::*;
 use super::host::HostFile;
-use super::pages::{Failure, Pages};
 use super::reads::{ReadLevel, Reads};
 use super::report;
 use super::write_intent::{Fingerprint, predictor};
 use super::writers::{ReservationGuard, WriteGuard};
-use crate::capture::{Action, Capture, Commit};
+use crate::capture::{Action, Capture};
 use crate::fault;
-use crate::format::transaction::TxnId;
 use crate::format::wal_index::{self, Region};
-use crate::gate::proto::{NodeStatus, Outcome, ReadGoal, Refusal, RefusalCode, WalTarget};
+use crate::gate::proto::{NodeStatus, ReadGoal, Refusal, RefusalCode};
 use crate::gate::{Gate, Grant};
 use crate::guard::{self, Guarded};
 use crate::pace::Pace;
@@ -802,7 +801,7 @@ impl Connection {
     }
 
     /// Refuses a write beyond the end of a truncated WAL. It would restore the file's length, and the lost frames would
-    /// read as zeros. [`Pages::encode`] detects a truncation between this check and the write.
+    /// read as zeros. [`Pages::encode`](super::pages::Pages::encode) detects a truncation between this check and the write.
     fn check_wal_length(&self, wal: HostFile, offset: u64) -> Result<(), c_int> {
         let needed = self.writer.as_ref().map_or(0, |writer| writer.capture.length_before(offset));
         if wal.file_size()? >= needed {
@@ -897,77 +896,6 @@ impl Connection {
         }
         self.log_refusal(SQLITE_IOERR_WRITE, "a write to the database file: only its node writes it");
         Verdict::Return(SQLITE_IOERR_WRITE)
-    }
-
-    /// Proposes the captured transaction. Once it has committed, writes the held commit frame header to the WAL.
-    fn commit(&mut self, wal: HostFile, commit: &Commit) -> Result<(), c_int> {
-        let grant = self.writer.as_ref().ok_or(SQLITE_IOERR_WRITE)?.grant;
-        let (id, message) = self.send_parts(grant, commit, |_, out, offset| wal.read(out, offset))?;
-        let target = WalTarget { salts: commit.salts, frame: commit.frame };
-        let outcome = self.gate.commit(&grant, id, target, message);
-        self.check_outcome(grant, id, outcome)?;
-        let held = self.writer.as_mut().and_then(|writer| writer.capture.take_held());
-        let code = held.map_or(SQLITE_IOERR_WRITE, |(offset, header)| wal.write(&header, offset));
-        fault::point("commit.framed");
-        if code == SQLITE_OK { Ok(()) } else { Err(code) }
-    }
-
-    /// Encodes a transaction, using `read` to load its pages from WAL offsets. If the transaction doesn't fit into one
-    /// message, sends all parts but the last. Returns the new transaction id and the final message, which commits it.
-    fn send_parts(
-        &mut self,
-        grant: Grant,
-        commit: &Commit,
-        read: impl Fn(&Connection, &mut [u8], u64) -> c_int,
-    ) -> Result<(TxnId, Vec<u8>), c_int> {
-        fault::point("commit.begin");
-        let mut id = TxnId::default();
-        let pages = getrandom::fill(&mut id.0)
-            .map_err(|error| (SQLITE_IOERR, format!("can't generate a transaction id: {error}")))
-            .and_then(|()| Pages::gather(id, self.gate.info(), grant.pages, commit))
-            .map_err(|failure| self.log_not_proposed(&failure))?;
-        let encode = |connection: &Connection, n| {
-            let message = pages.encode(n, |out, offset| read(connection, out, offset));
-            message.map_err(|failure| connection.log_not_proposed(&failure))
-        };
-        let parts = pages.parts();
-        for n in 0..parts {
-            let message = encode(self, n)?;
-            if let Err(why) = self.gate.part(&grant, message) {
-                let name = &self.gate.info().name;
-                self.log(
-                    SQLITE_IOERR_WRITE,
-                    &format!("transaction {id} on {name} refused at part {n} of {parts}: {why}"),
-                );
-                return Err(SQLITE_IOERR_WRITE);
-            }
-            fault::point("part.taken");
-        }
-        Ok((id, encode(self, parts)?))
-    }
-
-    fn log_not_proposed(&self, (code, why): &Failure) -> c_int {
-        self.log(*code, &format!("commit to {} not proposed: {why}", self.gate.info().name));
-        *code
-    }
-
-    /// Records a commit, or logs why the transaction was refused or its outcome is unknown.
-    fn check_outcome(&mut self, Grant { base, .. }: Grant, id: TxnId, outcome: Outcome) -> Result<(), c_int> {
-        let name = &self.gate.info().name;
-        let text = match outcome {
-            Outcome::Committed(index) => {
-                fault::point("commit.decided");
-                self.reads.record_commit(index);
-                return Ok(());
-            }
-            Outcome::Refused(why) => format!("transaction {id} on {name} refused: {why}"),
-            Outcome::Unknown(why) => format!(
-                "outcome of transaction {id} on {name} unknown: {why}; `quire tx {id} --db {name} --base {base}` \
-                 shows whether it committed"
-            ),
-        };
-        self.log(SQLITE_IOERR_WRITE, &text);
-        Err(SQLITE_IOERR_WRITE)
     }
 }
 

@@ -192,6 +192,11 @@ fn golden_reserve_message() {
 }
 
 #[test]
+fn golden_resume_message() {
+    golden_dialogue("gate-3-resume", &[Request::Resume { token: 9, wait_ms: 2000 }], &[]);
+}
+
+#[test]
 fn golden_confirm_messages() {
     let hello = Hello {
         create: true,

@@ -17,6 +17,7 @@
 //! - A writer that waited has a stale snapshot if others have written meanwhile. It returns the lease unused, backs
 //!   off, and retries, and the same could happen again. So it *lingers*: no other writer gets the lease until it
 //!   retries. SQLite's backoff grows with each attempt, and so does the time that the table waits.
+//! - A new leader waits in the same way for the writer that had the lease in the previous term.
 //! - The table can grant a writer its next lease before it requests one, if no other writer has the lease or waits.
 //! - Messages may be lost, duplicated or reordered. A session is queued at most once, and has a new *ticket* for each
 //!   attempt. A repeated ticket gets the same lease; a new ticket from the holder means that its lease has ended.
@@ -271,6 +272,19 @@ impl LeaseTable {
         let at = self.waiters.partition_point(|waiter| waiter.position < position);
         self.waiters.insert(at, Waiter { who, ticket, deadline, position, attempts });
         Ok(None)
+    }
+
+    /// Whether a request was overtaken by a later attempt of its session.
+    pub fn is_superseded(&self, who: Who, ticket: u64) -> bool {
+        let attempts = self.holder.iter().map(|it| (it.who, it.ticket));
+        attempts
+            .chain(self.waiters.iter().map(|it| (it.who, it.ticket)))
+            .any(|it| it.0 == who && it.1 > ticket)
+    }
+
+    /// Grants the next lease only to this writer, until the given time.
+    pub fn reserve(&mut self, who: Who, until: Instant) {
+        self.linger = Some(Reservation { who, position: 0, attempts: 0, until });
     }
 
     /// Keeps the reservation of a writer whose attempt has failed.

@@ -403,6 +403,15 @@ fn golden_request_to_drop_an_empty_database() {
 }
 
 #[test]
+fn golden_request_for_lease_holders() {
+    let holder = crate::cluster::holders::LeaseHolder { database: 4, session: 5, term: 2, token: 9 };
+    let dialogue = (PeerRequest::Holders { term: 3 }, PeerResponse::Holders(vec![holder]));
+    let kept = golden("peers-5-holders.json", &serde_json::to_vec(&dialogue).unwrap());
+    let read: (PeerRequest, PeerResponse) = serde_json::from_slice(&kept).unwrap();
+    assert_eq!(format!("{read:?}"), format!("{dialogue:?}"));
+}
+
+#[test]
 fn golden_requests_of_claims() {
     let (app, address) = (|| "app".to_owned(), || "10.0.0.2:80".to_owned());
     let claim =

@@ -1,7 +1,7 @@
 //! A node's background tasks. A real and a simulated node run the same list.
 
 use crate::cluster::lifecycle::{self, Restorer};
-use crate::cluster::{announce, catch_up, clocks, membership, names, settings};
+use crate::cluster::{announce, catch_up, clocks, holders, membership, names, settings};
 use crate::db::context::MaintenanceRequests;
 use crate::gate::takeover;
 use crate::maintenance::{checkpointer, disk, leadership, members, repair, runs, seeds};
@@ -97,6 +97,7 @@ async fn close_idle(node: Arc<Node>) {
 async fn follow_leadership(node: Arc<Node>) {
     let mut status = node.raft().watch();
     let mut last = None;
+    status.mark_changed();
     while status.changed().await.is_ok() {
         let (state, term, leader, members) = {
             let status = status.borrow_and_update();
@@ -107,6 +108,7 @@ async fn follow_leadership(node: Arc<Node>) {
             info!(state = state.as_str(), term, leader, "raft");
             if state == ServerState::Leader {
                 node.claims.begin(term, members == 1);
+                node.spawn(holders::collect(node.clone(), term));
             }
             node.registry().open_databases().iter().for_each(|database| database.poll_writers());
         }

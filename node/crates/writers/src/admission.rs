@@ -16,7 +16,7 @@ use quire_node_core::lease::{Lease, SessionId, Who};
 use quire_vfs::format::PageSize;
 use quire_vfs::gate::Grant;
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tracing::trace;
@@ -26,9 +26,10 @@ use tracing::trace;
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node whose replica lags by more entries requests no lease, as other writers would wait for it to catch up.
 const MAX_REPLICA_LAG: usize = 256;
-/// How much longer than requested a session waits for the leader's response, as the leader may be far away.
-/// Apps wait longer than that for their node (`vfs/src/gate/client.rs`).
-const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// How much longer than requested a session waits for a leader that is far away, silent or changing. An app without a
+/// busy timeout must not fail for that, and SQLite calls no busy handler for a transaction that has read. Apps give up
+/// on their node soon after (`vfs/src/gate/client.rs`).
+pub(crate) const FAILOVER_GRACE_PERIOD: Duration = Duration::from_millis(1900);
 /// How much longer a session waits when it has the lease but this node still uses the files, for example for a
 /// checkpoint. A sole writer may have no busy timeout, as plain SQLite would never block it.
 pub(crate) const ADMISSION_GRACE_PERIOD: Duration = Duration::from_millis(1500);
@@ -41,11 +42,13 @@ pub(crate) struct Writers {
     pub last_ticket: u64,
     /// Sessions that wait to be admitted.
     pub waiters: BTreeMap<SessionId, WaitingSession>,
-    received: Option<ReceivedLease>,
+    pub received: Option<ReceivedLease>,
     pub admitted: Option<Admitted>,
     /// The next lease of a session that writes one transaction after the other.
     pub prefetch: Option<Prefetch>,
     pub processes: BTreeMap<SessionId, AppProcess>,
+    /// The sessions of the node's own writers, whose transactions end with their lease's term.
+    pub own: BTreeSet<SessionId>,
     /// The processor time of the app that was probed last, in ticks.
     pub probed_ticks: u64,
 }
@@ -58,6 +61,8 @@ pub(crate) struct WaitingSession {
     /// The number of earlier failed attempts.
     attempts: u32,
     deadline: Instant,
+    /// The end of all grace periods.
+    limit: Instant,
     /// Whether a lease request to the leader is in progress. If so, the leader's response ends the wait.
     pub is_requested: bool,
     pub reply: Recipient,
@@ -76,6 +81,8 @@ pub(crate) enum Recipient {
     Session(oneshot::Sender<Result<Grant, Refusal>>),
     /// The pipelined sessions together.
     Pipeline,
+    /// The admitted session, whose lease has ended with its term (`resume`).
+    Holder,
 }
 
 /// A granted lease that is held back from its waiting session until the replica is ready.
@@ -90,10 +97,26 @@ pub(crate) struct ReceivedLease {
 #[derive(Debug)]
 pub(crate) struct Admitted {
     pub session: SessionId,
+    /// The token that the app was given.
+    token: u64,
     pub route: Route,
+    /// A lease of a later term, which the transaction doesn't use yet.
+    pub next: Option<Route>,
     /// Whether the lease has ended while the app's transaction is open.
     is_revoked: bool,
     pub since: Instant,
+}
+
+impl Admitted {
+    /// The last lease that was granted to the session.
+    pub(crate) fn newest_route(&self) -> Route {
+        self.next.unwrap_or(self.route)
+    }
+
+    /// Whether this is `session`, and `token` is the app's or that of a reacquired lease.
+    fn is_holder(&self, session: SessionId, token: u64) -> bool {
+        self.session == session && [self.token, self.newest_route().lease.token].contains(&token)
+    }
 }
 
 /// How a transaction, or a part of one, gets to Raft: through the node that granted its lease.
@@ -147,6 +170,12 @@ impl Transition<'_> {
         self.writers.processes.insert(session, app);
     }
 
+    /// Registers a session of the node's own writers.
+    pub fn connect_own(&mut self, session: SessionId, pid: u32) {
+        self.writers.own.insert(session);
+        self.connect(session, AppProcess { visible: Some(pid), reported: pid });
+    }
+
     /// Queues a session that wants to write, and has failed `attempts` times before. The receiver gets the grant
     /// or a refusal. The caller must [`poll`](Self::poll) once the timeout has passed.
     ///
@@ -166,6 +195,10 @@ impl Transition<'_> {
         }
         let deadline = self.lease_deadline(timeout, self.writers.is_reserved());
         self.wait_for_lease(session, Recipient::Session(reply), deadline, attempts, reserves);
+        if let Some(waiter) = self.writers.waiters.get_mut(&session) {
+            // The app counts from its own timeout, which the deadline may exceed.
+            waiter.limit = self.now + timeout + FAILOVER_GRACE_PERIOD;
+        }
         self.poll();
         grant
     }
@@ -173,15 +206,14 @@ impl Transition<'_> {
     /// Checks that a session may send a transaction, or a part of one, now. Returns the route of its entry.
     pub fn route(&self, session: SessionId, token: u64, page_size: PageSize) -> Result<Route, ProposalError> {
         self.check_writable(page_size)?;
-        let admitted = self.writers.admitted.as_ref();
-        let admitted = admitted.filter(|it| it.route.lease.token == token && it.session == session);
+        let admitted = self.writers.admitted.as_ref().filter(|it| it.is_holder(session, token));
         let admitted = admitted.ok_or_else(|| self.lease_expired())?;
         let lease = admitted.route.lease;
+        if self.cluster.newest_term() > lease.term {
+            return Err(ProposalError::LeaderChanged);
+        }
         if admitted.is_revoked || self.replica.last != lease.head {
             return Err(self.lease_expired());
-        }
-        if self.cluster.applied_term() > lease.term {
-            return Err(ProposalError::LeaderChanged);
         }
         if self.pending.is_some() || self.replica.publisher.is_some() {
             return Err(ProposalError::InProgress);
@@ -192,14 +224,16 @@ impl Transition<'_> {
     /// Releases a session's lease. The caller polls once it has ended the session's publication.
     pub fn release(&mut self, session: SessionId, token: u64, linger: bool) {
         // Only the holder may release a lease, even if another session knows the token.
-        let is_holder = |it: &mut Admitted| it.session == session && it.route.lease.token == token;
+        let is_holder = |it: &mut Admitted| it.is_holder(session, token);
         self.cancel_prefetch(|prefetch| prefetch.session == session && prefetch.has_token(token));
         self.release_admitted(is_holder, linger);
     }
 
     /// Withdraws a session's request for a lease or a turn, even if it has just been granted.
     pub fn cancel_request(&mut self, session: SessionId) {
-        self.writers.waiters.remove(&session);
+        if !self.is_reacquiring(session) {
+            self.writers.waiters.remove(&session);
+        }
         self.leave_pipeline(session);
         self.release_admitted(|admitted| admitted.session == session, false);
         self.poll();
@@ -208,10 +242,13 @@ impl Transition<'_> {
     /// Forgets a session whose connection has ended. True if it was admitted, and so may have died within a write.
     /// The caller polls once it has ended the session's publication.
     pub fn disconnect(&mut self, session: SessionId) -> bool {
-        self.writers.waiters.remove(&session);
         self.writers.processes.remove(&session);
-        let gone = Who { node: self.node, session };
-        self.lessor.leases.forget(|who| who == gone);
+        self.writers.own.remove(&session);
+        if !self.is_reacquiring(session) {
+            self.writers.waiters.remove(&session);
+            let gone = Who { node: self.node, session };
+            self.lessor.leases.forget(|who| who == gone);
+        }
         self.cancel_prefetch(|prefetch| prefetch.session == session);
         self.leave_pipeline(session);
         let was_admitted = self.release_admitted(|admitted| admitted.session == session, false);
@@ -263,7 +300,7 @@ impl Transition<'_> {
         let Some(waiter) = self.writers.waiter(session, ticket) else { return };
         (waiter.refusal, waiter.is_requested) = (Some(refusal), false);
         if waiter.deadline <= self.now {
-            self.refuse_waiter(session);
+            self.expire_waiter(session);
             self.poll();
         }
     }
@@ -297,8 +334,18 @@ impl Transition<'_> {
         reserves: bool,
     ) {
         let (ticket, is_requested, refusal, is_parked) = (0, false, None, false);
-        let waiter =
-            WaitingSession { ticket, attempts, deadline, is_requested, reply, refusal, is_parked, reserves };
+        let limit = deadline + FAILOVER_GRACE_PERIOD;
+        let waiter = WaitingSession {
+            ticket,
+            attempts,
+            deadline,
+            limit,
+            is_requested,
+            reply,
+            refusal,
+            is_parked,
+            reserves,
+        };
         self.writers.waiters.insert(session, waiter);
         self.request_lease(session);
     }
@@ -350,7 +397,7 @@ impl Transition<'_> {
     /// Whether the session with this lease was admitted; `None` if the session doesn't have the lease.
     pub(crate) fn is_admitted(&self, session: SessionId, token: u64) -> Option<bool> {
         let matches = |of: SessionId, route: Route| of == session && route.lease.token == token;
-        if self.writing().is_some_and(|admitted| matches(admitted.session, admitted.route)) {
+        if self.writing().is_some_and(|admitted| matches(admitted.session, admitted.newest_route())) {
             return Some(true);
         }
         self.writers
@@ -361,14 +408,15 @@ impl Transition<'_> {
 
     /// Requests the lease on behalf of a waiting session, in a new attempt.
     pub(crate) fn request_lease(&mut self, session: SessionId) {
-        if self.use_prefetch(session) {
+        let is_reacquiring = self.is_reacquiring(session);
+        if !is_reacquiring && self.use_prefetch(session) {
             return;
         }
         let stalled = self.stalled_app().map(|admitted| self.local_writer(admitted.session, admitted.since));
         let Some(waiter) = self.writers.waiters.get_mut(&session) else { return };
         self.writers.last_ticket += 1;
         waiter.ticket = self.writers.last_ticket;
-        waiter.is_parked = stalled.is_some() || self.replica.queued > MAX_REPLICA_LAG;
+        waiter.is_parked = !is_reacquiring && (stalled.is_some() || self.replica.queued > MAX_REPLICA_LAG);
         waiter.is_requested = false;
         if waiter.is_parked {
             let cause = match stalled {
@@ -406,15 +454,19 @@ impl Transition<'_> {
     pub(crate) fn take_lease(&mut self, received: ReceivedLease) {
         let ReceivedLease { session, ticket, route } = received;
         let admitted = self.writers.admitted.as_ref();
-        if admitted.is_some_and(|it| it.session == session && it.route.lease == route.lease) {
+        if admitted.is_some_and(|it| it.session == session && it.newest_route() == route) {
             return; // A duplicate response.
         }
         if self.writers.waiter(session, ticket).is_none() {
             return self.return_lease(route, false);
         }
+        if route.lease.term < self.cluster.newest_term() {
+            return self.request_lease(session);
+        }
         // There is only one lease, so any older lease of a local app has ended.
         self.cancel_prefetch(|prefetch| prefetch.route.is_some());
         if self.commit_notified_at().is_none()
+            && !self.is_reacquiring(session)
             && let Some(admitted) = self.writers.admitted.as_mut()
             && !self.pending.as_ref().is_some_and(|it| it.session == admitted.session && it.is_commit())
         {
@@ -442,6 +494,10 @@ impl Transition<'_> {
         let ReceivedLease { session, ticket, route } = received;
         let is_wanted = self.writers.waiter(session, ticket).is_some();
         let (last, lease) = (self.replica.last, route.lease);
+        let is_void = lease.term < self.cluster.newest_term();
+        if is_wanted && !is_void && self.is_reacquiring(session) {
+            return self.adopt_lease(received);
+        }
         if let Some(why) = self.replica.divergence.take() {
             self.report_unpublishable();
             self.replica.fenced = Some(why.clone().into());
@@ -455,8 +511,10 @@ impl Transition<'_> {
             if let Some(waiter) = self.writers.waiters.remove(&session) {
                 self.refuse(waiter.reply, refusal);
             }
-        } else if !is_wanted || last > lease.head && !would_repeat || self.stalled_app().is_some() {
-            // The session is gone, another writer has committed since the grant, or a local app is stalled.
+        } else if !is_wanted || is_void || last > lease.head && !would_repeat || self.stalled_app().is_some()
+        {
+            // The session is gone, the leader has changed, another writer has committed since the grant, or a local app
+            // is stalled.
             self.writers.received = None;
             self.return_lease(route, false);
             if is_wanted {
@@ -478,12 +536,14 @@ impl Transition<'_> {
                 match waiter.reply {
                     Recipient::Session(reply) => self.actions.push(WriteAction::SendGrant(reply, Ok(grant))),
                     Recipient::Pipeline => self.open_shared_lease(route),
+                    Recipient::Holder => {}
                 }
                 if waiter.reserves {
                     self.reserve(received);
                 } else {
+                    let (token, since) = (lease.token, self.now);
                     self.writers.admitted =
-                        Some(Admitted { session, route, is_revoked: false, since: self.now });
+                        Some(Admitted { session, token, route, next: None, is_revoked: false, since });
                 }
                 return false;
             }
@@ -498,9 +558,8 @@ impl Transition<'_> {
         matches: impl FnOnce(&mut Admitted) -> bool,
         linger: bool,
     ) -> bool {
-        let Some(Admitted { session, route, is_revoked, .. }) = self.writers.admitted.take_if(matches) else {
-            return false;
-        };
+        let Some(admitted) = self.writers.admitted.take_if(matches) else { return false };
+        let (route, Admitted { session, is_revoked, .. }) = (admitted.newest_route(), admitted);
         if self.replica.publisher.is_some_and(|(publisher, _)| publisher == session) {
             // The app's commit has ended the lease.
         } else if linger && !is_revoked && route.lessor != self.node {
@@ -520,17 +579,29 @@ impl Transition<'_> {
         let is_expired = |(session, waiter): &(&SessionId, &WaitingSession)| {
             let grace_period = match (next == Some(**session), waiter.is_requested) {
                 (true, _) => ADMISSION_GRACE_PERIOD,
-                (false, true) => RESPONSE_GRACE_PERIOD,
+                (false, true) => FAILOVER_GRACE_PERIOD,
                 (false, false) => Duration::ZERO,
             };
-            waiter.deadline + grace_period <= self.now
+            (waiter.deadline + grace_period).min(waiter.limit) <= self.now
         };
         let expired: Vec<_> =
             self.writers.waiters.iter().filter(is_expired).map(|(session, _)| *session).collect();
         for session in &expired {
-            self.refuse_waiter(*session);
+            self.expire_waiter(*session);
         }
         !expired.is_empty()
+    }
+
+    /// Refuses a session whose deadline has passed, unless it may wait for a new leader.
+    fn expire_waiter(&mut self, session: SessionId) {
+        let has_lease = self.writers.received.is_some_and(|received| received.session == session);
+        match self.writers.waiters.get_mut(&session) {
+            Some(waiter) if self.now < waiter.limit && !has_lease && self.cluster.expects_transfer() => {
+                waiter.deadline = waiter.limit;
+                self.request_lease(session);
+            }
+            _ => self.refuse_waiter(session),
+        }
     }
 
     fn refuse_waiter(&mut self, session: SessionId) {
@@ -544,6 +615,7 @@ impl Transition<'_> {
         match recipient {
             Recipient::Session(reply) => self.actions.push(WriteAction::SendGrant(reply, Err(refusal))),
             Recipient::Pipeline => self.refuse_pipeline(refusal),
+            Recipient::Holder => {} // The next poll requests the lease again.
         }
     }
 

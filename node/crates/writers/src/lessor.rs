@@ -20,6 +20,7 @@ use quire_node_core::rule::checks;
 use quire_vfs::format::transaction::{Transaction, TxnId};
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
 use std::collections::{HashMap, VecDeque};
+use std::task::Poll;
 use std::time::Instant;
 use tokio::sync::oneshot;
 use tracing::{trace, warn};
@@ -32,6 +33,8 @@ pub const NO_TOKEN: u64 = 0;
 pub(crate) struct Lessor {
     /// The queue of writers on all nodes.
     pub leases: LeaseTable,
+    /// The term in which the table grants leases, once it has the previous holder's reservation.
+    term: u64,
     /// The lease holder, as its node reported it in the last probe.
     pub probed: Option<ProbedHolder>,
     /// Whether the caller is probing the holder.
@@ -185,7 +188,13 @@ impl Transition<'_> {
     ) -> oneshot::Receiver<Result<Lease, Refusal>> {
         let (reply, lease) = oneshot::channel();
         self.lessor.forget_before(who.node, incarnation);
-        match self.queue_request(who, attempt, deadline).transpose() {
+        let queued = match self.lessor.leases.is_superseded(who, attempt.0) {
+            true => {
+                Err(Refusal::new(RefusalCode::Busy, "a newer request of the session has replaced this one"))
+            }
+            false => self.queue_request(who, attempt, deadline),
+        };
+        match queued.transpose() {
             Some(response) => self.actions.push(WriteAction::SendLease(reply, response)),
             None => {
                 self.lessor.remote_waiters.insert(who, reply);
@@ -197,7 +206,7 @@ impl Transition<'_> {
 
     /// Grants the next lease to a remote writer whose transaction is decided, unless another writer waits.
     pub fn grant_prefetch(&mut self, who: Who, ticket: u64) -> Option<Lease> {
-        let condition = self.grant_condition().ok().filter(|_| self.may_grant())?;
+        let condition = self.grant_condition().ok().filter(|it| self.may_grant(it.term))?;
         self.lessor.leases.grant_ahead(who, ticket, condition, self.now)
     }
 
@@ -425,6 +434,9 @@ impl Transition<'_> {
             return Err(Refusal::new(RefusalCode::Unavailable, why));
         }
         let term = self.cluster.leader_term()?;
+        if term < self.cluster.newest_term() {
+            return Err(Refusal::new(RefusalCode::NotLeader, "another node leads by now; try again"));
+        }
         let why = match self.replica.head {
             Some(at) if at.head.is_verified() => return Ok(GrantCondition { term, head: at.head.last }),
             Some(_) => format!("on the leader, {name} {UNVERIFIED}; try again"),
@@ -433,7 +445,17 @@ impl Transition<'_> {
         Err(Refusal::new(RefusalCode::Unavailable, why))
     }
 
-    fn may_grant(&self) -> bool {
+    /// Whether the table is open. The first lease of a term goes to the previous holder, if there is one.
+    fn may_grant(&mut self, term: u64) -> bool {
+        if self.lessor.term != term {
+            let Poll::Ready(previous) = self.cluster.previous_holder(term, self.database.id) else {
+                return false;
+            };
+            self.lessor.term = term;
+            if let Some((who, until)) = previous {
+                self.lessor.leases.reserve(who, until);
+            }
+        }
         self.lessor.in_flight.is_empty() && !self.cluster.has_paused_grants()
     }
 
@@ -456,7 +478,7 @@ impl Transition<'_> {
         }
         loop {
             let condition = match self.grant_condition() {
-                Ok(condition) => self.may_grant().then_some(condition),
+                Ok(condition) => self.may_grant(condition.term).then_some(condition),
                 Err(refusal) => return self.step_down(&refusal),
             };
             let (node, cluster) = (self.node, self.cluster);

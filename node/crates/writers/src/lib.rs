@@ -9,6 +9,7 @@
 //! |---|---|---|
 //! | `admission`, `prefetch` | the sessions of this node | which of them may write now |
 //! | `lessor` | on the leader: the lease, and the proposal in flight | whose turn it is, on all nodes |
+//! | `resume` | the admitted session's next lease | whether its transaction continues under a new leader |
 //! | `pending` | the transaction that an app here has sent | its outcome |
 //! | `pipeline`, `chain` | pipelined sessions, unpublished transactions | turns under a shared lease; outcomes |
 //! | `batch` | pipelined transactions that are not proposed yet | when they go to Raft together |
@@ -33,6 +34,7 @@ mod liveness;
 mod pending;
 mod pipeline;
 pub mod prefetch;
+mod resume;
 mod sequencer;
 #[cfg(test)]
 mod tests;
@@ -43,6 +45,7 @@ pub use lessor::{AcceptedDrop, LargeTxnWriterState, NO_TOKEN, ProposalHeader};
 pub use liveness::{AppProcess, LongWriter};
 pub use pending::{Committer, NOT_REMEMBERED, PendingPiece, PreparedProposal, Resolution};
 pub use pipeline::{CoveredCommits, LinkTo, Submitted, TurnRequest};
+pub use resume::LeaseState;
 pub use sequencer::{Base, SharedProposal};
 
 use admission::Writers;
@@ -51,11 +54,12 @@ use pending::Pending;
 use pipeline::{Pipeline, TurnReply};
 use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_core::heads::{Fate, HeadAt};
-use quire_node_core::lease::{Lease, LeaseTimeouts, SessionId};
+use quire_node_core::lease::{Lease, LeaseTimeouts, SessionId, Who};
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::Grant;
 use quire_vfs::gate::proto::{Decided, Outcome, Refusal, Turn};
 use std::borrow::Cow;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
@@ -107,13 +111,18 @@ pub trait ClusterView {
     fn current_term(&self) -> Option<u64>;
     /// The highest term of a dispatched entry.
     fn applied_term(&self) -> u64;
+    /// The highest term that is known to have a leader. Leases of earlier terms are void.
+    fn newest_term(&self) -> u64;
+    /// On the leader of `term`: the writer that had a database's lease before, and until when it has priority. Pending
+    /// while the members are being asked.
+    fn previous_holder(&self, term: u64, database: DbId) -> Poll<Option<(Who, Instant)>>;
     /// Whether a node that was last active at this time is up, as far as this leader knows.
     fn is_reachable(&self, node: u64, since: Instant) -> bool;
     /// How long a holder of the lease may keep others waiting.
     fn lease_timeouts(&self) -> LeaseTimeouts;
     /// Whether all members can read chained entries.
     fn may_chain(&self) -> bool;
-    /// Whether the leader has announced a transfer of its leadership.
+    /// Whether the leader has announced a transfer of its leadership, or has just been lost.
     fn expects_transfer(&self) -> bool;
     /// Whether this leader grants no leases, as it is about to transfer its leadership.
     fn has_paused_grants(&self) -> bool;
@@ -242,6 +251,7 @@ impl Transition<'_> {
         self.complete_links();
         loop {
             self.poll_sequencer();
+            self.reacquire();
             self.grant_leases();
             if !self.admit() && !self.poll_pipeline() && !self.expire_waiters() {
                 return self.poll_batch();

@@ -280,6 +280,7 @@ impl Transition<'_> {
         if pending.is_some_and(|pending| self.commit_index(pending.id).is_none()) {
             self.conclude_pending("the leader changed before it committed");
         }
+        self.end_prefetch_before(term);
     }
 
     /// Called when the replica is fenced. If the pending transaction has committed, reports its outcome as unknown,

@@ -131,7 +131,7 @@ impl Transition<'_> {
 
     /// Serves a waiting session from its prefetch, which has arrived or is on its way. False if there is no prefetch.
     pub(crate) fn use_prefetch(&mut self, session: SessionId) -> bool {
-        let term = self.cluster.applied_term();
+        let term = self.cluster.newest_term();
         let is_usable = |prefetch: &mut Prefetch| prefetch.session == session && prefetch.term == term;
         let Some(prefetch) = self.writers.prefetch.take_if(is_usable) else {
             self.cancel_prefetch(|it| {
@@ -146,6 +146,17 @@ impl Transition<'_> {
             None => self.writers.prefetch = Some(prefetch),
         }
         true
+    }
+
+    /// Gives up a prefetch from the leader of an earlier term, which may never respond.
+    pub(crate) fn end_prefetch_before(&mut self, term: u64) {
+        let Some(Prefetch { session, ticket, .. }) = self.writers.prefetch.take_if(|it| it.term < term)
+        else {
+            return;
+        };
+        if self.writers.waiters.get(&session).is_some_and(|waiter| waiter.ticket == ticket) {
+            self.request_lease(session);
+        }
     }
 
     /// Returns the prefetched lease if it `matches`. A lease that hasn't arrived yet is returned on arrival.

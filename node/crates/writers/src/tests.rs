@@ -1,6 +1,7 @@
 //! The write path alone, without files, tasks or a clock.
 
 mod pipelined;
+mod resume;
 
 use super::admission::ADMISSION_GRACE_PERIOD;
 use super::prefetch::RESERVATION_TTL;
@@ -26,19 +27,33 @@ struct Cluster {
     has_old_member: bool,
     is_transferring: bool,
     sessions: std::cell::Cell<u64>,
+    /// The number of leader changes that are known, and of those whose first entry is applied.
+    elections: (u64, u64),
+    is_collecting: bool,
+    previous_holder: Option<(Who, Instant)>,
 }
 
 impl ClusterView for Cluster {
     fn leader_term(&self) -> Result<u64, Refusal> {
-        self.is_leader.then_some(1).ok_or_else(|| Refusal::new(RefusalCode::NotLeader, "a follower"))
+        self.is_leader
+            .then_some(self.applied_term())
+            .ok_or_else(|| Refusal::new(RefusalCode::NotLeader, "a follower"))
     }
 
     fn current_term(&self) -> Option<u64> {
-        Some(1)
+        Some(self.newest_term())
     }
 
     fn applied_term(&self) -> u64 {
-        1
+        1 + self.elections.1
+    }
+
+    fn newest_term(&self) -> u64 {
+        1 + self.elections.0
+    }
+
+    fn previous_holder(&self, _: u64, _: DbId) -> Poll<Option<(Who, Instant)>> {
+        if self.is_collecting { Poll::Pending } else { Poll::Ready(self.previous_holder) }
     }
 
     fn is_reachable(&self, _: u64, _: Instant) -> bool {

@@ -237,6 +237,11 @@ impl Request {
                 out.push(19);
                 put_string(&mut out, databases);
             }
+            Request::Resume { token, wait_ms } => {
+                out.extend_from_slice(&[20, 0, 0, 0]);
+                out.extend_from_slice(&wait_ms.to_le_bytes());
+                out.extend_from_slice(&token.to_le_bytes());
+            }
             Request::Reserve { wait_ms } => {
                 out.extend_from_slice(&[13, 0, 0, 0]);
                 out.extend_from_slice(&wait_ms.to_le_bytes());
@@ -364,6 +369,10 @@ impl Request {
                 Request::Confirm { token: r.u64()? }
             }
             19 => Request::CatchUp { databases: r.string()? },
+            20 => {
+                r.zeros(3)?;
+                Request::Resume { wait_ms: r.u32()?, token: r.u64()? }
+            }
             kind => return Err(r.err(format!("unknown kind {kind}"))),
         };
         r.end()?;

@@ -556,24 +556,27 @@ impl Connection {
 
     fn submit(&mut self, commit: &Commit, caller: &Caller<'_>) -> SqliteResult<()> {
         let grant = self.writer.as_ref().ok_or(SQLITE_IOERR_WRITE)?.grant;
-        let (id, message) = self.send_parts(grant, commit, |connection, out, offset| {
-            connection.read_private_wal(out, offset).unwrap_or(SQLITE_IOERR_READ)
-        })?;
         let page_size = self.gate.info().page_size;
-        let pipelined = self.pipelined.as_mut().ok_or(SQLITE_IOERR_WRITE)?;
-        let drains = match commit.pages.first() {
-            Some(&(PageNo(1), frame)) => {
-                let offset = wal::frame_offset(frame, page_size) + FRAME_HEADER_SIZE as u64;
-                pipelined.changes_schema_page(offset, page_size.bytes())
-            }
-            _ => false,
-        };
-        if !caller.has_open_cursors() && self.options.handles < 2 {
-            pipelined.end_snapshot();
-        }
-        let gate = pipeline(&mut *self.gate).map_err(|_| SQLITE_IOERR_WRITE)?;
-        let Decided { outcome, header } = gate.submit(&grant, id, drains, message);
-        self.check_outcome(grant, id, outcome)?;
+        let (id, Decided { header, .. }) = self.send_transaction(
+            grant,
+            commit,
+            |connection, out, offset| connection.read_private_wal(out, offset).unwrap_or(SQLITE_IOERR_READ),
+            |connection, id, message| {
+                let pipelined = connection.pipelined.as_mut().ok_or(SQLITE_IOERR_WRITE)?;
+                let drains = match commit.pages.first() {
+                    Some(&(PageNo(1), frame)) => {
+                        let offset = wal::frame_offset(frame, page_size) + FRAME_HEADER_SIZE as u64;
+                        pipelined.changes_schema_page(offset, page_size.bytes())
+                    }
+                    _ => false,
+                };
+                if !caller.has_open_cursors() && connection.options.handles < 2 {
+                    pipelined.end_snapshot();
+                }
+                let gate = pipeline(&mut *connection.gate).map_err(|_| SQLITE_IOERR_WRITE)?;
+                Ok(gate.submit(&grant, id, drains, message))
+            },
+        )?;
         let read = self.read_transaction()?;
         (read.tip, read.header, read.dependency, read.first_page) = (Some(id), header, None, None);
         (read.commit_frame, read.has_ended_turn) = (Some(commit.frame), true);

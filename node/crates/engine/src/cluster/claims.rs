@@ -32,6 +32,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const LOCAL_EXPIRY: Duration = EXPIRY.saturating_sub(Duration::from_secs(1));
 /// Timeout for the last holder's proposals to reach Raft.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a writer waits for a new leader to learn of its app's claim.
+const FIRST_RENEWAL_TIMEOUT: Duration = Duration::from_millis(500);
+const FIRST_RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The error message for a connection that may not write because its claim is invalid.
 pub(crate) const NO_VALID_CLAIM: &str =
@@ -42,6 +45,18 @@ pub(crate) fn allows(node: &Node, claim: Option<u64>) -> bool {
     let Some(number) = claim else { return true };
     // If another node leads by now, this node's leases are void.
     node.leadership().leading().is_ok_and(|term| node.claims.table(term).allows(term, number))
+}
+
+/// Like [`allows`], but waits briefly, as a new leader learns of a claim with its next renewal.
+pub(crate) async fn wait_until_allowed(node: &Node, claim: Option<u64>) -> bool {
+    let deadline = Instant::now() + FIRST_RENEWAL_TIMEOUT;
+    while !allows(node, claim) {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        tokio::time::sleep(FIRST_RENEWAL_POLL_INTERVAL).await;
+    }
+    true
 }
 
 /// On the leader: grants a node a claim, or renews it.

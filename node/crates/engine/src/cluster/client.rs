@@ -63,6 +63,7 @@ impl Attempts {
             | PeerResponse::NotMember
             | PeerResponse::Duplicate(_)
             | PeerResponse::Report(_)
+            | PeerResponse::Holders(_)
             | PeerResponse::Claim { .. } => "malformed response from the leader".into(),
         };
         None

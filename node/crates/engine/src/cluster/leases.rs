@@ -34,7 +34,7 @@ pub use message::is_lease_request;
 use message::{LeaseRequest, LeaseResponse, SHARED_LEASES};
 pub(crate) use proposal::{follow_up, propose, propose_link};
 use quire_node_core::command::{Command, DbId};
-use quire_node_core::lease::{ProbeReply, SessionId, Who};
+use quire_node_core::lease::{Lease, ProbeReply, SessionId, Who};
 use quire_node_writers::{LocalRequest, NO_TOKEN};
 use quire_raft::{Message, NodeId, ProposeError, RequestError};
 use quire_vfs::format::transaction::TxnId;
@@ -54,6 +54,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a barrier, and for the proposals before it to reach Raft.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// For this long after the last contact with a leader, writers wait for the next one beyond their timeouts.
+const ELECTION_PERIOD: Duration = Duration::from_secs(3);
 /// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(25);
 const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -98,8 +100,12 @@ async fn handle(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseR
                 let why = format!("the disk of the leader, node {}, is {fault}: {why}", node.id());
                 return LeaseResponse::Refused(Refusal::new(RefusalCode::Unavailable, why));
             }
-            node.raft().notify_eagerly(from);
             let deadline = clock::now() + Duration::from_millis(wait_ms.into()).min(MAX_WAIT);
+            // A grant that had to be withdrawn would use up a previous holder's reservation.
+            if !claims::wait_until_allowed(node, claim).await {
+                return LeaseResponse::refused(claims::NO_VALID_CLAIM);
+            }
+            node.raft().notify_eagerly(from);
             let mut lease = database.write_path(|path| {
                 path.acquire_remote(Who { node: from, session }, (ticket, attempts), incarnation, deadline)
             });
@@ -236,8 +242,23 @@ async fn acquire(
         let one = database.lease_requests.acquire().await.ok()?;
         Some((one, node.lease_permits.acquire().await.ok()?))
     };
-    // If no permit is free in time, the session is notified by `Database::poll_writers`.
-    let Ok(Some(_permits)) = tokio::time::timeout_at(deadline.into(), permits).await else { return };
+    // The requests that have the permits may be waiting for the previous holder.
+    let is_exhausted =
+        database.lease_requests.available_permits().min(node.lease_permits.available_permits()) == 0;
+    let _permits = if is_exhausted && database.write_path(|path| path.is_reacquiring(session)) {
+        None
+    } else {
+        // If no permit is free in time, the session is notified by `Database::poll_writers`.
+        let Ok(permits @ Some(_)) = tokio::time::timeout_at(deadline.into(), permits).await else { return };
+        permits
+    };
+    let record_refusal = |why: Refusal| {
+        let is_recent = || node.raft().leader().err().is_none_or(|silence| silence < ELECTION_PERIOD);
+        if why.code == RefusalCode::Unavailable && node.leadership().removed().is_none() && is_recent() {
+            node.leadership().expect_transfer();
+        }
+        database.write_path(|path| path.record_refusal(session, ticket, why));
+    };
     let mut status = node.raft().watch();
     let incarnation = node.incarnation;
     while clock::now() < deadline {
@@ -254,7 +275,7 @@ async fn acquire(
                 (None, RefusalCode::NotLeader) => no_leader("there is no leader at present; try again"),
                 (None, _) => refusal,
             };
-            database.write_path(|path| path.record_refusal(session, ticket, why));
+            record_refusal(why);
             // Any change of the status may bring a leader.
             let _ = timeout(RETRY_DELAY, status.changed()).await;
             continue;
@@ -297,8 +318,12 @@ async fn acquire(
             _ = deposed => no_leader("the leader is changing; try again"),
         };
         debug!(database = database.name, session, leader, "no lease yet: {why}");
-        database.write_path(|path| path.record_refusal(session, ticket, why));
-        tokio::time::sleep(RETRY_DELAY.min(deadline.saturating_duration_since(clock::now()))).await;
+        record_refusal(why);
+        let has_new_leader = status.wait_for(|status| status.leader.is_some_and(|id| id != leader));
+        let delay = RETRY_DELAY.min(deadline.saturating_duration_since(clock::now()));
+        if timeout(delay, has_new_leader).await.is_ok_and(|watched| watched.is_err()) {
+            tokio::time::sleep(delay).await;
+        }
     }
     database.poll_writers();
 }
@@ -341,17 +366,18 @@ pub(crate) enum SettleError {
     Malformed,
 }
 
-/// Requests, in one attempt, that the leader settle a transaction and end the lease `token`, if that is known. Returns
+/// Requests, in one attempt, that the leader settle a transaction and end its lease, if that is known. Returns
 /// the index of a barrier: the transaction is in the log before that index, or never will be.
 pub(crate) async fn settle(
     node: &Arc<Node>,
     database: &Arc<Database>,
-    token: Option<u64>,
+    lease: Option<Lease>,
     id: TxnId,
 ) -> Result<u64, SettleError> {
-    let token = token.unwrap_or(NO_TOKEN);
-    let incarnation = node.incarnation;
-    let response = match node.raft_status().leader {
+    let (status, incarnation) = (node.raft_status(), node.incarnation);
+    // In a later term, the same token may be that of the reacquired lease.
+    let token = lease.filter(|lease| lease.term == status.term).map_or(NO_TOKEN, |lease| lease.token);
+    let response = match status.leader {
         None => return Err(SettleError::NoLeader),
         Some(leader) if leader == node.id() => {
             settle_locally(node, database, (leader, incarnation, token), id).await
@@ -372,12 +398,12 @@ pub(crate) async fn settle(
 }
 
 /// Resolves an app's transaction whose outcome is unknown. Waits until every entry that could contain it has been
-/// dispatched, and ends the app's wait if none contained it. Also ends the lease `token`, if known.
-pub(crate) async fn conclude(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, token: Option<u64>) {
+/// dispatched, and ends the app's wait if none contained it. Also ends its lease, if known.
+pub(crate) async fn conclude(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, lease: Option<Lease>) {
     let mut logged_at = None::<Instant>;
     // The loop ends early if the log reveals the outcome.
     while database.write_path(|path| path.is_pending(id)) {
-        match settle(node, database, token, id).await {
+        match settle(node, database, lease, id).await {
             Ok(index) => {
                 node.wait_dispatched(index).await;
 

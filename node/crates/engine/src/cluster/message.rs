@@ -1,5 +1,6 @@
 //! Requests between nodes, and their responses, in JSON that older versions can read.
 
+use super::holders::LeaseHolder;
 use super::rotation::RotationStep;
 use bytes::Bytes;
 use quire_node_core::settings::SettingChange;
@@ -149,6 +150,11 @@ pub enum PeerRequest {
     HasRoom,
     /// Announces a leadership transfer. For any node; returns a dummy index if the receiver is fit to lead.
     ExpectTransfer,
+    /// Announces a new leader, which ends all earlier leases. For any node; returns [`PeerResponse::Holders`].
+    Holders {
+        /// The sender's term.
+        term: u64,
+    },
     /// Waits until the archive has everything up to this entry. For the leader; returns the entry.
     AwaitArchive {
         /// A log index.
@@ -216,6 +222,8 @@ pub enum PeerResponse {
     Duplicate(String),
     /// The response to [`PeerRequest::Report`] and [`PeerRequest::Archive`], as HTTP clients get it.
     Report(serde_json::Value),
+    /// The writers that want to resume their transactions.
+    Holders(Vec<LeaseHolder>),
     /// The response to [`PeerRequest::Claim`].
     Claim {
         /// The claim's number, if the requesting node holds the claim.
@@ -262,7 +270,9 @@ impl PeerRequest {
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
-            PeerRequest::CheckAddress { .. } | PeerRequest::DropEmptyDatabase { .. } => 5,
+            PeerRequest::CheckAddress { .. }
+            | PeerRequest::DropEmptyDatabase { .. }
+            | PeerRequest::Holders { .. } => 5,
             PeerRequest::KeyGeneration
             | PeerRequest::RotateKey(_)
             | PeerRequest::Configure(_)

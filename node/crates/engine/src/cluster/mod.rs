@@ -15,6 +15,7 @@
 //! | `settings` | the settings that all nodes share |
 //! | `claims` | apps that run on one node at a time |
 //! | [`leases`] | leases and proposals, for the writers of this node |
+//! | `holders` | a new leader lets the writers that had leases go first |
 //! | `replacement` | on the leader: a node with a new disk replaces its old member |
 //! | `rotation` | all members get a new cluster key |
 //! | `names` | the members' names |
@@ -32,6 +33,7 @@ mod client;
 pub mod clocks;
 mod discovery;
 pub(crate) mod handover;
+pub(crate) mod holders;
 pub mod leases;
 pub mod lifecycle;
 pub mod membership;

@@ -2,6 +2,7 @@
 
 use super::claims;
 use super::client::ATTEMPT_TIMEOUT;
+use super::holders;
 use super::leases;
 use super::membership;
 use super::message::{PeerRequest, PeerResponse};
@@ -120,6 +121,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
                 .disk_fault()
                 .map_or(Ok(PeerResponse::Index(0)), |why| Err(PeerResponse::Unavailable(why)));
         }
+        PeerRequest::Holders { term } => return Ok(PeerResponse::Holders(holders::list(node, term))),
         PeerRequest::AwaitArchive { index } => {
             return match node.archive().wait(index, ATTEMPT_TIMEOUT.mul_f32(0.8)).await {
                 true => Ok(PeerResponse::Index(index)),

@@ -19,6 +19,7 @@ use quire_vfs::gate::proto::Refusal;
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -258,6 +259,14 @@ impl ClusterView for Context {
 
     fn applied_term(&self) -> u64 {
         self.leadership.applied_term()
+    }
+
+    fn newest_term(&self) -> u64 {
+        self.leadership.newest_term()
+    }
+
+    fn previous_holder(&self, term: u64, database: DbId) -> Poll<Option<(Who, Instant)>> {
+        self.leadership.take_holder(term, database)
     }
 
     fn is_reachable(&self, node: u64, since: Instant) -> bool {

@@ -36,7 +36,7 @@ const MAX_GRANT_LAG: Duration = Duration::from_millis(20);
 /// The grant or turn of a session's latest write transaction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LastGrant {
-    grant: Grant,
+    pub(super) grant: Grant,
     /// The transaction began before this instant.
     requested_at: Instant,
 }
@@ -148,12 +148,16 @@ impl Session {
 }
 
 /// A read index that a quorum has confirmed at `since` or later.
-async fn confirmed_index(node: &Arc<Node>, since: Instant, deadline: Instant) -> Result<u64, Refusal> {
+pub(super) async fn confirmed_index(
+    node: &Arc<Node>,
+    since: Instant,
+    deadline: Instant,
+) -> Result<u64, Refusal> {
     let confirmed = confirmed::get_until(node, read_index, since, deadline).await;
     confirmed.map(|it| it.index).map_err(|why| Refusal::new(RefusalCode::Unavailable, why.to_string()))
 }
 
-async fn wait_for_log(node: &Node, index: u64, deadline: Instant) -> Result<(), Refusal> {
+pub(super) async fn wait_for_log(node: &Node, index: u64, deadline: Instant) -> Result<(), Refusal> {
     timeout_at(deadline, node.wait_dispatched(index)).await.map_err(|_| lagging(index))
 }
 

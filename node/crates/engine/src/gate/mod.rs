@@ -11,6 +11,7 @@
 //! | [`historical`] | read-only connections to a database as of an earlier time |
 //! | `reads` | reads that wait for commits made through other nodes |
 //! | `report` | what `quire run` reports of its app |
+//! | `resume` | transactions that continue under a new leader |
 //! | `session` | one connection, from Hello to its end |
 //! | `takeover` | turns offline changes of a database file into a transaction |
 //! | `wire` | the socket of one connection |
@@ -23,6 +24,7 @@ mod parts;
 mod pipeline;
 pub(crate) mod reads;
 mod report;
+mod resume;
 pub mod server;
 pub(crate) mod session;
 pub mod takeover;

@@ -58,21 +58,19 @@ impl Session {
                 Err(error) => return refused(error.to_string()),
             },
         };
-        let (id, sequence, begun) = {
-            let txn = proto::commit_transaction(&message)?;
-            let Piece::Part { sequence } = txn.piece() else {
-                return Err(SessionError::Order("a Part message whose payload is not a part"));
-            };
-            (txn.id(), sequence, database.begin_part(holder, token, &txn, max_transaction))
+        let (txn, deadline) = (proto::commit_transaction(&message)?, self.commit_deadline());
+        let (id, Piece::Part { sequence }) = (txn.id(), txn.piece()) else {
+            return Err(SessionError::Order("a Part message whose payload is not a part"));
         };
-        let begun = match begun {
+        let prepare = || database.begin_part(holder, token, &txn, max_transaction);
+        let begun = match self.prepare_resuming(database, &txn, deadline, prepare).await? {
             Ok(begun) => begun,
-            Err(error) => return refused(error.to_string()),
+            Err(why) => return refused(why),
         };
         let omitted = omit_known_pages(&mut message, &begun.known)?;
         let before = self.unfinished.filter(|it| it.id == id).map_or(0, |it| it.omitted);
         self.unfinished = Some(Unfinished { id, omitted: before + omitted });
-        match self.propose(database, id, begun, message, None).await {
+        match self.propose(database, id, begun, message, None, deadline).await {
             Outcome::Committed(_) => Ok(Response::PartAccepted { sequence }),
             Outcome::Refused(why) | Outcome::Unknown(why) => refused(why),
         }

@@ -40,9 +40,6 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const RETRY_WINDOW: Duration = Duration::from_secs(1);
 /// How often a session whose wait has timed out checks for a late response of the leader.
 const RESPONSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a writer waits for a new leader to learn of its app's claim.
-const CLAIM_TIMEOUT: Duration = Duration::from_millis(500);
-const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Bytes that are allocated for the next message; enough for most transactions.
 const BUFFER_CAPACITY: usize = 9 << 10;
 /// The longest time that one request waits for a lease, a turn or a fresh read.
@@ -257,6 +254,11 @@ impl Session {
         Ok(())
     }
 
+    /// Fails if the app has closed the connection. Unlike a read, an empty write doesn't depend on the event loop.
+    pub(super) async fn check_connected(&mut self) -> io::Result<()> {
+        self.out.write(&[]).await.map(drop)
+    }
+
     /// Runs `work` while the app waits for a response. Fails at once if the app disconnects, or sends a message.
     pub(super) async fn while_app_waits<T>(
         &mut self,
@@ -377,6 +379,9 @@ impl Session {
                     continue;
                 }
                 Request::Confirm { token } => self.confirm(database, token).await?,
+                Request::Resume { token, wait_ms } => {
+                    self.resume(database, token, Duration::from_millis(wait_ms.into())).await?
+                }
                 Request::Resolve { base, target, id } => {
                     Response::Outcome(self.resolve(database, base, target, id).await)
                 }
@@ -454,20 +459,9 @@ impl Session {
     ///
     /// If another node leads, that leader has checked the claim (`leases::serve`).
     pub(super) async fn is_claim_refused(&self, claim: Option<u64>) -> bool {
-        let is_refused = || {
-            claim.is_some() && self.node.leadership().leading().is_ok() && !claims::allows(&self.node, claim)
-        };
-        if !is_refused() {
-            return false;
-        }
-        let deadline = Instant::now() + CLAIM_TIMEOUT;
-        while !claims::allows(&self.node, claim) {
-            if Instant::now() >= deadline {
-                return true;
-            }
-            tokio::time::sleep(CLAIM_POLL_INTERVAL).await;
-        }
-        false
+        claim.is_some()
+            && self.node.leadership().leading().is_ok()
+            && !claims::wait_until_allowed(&self.node, claim).await
     }
 
     /// Waits for the write path's reply to a request with this timeout.
@@ -527,15 +521,17 @@ impl Session {
         mut message: BytesMut,
     ) -> Result<Outcome, SessionError> {
         let id = self.check_commit(&mut message)?;
-        let begun = match database.begin_commit(self.id, token, target, &proto::commit_transaction(&message)?)
-        {
+        let (session, deadline) = (self.id, self.commit_deadline());
+        let txn = proto::commit_transaction(&message)?;
+        let prepare = || database.begin_commit(session, token, target, &txn);
+        let begun = match self.prepare_resuming(database, &txn, deadline, prepare).await? {
             Ok(begun) => begun,
-            Err(error) => return Ok(Outcome::Refused(error.to_string())),
+            Err(why) => return Ok(Outcome::Refused(why)),
         };
         omit_known_pages(&mut message, &begun.known)?;
         let writer = self.idle_time.map(|idle_time| (self.id, idle_time));
         let began = Instant::now();
-        let outcome = self.propose(database, id, begun, message, writer).await;
+        let outcome = self.propose(database, id, begun, message, writer, deadline).await;
         self.node.commit_latencies.record(began.elapsed());
         if let Outcome::Committed(index) = outcome {
             self.attempts.0 = 0;
@@ -543,6 +539,11 @@ impl Session {
             self.unfinished = None;
         }
         Ok(outcome)
+    }
+
+    /// When the outcome of a message that arrives now counts as unknown.
+    pub(super) fn commit_deadline(&self) -> Instant {
+        Instant::now() + self.node.limits().commit_deadline
     }
 
     /// Proposes the transaction or part in `message`, and waits for its outcome. The outcome comes from the
@@ -554,6 +555,7 @@ impl Session {
         PreparedProposal { head, route, outcome, .. }: PreparedProposal,
         mut message: BytesMut,
         writer: Option<(SessionId, Duration)>,
+        deadline: Instant,
     ) -> Outcome {
         head.write_over(&mut message);
         let (task_database, node, command) = (database.clone(), self.node.clone(), message.freeze());
@@ -562,7 +564,7 @@ impl Session {
             let fate = leases::propose(&node, &task_database, route, id, by_name, command, writer).await;
             leases::follow_up(&node, &task_database, route, id, fate).await;
         };
-        self.outcome(database, id, outcome, proposal).await
+        self.outcome(database, id, outcome, deadline, proposal).await
     }
 
     /// Waits for the outcome while `work` runs.
@@ -571,10 +573,10 @@ impl Session {
         database: &Arc<Database>,
         id: TxnId,
         mut outcome: oneshot::Receiver<Outcome>,
+        deadline: Instant,
         work: impl Future<Output = ()> + Send + 'static,
     ) -> Outcome {
         let mut work = Box::pin(work);
-        let deadline = Instant::now() + self.node.limits().commit_deadline;
         let mut working = true;
         let result = loop {
             tokio::select! {
@@ -600,13 +602,16 @@ impl Session {
     }
 
     async fn resolve(&self, database: &Arc<Database>, base: u64, target: WalTarget, id: TxnId) -> Outcome {
+        let deadline = self.commit_deadline();
         match database.resolve(self.id, base, target, id) {
             Resolution::Known(outcome) => outcome,
-            Resolution::Pending(outcome) => self.outcome(database, id, outcome, std::future::pending()).await,
+            Resolution::Pending(outcome) => {
+                self.outcome(database, id, outcome, deadline, std::future::pending()).await
+            }
             Resolution::Unproven(outcome) => {
                 let (node, task_database) = (self.node.clone(), database.clone());
                 let conclude = async move { leases::conclude(&node, &task_database, id, None).await };
-                self.outcome(database, id, outcome, conclude).await
+                self.outcome(database, id, outcome, deadline, conclude).await
             }
         }
     }

@@ -102,6 +102,8 @@ pub struct Node {
     pub restoring: watch::Sender<Option<String>>,
     /// The latencies of commits through this node's gate.
     pub commit_latencies: Latencies,
+    /// How often a transaction of this node's apps has continued under a new leader.
+    pub resumed_transactions: AtomicU64,
     /// When the log reached each index, while this node leads.
     pub log_times: Mutex<LogTimes>,
     /// Why the node has to stop.
@@ -153,6 +155,7 @@ impl Node {
             ready: watch::Sender::new(false),
             restoring: watch::Sender::default(),
             commit_latencies: Latencies::default(),
+            resumed_transactions: AtomicU64::new(0),
             log_times: Mutex::default(),
             fatal: watch::Sender::default(),
             lifecycle_inputs: watch::Sender::default(),

@@ -2,12 +2,15 @@
 //! seen.
 
 use crate::runtime::clock;
+use quire_node_core::command::DbId;
+use quire_node_core::lease::Who;
 use quire_node_util::lock::lock;
 use quire_raft::{NodeId, RaftStatus, ServerState};
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -23,6 +26,9 @@ pub struct Leadership {
     status: OnceLock<watch::Receiver<RaftStatus>>,
     /// The highest term of an entry that was handed to the state machine.
     applied_term: AtomicU64,
+    /// The highest term that is known to have a leader.
+    newest_term: AtomicU64,
+    previous_holders: Mutex<Option<PreviousHolders>>,
     /// Why this node is out of service, if its cluster has removed it.
     removed: Mutex<Option<String>>,
     /// The number of commits by each node's apps since the last `take_commits`.
@@ -32,6 +38,15 @@ pub struct Leadership {
     has_paused_grants: AtomicBool,
     /// Whether the lifecycle forbids leases.
     withholds_leases: AtomicBool,
+}
+
+/// The writers that had leases when this node began to lead.
+#[derive(Debug)]
+struct PreviousHolders {
+    term: u64,
+    holders: BTreeMap<DbId, Who>,
+    /// When their priority ends.
+    until: Instant,
 }
 
 impl Leadership {
@@ -81,7 +96,36 @@ impl Leadership {
 
     /// Records that the state machine has received an entry of this term. True if it is the first of its term.
     pub(crate) fn record_term(&self, term: u64) -> bool {
+        self.end_leases_before(term);
         self.applied_term.fetch_max(term, Ordering::SeqCst) < term
+    }
+
+    /// Records that this term has a leader.
+    pub(crate) fn end_leases_before(&self, term: u64) {
+        self.newest_term.fetch_max(term, Ordering::SeqCst);
+    }
+
+    /// The highest term that is known to have a leader.
+    pub(crate) fn newest_term(&self) -> u64 {
+        self.newest_term.load(Ordering::SeqCst)
+    }
+
+    /// Records which writers go first in a term that this node leads.
+    pub(crate) fn record_holders(&self, term: u64, holders: BTreeMap<DbId, Who>, until: Instant) {
+        let mut previous = lock(&self.previous_holders);
+        if previous.as_ref().is_none_or(|previous| previous.term < term) {
+            *previous = Some(PreviousHolders { term, holders, until });
+        }
+    }
+
+    /// Takes the writer that goes first in a database, and the end of its priority.
+    pub(crate) fn take_holder(&self, term: u64, database: DbId) -> Poll<Option<(Who, Instant)>> {
+        match lock(&self.previous_holders).as_mut().filter(|previous| previous.term == term) {
+            Some(previous) => {
+                Poll::Ready(previous.holders.remove(&database).map(|who| (who, previous.until)))
+            }
+            None => Poll::Pending,
+        }
     }
 
     /// The highest term of an entry that the state machine has received.

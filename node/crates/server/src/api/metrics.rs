@@ -236,6 +236,11 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
             &node.commit_latencies,
         ),
         counter(
+            "quire_transactions_resumed_total",
+            "Transactions of this node's apps that continued under a new leader.",
+            node.resumed_transactions.load(Relaxed) as f64,
+        ),
+        counter(
             "quire_raft_sent_packets_total",
             "UDP packets sent to other nodes.",
             node.raft().sent_packets() as f64,

@@ -278,7 +278,7 @@ pub(crate) async fn follow_up(
             warn!(database = database.name, transaction = %id, "a proposal's outcome is unknown: {reason}");
             // Settling the transaction ends the lease.
             database.write_path(|path| path.close_shared_lease(route.lease.token));
-            conclude(node, database, id, Some(route.lease.token)).await;
+            conclude(node, database, id, Some(route.lease)).await;
         }
         ProposalFate::NotProposed(why) => {
             debug!(database = database.name, transaction = %id, "not proposed: {why}");
