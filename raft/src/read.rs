@@ -35,7 +35,8 @@ use crate::{NodeId, Peer, Raft, RaftError};
 /// The delay before retrying a voter that didn't respond.
 const CONFIRM_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The highest index that this process has announced as committed, to other nodes or to the state machine.
+/// The highest index that was announced as committed: by this process, to other nodes or to the state machine, or by a
+/// leader to this process.
 #[derive(Debug, Default)]
 pub(crate) struct AnnouncedCommit(AtomicU64);
 
@@ -78,6 +79,11 @@ impl Raft {
     /// entry of its term, no client can have read an entry above this index.
     pub fn announced_commit(&self) -> u64 {
         self.inner.links.announced.index()
+    }
+
+    /// The highest commit index that a leader has sent to this process, or 0. This node's log may not reach that far.
+    pub fn leader_commit(&self) -> u64 {
+        self.inner.links.leader_commit.index()
     }
 
     /// Returns the leader's view and its announced commit index; `None` if this node doesn't lead. The index is `None`

@@ -107,6 +107,8 @@ pub(crate) struct Links {
     pub(crate) eager: EagerMembers,
     pub(crate) offers: Arc<Offers>,
     pub(crate) announced: Arc<AnnouncedCommit>,
+    /// The highest commit index that a leader has sent to this process.
+    pub(crate) leader_commit: AnnouncedCommit,
 }
 
 /// A link to one peer, on one lane.
@@ -145,8 +147,20 @@ impl Links {
         announced: Arc<AnnouncedCommit>,
     ) -> Self {
         let (links, moved, offered) = (Mutex::default(), Arc::default(), Mutex::default());
-        let (eager, offers) = (EagerMembers::default(), Arc::default());
-        Links { endpoint, node, connect_timeout, links, moved, offered, eager, offers, announced }
+        let (eager, offers, leader_commit) =
+            (EagerMembers::default(), Arc::default(), AnnouncedCommit::default());
+        Links {
+            endpoint,
+            node,
+            connect_timeout,
+            links,
+            moved,
+            offered,
+            eager,
+            offers,
+            announced,
+            leader_commit,
+        }
     }
 
     /// The link to `peer` (`None`: any node of the cluster) at `addr`.

@@ -258,6 +258,7 @@ impl Server {
         if let Some(contradiction) = self.history.check_log(append).await.map_err(gone)? {
             return Err(self.stop_diverged(&append.vote, contradiction).await);
         }
+        self.links.leader_commit.advance(append.leader_commit.as_ref());
         self.check_committed(&append.vote, append.leader_commit.as_ref().map(position)).await
     }
 

@@ -88,6 +88,7 @@ raft_interface! {
         fn watch(&self) -> watch::Receiver<RaftStatus>;
         fn leader(&self) -> Result<NodeId, Duration>;
         fn announced_commit(&self) -> u64;
+        fn leader_commit(&self) -> u64;
         fn notify_eagerly(&self, member: NodeId);
         fn is_responsive(&self, member: NodeId) -> bool;
         fn liveness_timeout(&self) -> Duration;

@@ -79,6 +79,10 @@ impl RaftLeadership for RaftHandle {
         self.status().committed_index.unwrap_or(0)
     }
 
+    fn leader_commit(&self) -> u64 {
+        self.announced_commit()
+    }
+
     fn notify_eagerly(&self, _: NodeId) {}
 
     fn is_responsive(&self, member: NodeId) -> bool {
