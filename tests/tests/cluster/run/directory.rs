@@ -250,6 +250,25 @@ for sql in 'COMMIT', 'UPDATE t SET a = 5', 'UPDATE t SET a = a':
     );
 }
 
+/// Regression: a leader that had never read the catalog took such a database for one outside the directory.
+#[test]
+fn no_app_commits_to_a_deleted_adopted_database_while_the_catalog_is_unreadable() {
+    let mut machines = Machines::start(1);
+    machines.0.open(1, "adopted").execute_batch("CREATE TABLE t AS SELECT 0 AS a").unwrap();
+    let adopted = machines.0.node(1).database("adopted").canonicalize().unwrap();
+    std::os::unix::fs::symlink(adopted, machines.data(1).join("adopted.db")).unwrap();
+    machines.run(1, "mv adopted.db ..");
+    let test = &mut machines.0;
+    test.stop(1);
+    let catalog = std::fs::File::options().write(true).open(test.node(1).database("data.dir")).unwrap();
+    std::os::unix::fs::FileExt::write_all_at(&catalog, &[0x55; 8192], 4096).unwrap();
+    test.start_node(1);
+    let app = test.open(test.leader(), "adopted");
+    app.execute_batch("UPDATE t SET a = 1").unwrap_err();
+    let why: String = app.query_row("PRAGMA quire_error", [], |row| row.get(0)).unwrap();
+    assert!(why.contains("can't read the catalog data.dir"), "{why}");
+}
+
 /// Regression: the source had been replaced with a link, which was then removed.
 #[test]
 fn a_rename_that_the_catalog_refuses_keeps_its_source() {

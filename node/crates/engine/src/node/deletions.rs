@@ -8,9 +8,10 @@
 //! The node's own writers are exempt. They are given a database's name, and a restore of all databases must be able to
 //! write one that the present catalog lists as deleted.
 //!
-//! A catalog is read once after each change. Only its own databases wait until this node has applied it, and fail if it
-//! can't be read. Those are the databases with its prefix, and those that it listed when it was last read. If a stalled
-//! app keeps the leader from applying it, the leadership is transferred.
+//! A catalog is read once after each change. Only its own databases wait until this node has applied it: those with its
+//! prefix, and those that it has adopted. If a stalled app keeps the leader from applying it, the leadership is
+//! transferred. While it can't be read, its own databases wait and then fail. So do those without any catalog's prefix,
+//! as it may have adopted them.
 
 use super::Node;
 use crate::db::apply::applied::Applied;
@@ -24,10 +25,12 @@ use rusqlite::Connection;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// How long a commit waits for a catalog. Its lease is held meanwhile.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// The delay before an unreadable catalog is read again. A node that has just started may still be verifying it.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// What this node has last read from each catalog.
 #[derive(Debug, Default)]
@@ -94,25 +97,45 @@ pub(crate) async fn check(node: &Node, database: &Database, wait: Duration) -> R
         return Ok(());
     }
     let (mut is_deleted, mut has_path) = (false, false);
-    for (id, has_prefix) in node.registry().catalogs(|catalog| name.starts_with(prefix(catalog))) {
-        let cached = lock(&node.deletions.0).get(&id).cloned().unwrap_or_default();
-        let is_member = has_prefix || cached.rows.adopted.contains(name);
+    let catalogs = node.registry().catalogs(|catalog| name.starts_with(prefix(catalog)));
+    let has_no_prefix = catalogs.iter().all(|(_, has_prefix)| !has_prefix);
+    for (id, has_prefix) in catalogs {
+        let cached = cached(node, id);
+        let is_required = has_prefix || has_no_prefix || cached.rows.adopted.contains(name);
+        let mut why = None;
+        let read = async {
+            if !is_required && cached.failed_at >= last_entry(node, id) {
+                return Some(cached.rows);
+            }
+            loop {
+                match rows_for(node, id, name, has_prefix).await {
+                    Ok(rows) => return Some(rows),
+                    Err(error) if is_required => why = Some(error),
+                    Err(_) => return None,
+                }
+                sleep(RETRY_DELAY).await;
+            }
+        };
         // Box this large future, which would otherwise be part of every session's future.
-        let rows = Box::pin(timeout(wait, current_rows(node, id, cached, is_member))).await;
-        match rows.unwrap_or_else(|_| Err("this node has not applied it yet".into())) {
-            Ok(rows) => {
+        let rows = Box::pin(timeout(wait, read)).await;
+        match rows.ok().flatten() {
+            Some(rows) => {
                 is_deleted |= rows.deleted.get(name).is_some_and(|id| id.is_none_or(|id| id == database.id));
                 has_path |= rows.present.contains(name);
             }
-            Err(why) if is_member => {
+            None if is_required => {
                 if let Some(catalog) = node.registry().get(id).filter(|catalog| catalog.has_stalled_app()) {
                     catalog.storage.request_repair();
                 }
-                let why =
-                    format!("node {} can't read the catalog of the directory of {name}: {why}", node.id());
+                let catalog = node.registry().name_of(id).unwrap_or_default();
+                let why = why.as_deref().unwrap_or("this node has not applied it yet");
+                let why = format!(
+                    "node {} can't read the catalog {catalog}, which tells whether {name} was deleted: {why}",
+                    node.id()
+                );
                 return Err(Refusal::new(RefusalCode::Unavailable, why));
             }
-            Err(_) => lock(&node.deletions.0).entry(id).or_default().failed_at = last_entry(node, id),
+            None => lock(&node.deletions.0).entry(id).or_default().failed_at = last_entry(node, id),
         }
     }
     if is_deleted && !has_path {
@@ -133,19 +156,30 @@ fn last_entry(node: &Node, catalog: DbId) -> u64 {
     node.context().heads().get(catalog).map_or(u64::MAX, |head| head.last)
 }
 
+fn cached(node: &Node, catalog: DbId) -> CachedCatalog {
+    lock(&node.deletions.0).get(&catalog).cloned().unwrap_or_default()
+}
+
+/// The rows of a catalog that decide about the database `name`.
+async fn rows_for(node: &Node, id: DbId, name: &str, has_prefix: bool) -> Result<Arc<CatalogRows>, String> {
+    let mut is_member = has_prefix;
+    loop {
+        let rows = current_rows(node, id, is_member).await?;
+        if is_member || !rows.adopted.contains(name) {
+            return Ok(rows);
+        }
+        is_member = true;
+    }
+}
+
 /// A catalog's rows: after all committed entries for one of its members, and otherwise as readers see them.
-async fn current_rows(
-    node: &Node,
-    id: DbId,
-    cached: CachedCatalog,
-    is_member: bool,
-) -> Result<Arc<CatalogRows>, String> {
+async fn current_rows(node: &Node, id: DbId, is_member: bool) -> Result<Arc<CatalogRows>, String> {
     if is_member {
         // Another node may have acknowledged a deletion that the leader hasn't dispatched yet.
         node.wait_dispatched(node.raft().announced_commit()).await;
     }
-    let last = last_entry(node, id);
-    if cached.index >= last || !is_member && cached.failed_at >= last {
+    let cached = cached(node, id);
+    if cached.index >= last_entry(node, id) {
         return Ok(cached.rows);
     }
     let Some(catalog) = node.registry().open(id).await.map_err(|why| why.to_string())? else {
