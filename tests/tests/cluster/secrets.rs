@@ -190,3 +190,17 @@ fn a_rotation_needs_all_members_and_locks_removed_ones_out() {
     test.cluster.forget(3).unwrap();
     write(&test, "main", 1);
 }
+
+/// Regression: after an upgrade, a node with a rotated key didn't start unless it could record the key's generation.
+#[test]
+fn a_node_starts_without_space_to_record_its_key_generation() {
+    let mut test = TestCluster::start(1, &[]);
+    quire_json(&["rotate-key", "--http-addr", &test.node(1).http]);
+    test.kill(1);
+    let record = test.node(1).dir.join("key-generation");
+    std::fs::remove_file(&record).unwrap();
+    std::os::unix::fs::symlink("/dev/full", record.with_extension("new")).unwrap();
+    test.start_node(1);
+    assert_eq!(test.node(test.leader()).store()["key_generation"], 1);
+    assert!(!record.exists());
+}

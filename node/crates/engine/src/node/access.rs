@@ -12,7 +12,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// The node's own files in its data directory, beside the databases.
-const NODE_FILES: [&str; 14] = [
+const NODE_FILES: [&str; 15] = [
     "lock",
     "identity",
     "flags",
@@ -27,6 +27,7 @@ const NODE_FILES: [&str; 14] = [
     "state",
     "state.new",
     "key-generation",
+    "key-generation.new",
 ];
 
 /// The access rights can't be set, or are unsafe.

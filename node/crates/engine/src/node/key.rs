@@ -10,9 +10,9 @@ use quire_node_util::lock::lock;
 use quire_node_util::text::hex;
 use quire_raft::{ClusterKey, KeyError, KeyPhase, KeySecret, RotationError, StartError};
 use ring::hmac;
-use std::io::{self, ErrorKind::NotFound};
+use std::io::{self, ErrorKind::NotFound, ErrorKind::QuotaExceeded, ErrorKind::StorageFull};
 use std::path::{Path, PathBuf};
-use tracing::info;
+use tracing::{info, warn};
 
 /// The name of the key file in a data directory.
 pub const KEY_FILE: &str = "cluster.key";
@@ -62,9 +62,13 @@ pub(super) fn record_generation(data_dir: &Path, key: &ClusterKey) -> Result<(),
         return Err(KeyError { path: data_dir.join(KEY_FILE), reason, remedy: LOST_KEY_REMEDY.into() });
     }
     if key.generation() > recorded {
-        let stored = replace_file(&path, format!("{}\n", key.generation()).as_bytes());
-        stored
-            .map_err(|error| fail(error.to_string(), "make the data directory writable, with free space"))?;
+        match replace_file(&path, format!("{}\n", key.generation()).as_bytes()) {
+            // The key itself is stored, and a node with a full disk must still start, to serve reads.
+            Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => {
+                warn!("can't write {} until the next start: {error}", path.display());
+            }
+            stored => stored.map_err(|error| fail(error.to_string(), "make the data directory writable"))?,
+        }
     }
     Ok(())
 }
