@@ -72,6 +72,8 @@ struct Driver {
     detail: String,
     /// Consecutive tasks without progress, and when that is logged next.
     failures: Option<(u32, Instant)>,
+    /// Consecutive announcements that were accepted, but are still due.
+    announcements: u32,
 }
 
 /// Runs for as long as the node does.
@@ -79,8 +81,17 @@ pub(crate) async fn run(node: Arc<Node>, restorer: Restorer) {
     let (mut status, mut changes) = (node.raft().watch(), node.lifecycle_inputs.subscribe());
     let (mut settings, lifecycle) = (node.settings().cluster(), node.lifecycle());
     let (stored, detail) = (lifecycle.record(), String::new());
-    let mut driver =
-        Driver { node, restorer, lifecycle, stored, archive: None, staged: None, detail, failures: None };
+    let mut driver = Driver {
+        node,
+        restorer,
+        lifecycle,
+        stored,
+        archive: None,
+        staged: None,
+        detail,
+        failures: None,
+        announcements: 0,
+    };
     let (mut task, mut running, mut finished) = (None, pending().boxed(), None);
     let mut leader = None;
     loop {
@@ -177,8 +188,16 @@ impl Driver {
             return self.record_failure(task);
         }
         self.failures = None;
-        // The log may not show the effect yet.
-        if self.lifecycle.task() == Some(task) { RETRY_DELAY } else { Duration::ZERO }
+        match task {
+            _ if self.lifecycle.task() != Some(task) => Duration::ZERO,
+            // A leader that this node can reach, but doesn't hear from, accepts each announcement to no effect.
+            Task::Announce => {
+                self.announcements += 1;
+                announce_backoff(self.announcements - 1)
+            }
+            // The log may not show the effect yet.
+            _ => RETRY_DELAY,
+        }
     }
 
     fn record_failure(&mut self, task: Task) -> Duration {
@@ -197,7 +216,7 @@ impl Driver {
         }
         match task {
             Task::Restore => RESTORE_BACKOFF,
-            Task::Announce => (RETRY_DELAY * 2_u32.pow((*count).min(8))).min(MAX_ANNOUNCE_BACKOFF),
+            Task::Announce => announce_backoff(*count),
             _ => RETRY_DELAY,
         }
     }
@@ -234,7 +253,7 @@ impl Driver {
             self.change_phase();
         }
         if now.task().is_none() && !matches!(now.phase(), Phase::Refused(_)) {
-            (self.failures, self.detail) = (None, String::new());
+            (self.failures, self.announcements, self.detail) = (None, 0, String::new());
         }
         node.raft().set_participation(now.participation());
         node.publish_lifecycle(now, &self.detail);
@@ -308,6 +327,10 @@ impl Driver {
             result.unwrap_or_else(|why| Finished::Other((Outcome::Rejected, why)))
         })
     }
+}
+
+fn announce_backoff(attempts: u32) -> Duration {
+    (RETRY_DELAY * 2_u32.pow(attempts.min(8))).min(MAX_ANNOUNCE_BACKOFF)
 }
 
 fn accepted((): ()) -> Finished {
