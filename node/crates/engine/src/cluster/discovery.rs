@@ -129,8 +129,8 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
 pub(super) fn describe_foreign(nodes: &[impl std::fmt::Debug]) -> String {
     format!(
         "this data directory belongs to another cluster than the nodes {nodes:?}, although they have the same key: \
-         one of the two was started anew, or restored from an archive. Give all nodes the volumes of one cluster, or \
-         let this machine join with an empty data directory and a new node id"
+         one of the two was bootstrapped again, or restored from an archive. Give all nodes the volumes of one cluster, \
+         or let this machine join with an empty data directory and a new node id"
     )
 }
 
