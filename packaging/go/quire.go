@@ -139,6 +139,10 @@ func (c *Conn) explained(err error) error {
 
 // ExecContext implements driver.ExecerContext.
 func (c *Conn) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
+	// QueryContext would run only the last of several statements.
+	if hasReturning(query) && !strings.Contains(strings.TrimRight(query, "; \t\r\n"), ";") {
+		return c.drain(c.QueryContext(ctx, query, args))
+	}
 	result, err := c.SQLiteConn.ExecContext(ctx, query, args)
 	return result, c.explained(err)
 }
@@ -154,7 +158,7 @@ func (c *Conn) PrepareContext(ctx context.Context, query string) (driver.Stmt, e
 	if err != nil {
 		return nil, c.explained(err)
 	}
-	return &stmt{prepared.(*sqlite3.SQLiteStmt), c}, nil
+	return &stmt{prepared.(*sqlite3.SQLiteStmt), c, hasReturning(query)}, nil
 }
 
 // BeginTx implements driver.ConnBeginTx. A transaction that only reads takes no turn to write.
@@ -196,10 +200,14 @@ func (t *tx) Rollback() error {
 
 type stmt struct {
 	*sqlite3.SQLiteStmt
-	conn *Conn
+	conn         *Conn
+	hasReturning bool
 }
 
 func (s *stmt) ExecContext(ctx context.Context, args []driver.NamedValue) (driver.Result, error) {
+	if s.hasReturning {
+		return s.conn.drain(s.QueryContext(ctx, args))
+	}
 	result, err := s.SQLiteStmt.ExecContext(ctx, args)
 	return result, s.conn.explained(err)
 }
@@ -211,6 +219,11 @@ func (s *stmt) QueryContext(ctx context.Context, args []driver.NamedValue) (driv
 type rows struct {
 	*sqlite3.SQLiteRows
 	conn *Conn
+}
+
+// Close commits a statement with RETURNING whose rows weren't all read.
+func (r *rows) Close() error {
+	return r.conn.explained(r.SQLiteRows.Close())
 }
 
 func (r *rows) Next(row []driver.Value) error {

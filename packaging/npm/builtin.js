@@ -4,6 +4,7 @@
 const path = require("node:path");
 const { DatabaseSync } = require("node:sqlite");
 const { pathToFileURL } = require("node:url");
+const { patchPrepare } = require("./returning.cjs");
 const { TIMEOUT, explain, explainAll, extension } = require("./shared.js");
 
 /** SQLite's codes for what Quire may refuse: busy, read-only, I/O error, full, can't open. */
@@ -38,6 +39,7 @@ exports.open = function open(file, options = {}) {
   uri.searchParams.set("vfs", "quire");
   try {
     const db = new DatabaseSync(uri, { timeout: TIMEOUT, ...options });
+    patchPrepare(db);
     return explainAll(db, (error) => explained(error, db, "PRAGMA quire_error"));
   } catch (error) {
     throw explained(error, loader, "SELECT quire_error()");

@@ -5,6 +5,7 @@ takes `ACTION FILE` as arguments:
 
 write       creates the table `t`, writes 50 rows, each in a transaction, and prints how many there are
 write-much  does the same with a row of 2 MiB, which the node refuses at the `COMMIT`
+returning   writes a row of 2 MiB by `INSERT … RETURNING` outside a transaction, without stepping that to completion
 """
 
 import json
@@ -140,6 +141,10 @@ class Scenarios:
     def test_a_refused_commit_says_why(self):
         app = self.start("write-much", self.node.databases / "large.db")
         self.assert_fails(app, "--max-transaction-mib")
+
+    def test_a_refused_commit_of_a_statement_with_returning_is_raised(self):
+        # The text is that of the exception, not only of the extension's log.
+        self.assert_fails(self.start("returning", self.node.databases / "large.db"), "is full: commit to large")
 
     def test_a_bad_name_says_which_are_good(self):
         name = "ä b?c=1&d#e%41.db"

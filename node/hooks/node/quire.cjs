@@ -5,6 +5,7 @@
 "use strict";
 
 const Module = require("module");
+const { patchGet, patchPrepare } = require("./returning.cjs");
 
 /** How long sqlite3 may take to load the extension, in ms. */
 const LOAD_TIMEOUT_MS = 10000;
@@ -64,6 +65,7 @@ function loadBuiltin() {
   try {
     const { DatabaseSync } = require("node:sqlite");
     load(new DatabaseSync(":memory:", { allowExtension: true }));
+    patchPrepare(DatabaseSync.prototype);
   } catch (error) {
     // Most programs don't use it. `quire run` reports one that does.
   } finally {
@@ -87,6 +89,8 @@ function inspect(request, exported, parent) {
   const isBetter = Boolean(exported.SqliteError);
   if (!isBetter && !(exported.Database && exported.Statement && exported.cached)) return;
   seen.add(exported);
+  if (isBetter) patchPrepare(exported.prototype);
+  else patchGet(exported.Database.prototype);
   try {
     if (isBetter) load(new exported(":memory:"));
     else loadInBackground(loader._resolveFilename(request, parent));

@@ -6,15 +6,22 @@ Python 3.8 and later, and no failure here may reach the app.
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import os
 import sys
 import threading
 from typing import TYPE_CHECKING
 
+from quire_returning import is_returning, prefetch
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from importlib.machinery import ModuleSpec
     from types import ModuleType
+
+#: The position of `factory` among the arguments of `sqlite3.connect`.
+FACTORY_POSITION = 5
 
 
 def load_with_ctypes(extension: str) -> None:
@@ -49,6 +56,67 @@ def load(module: ModuleType, connect: Callable | None = None) -> None:
         print(f"quire: {why}. It can read replicated databases but not write them.", file=sys.stderr)
 
 
+def load_dbapi(module: ModuleType) -> None:
+    """For `sqlite3` and its fork."""
+    load(module)
+    with contextlib.suppress(Exception):  # Another module may have this name.
+        patch_connect(module)
+
+
+def patch_connect(module: ModuleType) -> None:
+    """Has connections prefetch the rows of `RETURNING` while they autocommit."""
+    original, execute, cursor = module.connect, module.Cursor.execute, module.Connection.cursor
+
+    class Cursor(module.Cursor):
+        def execute(self, sql: str, parameters: object = (), /) -> Cursor:
+            execute(self, sql, parameters)
+            if self.description and is_returning(sql):
+                prefetch(self)
+            return self
+
+    class Connection(module.Connection):
+        """Opens a transaction before it writes, so it needs no slower methods."""
+
+        def __setattr__(self, name: str, value: object) -> None:
+            super().__setattr__(name, value)
+            if name in ("isolation_level", "autocommit"):
+                choose_class(self)
+
+    class Autocommitting(Connection):
+        def cursor(self, factory: Callable = Cursor) -> Cursor:
+            return cursor(self, factory)
+
+        def execute(self, sql: str, parameters: object = (), /) -> Cursor:
+            result = execute(cursor(self, Cursor), sql, parameters)
+            if result.description and is_returning(sql):
+                prefetch(result)
+            return result
+
+    def choose_class(db: Connection) -> None:
+        if type(db) in (Connection, Autocommitting):
+            is_autocommit = db.isolation_level is None or getattr(db, "autocommit", None) is True
+            db.__class__ = Autocommitting if is_autocommit else Connection
+
+    class Connect:
+        """Like the built-in function, and unlike one in Python, it doesn't become a method as a class's attribute."""
+
+        def __call__(self, *args, **named) -> Connection:
+            has_factory = len(args) > FACTORY_POSITION or "factory" in named
+            db = original(*args, **named) if has_factory else original(*args, **named, factory=Connection)
+            choose_class(db)
+            return db
+
+        def __reduce__(self) -> str:
+            return "connect"
+
+    # Libraries recognize the driver by these names.
+    for subclass, name in (Cursor, "Cursor"), (Connection, "Connection"), (Autocommitting, "Connection"):
+        subclass.__module__, subclass.__name__, subclass.__qualname__ = getattr(module, name).__module__, name, name
+    connect = functools.update_wrapper(Connect(), original)
+    connect.__module__ = module.__name__
+    module.connect = module.dbapi2.connect = connect
+
+
 def load_late(module: ModuleType) -> None:
     """Defers loading to APSW's first connection, as an app can configure its SQLite only before that opens anything."""
     original, lock, is_loaded = module.Connection, threading.Lock(), False
@@ -80,7 +148,7 @@ class Finder:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        after = {"sqlite3": load, "pysqlite3": load, "apsw": load_late}.get(name)
+        after = {"sqlite3": load_dbapi, "pysqlite3": load_dbapi, "apsw": load_late}.get(name)
         if not after:
             return None
         others = (getattr(finder, "find_spec", None) for finder in sys.meta_path if finder is not self)

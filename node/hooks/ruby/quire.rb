@@ -1,5 +1,7 @@
 # frozen_string_literal: true
 
+require_relative 'quire_returning'
+
 # Loads Quire's extension into the gem sqlite3 when the app first requires that. `quire run` makes Ruby require this file
 # before the app, from version 2.7 on. No failure here may reach the app.
 module Quire
@@ -10,6 +12,7 @@ module Quire
     return if @loaded || !defined?(SQLite3::Database) || !SQLite3::Database.method_defined?(:execute)
 
     @loaded = true
+    SQLite3::Statement.prepend(QuireReturning)
     db = SQLite3::Database.new(':memory:')
     db.enable_load_extension(true)
     # Makes Quire's VFS the default one, as QUIRE_DEFAULT_VFS says.

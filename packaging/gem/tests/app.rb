@@ -11,6 +11,7 @@ threads = Array.new(action == 'write' ? 2 : 1) do
   Thread.new do
     Quire.open(file) do |db|
       db.execute('CREATE TABLE IF NOT EXISTS t(item)')
+      db.get_first_value('INSERT INTO t VALUES (?) RETURNING rowid', [rows.pop]) if action == 'returning'
       rows.each do |row|
         db.transaction(:immediate) { db.execute('INSERT INTO t VALUES (?)', [row]) }
       end

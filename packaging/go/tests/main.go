@@ -39,6 +39,21 @@ func main() {
 	check(err)
 	_, err = db.Exec("CREATE TABLE IF NOT EXISTS t(item)")
 	check(err)
+	if os.Args[1] == "returning" {
+		const insert = "INSERT INTO t VALUES (?), (1) RETURNING rowid"
+		prepared, err := db.Prepare(insert)
+		check(err)
+		result, err := prepared.Exec("tea")
+		check(err)
+		if count, _ := result.RowsAffected(); count != 2 {
+			log.Fatal("rows affected: ", count)
+		}
+		if _, err = prepared.Exec(rows[0]); err != nil {
+			_, err = db.Exec(insert, rows[0])
+		}
+		check(err)
+		return
+	}
 
 	var writers sync.WaitGroup
 	for _, row := range rows {

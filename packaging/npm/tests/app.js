@@ -8,6 +8,7 @@ const rows = action === "write" ? Array(50).fill("tea") : ["x".repeat(2 << 20)];
 
 const db = open(file);
 db.exec("CREATE TABLE IF NOT EXISTS t(item)");
+if (action === "returning") db.prepare("INSERT INTO t VALUES (?) RETURNING rowid").get(rows.pop());
 const write = db.transaction((row) => db.prepare("INSERT INTO t VALUES (?)").run(row));
 for (const row of rows) write.immediate(row);
 console.log(db.prepare("SELECT count(*) FROM t").pluck().get());

@@ -111,6 +111,28 @@ for commit in (slow.commit, lambda: slow.execute("COMMIT"), lambda: slow.__exit_
         assert refused.endswith("; repeat the transaction")
 
 
+def test_a_refused_commit_of_a_statement_with_returning_is_raised(user, odd):
+    program = """
+import quire_sqlite, sqlite3, sys
+slow, other = (quire_sqlite.connect(sys.argv[1], isolation_level=None, timeout=0.5) for _ in range(2))
+slow.execute("CREATE TABLE IF NOT EXISTS slow(a)")
+print(*slow.execute("INSERT INTO slow VALUES (1), (2) RETURNING a"))
+def lose_lease():
+    try:
+        other.execute("BEGIN IMMEDIATE")
+    except sqlite3.OperationalError:
+        return 1
+slow.create_function("lose_lease", 0, lose_lease)
+try:
+    slow.execute("INSERT INTO slow VALUES (lose_lease()) RETURNING a")
+except sqlite3.OperationalError as error:
+    print(error)
+"""
+    rows, refused = user.execute(program, odd.data / "db/app.db").splitlines()
+    assert rows == "(1,) (2,)"
+    assert refused.startswith("disk I/O error: transaction ")
+
+
 def test_something_else_than_a_node_is_refused(user, tmp_path):
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(tmp_path / "quire.sock"))

@@ -105,6 +105,16 @@ impl Caller<'_> {
             .any(|statement| statement.is_read_only() && statement.fingerprint().is_some())
     }
 
+    /// Whether a write with a `RETURNING` clause is running outside a transaction. If the app doesn't step it to
+    /// completion, `sqlite3_reset` or `sqlite3_finalize` commits it.
+    pub(super) fn is_autocommitting_rows(&self) -> bool {
+        const KEYWORD: &[u8] = b"returning";
+        let has_keyword = |sql: &[u8]| sql.windows(KEYWORD.len()).any(|it| it.eq_ignore_ascii_case(KEYWORD));
+        // SAFETY: the connection is valid, as `new` requires.
+        self.functions.is_some_and(|functions| unsafe { (functions.get_autocommit)(self.handle) } != 0)
+            && self.running(usize::MAX).any(|it| !it.is_read_only() && it.text().is_some_and(has_keyword))
+    }
+
     /// Makes all running statements fail at their next step.
     pub(super) fn interrupt(&self) {
         if let Some(Statements { interrupt, .. }) = self.functions {

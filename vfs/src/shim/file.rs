@@ -18,6 +18,7 @@ use super::connection::{Connection, Verdict};
 use super::ffi::*;
 use super::host::HostFile;
 use super::pragma::{self, PragmaResult};
+use super::report;
 use crate::format::wal_index::REGION_SIZE;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -119,6 +120,30 @@ unsafe fn caller<'a>(file: *mut sqlite3_file, connection: &Connection) -> Caller
     unsafe {
         let quire_file = &*file.cast::<QuireFile>();
         Caller::new(connection.handle_slot(), quire_file.busy, (*quire_file.vfs).api())
+    }
+}
+
+/// Runs a step of a commit. Reports a failure that `sqlite3_reset` may return, as most drivers ignore its result.
+///
+/// # Safety
+/// `file` must be one of ours and open, and SQLite must be calling it.
+unsafe fn committing(
+    file: *mut sqlite3_file,
+    step: impl FnOnce(&mut Connection, &Caller<'_>) -> c_int,
+) -> c_int {
+    // SAFETY: as the caller vouches.
+    unsafe {
+        with_connection(file, |c| {
+            let caller = caller(file, c);
+            let code = step(c, &caller);
+            if code != SQLITE_OK && caller.is_autocommitting_rows() {
+                report::alert(&format!(
+                    "a statement with RETURNING failed to commit, and the app's driver may not report that: {}",
+                    c.error()
+                ));
+            }
+            code
+        })
     }
 }
 
@@ -320,8 +345,7 @@ unsafe extern "C" fn main_file_control(file: *mut sqlite3_file, op: c_int, arg: 
         // This file control is the only way to fail a COMMIT that has written nothing.
         SQLITE_FCNTL_COMMIT_PHASETWO => {
             // SAFETY: SQLite passes an open file of ours.
-            let code =
-                guard(SQLITE_IOERR_WRITE, || unsafe { with_connection(file, Connection::finish_commit) });
+            let code = guard(SQLITE_IOERR_WRITE, || unsafe { committing(file, |c, _| c.finish_commit()) });
             if code != SQLITE_OK {
                 return code;
             }
@@ -502,10 +526,7 @@ unsafe extern "C" fn wal_write(
         unsafe {
             let data = std::slice::from_raw_parts(data.cast::<u8>(), len.max(0) as usize);
             let host = host(file);
-            with_connection(file, |c| {
-                let caller = caller(file, c);
-                c.wal_write(host, data, offset as u64, &caller)
-            })
+            committing(file, |c, caller| c.wal_write(host, data, offset as u64, caller))
         }
     })
 }

@@ -1,7 +1,8 @@
 //! Reports why an open or a statement failed, for apps whose driver hides SQLite's error log (Python, PHP, Node.js).
 //!
 //! With `QUIRE_VFS_LOG=stderr` or `QUIRE_VFS_LOG=FILE` in the app's environment, each error is logged there as one
-//! line. `SELECT quire_error()`, on a connection that has loaded the extension, returns the latest error.
+//! line. `SELECT quire_error()`, on a connection that has loaded the extension, returns the latest error. Without
+//! the variable, only an error that the app may never see goes to stderr ([`alert`]).
 //!
 //! Nothing in this module may block or kill the app: a line that can't be written at once is dropped. So there is no
 //! lock, which a `fork(2)` might leave locked in the child; lines are short enough for one `write(2)`, which is atomic;
@@ -32,6 +33,8 @@ const MAX_FILE_BYTES: u64 = 16 << 20;
 
 #[derive(Debug)]
 enum Target {
+    /// Only alerts are logged, to stderr.
+    Default,
     Disabled,
     Stderr,
     File(PathBuf),
@@ -44,7 +47,7 @@ static LAST_MESSAGE: Mutex<String> = Mutex::new(String::new());
 pub fn begin() {
     // SAFETY: `getauxval` has no preconditions. (A setuid program must not write to a path that its caller chooses.)
     let is_trusted = unsafe { libc::getauxval(libc::AT_SECURE) } == 0;
-    begin_with(std::env::var_os(VARIABLE).filter(|_| is_trusted));
+    begin_with(if is_trusted { std::env::var_os(VARIABLE) } else { Some(OsString::new()) });
 }
 
 /// Like [`begin`], with an explicit value for the variable.
@@ -54,7 +57,7 @@ pub fn begin_with(value: Option<OsString>) {
 
 fn parse_target(value: Option<OsString>) -> Target {
     match value {
-        None => Target::Disabled,
+        None => Target::Default,
         Some(value) if value.is_empty() => Target::Disabled,
         Some(value) if value == "stderr" => Target::Stderr,
         // Absolute, as the app may change its directory.
@@ -77,9 +80,19 @@ pub fn log(message: &str) {
     if let Ok(mut newest) = LAST_MESSAGE.try_lock() {
         message.clone_into(&mut newest);
     }
-    if matches!(target, Target::Disabled) {
-        return;
+    if !matches!(target, Target::Default | Target::Disabled) {
+        append(target, message);
     }
+}
+
+/// Logs an error that the app may never see, unless the variable is set to an empty value.
+pub(super) fn alert(message: &str) {
+    if let Some(target) = TARGET.get() {
+        append(target, message);
+    }
+}
+
+fn append(target: &Target, message: &str) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let Some(suppressed) = RATE_LIMITER.admit(now) else { return };
     let pid = std::process::id();
@@ -90,7 +103,7 @@ pub fn log(message: &str) {
     text += &format_line(now, pid, message);
     match target {
         Target::Disabled => {}
-        Target::Stderr => write(std::io::stderr().as_fd(), &text),
+        Target::Default | Target::Stderr => write(std::io::stderr().as_fd(), &text),
         Target::File(path) => {
             if let Some(file) = open(path) {
                 write(file.as_fd(), &text);

@@ -18,9 +18,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// The hooks: relative path and content.
-const FILES: [(&str, &str); 5] = [
+const FILES: [(&str, &str); 8] = [
     ("python/sitecustomize.py", include_str!("../../../hooks/python/sitecustomize.py")),
+    ("python/quire_returning.py", include_str!("../../../hooks/python/quire_returning.py")),
+    ("node/returning.cjs", include_str!("../../../hooks/node/returning.cjs")),
     ("node/quire.cjs", include_str!("../../../hooks/node/quire.cjs")),
+    ("ruby/quire_returning.rb", include_str!("../../../hooks/ruby/quire_returning.rb")),
     ("ruby/quire.rb", include_str!("../../../hooks/ruby/quire.rb")),
     ("perl/Quire.pm", include_str!("../../../hooks/perl/Quire.pm")),
     ("r/Rprofile", include_str!("../../../hooks/r/Rprofile")),

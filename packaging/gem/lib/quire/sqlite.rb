@@ -1,6 +1,9 @@
 # frozen_string_literal: true
 
 require 'sqlite3'
+require_relative '../quire_returning' unless defined?(QuireReturning) # `quire run` loads it, too.
+
+SQLite3::Statement.prepend(QuireReturning)
 
 # Opens SQLite databases that Quire replicates, with the gem sqlite3.
 module Quire

@@ -12,6 +12,7 @@ from typing import Any, Callable, TypeVar, cast
 from urllib.parse import quote, urlencode
 
 from quire_sqlite._extension import load, newest_reason
+from quire_sqlite._returning import is_returning, prefetch
 
 __all__ = ["PARAMETERS", "TIMEOUT", "Connection", "Cursor", "arguments", "connect", "load", "uri"]
 
@@ -76,12 +77,15 @@ def _with_reason(method: Method) -> Method:
         try:
             return method(self, *args, **kwargs)
         except sqlite3.OperationalError as error:
-            if str(error) in REFUSALS:
-                connection = self if isinstance(self, sqlite3.Connection) else self.connection
-                _add(error, _reason(connection))
+            _explain(error, self if isinstance(self, sqlite3.Connection) else self.connection)
             raise
 
     return cast("Method", call)
+
+
+def _explain(error: sqlite3.OperationalError, connection: sqlite3.Connection) -> None:
+    if str(error) in REFUSALS:
+        _add(error, _reason(connection))
 
 
 def _add(error: sqlite3.OperationalError, reason: str) -> None:
@@ -106,10 +110,18 @@ def _reason(connection: sqlite3.Connection) -> str:
 class Cursor(sqlite3.Cursor):
     """A cursor whose errors have Quire's reason."""
 
-    execute = _with_reason(sqlite3.Cursor.execute)
+    def execute(self, sql: str, parameters: Any = (), /) -> Any:
+        try:
+            sqlite3.Cursor.execute(self, sql, parameters)
+        except sqlite3.OperationalError as error:
+            _explain(error, self.connection)
+            raise
+        if self.description and is_returning(sql):
+            prefetch(self)
+        return self
+
     executemany = _with_reason(sqlite3.Cursor.executemany)
     executescript = _with_reason(sqlite3.Cursor.executescript)
-    # `INSERT … RETURNING` outside a transaction commits when its last row is fetched.
     fetchone = _with_reason(sqlite3.Cursor.fetchone)
     fetchmany = _with_reason(sqlite3.Cursor.fetchmany)
     fetchall = _with_reason(sqlite3.Cursor.fetchall)

@@ -1,7 +1,10 @@
 //! The hooks that `quire run` injects into language runtimes must not break any program, even on old runtimes.
 
-use super::{APPS, Machine, printed, refused};
-use quire_tests::hosts::{Program, skip, stock};
+use super::{APPS, Machine, printed, program, refused};
+use quire_tests::cluster::TestCluster;
+use quire_tests::hosts::{Program, skip, stock, uri};
+use quire_tests::matrix::better_sqlite3;
+use quire_tests::programs;
 use quire_tests::toolchains::require;
 use std::process::Command;
 
@@ -129,4 +132,60 @@ fn the_cause_of_a_sqlite_error_is_logged_to_stderr() {
     // An explicit setting is respected.
     let logged = output_text(Some(""));
     assert!(logged.contains("unable to open") && !logged.contains(reason), "{logged}");
+}
+
+/// Regression: the drivers ignored the error of `sqlite3_reset`, and returned the id of a row that was never committed.
+#[test]
+fn a_failed_commit_of_a_statement_with_returning_is_raised() {
+    let script = |runtime, file: &str, needed| {
+        require(runtime, needed).map(|()| program(runtime, &format!("returning/{file}")))
+    };
+    let node = |driver: &str, needed| {
+        let mut app = script("node", "main.js", needed)?;
+        app.arg(driver).env("NODE_PATH", better_sqlite3()?);
+        anyhow::Ok(app)
+    };
+    let machine = Machine::new();
+    for app in [
+        script("/usr/bin/python3", "main.py", "-V"),
+        script("ruby", "main.rb", "-rsqlite3"),
+        node("better-sqlite3", "--version"),
+        node("node:sqlite", "--eval=require('node:sqlite')"),
+    ] {
+        let Ok(app) = app.map_err(|why| skip(&why.to_string())) else { continue };
+        let arguments = ["--db", "app.db", "--max-transaction-mib", "1"];
+        assert_eq!(machine.run(&machine.app_dir("app"), &arguments, &app), "done", "{app:?}");
+    }
+}
+
+/// An app that loads the extension by itself has neither a hook nor a log.
+#[test]
+fn a_failed_commit_that_the_driver_may_ignore_is_logged_by_default() {
+    if !Program::Python.is_available() {
+        return;
+    }
+    let script = "
+import sqlite3, sys
+loader = sqlite3.connect(':memory:')
+loader.enable_load_extension(True)
+loader.load_extension(sys.argv[1])
+db = sqlite3.connect(sys.argv[2], uri=True, isolation_level=None, timeout=60)
+db.execute('CREATE TABLE IF NOT EXISTS t(a)')
+try:
+    db.execute('INSERT INTO t VALUES (zeroblob(1500000))')
+except sqlite3.OperationalError:
+    db.execute('INSERT INTO t VALUES (zeroblob(1500000)) RETURNING 1')
+";
+    let test = TestCluster::start(1, &["--max-transaction-mib 1"]);
+    for pipeline in ["off", "on"] {
+        let mut app = Command::new(Program::Python.path());
+        app.args(["-c", script]).arg(&programs().extension).env_remove("QUIRE_VFS_LOG");
+        let database = format!("{}&pipeline={pipeline}", uri(&test.node(1).database("app")));
+        let logged = String::from_utf8(app.arg(database).output().unwrap().stderr).unwrap();
+        assert_eq!(logged.lines().count(), 1, "{logged}");
+        assert!(
+            logged.contains("RETURNING failed to commit") && logged.contains("--max-transaction-mib"),
+            "{logged}"
+        );
+    }
 }

@@ -1,0 +1,1 @@
+../../../node/hooks/ruby/quire_returning.rb

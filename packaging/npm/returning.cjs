@@ -1,0 +1,1 @@
+../../node/hooks/node/returning.cjs

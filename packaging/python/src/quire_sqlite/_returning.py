@@ -1,0 +1,1 @@
+../../../../node/hooks/python/quire_returning.py
