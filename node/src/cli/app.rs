@@ -1,7 +1,7 @@
 //! A stock SQLite app in a separate process: the machine's `sqlite3` or `python3` if they can load extensions, else
 //! this program with its own SQLite (`quire host`). It uses Quire only through the extension and the connection string.
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -82,19 +82,19 @@ impl StockApp {
         writeln!(input, "{line}").and_then(|()| input.flush()).context("the app no longer reads its input")
     }
 
-    pub fn execute(&mut self, sql: &str) -> anyhow::Result<Vec<String>> {
+    /// Runs a statement once. Returns the app's error message if it failed, and fails if the app doesn't respond.
+    pub fn execute(&mut self, sql: &str) -> anyhow::Result<Result<(), String>> {
         self.send(&format!("{sql};"))?;
         self.send(&format!("SELECT '{END_MARKER}';"))?;
-        let mut rows = Vec::new();
+        let mut result = Ok(());
         loop {
             let line = self.output.recv_timeout(STATEMENT_TIMEOUT).context("the app doesn't respond")?;
             if line == END_MARKER {
-                return Ok(rows);
+                return Ok(result);
             }
             if line.contains("Error: ") || line.contains("error near line") {
-                bail!("{line}");
+                result = Err(line);
             }
-            rows.push(line);
         }
     }
 }

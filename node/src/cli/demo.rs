@@ -1,5 +1,5 @@
-//! `quire demo`: starts three nodes on loopback and a stock SQLite app that takes orders, kills the leader, and
-//! verifies the replicas. Needs no root and leaves nothing behind.
+//! `quire demo`: starts three nodes on loopback and a stock SQLite app that takes orders, kills the leader in the
+//! middle of a transaction, and verifies the replicas. Needs no root and leaves nothing behind.
 
 use super::app::StockApp;
 use super::client::{list, text};
@@ -35,7 +35,7 @@ const SCHEMA: &[&str] = &[
      UPDATE product SET stock = stock - new.quantity WHERE id = new.product_id; END",
 ];
 
-/// Runs the demo. Fails at the first step with a wrong result.
+/// Runs the demo. Fails if the app saw an error, or at the first step with a wrong result.
 pub fn run(args: &DemoArgs) -> anyhow::Result<ExitCode> {
     let extension = find_extension(args.extension.as_deref())?;
     let dir = tempfile::Builder::new().prefix("quire-demo-").tempdir()?;
@@ -43,38 +43,58 @@ pub fn run(args: &DemoArgs) -> anyhow::Result<ExitCode> {
     if args.keep {
         print_line!("kept: {}", dir.keep().display());
     }
-    result.map(|()| ExitCode::SUCCESS)
+    result.map(|errors| if errors == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 struct Demo<'a> {
     cluster: LocalCluster,
     extension: &'a Path,
     orders: u32,
+    /// How many of the app's statements have failed.
+    errors: u32,
     dashboard: Dashboard,
     began: Instant,
 }
 
 impl<'a> Demo<'a> {
     fn new(dir: &Path, extension: &'a Path, args: &DemoArgs) -> anyhow::Result<Demo<'a>> {
-        let cluster = LocalCluster::new(&std::env::current_exe()?, dir, 3)?;
+        let mut cluster = LocalCluster::new(&std::env::current_exe()?, dir, 3)?;
+        for node in &mut cluster.nodes {
+            // Otherwise leadership would move to the app's node, which has to survive.
+            node.flags.extend(["--leader", "manual"].map(String::from));
+        }
         let dashboard = Dashboard::new(&cluster, args.orders.max(2));
-        Ok(Demo { cluster, extension, orders: args.orders.max(2), dashboard, began: Instant::now() })
+        Ok(Demo {
+            cluster,
+            extension,
+            orders: args.orders.max(2),
+            errors: 0,
+            dashboard,
+            began: Instant::now(),
+        })
     }
 
     fn log(&self, text: &str) {
         self.dashboard.log(&format!("[{:>6.2}s] {text}", self.began.elapsed().as_secs_f64()));
     }
 
-    fn play(&mut self) -> anyhow::Result<()> {
+    /// Returns the number of errors that the app saw.
+    fn play(&mut self) -> anyhow::Result<u32> {
         self.log("starting three nodes on loopback");
         self.cluster.start().context("starting the cluster")?;
         let old_leader = self.cluster.wait_leader()?;
         self.log(&format!("the cluster is up, node {old_leader} leads"));
 
-        let mut app = self.app(old_leader)?;
-        self.log(&format!("the app is {}; it opens {}", app.kind, app.connection));
+        let follower = self
+            .cluster
+            .nodes
+            .iter()
+            .find(|node| node.id != old_leader)
+            .context("the cluster has no follower")?;
+        let mut app = StockApp::start(self.extension, &follower.database("shop"))?;
+        self.log(&format!("the app is {}, on node {}; it opens {}", app.kind, follower.id, app.connection));
         for sql in SCHEMA {
-            app.execute(sql).context("creating the schema")?;
+            app.execute(sql)?.map_err(anyhow::Error::msg).context("creating the schema")?;
         }
         let half = self.orders / 2;
         let writing = Instant::now();
@@ -84,20 +104,17 @@ impl<'a> Demo<'a> {
         let rate = f64::from(half) / writing.elapsed().as_secs_f64();
         self.log(&format!("{half} orders committed on a majority, {rate:.0} per second"));
 
-        self.log(&format!("killing the leader, node {old_leader} (SIGKILL)"));
+        self.execute(&mut app, "BEGIN IMMEDIATE")?;
+        self.order(&mut app, half + 1)?;
+        self.log(&format!(
+            "killing the leader, node {old_leader} (SIGKILL), while the app is in a transaction"
+        ));
         let killed = Instant::now();
         self.cluster.kill(old_leader)?;
-        drop(app);
-        let new_leader = self.cluster.wait_leader().context("waiting for a new leader")?;
-        let elected = killed.elapsed();
-        let mut app = self.app(new_leader)?;
-        self.order(&mut app, half + 1).context("the first order after the failover")?;
+        self.execute(&mut app, "COMMIT")?;
         let failover = killed.elapsed();
-        self.log(&format!(
-            "node {new_leader} leads after {:.2}s; the app, moved there, has its next order committed after {:.2}s",
-            elected.as_secs_f64(),
-            failover.as_secs_f64()
-        ));
+        let new_leader = self.cluster.wait_leader().context("waiting for a new leader")?;
+        self.log(&format!("node {new_leader} leads; COMMIT returned after {:.2}s", failover.as_secs_f64()));
         let writing = Instant::now();
         for n in half + 2..=self.orders {
             self.order(&mut app, n)?;
@@ -116,30 +133,35 @@ impl<'a> Demo<'a> {
         self.log(&format!("node {old_leader} has caught up after {:.2}s", restarted.elapsed().as_secs_f64()));
         drop(app);
 
-        self.verify_replicas()?;
+        let orders = self.verify_replicas()?;
         self.dashboard.finish();
         print_line!(
-            "failover {:.2}s; all {} acknowledged orders are on all nodes",
+            "failover {:.2}s; {orders} of {} orders are on all nodes; errors in the app, which never retries: {}",
             failover.as_secs_f64(),
-            self.orders
+            self.orders,
+            self.errors
         );
+        Ok(self.errors)
+    }
+
+    /// Has the app run a statement, and counts its error. The app never retries.
+    fn execute(&mut self, app: &mut StockApp, sql: &str) -> anyhow::Result<()> {
+        if let Err(error) = app.execute(sql)? {
+            self.errors += 1;
+            self.log(&format!("{sql}: {error}"));
+        }
         Ok(())
     }
 
-    fn app(&self, node: u64) -> anyhow::Result<StockApp> {
-        StockApp::start(self.extension, &self.cluster.node(node)?.database("shop"))
-    }
-
-    /// Places one order in its own transaction, which must not be lost once the app has seen it commit.
+    /// Places one order, which must not be lost once the app has seen it commit.
     fn order(&mut self, app: &mut StockApp, n: u32) -> anyhow::Result<()> {
-        app.execute(&format!("INSERT INTO orders(id, customer) VALUES ({n}, 'customer {}')", n % 17))
-            .with_context(|| format!("order {n}"))?;
+        self.execute(app, &format!("INSERT INTO orders(id, customer) VALUES ({n}, 'customer {}')", n % 17))?;
         self.dashboard.draw(&self.cluster, n);
         Ok(())
     }
 
-    /// Checks that all nodes have identical files with every acknowledged order.
-    fn verify_replicas(&self) -> anyhow::Result<()> {
+    /// Checks that all nodes have identical files with every acknowledged order. Returns the number of orders.
+    fn verify_replicas(&self) -> anyhow::Result<u32> {
         let leader = self.cluster.wait_leader()?;
         let report = verify::verify(&self.cluster.node(leader)?.http, true, false, scaled_timeout())?;
         ensure!(report.identical, "the nodes differ: {}", report.faults.join("; "));
@@ -148,6 +170,7 @@ impl<'a> Demo<'a> {
                 (&replica["node_id"], text(&replica["checksum"]), text(&replica["sha256"]));
             self.log(&format!("node {id}: checksum {checksum}, sha256 {sha256}"));
         }
+        let mut fewest = self.orders;
         for node in &self.cluster.nodes {
             // Stock SQLite, without the extension, reads the replica's file.
             let reader =
@@ -157,12 +180,14 @@ impl<'a> Demo<'a> {
                 [],
                 |row| Ok((row.get(0)?, row.get(1)?)),
             )?;
-            if orders != self.orders || check != "ok" {
+            // An error excuses one order at most.
+            if orders + self.errors < self.orders || check != "ok" {
                 bail!("node {}: {orders} of {} orders, integrity {check}", node.id, self.orders);
             }
+            fewest = fewest.min(orders);
         }
         self.log("identical on all nodes, byte for byte; integrity_check is ok");
-        Ok(())
+        Ok(fewest)
     }
 }
 
