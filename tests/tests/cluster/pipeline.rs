@@ -7,6 +7,7 @@
 mod crashes;
 mod features;
 mod load;
+mod publishing;
 mod refusals;
 
 use nix::sys::signal::Signal;
@@ -321,4 +322,11 @@ fn the_pragma_and_the_uri_parameter_override_the_setting() {
     quire_tests::admin::quire_json(&[&config[..], &["on"]].concat());
     test.wait("new connections to be pipelined", || mode(&open("")) == "on");
     assert_eq!([mode(&plain), mode(&open("&pipeline=off")), mode(&open("&mode=ro"))], ["off"; 3]);
+
+    // Regression: a connection kept reporting the setting that it was opened with.
+    let by_setting = open("");
+    run(&by_setting, &format!("BEGIN IMMEDIATE; {APPEND}")).unwrap();
+    quire_tests::admin::quire_json(&[&config[..], &["off"]].concat());
+    test.wait("the open connection to report the setting", || mode(&by_setting) == "off");
+    run(&by_setting, "COMMIT").unwrap();
 }

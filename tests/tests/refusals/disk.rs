@@ -173,6 +173,30 @@ fn nodes_stop_while_a_vote_waits_for_disk_space() {
     }
 }
 
+/// Regression: the transaction committed, its node couldn't publish it, and the database was fenced.
+#[test]
+fn a_pipelined_transaction_that_does_not_fit_is_refused() {
+    let mut test = TestCluster::prepare(1, &[]);
+    let directory = test.node(1).dir.join("db");
+    let _tmpfs = match Tmpfs::mount(&directory, 16) {
+        Ok(tmpfs) => tmpfs,
+        Err(why) => return skip(&format!("a small tmpfs, which only root may mount: {why}")),
+    };
+    test.cluster.start().unwrap();
+    let db = test.open(1, "app");
+    db.execute_batch("PRAGMA quire_pipeline = on; CREATE TABLE t(a)").unwrap();
+    let disk = nix::sys::statvfs::statvfs(&directory).unwrap();
+    let free = (disk.blocks_available() * disk.fragment_size()) as usize;
+    std::fs::write(directory.join("ballast"), vec![1; free - (2 << 20)]).unwrap();
+
+    let error = db.execute("INSERT INTO t VALUES (zeroblob(3000000))", []).unwrap_err();
+    assert_eq!(error.sqlite_error_code(), Some(rusqlite::ErrorCode::DiskFull));
+    let why: String = db.query_row("PRAGMA quire_error", [], |row| row.get(0)).unwrap();
+    assert!(why.contains("no room for the transaction"), "{why}");
+    db.execute("INSERT INTO t VALUES (1)", []).unwrap();
+    assert_eq!(db.query_row("SELECT count(*) FROM t", [], |row| row.get(0)), Ok(1));
+}
+
 /// The databases are on a disk of their own, and only that is full.
 #[test]
 fn a_full_database_disk_is_reported() {

@@ -558,7 +558,8 @@ impl Gate for SocketGate {
             return Outcome::Refused(refusal.message);
         }
         let message = proto::finish_commit(message, grant.token, &target);
-        self.await_outcome(message, &Request::Resolve { base: grant.base, target, id }).outcome
+        let decided = self.await_outcome(message, &Request::Resolve { base: grant.base, target, id });
+        decided.map_or_else(|refusal| Outcome::Refused(refusal.message), |decided| decided.outcome)
     }
 
     fn resume(&mut self, grant: &Grant, wait: Duration) -> Option<Result<(), Refusal>> {

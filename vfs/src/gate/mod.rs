@@ -173,13 +173,23 @@ pub trait PipelineGate {
     /// The support for pipelining that the node reported in the handshake.
     fn pipelining(&self) -> Pipelining;
 
+    /// Updates [`PipelineGate::pipelining`] to the cluster's current setting, if the node responds.
+    fn refresh_pipelining(&mut self);
+
     /// Requests a turn, and waits up to `wait`. With `reserves`, the turn is only a reservation, and must be requested
     /// again before a write.
     fn begin(&mut self, wait: Duration, reserves: bool, overlap: Overlap) -> Result<Turn, Refusal>;
 
     /// Proposes a transaction, encoded as for [`Gate::commit`], and waits until it is published. The next writer gets
-    /// its turn at once, unless `drains` is set: then that writer waits until this transaction is published.
-    fn submit(&mut self, grant: &Grant, id: TxnId, drains: bool, message: Vec<u8>) -> Decided;
+    /// its turn at once, unless `drains` is set: then that writer waits until this transaction is published. An error
+    /// means that the transaction was not proposed.
+    fn submit(
+        &mut self,
+        grant: &Grant,
+        id: TxnId,
+        drains: bool,
+        message: Vec<u8>,
+    ) -> Result<Decided, Refusal>;
 
     /// Waits for the outcome of transaction `id`. `base` is the base of the turn whose tip was that transaction.
     fn await_transaction(&mut self, base: u64, id: TxnId) -> Outcome;

@@ -77,8 +77,9 @@
 //!
 //! A connection with pipelined commits sends Begin instead of Acquire and Reserve, and gets Turn or Refused. It sends
 //! Submit instead of Commit. Await waits for any submitted transaction, even after a reconnect. Submit and Await get
-//! Published, or an Outcome that is not "committed". Part and Release name the turn's token. A node offers pipelining
-//! only if Hello has flag 4, which earlier nodes ignore.
+//! Published, or an Outcome that is not "committed". After the unknown outcome [`PUBLISHING`], the app sends Await again.
+//! Submit gets Refused if the node's disk is full. Part and Release name the turn's token. A node offers pipelining only
+//! if Hello has flag 4, which earlier nodes ignore.
 //!
 //! To read at a point in time (`at=`), an app sends Historical instead of Hello; the node responds with Historical or
 //! Refused. Then the app sends Page for each page that it needs; the node responds with Page or Refused.
@@ -99,7 +100,9 @@
 mod codec;
 mod pipeline;
 
-pub use pipeline::{Decided, MAX_TURN, MAX_UNDECIDED_BYTES, Overlap, Pipelining, Turn, UndecidedPages};
+pub use pipeline::{
+    Decided, MAX_TURN, MAX_UNDECIDED_BYTES, Overlap, PUBLISHING, Pipelining, Turn, UndecidedPages,
+};
 
 use crate::format::transaction::{LAST_HEADER_SIZE, Transaction, TxnId};
 use crate::format::wal::Salts;

@@ -1,5 +1,8 @@
-//! Replaces, removes and names files.
+//! Replaces, allocates, removes and names files.
 
+use nix::errno::Errno;
+use nix::fcntl::{FallocateFlags, fallocate};
+use nix::sys::statvfs::fstatvfs;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -19,6 +22,21 @@ pub fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
 /// Syncs the directory that contains `file`, which makes the file's directory entry durable.
 pub fn sync_dir(file: &Path) -> io::Result<()> {
     File::open(file.parent().unwrap_or(Path::new(".")))?.sync_all()
+}
+
+/// Allocates disk space for a file to grow to `length` bytes, without changing its length. Fails if there is no room.
+pub fn allocate(file: &File, length: u64) -> io::Result<()> {
+    let start = file.metadata()?.len();
+    let Some(growth) = length.checked_sub(start).filter(|growth| *growth > 0) else { return Ok(()) };
+    // A failed `fallocate` may keep all free blocks, and some file systems don't support it.
+    let disk = fstatvfs(file)?;
+    if disk.blocks() > 0 && disk.blocks_free().saturating_mul(disk.fragment_size()) < growth {
+        return Err(Errno::ENOSPC.into());
+    }
+    match fallocate(file, FallocateFlags::FALLOC_FL_KEEP_SIZE, start.cast_signed(), growth.cast_signed()) {
+        Err(errno @ (Errno::ENOSPC | Errno::EDQUOT | Errno::EFBIG)) => Err(errno.into()),
+        _ => Ok(()),
+    }
 }
 
 /// Removes a file, if it exists; returns whether it existed.

@@ -36,6 +36,8 @@ struct Link {
     /// The transaction's log index, once it has committed.
     index: Option<u64>,
     db_size: u32,
+    /// The number of pages that the transaction has written.
+    page_count: usize,
     /// Whether the next transaction has to wait until this one is published.
     drains: bool,
     delta: Option<HashDelta>,
@@ -102,8 +104,19 @@ impl UnpublishedChain {
             }
         }
         let (watcher, decided) = oneshot::channel();
-        let (db_size, delta, watchers) = (txn.db_size(), Some(delta), vec![watcher]);
-        self.links.push_back(Link { id, term, base, index: None, db_size, drains, delta, watchers });
+        let (db_size, page_count) = (txn.db_size(), delta.hashes().len());
+        let (delta, watchers) = (Some(delta), vec![watcher]);
+        self.links.push_back(Link {
+            id,
+            term,
+            base,
+            index: None,
+            db_size,
+            page_count,
+            drains,
+            delta,
+            watchers,
+        });
         decided
     }
 
@@ -149,6 +162,11 @@ impl WritePath {
     /// Whether this transaction is the only one in the chain.
     pub fn is_sole_link(&self, id: TxnId) -> bool {
         self.pipeline.chain.links.len() == 1 && self.is_pipelined(id)
+    }
+
+    /// How many frames publishing the chain appends to the WAL, at most.
+    pub fn unpublished_frames(&self) -> usize {
+        self.pipeline.chain.links.iter().map(|link| link.page_count).sum()
     }
 
     /// The size of the database after the chain's last transaction, in pages.

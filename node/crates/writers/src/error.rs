@@ -33,6 +33,8 @@ pub enum ProposalError {
         "another program has truncated the database's WAL on this node; retry once the node has rebuilt it"
     )]
     WalTruncated,
+    #[error("the disk of this node has no room for the transaction: {0}; free some space")]
+    DiskFull(std::io::Error),
     /// The replica can't be written, or this node can't act as the lessor.
     #[error("{}", .0.message)]
     Unavailable(Refusal),

@@ -91,6 +91,8 @@ pub struct ReplicaPosition<'a> {
     pub is_idle: bool,
     /// The session that is publishing its committed transaction, and since when.
     pub publisher: Option<(SessionId, Instant)>,
+    /// Since when an app has kept the node from publishing.
+    pub blocked_since: Option<Instant>,
     /// Whether the replica's pages have yet to be verified.
     pub is_unproven: bool,
     /// Why the replica is fenced.

@@ -10,10 +10,12 @@
 //!                      └─ next ─┘
 //! ```
 //!
-//! The lease is returned when it is idle, or after a limited time or number of turns if other writers wait for it. A
-//! turn holds no lock on this machine, so it can be revoked without its app's help. When a slow turn delays other local
-//! writers, the pipeline requests its next lease. That request makes the lessor probe the slow app, as it would probe
-//! any lease holder.
+//! The lease is returned when it is idle, or after a limited time or number of turns if other writers wait for it. It
+//! isn't kept or requested for a chain that is decided but can't be published, as that would block all other nodes.
+//!
+//! A turn holds no lock on this machine, so it can be revoked without its app's help. When a slow turn delays other
+//! local writers, the pipeline requests its next lease. That request makes the lessor probe the slow app, as it would
+//! probe any lease holder.
 
 use super::admission::{ADMISSION_GRACE_PERIOD, Recipient};
 use super::batch::ProposalBatch;
@@ -408,7 +410,7 @@ impl Transition<'_> {
     /// Grants the next turn, if it is due. False if the lease is no longer needed.
     fn use_shared_lease(&mut self, route: Route) -> bool {
         let (now, is_contended) = (self.now, self.is_contended(route));
-        let is_drained = self.pipeline.chain.is_empty();
+        let (is_drained, is_blocked) = (self.pipeline.chain.is_empty(), self.is_applier_blocked());
         let Pipeline { lease: Some(lease), queue, chain, .. } = &mut *self.pipeline else { return false };
         if let Some(turn) = &mut lease.turn {
             if turn.reservation == Some(Reservation::Blocked) && is_drained {
@@ -424,19 +426,33 @@ impl Transition<'_> {
             }
         }
         let is_used_up = lease.turns >= MAX_CONTENDED_TURNS || now >= lease.since + MAX_CONTENDED_TIME;
-        lease.is_closing |= lease.turns > 0 && (lease.is_single || is_contended && is_used_up)
+        lease.is_closing |= is_blocked
+            || lease.turns > 0 && (lease.is_single || is_contended && is_used_up)
             || queue.front().is_some_and(|next| next.request.claim != lease.claim);
         let is_ready = |next: &mut Queued| is_drained || next.request.overlaps && chain.is_extensible();
         if !lease.is_closing
             && queue.front_mut().is_some_and(is_ready)
             && let Some(next) = queue.pop_front()
         {
+            // The lease timeout applies to each turn. A lessor on another node sees only commits, but without those
+            // the lease soon counts as contended.
+            if route.lessor == self.node {
+                self.lessor.leases.progress(route.lease.token, now);
+            }
             self.grant_turn(next);
             return true;
         }
-        let is_in_use = !is_drained || !lease.confirming.is_empty();
-        if is_in_use || lease.is_closing || is_contended || route.lessor == self.node {
+        let is_in_use = chain.first_undecided().is_some() || !lease.confirming.is_empty();
+        if is_in_use || lease.is_closing {
             return is_in_use;
+        }
+        if !is_drained {
+            // Publishing may take long, so check again for contention.
+            self.poll_at(now + MAX_CONTENDED_TIME);
+            return true;
+        }
+        if is_contended || route.lessor == self.node {
+            return false;
         }
         let until = *lease.idle_since.get_or_insert(now) + lease.idle_ttl;
         if until > now {
@@ -451,8 +467,14 @@ impl Transition<'_> {
         if route.lessor == self.node {
             return self.is_lease_contended();
         }
-        let is_silent = |at| self.pipeline.chain.is_empty() && self.elapsed(at) > MAX_CONTENDED_TIME;
+        let is_decided = self.pipeline.chain.first_undecided().is_none();
+        let is_silent = |at| is_decided && self.elapsed(at) > MAX_CONTENDED_TIME;
         self.pipeline.lease.as_ref().is_some_and(|lease| lease.uncontended_at.is_none_or(is_silent))
+    }
+
+    /// Whether an app keeps this node from publishing, for longer than an ordinary commit does.
+    fn is_applier_blocked(&self) -> bool {
+        self.replica.blocked_since.is_some_and(|since| self.elapsed(since) > MAX_CONTENDED_TIME)
     }
 
     fn grant_turn(&mut self, Queued { request, reply, .. }: Queued) {
@@ -490,9 +512,11 @@ impl Transition<'_> {
 
     /// Requests the next lease if the current lease won't serve the waiting sessions soon. True if requested.
     fn request_shared_lease(&mut self) -> bool {
-        let is_needed = self.pipeline.lease.as_ref().is_none_or(|lease| {
-            lease.turn.as_ref().is_some_and(|turn| self.elapsed(turn.since) >= MAX_CONTENDED_TIME)
-        });
+        let is_needed = match &self.pipeline.lease {
+            Some(lease) => lease.turn.as_ref().is_some_and(|it| self.elapsed(it.since) >= MAX_CONTENDED_TIME),
+            // Otherwise this node would hold a lease that it can't use yet.
+            None => self.pipeline.chain.is_empty() && !self.is_applier_blocked(),
+        };
         let Pipeline { queue, request, next_session, .. } = &mut *self.pipeline;
         let Some(first) = queue.front().filter(|_| is_needed && request.is_none()) else { return false };
         let deadline = queue.iter().map(|queued| queued.deadline).fold(first.deadline, Instant::min);

@@ -26,6 +26,7 @@ struct Cluster {
     fate: Option<Fate>,
     has_old_member: bool,
     is_transferring: bool,
+    lease_timeout: Option<Duration>,
     sessions: std::cell::Cell<u64>,
     /// The number of leader changes that are known, and of those whose first entry is applied.
     elections: (u64, u64),
@@ -61,7 +62,7 @@ impl ClusterView for Cluster {
     }
 
     fn lease_timeouts(&self) -> LeaseTimeouts {
-        LeaseTimeouts::default()
+        LeaseTimeouts { progress: self.lease_timeout, ..LeaseTimeouts::default() }
     }
 
     fn may_chain(&self) -> bool {
@@ -105,6 +106,7 @@ struct Fixture {
     head_lag: u64,
     pages: u32,
     is_idle: bool,
+    blocked_since: Option<Instant>,
     divergence: Option<String>,
     fenced: Option<String>,
     requested: Vec<SessionId>,
@@ -123,6 +125,7 @@ impl Fixture {
             head_lag: 0,
             pages: 1,
             is_idle: true,
+            blocked_since: None,
             divergence: None,
             fenced: None,
             requested: Vec::new(),
@@ -140,6 +143,7 @@ impl Fixture {
             pages: self.pages,
             head: Some(HeadAt { head: Head::created(head, DbChecksum(1)), index: head }),
             is_idle: self.is_idle,
+            blocked_since: self.blocked_since,
             divergence: self.divergence.clone(),
             ..ReplicaPosition::default()
         };

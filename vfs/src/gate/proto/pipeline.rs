@@ -112,6 +112,9 @@ impl std::fmt::Debug for UndecidedPages {
     }
 }
 
+/// The reason of an unknown outcome that isn't final, as the node needs more time. It is part of the protocol.
+pub const PUBLISHING: &str = "it is committed, and its node is still publishing it";
+
 /// The outcome of a pipelined transaction. "Committed" means that it is also visible on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decided {

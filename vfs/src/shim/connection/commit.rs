@@ -96,7 +96,7 @@ impl Connection {
         Ok((id, Instant::now(), finish(self, id, message)?))
     }
 
-    fn log_not_proposed(&self, (code, why): &Failure) -> c_int {
+    pub(super) fn log_not_proposed(&self, (code, why): &Failure) -> c_int {
         self.log(*code, &format!("commit to {} not proposed: {why}", self.gate.info().name));
         *code
     }

@@ -148,6 +148,12 @@ impl Connection {
     /// Whether this connection's transactions may begin on undecided transactions.
     pub fn is_pipelining(&mut self) -> bool {
         let is_possible = self.pipelined.is_some() || self.region0.is_none();
+        if is_possible
+            && self.options.requested.is_none()
+            && let Some(gate) = self.gate.pipeline()
+        {
+            gate.refresh_pipelining();
+        }
         is_possible && self.wants_pipelining() && self.options.handles < 2
     }
 
@@ -574,7 +580,10 @@ impl Connection {
                     pipelined.end_snapshot();
                 }
                 let gate = pipeline(&mut *connection.gate).map_err(|_| SQLITE_IOERR_WRITE)?;
-                Ok(gate.submit(&grant, id, drains, message))
+                gate.submit(&grant, id, drains, message).or_else(|Refusal { code, message }| match code {
+                    RefusalCode::Full => Err(connection.log_not_proposed(&(SQLITE_FULL, message))),
+                    _ => Ok(Outcome::Refused(message).into()),
+                })
             },
         )?;
         let read = self.read_transaction()?;

@@ -9,9 +9,11 @@ use crate::runtime::clock;
 use bytes::BytesMut;
 use quire_node_core::heads::Fate;
 use quire_node_core::lease::SessionId;
-use quire_node_writers::{ProposalError, Submitted, TurnRequest, prefetch};
+use quire_node_writers::{ClusterView, ProposalError, Submitted, TurnRequest, prefetch};
 use quire_vfs::format::transaction::TxnId;
-use quire_vfs::gate::proto::{self, Decided, Outcome, Overlap, Pipelining, Refusal, RefusalCode, Response};
+use quire_vfs::gate::proto::{
+    self, Decided, Outcome, Overlap, PUBLISHING, Pipelining, Refusal, RefusalCode, Response,
+};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
@@ -106,7 +108,7 @@ impl Session {
         let check = || database.write_path(|path| path.check_turn(self.id, token, database.page_size));
         check()?;
         if let Some(tip) = database.write_path(|path| path.watch_tip())
-            && !matches!(self.await_link(tip).await.outcome, Outcome::Committed(_))
+            && !matches!(self.await_link(tip).await, Some(Decided { outcome: Outcome::Committed(_), .. }))
         {
             return Err(ProposalError::PredecessorMissing);
         }
@@ -123,12 +125,15 @@ impl Session {
         token: u64,
         drains: bool,
         mut message: BytesMut,
-    ) -> Result<Decided, SessionError> {
+    ) -> Result<Response, SessionError> {
         let id = self.check_commit(&mut message)?;
         let submitted = database.submit(self.id, token, &proto::commit_transaction(&message)?, drains);
         let (Submitted { head, route, link, released, decided }, known) = match submitted {
             Ok(submitted) => submitted,
-            Err(error) => return Ok(Outcome::Refused(error.to_string()).into()),
+            Err(error @ ProposalError::DiskFull(_)) => {
+                return Ok(Response::Refused(Refusal::new(RefusalCode::Full, error.to_string())));
+            }
+            Err(error) => return Ok(Response::Outcome(Outcome::Refused(error.to_string()))),
         };
         self.pipelined.turn = None;
         if let Err(error) = omit_known_pages(&mut message, &known) {
@@ -144,30 +149,41 @@ impl Session {
             let fate = leases::propose_link(&node, &task_database, route, (id, link), message.freeze()).await;
             leases::follow_up(&node, &task_database, route, id, fate).await;
         });
-        let decided = self.await_link(decided).await;
+        let decided = self.await_link(decided).await.unwrap_or_else(|| self.timed_out(database, id));
         self.node.commit_latencies.record(clock::since(began));
         if matches!(decided.outcome, Outcome::Committed(_)) {
             self.unfinished = None;
         }
-        Ok(decided)
+        Ok(decided.into())
     }
 
     /// Waits for the outcome of a transaction that was submitted to this node, possibly before a restart.
     pub(super) async fn await_transaction(&self, database: &Arc<Database>, base: u64, id: TxnId) -> Decided {
-        if let Some(decided) = database.write_path(|path| path.watch_link(self.id, id)) {
-            return self.await_link(decided).await;
-        }
-        let outcome =
-            timeout(self.node.limits().commit_deadline, self.find_outcome(database, base, id)).await;
-        outcome.unwrap_or_else(|_| timed_out()).into()
+        let deadline = self.node.limits().commit_deadline;
+        let decided = match database.write_path(|path| path.watch_link(self.id, id)) {
+            Some(decided) => self.await_link(decided).await,
+            None => timeout(deadline, self.find_outcome(database, base, id)).await.ok().map(Decided::from),
+        };
+        decided.unwrap_or_else(|| self.timed_out(database, id))
     }
 
-    async fn await_link(&self, decided: oneshot::Receiver<Decided>) -> Decided {
-        match timeout(self.node.limits().commit_deadline, decided).await {
-            Ok(Ok(decided)) => decided,
-            Ok(Err(_)) => Outcome::Unknown("this node has stopped waiting for it".into()).into(),
-            Err(_) => timed_out().into(),
-        }
+    /// Waits for the outcome of a transaction in the chain; `None` once the commit deadline has passed.
+    async fn await_link(&self, decided: oneshot::Receiver<Decided>) -> Option<Decided> {
+        let decided = timeout(self.node.limits().commit_deadline, decided).await.ok()?;
+        Some(
+            decided
+                .unwrap_or_else(|_| Outcome::Unknown("this node has stopped waiting for it".into()).into()),
+        )
+    }
+
+    /// The response at the commit deadline. The app keeps waiting for a commit that this node is busy publishing.
+    fn timed_out(&self, database: &Database, id: TxnId) -> Decided {
+        let is_publishing = database.context.commit_index(database.id, id).is_some()
+            && !database.is_idle()
+            && !database.is_blocked_by_app()
+            && database.unreadable().is_none()
+            && self.node.disk_stalled().is_none();
+        Outcome::Unknown(if is_publishing { PUBLISHING } else { "the commit deadline passed" }.into()).into()
     }
 
     /// Searches the log for the outcome of a transaction that is not in the pipeline's chain.
@@ -202,8 +218,4 @@ impl Session {
             }
         }
     }
-}
-
-fn timed_out() -> Outcome {
-    Outcome::Unknown("the commit deadline passed".into())
 }

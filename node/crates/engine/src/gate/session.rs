@@ -370,7 +370,7 @@ impl Session {
                 }
                 Request::Submit { token, drains } => {
                     self.inbox.max = MAX_SMALL;
-                    self.submit(database, token, drains, message).await?.into()
+                    self.submit(database, token, drains, message).await?
                 }
                 Request::Await { base, id } => self.await_transaction(database, base, id).await.into(),
                 Request::Part { token } => self.part(database, token, message).await?,

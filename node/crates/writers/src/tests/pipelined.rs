@@ -385,3 +385,50 @@ fn a_turn_does_not_cover_the_commit_of_another_lease() {
     node.commit(7);
     assert_eq!(node.step(|path| path.covered_commits(1, base)), CoveredCommits { until: 1, chained: vec![] });
 }
+
+/// Regression: a chain that its node couldn't publish kept the lease, and so blocked the writers of all nodes.
+#[test]
+fn a_decided_chain_keeps_no_lease_while_it_waits_to_be_published() {
+    let mut node = Fixture::new(false);
+    let first = node.begin(1);
+    node.grant(PIPELINE, 7);
+    node.try_submit(1, turn(first).token, 2, true).unwrap();
+    let _next = node.begin(2);
+    node.commit(1);
+    node.elapse(2 * MAX_CONTENDED_TIME);
+    assert_eq!(node.messages(), (vec![PIPELINE], vec![7]));
+    node.publish(2);
+    assert_eq!(node.messages(), (vec![PIPELINE + 1], vec![]));
+}
+
+#[test]
+fn no_turn_is_granted_and_no_lease_requested_while_an_app_blocks_the_applier() {
+    let mut node = Fixture::new(true);
+    node.write(1, 2);
+    node.blocked_since = Some(node.now);
+    node.elapse(2 * MAX_CONTENDED_TIME);
+    let mut next = node.begin(2);
+    node.commit(1);
+    node.publish(2);
+    assert!(next.try_recv().is_err() && !node.step(|path| path.is_lease_held()));
+    node.blocked_since = None;
+    node.elapse(Duration::ZERO);
+    turn(next);
+}
+
+/// Regression: a short transaction was refused for the time that earlier turns had taken.
+#[test]
+fn the_lease_timeout_applies_to_each_turn() {
+    const LIMIT: Duration = Duration::from_secs(1);
+    let mut node = Fixture::new(true);
+    node.cluster.lease_timeout = Some(LIMIT);
+    turn(node.begin(1));
+    node.step(|path| path.pass_turn(1));
+    node.elapse(2 * LIMIT);
+    let token = turn(node.begin(2)).token;
+    let _remote = node.acquire_on_node_2();
+    node.elapse(LIMIT / 2);
+    node.step(|path| path.check_turn(2, token, PageSize::DEFAULT)).unwrap();
+    node.elapse(LIMIT / 2);
+    assert!(node.try_submit(2, token, 2, false).is_err());
+}

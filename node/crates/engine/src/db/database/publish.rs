@@ -88,6 +88,16 @@ impl Database {
         true
     }
 
+    /// Tests the gate lock, unless the node itself may be holding it.
+    pub(super) fn is_gate_locked_by_app(&self, state: &State) -> bool {
+        let Some(_files) = self.storage.try_files().filter(|_| state.apply.is_idle()) else { return false };
+        let locked = self.storage.try_lock_gate();
+        if matches!(locked, Ok(true)) {
+            self.storage.unlock_gate();
+        }
+        matches!(locked, Ok(false))
+    }
+
     pub(super) fn applier(&self) -> Applier<'_> {
         Applier::new(&self.storage, self.context.commands.get())
     }

@@ -17,6 +17,7 @@ use quire_node_writers::{
 use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::{DbChecksum, HashDelta, PageHashes};
 use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
+use quire_vfs::gate::lock::HELD;
 use quire_vfs::gate::proto::{Decided, Outcome, Refusal, RefusalCode, Turn, WalTarget};
 use std::ops::ControlFlow;
 use std::sync::{Arc, Weak};
@@ -51,6 +52,7 @@ impl Database {
             queued: state.apply.queued(),
             is_idle,
             publisher: state.apply.publisher(),
+            blocked_since: state.apply.blocked_since(),
             is_unproven: state.applied.unproven().is_some(),
             divergence: state.apply.head().filter(|_| is_idle).and_then(|head| self.divergence(state, &head)),
             fenced: state.health.fence().map(|fence| fence.why().into()),
@@ -69,7 +71,7 @@ impl Database {
             WriteAction::SendOutcome(reply, outcome) => _ = reply.send(outcome),
             WriteAction::SendBase(reply, base) => _ = reply.send(base),
             WriteAction::SendTurn(reply, turn) => {
-                _ = reply.send(turn.and_then(|turn| self.with_header(turn)))
+                _ = reply.send(turn.and_then(|turn| self.complete_turn(state, turn)))
             }
             WriteAction::SendDecided(reply, outcome) => {
                 let is_newest = outcome == Outcome::Committed(state.applied.last());
@@ -127,7 +129,7 @@ impl Database {
     }
 
     /// Like `begin_commit`, for a pipelined transaction, which is written on the tip. Also returns the pages that its
-    /// entry can omit.
+    /// entry can omit. The node publishes the transaction after its commit point, so the space is allocated first.
     pub(crate) fn submit(
         self: &Arc<Self>,
         session: SessionId,
@@ -138,9 +140,16 @@ impl Database {
         self.check_wal()?;
         let is_complete = txn.piece() == Piece::Complete;
         let delta = is_complete.then(|| PageHashes::delta(txn.db_size(), txn.pages()));
+        let check_turn =
+            |state: &mut State| self.step(state, |path| path.check_turn(session, token, txn.page_size()));
+        let (delta, unpublished) = {
+            let state = &mut *self.state();
+            let (_, route) = check_turn(state)?;
+            (complete_delta(state, route, txn, delta)?, state.write.unpublished_frames())
+        };
+        self.storage.allocate_frames(unpublished + delta.hashes().len()).map_err(ProposalError::DiskFull)?;
         let state = &mut *self.state();
-        let (_, route) = self.step(state, |path| path.check_turn(session, token, txn.page_size()))?;
-        let delta = complete_delta(state, route, txn, delta)?;
+        let (_, route) = check_turn(state)?;
         let checksum = state.applied.hashes().checksum_after(&state.write.delta_to_tip(&delta));
         let known = if state.write.has_chain() { Vec::new() } else { state.applied.omittable_pages(&delta) };
         // A transaction that shrinks the database drains the pipeline, as the uncommitted pages that the next writer
@@ -176,9 +185,13 @@ impl Database {
 
     /// Adds the current wal-index header to a pipelined writer's turn. The database's lock is held, so the header
     /// includes every published transaction that has left the chain.
-    fn with_header(&self, turn: Turn) -> Result<Turn, Refusal> {
+    fn complete_turn(&self, state: &State, turn: Turn) -> Result<Turn, Refusal> {
         /// The worker may be between writing the header's two copies.
         const ATTEMPTS: usize = 1000;
+        // An app whose lease has ended may still hold the gate lock, and the node couldn't publish the turn's commit.
+        if turn.tip.is_none() && self.is_gate_locked_by_app(state) {
+            return Err(Refusal::new(RefusalCode::Busy, HELD));
+        }
         let header = (0..ATTEMPTS).find_map(|_| self.storage.index_header());
         let torn = || Refusal::new(RefusalCode::Busy, "the wal-index is being changed; try again");
         Ok(Turn { header: header.ok_or_else(torn)?, ..turn })

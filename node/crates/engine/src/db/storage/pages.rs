@@ -4,6 +4,7 @@ use super::Storage;
 use super::stamp::Stamp;
 use super::wal::wal_path;
 use crate::db::{DbError, sql};
+use quire_node_util::files::allocate;
 use quire_node_util::text::hex;
 use quire_vfs::format::checksum::page_hash;
 use quire_vfs::format::wal::{FRAME_HEADER_SIZE, Salts, frame_offset};
@@ -12,6 +13,7 @@ use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::holder::{Holder, IndexLock};
 use ring::digest::SHA256;
 use std::fs::File;
+use std::io;
 use std::os::unix::fs::FileExt;
 
 /// The frames of the WAL that pages are read from.
@@ -32,6 +34,16 @@ impl Storage {
     /// The length of a WAL with this many frames.
     pub(in crate::db) fn wal_bytes(&self, frames: FrameNo) -> u64 {
         if frames.0 == 0 { 0 } else { frame_offset(FrameNo(frames.0 + 1), self.page_size) }
+    }
+
+    /// Allocates the disk space for appending this many frames to the WAL and its index.
+    pub(in crate::db) fn allocate_frames(&self, count: usize) -> io::Result<()> {
+        let last = wal_index::raw_max_frame(&wal_index::raw_header(
+            self.holder.region(0).map_err(io::Error::other)?,
+        ));
+        let last = FrameNo(last.0.saturating_add(count.try_into().unwrap_or(u32::MAX)));
+        allocate(&self.wal_file, self.wal_bytes(last))?;
+        self.holder.region(wal_index::regions_for(last) - 1).map(drop).map_err(io::Error::other)
     }
 
     /// Whether there is a reader now: an app, a stock reader, a backup.
