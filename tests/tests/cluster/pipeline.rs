@@ -1,10 +1,11 @@
 //! Pipelined commits: a transaction begins on the *tip*, the state after its node's undecided transactions.
 //!
 //! The tests keep transactions undecided by pausing the followers that their quorum needs. Resuming those commits the
-//! transactions; deposing the leader refuses them.
+//! transactions; deposing the leader loses them, and they are refused if another node then writes first.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 mod crashes;
+mod failover;
 mod features;
 mod load;
 mod publishing;
@@ -93,14 +94,27 @@ impl Rig {
         self.others.iter().for_each(|&id| self.test.node(id).signal(Signal::SIGCONT).unwrap());
     }
 
-    /// Refuses the undecided transactions: the paused followers lose them with their socket buffers, and elect a leader.
+    /// Loses the undecided transactions, so that their node has to propose them again.
     fn depose_leader(&mut self) {
+        self.replace_leader();
+        self.test.node(self.leader).signal(Signal::SIGCONT).unwrap();
+    }
+
+    /// Refuses the undecided transactions: the new leader commits a write that changes no table.
+    fn refuse_undecided(&mut self) {
+        self.replace_leader();
+        let other = self.test.open(self.others[0], NAME);
+        quire_tests::retry(|| Ok(run(&other, "PRAGMA user_version = 1")?)).unwrap();
+        self.test.node(self.leader).signal(Signal::SIGCONT).unwrap();
+    }
+
+    /// Pauses the leader. The paused followers lose its last entries with their socket buffers, and elect another.
+    fn replace_leader(&mut self) {
         self.pause(self.leader);
         self.restart(&self.others.clone());
         self.test.wait("a new leader", || {
             self.others.iter().map(|&id| self.test.node(id)).any(|node| node.is_leader() && node.is_ready())
         });
-        self.test.node(self.leader).signal(Signal::SIGCONT).unwrap();
     }
 
     /// Kills these nodes, then starts them with a short election timeout.

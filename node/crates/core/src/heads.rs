@@ -8,7 +8,7 @@
 //! To report outcomes, each database also remembers the latest transactions that this process has read from the log.
 
 use super::command::{DbId, TransactionHead};
-use super::head::{Decision, Head};
+use super::head::{Decision, Head, Rejection};
 use super::head_table::HeadTable;
 use super::rule::Candidate;
 use super::run::{LastPart, Part, Run};
@@ -294,6 +294,8 @@ impl Heads {
         for decided in recent.decided.iter().filter(|decided| decided.id == id) {
             match decided.decision {
                 Decision::Accepted => return Some(Fate::Committed(decided.index)),
+                // This proves no more than absence: a pipelined transaction may be proposed again in a later term.
+                Decision::Rejected(Rejection::LateTerm) => {}
                 Decision::Rejected(_) => fate = fate.and(Some(Fate::Refused(decided.index))),
                 Decision::Unknown => fate = None,
             }

@@ -1,12 +1,16 @@
 //! The pipelined transactions of this node, from their submission until they are published or have failed. Each builds
 //! on its predecessor, so if a transaction fails, all later ones fail too.
 //!
-//! As in `pending`, outcomes come from the log, and a refusal requires proof.
+//! As in `pending`, outcomes come from the log, and a refusal requires proof. A transaction that a new leader's log lacks
+//! isn't refused while the shared lease can be reacquired (`resume`). A lease of a later term on the chain's base proves
+//! that no earlier proposal has taken effect or ever will, so all undecided transactions are then proposed again.
 
-use super::{Transition, WriteAction, WritePath};
+use super::{Route, Transition, WriteAction, WritePath};
+use quire_node_core::command::TransactionHead;
 use quire_node_core::head::Rejection;
+use quire_node_core::lease::Lease;
 use quire_vfs::format::PageNo;
-use quire_vfs::format::checksum::HashDelta;
+use quire_vfs::format::checksum::{DbChecksum, HashDelta};
 use quire_vfs::format::transaction::{Transaction, TxnId};
 use quire_vfs::gate::proto::{Decided, MAX_UNDECIDED_BYTES, Outcome, UndecidedPages};
 use std::collections::{BTreeMap, VecDeque};
@@ -14,6 +18,30 @@ use tokio::sync::oneshot;
 
 /// The maximum number of transactions in a chain. Each uses a stream to the leader.
 pub(crate) const MAX_DEPTH: usize = 64;
+
+/// One attempt to commit a pipelined transaction.
+#[derive(Debug)]
+pub struct LinkProposal {
+    /// The header of the log entry. The lessor sets the base.
+    pub head: TransactionHead,
+    /// The lessor that the proposal is sent to.
+    pub route: Route,
+    /// The transaction's predecessor.
+    pub link: LinkTo,
+    /// Whether the lease was granted after the transaction began.
+    pub is_resumed: bool,
+    /// The next attempt, if a leader change loses this one. Once this is closed, there is none.
+    pub retry: oneshot::Receiver<LinkProposal>,
+}
+
+/// What a pipelined transaction was written on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkTo {
+    /// The head of a lease that covers only this transaction.
+    SingleLease,
+    /// The previous transaction under the shared lease; `None` means the lease's head.
+    Shared(Option<TxnId>),
+}
 
 /// The unpublished transactions, oldest first.
 #[derive(Debug, Default)]
@@ -30,7 +58,12 @@ pub(crate) struct UnpublishedChain {
 #[derive(Debug)]
 struct Link {
     id: TxnId,
+    /// The term of the latest proposal.
     term: u64,
+    /// The database's checksum after the transaction.
+    checksum: DbChecksum,
+    /// Receives the next proposal.
+    retry: Option<oneshot::Sender<LinkProposal>>,
     /// The last committed entry when the transaction was submitted.
     base: u64,
     /// The transaction's log index, once it has committed.
@@ -55,6 +88,10 @@ struct WrittenPage {
 impl UnpublishedChain {
     pub(crate) fn is_empty(&self) -> bool {
         self.links.is_empty()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.links.len()
     }
 
     pub(crate) fn ids(&self) -> Vec<TxnId> {
@@ -84,12 +121,12 @@ impl UnpublishedChain {
         undecided
     }
 
-    /// Appends a transaction that was proposed in `term`, when `base` was the last committed entry.
+    /// Appends a transaction that is about to be proposed under this lease.
     pub(crate) fn push(
         &mut self,
         txn: &Transaction<'_>,
-        delta: HashDelta,
-        (term, base): (u64, u64),
+        (delta, checksum): (HashDelta, DbChecksum),
+        Lease { term, head: base, .. }: Lease,
         drains: bool,
     ) -> oneshot::Receiver<Decided> {
         if self.links.is_empty() {
@@ -109,6 +146,8 @@ impl UnpublishedChain {
         self.links.push_back(Link {
             id,
             term,
+            checksum,
+            retry: None,
             base,
             index: None,
             db_size,
@@ -118,6 +157,17 @@ impl UnpublishedChain {
             watchers,
         });
         decided
+    }
+
+    /// Whether all undecided transactions can be proposed again.
+    pub(crate) fn can_retry(&self) -> bool {
+        let is_awaited = |link: &Link| link.retry.as_ref().is_some_and(|retry| !retry.is_closed());
+        self.links.iter().all(|link| link.index.is_some() || is_awaited(link))
+    }
+
+    /// The term of an undecided transaction's latest proposal.
+    pub(crate) fn term_of(&self, id: TxnId) -> Option<u64> {
+        self.undecided(id).map(|at| self.links[at].term)
     }
 
     /// Resolves with a transaction's outcome. `None` if it isn't in the chain.
@@ -185,6 +235,34 @@ impl WritePath {
 }
 
 impl Transition<'_> {
+    /// Builds the next proposal of the transaction at `at`.
+    pub(crate) fn link_proposal(
+        &mut self,
+        at: usize,
+        route: Route,
+        link: LinkTo,
+        is_resumed: bool,
+    ) -> LinkProposal {
+        let Lease { term, head: base, .. } = route.lease;
+        let ((sender, retry), proposed) = (oneshot::channel(), &mut self.pipeline.chain.links[at]);
+        (proposed.term, proposed.retry) = (term, Some(sender));
+        let (database, origin, checksum) = (self.database.id, self.node, proposed.checksum);
+        let head = TransactionHead { database, base, lease_term: term, checksum, origin, is_chained: false };
+        LinkProposal { head, route, link, is_resumed, retry }
+    }
+
+    /// Proposes the undecided transactions again, under a reacquired lease. Returns the last one.
+    pub(crate) fn retry_links(&mut self, route: Route) -> Option<TxnId> {
+        let mut after = None;
+        for at in self.pipeline.chain.first_undecided()?..self.pipeline.chain.len() {
+            let Link { id, retry, .. } = &mut self.pipeline.chain.links[at];
+            let (link, retry) = (LinkTo::Shared(after.replace(*id)), retry.take());
+            let proposal = self.link_proposal(at, route, link, true);
+            self.actions.extend(retry.map(|retry| WriteAction::RetryProposal(retry, proposal)));
+        }
+        after
+    }
+
     /// Handles the entry at `index`, which commits a transaction on `base`.
     pub(crate) fn commit_link(&mut self, index: u64, id: TxnId, base: u64) {
         let chain = &mut self.pipeline.chain;
@@ -215,6 +293,10 @@ impl Transition<'_> {
     /// lease ends too.
     pub(crate) fn fail_links(&mut self, at: usize, outcome: &Outcome) {
         self.end_shared_lease();
+        self.remove_links(at, outcome);
+    }
+
+    pub(crate) fn remove_links(&mut self, at: usize, outcome: &Outcome) {
         let chain = &mut self.pipeline.chain;
         for watcher in chain.links.drain(at..).flat_map(|link| link.watchers) {
             self.actions.push(WriteAction::SendDecided(watcher, outcome.clone()));

@@ -40,11 +40,12 @@ mod sequencer;
 mod tests;
 
 pub use admission::{LocalRequest, Route};
+pub use chain::{LinkProposal, LinkTo};
 pub use error::ProposalError;
 pub use lessor::{AcceptedDrop, LargeTxnWriterState, NO_TOKEN, ProposalHeader};
 pub use liveness::{AppProcess, LongWriter};
 pub use pending::{Committer, NOT_REMEMBERED, PendingPiece, PreparedProposal, Resolution};
-pub use pipeline::{CoveredCommits, LinkTo, Submitted, TurnRequest};
+pub use pipeline::{CoveredCommits, Submitted, TurnRequest};
 pub use resume::LeaseState;
 pub use sequencer::{Base, SharedProposal};
 
@@ -177,6 +178,8 @@ pub enum WriteAction {
     PollAt(Instant),
     /// Lets a pipelined transaction be proposed.
     ReleaseProposal(oneshot::Sender<()>),
+    /// Hands a pipelined session the next proposal of its transaction.
+    RetryProposal(oneshot::Sender<LinkProposal>, LinkProposal),
     /// Call [`Transition::expire_prefetch`] after this time.
     ExpirePrefetch {
         /// The ticket to pass to `expire_prefetch`.

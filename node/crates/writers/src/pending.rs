@@ -254,8 +254,12 @@ impl Transition<'_> {
 
     /// Handles the entry of a transaction or a part that wasn't accepted.
     pub fn on_skipped(&mut self, index: u64, id: TxnId, is_part: bool, decision: Decision) {
-        self.complete_proposal(id, LoggedAs::Skipped);
         debug!(database = self.database.name, index, transaction = %id, is_part, ?decision, "skipped");
+        if decision == Decision::Rejected(Rejection::LateTerm) {
+            // This proposal has ended with its term, and a later one may have the same id.
+            return;
+        }
+        self.complete_proposal(id, LoggedAs::Skipped);
         let outcome = match decision {
             Decision::Rejected(why) => Outcome::Refused(why.to_string()),
             _ => Outcome::Unknown(NOT_REMEMBERED.into()),
@@ -274,7 +278,6 @@ impl Transition<'_> {
     /// Handles the first entry of a term: older proposals that aren't in the log by now never will be.
     pub fn on_term(&mut self, term: u64) {
         self.lessor.end_proposals_before(term);
-        self.conclude_links_before(term);
         let pending = self.pending.as_ref().filter(|pending| pending.term.is_some_and(|it| it < term));
         // The worker reports the outcome of a transaction that has committed.
         if pending.is_some_and(|pending| self.commit_index(pending.id).is_none()) {

@@ -13,22 +13,24 @@
 //! The lease is returned when it is idle, or after a limited time or number of turns if other writers wait for it. It
 //! isn't kept or requested for a chain that is decided but can't be published, as that would block all other nodes.
 //!
+//! The lease outlasts a leader change if it is reacquired on the same head (`resume`). The open turn then continues, and
+//! the chain's undecided transactions are proposed again. No turn is granted meanwhile.
+//!
 //! A turn holds no lock on this machine, so it can be revoked without its app's help. When a slow turn delays other
 //! local writers, the pipeline requests its next lease. That request makes the lessor probe the slow app, as it would
 //! probe any lease holder.
 
-use super::admission::{ADMISSION_GRACE_PERIOD, Recipient};
+use super::admission::{FAILOVER_GRACE_PERIOD, Recipient};
 use super::batch::ProposalBatch;
-use super::chain::UnpublishedChain;
+use super::chain::{LinkProposal, LinkTo, UnpublishedChain};
 use super::prefetch::RESERVATION_TTL;
-use super::{ProposalError, Route, Transition, WriteAction};
-use quire_node_core::command::TransactionHead;
-use quire_node_core::lease::{Lease, SessionId};
+use super::{LeaseState, ProposalError, Route, Transition, WriteAction};
+use quire_node_core::lease::SessionId;
 use quire_vfs::format::PageSize;
 use quire_vfs::format::checksum::{DbChecksum, HashDelta};
-use quire_vfs::format::transaction::{Transaction, TxnId};
+use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
 use quire_vfs::format::wal_index::IndexHeader;
-use quire_vfs::gate::proto::{Decided, Refusal, RefusalCode, Turn, UndecidedPages};
+use quire_vfs::gate::proto::{Decided, Outcome, Refusal, RefusalCode, Turn, UndecidedPages};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
@@ -82,12 +84,8 @@ pub struct TurnRequest {
 /// A pipelined transaction that is ready to be proposed.
 #[derive(Debug)]
 pub struct Submitted {
-    /// The header of the log entry. The lessor sets the base.
-    pub head: TransactionHead,
-    /// The lessor that the proposal is sent to.
-    pub route: Route,
-    /// The transaction's predecessor.
-    pub link: LinkTo,
+    /// The first attempt.
+    pub proposal: LinkProposal,
     /// Resolves when the transaction may be proposed, which group commit may delay.
     pub released: oneshot::Receiver<()>,
     /// The outcome, once the transaction is published or has failed.
@@ -103,19 +101,12 @@ pub struct CoveredCommits {
     pub chained: Vec<TxnId>,
 }
 
-/// What a pipelined transaction was written on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LinkTo {
-    /// The head of a lease that covers only this transaction.
-    SingleLease,
-    /// The previous transaction under the shared lease; `None` means the lease's head.
-    Shared(Option<TxnId>),
-}
-
 #[derive(Debug)]
 struct Queued {
     request: TurnRequest,
     deadline: Instant,
+    /// The end of all grace periods.
+    limit: Instant,
     reply: TurnReply,
 }
 
@@ -128,6 +119,9 @@ struct SharedLease {
     /// Whether the lessor ends the lease with the first commit.
     is_single: bool,
     turn: Option<ActiveTurn>,
+    /// The turn of a large transaction that was submitted, which is the lease's last. A leader change voids its parts,
+    /// so its app gets the turn back to send them again.
+    large_turn: Option<ActiveTurn>,
     /// Sessions whose turn has ended without a change, and whose snapshots are being confirmed.
     confirming: Vec<SessionId>,
     turns: u32,
@@ -136,6 +130,8 @@ struct SharedLease {
     uncontended_at: Option<Instant>,
     /// Whether the lease accepts no more turns.
     is_closing: bool,
+    /// Whether the lease may continue in a later term.
+    is_resumable: bool,
     idle_ttl: Duration,
     idle_since: Option<Instant>,
 }
@@ -146,6 +142,8 @@ struct ActiveTurn {
     token: u64,
     since: Instant,
     reservation: Option<Reservation>,
+    /// Whether the lease was reacquired during the turn.
+    is_resumed: bool,
 }
 
 /// The state of a turn whose transaction has only read so far.
@@ -187,7 +185,8 @@ impl Transition<'_> {
         let is_reserved = active.is_some_and(|turn| turn.reservation.is_some());
         let deadline = self.lease_deadline(request.timeout, is_reserved);
         let at = self.pipeline.queue.partition_point(|queued| queued.request.since <= request.since);
-        self.pipeline.queue.insert(at, Queued { request, deadline, reply });
+        let limit = self.now + request.timeout + FAILOVER_GRACE_PERIOD;
+        self.pipeline.queue.insert(at, Queued { request, deadline, limit, reply });
         self.poll();
         turn
     }
@@ -197,6 +196,7 @@ impl Transition<'_> {
         self.pipeline.queue.retain(|queued| queued.request.session != session);
         if let Some(lease) = &mut self.pipeline.lease {
             lease.turn.take_if(|turn| turn.session == session);
+            lease.is_resumable &= lease.large_turn.take_if(|turn| turn.session == session).is_none();
             lease.confirming.retain(|confirming| *confirming != session);
         }
     }
@@ -248,22 +248,24 @@ impl Transition<'_> {
         &mut self,
         route: Route,
         txn: &Transaction<'_>,
-        (delta, checksum): (HashDelta, DbChecksum),
+        changes: (HashDelta, DbChecksum),
         drains: bool,
     ) -> Submitted {
-        let Lease { term, head: base, .. } = route.lease;
         let link = match &mut self.pipeline.lease {
             Some(lease) if !lease.is_single => LinkTo::Shared(lease.last_submitted.replace(txn.id())),
             _ => LinkTo::SingleLease,
         };
         let turn = self.pipeline.lease.as_mut().and_then(|lease| lease.turn.take());
-        let turn_time = turn.map_or(Duration::ZERO, |turn| self.elapsed(turn.since));
+        let (turn_time, is_resumed) =
+            turn.as_ref().map_or((Duration::ZERO, false), |turn| (self.elapsed(turn.since), turn.is_resumed));
+        if let Some(lease) = self.pipeline.lease.as_mut().filter(|_| txn.piece() != Piece::Complete) {
+            lease.large_turn = turn;
+        }
         let released = self.pipeline.batch.push(self.now, turn_time);
-        let decided = self.pipeline.chain.push(txn, delta, (term, base), drains);
+        let decided = self.pipeline.chain.push(txn, changes, route.lease, drains);
+        let proposal = self.link_proposal(self.pipeline.chain.len() - 1, route, link, is_resumed);
         self.poll();
-        let (database, origin) = (self.database.id, self.node);
-        let head = TransactionHead { database, base, lease_term: term, checksum, origin, is_chained: false };
-        Submitted { head, route, link, released, decided }
+        Submitted { proposal, released, decided }
     }
 
     /// Resolves with the outcome of a transaction in the chain, on which this session depends.
@@ -288,7 +290,24 @@ impl Transition<'_> {
 impl Transition<'_> {
     /// The claim under which this session requests a lease for the pipeline; `None` for any other session.
     pub fn pipeline_claim(&self, session: SessionId) -> Option<Option<u64>> {
-        self.pipeline.request.filter(|_| self.pipeline.next_session == Some(session))
+        let reacquired = self.pipeline.lease.as_ref().filter(|lease| lease.session == session);
+        let requested = self.pipeline.request.filter(|_| self.pipeline.next_session == Some(session));
+        reacquired.map(|lease| lease.claim).or(requested)
+    }
+
+    /// The term of the shared lease; `None` if there is none.
+    pub fn shared_term(&self) -> Option<u64> {
+        self.shared_route().map(|route| route.lease.term)
+    }
+
+    /// Makes a transaction's proposal of `term` its last. False if it is decided, or has a later proposal.
+    pub fn stop_retrying(&mut self, id: TxnId, term: u64) -> bool {
+        let is_latest = self.pipeline.chain.term_of(id) == Some(term);
+        if let Some(lease) = self.pipeline.lease.as_mut().filter(|_| is_latest) {
+            lease.is_resumable = false;
+            self.poll();
+        }
+        is_latest
     }
 
     /// Records whether the leader that responds to the pipeline's request runs a version without shared leases.
@@ -335,11 +354,13 @@ impl Transition<'_> {
             since: self.now,
             is_single: self.pipeline.old_lessor == Some(route.lessor),
             turn: None,
+            large_turn: None,
             confirming: Vec::new(),
             turns: 0,
             last_submitted: None,
             uncontended_at: Some(self.now),
             is_closing: false,
+            is_resumable: true,
             idle_ttl: Duration::ZERO,
             idle_since: None,
         });
@@ -358,6 +379,7 @@ impl Transition<'_> {
         let Some(lease) = &mut self.pipeline.lease else { return };
         // The lessor's response to the proposal may arrive after the commit.
         lease.uncontended_at = lease.uncontended_at.and(Some(self.now));
+        lease.large_turn = None;
         if let Some(admitted) = self.writers.admitted.as_mut().filter(|it| it.session == lease.session) {
             admitted.route.lease.head = index;
         }
@@ -365,10 +387,31 @@ impl Transition<'_> {
 
     /// The route of the shared lease, as long as nothing shows that it has ended.
     fn shared_route(&self) -> Option<Route> {
-        let session = self.pipeline.lease.as_ref()?.session;
-        let route = self.writing().filter(|admitted| admitted.session == session)?.route;
-        (self.last_commit() <= route.lease.head && self.cluster.applied_term() <= route.lease.term)
-            .then_some(route)
+        let lease = self.pipeline.lease.as_ref()?;
+        let route = self.writing().filter(|admitted| admitted.session == lease.session)?.route;
+        let has_term = lease.is_resumable || self.cluster.applied_term() <= route.lease.term;
+        (self.last_commit() <= route.lease.head && has_term).then_some(route)
+    }
+
+    /// Continues under the reacquired lease, if it has arrived. Each session checks its claim before it proposes.
+    fn resume_shared_lease(&mut self) {
+        let Some(session) = self.pipeline.lease.as_ref().map(|lease| lease.session) else { return };
+        let LeaseState::Reacquired(route) = self.lease_state(session) else { return };
+        let Pipeline { lease: Some(lease), chain, old_lessor, .. } = &mut *self.pipeline else { return };
+        lease.is_resumable &= chain.can_retry() && *old_lessor != Some(route.lessor);
+        if !lease.is_resumable {
+            return;
+        }
+        let is_large = lease.large_turn.is_some();
+        lease.turn =
+            lease.turn.take().or(lease.large_turn.take()).map(|turn| ActiveTurn { is_resumed: true, ..turn });
+        lease.is_single = false;
+        if let Some(at) = chain.first_undecided().filter(|_| is_large) {
+            self.remove_links(at, &Outcome::Refused(ProposalError::LargeTxnIncomplete.to_string()));
+        }
+        self.resume(session, route);
+        let last_submitted = self.retry_links(route);
+        self.pipeline.lease.iter_mut().for_each(|lease| lease.last_submitted = last_submitted);
     }
 }
 
@@ -383,11 +426,15 @@ impl Transition<'_> {
             self.refuse_queued(refusal, |_| true);
         }
         if self.pipeline.lease.is_some() {
+            self.resume_shared_lease();
             let route = self.shared_route().filter(|_| unwritable.is_none());
             if !route.is_some_and(|route| self.use_shared_lease(route)) {
                 self.end_shared_lease();
                 return true;
             }
+        }
+        if self.pipeline.lease.is_none() {
+            self.conclude_links_before(self.cluster.applied_term());
         }
         self.expire_queued();
         self.request_shared_lease()
@@ -431,6 +478,7 @@ impl Transition<'_> {
             || queue.front().is_some_and(|next| next.request.claim != lease.claim);
         let is_ready = |next: &mut Queued| is_drained || next.request.overlaps && chain.is_extensible();
         if !lease.is_closing
+            && route.lease.term >= self.cluster.newest_term()
             && queue.front_mut().is_some_and(is_ready)
             && let Some(next) = queue.pop_front()
         {
@@ -482,7 +530,7 @@ impl Transition<'_> {
         self.writers.last_ticket += 1;
         let (session, token, until) = (request.session, self.writers.last_ticket, self.now + RESERVATION_TTL);
         let reservation = request.reserves.then_some(Reservation::Until(until));
-        lease.turn = Some(ActiveTurn { session, token, since: self.now, reservation });
+        lease.turn = Some(ActiveTurn { session, token, since: self.now, reservation, is_resumed: false });
         (lease.turns, lease.idle_ttl, lease.idle_since) =
             (lease.turns.saturating_add(1), request.idle_ttl, None);
         // From now on, liveness probes of the lease inspect this app.
@@ -526,12 +574,24 @@ impl Transition<'_> {
         true
     }
 
-    /// Refuses the sessions whose deadline has passed, after a grace period if the pipeline has no lease yet.
+    /// Refuses the sessions whose deadline has passed. Those that wait for the cluster rather than for another app get a
+    /// grace period, as the leader may be changing. If a lease is being requested, its refusal ends their wait sooner.
     fn expire_queued(&mut self) {
-        let grace_period =
-            if self.pipeline.lease.is_some() { Duration::ZERO } else { ADMISSION_GRACE_PERIOD };
-        let now = self.now;
-        let is_expired = |queued: &Queued| queued.deadline + grace_period <= now;
+        let (now, lease) = (self.now, self.pipeline.lease.as_ref());
+        let is_requested = lease.is_none() && self.pipeline.request.is_some();
+        let awaits_chain = !self.pipeline.chain.is_empty() && lease.is_none_or(|lease| lease.turn.is_none());
+        let is_late = |queued: &Queued| queued.deadline <= now;
+        if !self.pipeline.queue.iter().any(is_late) {
+            return;
+        }
+        if (awaits_chain || self.cluster.expects_transfer()) && !self.is_applier_blocked() {
+            self.pipeline
+                .queue
+                .iter_mut()
+                .filter(|queued| is_late(queued))
+                .for_each(|queued| queued.deadline = queued.limit);
+        }
+        let is_expired = |queued: &Queued| if is_requested { queued.limit <= now } else { is_late(queued) };
         if self.pipeline.queue.iter().any(is_expired) {
             let refusal = self.pipeline.refusal.clone().filter(|refusal| refusal.code == RefusalCode::Busy);
             self.refuse_queued(&refusal.unwrap_or_else(|| self.busy_refusal()), is_expired);

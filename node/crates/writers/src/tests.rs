@@ -161,6 +161,7 @@ impl Fixture {
                 WriteAction::ExpirePrefetch { ticket, after } => self.timers.push((self.now + after, ticket)),
                 WriteAction::Fence(why) => self.fenced = Some(why),
                 WriteAction::ReleaseProposal(release) => _ = release.send(()),
+                WriteAction::RetryProposal(retry, proposal) => _ = retry.send(proposal),
                 WriteAction::PollAt(_) | WriteAction::StartProbing => {}
             }
         }

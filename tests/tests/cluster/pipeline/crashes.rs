@@ -8,14 +8,14 @@ use quire_tests::hosts::{Host, Program};
 use quire_tests::retry;
 
 /// A pipelined app in a process of its own.
-fn start_app(rig: &Rig) -> Host {
+pub(super) fn start_app(rig: &Rig) -> Host {
     let mut app = Host::open(Program::Python, &rig.test.node(rig.node).database(NAME));
     app.sql("BEGIN IMMEDIATE; ROLLBACK").unwrap();
     assert_eq!(app.sql("PRAGMA quire_pipeline").unwrap(), ["on"]);
     app
 }
 
-fn signal(rig: &Rig, app: &Host, signal: Signal) {
+pub(super) fn signal(rig: &Rig, app: &Host, signal: Signal) {
     let pid = Pid::from_raw(app.pid() as i32);
     kill(pid, signal).unwrap();
     if signal == Signal::SIGSTOP {

@@ -1,6 +1,9 @@
-//! The leader is deposed while transactions are undecided. No app may keep or commit what it has read from them.
+//! Undecided transactions are refused after a leader change. No app may keep or commit what it has read from them.
 
+use super::crashes::{signal, start_app};
 use super::{APPEND, KEYS, Pending, Rig, assert_cannot_begin, error_code, keys, run};
+use nix::sys::signal::Signal;
+use quire_tests::hosts::Program;
 use quire_tests::retry;
 use rusqlite::{Connection, ErrorCode};
 
@@ -16,7 +19,7 @@ fn a_refusal_ends_all_later_transactions() {
     rig.pause_quorum();
     let undecided = [first, second, third].map(|db| rig.propose(db, APPEND));
     assert_eq!(run(&open, &format!("BEGIN IMMEDIATE; {APPEND}; {KEYS}")).unwrap(), [1, 2, 3, 4]);
-    rig.depose_leader();
+    rig.refuse_undecided();
     let refused = undecided.map(Pending::assert_refused);
     assert_eq!(error_code(run(&open, "COMMIT")), ErrorCode::SystemIoFailure);
     rig.assert_keys(&[]);
@@ -30,15 +33,24 @@ fn a_refusal_ends_all_later_transactions() {
 /// A rollback keeps the pages that the transaction has only read, and a refusal leaves the published state unchanged.
 #[test]
 fn page_caches_forget_refused_pages() {
+    if !Program::Python.is_available() {
+        return;
+    }
     let mut rig = Rig::start(&[]);
     let [writer, early, late] = [(); 3].map(|()| rig.open());
+    let mut gone = start_app(&rig);
     rig.pause_quorum();
+    // An app that has stopped waiting may have looked its transaction up, so that isn't proposed again.
+    let before = rig.last_log_index();
+    gone.send(&format!("BEGIN IMMEDIATE; {APPEND}; COMMIT"));
+    rig.test.wait("the proposal", || rig.last_log_index() > before);
+    signal(&rig, &gone, Signal::SIGKILL);
     let undecided = rig.propose(writer, APPEND);
     // Each rollback passes the turn on, and then waits for the outcome.
     let readers = [early, late].map(|db| {
         // A thread that already has a write transaction would not wait for a turn before it reads.
         let (db, seen) = Pending::start(db, &format!("BEGIN IMMEDIATE; {KEYS}")).finish();
-        assert_eq!(seen.unwrap(), [1]);
+        assert_eq!(seen.unwrap(), [1, 2]);
         Pending::start(db, "ROLLBACK")
     });
     rig.depose_leader();
@@ -68,7 +80,7 @@ fn an_empty_commit_has_the_outcome_of_its_tip() {
     let undecided = rig.propose(writer, APPEND);
     assert_eq!(run(&reader, &begin).unwrap(), [1, 2]);
     let empty = Pending::start(reader, "COMMIT");
-    rig.depose_leader();
+    rig.refuse_undecided();
     undecided.assert_refused();
     let (reader, result) = empty.finish();
     assert_eq!(error_code(result), ErrorCode::SystemIoFailure);
@@ -110,7 +122,7 @@ fn no_transaction_begins_on_an_undecided_schema_change() {
     rig.pause_quorum();
     let undecided = rig.propose(migrator, "CREATE TABLE refused(k)");
     assert_cannot_begin(&writer);
-    rig.depose_leader();
+    rig.refuse_undecided();
     let migrator = undecided.assert_refused();
 
     write(&migrator, "CREATE TABLE IF NOT EXISTS committed(k)");
@@ -132,7 +144,7 @@ fn run_on_refused_tip(rig: &mut Rig, db: Connection, sql: &str) -> (Connection, 
     rig.test
         .wait("the statement to wait for its turn", || predicted.is_finished() || rig.has_waiting_writer());
     let undecided = rig.submit(writer, "COMMIT");
-    rig.depose_leader();
+    rig.refuse_undecided();
     undecided.assert_refused();
     let (db, result) = predicted.finish();
     (db, result.unwrap_or_default())
@@ -198,7 +210,7 @@ fn a_cursor_is_interrupted_when_its_snapshot_becomes_void() {
     let mut query = db.prepare(KEYS).unwrap();
     let mut cursor = query.query_map([], |row| row.get::<_, i64>(0)).unwrap();
     assert_eq!(cursor.next(), Some(Ok(1)));
-    rig.depose_leader();
+    rig.refuse_undecided();
     undecided.assert_refused();
 
     // The interrupt may also fail the rollback's own statement.

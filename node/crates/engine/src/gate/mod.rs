@@ -12,6 +12,7 @@
 //! | `reads` | reads that wait for commits made through other nodes |
 //! | `report` | what `quire run` reports of its app |
 //! | `resume` | transactions that continue under a new leader |
+//! | `retry` | proposes a pipelined transaction, and again after a leader change |
 //! | `session` | one connection, from Hello to its end |
 //! | `takeover` | turns offline changes of a database file into a transaction |
 //! | `wire` | the socket of one connection |
@@ -25,6 +26,7 @@ mod pipeline;
 pub(crate) mod reads;
 mod report;
 mod resume;
+mod retry;
 pub mod server;
 pub(crate) mod session;
 pub mod takeover;

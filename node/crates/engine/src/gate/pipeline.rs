@@ -2,6 +2,7 @@
 //! turn, and the applier publishes its transaction.
 
 use super::parts::omit_known_pages;
+use super::retry::await_later_term;
 use super::session::{MAX_WAIT, RETRY_WINDOW, Session, SessionError};
 use crate::cluster::{claims, leases};
 use crate::db::database::Database;
@@ -9,8 +10,8 @@ use crate::runtime::clock;
 use bytes::BytesMut;
 use quire_node_core::heads::Fate;
 use quire_node_core::lease::SessionId;
-use quire_node_writers::{ClusterView, ProposalError, Submitted, TurnRequest, prefetch};
-use quire_vfs::format::transaction::TxnId;
+use quire_node_writers::{ClusterView, ProposalError, TurnRequest, prefetch};
+use quire_vfs::format::transaction::{Piece, TxnId};
 use quire_vfs::gate::proto::{
     self, Decided, Outcome, Overlap, PUBLISHING, Pipelining, Refusal, RefusalCode, Response,
 };
@@ -28,6 +29,8 @@ const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(super) struct Pipelined {
     /// The token of the turn that the app believes it holds.
     pub turn: Option<u64>,
+    /// The term in which the turn began to send the parts of a large transaction.
+    parts_term: Option<u64>,
     /// When the first failed attempt since the session's last turn began, and when the latest attempt failed.
     refused: Option<(Instant, Instant)>,
 }
@@ -46,7 +49,7 @@ impl Session {
         reserves: bool,
         overlap: Overlap,
     ) -> Result<Response, SessionError> {
-        self.pipelined.turn = None;
+        (self.pipelined.turn, self.pipelined.parts_term) = (None, None);
         let began = clock::now();
         let claim = match self.check_writer() {
             Ok(claim) => claim,
@@ -101,21 +104,50 @@ impl Session {
     /// Prepares a turn for the parts of a large transaction, which need a committed base. Returns the session and the
     /// token of the shared lease under which the parts are proposed.
     pub(super) async fn drain(
-        &self,
+        &mut self,
         database: &Arc<Database>,
         token: u64,
     ) -> Result<(SessionId, u64), ProposalError> {
-        let check = || database.write_path(|path| path.check_turn(self.id, token, database.page_size));
+        let (id, deadline) = (self.id, self.commit_deadline());
+        let check = || database.write_path(|path| path.check_turn(id, token, database.page_size));
         check()?;
         if let Some(tip) = database.write_path(|path| path.watch_tip())
             && !matches!(self.await_link(tip).await, Some(Decided { outcome: Outcome::Committed(_), .. }))
         {
             return Err(ProposalError::PredecessorMissing);
         }
+        let term = check()?.1.lease.term;
+        if term < database.context.newest_term() {
+            await_later_term(&self.node, database, term, deadline).await;
+        }
         let (session, route) = check()?;
+        self.pipelined.parts_term.get_or_insert(route.lease.term);
         // Close the lease to other writers: the lessor voids an abandoned large transaction when its lease ends.
         database.write_path(|path| path.close_shared_lease(route.lease.token));
         Ok((session, route.lease.token))
+    }
+
+    /// Serves Resume for a turn: waits until its app may send the parts of a large transaction again. The node retries
+    /// other transactions itself, so their refusal is final.
+    pub(super) async fn resume_turn(
+        &mut self,
+        database: &Arc<Database>,
+        token: u64,
+        deadline: tokio::time::Instant,
+    ) -> Result<Result<(), Refusal>, SessionError> {
+        let is_resumed = match (self.pipelined.parts_term.take(), self.node.clone()) {
+            (Some(term), node) => {
+                self.while_app_waits(await_later_term(&node, database, term, deadline)).await?
+            }
+            (None, _) => false,
+        };
+        if !is_resumed
+            || database.write_path(|path| path.check_turn(self.id, token, database.page_size)).is_err()
+        {
+            return Ok(Err(Refusal::new(RefusalCode::Invalid, "its turn has not passed to a new leader")));
+        }
+        self.inbox.max = proto::max_message(self.node.part_bytes(), database.page_size);
+        Ok(Ok(()))
     }
 
     /// Proposes a transaction, passes the turn on, and waits until the transaction is published.
@@ -127,32 +159,25 @@ impl Session {
         mut message: BytesMut,
     ) -> Result<Response, SessionError> {
         let id = self.check_commit(&mut message)?;
-        let submitted = database.submit(self.id, token, &proto::commit_transaction(&message)?, drains);
-        let (Submitted { head, route, link, released, decided }, known) = match submitted {
+        let (began, txn) = (tokio::time::Instant::now(), proto::commit_transaction(&message)?);
+        let (submitted, known) = match database.submit(self.id, token, &txn, drains) {
             Ok(submitted) => submitted,
             Err(error @ ProposalError::DiskFull(_)) => {
                 return Ok(Response::Refused(Refusal::new(RefusalCode::Full, error.to_string())));
             }
             Err(error) => return Ok(Response::Outcome(Outcome::Refused(error.to_string()))),
         };
-        self.pipelined.turn = None;
+        // A large transaction may get its turn back after a leader change.
+        self.pipelined.turn.take_if(|_| txn.piece() == Piece::Complete);
         if let Err(error) = omit_known_pages(&mut message, &known) {
             database.write_path(|path| path.abort(id, &error.to_string()));
             return Err(error.into());
         }
-        head.write_over(&mut message);
-        let (node, task_database, began) = (self.node.clone(), database.clone(), clock::now());
-        // Propose in a separate task: later transactions depend on this one, even if this app ends.
-        self.node.spawn(async move {
-            // If the database was closed meanwhile, the proposal reports that.
-            let _ = released.await;
-            let fate = leases::propose_link(&node, &task_database, route, (id, link), message.freeze()).await;
-            leases::follow_up(&node, &task_database, route, id, fate).await;
-        });
-        let decided = self.await_link(decided).await.unwrap_or_else(|| self.timed_out(database, id));
-        self.node.commit_latencies.record(clock::since(began));
+        let decided = self.propose_link(database, id, submitted, message, began).await;
+        let decided = decided.unwrap_or_else(|| self.timed_out(database, id));
+        self.node.commit_latencies.record(began.elapsed());
         if matches!(decided.outcome, Outcome::Committed(_)) {
-            self.unfinished = None;
+            (self.unfinished, self.pipelined.turn) = (None, None);
         }
         Ok(decided.into())
     }

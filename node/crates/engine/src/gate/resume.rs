@@ -39,8 +39,10 @@ impl Session {
         let Grant { base, pages, .. } = grant.ok_or(SessionError::Order("a Resume without a grant"))?;
         let (node, deadline) =
             (self.node.clone(), Instant::now() + wait.min(self.node.limits().commit_deadline));
-        let resumed =
-            self.while_app_waits(await_new_lease(&node, database, self.id, deadline).boxed()).await?;
+        let resumed = match self.pipelined.turn {
+            Some(_) => self.resume_turn(database, token, deadline).boxed().await?,
+            None => self.while_app_waits(await_new_lease(&node, database, self.id, deadline).boxed()).await?,
+        };
         Ok(resumed.map_or_else(Response::Refused, |()| Response::Granted { token, base, pages }))
     }
 

@@ -1,6 +1,7 @@
 //! Turns under a shared lease, the chain, and the leader's sequencer.
 
 use super::*;
+use crate::admission::FAILOVER_GRACE_PERIOD;
 use crate::batch::{MAX_BATCH_DELAY, MAX_BATCH_LEN};
 use crate::chain::MAX_DEPTH;
 use crate::pipeline::MAX_CONTENDED_TIME;
@@ -77,6 +78,27 @@ impl Fixture {
         self.step(|path| path.poll());
     }
 
+    /// A follower whose sessions 1 to `count` have each submitted a transaction, under the lease with token 7.
+    fn with_chain(count: SessionId) -> (Fixture, Vec<Submitted>) {
+        let mut node = Fixture::new(false);
+        let first = node.begin(1);
+        node.grant(PIPELINE, 7);
+        let mut chain = vec![node.try_submit(1, turn(first).token, 2, false).unwrap()];
+        chain.extend((2..=count).map(|session| node.write(session, 2)));
+        (node, chain)
+    }
+
+    /// Dispatches the first entry of the next term.
+    fn elect(&mut self) {
+        self.cluster.elections.0 += 1;
+        self.apply_first_entry();
+    }
+
+    /// The new leader grants the shared lease on this head.
+    fn regrant_shared(&mut self, head: u64) {
+        self.regrant(PIPELINE, Lease { token: 70, term: self.cluster.applied_term(), head });
+    }
+
     /// Proposes a transaction of node 2, which has the lease with token 1.
     fn sequence(&mut self, n: u8, after: Option<u8>) -> oneshot::Receiver<Result<Base, ProposalError>> {
         let header = ProposalHeader { id: id(n), base: 1, term: 1, origin: 2 };
@@ -144,7 +166,10 @@ fn a_delayed_proposal_is_released_if_the_next_writer_stalls_leaves_or_waits_for_
 fn a_turn_begins_on_undecided_pages_and_a_commit_is_reported_once_published() {
     let mut node = Fixture::new(true);
     let (mut first, mut second) = (node.write(1, 2), node.write(2, 3));
-    assert_eq!((first.link, second.link), (LinkTo::Shared(None), LinkTo::Shared(Some(id(1)))));
+    assert_eq!(
+        (first.proposal.link, second.proposal.link),
+        (LinkTo::Shared(None), LinkTo::Shared(Some(id(1))))
+    );
     let third = turn(node.begin(3));
     assert_eq!((third.tip, third.is_published, third.pages), (Some(id(2)), false, 9));
     assert_eq!(
@@ -186,7 +211,8 @@ fn a_new_term_refuses_only_what_the_log_proves_absent() {
         let mut node = Fixture::new(true);
         let mut chain = [node.write(1, 2), node.write(2, 2)];
         node.cluster.fate = fate;
-        node.step(|path| path.on_term(2));
+        assert!(node.step(|path| path.stop_retrying(id(1), 1)));
+        node.elect();
         let refused = chain.each_mut().map(|link| matches!(outcome(link).unwrap(), Outcome::Refused(_)));
         assert_eq!(refused, [is_refused; 2]);
     }
@@ -266,7 +292,7 @@ fn a_leader_of_an_earlier_version_grants_one_turn_per_lease() {
     let (first, mut second) = (node.begin(1), node.begin(2));
     node.step(|path| path.set_old_lessor(Some(LEADER)));
     node.grant(PIPELINE, 7);
-    assert_eq!(node.try_submit(1, turn(first).token, 2, false).unwrap().link, LinkTo::SingleLease);
+    assert_eq!(node.try_submit(1, turn(first).token, 2, false).unwrap().proposal.link, LinkTo::SingleLease);
     assert!(second.try_recv().is_err());
 }
 
@@ -431,4 +457,80 @@ fn the_lease_timeout_applies_to_each_turn() {
     node.step(|path| path.check_turn(2, token, PageSize::DEFAULT)).unwrap();
     node.elapse(LIMIT / 2);
     assert!(node.try_submit(2, token, 2, false).is_err());
+}
+
+/// Replaces a transaction's proposal by the next one. Returns its term, its base and its predecessor.
+fn retried(submitted: &mut Submitted) -> Option<(u64, u64, LinkTo)> {
+    submitted.proposal = submitted.proposal.retry.try_recv().ok()?;
+    let LinkProposal { head, link, is_resumed, .. } = submitted.proposal;
+    assert!(is_resumed);
+    Some((head.lease_term, head.base, link))
+}
+
+#[test]
+fn undecided_transactions_and_the_open_turn_continue_under_each_new_leader() {
+    let (mut node, mut chain) = Fixture::with_chain(3);
+    let open = turn(node.begin(4)).token;
+    node.commit(1);
+    for term in [2, 3] {
+        node.elect();
+        assert_eq!(node.step(|path| path.pipeline_claim(PIPELINE)), Some(None));
+        assert!(chain.iter_mut().all(|link| outcome(link).is_none() && retried(link).is_none()));
+        node.regrant_shared(2);
+        assert_eq!(
+            chain.iter_mut().map(retried).collect::<Vec<_>>(),
+            [None, Some((term, 2, LinkTo::Shared(None))), Some((term, 2, LinkTo::Shared(Some(id(2)))))]
+        );
+    }
+    let LinkProposal { head, link, is_resumed, .. } = node.try_submit(4, open, 2, false).unwrap().proposal;
+    assert_eq!((head.lease_term, link, is_resumed), (3, LinkTo::Shared(Some(id(3))), true));
+    assert!(!node.write(5, 2).proposal.is_resumed);
+}
+
+#[test]
+fn the_failure_of_an_earlier_attempt_does_not_end_a_later_one() {
+    let (mut node, mut chain) = Fixture::with_chain(1);
+    node.elect();
+    node.regrant_shared(1);
+    assert!(retried(&mut chain[0]).is_some());
+    assert!(!node.step(|path| path.stop_retrying(id(1), 1)));
+    node.step(|path| path.on_skipped(3, id(1), false, Decision::Rejected(Rejection::LateTerm)));
+    node.commit(1);
+    node.publish(2);
+    assert_eq!(outcome(&mut chain[0]), Some(Outcome::Committed(2)));
+}
+
+#[test]
+fn a_chain_is_refused_if_another_writer_came_first_or_a_session_has_stopped_waiting() {
+    for (head, has_stopped_waiting) in [(2, false), (1, true)] {
+        let (mut node, mut chain) = Fixture::with_chain(2);
+        node.cluster.fate = Some(Fate::Absent(Some(1)));
+        if has_stopped_waiting {
+            chain[0].proposal.retry.close();
+        }
+        node.elect();
+        node.regrant_shared(head);
+        assert!(
+            chain
+                .iter_mut()
+                .all(|it| retried(it).is_none() && matches!(outcome(it), Some(Outcome::Refused(_))))
+        );
+        assert_eq!(node.returned.iter().filter(|token| **token == 70).count(), 1);
+    }
+}
+
+#[test]
+fn a_writer_without_a_timeout_waits_for_the_reacquired_lease_but_not_forever() {
+    for is_regranted in [true, false] {
+        let (mut node, _chain) = Fixture::with_chain(1);
+        node.elect();
+        let mut next = node.begin_with(2, |request| request.timeout = Duration::ZERO);
+        node.elapse(FAILOVER_GRACE_PERIOD / 2);
+        assert!(next.try_recv().is_err());
+        if is_regranted {
+            node.regrant_shared(1);
+        }
+        node.elapse(FAILOVER_GRACE_PERIOD / 2);
+        assert_eq!(next.try_recv().unwrap().is_ok(), is_regranted);
+    }
 }

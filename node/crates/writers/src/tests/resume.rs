@@ -20,14 +20,14 @@ impl Fixture {
         node
     }
 
-    fn apply_first_entry(&mut self) {
+    pub(super) fn apply_first_entry(&mut self) {
         self.cluster.elections.1 = self.cluster.elections.0;
         let term = self.cluster.applied_term();
         self.step(|path| path.on_term(term));
         self.step(|path| path.poll());
     }
 
-    fn regrant(&mut self, session: SessionId, lease: Lease) {
+    pub(super) fn regrant(&mut self, session: SessionId, lease: Lease) {
         self.step(|path| path.receive_lease(session, path.last_ticket(), lease, NEW_LEADER));
     }
 

@@ -89,6 +89,7 @@ impl Database {
                 }
             }
             WriteAction::ReleaseProposal(release) => _ = release.send(()),
+            WriteAction::RetryProposal(retry, proposal) => _ = retry.send(proposal),
             WriteAction::PollAt(at) => {
                 let database = self.clone();
                 self.context.spawn(async move {
