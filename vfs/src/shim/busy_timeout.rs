@@ -78,6 +78,11 @@ impl Attempt {
     pub(super) fn single(began: Instant, wait: Duration) -> Attempt {
         Attempt { began, wait, debt: Duration::ZERO }
     }
+
+    /// How much longer than requested the attempt has taken.
+    pub(super) fn overrun(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.began + self.wait)
+    }
 }
 
 impl BusyTimeout {

@@ -33,6 +33,10 @@ use std::time::{Duration, Instant};
 const CHECKSUM_REPAIR_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a transaction waits for a reservation before it reads without one.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same if the leader is changing. Otherwise all such transactions would read the same state, and all but one fail.
+const FAILOVER_RESERVATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// A node exceeds the requested wait by this much only while it waits for a leader.
+const FAILOVER_OVERRUN: Duration = Duration::from_millis(1600);
 /// How long a transaction that has already read waits for the write lock. SQLite calls no busy handler in that case.
 const UPGRADE_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -104,9 +108,21 @@ struct PendingReservation {
     /// Whether the transaction reads before it writes. False only for a pipelined statement that writes immediately.
     reads_first: bool,
     began: Instant,
+    /// Whether an attempt has ended during a leader change.
+    has_met_failover: bool,
     /// The busy handler has given up.
     is_cancelled: bool,
     reserving: ReservationGuard,
+}
+
+impl PendingReservation {
+    /// Whether a transaction that reads first tries again. Otherwise it reads without a reservation.
+    fn is_retried(&mut self, attempt: Attempt, refusal: &Refusal) -> bool {
+        let is_failover = attempt.overrun(Instant::now()) >= FAILOVER_OVERRUN;
+        self.has_met_failover |= is_failover;
+        let timeout = if self.has_met_failover { FAILOVER_RESERVATION_TIMEOUT } else { RESERVATION_TIMEOUT };
+        (is_failover || refusal.code == RefusalCode::Busy) && self.began.elapsed() < timeout
+    }
 }
 
 /// A granted reservation, which briefly blocks other writers.
@@ -433,6 +449,7 @@ impl Connection {
                 fingerprint,
                 reads_first: true,
                 began: Instant::now(),
+                has_met_failover: false,
                 is_cancelled: false,
                 reserving,
             })
@@ -442,7 +459,7 @@ impl Connection {
     }
 
     /// Tries to get the reservation. Returns the request if it has to keep waiting.
-    fn reserve(&mut self, pending: PendingReservation) -> Option<PendingReservation> {
+    fn reserve(&mut self, mut pending: PendingReservation) -> Option<PendingReservation> {
         if !pending.is_cancelled
             && let Some(attempt) = self.busy_timeout.begin_attempt(Instant::now())
         {
@@ -453,11 +470,9 @@ impl Connection {
                     self.reservation = Some(Reservation { grant, _reserving: pending.reserving });
                     return None;
                 }
-                Some(Err(refusal)) if refusal.code == RefusalCode::Busy => {
+                Some(Err(refusal)) if pending.is_retried(attempt, &refusal) => {
                     std::thread::sleep(self.busy_timeout.record_failure(attempt, Instant::now()));
-                    if pending.began.elapsed() < RESERVATION_TIMEOUT {
-                        return Some(pending);
-                    }
+                    return Some(pending);
                 }
                 Some(Err(_)) => {} // Read without a reservation: reads don't need the node.
             }

@@ -23,7 +23,7 @@
 //!    fail, the snapshot is *void*: an empty `COMMIT` fails, and so do open cursors. That `COMMIT` also needs the node's
 //!    confirmation (`empty_commit`).
 
-use super::{Connection, PendingReservation, RESERVATION_TIMEOUT, UPGRADE_TIMEOUT, Writer, result_code};
+use super::{Connection, PendingReservation, UPGRADE_TIMEOUT, Writer, result_code};
 use crate::capture::{Action, Capture, Commit};
 use crate::fault;
 use crate::format::transaction::TxnId;
@@ -218,7 +218,7 @@ impl Connection {
 impl Connection {
     /// Implements [`Connection::poll_reservation`] for a pipelined connection.
     pub(super) fn poll_turn(&mut self, caller: &Caller<'_>) -> bool {
-        let Some(pending) = self.pending.take().or_else(|| self.predict(caller)) else { return false };
+        let Some(mut pending) = self.pending.take().or_else(|| self.predict(caller)) else { return false };
         let PendingReservation { fingerprint, reads_first, .. } = pending;
         let keep_waiting = if pending.is_cancelled {
             false
@@ -234,9 +234,7 @@ impl Connection {
                 Err(refusal) => {
                     // A transaction that reads first can continue without a turn: reads don't need the node.
                     let is_retried = match reads_first {
-                        true => {
-                            refusal.code == RefusalCode::Busy && pending.began.elapsed() < RESERVATION_TIMEOUT
-                        }
+                        true => pending.is_retried(attempt, &refusal),
                         false => result_code(refusal.code) == SQLITE_BUSY,
                     };
                     if is_retried {
@@ -287,6 +285,7 @@ impl Connection {
             fingerprint,
             reads_first,
             began: Instant::now(),
+            has_met_failover: false,
             is_cancelled: false,
             reserving,
         })

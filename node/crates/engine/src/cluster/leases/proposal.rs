@@ -9,7 +9,7 @@ use crate::runtime::consensus::replaced;
 use bytes::Bytes;
 use quire_node_core::command::{set_base, set_timestamp};
 use quire_node_core::lease::{SessionId, Who};
-use quire_node_writers::{Base, LinkTo, ProposalHeader, Route, SharedProposal, prefetch};
+use quire_node_writers::{Base, LinkTo, ProposalError, ProposalHeader, Route, SharedProposal, prefetch};
 use quire_raft::{LogPosition, Message, NodeId, ProposeError, RequestError};
 use quire_vfs::format::transaction::TxnId;
 use std::sync::Arc;
@@ -31,6 +31,8 @@ pub(crate) enum ProposalFate {
     Decided,
     /// The proposal is not in the log and never will be.
     NotProposed(String),
+    /// The same, as its lessor no longer leads, or has begun a transfer.
+    NotLeader,
     /// The proposal may be in the log, now or later.
     Unknown(String),
 }
@@ -94,6 +96,7 @@ async fn respond(
     match node.spawn(proposal).await {
         Ok(ProposalFate::Decided) => decided(),
         Ok(ProposalFate::NotProposed(why)) => LeaseResponse::refused(why),
+        Ok(ProposalFate::NotLeader) => LeaseResponse::NotLeader,
         Ok(ProposalFate::Unknown(why)) => LeaseResponse::Unknown(why),
         Err(error) => LeaseResponse::Unknown(error.to_string()),
     }
@@ -178,7 +181,10 @@ pub(super) fn record_result(
         }
         Err(error) => {
             proposal.into_iter().for_each(|proposal| database.write_path(|path| path.end_proposal(proposal)));
-            ProposalFate::NotProposed(error.to_string())
+            match error {
+                ProposeError::NotLeader { .. } => not_leader(node),
+                error => ProposalFate::NotProposed(error.to_string()),
+            }
         }
     }
 }
@@ -238,7 +244,7 @@ pub(crate) async fn propose(
         let lease = if let Ok(LeaseResponse::Leased(lease)) = response { Some(lease) } else { None };
         database.write_path(|path| path.finish_prefetch(ticket, lease, route.lessor));
     }
-    fate(route, response)
+    fate(node, route, response)
 }
 
 /// Proposes a pipelined transaction of this node, through its lessor.
@@ -261,7 +267,7 @@ pub(crate) async fn propose_link(
     if let Ok(LeaseResponse::Linked { is_contended }) = response {
         database.write_path(|path| path.record_contention(token, is_contended));
     }
-    fate(route, response)
+    fate(node, route, response)
 }
 
 /// Resolves a transaction whose proposal failed or has an unknown outcome, as the log may never show its result.
@@ -279,6 +285,9 @@ pub(crate) async fn follow_up(
             // Settling the transaction ends the lease.
             database.write_path(|path| path.close_shared_lease(route.lease.token));
             conclude(node, database, id, Some(route.lease)).await;
+        }
+        ProposalFate::NotLeader => {
+            database.write_path(|path| path.abort(id, &ProposalError::LeaderChanged.to_string()));
         }
         ProposalFate::NotProposed(why) => {
             debug!(database = database.name, transaction = %id, "not proposed: {why}");
@@ -319,15 +328,19 @@ async fn send(
     }
 }
 
-fn fate(Route { lessor, .. }: Route, response: Result<LeaseResponse, Failure>) -> ProposalFate {
+/// A leader that has begun a transfer still confirms reads, so only its refusal shows that its term is ending.
+fn not_leader(node: &Node) -> ProposalFate {
+    node.leadership().expect_transfer();
+    ProposalFate::NotLeader
+}
+
+fn fate(node: &Node, Route { lessor, .. }: Route, response: Result<LeaseResponse, Failure>) -> ProposalFate {
     match response {
         Ok(LeaseResponse::Done(_) | LeaseResponse::Leased(_) | LeaseResponse::Linked { .. }) => {
             ProposalFate::Decided
         }
         Ok(LeaseResponse::Refused(refusal)) => ProposalFate::NotProposed(refusal.message),
-        Ok(LeaseResponse::NotLeader) => {
-            ProposalFate::NotProposed("the leader has changed since the transaction began".into())
-        }
+        Ok(LeaseResponse::NotLeader) => not_leader(node),
         Ok(LeaseResponse::Unknown(why)) => ProposalFate::Unknown(why),
         Ok(LeaseResponse::Probed(_)) | Err(Failure::Malformed) => {
             ProposalFate::Unknown("malformed response from the leader".into())
