@@ -110,3 +110,11 @@ pub fn ok(address: &str, path: &str, body: &str) -> String {
 pub fn get(address: &str, path: &str) -> Response {
     request(address, "GET", path, &[], b"").unwrap()
 }
+
+/// How many transactions a node has resumed since it started; `None` if it doesn't respond.
+pub fn resumed_transactions(address: &str, timeout: Duration) -> Option<u64> {
+    let mut stream = connect(address, timeout).ok()?;
+    send(&mut stream, "GET", "/metrics", &[], b"").ok()?;
+    let metrics = read(&mut stream).ok()?.body;
+    metrics.lines().find_map(|line| line.strip_prefix("quire_transactions_resumed_total ")?.parse().ok())
+}

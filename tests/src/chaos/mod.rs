@@ -10,7 +10,7 @@
 //! The nemesis also corrupts a node's [`files`]. The [`idle`] database, which no client writes, shows what that leaves behind.
 //!
 //! [`archive`] tests point-in-time recovery from a [`store`] that fails intermittently. [`feed`] replicates a
-//! database through its change feed.
+//! database through its change feed. [`resumed`] counts the transactions that survived a leader change.
 //!
 //! Two runs are separate: [`single`] tests an app that runs on one node at a time, and [`wipes`] tests lost disks.
 //!
@@ -31,6 +31,7 @@ pub mod net;
 pub mod nodes;
 pub mod plan;
 pub mod pollers;
+pub mod resumed;
 pub mod run;
 pub mod single;
 pub mod store;

@@ -10,6 +10,7 @@ use super::nemesis::Nemesis;
 use super::nodes::Nodes;
 use super::plan::{Fault, Step, plan};
 use super::pollers::{self, Poller};
+use super::resumed;
 use super::store::Store;
 use super::tally::Tally;
 use super::workload::{BANK, DATABASES, MAIN, POLLED, SELECT_VERSION, schema};
@@ -136,6 +137,8 @@ pub struct Report {
     pub faults: Tally,
     /// Operations of disks that failed.
     pub failed_operations: u64,
+    /// Transactions that were resumed after a leader change; a lower bound.
+    pub resumed: u64,
     /// Operations by name and outcome.
     pub operations: BTreeMap<(&'static str, &'static str), u64>,
     /// Operation counts by transport and outcome.
@@ -162,6 +165,7 @@ impl fmt::Display for Report {
         )?;
         write!(f, "{}", self.faults)?;
         writeln!(f, "  operations of disks that failed: {}", self.failed_operations)?;
+        writeln!(f, "  transactions that were resumed after a leader change: {}", self.resumed)?;
         for ((name, outcome), count) in &self.operations {
             writeln!(f, "  {count:6}  {name}: {outcome}")?;
         }
@@ -257,7 +261,7 @@ fn run_on_this_thread(config: &Config, steps: impl Iterator<Item = Step>) -> any
     }
     let mut nemesis = Nemesis::new(&shared, nodes, apps, &pollers, &store);
     let mut replica = Replica::new(&dir.path().join("replica.db"), 0);
-    let (counts, idle_reads) = std::thread::scope(|scope| {
+    let (counts, idle_reads, resumed) = std::thread::scope(|scope| {
         scope.spawn(|| feed::follow(&shared, &mut replica));
         let counts = scope.spawn(|| archive::count(&shared));
         let idle_reads = scope.spawn(|| idle::watch(&shared));
@@ -265,13 +269,16 @@ fn run_on_this_thread(config: &Config, steps: impl Iterator<Item = Step>) -> any
             let shared = &shared;
             scope.spawn(move || clients::run(shared, client, via));
         }
+        let mut samplers = Vec::new();
         for (slot, poller) in pollers.iter().enumerate() {
             let shared = &shared;
+            samplers.push(scope.spawn(move || resumed::count(shared, slot)));
             scope.spawn(move || pollers::run(shared, slot, poller));
         }
         inject_faults(config, steps, &shared, &mut nemesis);
         shared.stop.store(true, Ordering::Relaxed);
-        (counts.join().unwrap_or_default(), idle_reads.join().unwrap_or_default())
+        let resumed = samplers.into_iter().map(|sampler| sampler.join().unwrap_or_default()).sum();
+        (counts.join().unwrap_or_default(), idle_reads.join().unwrap_or_default(), resumed)
     });
     println!(
         "{idle_reads} reads of {IDLE} during faults; {} large transactions have committed",
@@ -300,6 +307,7 @@ fn run_on_this_thread(config: &Config, steps: impl Iterator<Item = Step>) -> any
         config: config.clone(),
         faults: std::mem::take(&mut nemesis.tally),
         failed_operations: nemesis.nodes.failed_operations(),
+        resumed,
         operations: BTreeMap::new(),
         by_transport: BTreeMap::new(),
         slowest: None,
