@@ -18,7 +18,7 @@ use nix::unistd::Pid;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, ChildStdin, ExitStatus};
+use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::Instant;
@@ -122,7 +122,11 @@ pub struct App {
 impl App {
     /// Starts one; it isn't connected yet.
     fn start(extension: &Path, journal: &Arc<Mutex<Verdicts>>, env: &[(&str, &str)]) -> App {
-        let mut child = hosts::app("crash_app.py", extension).envs(env.iter().copied()).spawn().unwrap();
+        App::spawn(hosts::app("crash_app.py", extension).envs(env.iter().copied()), journal)
+    }
+
+    fn spawn(command: &mut Command, journal: &Arc<Mutex<Verdicts>>) -> App {
+        let mut child = command.spawn().unwrap();
         let (stdin, stdout) = (child.stdin.take(), child.stdout.take().unwrap());
         let lines = Arc::new(Lines::default());
         let (journal, output) = (journal.clone(), lines.clone());
@@ -331,6 +335,28 @@ impl Fixture {
     pub fn app_with_extension(&self, extension: &Path, node: u64) -> App {
         let mut app = App::start(extension, &self.journal, &[]);
         self.open(&mut app, node, 15);
+        app
+    }
+
+    /// An app without the extension, which `quire run` supervises.
+    pub fn supervised_app(&self, node: u64) -> App {
+        self.app_under_run(node, "--supervise", Path::new(""))
+    }
+
+    /// An app that `quire run --single` runs under this name.
+    pub fn single_app(&self, node: u64, name: &str) -> App {
+        self.app_under_run(node, &format!("--single={name}"), &programs().extension)
+    }
+
+    fn app_under_run(&self, node: u64, flag: &str, extension: &Path) -> App {
+        let python = hosts::app("crash_app.py", extension);
+        let mut run = Command::new(&programs().quire);
+        run.args(["run", "--quiet", flag, "--data-dir"]).arg(&self.test.node(node).dir);
+        // Without the hook, the app loads the extension itself, or not at all.
+        run.args(["--", "env", "-u", "PYTHONPATH"]).arg(python.get_program()).args(python.get_args());
+        run.current_dir(self.test.dir.path()).env("XDG_CACHE_HOME", self.test.dir.path().join("cache"));
+        let mut app = App::spawn(run.stdin(Stdio::piped()).stdout(Stdio::piped()), &self.journal);
+        self.open(&mut app, node, scaled_timeout().as_secs());
         app
     }
 

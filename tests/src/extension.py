@@ -1,4 +1,7 @@
-"""Debian's Python with its own SQLite, into which the extension is loaded that the first argument names."""
+"""Debian's Python with its own SQLite, into which the extension is loaded that the first argument names.
+
+If that argument is empty, the app is supervised instead.
+"""
 
 import ctypes
 import sys
@@ -18,14 +21,16 @@ library.sqlite3_config(16, log, ctypes.c_void_p(None))
 
 import sqlite3  # noqa: E402
 
-loader = sqlite3.connect(":memory:")
-loader.enable_load_extension(True)
-loader.load_extension(sys.argv[1])
+if sys.argv[1]:
+    loader = sqlite3.connect(":memory:")
+    loader.enable_load_extension(True)
+    loader.load_extension(sys.argv[1])
 
 
 def connect(path, timeout):
     """Opens a database. No statement opens a transaction behind the app's back."""
-    database = sqlite3.connect(f"file:{path}?vfs=quire", uri=True, timeout=float(timeout), isolation_level=None)
+    uri = f"file:{path}?vfs=quire" if sys.argv[1] else f"file:{path}"
+    database = sqlite3.connect(uri, uri=True, timeout=float(timeout), isolation_level=None)
     database.execute("SELECT count(*) FROM sqlite_master").fetchone()
     return database
 

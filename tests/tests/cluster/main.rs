@@ -24,6 +24,7 @@ mod distance;
 mod django;
 mod empty_writes;
 mod encodings;
+mod failover;
 mod follow;
 mod host_matrix;
 mod hosts;
