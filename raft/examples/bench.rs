@@ -98,6 +98,7 @@ async fn run(dir: PathBuf, duration: Duration) -> Result<(), Error> {
     let mut survivors = nodes.clone();
     survivors.retain(|n| n.node_id() != leader.node_id());
     let t = Instant::now();
+    leader.hand_over(survivors[0].node_id()).await?;
     leader.shutdown().await;
     let mut watch = survivors[0].watch();
     watch.wait_for(|s| s.leader.is_some_and(|l| l != leader.node_id())).await?;

@@ -8,16 +8,6 @@ use crate::raft::{CORE_CALL_TIMEOUT, stopped, timed};
 use crate::{LogPosition, NodeId, Participation, Raft, RaftError, ServerState};
 
 impl Raft {
-    /// The best target for a leadership transfer: the responsive voter with the longest log. Leader only.
-    pub fn successor(&self) -> Option<NodeId> {
-        let status = self.status();
-        let candidates = status
-            .replication
-            .iter()
-            .filter(|(id, _)| status.voters.contains(id) && self.is_responsive(**id));
-        candidates.max_by_key(|(_, matched)| **matched).map(|(id, _)| *id)
-    }
-
     /// Whether a member has recently responded to a heartbeat. Leader only.
     pub fn is_responsive(&self, id: NodeId) -> bool {
         let metrics = self.inner.core.metrics();
@@ -26,39 +16,28 @@ impl Raft {
         last.is_some_and(|at| at.elapsed() <= self.inner.timing.liveness_timeout())
     }
 
-    /// Transfers leadership to `to`, or to the best successor. Leader only. Returns the chosen voter once this node has
-    /// seen another leader.
-    ///
-    /// A leader that has begun a transfer accepts no more proposals, and can't cancel it. So the leader only chooses a
-    /// responsive voter. If the transfer fails, an ordinary election follows, which this node may win.
-    pub async fn hand_over(&self, to: Option<NodeId>) -> Result<NodeId, RaftError> {
+    /// Checks that this node leads, and that `to` is this node or a responsive voter.
+    pub fn check_successor(&self, to: NodeId) -> Result<(), RaftError> {
         let status = self.status();
         if status.state != ServerState::Leader {
             return Err(self.not_leader());
         }
-        let refused = |why: String| Err(RaftError::Refused(why));
-        let to = match to {
-            Some(to) if to == status.node_id => return Ok(to),
-            Some(to) if !status.peers.contains_key(&to) => {
-                return refused(format!("node {to} is not a member"));
-            }
-            Some(to) if !status.voters.contains(&to) => {
-                return refused(format!("node {to} does not vote, so it can't lead"));
-            }
-            Some(to) if !self.is_responsive(to) => {
-                return refused(format!("node {to} is not responding, so it can't lead now"));
-            }
-            Some(to) => to,
-            None => match self.successor() {
-                Some(to) => to,
-                None => {
-                    return refused(
-                        "no other voter is responding, so leadership can't be transferred".into(),
-                    );
-                }
-            },
+        let why = match to {
+            _ if !status.peers.contains_key(&to) => "is not a member",
+            _ if !status.voters.contains(&to) => "does not vote, so it can't lead",
+            _ if to != status.node_id && !self.is_responsive(to) => "is not responding, so it can't lead now",
+            _ => return Ok(()),
         };
-        self.transfer_leader(to).await.map(|()| to)
+        Err(RaftError::Refused(format!("node {to} {why}")))
+    }
+
+    /// Transfers leadership to `to`. Leader only. Returns once this node has seen another leader.
+    ///
+    /// A leader that has begun a transfer accepts no more proposals, and can't cancel it. So the voter must be
+    /// responsive. If the transfer fails, an ordinary election follows, which this node may win.
+    pub async fn hand_over(&self, to: NodeId) -> Result<(), RaftError> {
+        self.check_successor(to)?;
+        self.transfer_leader(to).await
     }
 
     /// Records that a member has announced an address that differs from the membership's. Connections try both

@@ -732,25 +732,11 @@ impl Raft {
         }
     }
 
-    /// Stops the node: the core, the endpoint, the log. A leader first transfers leadership, so that the cluster hardly
-    /// notices. The directory is unlocked when this returns; the UDP address may be released slightly later.
+    /// Stops the node: the core, the endpoint, the log. A leader should [`Raft::hand_over`] first, to avoid an
+    /// election. The directory is unlocked when this returns; the UDP address may be released slightly later.
     ///
     /// On a full disk, the log waits for space, and the core waits for the log. So the log has to stop waiting first.
     pub async fn shutdown(&self) {
-        let now = self.status();
-        if now.state == ServerState::Leader
-            && now.running.is_ok()
-            && let Some(to) = self.successor()
-        {
-            // Best effort: if the transfer fails, the other voters elect a leader after their election timeouts.
-            let transferred =
-                tokio::time::timeout(self.inner.timing.election_timeout(), self.transfer_leader(to)).await;
-            tracing::info!(
-                to,
-                ok = matches!(transferred, Ok(Ok(()))),
-                "transferring leadership before shutdown"
-            );
-        }
         self.inner.log.stop_waiting_for_space();
         if timed(CLOSE_TIMEOUT, "shutdown", self.inner.core.shutdown()).await.is_err() {
             tracing::error!("raft core didn't stop in time");

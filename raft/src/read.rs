@@ -56,7 +56,6 @@ impl Raft {
     /// can read everything that was committed before this call. This is Raft's ReadIndex, which relies on no clock.
     pub async fn read_barrier(&self, deadline: Duration) -> RaftResult<u64> {
         let Some((lead, committed)) = self.leader_view() else { return Err(self.not_leader()) };
-        let Some(committed) = committed else { return self.barrier_through_core(deadline).await };
         // A leader that has lost its quorum waits no longer than the liveness timeout.
         let timeout = deadline.min(self.inner.timing.liveness_timeout());
         let no_quorum =
@@ -68,6 +67,7 @@ impl Raft {
         {
             return Err(no_quorum());
         }
+        let Some(committed) = committed else { return self.barrier_through_core(deadline).await };
         match tokio::time::timeout(timeout, self.confirm_quorum(lead)).await {
             Ok(true) => Ok(committed),
             Ok(false) => Err(self.not_leader()),

@@ -28,6 +28,7 @@
 //! | `QUIRE_AS_EARLIER=1` | limits a node to the first version of the peer protocol |
 //! | `QUIRE_NO_CLIENT_TIMEOUTS=1` | disables timeouts for slow clients, since every client is slow on a busy machine |
 //! | `QUIRE_LINGERS=1` | delays a node's shutdown after it has lent its vote |
+//! | `QUIRE_CLAIMS_FIT=1` | makes a node report that it is fit to lead, so that it gets the leadership as by an election |
 //! | `QUIRE_OLD_KERNEL=1` | limits `quire run` to the features of Linux 5.9 |
 //! | `QUIRE_BOOTED=MICROSECONDS` | overrides the system's boot time (since 1970), to simulate a power cut |
 
@@ -82,6 +83,11 @@ pub fn disables_client_timeouts() -> bool {
 /// Whether a node delays its shutdown.
 pub fn delays_shutdown() -> bool {
     ENABLED && env::var_os("QUIRE_LINGERS").is_some()
+}
+
+/// Whether a node reports that it is fit to lead, even if it isn't.
+pub fn claims_fitness() -> bool {
+    ENABLED && env::var_os("QUIRE_CLAIMS_FIT").is_some()
 }
 
 /// Whether to use only the features of Linux 5.9.

@@ -10,8 +10,8 @@ use clap::Parser as _;
 use quire_node_server::start::{self, Http};
 use tokio::runtime::Builder;
 
-/// Runs a node with the flags of `quire node` on this thread until `shutdown` completes. Its HTTP threads and
-/// its listener remain until the process ends.
+/// Runs a node with the flags of `quire node` on this thread until `shutdown` completes. Its HTTP threads
+/// remain until the process ends.
 pub fn run(flags: &[String], shutdown: impl Future) -> anyhow::Result<()> {
     let args = ["quire", "node"].into_iter().chain(flags.iter().map(String::as_str));
     let CliCommand::Node(args) = Cli::try_parse_from(args)?.command else { bail!("not the flags of a node") };
@@ -24,7 +24,7 @@ pub fn run(flags: &[String], shutdown: impl Future) -> anyhow::Result<()> {
             error = server.failed() => Err(error.into()),
             _ = shutdown => Ok(()),
         };
-        start::stop(server).await;
+        start::stop(server, None).await;
         result
     });
     // Leak the runtime: writers on other threads may still wait on its timers, which panic after a shutdown.

@@ -136,7 +136,6 @@ async fn serve(server: NodeServer) -> anyhow::Result<ExitCode> {
         _ = term.recv(), if !is_supervised => Ok(ExitCode::SUCCESS),
         _ = int.recv() => Ok(ExitCode::SUCCESS),
     };
-    gate.abort();
-    start::stop(server).await;
+    start::stop(server, Some(gate)).await;
     result
 }

@@ -111,8 +111,8 @@ async fn leadership_transfer_to_a_dead_voter() {
         let l = leader(&nodes).await;
         nodes.swap(0, l);
         let gone = nodes.pop().unwrap();
-        assert!(matches!(nodes[0].raft.hand_over(Some(9)).await, Err(RaftError::Refused(_))));
-        assert!(matches!(gone.raft.hand_over(None).await, Err(RaftError::NotLeader { .. })));
+        assert!(matches!(nodes[0].raft.hand_over(9).await, Err(RaftError::Refused(_))));
+        assert!(matches!(gone.raft.hand_over(nodes[0].id).await, Err(RaftError::NotLeader { .. })));
         gone.raft.shutdown().await;
         let before = write(&nodes).await;
         let from = &nodes[leader(&nodes).await];
@@ -127,10 +127,10 @@ async fn leadership_transfer_to_a_dead_voter() {
         // Once the voter is known to be unresponsive, the transfer is refused.
         let l = leader(&nodes).await;
         let (raft, other) = (&nodes[l].raft, nodes[1 - l].id);
-        assert!(matches!(raft.hand_over(Some(gone.id)).await, Err(RaftError::Refused(_))));
+        assert!(matches!(raft.hand_over(gone.id).await, Err(RaftError::Refused(_))));
         assert_eq!(write(&nodes).await.term, after.term);
-        until("the other one responds", || raft.successor() == Some(other)).await;
-        assert_eq!(raft.hand_over(None).await.unwrap(), other);
+        until("the other one responds", || raft.is_responsive(other)).await;
+        raft.hand_over(other).await.unwrap();
         write(&nodes).await;
         shut_down(&nodes).await;
     }

@@ -129,7 +129,7 @@ async fn a_rolled_back_follower_catches_up_with_an_idle_leader() {
     assert_eq!(nodes[2].raft.rollback_reason(), None);
     assert_eq!(nodes[0].raft.status().term, term);
     // It is a full voter again.
-    nodes[0].raft.hand_over(Some(nodes[2].id)).await.unwrap();
+    nodes[0].raft.hand_over(nodes[2].id).await.unwrap();
     assert_eq!(leader(&nodes).await, 2);
     shut_down(&nodes).await;
 }

@@ -270,6 +270,7 @@ fn a_leader_that_cannot_reach_the_archive_hands_over() {
     std::fs::remove_file(&link).and_then(|()| std::fs::write(&link, "")).unwrap();
     // The node has the directory open, and notices the failure when it becomes leader again.
     test.stop(leader);
+    test.node_mut(leader).env = vec![("QUIRE_CLAIMS_FIT".into(), "1".into())];
     test.start_node(leader);
     wait_status(&test, leader, "/archive/error", "");
     let term = || test.node(leader).raft()["term"].as_u64();
@@ -302,6 +303,7 @@ fn a_new_member_that_leads_at_once_leaves_no_gap() {
 
     let new = test.cluster.add().unwrap();
     test.node_mut(new).set_flags(&[]);
+    test.node_mut(new).env = vec![("QUIRE_CLAIMS_FIT".into(), "1".into())];
     test.start_node(new);
     test.wait_voters(&[1, new]);
     assert!(test.node(new).raft()["purged_index"].as_u64() > Some(skipped));

@@ -1,11 +1,12 @@
-//! The setting `leader`: the leadership follows the writes, unless it is manual or restricted to some nodes.
+//! The leadership follows the writes, unless it is manual or restricted to some nodes, and never moves to a less fit node.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_node::cli::host;
-use quire_tests::admin::quire_json;
+use quire_tests::admin::{quire_fails, quire_json};
 use quire_tests::cluster::{NodeState as _, TestCluster, create};
-use quire_tests::crash::have_app;
+use quire_tests::crash::{DATABASE, Fixture, have_app};
 use quire_tests::hosts::{stock, uri};
+use quire_tests::http::ok;
 use quire_tests::programs;
 use quire_tests::standby::Standby;
 use rusqlite::Connection;
@@ -137,4 +138,61 @@ fn an_excluded_node_hands_over_although_it_has_the_writes() {
     // Among the others, it still follows the writes.
     let other = followers.into_iter().find(|&id| id != test.leader()).unwrap();
     write_until_leader(&test, &test.open(other, NAME), other);
+}
+
+/// Why the leader refuses to transfer its leadership to a node.
+fn refusal(test: &TestCluster, to: u64) -> String {
+    let body = json!({ "id": to.to_string() }).to_string();
+    let response = quire_tests::http::post(&test.node(test.leader()).http, "/leader?wait&timeout=3s", &body);
+    assert_eq!(response.status / 100, 5, "{response:?}");
+    response.body
+}
+
+#[test]
+fn the_operator_cannot_choose_an_excluded_node() {
+    let (test, leader, followers) = start();
+    set_policy(&test, &format!("not:{}", followers[0]));
+    let why =
+        quire_fails(&["leader", "--to", &followers[0].to_string(), "--http-addr", &test.node(leader).http]);
+    assert!(why.contains("the setting `leader` excludes it"), "{why}");
+}
+
+/// Regression: the leadership followed the writes, and HTTP writes to the blocked database then failed on all nodes.
+#[test]
+fn the_leadership_avoids_a_node_with_a_stopped_app() {
+    if !have_app() {
+        return;
+    }
+    let fixture = &mut Fixture::start(&["--leader-window-ms 200"]);
+    let (leader, followers) = fixture.test.roles();
+    create(&fixture.test.cluster, "busy", &json!(["CREATE TABLE t(n)"])).unwrap();
+    let stalled = fixture.app_stopped_at(followers[0], "commit.decided", "CREATE TABLE blocked(n)");
+    let test = &mut fixture.test;
+    ok(&test.node(leader).http, "/db/execute", r#"["INSERT INTO blocked VALUES (1)"]"#);
+    test.wait("the app to stall", || {
+        test.node(followers[0]).database_status(DATABASE)["lagging"].is_string()
+    });
+    assert_leader_stays(test, &[&test.open(followers[0], "busy")]);
+    assert!(refusal(test, followers[0]).contains("a stalled app blocks it"));
+    test.stop(leader);
+    assert_eq!(test.leader(), followers[1]);
+    stalled.kill();
+}
+
+/// Regression: the leadership followed the writes, which stopped the archive.
+#[test]
+fn the_leadership_avoids_a_node_that_cannot_write_the_archive() {
+    let site = crate::archive_history::Site::new();
+    let test = TestCluster::start(3, &["--leader-window-ms 200 --archive", &site.path()]);
+    create(&test.cluster, NAME, &json!(["CREATE TABLE t(n)"])).unwrap();
+    site.wait_recorded(&test, 1);
+    let follower = test.followers()[0];
+    // Permissions wouldn't stop root.
+    let obstacle = std::path::Path::new(&site.path()).join(format!("quire.probe-{follower}"));
+    std::fs::create_dir(&obstacle).unwrap();
+    let db = test.open(follower, NAME);
+    assert_leader_stays(&test, &[&db]);
+    assert!(refusal(&test, follower).contains("it can't write the archive"));
+    std::fs::remove_dir(&obstacle).unwrap();
+    write_until_leader(&test, &db, follower);
 }

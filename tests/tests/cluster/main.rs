@@ -52,6 +52,7 @@ mod run;
 mod secrets;
 mod settings;
 mod shell;
+mod shutdown;
 mod single;
 mod stalls;
 mod storage;

@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 
 /// How long an open may take: the node may have to wait for an election to create the database.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an open retries while the node is down, as during a restart or an upgrade.
+/// How long an open, or a transaction that reads first, retries while the node is down, as during a restart or an upgrade.
 const NODE_RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node that exceeds its own deadline by this much counts as hung.
 pub(super) const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
@@ -228,6 +228,8 @@ pub struct SocketGate {
     pipelining: Pipelining,
     /// Whether the node accepts Confirm.
     can_confirm: bool,
+    /// Whether the last request has found the node down.
+    is_node_down: bool,
 }
 
 impl SocketGate {
@@ -260,6 +262,7 @@ impl SocketGate {
             lacks_reservations,
             pipelining: welcome.pipelining,
             can_confirm: welcome.can_confirm,
+            is_node_down: false,
         })
     }
 
@@ -280,17 +283,9 @@ impl SocketGate {
                     return response;
                 }
             };
-            let now = Instant::now();
-            let mut outages = outages();
-            let (since, last) = outages.entry(socket.clone()).or_insert((now, now));
-            if now.duration_since(*last) > NODE_RESTART_TIMEOUT {
-                *since = now; // The last failure is old, so assume a new outage.
-            }
-            *last = now;
-            if now.duration_since(*since) >= NODE_RESTART_TIMEOUT {
+            if !record_outage(&socket) {
                 return Err(error);
             }
-            drop(outages);
             sleep(RETRY_DELAY);
         }
     }
@@ -318,6 +313,7 @@ impl SocketGate {
                     );
                     return Err(Refusal::new(RefusalCode::NotFound, why).into());
                 }
+                outages().remove(&self.socket);
                 self.info = DatabaseInfo::of(&self.hello.name, &welcome);
                 (self.pipelining, self.can_confirm) = (welcome.pipelining, welcome.can_confirm);
                 Ok(empty.insert(wire))
@@ -327,8 +323,9 @@ impl SocketGate {
 
     fn call(&mut self, message: &[u8], deadline: Instant) -> Result<Response, ClientError> {
         let socket = self.socket.clone();
-        let wire = self.ensure_connected(deadline)?;
-        let result = exchange(wire, &socket, message, deadline);
+        let result =
+            self.ensure_connected(deadline).and_then(|wire| exchange(wire, &socket, message, deadline));
+        self.is_node_down = result.as_ref().is_err_and(ClientError::is_node_down);
         if matches!(result, Err(ClientError::Io { .. } | ClientError::Protocol { .. })) {
             self.wire = None;
         }
@@ -439,6 +436,18 @@ impl SocketGate {
 fn outages() -> MutexGuard<'static, BTreeMap<PathBuf, (Instant, Instant)>> {
     static OUTAGES: Mutex<BTreeMap<PathBuf, (Instant, Instant)>> = Mutex::new(BTreeMap::new());
     OUTAGES.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Records that a node is down. Returns false once that has lasted too long for a restart.
+fn record_outage(socket: &Path) -> bool {
+    let now = Instant::now();
+    let mut outages = outages();
+    let (since, last) = outages.entry(socket.to_owned()).or_insert((now, now));
+    if now.duration_since(*last) > NODE_RESTART_TIMEOUT {
+        *since = now; // The last failure is old, so assume a new outage.
+    }
+    *last = now;
+    now.duration_since(*since) < NODE_RESTART_TIMEOUT
 }
 
 /// Device and inode of a file.
@@ -633,6 +642,10 @@ impl Gate for SocketGate {
 
     fn is_connected(&self) -> bool {
         self.check_connected().is_ok() && self.wire.as_ref().is_some_and(|wire| !wire.is_closed())
+    }
+
+    fn is_restarting(&self, refusal: &Refusal) -> bool {
+        (self.is_node_down || refusal.message == proto::STOPPING) && record_outage(&self.socket)
     }
 
     fn reconnect(&mut self) -> Result<(), Refusal> {

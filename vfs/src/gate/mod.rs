@@ -128,6 +128,11 @@ pub trait Gate: Send {
         true
     }
 
+    /// Whether the last request was refused because the node is stopping or down, and it may still be back soon.
+    fn is_restarting(&self, _refusal: &Refusal) -> bool {
+        false
+    }
+
     /// Replaces a broken connection. The node then has the database open.
     fn reconnect(&mut self) -> Result<(), Refusal> {
         Ok(())

@@ -117,6 +117,8 @@ pub const COMMIT_PREFIX: usize = 48;
 pub const PART_BYTES: u32 = 4 << 20;
 /// The longest message that is neither a Commit nor a Part, in bytes.
 pub const MAX_SMALL: usize = 4096;
+/// The message with which a node that is shutting down refuses a new transaction.
+pub const STOPPING: &str = "the node is stopping; try again once it is back";
 /// The longest message that a node sends, except for a Summary or a page of a historical state.
 pub const MAX_RESPONSE: usize = MAX_SMALL;
 /// The longest Summary, and the longest Report after the first one.

@@ -40,6 +40,9 @@ const FAILOVER_OVERRUN: Duration = Duration::from_millis(1600);
 /// How long a transaction that has already read waits for the write lock. SQLite calls no busy handler in that case.
 const UPGRADE_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// How often such a transaction checks whether its node is back from a restart.
+const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// How to handle a call from SQLite.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
@@ -470,7 +473,7 @@ impl Connection {
                     self.reservation = Some(Reservation { grant, _reserving: pending.reserving });
                     return None;
                 }
-                Some(Err(refusal)) if pending.is_retried(attempt, &refusal) => {
+                Some(Err(refusal)) if self.retries_reservation(&mut pending, attempt, &refusal) => {
                     std::thread::sleep(self.busy_timeout.record_failure(attempt, Instant::now()));
                     return Some(pending);
                 }
@@ -481,6 +484,37 @@ impl Connection {
         }
         predictor().record_reservation_timeout(pending.fingerprint);
         None
+    }
+
+    /// Whether a transaction keeps waiting for its reservation. The time during which its
+    /// node restarts doesn't count, as other nodes' commits would make its snapshot stale.
+    fn retries_reservation(
+        &self,
+        pending: &mut PendingReservation,
+        attempt: Attempt,
+        refusal: &Refusal,
+    ) -> bool {
+        if self.gate.is_restarting(refusal) {
+            pending.began = Instant::now();
+            return true;
+        }
+        pending.is_retried(attempt, refusal)
+    }
+
+    /// Requests the right to write. A transaction that has read waits here while its node restarts, as SQLite calls no
+    /// busy handler for it.
+    fn outlast_restart<T>(
+        &mut self,
+        request: impl Fn(&mut Self) -> Result<T, Refusal>,
+    ) -> Result<T, Refusal> {
+        loop {
+            match request(self) {
+                Err(refusal) if self.fingerprint.is_some() && self.gate.is_restarting(&refusal) => {
+                    std::thread::sleep(RESTART_POLL_INTERVAL);
+                }
+                response => return response,
+            }
+        }
     }
 
     /// Records whether the busy handler wants to keep waiting.
@@ -630,7 +664,7 @@ impl Connection {
             },
         };
         let reserved = self.reservation.take().map(|reservation| reservation.grant);
-        let grant = match self.gate.acquire(attempt.wait) {
+        let grant = match self.outlast_restart(|this| this.gate.acquire(attempt.wait)) {
             Ok(grant) => grant,
             Err(refusal) => {
                 let code = self.report_refusal(refusal);

@@ -3,6 +3,7 @@
 //! | module | what it decides |
 //! |---|---|
 //! | [`lifecycle`] | whether a node votes, campaigns, serves or is ready |
+//! | [`leadership`] | when the leadership moves, and to which voter |
 //! | [`lease`] | who may write a database next |
 //! | [`claim`] | which node runs a single-instance app |
 //! | [`apps`] | where apps run, and whether they are healthy |
@@ -25,6 +26,7 @@ pub mod fuzzing;
 pub mod head;
 pub mod head_table;
 pub mod heads;
+pub mod leadership;
 pub mod lease;
 pub mod lifecycle;
 pub mod recovery;

@@ -412,6 +412,17 @@ fn golden_request_for_lease_holders() {
 }
 
 #[test]
+fn golden_request_for_the_fitness() {
+    use quire_node_core::leadership::{Fitness, Rank::*};
+    let responses = [Leaving, DiskFault, Starting, DatabaseFault, ArchiveFault, ShortLog, Excluded, Fit]
+        .map(|rank| PeerResponse::Fitness(Fitness { rank, why: "why".into(), is_held_down: false }));
+    let json = serde_json::to_string(&(PeerRequest::Fitness { probe: true }, &responses)).unwrap();
+    let kept = golden("peers-5-fitness.json", json.as_bytes());
+    let read: (PeerRequest, Vec<PeerResponse>) = serde_json::from_slice(&kept).unwrap();
+    assert_eq!(serde_json::to_string(&read).unwrap(), json);
+}
+
+#[test]
 fn golden_requests_of_claims() {
     let (app, address) = (|| "app".to_owned(), || "10.0.0.2:80".to_owned());
     let claim =

@@ -43,7 +43,7 @@ impl RunningNode {
         running.spawn(checkpointer::run(node.clone(), requests.checkpoints));
         running.spawn(close_idle(node.clone()));
         running.spawn(disk::watch(node.clone()));
-        running.spawn(leadership::balance(node.clone()));
+        running.spawn(leadership::run(node.clone()));
         running.spawn(members::sample_log(node.clone()));
         running.spawn(members::remove_dead(node.clone()));
         running.spawn(clocks::run(Arc::downgrade(&node)));

@@ -17,6 +17,7 @@ use quire_node_engine::cluster::vote_lending;
 use quire_node_engine::config::Config;
 use quire_node_engine::gate::server::{self, SocketError};
 use quire_node_engine::maintenance::checkpointer::{self, checkpoint};
+use quire_node_engine::maintenance::drain;
 use quire_node_engine::node::Node;
 use quire_node_engine::startup::{self, StartupError};
 use quire_node_engine::tasks::{REPLAY_TIMEOUT, RunningNode};
@@ -27,6 +28,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -125,6 +127,7 @@ pub struct Http {
 pub struct NodeServer {
     running: RunningNode,
     raft: Raft,
+    is_http_closed: watch::Sender<bool>,
 }
 
 impl NodeServer {
@@ -169,11 +172,17 @@ pub async fn start(config: Config, http: Http) -> Result<NodeServer, NodeError> 
     let feeds = Arc::new(Feeds::new(&config.data_dir, config.changes_bytes));
     running.spawn(feed::reader::run(node.clone(), feeds.clone()));
     peers.attach_feeds(feeds.clone());
-    serve_http(&node, &peers, feeds, http)?;
-    Ok(NodeServer { running, raft })
+    let is_http_closed = serve_http(&node, &peers, feeds, http)?;
+    Ok(NodeServer { running, raft, is_http_closed })
 }
 
-fn serve_http(node: &Arc<Node>, peers: &PeerHandler, feeds: Arc<Feeds>, http: Http) -> Result<(), NodeError> {
+/// Serves HTTP until the returned flag is set.
+fn serve_http(
+    node: &Arc<Node>,
+    peers: &PeerHandler,
+    feeds: Arc<Feeds>,
+    http: Http,
+) -> Result<watch::Sender<bool>, NodeError> {
     let Http { auth, tls } = http;
     let address = node.config().http_addr;
     let failed = |error| NodeError::Address { flag: "--http-addr", address, protocol: "TCP", error };
@@ -188,9 +197,10 @@ fn serve_http(node: &Arc<Node>, peers: &PeerHandler, feeds: Arc<Feeds>, http: Ht
         warn!("HTTP on {address} has no users: anyone who can reach it can read and write; see --auth");
     }
     let middleware = Middleware::new(node.clone(), sql.clone(), feeds, auth.clone());
-    runtime.spawn(api::server::serve(listener, sql.clone(), Arc::new(middleware), tls.clone()));
+    let (is_closed, closed) = watch::channel(false);
+    runtime.spawn(api::server::serve(listener, sql.clone(), Arc::new(middleware), tls.clone(), closed));
     runtime.spawn(api::server::watch(auth, tls));
-    Ok(())
+    Ok(is_closed)
 }
 
 /// Lets apps reach the node, until the task is aborted.
@@ -214,26 +224,29 @@ fn raft_config(config: &Config, key: ClusterKey) -> RaftConfig {
     raft
 }
 
-/// Stops the node. It checkpoints all databases first, so that the next start has little to replay. A cluster's last
-/// node uploads the commits that are not archived yet.
-pub async fn stop(server: NodeServer) {
+/// Stops the node. It [drains](drain), closes the `gate`, and checkpoints all databases, so that the next start has
+/// little to replay. A cluster's last node uploads the commits that are not archived yet.
+pub async fn stop(server: NodeServer, gate: Option<JoinHandle<()>>) {
     info!("stopping");
-    leave(server.node(), &server.raft).await;
+    let until = tokio::time::Instant::now() + server.node().config().archive_stop;
+    drain::run(server.node(), || _ = server.is_http_closed.send_replace(true)).await;
+    if let Some(gate) = gate {
+        gate.abort();
+    }
+    let _ = std::fs::remove_file(server.node().socket_path());
+    leave(server.node(), &server.raft, until).await;
     // Only now: the uploader has to finish or abort its uploads.
     server.running.shutdown().await;
 }
 
-/// Stores the node's state, and stops Raft.
-async fn leave(node: &Arc<Node>, raft: &Raft) {
-    let until = tokio::time::Instant::now() + node.config().archive_stop;
-    node.set_stopping();
+/// Stores the node's state, and stops Raft. Uploads to the archive may last `until` then.
+async fn leave(node: &Arc<Node>, raft: &Raft, until: tokio::time::Instant) {
     if raft.divergence_reason().is_some() {
         // No other node has this history, so don't checkpoint, purge or upload. Startup rebuilds the WALs from
         // the log: let that replay finish, so that the operator finds all commits in the files.
         let databases = node.registry().open_databases();
         let replayed = futures_util::future::join_all(databases.iter().map(|database| database.caught_up()));
         let _ = timeout(REPLAY_TIMEOUT, replayed).await;
-        let _ = std::fs::remove_file(node.socket_path());
         return raft.shutdown().await;
     }
     let task_node = node.clone();
@@ -248,8 +261,8 @@ async fn leave(node: &Arc<Node>, raft: &Raft) {
     })
     .await;
     let _ = timeout(STOP_PURGE_TIMEOUT, checkpointer::purge_log(node)).await;
-    // Remove the socket only now, so that apps could still open databases during the checkpoints.
-    let _ = std::fs::remove_file(node.socket_path());
+    // A voter may have joined or returned since the drain.
+    drain::resign(node).await;
     vote_lending::lend_vote(node).await;
     let last = shutdown::last_node(node, until).await;
     if let Some(last) = &last {

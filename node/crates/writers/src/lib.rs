@@ -242,6 +242,11 @@ impl WritePath {
 }
 
 impl Transition<'_> {
+    /// Whether a writer of this node has or wants a lease, or waits for an outcome.
+    pub fn has_local_writers(&self) -> bool {
+        self.pending.is_some() || !self.writers.is_idle() || !self.pipeline.is_idle()
+    }
+
     /// Responds to all sessions whose wait is over. A session whose deadline has passed is refused only if it can't be
     /// admitted, because the delay may be this node's own.
     pub fn poll(&mut self) {

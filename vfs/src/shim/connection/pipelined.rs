@@ -234,7 +234,7 @@ impl Connection {
                 Err(refusal) => {
                     // A transaction that reads first can continue without a turn: reads don't need the node.
                     let is_retried = match reads_first {
-                        true => pending.is_retried(attempt, &refusal),
+                        true => self.retries_reservation(&mut pending, attempt, &refusal),
                         false => result_code(refusal.code) == SQLITE_BUSY,
                     };
                     if is_retried {
@@ -425,7 +425,7 @@ impl Connection {
             Some(_) => Attempt::single(Instant::now(), UPGRADE_TIMEOUT),
             None => self.busy_timeout.begin_attempt(Instant::now()).ok_or(SQLITE_BUSY)?,
         };
-        let turn = self.request_turn(attempt, false).map_err(|refusal| {
+        let turn = self.outlast_restart(|this| this.request_turn(attempt, false)).map_err(|refusal| {
             let code = self.report_refusal(refusal);
             match self.fingerprint {
                 Some(fingerprint)

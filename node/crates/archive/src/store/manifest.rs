@@ -210,6 +210,16 @@ impl Archive {
         }
     }
 
+    /// Tests that the archive can be read and written, with an empty file of this node. Returns the manifest's index.
+    pub async fn probe(&self, node: u64) -> Result<u64, ArchiveError> {
+        let manifest = self.manifest().await?.ok_or(ArchiveError::ManifestMissing)?;
+        let path = self.root.clone().join(format!("quire.probe-{node}"));
+        with_timeout(self.store.put(&path, Vec::new().into())).await?;
+        // Readers ignore the file, and the next probe replaces it.
+        let _ = with_timeout(self.store.delete(&path)).await;
+        Ok(manifest.index)
+    }
+
     async fn read_manifest(&self) -> Result<Option<ArchiveManifest>, ArchiveError> {
         let Some(ManifestFile { manifest, modified, .. }) = self.read_file().await? else { return Ok(None) };
         Ok(Some(match self.owner(&manifest.epochs).await?.filter(|owner| !owner.precedes(&manifest)) {

@@ -64,6 +64,7 @@ impl Attempts {
             | PeerResponse::Duplicate(_)
             | PeerResponse::Report(_)
             | PeerResponse::Holders(_)
+            | PeerResponse::Fitness(_)
             | PeerResponse::Claim { .. } => "malformed response from the leader".into(),
         };
         None

@@ -1,69 +1,158 @@
-//! Transfers the leadership between transactions, so that no app sees an error.
+//! Transfers the leadership between transactions, so that no app sees an error. Every transfer goes through here.
 //!
-//! 1. The leader notifies all members. For the next seconds, their writers wait longer for a lease, even without a busy
-//!    timeout.
-//! 2. The leader stops granting leases, and waits briefly for the open transactions.
-//! 3. The leader hands over. Waiting writers request their leases from the new leader.
+//! 1. The leader requests the voters' fitness, and chooses its successor ([`quire_node_core::leadership`]).
+//! 2. It notifies all members. For the next seconds, their writers wait longer for a lease, even without a busy timeout.
+//! 3. It stops granting leases, and waits briefly for the open transactions. Writers are paused from here on.
+//! 4. It checks the successor again, as Raft can't cancel a transfer, and hands over. Waiting writers request their
+//!    leases from the new leader.
 
-use super::{PeerRequest, PeerResponse, call};
+use super::{PeerRequest, call, fitness};
 use crate::node::Node;
 use futures_util::future::join_all;
-use quire_raft::{NodeId, RaftError};
-use std::collections::BTreeMap;
+use quire_node_core::leadership::{Fitness, Motive, Rank, Successor};
+use quire_raft::{NodeId, RaftError, ServerState};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
 
 /// Timeout for the members to acknowledge the notification.
 const NOTIFY_TIMEOUT: Duration = Duration::from_millis(500);
-/// The delay before grants pause, so that writers queued before the notification, with the usual deadline, get their
-/// turn.
+/// Members of an earlier version extend only the waits that begin after the notification. Grants continue for this long,
+/// so that their other writers get their turn.
 const NOTICE_PERIOD: Duration = Duration::from_millis(120);
 /// How long writers are delayed while open transactions end.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(400);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Why an optional transfer was abandoned, or has failed.
+/// Why the leadership was not transferred.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandoverError {
-    #[error("that node can't lead now: {0:?}")]
-    Unfit(Option<Box<PeerResponse>>),
+    #[error("no other voter is responding, so leadership can't be transferred")]
+    Alone,
+    #[error("node {id} is not fit to take over: {}", fitness.why)]
+    Unfit { id: NodeId, fitness: Fitness },
+    #[error("node {0} has not reported whether it is fit to lead")]
+    Silent(NodeId),
     #[error("a transaction is still open")]
     Busy,
     #[error(transparent)]
     Raft(#[from] RaftError),
 }
 
-/// Transfers the leadership to `to`, unless that node is unhealthy or a transaction would fail.
-pub(crate) async fn try_hand_over(node: &Arc<Node>, to: NodeId) -> Result<(), HandoverError> {
-    match announce(node).await.remove(&to) {
-        Some(PeerResponse::Index(_)) => {}
-        other => return Err(HandoverError::Unfit(other.map(Box::new))),
+impl From<HandoverError> for RaftError {
+    /// A timeout makes the operator's request try again, which suits the causes that pass by themselves.
+    fn from(error: HandoverError) -> RaftError {
+        match error {
+            HandoverError::Raft(error) => error,
+            HandoverError::Alone
+            | HandoverError::Unfit {
+                fitness: Fitness { rank: Rank::DiskFault | Rank::Excluded, .. }, ..
+            } => RaftError::Refused(error.to_string()),
+            _ => RaftError::TimedOut(error.to_string()),
+        }
     }
-    let pause = GrantPause::begin(node).await;
-    if !pause.drain().await {
-        return Err(HandoverError::Busy);
-    }
-    Ok(node.raft().hand_over(Some(to)).await.map(drop)?)
 }
 
-/// Transfers the leadership on request. A transaction that is still open after [`DRAIN_TIMEOUT`] is refused.
-pub(super) async fn hand_over(node: &Arc<Node>, to: Option<NodeId>) -> Result<NodeId, RaftError> {
-    if node.leadership().leading().is_err() || to == Some(node.id()) {
-        return node.raft().hand_over(to).await;
+/// Transfers the leadership on the operator's request: to the voter `to`, or else to the best one.
+pub(super) async fn step_down(node: &Arc<Node>, to: Option<NodeId>) -> Result<(), RaftError> {
+    if let Some(to) = to {
+        node.raft().check_successor(to)?;
     }
+    if to != Some(node.id()) {
+        transfer(node, fitness::of_leader(node), Motive::Operator(to)).await?;
+    }
+    Ok(())
+}
+
+/// Transfers the leadership of a node that leaves the cluster, for now or for good.
+pub(crate) async fn resign(node: &Arc<Node>, why: &str) -> Result<(), HandoverError> {
+    transfer(node, fitness::with_rank(node, Rank::Leaving, why), Motive::Unfit { writer: None }).await
+}
+
+/// Whether a voter of a higher rank could take over from this leader.
+pub async fn has_fitter_voter(node: &Arc<Node>) -> bool {
+    choose(node, &mut fitness::of_leader(node), Motive::Unfit { writer: None }).await.is_ok()
+}
+
+/// Transfers the leadership of this node, whose fitness is `own`, if there is a successor for this motive.
+pub(crate) async fn transfer(
+    node: &Arc<Node>,
+    mut own: Fitness,
+    motive: Motive,
+) -> Result<(), HandoverError> {
+    let _guard = node.transferring.lock().await;
+    let to = choose(node, &mut own, motive).await?;
     announce(node).await;
     let pause = GrantPause::begin(node).await;
-    pause.drain().await;
-    node.raft().hand_over(to).await
+    // A move that only saves round trips isn't worth the risk to an open transaction.
+    if !pause.drain().await && matches!(motive, Motive::Writes(_)) {
+        return Err(HandoverError::Busy);
+    }
+    let fitness = fitness::of_voter(node, to, false, Rank::Fit).await.ok_or(HandoverError::Silent(to))?;
+    if !motive.accepts(own.rank, to, &fitness) {
+        return Err(HandoverError::Unfit { id: to, fitness });
+    }
+    node.raft().hand_over(to).await?;
+    let why = match motive {
+        Motive::Unfit { .. } => &own.why,
+        Motive::Writes(_) => "that node makes nearly all commits",
+        Motive::Operator(_) => "the operator has requested it",
+    };
+    match motive {
+        Motive::Unfit { .. } if own.rank > Rank::Leaving && own.rank < Rank::Excluded => {
+            node.leadership().record_resignation();
+            warn!(to, "this node has transferred its leadership: {why}");
+        }
+        _ => info!(to, "this node has transferred its leadership: {why}"),
+    }
+    Ok(())
 }
 
-/// Notifies the responsive members, whose responses show whether they are fit to lead.
-async fn announce(node: &Arc<Node>) -> BTreeMap<NodeId, PeerResponse> {
+/// Chooses the successor, and corrects `own` if this node can write the archive after all.
+async fn choose(node: &Arc<Node>, own: &mut Fitness, motive: Motive) -> Result<NodeId, HandoverError> {
+    let status = node.raft_status();
+    if status.state != ServerState::Leader {
+        return Err(RaftError::NotLeader { leader: None }.into());
+    }
+    let (older, named) = match motive {
+        Motive::Operator(to) => (Rank::Fit, to),
+        Motive::Writes(to) => (Rank::ArchiveFault, Some(to)),
+        Motive::Unfit { .. } => (Rank::ArchiveFault, None),
+    };
+    let mut others: Vec<_> = status.voters.iter().copied().collect();
+    others.retain(|&id| id != node.id() && named.is_none_or(|to| to == id) && node.raft().is_responsive(id));
+    let first = *others.first().ok_or(HandoverError::Alone)?;
+    let rank = own.rank;
+    let responses =
+        others.into_iter().map(|id| {
+            let matched = status.replication.get(&id).copied().unwrap_or_default();
+            // A store charges for each probe, so skip the voters that the setting rules out.
+            let at_best = Fitness { rank: Rank::Fit, why: String::new(), is_held_down: false };
+            let probe = motive.accepts(rank, id, &fitness::apply_setting(node, id, at_best));
+            async move {
+                Some(Successor { id, fitness: fitness::of_voter(node, id, probe, older).await?, matched })
+            }
+        });
+    let voters: Vec<_> = join_all(responses).await.into_iter().flatten().collect();
+    // This node probes last, so that the end of an outage of the store doesn't make the others look better.
+    if own.rank == Rank::ArchiveFault {
+        *own = fitness::apply_setting(node, node.id(), fitness::probed(node).await);
+    }
+    if let Some(successor) = motive.choose(own.rank, &voters) {
+        return Ok(successor.id);
+    }
+    Err(match voters.into_iter().max_by_key(|it| it.fitness.rank) {
+        Some(Successor { id, fitness, .. }) => HandoverError::Unfit { id, fitness },
+        None => HandoverError::Silent(first),
+    })
+}
+
+/// Notifies the responsive members.
+async fn announce(node: &Arc<Node>) {
     let members = node.raft_status().peers.into_keys();
     let members = members.filter(|&id| id != node.id() && node.raft().is_responsive(id));
-    let notify = async |id| (id, call(node, id, &PeerRequest::ExpectTransfer, NOTIFY_TIMEOUT).await);
-    join_all(members.map(notify)).await.into_iter().collect()
+    join_all(members.map(|id| call(node, id, &PeerRequest::ExpectTransfer, NOTIFY_TIMEOUT))).await;
 }
 
 /// Keeps this leader from granting leases, until it is dropped.

@@ -3,7 +3,7 @@
 use super::client::{Attempts, LeaderError, attempt, call, call_address};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::nonce;
-use super::{replacement, settings};
+use super::{handover, replacement, settings};
 use crate::node::Node;
 use quire_node_core::command::Command;
 use quire_raft::{LogPosition, NodeId, Peer, RaftError, RaftStatus, ServerState};
@@ -199,11 +199,10 @@ pub(crate) async fn serve_remove(node: &Arc<Node>, id: NodeId) -> Result<PeerRes
     }
     if id == node.id() {
         check_quorum_without(node, id).await?;
-        let to = raft.hand_over(None).await.map_err(|error| match error {
+        handover::resign(node, "it is being removed").await.map_err(|error| match error.into() {
             RaftError::Refused(why) => RaftError::Refused(format!("node {id} leads, and {why}")),
             error => error,
         })?;
-        info!(to, "transferred leadership, so that this node can be removed");
         return Ok(PeerResponse::NotLeader(None));
     }
     remove_other(node, id).await?;

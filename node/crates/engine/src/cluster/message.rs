@@ -3,6 +3,7 @@
 use super::holders::LeaseHolder;
 use super::rotation::RotationStep;
 use bytes::Bytes;
+use quire_node_core::leadership::Fitness;
 use quire_node_core::settings::SettingChange;
 use quire_raft::{Message, NodeId, RaftError};
 use quire_vfs::gate::proto::Refusal;
@@ -146,7 +147,12 @@ pub enum PeerRequest {
     KeyGeneration,
     /// A phase of the key's rotation. For any node; returns a dummy index.
     RotateKey(RotationStep),
-    /// Checks whether the disks have free space and aren't stalled. For any node; returns a dummy index.
+    /// Requests how fit a voter is to lead. For any node; returns [`PeerResponse::Fitness`].
+    Fitness {
+        /// Whether the receiver must test that it can write the archive.
+        probe: bool,
+    },
+    /// Checks whether the disks have free space and aren't stalled. For and from earlier versions; returns a dummy index.
     HasRoom,
     /// Announces a leadership transfer. For any node; returns a dummy index if the receiver is fit to lead.
     ExpectTransfer,
@@ -163,7 +169,8 @@ pub enum PeerRequest {
     /// Requests the state of uploads to the archive. For the leader; returns [`PeerResponse::Report`].
     Archive,
     /// Checks whether a follower could take over the uploads at the entry `from`. Returns the milliseconds since the
-    /// follower last read the archive's record, or `u64::MAX` if it can't read the record now.
+    /// follower last read the archive's record, or `u64::MAX` if it can't read the record now. Only earlier versions
+    /// send this.
     ReadsArchive {
         /// The first log index to upload.
         from: u64,
@@ -224,6 +231,8 @@ pub enum PeerResponse {
     Report(serde_json::Value),
     /// The writers that want to resume their transactions.
     Holders(Vec<LeaseHolder>),
+    /// The response to [`PeerRequest::Fitness`].
+    Fitness(Fitness),
     /// The response to [`PeerRequest::Claim`].
     Claim {
         /// The claim's number, if the requesting node holds the claim.
@@ -272,7 +281,8 @@ impl PeerRequest {
         let since = match self {
             PeerRequest::CheckAddress { .. }
             | PeerRequest::DropEmptyDatabase { .. }
-            | PeerRequest::Holders { .. } => 5,
+            | PeerRequest::Holders { .. }
+            | PeerRequest::Fitness { .. } => 5,
             PeerRequest::KeyGeneration
             | PeerRequest::RotateKey(_)
             | PeerRequest::Configure(_)

@@ -9,7 +9,8 @@
 //! | [`lifecycle`] | runs the state machine that takes a node into its cluster |
 //! | `discovery` | finds the nodes that `--join` names |
 //! | [`membership`] | on the leader: members join, move and are removed |
-//! | `handover` | on the leader: transfers the leadership between transactions |
+//! | `fitness` | how fit this node and the other voters are to lead |
+//! | [`handover`] | on the leader: transfers the leadership between transactions |
 //! | [`catalog`] | the cluster's databases: created, opened, dropped, verified |
 //! | [`catch_up`] | when a node has everything that is committed |
 //! | `settings` | the settings that all nodes share |
@@ -32,7 +33,8 @@ pub(crate) mod claims;
 mod client;
 pub mod clocks;
 mod discovery;
-pub(crate) mod handover;
+pub(crate) mod fitness;
+pub mod handover;
 pub(crate) mod holders;
 pub mod leases;
 pub mod lifecycle;

@@ -2,6 +2,8 @@
 
 use super::claims;
 use super::client::ATTEMPT_TIMEOUT;
+use super::fitness;
+use super::handover;
 use super::holders;
 use super::leases;
 use super::membership;
@@ -14,9 +16,9 @@ use crate::node::Node;
 use crate::runtime::clock;
 use futures_util::FutureExt as _;
 use quire_node_core::command::{Command, DbId};
+use quire_node_core::leadership::Rank;
 use quire_node_core::lease::Who;
 use quire_node_core::lifecycle::Founder;
-use quire_node_util::name::CATALOG_SUFFIX;
 use quire_raft::{Incarnation, LogPosition, NodeId, Peer, ProposeError, ServerState};
 use quire_vfs::format::PageSize;
 use quire_vfs::format::transaction::TxnId;
@@ -44,20 +46,6 @@ pub async fn handle(node: &Arc<Node>, from: NodeId, request: PeerRequest) -> Pee
 /// Serves a request on this node.
 pub(super) async fn serve(node: &Arc<Node>, request: PeerRequest) -> PeerResponse {
     try_serve(node, request).await.unwrap_or_else(|refusal| refusal)
-}
-
-/// Why this node would have to give up the leadership right after receiving it, or `None` if it is fit to lead.
-fn unfit_to_lead(node: &Node) -> Option<String> {
-    if !node.is_ready() || node.is_stopping() {
-        return Some("it is starting or stopping".into());
-    }
-    let databases = node.registry().open_databases();
-    // The leader checks a directory's commits against its replica of the catalog.
-    if databases.iter().any(|database| database.name.ends_with(CATALOG_SUFFIX) && database.has_stalled_app())
-    {
-        return Some("a stalled app blocks the catalog of a directory".into());
-    }
-    node.disk_fault().or_else(|| databases.iter().find_map(|database| database.unreadable()))
 }
 
 async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerResponse, PeerResponse> {
@@ -104,7 +92,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             return Ok(PeerResponse::Index(0));
         }
         PeerRequest::StepDown { to } => {
-            super::handover::hand_over(node, to).boxed().await?;
+            handover::step_down(node, to).boxed().await?;
             return Ok(PeerResponse::Index(0));
         }
         PeerRequest::Configure(change) => return settings::serve(node, change).await,
@@ -113,8 +101,23 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         PeerRequest::RotateKey(step) => return Ok(rotation::serve(node, step).await),
         PeerRequest::ExpectTransfer => {
             node.leadership().expect_transfer();
-            return unfit_to_lead(node)
-                .map_or(Ok(PeerResponse::Index(0)), |why| Err(PeerResponse::Unavailable(why)));
+            // Only leaders of earlier versions read the response.
+            let own = fitness::local(node);
+            return if own.rank == Rank::Fit {
+                Ok(PeerResponse::Index(0))
+            } else {
+                Err(PeerResponse::Unavailable(own.why))
+            };
+        }
+        PeerRequest::Fitness { .. } if quire_vfs::fault::claims_fitness() => {
+            return Ok(PeerResponse::Fitness(fitness::with_rank(node, Rank::Fit, "")));
+        }
+        PeerRequest::Fitness { probe } => {
+            return Ok(PeerResponse::Fitness(if probe {
+                fitness::probed(node).await
+            } else {
+                fitness::local(node)
+            }));
         }
         PeerRequest::HasRoom => {
             return node

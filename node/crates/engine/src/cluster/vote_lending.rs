@@ -10,11 +10,10 @@ use super::lifecycle::observe;
 use super::message::PeerRequest;
 use crate::node::Node;
 use quire_node_core::lifecycle::LifecycleEvent;
-use quire_raft::{NodeId, RaftError, ServerState};
+use quire_raft::{NodeId, RaftError};
 use quire_vfs::fault;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::timeout;
 use tracing::info;
 
 /// Timeout for a stopping node to lend its vote.
@@ -22,26 +21,18 @@ const LEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a test can delay a node's exit after it has lent its vote.
 const TEST_EXIT_DELAY: Duration = Duration::from_millis(1500);
 
-/// Lends this node's vote, if there is one other voter, and it responds.
+/// Lends this node's vote, if there is one other voter, and it responds. That voter must lead by now.
 pub async fn lend_vote(node: &Arc<Node>) {
     let mut lifecycle = node.lifecycle();
     lifecycle.step(LifecycleEvent::Observed(observe(node)));
     let status = node.raft_status();
     let other = status.voters.iter().copied().find(|id| *id != node.id());
     let Some(other) = other.filter(|_| lifecycle.lends_vote()) else { return };
-    let lend = async {
-        if status.state == ServerState::Leader {
-            node.raft().transfer_leader(other).await.map_err(|error| error.to_string())?;
-        }
-        let lent = call_leader(node, PeerRequest::LendVote { node_id: node.id() }, LEND_TIMEOUT).await;
-        lent.map_err(|error| error.to_string())
-    };
-    match timeout(LEND_TIMEOUT, lend).await {
-        Ok(Ok(_)) => {
+    match call_leader(node, PeerRequest::LendVote { node_id: node.id() }, LEND_TIMEOUT).await {
+        Ok(_) => {
             info!(to = other, "this node lent its vote until it is back: the other node can write alone")
         }
-        Ok(Err(why)) => info!("this node has not lent its vote: {why}"),
-        Err(_) => info!("this node has not lent its vote: node {other} did not respond in time"),
+        Err(why) => info!("this node has not lent its vote: {why}"),
     }
     if fault::delays_shutdown() {
         tokio::time::sleep(TEST_EXIT_DELAY).await;

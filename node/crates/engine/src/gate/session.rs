@@ -12,6 +12,7 @@ use crate::cluster::leases;
 use crate::db::database::Database;
 use crate::db::storage::growth;
 use crate::node::Node;
+use crate::node::in_flight::InFlightGuard;
 use bytes::BytesMut;
 use quire_node_core::lease::SessionId;
 use quire_node_util::process;
@@ -120,6 +121,8 @@ pub(super) struct Session {
     pub(super) awaited_index: u64,
     pub(super) unfinished: Option<Unfinished>,
     pub(super) pipelined: Pipelined,
+    /// Makes a shutdown wait for the app's transaction, from its first request to its end.
+    pub(super) transaction: Option<InFlightGuard>,
 }
 
 impl Session {
@@ -147,6 +150,7 @@ impl Session {
             awaited_index: 0,
             unfinished: None,
             pipelined: Pipelined::default(),
+            transaction: None,
         }
     }
 
@@ -370,12 +374,15 @@ impl Session {
                 }
                 Request::Submit { token, drains } => {
                     self.inbox.max = MAX_SMALL;
-                    self.submit(database, token, drains, message).await?
+                    let response = self.submit(database, token, drains, message).await?;
+                    self.transaction.take_if(|_| self.pipelined.turn.is_none());
+                    response
                 }
                 Request::Await { base, id } => self.await_transaction(database, base, id).await.into(),
                 Request::Part { token } => self.part(database, token, message).await?,
                 Request::Release { token, linger } => {
                     self.release(database, token, linger);
+                    self.transaction = None;
                     continue;
                 }
                 Request::Confirm { token } => self.confirm(database, token).await?,
@@ -390,6 +397,7 @@ impl Session {
                 }
                 Request::Status => Response::Status(reads::status(&self.node, database)),
             };
+            self.transaction.take_if(|_| matches!(response, Response::Refused(_) | Response::Confirmed));
             self.send(&response).await?;
         }
         Ok(())
@@ -435,7 +443,14 @@ impl Session {
     }
 
     /// Checks that this node admits a writer of this app now. Returns the app's claim.
-    pub(super) fn check_writer(&self) -> Result<Option<u64>, Refusal> {
+    pub(super) fn check_writer(&mut self) -> Result<Option<u64>, Refusal> {
+        // The shutdown waits for the node's own writers in their requests.
+        if !self.by_name && self.transaction.is_none() {
+            if self.node.is_stopping() {
+                return Err(Refusal::new(RefusalCode::Unavailable, proto::STOPPING));
+            }
+            self.transaction = Some(self.node.transactions.enter());
+        }
         if let Some(why) = self.node.disk_full() {
             return Err(Refusal::new(RefusalCode::Full, why));
         }

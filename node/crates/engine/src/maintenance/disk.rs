@@ -1,20 +1,18 @@
-//! Monitors a node's disks. While one is full or stalled, the node admits no writers and isn't ready. A leader hands
-//! over to a voter whose disks work, and remains a lagging member until its own disks recover.
+//! Monitors a node's disks. While one is full or stalled, the node admits no writers and isn't ready. It also ranks
+//! low, so a leader hands over ([`super::leadership`]), and remains a lagging member until its disks recover.
 //!
 //! The log and the databases may be on different disks. The log itself reports whether it has free space
 //! ([`quire_raft::Raft::log_growth_error`]; purged segments count as free space), and which batch it is writing. The
 //! databases' disk is probed. A disk is *stalled* while the same batch or probe is unfinished for too many checks in a
 //! row. Unlike a clock, that count doesn't advance while the process is paused.
 
-use crate::cluster::{self, PeerRequest, PeerResponse};
 use crate::node::Node;
-use quire_raft::{NodeId, ServerState};
 use std::fs::{File, FileTimes};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::sleep;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 
 /// How often a node checks its disks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -23,8 +21,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between probes of the databases' disk.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for a voter to report whether it has free space.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Free bytes below which the databases' disk counts as full.
 const MIN_FREE_BYTES: u64 = 1 << 20;
 
@@ -67,7 +63,7 @@ pub async fn watch(node: Arc<Node>) {
             sleep(PROBE_INTERVAL).await;
         }
     };
-    tokio::join!(probes, detect_stalls(&node, || *probe_in_flight.borrow()), hand_over_on_faults(&node));
+    tokio::join!(probes, detect_stalls(&node, || *probe_in_flight.borrow()));
 }
 
 async fn detect_stalls(node: &Node, probe_in_flight: impl Fn() -> Option<u64>) {
@@ -90,47 +86,6 @@ async fn detect_stalls(node: &Node, probe_in_flight: impl Fn() -> Option<u64>) {
         }
         node.set_disk_stalled(why);
     }
-}
-
-async fn hand_over_on_faults(node: &Arc<Node>) {
-    let mut logged = false;
-    loop {
-        sleep(CHECK_INTERVAL).await;
-        let leads = node.raft_status().state == ServerState::Leader;
-        // Hand over even if small transactions still fit on the disk, as larger ones are refused.
-        let Some(why) = node.disk_fault().filter(|_| leads) else {
-            logged = false;
-            continue;
-        };
-        match pick_successor(node).await {
-            Some(to) => {
-                warn!(to, "transferring leadership: this node's {why}");
-                if let Err(error) = node.raft().hand_over(Some(to)).await {
-                    warn!(to, "leadership transfer failed: {error}");
-                }
-            }
-            None if !logged => {
-                logged = true;
-                warn!("no other voter can lead, so writes are refused: this node's {why}");
-            }
-            None => {}
-        }
-    }
-}
-
-/// Picks the voter with the longest log among the responsive voters whose disks work.
-async fn pick_successor(node: &Arc<Node>) -> Option<NodeId> {
-    let status = node.raft_status();
-    let mut voters: Vec<_> = status.voters.iter().filter(|id| **id != node.id()).copied().collect();
-    voters.retain(|id| node.raft().is_responsive(*id));
-    voters.sort_by_key(|id| std::cmp::Reverse(status.replication.get(id).copied()));
-    for id in voters {
-        match cluster::call(node, id, &PeerRequest::HasRoom, REQUEST_TIMEOUT).await {
-            PeerResponse::Index(_) => return Some(id),
-            other => debug!(peer = id, ?other, "can't lead"),
-        }
-    }
-    None
 }
 
 #[cfg(test)]

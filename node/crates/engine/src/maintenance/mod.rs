@@ -4,7 +4,8 @@
 //! |---|---|
 //! | [`checkpointer`] | checkpoints databases, and purges the log |
 //! | [`disk`] | detects a full or stalled disk |
-//! | [`leadership`] | moves the leadership to the node that writes most |
+//! | [`drain`] | lets transactions end before a shutdown |
+//! | [`leadership`] | moves the leadership to a fitter voter, or to the one that writes most |
 //! | [`members`] | measures replication lag, and removes dead members |
 //! | [`repair`] | scrubs and repairs databases |
 //! | `runs` | voids abandoned large transactions |
@@ -12,6 +13,7 @@
 
 pub mod checkpointer;
 pub mod disk;
+pub mod drain;
 pub mod leadership;
 pub mod members;
 pub mod repair;

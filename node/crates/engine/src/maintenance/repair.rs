@@ -18,9 +18,7 @@ use crate::runtime::clock;
 use crate::transfer::{self, Purpose, TransferError};
 use quire_node_core::command::DbId;
 use quire_node_util::lock::lock;
-use quire_raft::ServerState;
 use quire_vfs::format::PageNo;
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::Path;
@@ -28,16 +26,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot::error::RecvError;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tracing::{debug, error, info, warn};
 
 /// Bounds of the backoff between repair attempts.
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// How long a leader's replica may be unusable before leadership is transferred.
-const HANDOVER_DELAY: Duration = Duration::from_secs(2);
-/// Shortest time between two leadership transfers because of an unusable replica.
-const MIN_HANDOVER_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the node checks whether other programs have changed the files.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 /// The longest interval between checks for databases that are due for a scrub.
@@ -111,15 +105,14 @@ impl Obstacle {
 /// Repairs databases as they are fenced, and rebuilds files that were deleted or replaced, until the node stops.
 pub async fn repair(node: Arc<Node>, mut requests: mpsc::UnboundedReceiver<DbId>) {
     let under_repair: Arc<Mutex<BTreeSet<DbId>>> = Arc::default();
-    let handover = Arc::new(Handover::default());
     while let Some(id) = requests.recv().await {
         // Fenced databases are always open.
         if node.registry().get(id).is_none() || !lock(&under_repair).insert(id) {
             continue;
         }
-        let (node, under_repair, handover) = (node.clone(), under_repair.clone(), handover.clone());
+        let (node, under_repair) = (node.clone(), under_repair.clone());
         node.clone().spawn(async move {
-            repair_one(&node, id, &handover).await;
+            repair_one(&node, id).await;
             lock(&under_repair).remove(&id);
             // The database may have been fenced again meanwhile, and that repair request ignored.
             if let Some(database) = node.registry().get(id).filter(needs_repair) {
@@ -134,7 +127,7 @@ fn needs_repair(database: &Arc<Database>) -> bool {
 }
 
 /// Repairs a database, in as many attempts as necessary.
-async fn repair_one(node: &Arc<Node>, id: DbId, handover: &Handover) {
+async fn repair_one(node: &Arc<Node>, id: DbId) {
     let mut backoff = MIN_BACKOFF;
     let mut logged = String::new();
     while let Some(database) = node.registry().get(id) {
@@ -144,8 +137,7 @@ async fn repair_one(node: &Arc<Node>, id: DbId, handover: &Handover) {
         {
             drop(database);
             let registry = node.registry().clone();
-            let rebuilt = node.context().on_thread(move || registry.rebuild(id));
-            if let Err(error) = handover.transfer_if_slow(node, None, rebuilt).await {
+            if let Err(error) = node.context().on_thread(move || registry.rebuild(id)).await {
                 error!(%id, "can't rebuild the database's files: {error}");
             }
             // Back off, as the program that removed the files may still be running.
@@ -153,20 +145,13 @@ async fn repair_one(node: &Arc<Node>, id: DbId, handover: &Handover) {
             continue;
         }
         if !needs_repair(&database) {
-            // Other databases' commits wait for this replica (`node/deletions.rs`).
-            if database.has_stalled_app() {
-                handover.transfer(node, None).await;
-            }
             return;
         }
         // No state can be installed while an app is stalled in the database.
-        let app_unblocked = async {
-            while database.is_blocked_by_app() && !database.is_dropped() {
-                sleep(MIN_BACKOFF).await;
-            }
-        };
-        handover.transfer_if_slow(node, None, app_unblocked).await;
-        match attempt(node, &database, handover).await {
+        while database.is_blocked_by_app() && !database.is_dropped() {
+            sleep(MIN_BACKOFF).await;
+        }
+        match attempt(node, &database).await {
             Ok(peer) => {
                 info!(database = database.name, peer, "repaired");
             }
@@ -183,83 +168,21 @@ async fn repair_one(node: &Arc<Node>, id: DbId, handover: &Handover) {
                 );
                 database.set_unrepaired(format!("not repaired yet: {remedy}"));
                 drop(database);
-                match error {
-                    // The repair may wait for a member that needs a snapshot, which this node can't send.
-                    RepairError::Failed(_, Obstacle::Transient) => {
-                        handover.transfer_if_slow(node, None, sleep(backoff)).await
-                    }
-                    _ => sleep(backoff).await,
-                }
+                sleep(backoff).await;
                 backoff = (backoff * 2).min(MAX_BACKOFF);
             }
         }
     }
 }
 
-/// When this node last transferred leadership because of a database. HTTP writes go through the leader's replica, so
-/// leadership moves if that replica's repair takes longer than an election. Transfers are rate-limited, as leadership
-/// would move forever if all replicas were corrupt.
-#[derive(Debug, Default)]
-struct Handover {
-    last_at: Mutex<Option<Instant>>,
-}
-
-impl Handover {
-    fn try_begin(&self) -> bool {
-        let mut last_at = lock(&self.last_at);
-        let is_allowed = last_at.is_none_or(|at| at.elapsed() >= MIN_HANDOVER_INTERVAL);
-        *last_at = if is_allowed { Some(Instant::now()) } else { *last_at };
-        is_allowed
-    }
-
-    /// Waits for a repair of this node's replica. If that takes long, leadership is transferred.
-    async fn transfer_if_slow<T>(&self, node: &Node, to: Option<u64>, work: impl Future<Output = T>) -> T {
-        let mut work = std::pin::pin!(work);
-        if let Ok(done) = timeout(HANDOVER_DELAY, &mut work).await {
-            return done;
-        }
-        self.transfer(node, to).await;
-        work.await
-    }
-
-    /// Transfers the leadership to `to`, or else to the responsive voter with the longest log.
-    async fn transfer(&self, node: &Node, to: Option<u64>) {
-        let status = node.raft_status();
-        let is_voter =
-            |id: &u64| *id != node.id() && status.voters.contains(id) && node.raft().is_responsive(*id);
-        let to = match to {
-            Some(to) => Some(to).filter(is_voter),
-            None => status
-                .voters
-                .iter()
-                .copied()
-                .filter(is_voter)
-                .min_by_key(|id| Reverse(status.replication.get(id))),
-        };
-        if status.state == ServerState::Leader
-            && let Some(to) = to.filter(|_| self.try_begin())
-        {
-            warn!(to, "transferring leadership: a database of this node can't be used");
-            if let Err(error) = node.raft().hand_over(Some(to)).await {
-                warn!(to, "leadership transfer failed: {error}");
-            }
-        }
-    }
-}
-
 /// Makes one repair attempt, trying each other member in turn. Returns the member that sent the state.
-async fn attempt(
-    node: &Arc<Node>,
-    database: &Arc<Database>,
-    handover: &Handover,
-) -> Result<u64, RepairError> {
+async fn attempt(node: &Arc<Node>, database: &Arc<Database>) -> Result<u64, RepairError> {
     let status = node.raft_status();
     let mut peers: Vec<u64> = status.peers.keys().copied().filter(|id| *id != node.id()).collect();
     peers.sort_by_key(|id| Some(*id) != status.leader);
     let (mut failed, mut obstacle) = (Vec::new(), Obstacle::Refused);
     for peer in peers {
-        let fetch = transfer::get(node.raft(), database, peer, node.dispatched_index(), Purpose::Repair);
-        match handover.transfer_if_slow(node, Some(peer), fetch).await {
+        match transfer::get(node.raft(), database, peer, node.dispatched_index(), Purpose::Repair).await {
             Ok(_) => return Ok(peer),
             Err(TransferError::Db(error) | TransferError::Install(InstallError::Db(error))) => {
                 return Err(RepairError::Files(error));

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tracing::warn;
 
 /// Uploads count as stalled if a transaction has waited this long without any upload. The timeout is long, as uploading
@@ -20,6 +20,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How long the delay of the last upload is shown.
 const DELAY_REPORT_WINDOW: Duration = Duration::from_secs(60);
+
+/// Timeout for a test of whether this node can write the archive.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state of the archive.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -208,7 +211,7 @@ impl ArchiveStatus {
     }
 
     /// Since when all attempts have failed.
-    pub fn failing_since(&self) -> Option<Instant> {
+    fn failing_since(&self) -> Option<Instant> {
         self.fault.as_ref().filter(|fault| !fault.is_over).map(|fault| fault.since)
     }
 
@@ -278,6 +281,8 @@ pub struct ArchiveState {
     recorded: Mutex<Arc<BTreeMap<u64, u64>>>,
     uncertain: Mutex<Vec<UncertainPeriod>>,
     phase: watch::Sender<ShutdownPhase>,
+    probe_requested: Notify,
+    probed: watch::Sender<Option<Result<u64, String>>>,
 }
 
 /// What this node knows of the archive's own record.
@@ -487,6 +492,23 @@ impl ArchiveState {
         let mut status = self.status.subscribe();
         let waited = status.wait_for(|status| status.as_ref().is_some_and(&is_met));
         tokio::time::timeout(timeout, waited).await.is_ok_and(|waited| waited.is_ok())
+    }
+
+    /// Tests whether this node can write the archive. Returns the last entry in the archive's record.
+    pub(crate) async fn probe(&self) -> Result<u64, String> {
+        let mut probed = self.probed.subscribe();
+        self.probe_requested.notify_one();
+        let is_done = tokio::time::timeout(PROBE_TIMEOUT, probed.changed()).await.is_ok();
+        let result = probed.borrow().clone().filter(|_| is_done);
+        result.unwrap_or_else(|| Err(format!("it has not responded within {PROBE_TIMEOUT:?}")))
+    }
+
+    /// Runs the probes, one at a time, as each blocks a thread while a file system hangs. Never returns.
+    pub async fn serve_probes<F: Future<Output = Result<u64, String>>>(&self, probe: impl Fn() -> F) {
+        loop {
+            self.probe_requested.notified().await;
+            self.probed.send_replace(Some(probe().await));
+        }
     }
 
     /// The current phase of this node's shutdown.

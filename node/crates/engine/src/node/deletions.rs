@@ -124,9 +124,6 @@ pub(crate) async fn check(node: &Node, database: &Database, wait: Duration) -> R
                 has_path |= rows.present.contains(name);
             }
             None if is_required => {
-                if let Some(catalog) = node.registry().get(id).filter(|catalog| catalog.has_stalled_app()) {
-                    catalog.storage.request_repair();
-                }
                 let catalog = node.registry().name_of(id).unwrap_or_default();
                 let why = why.as_deref().unwrap_or("this node has not applied it yet");
                 let why = format!(

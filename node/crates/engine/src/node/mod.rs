@@ -9,6 +9,7 @@ pub mod confirmed;
 pub mod deletions;
 pub mod directory;
 pub mod identity;
+pub mod in_flight;
 pub mod key;
 pub mod leader;
 pub(crate) mod log_times;
@@ -27,6 +28,7 @@ use crate::node::archived::ArchiveState;
 use crate::node::claims::Claims;
 use crate::node::confirmed::Confirmations;
 use crate::node::deletions::Deletions;
+use crate::node::in_flight::InFlight;
 use crate::node::log_times::LogTimes;
 use crate::node::machine::Machine;
 use crate::node::names::MemberNames;
@@ -114,6 +116,12 @@ pub struct Node {
     pub(crate) lifecycle_inputs: watch::Sender<()>,
     /// Held during a change of voters, from the check of its precondition on.
     pub(crate) changing_voters: tokio::sync::Mutex<()>,
+    /// Held during a leadership transfer, from the choice of the successor on.
+    pub(crate) transferring: tokio::sync::Mutex<()>,
+    /// The open write transactions of apps, and those over several HTTP requests.
+    pub transactions: InFlight,
+    /// The running HTTP requests.
+    pub requests: InFlight,
     /// Held while the cluster key is stored.
     rotating: Mutex<()>,
     stopping: AtomicBool,
@@ -160,6 +168,9 @@ impl Node {
             fatal: watch::Sender::default(),
             lifecycle_inputs: watch::Sender::default(),
             changing_voters: tokio::sync::Mutex::default(),
+            transferring: tokio::sync::Mutex::default(),
+            transactions: InFlight::default(),
+            requests: InFlight::default(),
             rotating: Mutex::default(),
             stopping: AtomicBool::new(false),
             started: SystemTime::now(),
@@ -309,12 +320,13 @@ impl Node {
     }
 
     /// Records that the node has begun to shut down.
-    pub fn set_stopping(&self) {
+    pub(crate) fn set_stopping(&self) {
         self.stopping.store(true, Ordering::Relaxed);
         self.lifecycle_inputs.send_replace(());
     }
 
-    pub(crate) fn is_stopping(&self) -> bool {
+    /// Whether the node has begun to shut down.
+    pub fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Relaxed)
     }
 

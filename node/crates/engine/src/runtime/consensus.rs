@@ -91,6 +91,7 @@ raft_interface! {
         fn leader_commit(&self) -> u64;
         fn notify_eagerly(&self, member: NodeId);
         fn is_responsive(&self, member: NodeId) -> bool;
+        fn check_successor(&self, to: NodeId) -> Result<(), RaftError>;
         fn liveness_timeout(&self) -> Duration;
         fn is_far(&self, is_selected: &dyn Fn(NodeId) -> bool) -> bool;
         fn distance_warning(&self) -> Option<String>;
@@ -98,8 +99,7 @@ raft_interface! {
         fn sent_bytes(&self) -> u64;
         fn sent_packets(&self) -> u64;
         async fn read_barrier(&self, timeout: Duration) -> Result<u64, RaftError>;
-        async fn hand_over(&self, to: Option<NodeId>) -> Result<NodeId, RaftError>;
-        async fn transfer_leader(&self, to: NodeId) -> Result<(), RaftError>;
+        async fn hand_over(&self, to: NodeId) -> Result<(), RaftError>;
         async fn time_since_leader_or_vote(&self) -> Option<Duration>;
     }
 }

@@ -36,6 +36,8 @@ pub struct Leadership {
     /// When the leader last announced a transfer.
     transfer_announced: Mutex<Option<Instant>>,
     has_paused_grants: AtomicBool,
+    /// When this node last gave up the leadership because of a fault.
+    resigned_at: Mutex<Option<Instant>>,
     /// Whether the lifecycle forbids leases.
     withholds_leases: AtomicBool,
 }
@@ -83,6 +85,15 @@ impl Leadership {
 
     pub(crate) fn expects_transfer(&self) -> bool {
         lock(&self.transfer_announced).is_some_and(|at| clock::since(at) < TRANSFER_PERIOD)
+    }
+
+    /// Records that this node has given up the leadership because of a fault.
+    pub(crate) fn record_resignation(&self) {
+        *lock(&self.resigned_at) = Some(clock::now());
+    }
+
+    pub(crate) fn has_resigned_within(&self, period: Duration) -> bool {
+        lock(&self.resigned_at).is_some_and(|at| clock::since(at) < period)
     }
 
     /// Stops or resumes granting leases, for all databases.

@@ -5,7 +5,7 @@ use super::net::unknown;
 use super::raft::{ELECTION_TIMEOUT, Role};
 use super::world::{Member, World};
 use crate::runtime::clock;
-use crate::runtime::consensus::{Consensus, Frames, RaftLeadership, RaftLog, RaftMembership};
+use crate::runtime::consensus::{Consensus, Frames, RaftLeadership, RaftLog, RaftMembership, replaced};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use quire_raft::simulation::Log;
@@ -135,20 +135,23 @@ impl RaftLeadership for RaftHandle {
         })
     }
 
-    fn hand_over(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<NodeId, RaftError>> {
-        let to = to
-            .or_else(|| self.world.nodes().into_iter().find(|id| *id != self.id && self.is_responsive(*id)));
-        let to = to.filter(|to| self.world.leader() == Some(self.id) && self.is_responsive(*to));
-        to.into_iter().for_each(|to| self.world.rush(to));
-        let databases = self.world.live(self.id).map(|live| live.node.registry().open_databases());
-        if to.is_some() && databases.iter().flatten().any(|database| database.fenced().is_some()) {
-            self.world.saw(Visit::FencedLeader);
-        }
-        Box::pin(ready(to.ok_or(RaftError::Refused("no voter can lead".into()))))
+    fn check_successor(&self, to: NodeId) -> Result<(), RaftError> {
+        let is_possible = self.world.leader() == Some(self.id) && self.is_responsive(to);
+        is_possible.then_some(()).ok_or(RaftError::Refused("that voter can't lead".into()))
     }
 
-    fn transfer_leader(&self, to: NodeId) -> BoxFuture<'_, Result<(), RaftError>> {
-        Box::pin(async move { self.hand_over(Some(to)).await.map(drop) })
+    fn hand_over(&self, to: NodeId) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(async move {
+            self.check_successor(to)?;
+            self.world.rush(to);
+            let databases = self.world.live(self.id).map(|live| live.node.registry().open_databases());
+            if databases.iter().flatten().any(|database| database.fenced().is_some()) {
+                self.world.saw(Visit::FencedLeader);
+            }
+            let replaced = replaced(self.watch(), self.status().term, self.id);
+            let replaced = tokio::time::timeout(2 * self.liveness_timeout(), replaced).await;
+            replaced.map(drop).map_err(|_| RaftError::TimedOut("leader transfer".into()))
+        })
     }
 
     fn time_since_leader_or_vote(&self) -> BoxFuture<'_, Option<Duration>> {

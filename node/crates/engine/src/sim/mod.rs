@@ -306,6 +306,8 @@ pub(crate) enum Visit {
     Unchanged,
     /// A leader with a fenced replica has handed over.
     FencedLeader,
+    /// The leadership has moved once to a fitter node, and has stayed there.
+    SettledLeader,
 }
 
 impl Visit {

@@ -45,6 +45,8 @@ pub(crate) enum Fault {
     Upgrade,
     /// See [`fence_upgraded_leader`]. Seeds don't choose this fault by themselves.
     FencedLeader,
+    /// See [`exclude_leader`]. Seeds don't choose this fault by themselves.
+    ExcludedLeader,
 }
 
 impl Fault {
@@ -74,7 +76,9 @@ impl Fault {
     ];
 
     pub(crate) fn named(names: &str) -> Vec<Fault> {
-        let all = || Fault::PLAIN.into_iter().chain(Fault::RARE).chain([Fault::FencedLeader]);
+        let all = || {
+            Fault::PLAIN.into_iter().chain(Fault::RARE).chain([Fault::FencedLeader, Fault::ExcludedLeader])
+        };
         names.split(',').filter_map(|name| all().find(|fault| name == format!("{fault:?}"))).collect()
     }
 
@@ -254,6 +258,7 @@ impl Nemesis {
                 }
             }
             Fault::FencedLeader => fence_upgraded_leader(world, node).await,
+            Fault::ExcludedLeader => exclude_leader(world).await,
             Fault::Lull => world.lull(down * 2),
             Fault::FallBehind => {
                 end(world, node, End::random(world)).await;
@@ -385,6 +390,25 @@ async fn fence_upgraded_leader(world: &Arc<World>, node: u64) {
     sleep(Duration::from_millis(200)).await;
     world.start(lagging);
     sleep(Duration::from_secs(6)).await;
+}
+
+/// Lowers the leader's rank for good, while all apps write and nothing else fails. The leadership must move once.
+async fn exclude_leader(world: &Arc<World>) {
+    *world.rates.lock().unwrap() = super::world::FaultRates::default();
+    sleep(Duration::from_secs(5)).await;
+    let Some(excluded) = world.leader() else { return };
+    let (key, value) = ("leader".into(), Some(format!("not:{excluded}")));
+    world.command(&Command::Configure(quire_node_core::settings::SettingChange::Set { key, value }));
+    let mut leaders = vec![excluded];
+    for _ in 0..1000 {
+        sleep(Duration::from_millis(10)).await;
+        leaders.extend(world.leader());
+    }
+    leaders.dedup();
+    match leaders.len() {
+        2 => world.saw(super::Visit::SettledLeader),
+        _ => world.fail(format!("with constant ranks, the leaders were {leaders:?}")),
+    }
 }
 
 /// Restarts a node, which then stands for election, as in a rolling upgrade.

@@ -363,7 +363,7 @@ impl World {
                 true => LeaseResponse::refused(decode_error(&request)).encode(),
                 false if leases::is_lease_request(&request) => leases::serve(&node, from, request).await,
                 false => match serde_json::from_slice(&request).expect("a request") {
-                    PeerRequest::KnowsSettings if lacks_settings => {
+                    PeerRequest::KnowsSettings | PeerRequest::Fitness { .. } if lacks_settings => {
                         PeerResponse::Refused("unknown request".into())
                     }
                     request => serve::handle(&node, from, request).await,

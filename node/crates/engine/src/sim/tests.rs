@@ -294,6 +294,14 @@ fn a_fenced_leader_whose_repair_has_to_wait_hands_over() {
     reaches_with(1, (&[Fault::FencedLeader], Some(1)), Visit::FencedLeader);
 }
 
+#[test]
+#[ignore = "slow"]
+fn constant_ranks_cause_one_transfer_under_a_steady_load() {
+    for seed in [1, 2, 3] {
+        reaches_with(seed, (&[Fault::ExcludedLeader], Some(1)), Visit::SettledLeader);
+    }
+}
+
 /// A database that was opened again after the wall clock had stepped back began with lower tokens than before.
 #[tokio::test(start_paused = true)]
 async fn tokens_rise_although_the_clock_steps_back() {

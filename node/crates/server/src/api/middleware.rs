@@ -51,6 +51,8 @@ impl Middleware {
     pub(crate) async fn handle(&self, mut request: Request) -> Response {
         strip_trailing_slash(&mut request);
         let (parts, body) = request.into_parts();
+        // A request for changes may wait for a commit that never comes, and its client can resume on another node.
+        let _in_flight = (parts.uri.path() != "/db/changes").then(|| self.api.node.requests.enter());
         let site = origin::allowed_site(&parts.headers, &self.api.node.config().http_allow_origin).cloned();
         let credentials = self.api.auth.as_ref().map(|auth| Credentials::of(auth, &parts));
         let mut response = match self.intercept(&parts, site.is_some()).await {

@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 use tracing::{debug, info, warn};
 
@@ -145,17 +145,22 @@ fn connection_limit() -> usize {
     usize::try_from(connections).unwrap_or(MAX_CONNECTIONS).clamp(64, MAX_CONNECTIONS)
 }
 
-/// Serves until the runtime ends.
+/// Serves until `closed` is set. Then the port is closed, and each connection ends after its current request.
 pub(crate) async fn serve(
     listener: TcpListener,
     sql: Arc<Service>,
     middleware: Arc<Middleware>,
     tls: Option<Arc<Tls>>,
+    mut closed: watch::Receiver<bool>,
 ) {
     let limit = connection_limit();
     let permits = Arc::new(Semaphore::new(limit));
     loop {
-        let (stream, from) = match listener.accept().await {
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            _ = closed.changed() => return,
+        };
+        let (stream, from) = match accepted {
             Ok((stream, from)) => (stream, Remote(from.ip())),
             Err(error) => {
                 warn!("can't accept an HTTP connection: {error}");
@@ -173,16 +178,17 @@ pub(crate) async fn serve(
         let (middleware, acceptor) = (middleware.clone(), tls.as_ref().map(|tls| tls.acceptor()));
         // Detach the socket from this runtime, so that the serving thread's runtime can register it.
         let Ok(stream) = stream.into_std() else { continue };
+        let closed = closed.clone();
         sql.threads.spawn(async move {
             let stream = match TcpStream::from_std(stream) {
                 Ok(stream) => stream,
                 Err(error) => return warn!("can't register an HTTP connection with its thread: {error}"),
             };
             match acceptor {
-                None => connection(stream, from, middleware).await,
+                None => connection(stream, from, middleware, closed).await,
                 Some(acceptor) => {
                     match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-                        Ok(Ok(stream)) => connection(stream, from, middleware).await,
+                        Ok(Ok(stream)) => connection(stream, from, middleware, closed).await,
                         Ok(Err(error)) => debug!("TLS handshake failed: {error}"),
                         Err(_) => debug!("TLS: no handshake within {HANDSHAKE_TIMEOUT:?}"),
                     }
@@ -201,6 +207,7 @@ async fn connection(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     from: Remote,
     middleware: Arc<Middleware>,
+    mut closed: watch::Receiver<bool>,
 ) {
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(from);
@@ -209,7 +216,16 @@ async fn connection(
     });
     let mut http = hyper::server::conn::http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
-    if let Err(error) = http.serve_connection(TokioIo::new(stream), service).await {
+    let mut serving = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
+    let served = tokio::select! {
+        biased;
+        served = &mut serving => served,
+        _ = closed.changed() => {
+            serving.as_mut().graceful_shutdown();
+            serving.await
+        }
+    };
+    if let Err(error) = served {
         debug!("HTTP connection failed: {error}");
     }
 }

@@ -94,7 +94,8 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
             Some(why) => format!("[-]{what} {why}"),
         });
     };
-    line("node", status.running.as_ref().err().map(ToString::to_string));
+    let stopping = || node.is_stopping().then(|| "is stopping".to_owned());
+    line("node", status.running.as_ref().err().map(ToString::to_string).or_else(stopping));
     if let Some(confirmed) = confirmed.filter(|_| !noleader) {
         line("leader", confirmed.err().map(|error| error.to_string()));
     }

@@ -384,6 +384,9 @@ impl Service {
     ) -> Result<String, Result<Reply, WriteError>> {
         let params = Params::parse(query);
         let options = Options::new(&params).map_err(|why| Ok(Reply::bad_request(why.to_string())))?;
+        if node.is_stopping() {
+            return Err(Ok(Reply::unavailable(quire_vfs::gate::proto::STOPPING)));
+        }
         let until = Instant::now() + options.timeout;
         let database = open(node, &options.database, until).await.map_err(Ok)?;
         // SQLite ignores `PRAGMA foreign_keys` once the transaction has begun.

@@ -27,7 +27,7 @@ pub(crate) mod task;
 mod upload;
 
 use bytes::Bytes;
-use monitor::{hand_over_to_longer_log, record_manifest};
+use monitor::{await_successor, record_manifest};
 use queue::{FinishedUpload, PendingUpload};
 use quire_node_archive::compaction::survey::Survey;
 use quire_node_archive::format::chain::header;
@@ -356,7 +356,7 @@ impl<'a> Uploader<'a> {
             // The log returns at least one entry, unless all of them were purged.
             let first = entries.first().map_or(dispatched + 1, |entry| entry.position.index);
             if first > self.next {
-                if hand_over_to_longer_log(self.node, self.next).await {
+                if await_successor(self.node).await {
                     return Ok(());
                 }
                 warn!(

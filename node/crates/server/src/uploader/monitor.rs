@@ -1,27 +1,22 @@
-//! Compares the manifest with this node's log, and transfers leadership to a node that can continue the archive.
+//! Compares the manifest with this node's log, and tests on request whether this node could continue the archive.
 //!
 //! The monitor runs independently of requests to the store, so that a request that hangs is also reported.
 
 use super::{MANIFEST_INTERVAL, STORE_UPLOAD_INTERVAL, is_uploader};
-use futures_util::future::join_all;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::store::{Archive, ArchiveManifest, MANIFEST_REFRESH_INTERVAL};
 use quire_node_core::uncertain::{UncertainPeriod, Uncertainty};
-use quire_node_engine::cluster::{PeerRequest, PeerResponse, call};
+use quire_node_engine::cluster::handover;
 use quire_node_engine::node::Node;
 use quire_node_engine::node::archived::ShutdownPhase;
-use quire_raft::{NodeId, ServerState};
+use quire_raft::ServerState;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout};
-use tracing::warn;
+use tokio::time::{Instant, sleep};
 
-/// Timeout for the leader's last attempt to read the manifest before it hands over.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a voter that has the needed entries to reach the archive. After an outage, that voter may be in its
-/// longest backoff.
-const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the uploader waits for a voter that has the needed entries to take over.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(30);
 /// The clock counts as set back if a commit's time is this many milliseconds ahead of it. Normal clock skew between
 /// nodes is smaller.
 const CLOCK_SETBACK_THRESHOLD_MS: u64 = 2000;
@@ -37,13 +32,8 @@ pub(super) async fn run(node: &Arc<Node>) {
             audit(node);
         }
     };
-    let handovers = async {
-        loop {
-            sleep(MANIFEST_INTERVAL).await;
-            hand_over_if_cut_off(node).await;
-        }
-    };
-    tokio::join!(audits, handovers);
+    let probe = || async { probe(node).await.map_err(|why| why.to_string()) };
+    tokio::join!(audits, node.archive().serve_probes(probe));
 }
 
 /// Records a failure, and the commit time of the oldest transaction that waits for its upload.
@@ -99,70 +89,25 @@ fn check_clock(node: &Node, since_last: Duration) {
     }
 }
 
-/// Transfers leadership if only this node is cut off from the archive: another voter has read the manifest since this
-/// node began to fail, and this node still can't read it. An outage of the store itself causes no leader change.
-async fn hand_over_if_cut_off(node: &Arc<Node>) {
-    let Some(status) = node.archive().status() else { return };
-    let Some(since) = status.failing_since().filter(|_| is_leading(node)) else { return };
-    let (failing_for, readers) = (since.elapsed(), upload_candidates(node, u64::MAX).await);
-    let Some(&(successor, _)) = readers.iter().find(|(_, age)| age.is_some_and(|age| age < failing_for))
-    else {
-        return;
-    };
-    let mut probe = Box::pin(async {
-        let archive = spawn_blocking(move || Archive::open(&status.url, false)).await??;
-        archive.manifest().await
-    });
-    let probed = timeout(PROBE_TIMEOUT, &mut probe).await;
-    if matches!(probed, Ok(Ok(Some(_)))) {
-        return;
+/// Tests whether this node can write the archive, and returns its last entry.
+async fn probe(node: &Node) -> Result<u64, ArchiveError> {
+    let status = node.archive().status().unwrap_or_default();
+    if status.foreign {
+        return Err(ArchiveError::Node("it has the history of another cluster".into()));
     }
-    transfer_leadership(node, successor, "can read the archive").await;
-    if probed.is_err() {
-        // Wait for this probe before starting another, as each one blocks a thread on a hung file system.
-        let _ = probe.await;
-    }
+    spawn_blocking(move || Archive::open(&status.url, false)).await??.probe(node.id()).await
 }
 
-/// Transfers leadership to a voter whose log has entry `next`, which the archive needs and this node lacks because
-/// it was initialized from a snapshot. Returns false if there is no such voter; the archive then gets a gap.
-pub(super) async fn hand_over_to_longer_log(node: &Arc<Node>, next: u64) -> bool {
-    let deadline = Instant::now() + CANDIDATE_TIMEOUT;
-    while is_leading(node) && Instant::now() < deadline {
-        let readers = upload_candidates(node, next).await;
-        match readers.iter().find(|(_, age)| age.is_some()) {
-            Some(&(successor, _))
-                if transfer_leadership(node, successor, "has entries that the archive needs").await =>
-            {
-                return true;
-            }
-            _ if readers.is_empty() => return false,
-            _ => sleep(MANIFEST_INTERVAL).await,
-        }
+/// Waits for another voter to take over, as this node's log lacks entries that the archive needs. Returns false if no
+/// voter is fitter; the archive then gets a gap.
+pub(super) async fn await_successor(node: &Arc<Node>) -> bool {
+    let deadline = Instant::now() + SUCCESSOR_TIMEOUT;
+    while node.raft_status().state == ServerState::Leader
+        && node.archive().shutdown_phase() == ShutdownPhase::Running
+        && Instant::now() < deadline
+        && handover::has_fitter_voter(node).await
+    {
+        sleep(MANIFEST_INTERVAL).await;
     }
     !is_uploader(node)
-}
-
-fn is_leading(node: &Node) -> bool {
-    node.raft_status().state == ServerState::Leader
-        && node.archive().shutdown_phase() == ShutdownPhase::Running
-}
-
-async fn transfer_leadership(node: &Node, to: NodeId, why: &str) -> bool {
-    warn!("transferring the leadership: unlike this node, node {to} {why}");
-    let done = node.raft().transfer_leader(to).await;
-    done.inspect_err(|why| warn!("the leadership was not transferred: {why}")).is_ok()
-}
-
-/// The other voters that could upload from this entry on, each with the time since it last read the manifest; the time
-/// is `None` if that voter can't read the manifest now.
-async fn upload_candidates(node: &Arc<Node>, from: u64) -> Vec<(NodeId, Option<Duration>)> {
-    let others = node.raft_status().voters.into_iter().filter(|id| *id != node.id());
-    let responses = others.map(async |id| {
-        match call(node, id, &PeerRequest::ReadsArchive { from }, MANIFEST_INTERVAL).await {
-            PeerResponse::Index(age) => Some((id, (age < u64::MAX).then(|| Duration::from_millis(age)))),
-            _ => None,
-        }
-    });
-    join_all(responses).await.into_iter().flatten().collect()
 }

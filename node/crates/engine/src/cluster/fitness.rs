@@ -1,0 +1,104 @@
+//! Finds out how fit this node and the other voters are to lead ([`quire_node_core::leadership`]).
+
+use super::{PeerRequest, PeerResponse, call};
+use crate::node::Node;
+use crate::node::archived::PROBE_TIMEOUT;
+use quire_node_core::leadership::{Fitness, Rank};
+use quire_raft::NodeId;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Timeout for a voter to report its fitness, apart from a probe of the archive.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a node is held down, in windows of the search for a dominant writer: a minute by default.
+const HOLD_DOWN_WINDOWS: u32 = 2;
+
+/// This node's fitness, with the given cause.
+pub(super) fn with_rank(node: &Node, rank: Rank, why: impl Into<String>) -> Fitness {
+    let is_held_down = node.leadership().has_resigned_within(HOLD_DOWN_WINDOWS * node.config().leader_window);
+    Fitness { rank, why: why.into(), is_held_down }
+}
+
+/// This node's fitness, apart from the archive and the setting `leader`.
+pub(super) fn local(node: &Node) -> Fitness {
+    let (rank, why) = if node.is_stopping() {
+        (Rank::Leaving, "it is stopping".into())
+    } else if let Some(why) = node.disk_fault() {
+        (Rank::DiskFault, format!("its {why}"))
+    } else if !node.is_ready() {
+        (Rank::Starting, "it is starting".into())
+    } else if let Some((name, why)) = database_fault(node) {
+        (Rank::DatabaseFault, format!("it can't use its replica of {name}: {why}"))
+    } else {
+        (Rank::Fit, String::new())
+    };
+    with_rank(node, rank, why)
+}
+
+/// HTTP writes, snapshots, and the check of a directory's commits all need the leader's replicas.
+fn database_fault(node: &Node) -> Option<(String, String)> {
+    node.registry().faults().into_iter().next().or_else(|| {
+        let blocked = node.registry().open_databases().into_iter().find(|it| it.has_stalled_app())?;
+        Some((blocked.name.clone(), "a stalled app blocks it".into()))
+    })
+}
+
+/// Like [`local`], but also tests whether this node could continue the archive.
+pub(super) async fn probed(node: &Node) -> Fitness {
+    let fitness = local(node);
+    if fitness.rank < Rank::Fit || node.archive().url().is_none() {
+        return fitness;
+    }
+    match node.archive().probe().await {
+        Ok(archived) => check_log(node, archived),
+        Err(why) => with_rank(node, Rank::ArchiveFault, format!("it can't write the archive: {why}")),
+    }
+}
+
+/// Like [`local`], but also checks that the log continues an archive that ends with the entry `archived`.
+fn check_log(node: &Node, archived: u64) -> Fitness {
+    let fitness = local(node);
+    if fitness.rank > Rank::ShortLog && node.raft_status().purged_index > Some(archived) {
+        return with_rank(node, Rank::ShortLog, "its log lacks entries that the archive needs");
+    }
+    fitness
+}
+
+/// The leader's fitness. Its uploads show the state of the archive, so this needs no I/O.
+pub(crate) fn of_leader(node: &Node) -> Fitness {
+    let (error, archived) = node.archive().status().map_or((None, None), |it| (it.error, it.index));
+    let fitness = check_log(node, archived.unwrap_or(u64::MAX));
+    match error.filter(|_| fitness.rank > Rank::ArchiveFault) {
+        Some(why) => with_rank(node, Rank::ArchiveFault, format!("it can't write the archive: {why}")),
+        None => apply_setting(node, node.id(), fitness),
+    }
+}
+
+/// Lowers a voter's rank if the setting `leader` excludes it. The leader does that, as its settings are the newest.
+pub(super) fn apply_setting(node: &Node, id: NodeId, fitness: Fitness) -> Fitness {
+    if fitness.rank <= Rank::Excluded || node.settings().get(|shared| shared.leader.allows(id)) {
+        return fitness;
+    }
+    Fitness { rank: Rank::Excluded, why: "the setting `leader` excludes it".into(), ..fitness }
+}
+
+/// Requests another voter's fitness; `None` if it doesn't respond. An earlier version reports only some faults, and gets
+/// the rank `older` if it has none of them.
+pub(super) async fn of_voter(node: &Arc<Node>, id: NodeId, probe: bool, older: Rank) -> Option<Fitness> {
+    let timeout = if probe { REQUEST_TIMEOUT + PROBE_TIMEOUT } else { REQUEST_TIMEOUT };
+    let fitness = match call(node, id, &PeerRequest::Fitness { probe }, timeout).await {
+        PeerResponse::Fitness(fitness) => fitness,
+        PeerResponse::Refused(_) => {
+            let ask = async |request| call(node, id, &request, REQUEST_TIMEOUT).await;
+            let (rank, why) = match tokio::join!(ask(PeerRequest::HasRoom), ask(PeerRequest::ExpectTransfer))
+            {
+                (PeerResponse::Unavailable(why), _) => (Rank::DiskFault, why),
+                (_, PeerResponse::Unavailable(why)) => (Rank::Starting, why),
+                _ => (older, "it runs an earlier version".into()),
+            };
+            Fitness { rank, why, is_held_down: false }
+        }
+        _ => return None,
+    };
+    Some(apply_setting(node, id, fitness))
+}
