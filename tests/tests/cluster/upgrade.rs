@@ -285,6 +285,7 @@ for_each_release!(
     a_released_cluster_is_upgraded_node_by_node_under_writes,
     an_app_with_the_released_extension_writes_on_a_current_node,
     leadership_is_transferred_between_released_and_current_nodes,
+    a_stopping_leader_hands_over_to_a_released_node,
     pipelined_writers_work_beside_released_apps_and_nodes,
     released_and_current_nodes_exchange_snapshots
 );
@@ -381,6 +382,16 @@ fn leadership_is_transferred_between_released_and_current_nodes(released: &Progr
         }
     }
     fixture.check();
+}
+
+fn a_stopping_leader_hands_over_to_a_released_node(released: &Programs) {
+    let mut fixture = start_released(released, &["--election-timeout-ms 60000"]);
+    upgrade(&mut fixture, 3);
+    fixture.test.make_leader(3);
+    fixture.test.stop(3);
+    let log = fixture.test.node(3).log();
+    assert!(log.contains("has transferred its leadership: it is stopping"), "{log}");
+    assert_ne!(fixture.leader(), 3);
 }
 
 fn pipelined_writers_work_beside_released_apps_and_nodes(released: &Programs) {
