@@ -310,8 +310,8 @@ impl LeaseTable {
     }
 
     /// Bars a transaction from being proposed, as its app is about to be notified that it isn't in the log. The bar
-    /// need only last as long as the current lease: a transaction is sent under one lease, and that lease was granted
-    /// before the app could query the outcome.
+    /// need only last as long as the current lease: a transaction is sent only under leases that were granted
+    /// before its app could query the outcome.
     pub fn bar(&mut self, id: TxnId) {
         if self.barred.contains(&id) {
             return;
