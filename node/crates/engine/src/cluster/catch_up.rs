@@ -98,7 +98,7 @@ pub(crate) async fn run(node: Arc<Node>) {
 }
 
 /// Waits until the databases have applied the log up to `index`.
-pub(super) async fn wait_applied(
+pub(crate) async fn wait_applied(
     node: &Node,
     index: u64,
     is_needed: impl Fn(&str) -> bool,
