@@ -9,9 +9,10 @@ use quire_tests::admin::quire_json;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::crash::{App, DATABASE, Fixture, have_app};
 use quire_tests::hosts::rows;
-use quire_tests::http::{connect, send};
+use quire_tests::http::{connect, get, ok, send};
 use quire_tests::released::released;
 use quire_tests::{breakpoint, scaled_timeout};
+use serde_json::Value;
 
 /// The election timeout keeps the leader on a busy machine, but allows a quick failover.
 const FLAGS: &[&str] = &[
@@ -389,4 +390,44 @@ fn write_through_the_change(round: &mut Round<'_>) {
 #[test]
 fn writers_that_never_retry_see_no_error() {
     for_each_change(write_through_the_change);
+}
+
+#[test]
+fn a_transaction_over_several_http_requests_commits() {
+    for_each_change(|round| {
+        let http = round.fixture.test.node(round.holder).http.clone();
+        let begun: Value =
+            serde_json::from_str(&ok(&http, &format!("/tx?db={DATABASE}&idle=60s"), "")).unwrap();
+        let (path, table) = (format!("/tx/{}", begun["id"].as_str().unwrap()), format!("{:?}", round.change));
+        ok(&http, &format!("{path}/execute"), &format!(r#"["CREATE TABLE {table}(x)"]"#));
+        let mut waiter = round.waiter();
+        round.change_leader();
+        let committed = ok(&http, &format!("{path}/commit"), "");
+        assert!(!committed.contains("error"), "{committed}");
+        round.assert_acknowledged(&mut waiter);
+        let database = round.fixture.test.node(round.holder).database(DATABASE);
+        assert_eq!(rows(&database, &format!("SELECT count(*) FROM {table}")), ["0"]);
+    });
+}
+
+/// No election follows, so no new lease can save the transaction.
+#[test]
+fn a_transaction_outlasts_a_short_loss_of_the_quorum() {
+    if !have_app() {
+        return;
+    }
+    let mut fixture = Fixture::start(FLAGS);
+    let round = Round::new(&mut fixture, Change::Transfer);
+    let (test, leader) = (&round.fixture.test, round.fixture.test.node(round.leader));
+    let (mut app, mut waiter) = (round.app(round.leader), round.app(round.leader));
+    round.hold(&mut app);
+    waiter.send(&format!("write {}", round.fixture.number()));
+    test.wait("the writer to queue", || leader.database_status(DATABASE)["waiting"] == 1);
+    [round.holder, round.other].into_iter().for_each(|node| round.freeze(node));
+    test.wait("the quorum to be lost", || get(&leader.http, "/readyz").status == 503);
+    app.request("commit", &["sent"]);
+    [round.holder, round.other].into_iter().for_each(|node| round.signal(node, Signal::SIGCONT));
+    round.assert_acknowledged(&mut app);
+    round.assert_acknowledged(&mut waiter);
+    fixture.check();
 }

@@ -351,10 +351,13 @@ impl LeaseTable {
         waited
     }
 
-    /// Empties the table, as this node no longer leads. Returns the waiting writers. The current lease is
-    /// void, as its term has ended.
-    pub fn close(&mut self) -> Vec<Who> {
-        self.forget(|_| true)
+    /// Empties the table, as this node can't grant leases. Returns the waiting writers. A lease of the current `term`
+    /// stays, as this node may get its quorum back.
+    pub fn close(&mut self, term: Option<u64>) -> Vec<Who> {
+        let holder = self.holder.filter(|holder| Some(holder.lease.term) == term);
+        let waited = self.forget(|_| true);
+        self.holder = holder;
+        waited
     }
 
     /// Returns the messages that are due. The table grants only if `open` is set. `alive` is called with the holder's
@@ -779,7 +782,7 @@ mod tests {
                         if limited || flag { t.progress(lease.token, now) } else { t.record_alive(lease.token, now) }
                         moved = now;
                     },
-                    5 if flag && session == 1 => for gone in t.close() { prop_assert!(waiting.remove(&gone).is_some()); },
+                    5 if flag && session == 1 => for gone in t.close(None) { prop_assert!(waiting.remove(&gone).is_some()); },
                     5 => head += 1,
                     _ => {
                         let mut before = t.holder();

@@ -101,6 +101,7 @@ async fn follow_leadership(node: Arc<Node>) {
     while status.changed().await.is_ok() {
         let (state, term, leader, members) = {
             let status = status.borrow_and_update();
+            node.leadership().record_quorum(&status);
             (status.state, status.term, status.leader, status.peers.len())
         };
         if last != Some((state, term, leader)) {

@@ -16,7 +16,7 @@ use quire_node_core::lease::{Lease, SessionId, Who};
 use quire_vfs::format::PageSize;
 use quire_vfs::gate::Grant;
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tracing::trace;
@@ -47,8 +47,6 @@ pub(crate) struct Writers {
     /// The next lease of a session that writes one transaction after the other.
     pub prefetch: Option<Prefetch>,
     pub processes: BTreeMap<SessionId, AppProcess>,
-    /// The sessions of the node's own writers, whose transactions end with their lease's term.
-    pub own: BTreeSet<SessionId>,
     /// The processor time of the app that was probed last, in ticks.
     pub probed_ticks: u64,
 }
@@ -170,12 +168,6 @@ impl Transition<'_> {
         self.writers.processes.insert(session, app);
     }
 
-    /// Registers a session of the node's own writers.
-    pub fn connect_own(&mut self, session: SessionId, pid: u32) {
-        self.writers.own.insert(session);
-        self.connect(session, AppProcess { visible: Some(pid), reported: pid });
-    }
-
     /// Queues a session that wants to write, and has failed `attempts` times before. The receiver gets the grant
     /// or a refusal. The caller must [`poll`](Self::poll) once the timeout has passed.
     ///
@@ -243,7 +235,6 @@ impl Transition<'_> {
     /// The caller polls once it has ended the session's publication.
     pub fn disconnect(&mut self, session: SessionId) -> bool {
         self.writers.processes.remove(&session);
-        self.writers.own.remove(&session);
         if !self.is_reacquiring(session) {
             self.writers.waiters.remove(&session);
             let gone = Who { node: self.node, session };

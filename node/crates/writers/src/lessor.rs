@@ -504,7 +504,7 @@ impl Transition<'_> {
     /// Empties the lease table, as this node can't grant leases. This node's sessions request the lease again, from the
     /// next leader.
     fn step_down(&mut self, refusal: &Refusal) {
-        for who in self.lessor.leases.close() {
+        for who in self.lessor.leases.close(self.cluster.current_term()) {
             if who.node == self.node {
                 self.request_lease(who.session);
             } else if let Some(reply) = self.lessor.remote_waiters.remove(&who) {

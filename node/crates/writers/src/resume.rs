@@ -44,8 +44,6 @@ impl Transition<'_> {
             LeaseState::Lost
         } else if term >= newest {
             LeaseState::Current
-        } else if self.writers.own.contains(&session) {
-            LeaseState::Lost
         } else {
             let next = admitted.next.filter(|next| next.lease.term >= newest);
             next.map_or(LeaseState::Reacquiring, LeaseState::Reacquired)

@@ -32,7 +32,7 @@ use bytes::Bytes;
 pub(crate) use drop::{drop_if_empty, not_empty};
 pub use message::is_lease_request;
 use message::{LeaseRequest, LeaseResponse, SHARED_LEASES};
-pub(crate) use proposal::{ProposalFate, follow_up, propose, propose_link};
+pub(crate) use proposal::{ProposalFate, follow_up, propose, propose_link, regains_quorum};
 use quire_node_core::command::{Command, DbId};
 use quire_node_core::lease::{Lease, ProbeReply, SessionId, Who};
 use quire_node_writers::{LocalRequest, NO_TOKEN};

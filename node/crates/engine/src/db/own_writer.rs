@@ -35,12 +35,18 @@ pub struct GateLog {
     responses: Arc<Mutex<GateResponses>>,
     before_proposal: Arc<Mutex<Option<BeforeProposal>>>,
     is_rolling_back: Arc<AtomicBool>,
+    never_resumes: Arc<AtomicBool>,
 }
 
 impl GateLog {
     /// Sets or removes the hook that runs before each transaction is proposed.
     pub fn set_before_proposal(&self, hook: Option<BeforeProposal>) {
         *lock(&self.before_proposal) = hook;
+    }
+
+    /// Makes every refusal final, for a writer whose requests run again on the next leader.
+    pub fn disable_resumption(&self) {
+        self.never_resumes.store(true, Relaxed);
     }
 
     /// Runs a rollback. To the VFS, it may look like a commit without changes, which would wait for a quorum.
@@ -109,6 +115,10 @@ impl Gate for WatchedGate {
         };
         self.gate_log.record(&outcome);
         outcome
+    }
+
+    fn resume(&mut self, grant: &Grant, wait: Duration) -> Option<Result<(), Refusal>> {
+        if self.gate_log.never_resumes.load(Relaxed) { None } else { self.inner.resume(grant, wait) }
     }
 
     fn release(&mut self, grant: Grant, linger: bool) {

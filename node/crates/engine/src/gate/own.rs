@@ -11,6 +11,7 @@ use crate::db::own_writer::GateLog;
 use crate::db::{DbError, sql};
 use crate::node::Node;
 use bytes::{Buf as _, Bytes, BytesMut};
+use quire_node_writers::AppProcess;
 use quire_vfs::fault;
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::lock::{GateLock, HELD};
@@ -54,8 +55,9 @@ impl WriteTarget {
         let database = runtime.block_on(opened).map_err(io::Error::other);
         let database = database.map_err(DbError::io(path, "opening it"))?;
         let lock = GateLock::open(path, false).map_err(DbError::io(path, "opening its gate file"))?;
-        let session = Session::of_node(node.clone());
-        database.write_path(|path| path.connect_own(session.id, std::process::id()));
+        let (session, pid) = (Session::of_node(node.clone()), std::process::id());
+        database
+            .write_path(|path| path.connect(session.id, AppProcess { visible: Some(pid), reported: pid }));
         let info = DatabaseInfo::of(&database.name, &session.welcome(&database));
         sql::writer(
             path,
@@ -138,6 +140,13 @@ impl Gate for OwnGate {
             self.last_commit.store(index, Relaxed);
         }
         outcome
+    }
+
+    fn resume(&mut self, grant: &Grant, wait: Duration) -> Option<Result<(), Refusal>> {
+        match self.runtime.block_on(self.session.resume(&self.database, grant.token, wait)) {
+            Ok(Response::Granted { .. }) => Some(Ok(())),
+            other => Some(refusal(other)).filter(|refusal| refusal.code != RefusalCode::Invalid).map(Err),
+        }
     }
 
     fn release(&mut self, grant: Grant, linger: bool) {

@@ -6,11 +6,11 @@
 //! | has sent its transaction, or parts of it | they are refused. The app sends Resume, and then all of it again |
 //!
 //! Only a lease of a later term resumes a transaction, so a refusal for any other cause is final. A node's own writers
-//! don't resume: HTTP requests are run again instead, as other nodes have consented to one proposal only.
+//! always take the second way, as they may not want to resume (`db/own_writer.rs`).
 
 use super::confirm::{confirmed_index, wait_for_log};
 use super::session::{Session, SessionError};
-use crate::cluster::claims;
+use crate::cluster::{claims, leases};
 use crate::db::database::Database;
 use crate::node::Node;
 use futures_util::FutureExt as _;
@@ -56,9 +56,17 @@ impl Session {
         prepare: impl Fn() -> Result<PreparedProposal, ProposalError>,
     ) -> Result<Result<PreparedProposal, String>, SessionError> {
         let is_first = matches!(txn.piece(), Piece::Complete | Piece::Part { sequence: 0 });
+        let mut has_waited = false;
         loop {
             let error = match prepare() {
                 Err(error @ ProposalError::LeaderChanged) if is_first && !self.by_name => error,
+                Err(error)
+                    if !self.by_name && !has_waited && leases::regains_quorum(&self.node, &error).await =>
+                {
+                    has_waited = true;
+                    self.check_connected().await?;
+                    continue;
+                }
                 prepared => return Ok(prepared.map_err(|error| error.to_string())),
             };
             let node = self.node.clone();

@@ -28,6 +28,8 @@ pub struct Leadership {
     applied_term: AtomicU64,
     /// The highest term that is known to have a leader.
     newest_term: AtomicU64,
+    /// When a quorum last acknowledged this leader, and since when it has done so without a gap.
+    quorum_contact: Mutex<Option<(Instant, Instant)>>,
     previous_holders: Mutex<Option<PreviousHolders>>,
     /// Why this node is out of service, if its cluster has removed it.
     removed: Mutex<Option<String>>,
@@ -149,8 +151,17 @@ impl Leadership {
     pub(crate) fn has_heard_from(&self, node: u64, since: Instant) -> bool {
         let Some(status) = self.status.get() else { return false };
         let status = status.borrow();
+        // After a gap, the members respond one by one.
+        let since = self.record_quorum(&status).map_or(since, |regained| regained.max(since));
         let last = status.heard.get(&node).map_or(since, |&heard| heard.max(since));
         status.peers.contains_key(&node) && clock::since(last) <= status.liveness_timeout
+    }
+
+    /// Follows the quorum's acknowledgements. Returns when they last began or resumed.
+    pub(crate) fn record_quorum(&self, status: &RaftStatus) -> Option<Instant> {
+        let (acked, mut contact) = (status.quorum_acked?, lock(&self.quorum_contact));
+        let unbroken = contact.filter(|(last, _)| acked <= *last + status.liveness_timeout / 2);
+        Some(contact.insert((acked, unbroken.map_or(acked, |(_, since)| since))).1)
     }
 
     /// Raft's status, once it has started.

@@ -174,7 +174,12 @@ impl<'a> BatchRunner<'a> {
         self.open.take_if(|open| is_outdated || !is_usable(open));
         match self.open {
             Some(ref open) => Ok(open),
-            None => Ok(self.open.insert(WriteConnection::new(&self.writer.database, &self.writer.settings)?)),
+            None => {
+                let open = WriteConnection::new(&self.writer.database, &self.writer.settings)?;
+                // A node that has forwarded a request consents to one proposal only.
+                open.gate_log.disable_resumption();
+                Ok(self.open.insert(open))
+            }
         }
     }
 

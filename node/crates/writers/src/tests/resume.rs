@@ -84,14 +84,14 @@ fn a_listed_holder_that_has_ended_still_frees_its_reservation() {
 }
 
 #[test]
-fn the_nodes_own_writers_do_not_reacquire() {
-    let mut node = Fixture::new(false);
-    node.step(|path| path.connect_own(5, 1));
-    let _grant = node.acquire(5, TIMEOUT);
-    node.grant(5, 1);
-    node.cluster.elections = (1, 0);
-    node.apply_first_entry();
-    assert_eq!((node.state(), node.messages()), (LeaseState::Lost, (vec![5], vec![])));
+fn a_leader_that_briefly_lacks_a_quorum_keeps_the_holder_of_its_lease() {
+    let mut node = Fixture::new(true);
+    let (who, deadline) = (Who { node: 2, session: 7 }, node.now + TIMEOUT);
+    let lease = node.step(|path| path.acquire_remote(who, (1, 0), 0, deadline)).try_recv().unwrap().unwrap();
+    let _waiting = node.acquire(5, TIMEOUT);
+    node.cluster.is_leader = false;
+    node.elapse(Duration::ZERO);
+    assert_eq!((node.messages().0, node.path.lessor.leases.holder()), (vec![5], Some((who, lease))));
 }
 
 #[test]

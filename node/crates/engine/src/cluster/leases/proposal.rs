@@ -12,6 +12,7 @@ use quire_node_core::lease::{SessionId, Who};
 use quire_node_writers::{Base, LinkTo, ProposalError, ProposalHeader, Route, SharedProposal, prefetch};
 use quire_raft::{LogPosition, Message, NodeId, ProposeError, RequestError};
 use quire_vfs::format::transaction::TxnId;
+use quire_vfs::gate::proto::RefusalCode;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -21,6 +22,8 @@ use tracing::{debug, warn};
 const SEQUENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the response to a proposal; longer than Raft's own.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(40);
+/// How long a leader that has lost its quorum holds a proposal back, at most.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 /// The remaining timeout once another node leads, as the old leader may still respond.
 const OLD_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -47,9 +50,14 @@ pub(super) async fn serve(
     by_name: bool,
     command: Bytes,
 ) -> LeaseResponse {
-    let accepted = ProposalHeader::decode(&command, database.id).and_then(|header| {
+    let accept = || {
+        let header = ProposalHeader::decode(&command, database.id)?;
         database.write_path(|path| path.accept_proposal(from, token, header)).map(|()| header.id)
-    });
+    };
+    let accepted = match accept() {
+        Err(error) if regains_quorum(node, &error).await => accept(),
+        accepted => accepted,
+    };
     let id = match accepted {
         Ok(id) => id,
         Err(error) => return LeaseResponse::refused(error.to_string()),
@@ -64,6 +72,20 @@ pub(super) async fn serve(
         lease.map_or(LeaseResponse::Done(0), LeaseResponse::Leased)
     })
     .await
+}
+
+/// Waits if the lessor has refused a proposal for lack of a quorum, as after a short freeze or partition. True if it
+/// leads again: no election follows then, so nothing would resume the transaction.
+pub(crate) async fn regains_quorum(node: &Node, error: &ProposalError) -> bool {
+    if !matches!(error, ProposalError::Unavailable(refusal) if refusal.code == RefusalCode::Unavailable) {
+        return false;
+    }
+    let mut status = node.raft().watch();
+    let settled =
+        async { while node.leadership().leads_without_quorum() && status.changed().await.is_ok() {} };
+    // Leave time for a definite refusal to reach the app.
+    let _ = tokio::time::timeout(QUORUM_TIMEOUT.min(node.limits().commit_deadline / 2), settled).await;
+    node.leadership().leading().is_ok()
 }
 
 /// On the leader: serves a proposal under another node's shared lease.
@@ -115,11 +137,15 @@ async fn propose_link_locally(
         Err(error) => return ProposalFate::NotProposed(error.to_string()),
     };
     let deadline = clock::now() + SEQUENCE_TIMEOUT;
-    let mut base =
-        database.write_path(|path| path.sequence(SharedProposal { from, token, header, after, deadline }));
+    let sequence =
+        || database.write_path(|path| path.sequence(SharedProposal { from, token, header, after, deadline }));
+    let (mut base, mut has_waited) = (sequence(), false);
     let Base { index, is_chained } = loop {
         match tokio::time::timeout_at(deadline.into(), &mut base).await {
             Ok(Ok(Ok(base))) => break base,
+            Ok(Ok(Err(error))) if !has_waited && regains_quorum(node, &error).await => {
+                (base, has_waited) = (sequence(), true);
+            }
             Ok(Ok(Err(error))) => return ProposalFate::NotProposed(error.to_string()),
             Ok(Err(_)) => return ProposalFate::NotProposed("the leader has closed the database".into()),
             Err(_) => database.poll_writers(),
