@@ -2,10 +2,12 @@
 // For Node's own SQLite, `node:sqlite`.
 
 const path = require("node:path");
-const { DatabaseSync } = require("node:sqlite");
+const { DatabaseSync, StatementSync } = require("node:sqlite");
 const { pathToFileURL } = require("node:url");
-const { patchPrepare } = require("./returning.cjs");
+const { patchPrepare, patchStatements } = require("./returning.cjs");
 const { TIMEOUT, explain, explainAll, extension } = require("./shared.js");
+
+patchStatements(StatementSync.prototype);
 
 /** SQLite's codes for what Quire may refuse: busy, read-only, I/O error, full, can't open. */
 const REFUSALS = new Set([5, 8, 10, 13, 14]);

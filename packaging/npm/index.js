@@ -5,7 +5,7 @@
 const fs = require("node:fs");
 const path = require("node:path");
 const Database = require("better-sqlite3");
-const { patchPrepare } = require("./returning.cjs");
+const { patchPrepare, patchStatements } = require("./returning.cjs");
 const { TIMEOUT, explain, explainAll, explaining, extension } = require("./shared.js");
 
 /** @typedef {import("better-sqlite3").Database} Connection */
@@ -23,6 +23,7 @@ function load({ nativeBinding } = {}) {
   // @ts-expect-error: its types lack the entry point.
   loader.loadExtension(extension, "sqlite3_quiredefault_init");
   if (loaders.size === 0) patchPrepare(Database.prototype);
+  patchStatements(Object.getPrototypeOf(loader.prepare("SELECT 1")));
   loaders.set(nativeBinding, loader);
 }
 

@@ -5,7 +5,7 @@
 "use strict";
 
 const Module = require("module");
-const { patchGet, patchPrepare } = require("./returning.cjs");
+const { patchGet, patchPrepare, patchStatements } = require("./returning.cjs");
 
 /** How long sqlite3 may take to load the extension, in ms. */
 const LOAD_TIMEOUT_MS = 10000;
@@ -63,9 +63,10 @@ function loadBuiltin() {
   const { emitWarning } = process;
   process.emitWarning = () => {}; // Suppresses the "experimental" warning.
   try {
-    const { DatabaseSync } = require("node:sqlite");
+    const { DatabaseSync, StatementSync } = require("node:sqlite");
     load(new DatabaseSync(":memory:", { allowExtension: true }));
     patchPrepare(DatabaseSync.prototype);
+    patchStatements(StatementSync.prototype);
   } catch (error) {
     // Most programs don't use it. `quire run` reports one that does.
   } finally {
@@ -92,8 +93,10 @@ function inspect(request, exported, parent) {
   if (isBetter) patchPrepare(exported.prototype);
   else patchGet(exported.Database.prototype);
   try {
-    if (isBetter) load(new exported(":memory:"));
-    else loadInBackground(loader._resolveFilename(request, parent));
+    if (!isBetter) return loadInBackground(loader._resolveFilename(request, parent));
+    const db = new exported(":memory:");
+    patchStatements(Object.getPrototypeOf(db.prepare("SELECT 1")));
+    load(db);
   } catch (error) {
     warn(isBetter ? "better-sqlite3" : "sqlite3", error);
   }

@@ -4,29 +4,56 @@
 // @ts-check
 "use strict";
 
-/** Matches every statement that writes and returns rows. A query that matches by accident is merely read at once. */
-const RETURNING = /^(?!\s*select\b)(?=.*\breturning\b).*\b(?:insert|replace|update|delete)\b/is;
+/** Quoted text, a comment, or in group 1 a reserved word that no query has. It never backtracks. */
+const TOKEN =
+  /'[^']*'?|"[^"]*"?|`[^`]*`?|\[[^\]]*|--[^\n]*|\/\*.*?(?:\*\/|$)|(?<![\w$:@\x80-\uffff])(into|update|delete)(?![\w$\x80-\uffff])/gis;
+
 /** @param {unknown} sql */
-const isReturning = (sql) => typeof sql === "string" && RETURNING.test(sql);
+function isReturning(sql) {
+  if (typeof sql !== "string" || !/returning/i.test(sql)) return false;
+  for (const token of sql.matchAll(TOKEN)) if (token[1]) return true;
+  return false;
+}
+
+/** The statements that write and return rows. */
+const returning = new WeakSet();
 
 /**
- * @this {any}
- * @param {unknown[]} parameters
+ * Reads all of an iterator at the first `next`.
+ * @param {any} rows
  */
-function get(...parameters) {
-  return this.all(...parameters)[0];
+function prefetching(rows) {
+  const buffered = (function* () {
+    yield* [...rows];
+  })();
+  const close = buffered.return;
+  buffered.return = (value) => {
+    rows.return();
+    return close.call(buffered, value);
+  };
+  return buffered;
 }
 
 /**
- * @this {any}
- * @param {unknown[]} parameters
+ * For better-sqlite3 and node:sqlite. Call it before the app can replace the driver's methods.
+ * @param {any} prototype The prototype of statements.
  */
-function* iterate(...parameters) {
-  yield* this.all(...parameters);
-}
+exports.patchStatements = function patchStatements(prototype) {
+  const { all, get: originalGet, iterate: originalIterate } = prototype;
+  /** @param {unknown[]} parameters */
+  prototype.get = function get(...parameters) {
+    return returning.has(this) ? all.apply(this, parameters)[0] : originalGet.apply(this, parameters);
+  };
+  if (!originalIterate) return; // node:sqlite before 22.13
+  /** @param {unknown[]} parameters */
+  prototype.iterate = function iterate(...parameters) {
+    const rows = originalIterate.apply(this, parameters);
+    return returning.has(this) ? prefetching(rows) : rows;
+  };
+};
 
 /**
- * For better-sqlite3 and node:sqlite.
+ * Marks statements for `patchStatements`.
  * @param {any} connection A connection, or the prototype of all.
  */
 exports.patchPrepare = function patchPrepare(connection) {
@@ -34,11 +61,7 @@ exports.patchPrepare = function patchPrepare(connection) {
   /** @param {unknown[]} parameters */
   connection.prepare = function prepare(...parameters) {
     const statement = original.apply(this, parameters);
-    if (isReturning(parameters[0])) {
-      for (const value of [get, iterate]) {
-        Object.defineProperty(statement, value.name, { value, writable: true, configurable: true });
-      }
-    }
+    if (isReturning(parameters[0])) returning.add(statement);
     return statement;
   };
 };
@@ -48,12 +71,12 @@ exports.patchPrepare = function patchPrepare(connection) {
  * @param {any} prototype The prototype of its connections.
  */
 exports.patchGet = function patchGet(prototype) {
-  const original = prototype.get;
+  const { all, get: original } = prototype;
   /** @param {any[]} parameters */
   prototype.get = function get(...parameters) {
     if (!isReturning(parameters[0])) return original.apply(this, parameters);
     const callback = parameters[parameters.length - 1];
-    if (typeof callback !== "function") return this.all(...parameters);
+    if (typeof callback !== "function") return all.apply(this, parameters);
     /**
      * @this {unknown}
      * @param {unknown} error
@@ -62,6 +85,6 @@ exports.patchGet = function patchGet(prototype) {
     function first(error, rows) {
       callback.call(this, error, rows && rows[0]);
     }
-    return this.all(...parameters.slice(0, -1), first);
+    return all.call(this, ...parameters.slice(0, -1), first);
   };
 };

@@ -1,64 +1,78 @@
 """Runs `INSERT … RETURNING` to completion before it returns its first row.
 
 Outside a transaction, such a statement commits after its last row, or else in `sqlite3_reset`, whose error the module
-`sqlite3` ignores. For the hook, which needs the syntax of Python 3.8, and for the package quire-sqlite.
+`sqlite3` ignores. For the hook, which needs the syntax of Python 3.7, and for the package quire-sqlite.
 """
 
 from __future__ import annotations
 
 import functools
-import itertools
 import re
 from typing import Any
 
-#: Matches every statement that writes and returns rows. A query that matches by accident is merely read at once.
-RETURNING = re.compile(r"(?is)(?!\s*select\b)(?=.*\breturning\b).*\b(?:insert|replace|update|delete)\b")
+#: Quoted text, a comment, or in group 1 a reserved word that no query has. It never backtracks.
+TOKEN = r"""(?isx) '[^']*'? | "[^"]*"? | `[^`]*`? | \[[^]]* | --[^\n]* | /\*.*?(?:\*/|\Z)
+    | (?<![\w$:@]) (into|update|delete) (?![\w$])"""
 
 
 @functools.lru_cache(maxsize=128)
 def is_returning(sql: str) -> bool:
-    return RETURNING.match(sql) is not None
+    """Whether a statement that returns rows also writes."""
+    return "returning" in sql.lower() and any(token[1] for token in re.finditer(TOKEN, sql))
 
 
-def prefetch(cursor: Any) -> None:
-    """Fetches a cursor's rows, and has it return them from memory. Raises the error of the commit."""
-    factory, cursor.row_factory = cursor.row_factory, None
-    try:
-        rows = cursor.fetchall()
-    finally:
-        cursor.row_factory = factory
-    cursor.__class__ = _prefetched(cursor.__class__)
-    cursor.quire_rows = iter(rows)
+def prefetching(base: Any) -> Any:
+    """A subclass of a driver's cursor that buffers such a statement's rows, so `execute` raises a failed commit."""
+    if hasattr(base, "_quire_rows"):  # The package runs under the hook.
+        return base
+    execute, executemany, executescript = base.execute, base.executemany, base.executescript
+    fetchone, fetchmany, fetchall, fetchnext = base.fetchone, base.fetchmany, base.fetchall, base.__next__
 
+    def prefetch(cursor: Any) -> None:
+        factory, cursor.row_factory = cursor.row_factory, None
+        try:
+            cursor._quire_rows = fetchall(cursor)[::-1]
+        finally:
+            cursor.row_factory = factory
 
-@functools.lru_cache(maxsize=128)
-def _prefetched(base: Any) -> Any:
-    """The class that a cursor has until its next statement. Other cursors keep the faster methods of `base`."""
-
-    def restoring(name: str) -> Any:
-        def method(self: Any, *args: Any, **named: Any) -> Any:
-            del self.quire_rows
-            self.__class__ = base
-            return getattr(self, name)(*args, **named)
-
-        return method
+    def take(cursor: Any, count: int) -> list[Any]:
+        """As in the driver, a count below 1 is no limit."""
+        fetchone(cursor)  # Raises if the cursor is closed, or belongs to another thread.
+        buffered, factory = cursor._quire_rows, cursor.row_factory
+        rows = [buffered.pop() for _ in range(count if 0 < count < len(buffered) else len(buffered))]
+        return rows if factory is None else [factory(cursor, row) for row in rows]
 
     class Cursor(base):  # type: ignore[misc]
-        execute, executemany, executescript, close = map(
-            restoring, ("execute", "executemany", "executescript", "close")
-        )
+        #: The buffered rows, last first.
+        _quire_rows: list[Any] | None = None
+
+        def execute(self, sql: str, parameters: Any = ()) -> Any:
+            if self._quire_rows:
+                self._quire_rows = None
+            execute(self, sql, parameters)
+            if self.description and is_returning(sql) and not self.connection.in_transaction:
+                prefetch(self)
+            return self
+
+        def executemany(self, *args: Any) -> Any:
+            self._quire_rows = None
+            return executemany(self, *args)
+
+        def executescript(self, *args: Any) -> Any:
+            self._quire_rows = None
+            return executescript(self, *args)
 
         def __next__(self) -> Any:
-            row = next(self.quire_rows)
-            return row if self.row_factory is None else self.row_factory(self, row)
+            return take(self, 1)[0] if self._quire_rows else fetchnext(self)
 
         def fetchone(self) -> Any:
-            return next(self, None)
+            return take(self, 1)[0] if self._quire_rows else fetchone(self)
 
-        def fetchmany(self, size: int | None = None) -> list[Any]:
-            return list(itertools.islice(self, self.arraysize if size is None else size))
+        def fetchmany(self, size: int | None = None) -> Any:
+            size = self.arraysize if size is None else size
+            return take(self, size) if self._quire_rows else fetchmany(self, size)
 
-        def fetchall(self) -> list[Any]:
-            return list(self)
+        def fetchall(self) -> Any:
+            return take(self, 0) if self._quire_rows else fetchall(self)
 
     return Cursor

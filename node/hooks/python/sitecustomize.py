@@ -1,7 +1,7 @@
 """Loads Quire's extension into this Python's SQLite when the app first imports it.
 
 `quire run` puts this file on Python's path. The app's own sitecustomize, which it shadows, runs as well. The file is for
-Python 3.8 and later, and no failure here may reach the app.
+Python 3.7 and later, and no failure here may reach the app.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import sys
 import threading
 from typing import TYPE_CHECKING
 
-from quire_returning import is_returning, prefetch
+from quire_returning import prefetching
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -60,61 +60,48 @@ def load_dbapi(module: ModuleType) -> None:
     """For `sqlite3` and its fork."""
     load(module)
     with contextlib.suppress(Exception):  # Another module may have this name.
-        patch_connect(module)
+        patch_classes(module)
 
 
-def patch_connect(module: ModuleType) -> None:
-    """Has connections prefetch the rows of `RETURNING` while they autocommit."""
-    original, execute, cursor = module.connect, module.Cursor.execute, module.Connection.cursor
-
-    class Cursor(module.Cursor):
-        def execute(self, sql: str, parameters: object = (), /) -> Cursor:
-            execute(self, sql, parameters)
-            if self.description and is_returning(sql):
-                prefetch(self)
-            return self
+def patch_classes(module: ModuleType) -> None:
+    """Replaces the module's classes, so that every cursor prefetches `RETURNING`, also one of an app's own subclass."""
+    original, native_cursor, Cursor = module.connect, module.Connection.cursor, prefetching(module.Cursor)
+    # Before Python 3.11, and in the fork, `execute` and its like call a subclass's `cursor`.
+    calls_cursor = sys.version_info < (3, 11) or module.__name__ != "sqlite3"
 
     class Connection(module.Connection):
-        """Opens a transaction before it writes, so it needs no slower methods."""
+        __slots__ = ()
 
-        def __setattr__(self, name: str, value: object) -> None:
-            super().__setattr__(name, value)
-            if name in ("isolation_level", "autocommit"):
-                choose_class(self)
-
-    class Autocommitting(Connection):
         def cursor(self, factory: Callable = Cursor) -> Cursor:
-            return cursor(self, factory)
+            return native_cursor(self, factory)
 
-        def execute(self, sql: str, parameters: object = (), /) -> Cursor:
-            result = execute(cursor(self, Cursor), sql, parameters)
-            if result.description and is_returning(sql):
-                prefetch(result)
-            return result
+        def execute(self, sql: str, parameters: object = ()) -> Cursor:
+            return (self.cursor() if calls_cursor else native_cursor(self, Cursor)).execute(sql, parameters)
 
-    def choose_class(db: Connection) -> None:
-        if type(db) in (Connection, Autocommitting):
-            is_autocommit = db.isolation_level is None or getattr(db, "autocommit", None) is True
-            db.__class__ = Autocommitting if is_autocommit else Connection
+        def executemany(self, *args) -> Cursor:
+            return (self.cursor() if calls_cursor else native_cursor(self, Cursor)).executemany(*args)
+
+        def executescript(self, *args) -> Cursor:
+            return (self.cursor() if calls_cursor else native_cursor(self, Cursor)).executescript(*args)
 
     class Connect:
         """Like the built-in function, and unlike one in Python, it doesn't become a method as a class's attribute."""
 
         def __call__(self, *args, **named) -> Connection:
-            has_factory = len(args) > FACTORY_POSITION or "factory" in named
-            db = original(*args, **named) if has_factory else original(*args, **named, factory=Connection)
-            choose_class(db)
-            return db
+            if len(args) <= FACTORY_POSITION:
+                named.setdefault("factory", Connection)
+            return original(*args, **named)
 
         def __reduce__(self) -> str:
             return "connect"
 
-    # Libraries recognize the driver by these names.
-    for subclass, name in (Cursor, "Cursor"), (Connection, "Connection"), (Autocommitting, "Connection"):
-        subclass.__module__, subclass.__name__, subclass.__qualname__ = getattr(module, name).__module__, name, name
     connect = functools.update_wrapper(Connect(), original)
-    connect.__module__ = module.__name__
-    module.connect = module.dbapi2.connect = connect
+    for name, value in ("Cursor", Cursor), ("Connection", Connection), ("connect", connect):
+        setattr(module.dbapi2, name, value)
+        # Libraries recognize the driver by these names.
+        value.__module__ = module.__name__ if value is connect else getattr(module, name).__module__
+        value.__qualname__ = name
+        setattr(module, name, value)
 
 
 def load_late(module: ModuleType) -> None:

@@ -133,6 +133,28 @@ except sqlite3.OperationalError as error:
     assert refused.startswith("disk I/O error: transaction ")
 
 
+@pytest.mark.parametrize("hooks", ["", Path(__file__).parents[3] / "node/hooks/python"], ids=["alone", "hooked"])
+def test_buffered_rows_reach_cached_methods_and_subclasses(user, hooks):
+    program = """
+import sys
+if sys.argv[1]:
+    sys.path.insert(0, sys.argv[1])
+    sys.modules.pop("sitecustomize", None)
+    import sitecustomize
+import quire_sqlite, sqlite3
+assert hasattr(sqlite3.connect, "__wrapped__") == bool(sys.argv[1])
+class First(quire_sqlite.Cursor):
+    def execute(self, sql):
+        super().execute(sql)
+        return super().fetchone()
+db = quire_sqlite.connect(":memory:", isolation_level=None)
+cursor, insert = db.execute("CREATE TABLE t(a)"), "INSERT INTO t VALUES (1), (2) RETURNING a"
+execute, fetchone = cursor.execute, cursor.fetchone
+print(db.cursor(First).execute(insert), *(execute(insert) and fetchone() for _ in range(2)), *execute("SELECT 3"))
+"""
+    assert user.execute(program, hooks).strip() == "(1,) (1,) (1,) (3,)"
+
+
 def test_something_else_than_a_node_is_refused(user, tmp_path):
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(tmp_path / "quire.sock"))

@@ -2,6 +2,7 @@
 // Abandons `INSERT … RETURNING` in several ways, with a small row and with one that the node refuses.
 
 const assert = require("node:assert");
+const { promisify } = require("node:util");
 
 const driver = require(process.argv[2]);
 const db = new (driver.DatabaseSync ?? driver)("app.db");
@@ -18,4 +19,22 @@ for (const write of [(size) => insert.get(size), iterate]) {
 }
 assert.throws(() => insert.run(1500000), /full/);
 assert.equal(db.prepare("DELETE FROM t WHERE 0 RETURNING a").get(), undefined);
-console.log("done");
+
+// A query is read row by row, whatever words it has.
+let seen = 0;
+db.function("see", () => ++seen);
+db.prepare("/* update */ SELECT see(), replace('delete', 'returning', '') AS [into] FROM t").get();
+assert.equal(seen, 1);
+
+// An app may replace the driver's methods.
+Object.getPrototypeOf(insert).all = async () => [];
+assert.deepEqual([insert.get(1).n, iterate(1).n], [7, 7]);
+insert.iterate(1).return();
+assert.equal(insert.get(1).n, 7);
+
+// The asynchronous package sqlite3, as far as the hook uses it.
+const { patchGet } = require.cache[Object.keys(require.cache).find((file) => file.endsWith("/returning.cjs"))].exports;
+const asynchronous = { all: (sql, callback) => callback(null, [7]) };
+patchGet(asynchronous);
+asynchronous.all = promisify(asynchronous.all);
+asynchronous.get("DELETE FROM t RETURNING 7", (error, row) => console.log(row === 7 ? "done" : error));

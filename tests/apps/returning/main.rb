@@ -19,4 +19,11 @@ reused = db.prepare(SQL)
 rescue SQLite3::FullException
   next
 end
+
+# A query is read row by row, whatever words it has.
+seen = 0
+db.define_function('see') { seen += 1 }
+db.get_first_value("/* update */ SELECT see(), replace('delete', 'returning', '') AS [into] FROM t")
+raise "read #{seen} rows" unless seen == 1
+
 puts 'done' if reused.execute(1).to_a == [[7], [7]]

@@ -8,11 +8,11 @@ from __future__ import annotations
 import functools
 import os
 import sqlite3
-from typing import Any, Callable, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Callable, TypeVar, cast
 from urllib.parse import quote, urlencode
 
 from quire_sqlite._extension import load, newest_reason
-from quire_sqlite._returning import is_returning, prefetch
+from quire_sqlite._returning import prefetching
 
 __all__ = ["PARAMETERS", "TIMEOUT", "Connection", "Cursor", "arguments", "connect", "load", "uri"]
 
@@ -107,24 +107,27 @@ def _reason(connection: sqlite3.Connection) -> str:
     return reason.decode() if isinstance(reason, bytes) else str(reason)
 
 
-class Cursor(sqlite3.Cursor):
+if TYPE_CHECKING:
+    _Prefetching = sqlite3.Cursor
+else:
+    _Prefetching = prefetching(sqlite3.Cursor)
+
+
+class Cursor(_Prefetching):
     """A cursor whose errors have Quire's reason."""
 
     def execute(self, sql: str, parameters: Any = (), /) -> Any:
         try:
-            sqlite3.Cursor.execute(self, sql, parameters)
+            return _Prefetching.execute(self, sql, parameters)
         except sqlite3.OperationalError as error:
             _explain(error, self.connection)
             raise
-        if self.description and is_returning(sql):
-            prefetch(self)
-        return self
 
-    executemany = _with_reason(sqlite3.Cursor.executemany)
-    executescript = _with_reason(sqlite3.Cursor.executescript)
-    fetchone = _with_reason(sqlite3.Cursor.fetchone)
-    fetchmany = _with_reason(sqlite3.Cursor.fetchmany)
-    fetchall = _with_reason(sqlite3.Cursor.fetchall)
+    executemany = _with_reason(_Prefetching.executemany)
+    executescript = _with_reason(_Prefetching.executescript)
+    fetchone = _with_reason(_Prefetching.fetchone)
+    fetchmany = _with_reason(_Prefetching.fetchmany)
+    fetchall = _with_reason(_Prefetching.fetchall)
 
 
 class Connection(sqlite3.Connection):
