@@ -307,7 +307,7 @@ impl Transition<'_> {
     /// The deadline of a wait for the lease. The wait may outlast `timeout` where plain SQLite would not have made the
     /// app wait at all: behind an app that has only read so far (`is_reserved`), and for a new leader.
     pub(crate) fn lease_deadline(&self, timeout: Duration, is_reserved: bool) -> Instant {
-        let least = match (self.cluster.expects_transfer(), is_reserved) {
+        let least = match (self.cluster.expects_leader_change(), is_reserved) {
             (true, _) => TRANSFER_TIMEOUT,
             (false, true) => 10 * RESERVATION_TTL,
             (false, false) => Duration::ZERO,
@@ -587,7 +587,7 @@ impl Transition<'_> {
     fn expire_waiter(&mut self, session: SessionId) {
         let has_lease = self.writers.received.is_some_and(|received| received.session == session);
         match self.writers.waiters.get_mut(&session) {
-            Some(waiter) if self.now < waiter.limit && !has_lease && self.cluster.expects_transfer() => {
+            Some(waiter) if self.now < waiter.limit && !has_lease && self.cluster.expects_leader_change() => {
                 waiter.deadline = waiter.limit;
                 self.request_lease(session);
             }

@@ -21,12 +21,14 @@ use quire_vfs::format::transaction::{Transaction, TxnId};
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
 use std::collections::{HashMap, VecDeque};
 use std::task::Poll;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tracing::{trace, warn};
 
 /// A token that no lease has.
 pub const NO_TOKEN: u64 = 0;
+/// How long a new leader reserves a database for its previous holder, from when it can grant leases.
+const PREVIOUS_HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The writers of a database, as the leader knows them.
 #[derive(Debug, Default)]
@@ -452,8 +454,8 @@ impl Transition<'_> {
                 return false;
             };
             self.lessor.term = term;
-            if let Some((who, until)) = previous {
-                self.lessor.leases.reserve(who, until);
+            if let Some(who) = previous {
+                self.lessor.leases.reserve(who, self.now + PREVIOUS_HOLDER_TIMEOUT);
             }
         }
         self.lessor.in_flight.is_empty() && !self.cluster.has_paused_grants()

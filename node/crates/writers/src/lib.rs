@@ -116,9 +116,8 @@ pub trait ClusterView {
     fn applied_term(&self) -> u64;
     /// The highest term that is known to have a leader. Leases of earlier terms are void.
     fn newest_term(&self) -> u64;
-    /// On the leader of `term`: the writer that had a database's lease before, and until when it has priority. Pending
-    /// while the members are being asked.
-    fn previous_holder(&self, term: u64, database: DbId) -> Poll<Option<(Who, Instant)>>;
+    /// On the leader of `term`: the writer that had a database's lease before. Pending while the members are asked.
+    fn previous_holder(&self, term: u64, database: DbId) -> Poll<Option<Who>>;
     /// Whether a node that was last active at this time is up, as far as this leader knows.
     fn is_reachable(&self, node: u64, since: Instant) -> bool;
     /// How long a holder of the lease may keep others waiting.
@@ -126,7 +125,7 @@ pub trait ClusterView {
     /// Whether all members can read chained entries.
     fn may_chain(&self) -> bool;
     /// Whether the leader has announced a transfer of its leadership, or has just been lost.
-    fn expects_transfer(&self) -> bool;
+    fn expects_leader_change(&self) -> bool;
     /// Whether this leader grants no leases, as it is about to transfer its leadership.
     fn has_paused_grants(&self) -> bool;
     /// A session number that this node has never used.

@@ -584,7 +584,7 @@ impl Transition<'_> {
         if !self.pipeline.queue.iter().any(is_late) {
             return;
         }
-        if (awaits_chain || self.cluster.expects_transfer()) && !self.is_applier_blocked() {
+        if (awaits_chain || self.cluster.expects_leader_change()) && !self.is_applier_blocked() {
             self.pipeline
                 .queue
                 .iter_mut()

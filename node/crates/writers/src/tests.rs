@@ -31,7 +31,7 @@ struct Cluster {
     /// The number of leader changes that are known, and of those whose first entry is applied.
     elections: (u64, u64),
     is_collecting: bool,
-    previous_holder: Option<(Who, Instant)>,
+    previous_holder: Option<Who>,
 }
 
 impl ClusterView for Cluster {
@@ -53,7 +53,7 @@ impl ClusterView for Cluster {
         1 + self.elections.0
     }
 
-    fn previous_holder(&self, _: u64, _: DbId) -> Poll<Option<(Who, Instant)>> {
+    fn previous_holder(&self, _: u64, _: DbId) -> Poll<Option<Who>> {
         if self.is_collecting { Poll::Pending } else { Poll::Ready(self.previous_holder) }
     }
 
@@ -69,7 +69,7 @@ impl ClusterView for Cluster {
         !self.has_old_member
     }
 
-    fn expects_transfer(&self) -> bool {
+    fn expects_leader_change(&self) -> bool {
         self.is_transferring
     }
 

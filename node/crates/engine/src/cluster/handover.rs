@@ -160,7 +160,7 @@ struct GrantPause<'a>(&'a Node);
 
 impl GrantPause<'_> {
     async fn begin(node: &Node) -> GrantPause<'_> {
-        node.leadership().expect_transfer();
+        node.leadership().expect_leader_change();
         sleep(NOTICE_PERIOD).await;
         node.leadership().pause_grants(true);
         GrantPause(node)

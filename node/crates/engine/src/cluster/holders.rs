@@ -8,7 +8,6 @@
 
 use super::{PeerRequest, PeerResponse, call};
 use crate::node::Node;
-use crate::runtime::clock;
 use futures_util::future::join_all;
 use quire_node_core::command::DbId;
 use quire_node_core::lease::{SessionId, Who};
@@ -23,8 +22,6 @@ use tracing::debug;
 const SILENT_MEMBER_TIMEOUT: Duration = Duration::from_millis(50);
 /// The same for a member that responds to heartbeats, and so is merely busy.
 const BUSY_MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a database is reserved for its previous holder.
-const RESERVATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A writer whose transaction is open or undecided, under a lease of an earlier term.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -57,7 +54,7 @@ pub(crate) async fn collect(node: Arc<Node>, term: u64) {
     holders.sort_by_key(|(_, holder)| (holder.term, holder.token));
     let holders =
         holders.into_iter().map(|(node, it)| (DbId(it.database), Who { node, session: it.session }));
-    node.leadership().record_holders(term, holders.collect(), clock::now() + RESERVATION_TIMEOUT);
+    node.leadership().record_holders(term, holders.collect());
     node.registry().open_databases().iter().for_each(|database| database.poll_writers());
 }
 

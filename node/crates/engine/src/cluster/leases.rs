@@ -255,7 +255,7 @@ async fn acquire(
     let record_refusal = |why: Refusal| {
         let is_recent = || node.raft().leader().err().is_none_or(|silence| silence < ELECTION_PERIOD);
         if why.code == RefusalCode::Unavailable && node.leadership().removed().is_none() && is_recent() {
-            node.leadership().expect_transfer();
+            node.leadership().expect_leader_change();
         }
         database.write_path(|path| path.record_refusal(session, ticket, why));
     };

@@ -100,7 +100,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         PeerRequest::KeyGeneration => return Ok(PeerResponse::Index(node.latest_key_generation())),
         PeerRequest::RotateKey(step) => return Ok(rotation::serve(node, step).await),
         PeerRequest::ExpectTransfer => {
-            node.leadership().expect_transfer();
+            node.leadership().expect_leader_change();
             // Only leaders of earlier versions read the response.
             let own = fitness::local(node);
             return if own.rank == Rank::Fit {

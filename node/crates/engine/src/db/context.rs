@@ -265,7 +265,7 @@ impl ClusterView for Context {
         self.leadership.newest_term()
     }
 
-    fn previous_holder(&self, term: u64, database: DbId) -> Poll<Option<(Who, Instant)>> {
+    fn previous_holder(&self, term: u64, database: DbId) -> Poll<Option<Who>> {
         self.leadership.take_holder(term, database)
     }
 
@@ -281,8 +281,8 @@ impl ClusterView for Context {
         self.may_chain.load(Ordering::Relaxed)
     }
 
-    fn expects_transfer(&self) -> bool {
-        self.leadership.expects_transfer()
+    fn expects_leader_change(&self) -> bool {
+        self.leadership.expects_leader_change()
     }
 
     fn has_paused_grants(&self) -> bool {

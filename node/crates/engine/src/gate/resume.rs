@@ -100,7 +100,7 @@ pub(super) async fn await_new_lease(
             LeaseState::Lost => {
                 return Err(Refusal::new(RefusalCode::Invalid, "another writer has taken its turn"));
             }
-            LeaseState::Current if is_confirmed && !node.leadership().expects_transfer() => {
+            LeaseState::Current if is_confirmed && !node.leadership().expects_leader_change() => {
                 return Err(Refusal::new(RefusalCode::Invalid, "the leader has not changed"));
             }
             LeaseState::Current | LeaseState::Reacquiring => {}

@@ -137,7 +137,7 @@ pub(super) async fn await_later_term(
     term: u64,
     deadline: Instant,
 ) -> bool {
-    let is_stable = || node.raft_status().term == term && !node.leadership().expects_transfer();
+    let is_stable = || node.raft_status().term == term && !node.leadership().expects_leader_change();
     loop {
         match database.write_path(|path| path.shared_term()) {
             Some(now) if now == term && Instant::now() < deadline => {}

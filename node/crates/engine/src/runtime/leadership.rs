@@ -17,8 +17,10 @@ use tokio::sync::watch;
 /// The error message of a leader that has lost its quorum.
 pub const NO_QUORUM: &str = "the leader does not hear from a quorum";
 
-/// How long after its announcement a leadership transfer is expected.
-const TRANSFER_PERIOD: Duration = Duration::from_secs(2);
+/// How long after its announcement, or the loss of the leader, a leader change is expected.
+const CHANGE_PERIOD: Duration = Duration::from_secs(2);
+/// The same after a leader has begun a transfer: if its successor fails, an ordinary election follows.
+const TERM_END_PERIOD: Duration = Duration::from_secs(5);
 
 /// This node's view of who leads.
 #[derive(Debug, Default)]
@@ -35,8 +37,10 @@ pub struct Leadership {
     removed: Mutex<Option<String>>,
     /// The number of commits by each node's apps since the last `take_commits`.
     commits: Mutex<BTreeMap<NodeId, u64>>,
-    /// When the leader last announced a transfer.
-    transfer_announced: Mutex<Option<Instant>>,
+    /// When a leader change was last announced or suspected.
+    change_expected: Mutex<Option<Instant>>,
+    /// The last term whose leader was found to refuse all proposals, and when.
+    ending_term: Mutex<Option<(u64, Instant)>>,
     has_paused_grants: AtomicBool,
     /// When this node last gave up the leadership because of a fault.
     resigned_at: Mutex<Option<Instant>>,
@@ -49,8 +53,6 @@ pub struct Leadership {
 struct PreviousHolders {
     term: u64,
     holders: BTreeMap<DbId, Who>,
-    /// When their priority ends.
-    until: Instant,
 }
 
 impl Leadership {
@@ -80,13 +82,27 @@ impl Leadership {
         std::mem::take(&mut lock(&self.commits))
     }
 
-    /// Records that the leader is about to transfer its leadership.
-    pub(crate) fn expect_transfer(&self) {
-        *lock(&self.transfer_announced) = Some(clock::now());
+    /// Records that the leader is about to transfer its leadership, or appears to be lost.
+    pub(crate) fn expect_leader_change(&self) {
+        *lock(&self.change_expected) = Some(clock::now());
     }
 
-    pub(crate) fn expects_transfer(&self) -> bool {
-        lock(&self.transfer_announced).is_some_and(|at| clock::since(at) < TRANSFER_PERIOD)
+    pub(crate) fn expects_leader_change(&self) -> bool {
+        self.is_term_ending()
+            || lock(&self.change_expected).is_some_and(|at| clock::since(at) < CHANGE_PERIOD)
+    }
+
+    /// Records that the leader of this term has refused a proposal, as it no longer leads or has begun a transfer.
+    pub(crate) fn record_term_ending(&self, term: u64) {
+        self.expect_leader_change();
+        if term >= self.applied_term() {
+            *lock(&self.ending_term) = Some((term, clock::now()));
+        }
+    }
+
+    fn is_term_ending(&self) -> bool {
+        lock(&self.ending_term)
+            .is_some_and(|(term, at)| term >= self.applied_term() && clock::since(at) < TERM_END_PERIOD)
     }
 
     /// Records that this node has given up the leadership because of a fault.
@@ -103,8 +119,9 @@ impl Leadership {
         self.has_paused_grants.store(is_paused, Ordering::SeqCst);
     }
 
+    /// A lease that is granted as the term ends would take the priority from a holder whose proposal was refused.
     pub(crate) fn has_paused_grants(&self) -> bool {
-        self.has_paused_grants.load(Ordering::SeqCst)
+        self.has_paused_grants.load(Ordering::SeqCst) || self.is_term_ending()
     }
 
     /// Records that the state machine has received an entry of this term. True if it is the first of its term.
@@ -124,19 +141,17 @@ impl Leadership {
     }
 
     /// Records which writers go first in a term that this node leads.
-    pub(crate) fn record_holders(&self, term: u64, holders: BTreeMap<DbId, Who>, until: Instant) {
+    pub(crate) fn record_holders(&self, term: u64, holders: BTreeMap<DbId, Who>) {
         let mut previous = lock(&self.previous_holders);
         if previous.as_ref().is_none_or(|previous| previous.term < term) {
-            *previous = Some(PreviousHolders { term, holders, until });
+            *previous = Some(PreviousHolders { term, holders });
         }
     }
 
-    /// Takes the writer that goes first in a database, and the end of its priority.
-    pub(crate) fn take_holder(&self, term: u64, database: DbId) -> Poll<Option<(Who, Instant)>> {
+    /// Takes the writer that goes first in a database.
+    pub(crate) fn take_holder(&self, term: u64, database: DbId) -> Poll<Option<Who>> {
         match lock(&self.previous_holders).as_mut().filter(|previous| previous.term == term) {
-            Some(previous) => {
-                Poll::Ready(previous.holders.remove(&database).map(|who| (who, previous.until)))
-            }
+            Some(previous) => Poll::Ready(previous.holders.remove(&database)),
             None => Poll::Pending,
         }
     }

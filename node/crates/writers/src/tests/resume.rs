@@ -110,8 +110,11 @@ fn a_new_leader_serves_the_previous_holder_first_but_does_not_wait_for_ever() {
         let mut node = Fixture::new(true);
         node.cluster.is_collecting = true;
         let mut other = node.acquire(5, TIMEOUT);
+        // The holder's time begins only once the leader can grant leases.
+        node.elapse(Duration::from_secs(2));
         let until = node.now + Duration::from_secs(1);
-        (node.cluster.is_collecting, node.cluster.previous_holder) = (false, Some((holder, until)));
+        (node.cluster.is_collecting, node.cluster.previous_holder) = (false, Some(holder));
+        node.elapse(Duration::ZERO);
         node.elapse(Duration::from_millis(900));
         assert_eq!(other.try_recv(), Err(TryRecvError::Empty));
         if returns {

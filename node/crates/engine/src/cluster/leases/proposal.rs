@@ -208,7 +208,7 @@ pub(super) fn record_result(
         Err(error) => {
             proposal.into_iter().for_each(|proposal| database.write_path(|path| path.end_proposal(proposal)));
             match error {
-                ProposeError::NotLeader { .. } => not_leader(node),
+                ProposeError::NotLeader { .. } => not_leader(node, node.leadership().applied_term()),
                 error => ProposalFate::NotProposed(error.to_string()),
             }
         }
@@ -355,18 +355,22 @@ async fn send(
 }
 
 /// A leader that has begun a transfer still confirms reads, so only its refusal shows that its term is ending.
-fn not_leader(node: &Node) -> ProposalFate {
-    node.leadership().expect_transfer();
+fn not_leader(node: &Node, term: u64) -> ProposalFate {
+    node.leadership().record_term_ending(term);
     ProposalFate::NotLeader
 }
 
-fn fate(node: &Node, Route { lessor, .. }: Route, response: Result<LeaseResponse, Failure>) -> ProposalFate {
+fn fate(
+    node: &Node,
+    Route { lessor, lease }: Route,
+    response: Result<LeaseResponse, Failure>,
+) -> ProposalFate {
     match response {
         Ok(LeaseResponse::Done(_) | LeaseResponse::Leased(_) | LeaseResponse::Linked { .. }) => {
             ProposalFate::Decided
         }
         Ok(LeaseResponse::Refused(refusal)) => ProposalFate::NotProposed(refusal.message),
-        Ok(LeaseResponse::NotLeader) => not_leader(node),
+        Ok(LeaseResponse::NotLeader) => not_leader(node, lease.term),
         Ok(LeaseResponse::Unknown(why)) => ProposalFate::Unknown(why),
         Ok(LeaseResponse::Probed(_)) | Err(Failure::Malformed) => {
             ProposalFate::Unknown("malformed response from the leader".into())
