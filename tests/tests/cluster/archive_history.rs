@@ -309,10 +309,17 @@ fn a_new_member_that_leads_at_once_leaves_no_gap() {
     assert!(test.node(new).raft()["purged_index"].as_u64() > Some(skipped));
     let term = || test.node(new).raft()["term"].as_u64();
     let before = term();
+    // At first, the node that has the entries can't take over.
+    let obstacle = Path::new(&site.path()).join("quire.probe-1");
+    std::fs::create_dir(&obstacle).unwrap();
     test.wait("a transfer to the new member", || {
         post(&address, "/leader?wait", &json!({ "id": new.to_string() }).to_string());
         term() > before
     });
+    test.wait("its uploader", || test.node(new).store()["archive"]["uploads"] == true);
+    let why = quire_fails(&["leader", "--to", "1", "--http-addr", &address]);
+    assert!(why.contains("can't write the archive"), "{why}");
+    std::fs::remove_dir(&obstacle).unwrap();
     test.wait("the archive", || quire(&["verify", "--archive", "--http-addr", &address]).status.success());
     assert_eq!(site.rows(&["--at", &skipped.to_string()]), "1,2,3");
 }

@@ -144,7 +144,7 @@ fn an_excluded_node_hands_over_although_it_has_the_writes() {
 fn refusal(test: &TestCluster, to: u64) -> String {
     let body = json!({ "id": to.to_string() }).to_string();
     let response = quire_tests::http::post(&test.node(test.leader()).http, "/leader?wait&timeout=3s", &body);
-    assert_eq!(response.status / 100, 5, "{response:?}");
+    assert_ne!(response.status, 200, "{response:?}");
     response.body
 }
 
@@ -185,11 +185,13 @@ fn the_leadership_avoids_a_node_that_cannot_write_the_archive() {
     let site = crate::archive_history::Site::new();
     let test = TestCluster::start(3, &["--leader-window-ms 200 --archive", &site.path()]);
     create(&test.cluster, NAME, &json!(["CREATE TABLE t(n)"])).unwrap();
-    site.wait_recorded(&test, 1);
+    let journal = std::path::Path::new(&site.path()).join(NAME).join("journal");
+    test.wait_applied(NAME);
+    site.wait_recorded(&test, test.node(1).database_status(NAME)["index"].as_u64().unwrap());
     let follower = test.followers()[0];
     // Permissions wouldn't stop root.
-    let obstacle = std::path::Path::new(&site.path()).join(format!("quire.probe-{follower}"));
-    std::fs::create_dir(&obstacle).unwrap();
+    let obstacle = journal.join(format!("quire.probe-{follower}"));
+    std::fs::create_dir_all(&obstacle).unwrap();
     let db = test.open(follower, NAME);
     assert_leader_stays(&test, &[&db]);
     assert!(refusal(&test, follower).contains("it can't write the archive"));

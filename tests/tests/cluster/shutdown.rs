@@ -4,12 +4,13 @@
 use nix::sys::signal::Signal;
 use quire_node::cli::host;
 use quire_tests::cluster::{TestCluster, create};
-use quire_tests::hosts::uri;
-use quire_tests::http::{get, post};
+use quire_tests::hosts::{Host, Program, uri};
+use quire_tests::http::{connect, get, post};
 use quire_tests::programs;
-use rusqlite::{Connection, ErrorCode};
+use rusqlite::Connection;
 use serde_json::json;
-use std::time::Duration;
+use std::io::{Read as _, Write as _};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 const NAME: &str = "main";
 const INSERT: &str = "INSERT INTO t VALUES (1)";
@@ -33,6 +34,9 @@ fn begin_stop(test: &TestCluster, node: u64) {
 
 #[test]
 fn open_transactions_end_and_new_ones_are_refused() {
+    if !Program::Cli.is_available() {
+        return;
+    }
     let mut test = start();
     let cases = [
         (true, "off", INSERT),
@@ -45,14 +49,15 @@ fn open_transactions_end_and_new_ones_are_refused() {
         let file = format!("{}&pipeline={pipeline}", uri(&test.node(node).database(NAME)));
         let open = host::open(Some(&programs().extension), &file).unwrap();
         open.busy_timeout(quire_node::cli::local::scaled_timeout()).unwrap();
-        let late = test.open(node, NAME);
-        late.busy_timeout(Duration::ZERO).unwrap();
+        // Another process.
+        let mut late = Host::open(Program::Cli, &test.node(node).database(NAME));
+        late.sql("PRAGMA busy_timeout = 0").unwrap();
         open.execute_batch(&format!("BEGIN IMMEDIATE; {sql}")).unwrap();
 
         begin_stop(&test, node);
-        assert_eq!(late.execute(INSERT, []).unwrap_err().sqlite_error_code(), Some(ErrorCode::DatabaseBusy));
-        let why: String = late.query_row("PRAGMA quire_error", [], |row| row.get(0)).unwrap();
-        assert!(why.contains("the node is stopping"), "{why}");
+        assert!(late.sql(INSERT).unwrap_err().contains("locked"));
+        assert!(late.log().contains("the node is stopping"), "{}", late.log());
+        late.close();
         open.execute_batch("COMMIT").unwrap();
         assert!(test.wait_exit(node).success());
         test.start_node(node);
@@ -106,4 +111,56 @@ fn a_transaction_that_has_read_waits_for_its_node_to_restart() {
     let writer = std::thread::spawn(move || db.execute_batch(&format!("{INSERT}; COMMIT")));
     test.start_node(node);
     writer.join().unwrap().unwrap();
+}
+
+/// Regression: the shutdown waited for the first transaction, which waited for the refused second one.
+#[test]
+fn an_open_transaction_may_write_another_database_first() {
+    let mut test = start();
+    create(&test.cluster, "other", &json!(["CREATE TABLE t(n)"])).unwrap();
+    let node = test.followers()[0];
+    let (db, other) = (test.open(node, NAME), test.open(node, "other"));
+    db.execute_batch(&format!("BEGIN IMMEDIATE; {INSERT}")).unwrap();
+    begin_stop(&test, node);
+    other.execute(INSERT, []).unwrap();
+    db.execute_batch("COMMIT").unwrap();
+    assert!(test.wait_exit(node).success());
+}
+
+/// Regression: a transaction that was predicted to write waited for the node before its first read.
+#[test]
+fn a_read_does_not_wait_for_a_node_that_is_down() {
+    let mut test = start();
+    let (mut db, rival) = (test.open(1, NAME), test.open(1, NAME));
+    let begin = "BEGIN; SELECT max(n) AS predicted FROM t";
+    db.execute_batch(begin).unwrap();
+    rival.execute(INSERT, []).unwrap();
+    db.execute(INSERT, []).unwrap_err();
+    db.execute_batch("ROLLBACK").unwrap();
+    test.stop(1);
+    static HAS_WAITED: AtomicBool = AtomicBool::new(false);
+    db.busy_handler(Some(|_| {
+        HAS_WAITED.store(true, Relaxed);
+        false
+    }))
+    .unwrap();
+    db.execute_batch(begin).unwrap();
+    assert!(!HAS_WAITED.load(Relaxed));
+}
+
+/// Regression: the node exited as soon as the response had begun.
+#[test]
+fn a_streamed_response_is_completed() {
+    const BYTES: usize = 24 << 20;
+    let mut test = TestCluster::start(1, &[]);
+    test.open(1, NAME).execute_batch(&format!("CREATE TABLE t AS SELECT zeroblob({BYTES})")).unwrap();
+    let address = test.node(1).http.clone();
+    let mut stream = connect(&address, quire_node::cli::local::scaled_timeout()).unwrap();
+    write!(stream, "GET /db/backup HTTP/1.1\r\nHost: {address}\r\n\r\n").unwrap();
+    stream.read_exact(&mut [0; 1000]).unwrap();
+    test.node(1).signal(Signal::SIGTERM).unwrap();
+    test.wait("the port to close", || std::net::TcpStream::connect(&address).is_err());
+    assert!(test.node(1).dir.join("db").join(quire_vfs::shim::vfs::SOCKET).exists(), "the drain has ended");
+    assert!(stream.read_to_end(&mut Vec::new()).unwrap() > BYTES);
+    assert!(test.wait_exit(1).success());
 }

@@ -473,7 +473,7 @@ impl Connection {
                     self.reservation = Some(Reservation { grant, _reserving: pending.reserving });
                     return None;
                 }
-                Some(Err(refusal)) if self.retries_reservation(&mut pending, attempt, &refusal) => {
+                Some(Err(refusal)) if pending.is_retried(attempt, &refusal) => {
                     std::thread::sleep(self.busy_timeout.record_failure(attempt, Instant::now()));
                     return Some(pending);
                 }
@@ -484,21 +484,6 @@ impl Connection {
         }
         predictor().record_reservation_timeout(pending.fingerprint);
         None
-    }
-
-    /// Whether a transaction keeps waiting for its reservation. The time during which its
-    /// node restarts doesn't count, as other nodes' commits would make its snapshot stale.
-    fn retries_reservation(
-        &self,
-        pending: &mut PendingReservation,
-        attempt: Attempt,
-        refusal: &Refusal,
-    ) -> bool {
-        if self.gate.is_restarting(refusal) {
-            pending.began = Instant::now();
-            return true;
-        }
-        pending.is_retried(attempt, refusal)
     }
 
     /// Requests the right to write. A transaction that has read waits here while its node restarts, as SQLite calls no

@@ -234,7 +234,7 @@ impl Connection {
                 Err(refusal) => {
                     // A transaction that reads first can continue without a turn: reads don't need the node.
                     let is_retried = match reads_first {
-                        true => self.retries_reservation(&mut pending, attempt, &refusal),
+                        true => pending.is_retried(attempt, &refusal),
                         false => result_code(refusal.code) == SQLITE_BUSY,
                     };
                     if is_retried {

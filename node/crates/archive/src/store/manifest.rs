@@ -6,6 +6,7 @@
 
 use super::takeover::Takeover;
 use super::{Archive, Backend, with_timeout};
+use crate::format::chain::JOURNAL;
 use crate::history::point_in_time::now;
 use crate::{ArchiveError, MANIFEST, TAKEOVERS, corrupt};
 use object_store::path::Path;
@@ -17,6 +18,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// The size of a probe's file. An empty one would fit on a full disk.
+const PROBE_BYTES: usize = 8 << 10;
 
 /// The manifest's format versions: without epochs, and with epochs.
 pub(crate) const VERSION: u32 = 1;
@@ -210,13 +214,18 @@ impl Archive {
         }
     }
 
-    /// Tests that the archive can be read and written, with an empty file of this node. Returns the manifest's index.
+    /// Tests that the archive can be read and written, with small files of this node. Returns the manifest's index.
     pub async fn probe(&self, node: u64) -> Result<u64, ArchiveError> {
         let manifest = self.manifest().await?.ok_or(ArchiveError::ManifestMissing)?;
-        let path = self.root.clone().join(format!("quire.probe-{node}"));
-        with_timeout(self.store.put(&path, Vec::new().into())).await?;
-        // Readers ignore the file, and the next probe replaces it.
-        let _ = with_timeout(self.store.delete(&path)).await;
+        // The directories that another node has created may have other permissions.
+        let newest = manifest.databases.values().filter(|it| it.last > 0).max_by_key(|it| it.last);
+        let journal = newest.map(|it| self.folder(&it.name, JOURNAL, false));
+        for folder in [self.root.clone()].into_iter().chain(journal) {
+            let path = folder.join(format!("quire.probe-{node}"));
+            with_timeout(self.store.put(&path, vec![0u8; PROBE_BYTES].into())).await?;
+            // Readers ignore the file, and the next probe replaces it.
+            let _ = with_timeout(self.store.delete(&path)).await;
+        }
         Ok(manifest.index)
     }
 

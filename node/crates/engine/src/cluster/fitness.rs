@@ -82,6 +82,15 @@ pub(super) fn apply_setting(node: &Node, id: NodeId, fitness: Fitness) -> Fitnes
     Fitness { rank: Rank::Excluded, why: "the setting `leader` excludes it".into(), ..fitness }
 }
 
+/// Whether a voter of any version can read the archive; `None` unless its log continues the archive.
+pub(super) async fn reads_archive(node: &Arc<Node>, id: NodeId) -> Option<bool> {
+    let from = node.archive().status()?.index?.saturating_add(1);
+    match call(node, id, &PeerRequest::ReadsArchive { from }, REQUEST_TIMEOUT).await {
+        PeerResponse::Index(age) => Some(age < u64::MAX),
+        _ => None,
+    }
+}
+
 /// Requests another voter's fitness; `None` if it doesn't respond. An earlier version reports only some faults, and gets
 /// the rank `older` if it has none of them.
 pub(super) async fn of_voter(node: &Arc<Node>, id: NodeId, probe: bool, older: Rank) -> Option<Fitness> {

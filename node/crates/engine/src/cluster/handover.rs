@@ -47,7 +47,8 @@ impl From<HandoverError> for RaftError {
             HandoverError::Raft(error) => error,
             HandoverError::Alone
             | HandoverError::Unfit {
-                fitness: Fitness { rank: Rank::DiskFault | Rank::Excluded, .. }, ..
+                fitness: Fitness { rank: Rank::DiskFault | Rank::ArchiveFault | Rank::Excluded, .. },
+                ..
             } => RaftError::Refused(error.to_string()),
             _ => RaftError::TimedOut(error.to_string()),
         }
@@ -70,9 +71,10 @@ pub(crate) async fn resign(node: &Arc<Node>, why: &str) -> Result<(), HandoverEr
     transfer(node, fitness::with_rank(node, Rank::Leaving, why), Motive::Unfit { writer: None }).await
 }
 
-/// Whether a voter of a higher rank could take over from this leader.
-pub async fn has_fitter_voter(node: &Arc<Node>) -> bool {
-    choose(node, &mut fitness::of_leader(node), Motive::Unfit { writer: None }).await.is_ok()
+/// Whether another voter's log has the entries that the archive needs, even if that voter can't take over yet.
+pub async fn has_voter_with_log(node: &Arc<Node>) -> bool {
+    let others = node.raft_status().voters.into_iter().filter(|id| *id != node.id());
+    join_all(others.map(|id| fitness::reads_archive(node, id))).await.iter().any(Option::is_some)
 }
 
 /// Transfers the leadership of this node, whose fitness is `own`, if there is a successor for this motive.
@@ -109,7 +111,7 @@ pub(crate) async fn transfer(
     Ok(())
 }
 
-/// Chooses the successor, and corrects `own` if this node can write the archive after all.
+/// Chooses the successor, and corrects `own` if a probe of the archive contradicts it.
 async fn choose(node: &Arc<Node>, own: &mut Fitness, motive: Motive) -> Result<NodeId, HandoverError> {
     let status = node.raft_status();
     if status.state != ServerState::Leader {
@@ -124,19 +126,24 @@ async fn choose(node: &Arc<Node>, own: &mut Fitness, motive: Motive) -> Result<N
     others.retain(|&id| id != node.id() && named.is_none_or(|to| to == id) && node.raft().is_responsive(id));
     let first = *others.first().ok_or(HandoverError::Alone)?;
     let rank = own.rank;
-    let responses =
-        others.into_iter().map(|id| {
-            let matched = status.replication.get(&id).copied().unwrap_or_default();
-            // A store charges for each probe, so skip the voters that the setting rules out.
-            let at_best = Fitness { rank: Rank::Fit, why: String::new(), is_held_down: false };
-            let probe = motive.accepts(rank, id, &fitness::apply_setting(node, id, at_best));
-            async move {
-                Some(Successor { id, fitness: fitness::of_voter(node, id, probe, older).await?, matched })
-            }
-        });
+    let responses = others.into_iter().map(|id| {
+        let matched = status.replication.get(&id).copied().unwrap_or_default();
+        // A store charges for each probe, so skip the voters that the setting rules out.
+        let at_best = Fitness { rank: Rank::Fit, why: String::new(), is_held_down: false };
+        let probe = motive.accepts(rank, id, &fitness::apply_setting(node, id, at_best));
+        async move {
+            // An earlier version can't probe, but a gap in the archive would be permanent.
+            let has_log = rank == Rank::ShortLog && fitness::reads_archive(node, id).await == Some(true);
+            let older = if has_log { Rank::Fit } else { older };
+            Some(Successor { id, fitness: fitness::of_voter(node, id, probe, older).await?, matched })
+        }
+    });
     let voters: Vec<_> = join_all(responses).await.into_iter().flatten().collect();
     // This node probes last, so that the end of an outage of the store doesn't make the others look better.
-    if own.rank == Rank::ArchiveFault {
+    // The operator may transfer during an outage that this node hasn't noticed yet.
+    let may_be_outage = matches!(motive, Motive::Operator(_))
+        && voters.iter().any(|it| it.fitness.rank == Rank::ArchiveFault);
+    if own.rank == Rank::ArchiveFault || may_be_outage {
         *own = fitness::apply_setting(node, node.id(), fitness::probed(node).await);
     }
     if let Some(successor) = motive.choose(own.rank, &voters) {

@@ -169,8 +169,7 @@ pub enum PeerRequest {
     /// Requests the state of uploads to the archive. For the leader; returns [`PeerResponse::Report`].
     Archive,
     /// Checks whether a follower could take over the uploads at the entry `from`. Returns the milliseconds since the
-    /// follower last read the archive's record, or `u64::MAX` if it can't read the record now. Only earlier versions
-    /// send this.
+    /// follower last read the archive's record, or `u64::MAX` if it can't read the record now.
     ReadsArchive {
         /// The first log index to upload.
         from: u64,

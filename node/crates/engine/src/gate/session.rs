@@ -121,6 +121,8 @@ pub(super) struct Session {
     pub(super) awaited_index: u64,
     pub(super) unfinished: Option<Unfinished>,
     pub(super) pipelined: Pipelined,
+    /// The app's process; `None` for the node's own writers.
+    pid: Option<u32>,
     /// Makes a shutdown wait for the app's transaction, from its first request to its end.
     pub(super) transaction: Option<InFlightGuard>,
 }
@@ -150,6 +152,7 @@ impl Session {
             awaited_index: 0,
             unfinished: None,
             pipelined: Pipelined::default(),
+            pid: None,
             transaction: None,
         }
     }
@@ -244,6 +247,7 @@ pub(crate) async fn run(
     };
     debug!(session = id, database = database.name, pid = hello.pid, "opened");
     let app = AppProcess { visible: pid.map(|peer| process::app_pid(peer, hello.pid)), reported: hello.pid };
+    session.pid = app.visible.or(Some(app.reported));
     database.write_path(|path| path.connect(id, app));
     session.can_confirm = hello.can_confirm;
     let result = session.serve(&database, hello.can_pipeline).await;
@@ -445,11 +449,14 @@ impl Session {
     /// Checks that this node admits a writer of this app now. Returns the app's claim.
     pub(super) fn check_writer(&mut self) -> Result<Option<u64>, Refusal> {
         // The shutdown waits for the node's own writers in their requests.
-        if !self.by_name && self.transaction.is_none() {
-            if self.node.is_stopping() {
+        if let Some(pid) = self.pid.filter(|_| self.transaction.is_none()) {
+            // A transaction from before the shutdown may need another one of its process to end, in another database.
+            let is_stopping = self.node.is_stopping();
+            if is_stopping && !self.node.transactions.contains(pid) {
                 return Err(Refusal::new(RefusalCode::Unavailable, proto::STOPPING));
             }
-            self.transaction = Some(self.node.transactions.enter());
+            // The later one admits no further ones, or the threads of a busy process would never let the shutdown end.
+            self.transaction = Some(self.node.transactions.enter((!is_stopping).then_some(pid)));
         }
         if let Some(why) = self.node.disk_full() {
             return Err(Refusal::new(RefusalCode::Full, why));

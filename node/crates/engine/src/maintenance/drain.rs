@@ -1,7 +1,7 @@
 //! The first phase of a clean shutdown: what has begun on this node may end, and the leadership moves on.
 //!
-//! 1. The node admits no further transactions of apps, and waits for the open ones. HTTP is served as usual, as the
-//!    writes of the other nodes' clients run here while this node leads.
+//! 1. The node waits for the open transactions of apps, and admits no others, except those that they may depend on.
+//!    HTTP is served as usual, as the writes of the other nodes' clients run here while this node leads.
 //! 2. It transfers the leadership.
 //! 3. It closes HTTP, and waits for the requests in flight.
 //! 4. It waits until its leases are returned, as the other nodes' writers would have to wait for them to expire.

@@ -11,10 +11,12 @@ use super::{RQLITE_VERSION, console, counts, error, origin, sender};
 use crate::feed::store::Feeds;
 use crate::sql::service::Service as Sql;
 use axum::Router;
+use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use futures_util::StreamExt as _;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use quire_node_engine::node::Node;
@@ -52,7 +54,7 @@ impl Middleware {
         strip_trailing_slash(&mut request);
         let (parts, body) = request.into_parts();
         // A request for changes may wait for a commit that never comes, and its client can resume on another node.
-        let _in_flight = (parts.uri.path() != "/db/changes").then(|| self.api.node.requests.enter());
+        let in_flight = (parts.uri.path() != "/db/changes").then(|| self.api.node.requests.enter(None));
         let site = origin::allowed_site(&parts.headers, &self.api.node.config().http_allow_origin).cloned();
         let credentials = self.api.auth.as_ref().map(|auth| Credentials::of(auth, &parts));
         let mut response = match self.intercept(&parts, site.is_some()).await {
@@ -68,6 +70,13 @@ impl Middleware {
         };
         if let Some(credentials) = credentials {
             response = credentials.abort_on_revocation(response);
+        }
+        if in_flight.is_some() && response.body().size_hint().exact().is_none() {
+            // A streamed response is in flight until its last chunk.
+            let hold = move |_: &Result<bytes::Bytes, axum::Error>| {
+                let _guard = &in_flight;
+            };
+            response = response.map(|body| Body::from_stream(body.into_data_stream().inspect(hold)));
         }
         // Clients of rqlite look for its version in every response.
         response.headers_mut().insert("x-rqlite-version", HeaderValue::from_static(RQLITE_VERSION));

@@ -90,7 +90,7 @@ impl Transactions {
         let thread = std::thread::Builder::new().name(super::THREAD.to_owned());
         let spawned = thread.spawn(move || {
             let _registration = Registration(transactions, name);
-            let _in_flight = settings.node.upgrade().map(|node| node.transactions.enter());
+            let _in_flight = settings.node.upgrade().map(|node| node.transactions.enter(None));
             match begin(&database, &settings, timeouts.until) {
                 Ok(open) => {
                     if begun.send(Ok(())).is_ok() {

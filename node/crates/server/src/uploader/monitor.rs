@@ -99,13 +99,13 @@ async fn probe(node: &Node) -> Result<u64, ArchiveError> {
 }
 
 /// Waits for another voter to take over, as this node's log lacks entries that the archive needs. Returns false if no
-/// voter is fitter; the archive then gets a gap.
+/// voter that has them does in time; the archive then gets a gap.
 pub(super) async fn await_successor(node: &Arc<Node>) -> bool {
     let deadline = Instant::now() + SUCCESSOR_TIMEOUT;
     while node.raft_status().state == ServerState::Leader
         && node.archive().shutdown_phase() == ShutdownPhase::Running
         && Instant::now() < deadline
-        && handover::has_fitter_voter(node).await
+        && handover::has_voter_with_log(node).await
     {
         sleep(MANIFEST_INTERVAL).await;
     }
