@@ -11,7 +11,7 @@
 
 use super::liveness::AppProcess;
 use super::prefetch::{Prefetch, RESERVATION_TTL};
-use super::{ProposalError, Transition, WriteAction};
+use super::{LeaseState, ProposalError, Transition, WriteAction};
 use quire_node_core::lease::{Lease, SessionId, Who};
 use quire_vfs::format::PageSize;
 use quire_vfs::gate::Grant;
@@ -452,6 +452,15 @@ impl Transition<'_> {
             return self.return_lease(route, false);
         }
         if route.lease.term < self.cluster.newest_term() {
+            return self.request_lease(session);
+        }
+        // A new leader that this node didn't respond to in time doesn't know that another session must go first.
+        let is_previous =
+            |it: &&Admitted| it.session != session && it.newest_route().lease.term < route.lease.term;
+        if let Some(holder) = self.writing().filter(is_previous).filter(|_| route.lessor != self.node)
+            && self.lease_state(holder.session) != LeaseState::Lost
+        {
+            self.return_lease(route, false);
             return self.request_lease(session);
         }
         // There is only one lease, so any older lease of a local app has ended.

@@ -534,3 +534,17 @@ fn a_writer_without_a_timeout_waits_for_the_reacquired_lease_but_not_forever() {
         assert_eq!(next.try_recv().unwrap().is_ok(), is_regranted);
     }
 }
+
+/// Regression: the lease that the pipeline had requested for its waiting sessions ended its own chain.
+#[test]
+fn a_waiting_session_does_not_overtake_the_chain_under_a_new_leader() {
+    let (mut node, mut chain) = Fixture::with_chain(1);
+    let (_open, _waiting) = (node.begin(2), node.begin(3));
+    node.elapse(MAX_CONTENDED_TIME);
+    assert_eq!(node.messages(), (vec![PIPELINE, PIPELINE + 1], vec![]));
+    node.regrant(PIPELINE + 1, Lease { token: 69, term: 2, head: 1 });
+    assert_eq!(node.messages(), (vec![PIPELINE + 1], vec![69]));
+    node.elect();
+    node.regrant_shared(1);
+    assert!(retried(&mut chain[0]).is_some());
+}
