@@ -3,25 +3,26 @@
 
 mod pipelined;
 
-use super::Visit;
 use super::checker::Attempt;
 use super::files::Files;
 use super::ledger::{self, Content};
 use super::pairs::State;
 use super::world::{COMMIT_DEADLINE, World, note};
+use super::{Rule, Visit, failover, is_broken};
 use crate::runtime::clock;
 use quire_vfs::format::append::Appender;
 use quire_vfs::format::transaction::{PartTotals, Piece, TxnId, encode_piece};
 use quire_vfs::format::wal::Salts;
 use quire_vfs::format::wal_index::{self, IndexHeader, WalIndex};
 use quire_vfs::format::{FrameNo, PageNo};
+use quire_vfs::gate::Grant;
 use quire_vfs::gate::proto::{
     self, Decided, Hello, MAX_TURN, Outcome, RefusalCode, Request, Response, WalTarget,
 };
 use quire_vfs::holder::IndexLock;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::{sleep, timeout};
 
@@ -29,6 +30,8 @@ use tokio::time::{sleep, timeout};
 pub(super) const LEASE_WAIT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long after a request's own timeout its response may still arrive.
 pub(super) const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// The most attempts to send one transaction, as in the extension.
+const MAX_ATTEMPTS: u8 = 8;
 /// How long opening a database may take.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -53,12 +56,30 @@ pub(crate) struct App {
 }
 
 /// The pages that a transaction has changed.
+#[derive(Clone)]
 struct Written {
     id: TxnId,
     /// Whether the transaction adds itself to the ledger.
     is_listed: bool,
     pages: Vec<(PageNo, Vec<u8>)>,
     db_size: u32,
+}
+
+/// What was true when a transaction began.
+#[derive(Clone, Copy)]
+struct Start {
+    at: Instant,
+    /// The entry after which the transaction must be ordered.
+    least: u64,
+    /// The term that its node had applied.
+    term: u64,
+}
+
+/// How a transaction's last message is sent.
+#[derive(Clone, Copy)]
+enum Via {
+    Commit(WalTarget),
+    Submit,
 }
 
 /// A transaction with its WAL frames, ready to commit.
@@ -161,6 +182,16 @@ impl App {
         !(self.node + self.slot).is_multiple_of(3)
     }
 
+    /// Of those, some have an extension that never sends a transaction again.
+    fn can_resume(&self) -> bool {
+        self.can_confirm() || !self.slot.is_multiple_of(5)
+    }
+
+    fn start(&self) -> Start {
+        let term = self.world.live(self.node).map_or(0, |live| live.node.leadership().applied_term());
+        Start { at: clock::now(), least: self.world.checker.acknowledged(), term }
+    }
+
     /// The app's simulated process id.
     fn pid(&self) -> u32 {
         (self.node * 1000 + self.slot * 2) as u32 + u32::from(self.name == super::OTHER)
@@ -246,7 +277,13 @@ impl App {
     }
 
     /// Ends a write transaction that has changed no page. True if its snapshot is confirmed.
-    async fn confirm(&self, stream: &mut DuplexStream, files: &Files, token: u64) -> Result<bool, End> {
+    async fn confirm(
+        &self,
+        stream: &mut DuplexStream,
+        files: &Files,
+        token: u64,
+        start: Start,
+    ) -> Result<bool, End> {
         if !self.can_confirm() {
             // The node has confirmed the grant.
             return self.release(stream, files, token, false).await.map(|()| true);
@@ -256,14 +293,17 @@ impl App {
         let request = Request::Confirm { token }.encode();
         match self.request(stream, &request, COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD, "Confirm").await? {
             Response::Confirmed => Ok(true),
-            Response::Refused(_) => Ok(false),
+            Response::Refused(refusal) => {
+                failover::check_failure(&self.world, (self.node, self.slot), start.at, &refusal.to_string());
+                Ok(false)
+            }
             other => self.unexpected("Confirm", &other),
         }
     }
 
     /// Runs one transaction. True if it succeeded.
     async fn transact(&self, stream: &mut DuplexStream, files: &Files) -> Result<bool, End> {
-        let least = self.world.checker.acknowledged();
+        let start = self.start();
         let region0 = files.holder.region(0).unwrap();
         // Some transactions reserve the lease, and read first.
         if self.world.rng(|rng| rng.chance(300)) {
@@ -293,7 +333,7 @@ impl App {
             other => return self.unexpected("Acquire", &other),
         };
         self.step().await?;
-        if !files.lock.try_lock().unwrap() && !super::is_broken(super::Rule::GateLock) {
+        if !files.lock.try_lock().unwrap() && !is_broken(Rule::GateLock) {
             self.release(stream, files, token, false).await?;
             return Ok(false);
         }
@@ -314,9 +354,9 @@ impl App {
         self.world.checker.saw(self.name, &seen.ids, &self.world);
         let Some(written) = self.write(read, pages, &seen) else {
             self.step().await?;
-            let is_confirmed = self.confirm(stream, files, token).await?;
+            let is_confirmed = self.confirm(stream, files, token, start).await?;
             if is_confirmed {
-                self.end_unchanged(least, &seen);
+                self.end_unchanged(start.least, &seen);
             }
             return Ok(is_confirmed);
         };
@@ -327,19 +367,9 @@ impl App {
             files.wal.write_all_at(bytes, *offset).unwrap();
         }
         self.step().await?;
-        let attempt = Attempt {
-            id: ready.written.id,
-            is_listed: ready.written.is_listed,
-            token: Some(token),
-            base,
-            name: self.name,
-            app: (self.node, self.slot),
-            began: clock::now(),
-        };
-        self.world.checker.begin(attempt);
-        let outcome = self.commit(stream, files, &ready.written, token, base, target).await?;
-        note!(self.world, "app {}.{}: {} {outcome:?}", self.node, self.slot, ready.written.id);
-        self.world.checker.end(&self.world, ready.written.id, &outcome, (self.node, self.slot, self.name));
+        let grant = Grant { token, base, pages };
+        let outcome =
+            self.send(stream, files, (&ready.written, &seen), (grant, start), Via::Commit(target)).await?;
         if matches!(&outcome, Outcome::Refused(why) if why.contains("lease has expired")) {
             self.world.saw(Visit::GaveWay);
         }
@@ -366,22 +396,106 @@ impl App {
         self.world.checker.end_unchanged(&self.world, (self.node, self.slot, self.name), least, seen);
     }
 
-    /// Sends the transaction and waits for its outcome, across a restart of the node if necessary.
-    async fn commit(
+    /// Sends a transaction until it has committed, or can't be resumed.
+    async fn send(
+        &self,
+        stream: &mut DuplexStream,
+        files: &Files,
+        (written, seen): (&Written, &Content),
+        (grant, start): (Grant, Start),
+        via: Via,
+    ) -> Result<Outcome, End> {
+        let (mut written, mut attempts, app) = (written.clone(), 1, (self.node, self.slot));
+        loop {
+            let id = written.id;
+            self.world.checker.begin(Attempt {
+                id,
+                is_listed: written.is_listed,
+                token: matches!(via, Via::Commit(_)).then_some(grant.token),
+                term: start.term,
+                base: grant.base,
+                seen: seen.clone(),
+                name: self.name,
+                app,
+                began: clock::now(),
+            });
+            let (sent_at, outcome) = self.send_attempt(stream, files, &written, grant, via).await?;
+            note!(self.world, "app {}.{}: {id} {outcome:?}", self.node, self.slot);
+            self.world.checker.end(&self.world, id, &outcome, (self.node, self.slot, self.name));
+            let wait = COMMIT_DEADLINE.saturating_sub(clock::since(sent_at));
+            let may_resume = self.can_resume() && attempts < MAX_ATTEMPTS && !wait.is_zero();
+            let why = match &outcome {
+                Outcome::Committed(_) => {
+                    if attempts > 1 {
+                        self.world.saw(Visit::Resent);
+                    }
+                    return Ok(outcome);
+                }
+                Outcome::Refused(why) if may_resume => match self.resume(stream, grant, wait).await? {
+                    Ok(()) => {
+                        self.world.checker.record_query(id, self.node, None);
+                        written.id.0[15] = if is_broken(Rule::NewId) { 0 } else { attempts };
+                        attempts += 1;
+                        continue;
+                    }
+                    Err(refusal) => format!("{why}; {refusal}"),
+                },
+                Outcome::Refused(why) | Outcome::Unknown(why) => why.clone(),
+            };
+            if self.can_resume() && attempts < MAX_ATTEMPTS {
+                failover::check_failure(&self.world, app, start.at, &why);
+            }
+            return Ok(outcome);
+        }
+    }
+
+    /// Sends a transaction and waits for its outcome, across a restart of the node if necessary. Also returns when its
+    /// last message was sent.
+    async fn send_attempt(
         &self,
         stream: &mut DuplexStream,
         files: &Files,
         written: &Written,
-        token: u64,
-        base: u64,
-        target: WalTarget,
-    ) -> Result<Outcome, End> {
-        let message = match self.send_parts(stream, files, written, token, COMMIT_DEADLINE).await? {
-            Ok(last) => proto::finish_commit(last, token, &target),
-            Err(refused) => return Ok(refused),
+        Grant { token, base, .. }: Grant,
+        via: Via,
+    ) -> Result<(Instant, Outcome), End> {
+        // A pipelined part waits for the chain first.
+        let part_timeout = if matches!(via, Via::Submit) { 2 * COMMIT_DEADLINE } else { COMMIT_DEADLINE };
+        let last = match self.send_parts(stream, files, written, token, part_timeout).await? {
+            Ok(last) => last,
+            Err(refused) => return Ok((clock::now(), refused)),
         };
-        self.exchange(stream, files, &message, &Request::Resolve { base, target, id: written.id }.encode())
-            .await
+        let id = written.id;
+        let (message, query) = match via {
+            Via::Commit(target) => {
+                (proto::finish_commit(last, token, &target), Request::Resolve { base, target, id })
+            }
+            Via::Submit => {
+                let drains = self.world.rng(|rng| rng.chance(50));
+                (proto::finish_submit(last, token, drains), Request::Await { base, id })
+            }
+        };
+        Ok((clock::now(), self.exchange(stream, files, &message, &query.encode()).await?))
+    }
+
+    /// Asks whether a refused transaction may be sent again. The inner error is the reason why not.
+    async fn resume(
+        &self,
+        stream: &mut DuplexStream,
+        grant: Grant,
+        wait: Duration,
+    ) -> Result<Result<(), String>, End> {
+        self.step().await?;
+        let request = Request::Resume { token: grant.token, wait_ms: wait.as_millis() as u32 }.encode();
+        match self.request(stream, &request, wait + RESPONSE_GRACE_PERIOD, "Resume").await {
+            Ok(Response::Granted { token, base, pages }) if grant == (Grant { token, base, pages }) => {
+                Ok(Ok(()))
+            }
+            Ok(Response::Refused(refusal)) => Ok(Err(refusal.to_string())),
+            Ok(other) => self.unexpected("Resume", &other),
+            Err(End::Cut) => Ok(Err("its node has closed the connection".into())),
+            Err(end) => Err(end),
+        }
     }
 
     /// Sends the parts of a transaction, if it is large. Returns its last piece, or its refusal.

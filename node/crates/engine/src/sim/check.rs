@@ -3,7 +3,7 @@
 //!
 //! | when | what must hold |
 //! |---|---|
-//! | an entry commits | it is an app's transaction, or an offline change that was made on exactly the state before it |
+//! | an entry commits | it is an app's transaction or an offline change, and was made on exactly the state before it |
 //! | after each step of a node | each idle, readable replica has all entries that the node has dispatched, and their checksum |
 //! | five times a second | the pages of each such replica are the model's |
 //! | a replica is fenced | there is a reason for that |
@@ -37,8 +37,8 @@ pub(super) fn entry(world: &World, entry: &Entry) {
     let [before, after] = history.since(at.index - 1) else {
         unreachable!("the entry made the newest version")
     };
-    if after.txn.is_some_and(|txn| world.checker.knows(txn)) {
-        return;
+    if let Some(txn) = after.txn.filter(|txn| world.checker.knows(*txn)) {
+        return world.checker.took_effect(world, txn, before);
     }
     match world.file_faults().explain(before, after) {
         Ok(()) => world.saw(super::Visit::Adopted),

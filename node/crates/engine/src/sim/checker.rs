@@ -2,6 +2,7 @@
 //!
 //! The checker records what apps sent and which outcomes they received, and compares that with the [model](super::model):
 //! - every acknowledged transaction took effect, at the index that was reported to its app; no refused one did;
+//! - of the attempts to send one transaction, at most one took effect, on the state that the transaction read;
 //! - the ledger of each database lists exactly the transactions that took effect, and each node's files have it;
 //! - a transaction that began after another was acknowledged is ordered after it;
 //! - a write transaction that succeeded without changing a page has read a committed state, and is ordered there;
@@ -20,7 +21,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-/// A transaction that was sent to a node.
+/// A transaction that was sent to a node. The ids of one transaction's attempts differ only in their last byte.
 #[derive(Clone, Debug)]
 pub(crate) struct Attempt {
     pub(crate) id: TxnId,
@@ -28,7 +29,10 @@ pub(crate) struct Attempt {
     pub(crate) is_listed: bool,
     /// The token of its lease. A pipelined app doesn't know it.
     pub(crate) token: Option<u64>,
+    /// The term that its node had applied before the transaction began. If it commits in this term, it wasn't resumed.
+    pub(crate) term: u64,
     pub(crate) base: u64,
+    pub(crate) seen: Content,
     pub(crate) name: &'static str,
     pub(crate) app: (u64, u64),
     pub(crate) began: Instant,
@@ -48,10 +52,22 @@ struct Records {
     seen: BTreeMap<&'static str, Vec<u64>>,
     committed: BTreeMap<(u64, u64, &'static str), u64>,
     sent: Vec<TxnId>,
+    /// The transactions that took effect, by the id of their first attempt.
+    applied: BTreeSet<[u8; 16]>,
     /// The last entry of the main database that a successful transaction has written or read.
     acknowledged: u64,
-    /// The results of outcome queries: the transaction, the node, and the index if it is committed.
-    queries: Vec<(TxnId, u64, Option<u64>)>,
+    queries: Vec<Query>,
+}
+
+/// The result of an outcome query.
+#[derive(Debug)]
+struct Query {
+    id: TxnId,
+    node: u64,
+    /// The index, if the transaction is committed.
+    reported: Option<u64>,
+    /// See [`Checker::record_early_absence`].
+    is_early: bool,
 }
 
 #[derive(Debug, Default)]
@@ -90,8 +106,36 @@ impl Checker {
     }
 
     /// Records a node's report that a transaction is committed, or never will be.
-    pub(crate) fn record_query(&self, id: TxnId, node: u64, committed: Option<u64>) {
-        self.records.lock().unwrap().queries.push((id, node, committed));
+    pub(crate) fn record_query(&self, id: TxnId, node: u64, reported: Option<u64>) {
+        self.records.lock().unwrap().queries.push(Query { id, node, reported, is_early: false });
+    }
+
+    /// Records that a transaction was reported absent by a query that began before its app had an outcome. Its node may
+    /// still propose it in a later term. No user can make such a query, as an app logs an id only with its outcome.
+    pub(crate) fn record_early_absence(&self, id: TxnId, node: u64) {
+        self.records.lock().unwrap().queries.push(Query { id, node, reported: None, is_early: true });
+    }
+
+    /// Whether the app of a transaction has stopped waiting for it.
+    pub(crate) fn has_outcome(&self, id: TxnId) -> bool {
+        self.records.lock().unwrap().outcomes.contains_key(&id.0)
+    }
+
+    /// Checks an app's transaction that has taken effect on the version `before`.
+    pub(super) fn took_effect(&self, world: &World, id: TxnId, before: &Version) {
+        let mut records = self.records.lock().unwrap();
+        let mut first = id.0;
+        first[15] = 0;
+        if !records.applied.insert(first) {
+            world.fail_early(format!("DIFFERENT: {id} took effect after another attempt of its transaction"));
+        }
+        let attempt = &records.attempts[&id.0];
+        // A pipelined transaction may have read a state after its base.
+        if before.content() != attempt.seen || attempt.token.is_some() && before.index != attempt.base {
+            let index = before.index;
+            world
+                .fail_early(format!("LOST: {id} took effect on entry {index}, but read a different history"));
+        }
     }
 
     pub(crate) fn end(&self, world: &World, id: TxnId, outcome: &Outcome, app: (u64, u64, &'static str)) {
@@ -121,9 +165,7 @@ impl Checker {
         }
         let model = world.model();
         let history = model.history(model.id_of(app.2).expect("a database that is never dropped"));
-        let is_seen = |Version { pages, .. }: &&Version| {
-            Content::read(|page| pages[page.0 as usize - 1].clone(), pages.len() as u32) == *seen
-        };
+        let is_seen = |version: &&Version| version.content() == *seen;
         // A database may return to an earlier content. The earliest match constrains later transactions least.
         if let Some(version) = history.since(least).iter().find(is_seen) {
             let mut records = self.records.lock().unwrap();
@@ -195,9 +237,10 @@ impl Checker {
                 None => sum.dead += 1,
             }
         }
-        for (id, node, reported) in &records.queries {
+        for Query { id, node, reported, is_early } in &records.queries {
             let found = model.index_of(*id);
-            if found != *reported {
+            let is_later = |index| world.entries(index, index)[0].0.term > records.attempts[&id.0].term;
+            if found != *reported && !(*is_early && found.is_some_and(is_later)) {
                 world.fail(format!(
                     "node {node} reported the outcome of {id}: committed at {reported:?}; found: {found:?}"
                 ));
@@ -220,13 +263,15 @@ impl Checker {
         for (txn, at) in history.transactions() {
             // Transactions that no app sent are offline changes that a node has adopted.
             let Some(attempt) = records.attempts.get(&txn.0) else { continue };
-            if let Some(((last, earlier), token)) = before.zip(attempt.token)
+            // An app doesn't learn the token of a reacquired lease.
+            let token = attempt.token.filter(|_| attempt.term == at.term);
+            if let Some(((last, earlier), token)) = before.zip(token)
                 && (last.term, last.leader) == (at.term, at.leader)
                 && earlier >= token
             {
                 world.fail(format!("{at} was written under token {token}, {last} under {earlier}"));
             }
-            before = attempt.token.map(|token| (at, token)).or(before);
+            before = token.map(|token| (at, token)).or(before);
             if let Some(reported) = records.outcomes.get(&txn.0)
                 && matches!(reported.outcome, Outcome::Committed(_))
                 && latest_start.is_some_and(|start| start > reported.at)

@@ -28,7 +28,7 @@ const LIST: u32 = 10;
 const PER_PAGE: u64 = PAGE as u64 / 8;
 
 /// What a transaction reads.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Content {
     pub(crate) ids: Vec<u64>,
     pub(crate) flag: bool,

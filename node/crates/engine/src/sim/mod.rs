@@ -14,6 +14,7 @@
 //! | [`files`] | the files that an app has open |
 //! | [`ledger`] | what apps write |
 //! | [`nemesis`] | faults of nodes and of the network |
+//! | [`failover`] | leader changes, which must fail no transaction |
 //! | [`file_faults`] | corruption, removed files, and changes while a node is down |
 //! | [`restore`] | directories that are restored from backups |
 //! | [`model`] | what each database must contain after each entry |
@@ -50,6 +51,7 @@ mod check;
 mod checker;
 mod consensus;
 mod disk;
+mod failover;
 mod feed;
 mod file_faults;
 mod files;
@@ -222,10 +224,12 @@ pub(crate) enum Rule {
     Proof,
     /// A quorum confirms the snapshot of a write transaction that changes nothing.
     Confirm,
+    /// An app sends a refused transaction again under a new id.
+    NewId,
 }
 
 impl Rule {
-    const ALL: [Rule; 14] = [
+    const ALL: [Rule; 15] = [
         Rule::Lease,
         Rule::Base,
         Rule::Term,
@@ -240,6 +244,7 @@ impl Rule {
         Rule::Abandoned,
         Rule::Proof,
         Rule::Confirm,
+        Rule::NewId,
     ];
 
     /// Parses a comma-separated list of rule names.
@@ -304,6 +309,8 @@ pub(crate) enum Visit {
     RefusedOnTip,
     /// A write transaction has succeeded without changing a page.
     Unchanged,
+    /// A transaction has committed after its app sent it again.
+    Resent,
     /// A leader with a fenced replica has handed over.
     FencedLeader,
     /// The leadership has moved once to a fitter node, and has stayed there.
@@ -312,7 +319,7 @@ pub(crate) enum Visit {
 
 impl Visit {
     /// Those that the long form must reach.
-    const ALL: [Visit; 14] = [
+    const ALL: [Visit; 15] = [
         Visit::Begun,
         Visit::Published,
         Visit::Sealed,
@@ -327,6 +334,7 @@ impl Visit {
         Visit::CommittedOnTip,
         Visit::RefusedOnTip,
         Visit::Unchanged,
+        Visit::Resent,
     ];
 }
 
@@ -427,15 +435,21 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
             FaultRates { drop: 60, twice: 60, slow: 150, slow_sync: 150, slow_work: 0, dies: 15, stalls: 50 };
     }
     let is_swarm = !is_storm && !seed.is_multiple_of(10);
+    let has_only_failovers = options.faults == [Fault::Failover];
+    if has_only_failovers {
+        rates = FaultRates::default();
+    }
     let nemesis = Nemesis::new(&mut rng, options, is_storm, is_swarm);
     // With a limit, a lease times out while other writers wait; without one, only if its holder stalls.
-    let is_limited = !options.broken.is_empty() || seed.is_multiple_of(2);
+    let is_limited = !has_only_failovers && (!options.broken.is_empty() || seed.is_multiple_of(2));
     // No feeds if another rule is disabled, as their failures wouldn't be specific to that rule.
     let has_feeds =
         options.broken.is_empty() && !seed.is_multiple_of(2) || options.broken == [Rule::FeedWatermark];
     let profile = Profile {
         has_defaults: rng.chance(500),
         has_old_member: rng.chance(200),
+        has_wrong_holders: !has_only_failovers && seed % 7 < 2,
+        has_only_failovers,
         has_feeds,
         has_archive: options.broken.is_empty() && rng.chance(500),
         has_pipelines: matches!(options.broken[..], [] | [Rule::Confirm]) && seed.is_multiple_of(3),
@@ -526,6 +540,7 @@ async fn play(world: &Arc<World>, nemesis: Nemesis, rates: FaultRates, steps: &m
     let running: Vec<_> = apps.into_iter().map(|app| tokio::spawn(app.run())).collect();
     tokio::time::sleep(Duration::from_millis(200)).await;
     *world.rates.lock().unwrap() = rates;
+    world.inner().must_commit = world.profile.has_only_failovers;
     nemesis.inject_all(world, steps).await;
 
     note!(world, "all is well again");
@@ -544,6 +559,7 @@ async fn play(world: &Arc<World>, nemesis: Nemesis, rates: FaultRates, steps: &m
     let before: Vec<_> = names.iter().map(|app| checker.commits(*app)).collect();
     let moved = |n: usize| names[n].2 != MAIN || checker.commits(names[n]) > before[n];
     until(world, HEAL_TIMEOUT, "an app can't write", || (0..names.len()).all(moved)).await;
+    world.inner().must_commit = false;
     idle::miss_last_writes(world).await;
     checker.finish();
     for app in running {

@@ -8,6 +8,7 @@
 //!   later term commits, or an entry declares it void.
 //! - A last part takes effect only if it completes the open run, and then with the pages of all its parts.
 
+use super::ledger::Content;
 use super::violation::Violation;
 use quire_node_core::command::{Command, DbId, TransactionHead};
 use quire_raft::{LogPosition, Payload};
@@ -184,6 +185,11 @@ impl History {
 }
 
 impl Version {
+    /// What a transaction reads of this version.
+    pub(super) fn content(&self) -> Content {
+        Content::read(|page| self.pages[page.0 as usize - 1].clone(), self.pages.len() as u32)
+    }
+
     fn new(position: LogPosition, txn: Option<TxnId>, parts: Vec<u64>, pages: Vec<Vec<u8>>) -> Version {
         Version { index: position.index, position, txn, parts, checksum: checksum(&pages), pages }
     }

@@ -5,7 +5,7 @@
 
 use super::pairs::State;
 use super::world::{World, note};
-use super::{MAIN, OTHER, Options, Rule, check, disk, file_faults, is_broken, ledger};
+use super::{MAIN, OTHER, Options, Rule, check, disk, failover, file_faults, is_broken, ledger};
 use crate::maintenance::checkpointer::checkpoint_and_purge;
 use crate::runtime::clock;
 use quire_node_core::command::Command;
@@ -47,6 +47,8 @@ pub(crate) enum Fault {
     FencedLeader,
     /// See [`exclude_leader`]. Seeds don't choose this fault by themselves.
     ExcludedLeader,
+    /// See [`failover`]. Seeds don't choose this fault by themselves.
+    Failover,
 }
 
 impl Fault {
@@ -77,7 +79,11 @@ impl Fault {
 
     pub(crate) fn named(names: &str) -> Vec<Fault> {
         let all = || {
-            Fault::PLAIN.into_iter().chain(Fault::RARE).chain([Fault::FencedLeader, Fault::ExcludedLeader])
+            Fault::PLAIN.into_iter().chain(Fault::RARE).chain([
+                Fault::FencedLeader,
+                Fault::ExcludedLeader,
+                Fault::Failover,
+            ])
         };
         names.split(',').filter_map(|name| all().find(|fault| name == format!("{fault:?}"))).collect()
     }
@@ -259,6 +265,7 @@ impl Nemesis {
             }
             Fault::FencedLeader => fence_upgraded_leader(world, node).await,
             Fault::ExcludedLeader => exclude_leader(world).await,
+            Fault::Failover => failover::change_leader(world, &mut rng).await,
             Fault::Lull => world.lull(down * 2),
             Fault::FallBehind => {
                 end(world, node, End::random(world)).await;

@@ -1,9 +1,9 @@
 //! The simulated network: Raft messages, which may be delayed, duplicated or lost, and requests between nodes. Also
 //! drives each node's log syncs, and applies its committed entries.
 
-use super::check;
 use super::raft::{Entry, Message, Output};
 use super::world::{Inner, World, note};
+use super::{check, failover};
 use crate::cluster::leases::message::{LeaseResponse, decode_error};
 use crate::cluster::{PeerRequest, PeerResponse, leases, serve};
 use crate::runtime::clock;
@@ -356,8 +356,10 @@ impl World {
         let (served, serving) = oneshot::channel();
         let node = live.node.clone();
         // Node 1 emulates a version without prefetched leases or liveness probes.
-        let is_unknown = to == 1 && matches!(request.first(), Some(6 | 7));
+        let is_unknown =
+            to == 1 && !self.profile.has_only_failovers && matches!(request.first(), Some(6 | 7));
         let lacks_settings = to == 3 && self.profile.has_old_member;
+        let world = self.clone();
         live.node.spawn(async move {
             let response = match is_unknown {
                 true => LeaseResponse::refused(decode_error(&request)).encode(),
@@ -365,6 +367,14 @@ impl World {
                 false => match serde_json::from_slice(&request).expect("a request") {
                     PeerRequest::KnowsSettings | PeerRequest::Fitness { .. } if lacks_settings => {
                         PeerResponse::Refused("unknown request".into())
+                    }
+                    request @ PeerRequest::Holders { .. } if world.profile.has_wrong_holders => {
+                        match world.rng(|rng| rng.chance(300)) {
+                            true => PeerResponse::Refused("unknown request".into()),
+                            false => {
+                                failover::falsify(&world, &node, serve::handle(&node, from, request).await)
+                            }
+                        }
                     }
                     request => serve::handle(&node, from, request).await,
                 }

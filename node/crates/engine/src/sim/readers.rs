@@ -39,7 +39,9 @@ pub(crate) async fn query_outcomes(world: Arc<World>) {
         let (Some(attempt), Some(live)) = (world.checker.some_attempt(which), live) else { continue };
         let (node, database) = (live.node.clone(), live.node.registry().id_of(attempt.name));
         drop(live);
-        if database.is_none() {
+        let has_outcome = world.checker.has_outcome(attempt.id);
+        // A query makes the leader refuse a transaction that is still on its way.
+        if database.is_none() || world.profile.has_only_failovers && !has_outcome {
             continue;
         }
         let base = with_base.then_some(attempt.base);
@@ -55,7 +57,10 @@ pub(crate) async fn query_outcomes(world: Arc<World>) {
                     // Without a base, the result covers only the entries from `since` on.
                     let since = seen.first().and_then(|(_, since)| *since);
                     if with_base || since.is_some_and(|since| since <= attempt.base + 1) {
-                        world.checker.record_query(attempt.id, node.id(), None);
+                        match has_outcome {
+                            true => world.checker.record_query(attempt.id, node.id(), None),
+                            false => world.checker.record_early_absence(attempt.id, node.id()),
+                        }
                     }
                 }
                 Found::Absent(_) => {}

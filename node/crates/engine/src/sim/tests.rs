@@ -421,3 +421,20 @@ fn the_simulation_notices_offline_changes_that_are_adopted_without_proof() {
 fn the_simulation_notices_unconfirmed_writes_that_change_nothing() {
     notices_with(1, &[Rule::Confirm], (&[Fault::Reject], None), &["changed nothing and succeeded"]);
 }
+
+/// Every third seed has pipelined apps.
+#[test]
+#[ignore = "slow"]
+fn leader_changes_fail_no_transaction() {
+    for seed in 1..=9 {
+        let result = run_seed_with(seed, None, (&[], &[Fault::Failover]), false);
+        assert_eq!(result.failure, None, "SEED={seed} SIM_FAULTS=Failover");
+    }
+    reaches(1, &[Fault::Failover], Visit::Resent);
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_simulation_notices_ids_that_are_sent_again() {
+    notices_with(1, &[Rule::NewId], (&[Fault::Election], None), &["reported the outcome of"]);
+}

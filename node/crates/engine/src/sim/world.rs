@@ -2,6 +2,7 @@
 //! their files are in memory (`/dev/shm`).
 
 use super::checker::Checker;
+use super::failover::Outage;
 use super::file_faults::FileFaults;
 use super::model::Model;
 use super::pairs::State;
@@ -99,6 +100,10 @@ pub(super) struct Inner {
     lull: Option<Instant>,
     /// The apps of this node only poll until this time: their conditions fail, so they change nothing.
     polling: Option<(u64, Instant)>,
+    /// The nodes that have failed in a run of leader changes.
+    pub(super) outages: Vec<Outage>,
+    /// Whether transactions may fail only with their node.
+    pub(super) must_commit: bool,
     /// Stalled apps.
     stopped: BTreeSet<u32>,
 }
@@ -138,6 +143,10 @@ pub(crate) struct Profile {
     pub(crate) has_defaults: bool,
     /// Node 3 can't read cluster settings, like an earlier version. So no leader writes chained entries.
     pub(crate) has_old_member: bool,
+    /// Members list their lease holders wrongly, or not at all, like an earlier version.
+    pub(crate) has_wrong_holders: bool,
+    /// The only faults are leader changes.
+    pub(crate) has_only_failovers: bool,
     /// Nodes have a change feed.
     pub(crate) has_feeds: bool,
     /// The leader uploads to an archive.

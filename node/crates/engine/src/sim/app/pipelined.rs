@@ -1,15 +1,14 @@
 //! The transactions of an app whose commits are pipelined. It writes no file.
 
-use super::{App, End, LEASE_WAIT_TIMEOUT, RESPONSE_GRACE_PERIOD, Written};
-use crate::runtime::clock;
+use super::{App, End, LEASE_WAIT_TIMEOUT, RESPONSE_GRACE_PERIOD, Via};
 use crate::sim::Visit;
-use crate::sim::checker::Attempt;
 use crate::sim::files::Files;
 use crate::sim::ledger::Content;
-use crate::sim::world::{COMMIT_DEADLINE, note};
+use crate::sim::world::note;
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::format::wal_index::{self, WalIndex};
-use quire_vfs::gate::proto::{self, Outcome, Overlap, Request, Response, Turn};
+use quire_vfs::gate::Grant;
+use quire_vfs::gate::proto::{Outcome, Overlap, Request, Response, Turn};
 use tokio::io::DuplexStream;
 
 impl App {
@@ -19,7 +18,7 @@ impl App {
         stream: &mut DuplexStream,
         files: &Files,
     ) -> Result<bool, End> {
-        let least = self.world.checker.acknowledged();
+        let start = self.start();
         let reads_first = self.world.rng(|rng| rng.chance(200));
         let turn = self.begin(stream, reads_first).await?;
         self.step().await?;
@@ -48,30 +47,30 @@ impl App {
         if rolls_back {
             return Ok(false);
         }
-        let mut token = turn.token;
+        let mut grant = Grant { token: turn.token, base: turn.base, pages: turn.pages };
         if reads_first {
             let confirmed = self.begin(stream, false).await?;
-            token = confirmed.token;
+            grant = Grant { token: confirmed.token, base: confirmed.base, pages: confirmed.pages };
             let is_current = turn.tip.is_some() && turn.tip == confirmed.tip
                 || turn.is_published && confirmed.is_published && confirmed.header == snapshot;
             if !is_current {
-                return self.release(stream, files, token, false).await.map(|()| false);
+                return self.release(stream, files, grant.token, false).await.map(|()| false);
             }
         }
+        let token = grant.token;
         self.step().await?;
         let Some(written) = written else {
-            let is_current = self.confirm(stream, files, token).await?;
+            let is_current = self.confirm(stream, files, token, start).await?;
             if let Some(id) = dependency.filter(|_| !reads_first) {
                 has_read_committed = self.await_dependency(stream, files, turn.base, id).await?;
             }
             if is_current && has_read_committed {
-                self.end_unchanged(least, &seen);
+                self.end_unchanged(start.least, &seen);
             }
             return Ok(is_current && has_read_committed);
         };
-        let outcome = self.submit(stream, files, &written, (token, turn.base)).await?;
-        note!(self.world, "app {}.{}: {} on {dependency:?} {outcome:?}", self.node, self.slot, written.id);
-        self.world.checker.end(&self.world, written.id, &outcome, (self.node, self.slot, self.name));
+        note!(self.world, "app {}.{}: {} is on {dependency:?}", self.node, self.slot, written.id);
+        let outcome = self.send(stream, files, (&written, &seen), (grant, start), Via::Submit).await?;
         match (&outcome, dependency) {
             (Outcome::Committed(_), Some(_)) => self.world.saw(Visit::CommittedOnTip),
             (Outcome::Refused(_), Some(_)) => self.world.saw(Visit::RefusedOnTip),
@@ -111,31 +110,5 @@ impl App {
             Response::Refused(refusal) => Err(End::Refused(refusal.code)),
             other => self.unexpected("Begin", &other),
         }
-    }
-
-    async fn submit(
-        &self,
-        stream: &mut DuplexStream,
-        files: &Files,
-        written: &Written,
-        (token, base): (u64, u64),
-    ) -> Result<Outcome, End> {
-        let (id, is_listed, app) = (written.id, written.is_listed, (self.node, self.slot));
-        self.world.checker.begin(Attempt {
-            id,
-            is_listed,
-            token: None,
-            base,
-            name: self.name,
-            app,
-            began: clock::now(),
-        });
-        // A part waits for the chain first.
-        let last = match self.send_parts(stream, files, written, token, 2 * COMMIT_DEADLINE).await? {
-            Ok(last) => last,
-            Err(refused) => return Ok(refused),
-        };
-        let message = proto::finish_submit(last, token, self.world.rng(|rng| rng.chance(50)));
-        self.exchange(stream, files, &message, &Request::Await { base, id }.encode()).await
     }
 }
