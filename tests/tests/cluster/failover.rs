@@ -6,7 +6,7 @@
 
 use nix::sys::signal::Signal;
 use quire_tests::admin::quire_json;
-use quire_tests::cluster::{NodeState as _, TestCluster};
+use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{App, DATABASE, Fixture, have_app};
 use quire_tests::hosts::rows;
 use quire_tests::http::{connect, get, ok, send};
@@ -331,6 +331,26 @@ fn a_transaction_in_flight_of_a_supervised_program_commits_once() {
     for_each_change(|round| commit_during_the_change(round, round.fixture.supervised_app(round.holder)));
 }
 
+/// Runs `scenario` with an app under `quire run --single`, whose claim outlasts only a quick election.
+fn for_each_change_with_single_app(scenario: fn(&mut Round<'_>, App)) {
+    let start = || TestCluster::start(3, &[QUICK_ELECTIONS, "--leader manual"]);
+    for_each_change_on(start, |round| {
+        // Each round has its own name, so that none waits for an earlier claim to expire.
+        let app = round.fixture.single_app(round.holder, &format!("{:?}", round.change).to_lowercase());
+        scenario(round, app);
+    });
+}
+
+#[test]
+fn an_open_transaction_of_a_single_instance_app_commits() {
+    for_each_change_with_single_app(commit_after_the_change);
+}
+
+#[test]
+fn a_transaction_in_flight_of_a_single_instance_app_commits_once() {
+    for_each_change_with_single_app(commit_during_the_change);
+}
+
 /// The app's node misses the election, and another writer commits. Its own node is the deposed leader, or a follower.
 #[test]
 fn a_transaction_is_refused_if_another_writer_committed_first() {
@@ -430,4 +450,9 @@ fn a_transaction_outlasts_a_short_loss_of_the_quorum() {
     round.assert_acknowledged(&mut app);
     round.assert_acknowledged(&mut waiter);
     fixture.check();
+}
+
+#[test]
+fn pipelined_writers_that_never_retry_see_no_error() {
+    for_each_change_on(|| TestCluster::start_pipelined(3, FLAGS), write_through_the_change);
 }
