@@ -528,8 +528,8 @@ impl Session {
         if matches!(txn.piece(), Piece::Part { .. }) {
             return Err(SessionError::Order("a Commit with a part that isn't the last"));
         }
-        let id = txn.id();
-        if let Some(large) = self.unfinished.filter(|large| large.id == id) {
+        let (id, is_last) = (txn.id(), matches!(txn.piece(), Piece::Last(_)));
+        if let Some(large) = self.unfinished.filter(|large| large.id == id && is_last) {
             transaction::subtract_omitted_pages(&mut message[COMMIT_PREFIX..], large.omitted);
         }
         Ok(id)
