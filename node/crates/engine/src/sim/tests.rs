@@ -426,7 +426,7 @@ fn the_simulation_notices_unconfirmed_writes_that_change_nothing() {
 #[test]
 #[ignore = "slow"]
 fn leader_changes_fail_no_transaction() {
-    for seed in 1..=9 {
+    for seed in (1..=9).chain([30, 39]) {
         let result = run_seed_with(seed, None, (&[], &[Fault::Failover]), false);
         assert_eq!(result.failure, None, "SEED={seed} SIM_FAULTS=Failover");
     }

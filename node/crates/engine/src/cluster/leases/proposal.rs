@@ -206,11 +206,13 @@ pub(super) fn record_result(
             ProposalFate::Unknown(reason)
         }
         Err(error) => {
-            proposal.into_iter().for_each(|proposal| database.write_path(|path| path.end_proposal(proposal)));
-            match error {
+            // Do this first: ending the proposal may grant the next lease.
+            let fate = match error {
                 ProposeError::NotLeader { .. } => not_leader(node, node.leadership().applied_term()),
                 error => ProposalFate::NotProposed(error.to_string()),
-            }
+            };
+            proposal.into_iter().for_each(|proposal| database.write_path(|path| path.end_proposal(proposal)));
+            fate
         }
     }
 }
