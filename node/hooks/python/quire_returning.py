@@ -32,16 +32,21 @@ def prefetching(base: Any) -> Any:
         factory, cursor.row_factory = cursor.row_factory, None
         try:
             cursor._quire_rows = fetchall(cursor)[::-1]
+        except BaseException:
+            execute(cursor, "")  # Ends the statement, which may still have the write lock.
+            raise
         finally:
             cursor.row_factory = factory
 
     def take(cursor: Any, count: int) -> list[Any]:
-        """As in the driver, a count below 1 is no limit."""
+        """As in the driver, a count below 1 is no limit. The statement has ended by now."""
         fetchone(cursor)  # Raises if the cursor is closed, or belongs to another thread.
         buffered, factory = cursor._quire_rows, cursor.row_factory
         rows = [buffered.pop() for _ in range(count if 0 < count < len(buffered) else len(buffered))]
         return rows if factory is None else [factory(cursor, row) for row in rows]
 
+    # A traceback keeps its frames' variables. So the fetch methods delete `self`: the driver resets a statement that
+    # has failed in a converter only when its cursor is freed.
     class Cursor(base):  # type: ignore[misc]
         #: The buffered rows, last first.
         _quire_rows: list[Any] | None = None
@@ -63,16 +68,28 @@ def prefetching(base: Any) -> Any:
             return executescript(self, *args)
 
         def __next__(self) -> Any:
-            return take(self, 1)[0] if self._quire_rows else fetchnext(self)
+            try:
+                return take(self, 1)[0] if self._quire_rows else fetchnext(self)
+            finally:
+                del self
 
         def fetchone(self) -> Any:
-            return take(self, 1)[0] if self._quire_rows else fetchone(self)
+            try:
+                return take(self, 1)[0] if self._quire_rows else fetchone(self)
+            finally:
+                del self
 
         def fetchmany(self, size: int | None = None) -> Any:
             size = self.arraysize if size is None else size
-            return take(self, size) if self._quire_rows else fetchmany(self, size)
+            try:
+                return take(self, size) if self._quire_rows else fetchmany(self, size)
+            finally:
+                del self
 
         def fetchall(self) -> Any:
-            return take(self, 0) if self._quire_rows else fetchall(self)
+            try:
+                return take(self, 0) if self._quire_rows else fetchall(self)
+            finally:
+                del self
 
     return Cursor

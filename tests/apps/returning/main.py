@@ -50,6 +50,18 @@ opened.create_function("see", 1, seen.append)
 opened.execute("/* update */ SELECT see(1), replace('delete', 'returning', '') AS [into] FROM t").fetchone()
 assert len(seen) <= 2, seen
 
+# An exception that the app keeps leaves no statement open, which VACUUM would notice.
+kept, scratch = [], sqlite3.connect(":memory:", isolation_level=None, detect_types=sqlite3.PARSE_COLNAMES)
+sqlite3.register_converter("broken", lambda value: 1 / 0)
+scratch.executescript("CREATE TABLE t(a); INSERT INTO t VALUES (1), (2), (3)")
+for sql in 'SELECT a AS "a [broken]" FROM t', 'UPDATE t SET a = a + 1 RETURNING a AS "a [broken]"':
+    try:
+        scratch.execute(sql).fetchall()
+    except ZeroDivisionError as error:
+        kept.append(error)
+    scratch.execute("VACUUM")
+assert len(kept) == 2
+
 # The hook is loaded into old versions, too.
 for hook in "sitecustomize.py", "quire_returning.py":
     with open(os.path.join(os.path.dirname(sys.modules["quire_returning"].__file__), hook), "rb") as file:

@@ -79,6 +79,8 @@ def _with_reason(method: Method) -> Method:
         except sqlite3.OperationalError as error:
             _explain(error, self if isinstance(self, sqlite3.Connection) else self.connection)
             raise
+        finally:
+            del self  # A traceback would keep the cursor, and so its statement open.
 
     return cast("Method", call)
 
