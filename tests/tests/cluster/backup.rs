@@ -611,7 +611,7 @@ fn invalid_input_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn an_interrupted_import_changes_nothing() {
+fn an_import_resumes_under_a_new_leader_and_changes_nothing_if_its_node_dies() {
     if !have_app() {
         return;
     }
@@ -621,22 +621,33 @@ fn an_interrupted_import_changes_nothing() {
     let large = make_large(&dir.path().join("large.db"));
     let small = dir.path().join("small.sql");
     std::fs::write(&small, "CREATE TABLE old(a); INSERT INTO old VALUES (1), (2);").unwrap();
-    let (leader, follower) = (fixture.leader(), fixture.followers()[0]);
-    let address = |node: u64| fixture.test.node(node).http.clone();
-    quire_json(&["db", "import", text(&small), "--db", "goods", "--http-addr", &address(leader)]);
+    let leader = fixture.leader();
+    quire_json(&[
+        "db",
+        "import",
+        text(&small),
+        "--db",
+        "goods",
+        "--http-addr",
+        &fixture.test.node(leader).http,
+    ]);
     fixture.test.wait_applied("goods");
 
-    let mut import = Command::new(&programs().quire)
-        .args(["db", "import", text(&large), "--db", "goods", "--replace", "--http-addr", &address(follower)])
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let goods = || fixture.test.node(follower).database_status("goods");
-    let parts = || goods()["unfinished_parts"].as_u64() >= Some(3);
-    fixture.test.wait("some parts of the import", parts);
-    fixture.test.node(leader).signal(Signal::SIGKILL).unwrap();
-    assert!(!import.wait().unwrap().success());
-    fixture.test.kill(leader);
+    // Imports through one node, and kills another, or the same, after some parts.
+    let import_and_kill = |fixture: &mut Fixture, node: u64, victim: u64| {
+        let http = &fixture.test.node(node).http;
+        let mut import = Command::new(&programs().quire)
+            .args(["db", "import", text(&large), "--db", "goods", "--replace", "--http-addr", http])
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let parts =
+            || fixture.test.node(node).database_status("goods")["unfinished_parts"].as_u64() >= Some(3);
+        fixture.test.wait("some parts of the import", parts);
+        fixture.test.kill(victim);
+        import.wait().unwrap().success()
+    };
+    assert!(!import_and_kill(&mut fixture, leader, leader));
 
     let rest = fixture.test.leader();
     let out = dir.path().join("out.db");
@@ -654,7 +665,9 @@ fn an_interrupted_import_changes_nothing() {
         .flat_map(|node| node.dir.join("staging").read_dir().unwrap())
         .collect();
     assert!(left.is_empty(), "{left:?}");
-    // The same import succeeds after the failover.
-    quire_json(&["db", "import", text(&large), "--db", "goods", "--replace", "--http-addr", &http]);
+
+    let (leader, followers) = fixture.test.roles();
+    assert!(import_and_kill(&mut fixture, followers[0], leader));
+    fixture.restart(leader);
     fixture.test.assert_identical("goods", &["SELECT count(*), sum(length(body)) FROM big"]);
 }

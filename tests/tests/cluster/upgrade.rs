@@ -375,7 +375,8 @@ fn leadership_is_transferred_between_released_and_current_nodes(released: &Progr
             fixture.test.wait_applied(DATABASE);
             let before = term(&fixture);
             fixture.test.make_leader(to);
-            assert_eq!(term(&fixture), before + 1, "to node {to}, after the upgrade of node {upgraded}");
+            let logs = fixture.test.cluster.logs(25);
+            assert_eq!(term(&fixture), before + 1, "to node {to}, after upgrading node {upgraded}\n{logs}");
             let mut app = fixture.app(to);
             fixture.must_write(&mut app);
             app.quit();
