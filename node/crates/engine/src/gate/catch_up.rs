@@ -54,9 +54,9 @@ struct LeaderCommit {
 }
 
 impl LeaderCommit {
-    /// Waits briefly for that index to be applied. Returns what is left to do, if there is a leader.
+    /// Waits briefly for that index to be applied. Returns what is left to do, if that index is or will be known.
     async fn poll(&mut self, node: &Node, is_needed: impl Fn(&str) -> bool) -> Option<CatchUpStep> {
-        if self.is_applied || !node.raft().leader().is_ok_and(|id| id != node.id()) {
+        if self.is_applied || self.index == 0 && !node.raft().leader().is_ok_and(|id| id != node.id()) {
             return None;
         }
         if self.index == 0 {
