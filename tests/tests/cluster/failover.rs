@@ -135,8 +135,9 @@ impl Round<'_> {
             Change::Freeze => self.signal(self.leader, Signal::SIGCONT),
         }
         let test = &self.fixture.test;
-        let is_following = || test.node(self.leader).leader().is_some_and(|id| id != self.leader);
-        test.wait("the old leader to follow", is_following);
+        // A node that restarts at once may win the election.
+        let is_current = |id| id != self.leader || self.change == Change::Kill;
+        test.wait("the old leader to rejoin", || test.node(self.leader).leader().is_some_and(is_current));
         self.fixture.check();
     }
 }

@@ -330,7 +330,8 @@ fn a_replaced_database_file_does_not_crash_the_node() {
 #[test]
 fn writes_resume_after_the_leaders_files_are_emptied_or_removed() {
     let test = TestCluster::start(3, &[]);
-    create(&test, ["app".to_owned()].into_iter());
+    // Before its first checkpoint, an emptied file would lack nothing that the WAL doesn't have.
+    create_all(&test, &[("app".to_owned(), "", Emptied)]);
     let [leader, _] = roles(&test);
     for (n, (suffix, how)) in [("", Emptied), ("", Removed), ("-wal", Removed)].into_iter().enumerate() {
         let path = test.node(leader).database("app");
