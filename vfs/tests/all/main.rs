@@ -11,6 +11,7 @@ mod extension;
 mod golden;
 mod interrupted_restart;
 mod read_levels;
+mod resend;
 mod reservations;
 mod snapshot_isolation;
 mod wal_against_sqlite;
