@@ -4,7 +4,6 @@
 
 mod point_in_time;
 
-use nix::sys::signal::Signal;
 use quire_node::cli::local::LocalNode;
 use quire_node::dump;
 use quire_tests::admin::{quire, quire_fails, quire_json};
