@@ -2,7 +2,7 @@
 //!
 //! With `QUIRE_VFS_LOG=stderr` or `QUIRE_VFS_LOG=FILE` in the app's environment, each error is logged there as one
 //! line. `SELECT quire_error()`, on a connection that has loaded the extension, returns the latest error. Without
-//! the variable, only an error that the app may never see goes to stderr ([`alert`]).
+//! the variable, only an error that the app may never see goes to stderr (`alert`).
 //!
 //! Nothing in this module may block or kill the app: a line that can't be written at once is dropped. So there is no
 //! lock, which a `fork(2)` might leave locked in the child; lines are short enough for one `write(2)`, which is atomic;
