@@ -146,7 +146,7 @@ impl Session {
         {
             return Ok(Err(Refusal::new(RefusalCode::Invalid, "its turn has not passed to a new leader")));
         }
-        self.inbox.max = proto::max_message(self.node.part_bytes(), database.page_size);
+        self.inbox.max = self.max_message;
         Ok(Ok(()))
     }
 

@@ -102,6 +102,8 @@ pub(super) struct Session {
     pub(super) id: SessionId,
     pub(super) node: Arc<Node>,
     pub(super) inbox: Inbox,
+    /// The longest message of a lease holder. It follows from the Welcome, as the node's part size may change later.
+    pub(super) max_message: usize,
     out: Box<dyn AsyncWrite + Send + Sync + Unpin>,
     /// The number of lease attempts since the session's last commit, and when the last attempt ended.
     attempts: (u32, Instant),
@@ -141,6 +143,7 @@ impl Session {
             id,
             node,
             inbox,
+            max_message: MAX_SMALL,
             out: Box::new(out),
             attempts,
             committed: None,
@@ -331,7 +334,7 @@ impl Session {
         if can_pipeline {
             welcome.pipelining = self.pipelining();
         }
-        let max_message = proto::max_message(welcome.part_bytes, database.page_size);
+        self.max_message = proto::max_message(welcome.part_bytes, database.page_size);
         self.send(&Response::Welcome(welcome)).await?;
         while let Some(message) = self.inbox.next().await? {
             let response = match Request::decode(&message)? {
@@ -353,7 +356,7 @@ impl Session {
                     trace!(target: "quire_commit", "turn granted");
                     // Only the holder of a lease may send long messages, and each database has one holder.
                     if matches!(response, Response::Granted { .. }) {
-                        self.inbox.max = max_message;
+                        self.inbox.max = self.max_message;
                     }
                     response
                 }
@@ -373,7 +376,7 @@ impl Session {
                         true => self.begin_turn(database, wait, true, overlap).await?,
                         false => self.grant(database, wait, Some(overlap)).await?,
                     };
-                    self.inbox.max = if self.pipelined.turn.is_some() { max_message } else { MAX_SMALL };
+                    self.inbox.max = if self.pipelined.turn.is_some() { self.max_message } else { MAX_SMALL };
                     response
                 }
                 Request::Submit { token, drains } => {
