@@ -14,7 +14,8 @@
 //! So a frame is identified by its offset in the file, and the last write to that offset wins. The pages of a
 //! transaction are known when its *commit frame* is written: the frame whose header carries a database size. That
 //! header is held back until the transaction's outcome is known; without the header, no reader or recovery can treat
-//! the transaction as committed. Only page numbers are remembered here; the images are in the WAL file.
+//! the transaction as committed. The images are in the WAL file, which other programs can overwrite, so their
+//! hashes are remembered here with their page numbers.
 //!
 //! **Is the page already written when the commit frame's header arrives?** The transaction must be read back as soon as
 //! both halves are written: after the second half, SQLite may publish the transaction without calling the VFS again.
@@ -31,6 +32,7 @@
 use crate::format::wal::{self, FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, Salts};
 use crate::format::{FrameNo, PageNo, PageSize};
 use std::collections::BTreeMap;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// What the shim must do with a write.
 #[derive(Debug, PartialEq, Eq)]
@@ -58,6 +60,15 @@ pub struct Commit {
     pub frame: FrameNo,
     /// The salts of the transaction's WAL generation.
     pub salts: Salts,
+    /// The hash of the page that was last written to each frame.
+    pub(crate) hashes: BTreeMap<FrameNo, u64>,
+}
+
+impl Commit {
+    /// Whether `page` is what SQLite wrote to `frame`.
+    pub fn is_intact(&self, frame: FrameNo, page: &[u8]) -> bool {
+        self.hashes.get(&frame) == Some(&xxh3_64(page))
+    }
 }
 
 /// A write that SQLite would not make.
@@ -106,6 +117,7 @@ pub struct Capture {
     /// The first frame that this transaction may write.
     first: FrameNo,
     frames: BTreeMap<FrameNo, PageNo>,
+    hashes: BTreeMap<FrameNo, u64>,
     /// The frame whose page the last write stored; `None` if the last write wasn't a page.
     last_page_frame: Option<FrameNo>,
     /// Whether any frame header was written before its page.
@@ -126,6 +138,7 @@ impl Capture {
             salts,
             first,
             frames: BTreeMap::new(),
+            hashes: BTreeMap::new(),
             last_page_frame: None,
             header_first: false,
             page_first: false,
@@ -141,15 +154,10 @@ impl Capture {
 
     /// Records a write, and returns what to do with it.
     pub fn write(&mut self, offset: u64, data: &[u8]) -> Result<Action, CaptureError> {
-        self.record_write(offset, data.len(), data)
-    }
-
-    /// Like [`Capture::write`], for a write of `len` bytes. `head` must hold the data of a header; page data isn't
-    /// needed.
-    pub fn record_write(&mut self, offset: u64, len: usize, head: &[u8]) -> Result<Action, CaptureError> {
+        let len = data.len();
         let shape = CaptureError::Shape { offset, len, page_size: self.page_size };
         // SQLite writes and rewrites headers in ascending order, so a write also supersedes all later headers.
-        if let Some(header) = head.first_chunk().filter(|_| len == FRAME_HEADER_SIZE)
+        if let Some(header) = data.first_chunk().filter(|_| len == FRAME_HEADER_SIZE)
             && self.first_without_checksum.is_none_or(|first| offset <= first)
         {
             self.first_without_checksum = FrameHeader::lacks_checksum(header).then_some(offset);
@@ -159,7 +167,7 @@ impl Capture {
         }
         let last_page_frame = self.last_page_frame.take();
         if offset == 0 && len == HEADER_SIZE {
-            return self.wal_header(head);
+            return self.wal_header(data);
         }
         let frame_size = (FRAME_HEADER_SIZE + self.page_size.bytes()) as u64;
         let Some(from_first) = offset.checked_sub(HEADER_SIZE as u64) else { return Err(shape) };
@@ -167,7 +175,7 @@ impl Capture {
         let Some(frame) = frame.filter(|frame| *frame >= self.first) else { return Err(shape) };
         match (from_first % frame_size, len) {
             (0, FRAME_HEADER_SIZE) => {
-                let Some(&header) = head.first_chunk() else { return Err(shape) };
+                let Some(&header) = data.first_chunk() else { return Err(shape) };
                 if FrameHeader::decode_unchecked(&header).page.0 == 0 || self.state != State::Writing {
                     return Err(shape); // Only its page may follow a held header.
                 }
@@ -175,6 +183,7 @@ impl Capture {
             }
             (at, len) if at == FRAME_HEADER_SIZE as u64 && len == self.page_size.bytes() => {
                 self.last_page_frame = Some(frame);
+                self.hashes.insert(frame, xxh3_64(data));
                 match &self.state {
                     State::Held { frame: held, header } if *held == frame => {
                         let db_size = FrameHeader::decode_unchecked(header).commit_size;
@@ -243,6 +252,7 @@ impl Capture {
                 self.salts = header.salts;
                 self.first = FrameNo(1);
                 self.frames.clear();
+                self.hashes.clear();
                 self.state = State::Writing;
                 Ok(Action::Forward)
             }
@@ -251,7 +261,7 @@ impl Capture {
     }
 
     /// Collects the last frame of each page, for the transaction that ends at frame `last`.
-    fn complete(&self, last: FrameNo, db_size: u32) -> Result<Commit, CaptureError> {
+    fn complete(&mut self, last: FrameNo, db_size: u32) -> Result<Commit, CaptureError> {
         let mut expected = self.first;
         let mut pages = BTreeMap::new();
         for (&frame, &page) in self.frames.range(..=last) {
@@ -263,7 +273,8 @@ impl Capture {
                 pages.insert(page, frame);
             }
         }
-        Ok(Commit { pages: pages.into_iter().collect(), db_size, frame: last, salts: self.salts })
+        let hashes = std::mem::take(&mut self.hashes);
+        Ok(Commit { pages: pages.into_iter().collect(), db_size, frame: last, salts: self.salts, hashes })
     }
 
     /// Returns the held header and its offset once the transaction has committed. All later writes are forwarded.
@@ -450,7 +461,7 @@ mod tests {
             assert!(matches!(c.write(at, &vec![1; len]), Err(CaptureError::Shape { .. })), "{at} {len}");
         }
         assert!(matches!(c.write(0, &[0; 32]), Err(CaptureError::Header(_))));
-        assert!(matches!(c.record_write(offset(3), 24, &header(1, 0)[..8]), Err(CaptureError::Shape { .. })));
+        assert!(matches!(c.write(offset(3), &header(1, 0)[..8]), Err(CaptureError::Shape { .. })));
         assert_eq!(c.write(offset(4), &header(1, 0)).unwrap(), Action::Forward);
         assert_eq!(c.write(offset(5), &header(1, 1)).unwrap(), Action::Hold);
         assert_eq!(

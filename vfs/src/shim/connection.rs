@@ -828,7 +828,7 @@ impl Connection {
         if self.pipelined.is_some() {
             return self.write_private_wal(data, offset, caller).err().unwrap_or(SQLITE_OK);
         }
-        match self.check_wal_length(wal, offset).and_then(|()| self.capture_write(offset, data.len(), data)) {
+        match self.check_wal_length(wal, offset).and_then(|()| self.capture_write(offset, data)) {
             Ok(action) => self.perform_wal_write(wal, action, data, offset),
             Err(code) => code,
         }
@@ -848,13 +848,12 @@ impl Connection {
         Err(SQLITE_IOERR_WRITE)
     }
 
-    /// Passes a write to the WAL to [`Capture::record_write`].
-    fn capture_write(&mut self, offset: u64, len: usize, head: &[u8]) -> Result<Action, c_int> {
+    /// Passes a write to the WAL to [`Capture::write`].
+    fn capture_write(&mut self, offset: u64, data: &[u8]) -> Result<Action, c_int> {
         let captured = match &mut self.writer {
-            Some(writer) => writer
-                .capture
-                .record_write(offset, len, head)
-                .map_err(|error| format!("a write to the WAL: {error}")),
+            Some(writer) => {
+                writer.capture.write(offset, data).map_err(|error| format!("a write to the WAL: {error}"))
+            }
             None => Err("a write to the WAL without the node's grant".to_owned()),
         };
         captured.map_err(|why| {
@@ -869,11 +868,10 @@ impl Connection {
         &mut self,
         wal: HostFile,
         offset: u64,
-        len: usize,
-        head: &[u8],
+        data: &[u8],
     ) -> Result<Option<Action>, c_int> {
         self.check_wal_length(wal, offset)?;
-        let action = self.capture_write(offset, len, head)?;
+        let (action, len) = (self.capture_write(offset, data)?, data.len());
         let pace = self.writer.as_mut().map(|writer| &mut writer.pace);
         match pace.filter(|pace| action == Action::Forward && offset != 0 && !pace.is_due(len)) {
             Some(pace) => pace.record_write(len, || Ok(())).map(|()| None),

@@ -1,5 +1,5 @@
 //! Reads the pages of a complete transaction back from the WAL, and encodes them for the node, in as many
-//! pieces as necessary. Memory use is one piece at a time, plus 12 bytes per page.
+//! pieces as necessary. Memory use is one piece at a time, plus some tens of bytes per page.
 
 use super::ffi::{SQLITE_FULL, SQLITE_IOERR_READ, SQLITE_OK};
 use crate::capture::Commit;
@@ -15,27 +15,25 @@ pub(super) type Failure = (c_int, String);
 
 /// The location in the WAL of each page of a transaction.
 #[derive(Debug)]
-pub(super) struct Pages {
+pub(super) struct Pages<'a> {
     id: TxnId,
     page_size: PageSize,
-    db_size: u32,
+    commit: &'a Commit,
     /// Ascending by page. `None` is a fill: a page by which the database grew and that SQLite did not write.
     sources: Vec<(PageNo, Option<FrameNo>)>,
-    /// The commit frame, whose header isn't in the WAL yet.
-    commit_frame: FrameNo,
     /// Pages in each piece but the last.
     per_piece: usize,
 }
 
-impl Pages {
+impl<'a> Pages<'a> {
     /// Collects the pages, fills included. A transaction that is too large for the node is refused before any part of
     /// it is sent.
     pub(super) fn gather(
         id: TxnId,
         info: &DatabaseInfo,
         old_size: u32,
-        commit: &Commit,
-    ) -> Result<Pages, Failure> {
+        commit: &'a Commit,
+    ) -> Result<Pages<'a>, Failure> {
         let page_size = info.page_size;
         let grown = commit.db_size.saturating_sub(old_size) as usize;
         let size = commit.pages.len().max(grown) as u64 * u64::from(page_size.get());
@@ -59,7 +57,7 @@ impl Pages {
             sources.sort_unstable_by_key(|&(page, _)| page);
         }
         let per_piece = part_pages(info.part_bytes, page_size);
-        Ok(Pages { id, page_size, db_size: commit.db_size, sources, commit_frame: commit.frame, per_piece })
+        Ok(Pages { id, page_size, commit, sources, per_piece })
     }
 
     /// The number of parts before the last piece: 0, except for large transactions.
@@ -68,7 +66,7 @@ impl Pages {
     }
 
     /// Encodes a piece, leaving space for the message header. `read` reads a frame from the given WAL offset.
-    /// Fails if a frame has lost its header, as after a truncation: its page would read as zeros.
+    /// Fails if another program has changed a frame since SQLite wrote it.
     pub(super) fn encode(
         &self,
         piece: usize,
@@ -93,7 +91,15 @@ impl Pages {
         let size = self.page_size.bytes();
         let mut message = commit_buffer(LAST_HEADER_SIZE + numbers.len() * (4 + size));
         let (id, page_size) = (self.id, self.page_size);
-        transaction::encode_piece(&mut message, kind, id, page_size, self.db_size, &numbers, fills(sources));
+        transaction::encode_piece(
+            &mut message,
+            kind,
+            id,
+            page_size,
+            self.commit.db_size,
+            &numbers,
+            fills(sources),
+        );
         let mut bytes = vec![0; FRAME_HEADER_SIZE + size];
         for &(page, source) in sources {
             let Some(frame) = source else {
@@ -104,9 +110,10 @@ impl Pages {
                 SQLITE_OK => {}
                 code => return Err((code, format!("can't read page {page} back from the WAL"))),
             }
-            // The salts can't be checked: SQLite may fill them in only after the commit.
+            // The commit frame's header is held back, and SQLite may fill in the others' salts only after the commit.
             let stored = bytes.first_chunk().map(|header| FrameHeader::decode_unchecked(header).page);
-            if stored != Some(page) && frame != self.commit_frame {
+            let has_header = stored == Some(page) || frame == self.commit.frame;
+            if !has_header || !self.commit.is_intact(frame, &bytes[FRAME_HEADER_SIZE..]) {
                 let why =
                     format!("another program has truncated or overwritten the WAL, which had page {page}");
                 return Err((SQLITE_IOERR_READ, why));
@@ -142,8 +149,10 @@ mod tests {
     }
 
     fn commit(pages: &[u32], db_size: u32) -> Commit {
+        let hash = |frame: u32| xxhash_rust::xxh3::xxh3_64(&[frame as u8; SIZE]);
+        let hashes = (1..=pages.len() as u32).map(|frame| (FrameNo(frame), hash(frame))).collect();
         let pages = pages.iter().zip(1..).map(|(&page, frame)| (PageNo(page), FrameNo(frame))).collect();
-        Commit { pages, db_size, frame: FrameNo(1), salts: Salts([0; 8]) }
+        Commit { pages, db_size, frame: FrameNo(1), salts: Salts([0; 8]), hashes }
     }
 
     /// A fake WAL that fills each page with the low byte of its frame number.
@@ -212,7 +221,8 @@ mod tests {
         assert!(why.contains("2048 bytes, but the limit is 1536"), "{why}");
         // Fills count towards the limit too.
         assert!(Pages::gather(id, &info(2, 3 * SIZE as u64), 4, &commit(&[1], 9)).is_err());
-        let pages = Pages::gather(id, &info(2, u64::MAX), 4, &commit(&[1, 2, 3], 4)).unwrap();
+        let commit = commit(&[1, 2, 3], 4);
+        let pages = Pages::gather(id, &info(2, u64::MAX), 4, &commit).unwrap();
         assert_eq!(pages.encode(1, |_, _| SQLITE_IOERR).unwrap_err().0, SQLITE_IOERR);
     }
 }

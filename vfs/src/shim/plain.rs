@@ -52,10 +52,9 @@ impl PlainFile {
         &mut self,
         connection: &mut Connection,
         offset: u64,
-        len: usize,
-        head: &[u8],
+        data: &[u8],
     ) -> Result<Option<Action>, c_int> {
-        connection.classify_wal_write(self.as_host_file(), offset, len, head)
+        connection.classify_wal_write(self.as_host_file(), offset, data)
     }
 
     /// Performs a write to this WAL through `connection` ([`Connection::perform_wal_write`]).

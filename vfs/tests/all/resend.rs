@@ -1,4 +1,4 @@
-//! A transaction that was refused in a leader change is read from the WAL again.
+//! A transaction is read back from the WAL, and again if it was refused in a leader change.
 
 use crate::common::{Replica, new_database, set_gate, wal_path};
 use quire_vfs::format::PageSize;
@@ -77,4 +77,29 @@ fn a_resumed_transaction_has_a_new_id() {
 fn a_transaction_whose_frames_were_overwritten_is_not_sent_again() {
     let (has_committed, ids) = commit(true);
     assert_eq!((has_committed, ids.len()), (false, 1));
+}
+
+/// Regression: `cp` of an earlier WAL over the spilled pages of an open transaction committed the copy's pages.
+#[test]
+fn a_transaction_whose_spilled_pages_were_overwritten_is_not_sent() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = new_database(dir.path(), "node", PageSize::DEFAULT);
+    let _replica = Replica::open(&path, PageSize::DEFAULT);
+    let attempts = Arc::new(Mutex::new(Vec::new()));
+    let sent = attempts.clone();
+    set_gate(&path, move |info| Node { info, wal: None, attempts: attempts.clone() });
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_URI;
+    let db = Connection::open_with_flags(format!("file:{}?vfs=quire", path.display()), flags).unwrap();
+    let spill = |letter| {
+        let insert = format!("INSERT INTO t VALUES (printf('%.200000c', '{letter}'))");
+        db.execute_batch(&format!("PRAGMA cache_size = 5; BEGIN; CREATE TABLE t(x); {insert}")).unwrap();
+    };
+    spill('a');
+    db.execute_batch("ROLLBACK").unwrap();
+    let copy = std::fs::read(wal_path(&path)).unwrap();
+    spill('b');
+    assert_eq!(std::fs::metadata(wal_path(&path)).unwrap().len(), copy.len() as u64);
+    std::fs::write(wal_path(&path), copy).unwrap();
+    assert!(db.execute_batch("COMMIT").is_err());
+    assert!(sent.lock().unwrap().is_empty());
 }

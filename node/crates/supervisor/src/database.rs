@@ -27,7 +27,6 @@ use nix::libc::{self, EAGAIN, EIO, ENOSPC};
 use quire_node_util::files::beside;
 use quire_node_util::lock::{lock, try_lock};
 use quire_vfs::capture::Action;
-use quire_vfs::format::wal::HEADER_SIZE;
 use quire_vfs::format::wal_index::{self, REGION_SIZE, Region};
 use quire_vfs::holder::used_by_others;
 use quire_vfs::shim::connection::{Connection, Verdict};
@@ -114,8 +113,7 @@ struct State {
 /// A write to the WAL. It is remembered because the call may be restarted.
 struct WalWrite {
     range: Range<u64>,
-    /// The written bytes, if they are a WAL header or a frame header.
-    head: [u8; HEADER_SIZE],
+    data: Vec<u8>,
     /// `Ok` has the reply once the write is done; until then, `Err` has the pending action.
     progress: Result<SyscallReply, Action>,
 }
@@ -444,12 +442,11 @@ impl SupervisedDb {
                 return Ok((*reply, None));
             }
         }
-        let mut head = [0; HEADER_SIZE];
-        let head_len = if len <= HEADER_SIZE { len } else { 0 };
-        notification.read(from, &mut head[..head_len])?;
-        let progress = match state.last_write.take().filter(|last| last.range == range && last.head == head) {
+        let mut data = vec![0; len];
+        notification.read(from, &mut data)?;
+        let progress = match state.last_write.take().filter(|last| last.range == range && last.data == data) {
             Some(restarted) => restarted.progress,
-            None => match state.wal.classify(&mut state.connection, at, len, &head[..head_len]) {
+            None => match state.wal.classify(&mut state.connection, at, &data) {
                 Ok(None) => Ok(SyscallReply::Continue),
                 Ok(Some(Action::Hold)) => Ok(SyscallReply::Done(len as i64)),
                 Ok(Some(action)) => Err(action),
@@ -457,13 +454,13 @@ impl SupervisedDb {
             },
         };
         let end = range.end;
-        let write = WalWrite { range, head, progress };
+        let write = WalWrite { range, data, progress };
         let reply = match write.progress {
             Ok(reply) => {
                 state.last_write = Some(write);
                 reply
             }
-            Err(_) => state.perform_write(notification, from, write)?,
+            Err(_) => state.perform_write(notification, write),
         };
         let moves = matches!((offset, reply), (WriteOffset::Position(_), SyscallReply::Done(_)));
         Ok((reply, moves.then_some(end)))
@@ -547,26 +544,15 @@ impl State {
     }
 
     /// Performs a write on the program's behalf, and commits if it completes the transaction.
-    fn perform_write(
-        &mut self,
-        notification: &Notification<'_>,
-        from: u64,
-        mut write: WalWrite,
-    ) -> io::Result<SyscallReply> {
+    fn perform_write(&mut self, notification: &Notification<'_>, mut write: WalWrite) -> SyscallReply {
         notification.yield_listener();
-        let mut data = vec![0; (write.range.end - write.range.start) as usize];
-        if let Err(error) = notification.read(from, &mut data) {
-            self.last_write = Some(write);
-            return Err(error);
-        }
-        // A page may be written to its frame again, with other content.
         let action = match std::mem::replace(&mut write.progress, Err(Action::Forward)) {
-            Ok(reply) => return Ok(reply),
+            Ok(reply) => return reply,
             Err(action) => action,
         };
         let commits = action != Action::Forward;
-        let reply = match self.wal.act(&mut self.connection, action, &data, write.range.start) {
-            SQLITE_OK => SyscallReply::Done(data.len() as i64),
+        let reply = match self.wal.act(&mut self.connection, action, &write.data, write.range.start) {
+            SQLITE_OK => SyscallReply::Done(write.data.len() as i64),
             SQLITE_FULL => SyscallReply::Fail(ENOSPC),
             _ => SyscallReply::Fail(EIO),
         };
@@ -575,7 +561,7 @@ impl State {
             self.header_before_commit = matches!(reply, SyscallReply::Done(_)).then(|| self.header());
         }
         self.last_write = Some(write);
-        Ok(reply)
+        reply
     }
 }
 

@@ -3,9 +3,6 @@
 //! If the leader changes, the node refuses what is undecided, and the transaction is sent again from the WAL. Each attempt
 //! has its own id, so a refused id never commits, whoever has asked about it. An attempt follows only a definite refusal,
 //! and all have the same base, so at most one takes effect.
-//!
-//! Seconds may pass in between, in which another program may overwrite the WAL. So a piece that is read again must have
-//! the hash of its first reading.
 
 use super::Connection;
 use crate::capture::Commit;
@@ -13,12 +10,11 @@ use crate::fault;
 use crate::format::transaction::TxnId;
 use crate::gate::Grant;
 use crate::gate::proto::{Decided, Outcome, WalTarget};
-use crate::shim::ffi::{SQLITE_IOERR, SQLITE_IOERR_READ, SQLITE_IOERR_WRITE, SQLITE_OK};
+use crate::shim::ffi::{SQLITE_IOERR, SQLITE_IOERR_WRITE, SQLITE_OK};
 use crate::shim::host::HostFile;
 use crate::shim::pages::{Failure, Pages};
 use std::ffi::c_int;
 use std::time::Instant;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The most attempts for one transaction. Each needs another leader, so this ends a commit that causes elections.
 const MAX_ATTEMPTS: u32 = 8;
@@ -49,9 +45,9 @@ impl Connection {
         read: impl Fn(&Connection, &mut [u8], u64) -> c_int,
         finish: impl Fn(&mut Connection, TxnId, Vec<u8>) -> Result<Decided, c_int>,
     ) -> Result<(TxnId, Decided), c_int> {
-        let (mut attempts, mut hashes) = (1, Vec::new());
+        let mut attempts = 1;
         loop {
-            let (id, sent_at, mut decided) = self.send_attempt(grant, commit, &mut hashes, &read, &finish)?;
+            let (id, sent_at, mut decided) = self.send_attempt(grant, commit, &read, &finish)?;
             if let Outcome::Refused(why) = &mut decided.outcome {
                 let wait = self.gate.info().commit_deadline.saturating_sub(sent_at.elapsed());
                 let may_resume = attempts < MAX_ATTEMPTS && !wait.is_zero() && self.is_current();
@@ -70,12 +66,11 @@ impl Connection {
     }
 
     /// Sends a transaction under a new id, in parts if it doesn't fit into one message. Returns that id, when the last
-    /// message was sent, and the response to it. `hashes` has the hash of each piece that was read before.
+    /// message was sent, and the response to it.
     fn send_attempt(
         &mut self,
         grant: Grant,
         commit: &Commit,
-        hashes: &mut Vec<u64>,
         read: &impl Fn(&Connection, &mut [u8], u64) -> c_int,
         finish: &impl Fn(&mut Connection, TxnId, Vec<u8>) -> Result<Decided, c_int>,
     ) -> Result<(TxnId, Instant, Decided), c_int> {
@@ -85,23 +80,9 @@ impl Connection {
             .map_err(|error| (SQLITE_IOERR, format!("can't generate a transaction id: {error}")))
             .and_then(|()| Pages::gather(id, self.gate.info(), grant.pages, commit))
             .map_err(|failure| self.log_not_proposed(&failure))?;
-        let mut encode = |connection: &Connection, n: usize| {
-            let mut hash = 0;
-            let message = pages.encode(n, |out, offset| {
-                let code = read(connection, out, offset);
-                hash = xxh3_64_with_seed(out, hash);
-                code
-            });
-            let message = message.map_err(|failure| connection.log_not_proposed(&failure))?;
-            match hashes.get(n) {
-                None => hashes.push(hash),
-                Some(first) if *first == hash => {}
-                Some(_) => {
-                    let why = "another program has overwritten the WAL".to_owned();
-                    return Err(connection.log_not_proposed(&(SQLITE_IOERR_READ, why)));
-                }
-            }
-            Ok(message)
+        let encode = |connection: &Connection, n: usize| {
+            let message = pages.encode(n, |out, offset| read(connection, out, offset));
+            message.map_err(|failure| connection.log_not_proposed(&failure))
         };
         let parts = pages.parts();
         for n in 0..parts {
@@ -112,10 +93,6 @@ impl Connection {
             fault::point("part.taken");
         }
         let message = encode(self, parts)?;
-        if parts > 0 {
-            // The later pieces were first read after a wait, too. This shows that the file is still the same.
-            encode(self, 0)?;
-        }
         Ok((id, Instant::now(), finish(self, id, message)?))
     }
 

@@ -541,7 +541,7 @@ impl Connection {
         offset: u64,
         caller: &Caller<'_>,
     ) -> SqliteResult<()> {
-        let action = self.capture_write(offset, data.len(), data)?;
+        let action = self.capture_write(offset, data)?;
         if matches!(action, Action::Forward | Action::Commit(_)) {
             self.store_in_private_wal(data, offset)?;
         }
