@@ -233,10 +233,10 @@ export function importRows(app, preset = {}) {
           await app.readDatabases();
         }
         /** @type {Found} */
-        const { rows, index } = await send('', signal);
+        const { rows, index, doubts } = await send('', signal);
         const commit = commitOf(database.value, BigInt(index));
         const undoing = commit && canUndo(app) ? { text: 'Undo…', run: () => undo(app, commit) } : undefined;
-        notify(`Imported ${count(rows, 'row')} into ${table.value}.`, 'info', undoing);
+        notify([`Imported ${count(rows, 'row')} into ${table.value}.`, ...doubts.map(labelled)].join(' '), 'info', undoing);
         await app.setDatabase(database.value);
         const imported = app.schema?.relations.find(({ name }) => name.toLowerCase() === table.value.toLowerCase());
         if (preset.table === undefined && imported) app.openTable(imported.name);

@@ -9,6 +9,7 @@ use quire_node_engine::config::args::NodeArgs;
 use quire_node_engine::config::invitation::Invitation;
 use quire_node_engine::node::identity::Identity;
 use quire_node_util::files::replace_file;
+use quire_node_util::text;
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::os::unix::fs::MetadataExt;
@@ -61,15 +62,23 @@ fn configure_in(args: NodeArgs, default: fn() -> anyhow::Result<PathBuf>) -> any
     let mut args = match &args.config {
         None => args,
         Some(path) => {
-            let text = quire_node_util::text::read(path).with_context(|| path.display().to_string())?;
-            let file: NodeArgs = toml::from_str(&text).with_context(|| path.display().to_string())?;
+            let file = read_file(path).with_context(|| path.display().to_string())?;
             args.or(file)
         }
     };
+    for path in
+        [&args.data_dir, &args.cluster_key, &args.join_file, &args.auth, &args.http_cert, &args.http_key]
+    {
+        // Expanding it would abandon a directory that an earlier version has created under that name.
+        if let Some(path) = path.as_ref().filter(|path| path.starts_with("~") && !path.exists()) {
+            bail!("{}: only a shell expands ~; give the full path", path.display());
+        }
+    }
     let directory = args.data_dir.take().map_or_else(default, Ok)?;
     if let Some(path) = &args.join_file {
-        let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
-        let words = text.split([',', '\n']).map(str::trim).filter(|word| !word.is_empty());
+        let text = text::read(path).with_context(|| path.display().to_string())?;
+        let words =
+            text::unquote(&text).split([',', '\n']).map(text::unquote).filter(|word| !word.is_empty());
         args.join.extend(words.map(str::to_owned));
         if args.join.is_empty() && !directory.join("identity").exists() {
             bail!(
@@ -89,6 +98,15 @@ fn configure_in(args: NodeArgs, default: fn() -> anyhow::Result<PathBuf>) -> any
     }
     args.data_dir = Some(directory);
     Ok(Config { invitation_key: key, ..Config::new(args)? })
+}
+
+/// Reads a configuration file. Errors don't quote it, as it may hold an invitation.
+fn read_file(path: &Path) -> anyhow::Result<NodeArgs> {
+    let text = text::read(path)?;
+    toml::from_str(&text).map_err(|error| {
+        let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+        anyhow!("line {}: {}", 1 + before.matches('\n').count(), text::without_value(error.message()))
+    })
 }
 
 /// The id of the node that the directory belongs to. A corrupt identity is reported later, at startup.
@@ -162,6 +180,42 @@ mod tests {
         std::fs::create_dir(&own).unwrap();
         std::fs::write(own.join("identity"), "").unwrap();
         assert_eq!(chosen(), own);
+    }
+
+    #[test]
+    fn an_invitation_is_read_as_windows_saves_it_and_never_printed() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, addresses) = (dir.path().join("file"), vec!["127.0.0.1:1".to_owned()]);
+        let word = Invitation { key: quire_raft::ClusterKey::from_bytes([7; 32]), addresses }.encode();
+        let read = |text: String, is_config: bool| {
+            let bytes: Vec<u8> =
+                format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+            std::fs::write(&path, bytes).unwrap();
+            let (config, join_file) = (is_config.then(|| path.clone()), (!is_config).then(|| path.clone()));
+            let args =
+                NodeArgs { data_dir: Some(dir.path().into()), config, join_file, ..NodeArgs::default() };
+            configure(args).map(|config| config.join).map_err(|error| format!("{error:#}"))
+        };
+        assert_eq!(read(format!("\"{word}\" \r\n"), false).unwrap(), ["127.0.0.1:1"]);
+        assert_eq!(read(format!("join = ['{word}']\r\n"), true).unwrap(), ["127.0.0.1:1"]);
+        for (text, is_config) in [
+            (format!("quire node --join {word}"), false),
+            (word[3..].to_owned(), false),
+            (format!("join = '{word}'"), true),
+            (format!("join = [{word}]"), true),
+            (format!("joins = ['{word}']"), true),
+        ] {
+            let error = read(text, is_config).unwrap_err();
+            assert!(!error.contains(&word[20..30]), "{error}");
+        }
+    }
+
+    /// Regression: each working directory got a new, empty cluster in a directory named `~`.
+    #[test]
+    fn a_tilde_is_refused() {
+        let error =
+            configure(NodeArgs { data_dir: Some("~/quire".into()), ..NodeArgs::default() }).unwrap_err();
+        assert!(error.to_string().contains("only a shell expands ~"), "{error}");
     }
 
     #[test]

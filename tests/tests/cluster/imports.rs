@@ -314,3 +314,36 @@ fn texts_beyond_the_limits_are_refused() {
         );
     }
 }
+
+/// Regression: `.import` kept numbers as text and imported empty rows, and prices became text without a warning.
+#[test]
+fn all_ways_to_import_make_the_same_decisions() {
+    let importer = Importer::start(1);
+    let text = "item;price;weight;code\r\n\"t\u{e9}\";1.234,50;9,9;007\r\npot;7,25;14,50;8\r\n;;;\r\n";
+    let path = importer.write("a.csv", &utf_16(text, u16::to_le_bytes));
+    let run = |args: &[&str]| {
+        let ran = Command::new(&programs().quire)
+            .args(args)
+            .args(["--http-addr", importer.address()])
+            .output()
+            .unwrap();
+        assert!(ran.status.success(), "{ran:?}");
+        String::from_utf8(ran.stderr).unwrap()
+    };
+    let warnings = [
+        run(&["db", "import", &path]),
+        run(&["shell", &format!(".import {path} b")]),
+        post(importer.address(), "/db/load/rows?table=c", text).json()["doubts"].to_string(),
+    ];
+    for (table, warnings) in ["a", "b", "c"].into_iter().zip(warnings) {
+        assert!(
+            warnings.contains("weight stays text") && warnings.contains("skipped: 1"),
+            "{table}: {warnings}"
+        );
+        assert!(!warnings.contains("code") && !warnings.contains("price"), "{table}: {warnings}");
+        let expected = json!([["t\u{e9}", 1234.5, "9,9", "007"], ["pot", 7.25, "14,50", "8"]]);
+        assert_eq!(importer.rows(&format!("SELECT * FROM {table}")), expected, "{table}");
+    }
+    let prices = importer.write("prices.csv", b"item,price\ntea,9.99\ncup,14.50\npot,100\n");
+    assert!(run(&["db", "import", &prices]).contains("price stays text"));
+}

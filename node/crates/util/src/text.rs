@@ -2,15 +2,18 @@
 //! writes UTF-16. This module strips a byte-order mark, and converts UTF-16 with such a mark, or any encoding that the
 //! caller names. Everything else stays unchanged, as in SQLite's shell.
 //!
-//! [`read`] does the same for the node's own files, which must be valid text.
+//! Every small file that a user supplies is read by [`read`] or [`read_bytes`]: secrets, invitations, certificates, users
+//! and the configuration.
 
-use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8};
+use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
 /// The byte-order mark of UTF-8.
 const UTF8_BOM: [u8; 3] = [0xef, 0xbb, 0xbf];
+/// The limit for a file that is read at once. The largest of those, bundles of CA certificates, have about 200 KiB.
+const MAX_FILE_BYTES: u64 = 16 << 20;
 /// Bytes decoded at once.
 const CHUNK_BYTES: usize = 16 << 10;
 
@@ -30,18 +33,54 @@ pub fn hex(bytes: &[u8]) -> String {
     text
 }
 
-/// Reads all of a text file.
+/// Detects UTF-16 without a byte-order mark, which has a zero byte beside each ASCII character. Else returns UTF-8.
+pub fn detect_encoding(head: &[u8]) -> &'static Encoding {
+    let zeros = |at| head.iter().skip(at).step_by(2).filter(|byte| **byte == 0).count();
+    match (zeros(0), zeros(1)) {
+        (0, odd) if odd > 0 && 3 * odd >= head.len() => UTF_16LE,
+        (even, 0) if even > 0 && 3 * even >= head.len() => UTF_16BE,
+        _ => UTF_8,
+    }
+}
+
+/// Removes surrounding whitespace and quotes, which Windows' `echo` and Docker's `--env-file` keep.
+pub fn unquote(text: &str) -> &str {
+    let text = text.trim();
+    let inner = |quote| text.strip_prefix(quote)?.strip_suffix(quote);
+    inner('"').or_else(|| inner('\'')).map_or(text, str::trim)
+}
+
+/// Removes the offending value from an error message of serde, as it may be a secret.
+pub fn without_value(message: &str) -> String {
+    let kind = ["invalid type", "invalid value"].into_iter().find(|kind| message.starts_with(kind));
+    match kind.zip(message.rsplit_once(", expected ")) {
+        Some((kind, (_, expected))) => format!("{kind}, expected {expected}"),
+        None => message.to_owned(),
+    }
+}
+
+/// Reads a small file that may be text, and converts it to UTF-8. Other bytes stay unchanged.
+pub fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
+    let (mut raw, mut bytes) = (Vec::new(), Vec::new());
+    if File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut raw)? as u64 > MAX_FILE_BYTES {
+        let why = format!("it is larger than {} MiB; check the path", MAX_FILE_BYTES >> 20);
+        return Err(io::Error::new(ErrorKind::FileTooLarge, why));
+    }
+    Utf8::of(&raw[..], detect_encoding(&raw)).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Reads a small text file. All its lines end in `\n`.
 pub fn read(path: &Path) -> io::Result<String> {
-    let mut bytes = Vec::new();
-    Utf8::new(File::open(path)?).read_to_end(&mut bytes)?;
-    String::from_utf8(bytes).map_err(|error| {
+    let text = String::from_utf8(read_bytes(path)?).map_err(|error| {
         let before = &error.as_bytes()[..error.utf8_error().valid_up_to()];
         let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
         io::Error::new(
             ErrorKind::InvalidData,
             format!("line {line} is not valid UTF-8; save the file in that encoding"),
         )
-    })
+    })?;
+    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 enum DecodeState {
@@ -145,6 +184,25 @@ mod tests {
             let n = into.len().min(1);
             self.0.read(&mut into[..n])
         }
+    }
+
+    #[test]
+    fn files_are_read_as_windows_saves_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, text) = (dir.path().join("file"), "a = 1\r\nb = \"\u{e9}\"\r");
+        let utf_16 =
+            |text: &str, order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect::<Vec<_>>();
+        for text in [text.to_owned(), format!("\u{feff}{text}")] {
+            for bytes in
+                [text.clone().into_bytes(), utf_16(&text, u16::to_le_bytes), utf_16(&text, u16::to_be_bytes)]
+            {
+                std::fs::write(&path, &bytes).unwrap();
+                assert_eq!(read(&path).unwrap(), "a = 1\nb = \"\u{e9}\"\n", "{bytes:?}");
+            }
+        }
+        std::fs::write(&path, b"\x80\r\n\0\0binary").unwrap();
+        assert_eq!(read_bytes(&path).unwrap(), b"\x80\r\n\0\0binary");
+        assert_eq!(read(Path::new("/dev/zero")).unwrap_err().kind(), ErrorKind::FileTooLarge);
     }
 
     fn all(bytes: &[u8]) -> io::Result<Vec<u8>> {

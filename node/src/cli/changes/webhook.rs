@@ -174,9 +174,12 @@ impl Webhook {
 
 /// Reads the signing key from a file, without trailing whitespace.
 fn key(file: &Path) -> anyhow::Result<hmac::Key> {
-    let secret = std::fs::read(file).with_context(|| file.display().to_string())?;
+    let secret = quire_node_util::text::read_bytes(file).with_context(|| file.display().to_string())?;
     let secret = secret.trim_ascii_end();
     ensure!(!secret.is_empty(), "{}: the secret file is empty", file.display());
+    if matches!(secret, [b'"', .., b'"'] | [b'\'', .., b'\'']) {
+        eprintln!("quire: {}: the quotes count as part of the secret", file.display());
+    }
     Ok(hmac::Key::new(hmac::HMAC_SHA256, secret))
 }
 

@@ -120,7 +120,7 @@ pub(super) fn read(shell: &mut Shell, args: &[String]) -> Result<Flow, ShellErro
     }
     let file = File::open(name).map_err(|error| ShellError::message(format!("{name}: {error}")))?;
     shell.scripts.push(name.into());
-    let flow = shell.run_input(&mut BufReader::new(file), Some(name));
+    let flow = shell.run_input(&mut BufReader::new(quire_node_util::text::Utf8::new(file)), Some(name));
     shell.scripts.pop();
     Ok(flow)
 }

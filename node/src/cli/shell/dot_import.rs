@@ -13,7 +13,7 @@ pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
     shell.session.check_not_historical(".import")?;
     let mut separator = None;
     let mut options =
-        ImportOptions { null: shell.style.null.clone(), is_literal: true, ..ImportOptions::default() };
+        ImportOptions { null: shell.style.null.clone(), may_be_empty: true, ..ImportOptions::default() };
     let mut words = Vec::new();
     let mut args = args.iter();
     while let Some(arg) = args.next() {

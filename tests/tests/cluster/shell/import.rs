@@ -53,8 +53,10 @@ fn text_files_are_imported_atomically() {
     write("id;price\n1;2\n");
     assert_eq!(prints(address, &[], &format!(".import {path} prices\nSELECT price FROM prices;\n")), "2\n");
     write("item;price\ntea;12,50\n");
-    let ran = shell(address, &[], &format!(".import {path} commas\n"));
-    assert!(ran.status == 0 && ran.error.contains("price has numbers with commas"), "{ran:?}");
+    assert_eq!(
+        prints(address, &[], &format!(".import {path} commas\nSELECT price FROM commas;\n")),
+        "12.5\n"
+    );
     write("1\ta\n2\tb,c\n");
     let input = format!("CREATE TABLE two(a, b);\n.import --tabs {path} two\nSELECT b FROM two;\n");
     assert_eq!(prints(address, &[], &input), "a\nb,c\n");
@@ -84,7 +86,7 @@ fn text_files_are_imported_atomically() {
     fails(&format!(".import --csv {path} many\n"), "line 2: a quoted field has no closing quote");
     write("a,a\n1,2\n");
     let input = format!(".import --csv {path} twice\n.schema twice\nDROP TABLE twice;\n");
-    assert_eq!(prints(address, &[], &input), "CREATE TABLE twice(a TEXT, a_2 TEXT);\n");
+    assert_eq!(prints(address, &[], &input), "CREATE TABLE twice(a INTEGER, a_2 INTEGER);\n");
     write("");
     fails(&format!(".import --csv {path} nothing\n"), "it has no rows, and there is no table nothing");
     fails(".import --csv /nonexistent t\n", "/nonexistent: No such file");

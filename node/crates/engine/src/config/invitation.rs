@@ -90,7 +90,7 @@ impl Invitation {
     pub fn expand(given: Vec<String>) -> Result<(Vec<String>, Option<ClusterKey>), InvitationError> {
         let (mut addresses, mut key) = (Vec::new(), None);
         for word in given {
-            let Some(invitation) = Invitation::decode(word.trim()) else {
+            let Some(invitation) = Invitation::decode(quire_node_util::text::unquote(&word)) else {
                 addresses.push(word);
                 continue;
             };

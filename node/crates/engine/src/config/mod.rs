@@ -180,7 +180,14 @@ impl Config {
         let http_adv_addr = advertised("--http-adv-addr", args.http_adv_addr, http_addr)?;
         let raft_adv_addr = advertised("--raft-adv-addr", args.raft_adv_addr, raft_addr)?;
         for text in &args.join {
-            let reason = format!("{text:?}: give the Raft address of a member, such as 10.0.0.1:4002");
+            // A long word may be a damaged invitation, which holds the cluster's key.
+            let is_secret = text.split(['.', ':', ' ']).any(|word| word.len() > 40);
+            let shown = if is_secret {
+                "it is neither an invitation nor an address".into()
+            } else {
+                format!("{text:?}")
+            };
+            let reason = format!("{shown}: give the Raft address of a member, such as 10.0.0.1:4002");
             ensure(is_address(text), "--join", reason)?;
         }
         ensure(args.bootstrap_expect != Some(0), "--bootstrap-expect", "a cluster has at least one node")?;

@@ -51,15 +51,13 @@ pub enum PemError {
         /// The kind of item that was expected.
         what: &'static str,
     },
-    /// The file is not valid PEM.
-    #[error("{}: no {what} in PEM: {error}", path.display())]
+    /// The file is not valid PEM. The parser's error is omitted, as it may quote a key.
+    #[error("{}: no {what} in PEM: its BEGIN or END line, or the Base64 between them, is malformed", path.display())]
     Malformed {
         /// The file.
         path: PathBuf,
         /// The kind of item that was expected.
         what: &'static str,
-        /// The parser's error.
-        error: pem::Error,
     },
 }
 
@@ -107,7 +105,8 @@ impl Tls {
 
 /// Reads the certificates of a PEM file, which must have at least one.
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, PemError> {
-    let certs = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let certs =
+        read_pem(path).and_then(|pem| CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>());
     match certs {
         Ok(certs) if !certs.is_empty() => Ok(certs),
         Ok(_) => Err(pem_error("certificate", path, pem::Error::NoItemsFound)),
@@ -115,19 +114,24 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, PemErro
     }
 }
 
+fn read_pem(path: &Path) -> Result<Vec<u8>, pem::Error> {
+    quire_node_util::text::read_bytes(path).map_err(pem::Error::Io)
+}
+
 fn pem_error(what: &'static str, path: &Path, why: pem::Error) -> PemError {
     let path = path.to_owned();
     match why {
         pem::Error::Io(error) => PemError::Read { path, error },
         pem::Error::NoItemsFound => PemError::Missing { path, what },
-        error => PemError::Malformed { path, what, error },
+        _ => PemError::Malformed { path, what },
     }
 }
 
 fn read(cert: &Path, key: &Path) -> Result<Arc<ServerConfig>, TlsError> {
     let chain = certificates(cert).map_err(TlsError::Pem)?;
-    let secret =
-        PrivateKeyDer::from_pem_file(key).map_err(|why| TlsError::Pem(pem_error("key", key, why)))?;
+    let secret = read_pem(key)
+        .and_then(|pem| PrivateKeyDer::from_pem_slice(&pem))
+        .map_err(|why| TlsError::Pem(pem_error("key", key, why)))?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -90,7 +90,10 @@ pub(crate) fn digest(key: &[u8; 32], parts: &[&str]) -> [u8; 32] {
 /// Why a file of users is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum UsersError {
-    #[error("{0}; the file must be a JSON list of objects with username, password and perms")]
+    #[error(
+        "{}; the file must be a JSON list of objects with username, password and perms",
+        quire_node_util::text::without_value(&.0.to_string())
+    )]
     Json(serde_json::Error),
     #[error("{username} has the unknown permission {permission:?}; valid permissions: {}", PERMISSIONS.join(" "))]
     UnknownPermission { username: String, permission: String },
@@ -108,9 +111,7 @@ pub enum UsersError {
 
 /// Parses the users file. `key` is the key for [`digest`].
 pub(crate) fn parse(text: &str, key: &[u8; 32]) -> Result<Users, UsersError> {
-    // Windows' editors begin a file with a byte-order mark.
-    let entries: Vec<Entry> =
-        serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(UsersError::Json)?;
+    let entries: Vec<Entry> = serde_json::from_str(text).map_err(UsersError::Json)?;
     let mut users = Users::default();
     let mut names = HashSet::new();
     for Entry { username, password, perms } in entries {

@@ -87,6 +87,7 @@ fn row() -> impl Strategy<Value = Vec<Stored>> {
         or_null(prop_oneof![texts, blob()].boxed()),
     )
         .prop_map(|(i, r, t, b, d, x)| vec![i, r, t, b, d, x])
+        .prop_filter("an import skips empty rows", |row| row.iter().any(|value| *value != Stored::Null))
 }
 
 fn insert(connection: &Connection, table: &str, rows: &[Vec<Stored>]) {
@@ -144,7 +145,7 @@ fn import(connection: &Connection, null: &str, file: &Path) {
         table: "again".into(),
         separator: Some(b','),
         null: null.into(),
-        is_literal: true,
+        may_be_empty: true,
         ..ImportOptions::default()
     };
     let table_columns: Vec<ImportColumn> = ["i INTEGER", "r REAL", "t TEXT", "b BLOB", "d DATETIME", "x "]

@@ -51,6 +51,11 @@ impl ValueStats {
         }
     }
 
+    /// Whether all values are numbers, but no numeric type would keep the form of each.
+    pub(super) fn is_lossy(&self) -> bool {
+        self.has_values && !self.has_texts && self.declared() == "TEXT"
+    }
+
     /// The type to declare for a column with these values.
     pub(super) fn declared(&self) -> &'static str {
         match (self.has_integers, self.has_reals) {

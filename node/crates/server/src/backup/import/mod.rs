@@ -71,9 +71,8 @@ pub struct ImportOptions {
     pub null: String,
     /// Whether to delete the table's existing rows first.
     pub does_replace: bool,
-    /// Whether to behave like `.import`: the first row always names the columns of a new table, all of these columns
-    /// are TEXT, and a quoted empty string stays an empty string in any column.
-    pub is_literal: bool,
+    /// Whether a file without rows adds nothing to an existing table, as in SQLite's shell, instead of failing.
+    pub may_be_empty: bool,
 }
 
 /// An invalid option of an import.
@@ -193,7 +192,7 @@ impl Plan<'_> {
 
     fn value(&self, at: usize, field: &mut Field, column: &ImportColumn) -> Value {
         let mut text = std::mem::take(&mut field.text);
-        let is_quoted = field.is_quoted && !self.style.quotes;
+        let is_quoted = field.is_quoted && !self.style.quotes_all();
         if at > 0 && !field.is_quoted && self.style.spaces {
             text = text.trim_start_matches(' ').to_owned();
         }
@@ -201,7 +200,7 @@ impl Plan<'_> {
             return Value::String(number);
         }
         // In a numeric column, an empty field means NULL.
-        let is_missing = text.is_empty() && !self.options.is_literal && column.is_number();
+        let is_missing = text.is_empty() && column.is_number();
         if is_missing || (!is_quoted && text == self.options.null) {
             Value::Null
         } else if field.is_quoted && blob_literal(&text).is_some() {

@@ -108,6 +108,8 @@ pub(super) struct Outliers {
     /// The number of values with a currency or percent sign.
     amounts: u64,
     others: u64,
+    /// Whether a number has a leading zero or plus sign, as postal codes and telephone numbers do.
+    has_codes: bool,
     first: Option<(u64, String)>,
 }
 
@@ -123,6 +125,7 @@ impl Outliers {
         }
         if digits.starts_with(|c: char| c.is_ascii_digit()) && text.parse::<f64>().is_ok() {
             self.numbers += 1;
+            self.has_codes |= matches!(text.as_bytes(), [b'+', ..] | [b'0', b'0'..=b'9', ..]);
             return;
         }
         if is_amount(text) {
@@ -131,6 +134,11 @@ impl Outliers {
             self.others += 1;
         }
         self.first.get_or_insert_with(|| (line, text.chars().take(MAX_SHOWN_CHARS).collect()));
+    }
+
+    /// Whether all values are numbers, and none looks like an identifier.
+    pub(super) fn has_only_quantities(&self) -> bool {
+        self.numbers > 0 && self.first.is_none() && !self.has_codes
     }
 
     /// The first outlier and its line, if most values look like numbers.

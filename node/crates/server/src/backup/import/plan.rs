@@ -8,7 +8,8 @@ use super::rows::{Field, TextRow, TextRows};
 use super::{ImportColumn, ImportError, ImportOptions, line_error, next_row};
 use crate::backup::input::Input;
 use crate::sql::words::{Word, words};
-use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
+use encoding_rs::Encoding;
+use quire_node_util::text::detect_encoding;
 use std::io::Read;
 
 /// The size of the sample from which a file's format is detected.
@@ -64,13 +65,24 @@ pub struct Plan<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FieldStyle {
     /// All fields are quoted.
-    pub(super) quotes: bool,
+    quotes: bool,
+    /// A quoted field has only letters and digits.
+    has_quoted_word: bool,
     /// All fields but the first begin with a space.
     pub(super) spaces: bool,
 }
 
 impl FieldStyle {
+    const UNKNOWN: FieldStyle = FieldStyle { quotes: true, has_quoted_word: false, spaces: true };
+
+    /// Whether the file's writer quotes all fields, also those that don't need it.
+    pub(super) fn quotes_all(self) -> bool {
+        self.quotes && self.has_quoted_word
+    }
+
     fn observe(&mut self, row: &TextRow) {
+        let is_word = |field: &Field| !field.text.is_empty() && field.text.chars().all(char::is_alphanumeric);
+        self.has_quoted_word = self.has_quoted_word || self.quotes && row.fields.iter().any(is_word);
         self.quotes &= row.fields.iter().all(|field| field.is_quoted);
         let mut others = row.fields.iter().skip(1).filter(|field| !field.is_quoted && !field.text.is_empty());
         self.spaces &= others.all(|field| field.text.starts_with(' '));
@@ -110,8 +122,8 @@ impl ColumnStats {
     }
 
     /// Warnings about the values of a column that looks like numbers.
-    fn warning(&self, column: &ImportColumn, options: &ImportOptions, is_new: bool) -> Option<String> {
-        if options.is_literal || column.commas.is_some() || !(is_new || column.is_number()) {
+    fn warning(&self, column: &ImportColumn, is_new: bool) -> Option<String> {
+        if column.commas.is_some() || !(is_new || column.is_number()) {
             return None;
         }
         let name = &column.name;
@@ -120,6 +132,14 @@ impl ColumnStats {
         if self.values.declared() == "TEXT" && self.numbers.iter().any(may_be_numbers) {
             return Some(format!(
                 "text values in {name} may be numbers: --decimal-comma reads 1,234 as 1.234, --thousands-comma as 1234"
+            ));
+        }
+        let has_commas =
+            self.numbers.iter().any(|numbers| numbers.is_notation_used(false) && numbers.values.is_lossy());
+        if is_new && column.kind == "TEXT" && (has_commas || self.outliers.has_only_quantities()) {
+            return Some(format!(
+                "{name} stays text, as some of its numbers would change their form, like 3.10 beside 3.9; to sort and \
+                 sum them as numbers, create the table first"
             ));
         }
         let (line, text) = self.outliers.first()?;
@@ -135,8 +155,6 @@ pub(super) struct Width {
     max: usize,
     /// What defines the columns, for error messages.
     source: &'static str,
-    /// Whether to skip rows whose fields are all empty, as spreadsheet exports often end with such rows.
-    skips_empty: bool,
 }
 
 impl Width {
@@ -151,9 +169,9 @@ impl Width {
         Err(RowError::Width { found: row.fields.len(), defined_by: self.source, expected: self.max, hint })
     }
 
-    /// Whether a row is blank, and to be skipped. With a single column, an empty row is a value.
+    /// Whether a row is empty, and to be skipped: spreadsheet exports often end with such rows. With a single column, an empty row is a value.
     pub(super) fn skips(self, row: &TextRow) -> bool {
-        self.max != 1 && (row.is_blank() || (self.skips_empty && row.fields.iter().all(Field::is_empty)))
+        self.max != 1 && (row.is_blank() || row.fields.iter().all(Field::is_empty))
     }
 }
 
@@ -168,7 +186,6 @@ impl<'a> Plan<'a> {
         let read_error = |error: std::io::Error| ImportError::invalid(format!("{}: {error}", input.name));
         let encoding = match options.encoding {
             Some(encoding) => encoding,
-            None if options.is_literal => UTF_8,
             None => {
                 detect_encoding(&read_sample(input.bytes().map_err(read_error)?).map_err(read_error)?.text)
             }
@@ -195,13 +212,13 @@ impl<'a> Plan<'a> {
         }
         let Some(first) = first else {
             // An empty file may come from a failed export, and must not replace a table's rows.
-            if table_columns.is_empty() || !options.is_literal {
+            if table_columns.is_empty() || !options.may_be_empty {
                 let missing = format!(", and there is no table {}", options.table);
                 let missing = if table_columns.is_empty() { &*missing } else { "" };
                 return Err(ImportError::invalid(format!("{}: it has no rows{missing}", input.name)));
             }
-            let width = Width { min: 0, max: 0, source: FIRST_ROW, skips_empty: true };
-            let style = FieldStyle { quotes: false, spaces: false };
+            let width = Width { min: 0, max: 0, source: FIRST_ROW };
+            let style = FieldStyle::UNKNOWN;
             let (columns, is_new, rows) = (Vec::new(), false, 0);
             return Ok(Plan {
                 input,
@@ -228,11 +245,11 @@ impl<'a> Plan<'a> {
         let last = first.fields.iter().rposition(has_heading);
         let min = if has_header { last.map_or(max, |at| at + 1) } else { max };
         let source = if has_header || table_columns.is_empty() { FIRST_ROW } else { "the table" };
-        let width = Width { min, max, source, skips_empty: !options.is_literal };
+        let width = Width { min, max, source };
 
         let mut values = vec![ColumnStats::new(); max];
-        let mut count = 0;
-        let mut style = FieldStyle { quotes: !options.is_literal, spaces: !options.is_literal };
+        let (mut count, mut skipped) = (0, 0);
+        let mut style = FieldStyle::UNKNOWN;
         style.observe(&first);
         let header = has_header.then(|| first.clone());
         let mut row = if has_header { next_row(input, &mut rows)? } else { Some(first) };
@@ -244,6 +261,8 @@ impl<'a> Plan<'a> {
                     stats.observe(this.line, &field.text);
                 }
                 count += 1;
+            } else if !this.is_blank() {
+                skipped += 1;
             }
             if count % CANCEL_CHECK_ROWS == 0 && !should_continue() {
                 return Err(ImportError::Interrupted);
@@ -260,30 +279,22 @@ impl<'a> Plan<'a> {
                 columns.map_err(|why| line_error(input, header.line, &why))?
             }
             None if table_columns.is_empty() => {
-                let column = |(at, values)| (at, column(format!("column_{}", at + 1), values, options));
+                let column = |(at, values)| (at, column(format!("column_{}", at + 1), values));
                 values.iter().enumerate().map(column).collect()
             }
             None => table_columns.iter().cloned().enumerate().collect(),
         };
-        let mut warnings = Vec::new();
+        let mut warnings =
+            Vec::from_iter((skipped > 0).then(|| format!("rows without any value were skipped: {skipped}")));
         for (at, column) in &mut columns {
             let Some(stats) = values.get(*at) else { continue };
-            match stats.with_commas(options, separator) {
-                Some(_) if options.is_literal && (table_columns.is_empty() || column.is_number()) => {
-                    let name = &column.name;
-                    warnings.push(format!(
-                        "{name} has numbers with commas, which SQL treats as text; quire db import converts them to numbers"
-                    ));
+            if let Some(numbers) = stats.with_commas(options, separator) {
+                if table_columns.is_empty() {
+                    column.kind = numbers.values.declared().into();
                 }
-                Some(numbers) if !options.is_literal => {
-                    if table_columns.is_empty() {
-                        column.kind = numbers.values.declared().into();
-                    }
-                    column.commas = column.is_number().then_some(numbers.commas);
-                }
-                _ => {}
+                column.commas = column.is_number().then_some(numbers.commas);
             }
-            warnings.extend(stats.warning(column, options, table_columns.is_empty()));
+            warnings.extend(stats.warning(column, table_columns.is_empty()));
         }
         let (is_new, rows) = (table_columns.is_empty(), count);
         Ok(Plan {
@@ -329,21 +340,10 @@ fn read_sample(from: impl Read) -> std::io::Result<TextSample> {
     Ok(TextSample { text, is_complete })
 }
 
-/// Detects the encoding of a text: UTF-16 without a byte-order mark has a zero byte beside each ASCII character.
-fn detect_encoding(head: &[u8]) -> &'static Encoding {
-    let zeros = |at| head.iter().skip(at).step_by(2).filter(|byte| **byte == 0).count();
-    match (zeros(0), zeros(1)) {
-        (0, odd) if odd > 0 && 3 * odd >= head.len() => UTF_16LE,
-        (even, 0) if even > 0 && 3 * even >= head.len() => UTF_16BE,
-        _ => UTF_8,
-    }
-}
-
 fn detect_separator(input: &Input, sample: &TextSample, options: &ImportOptions) -> Result<u8, ImportError> {
     match sample.separator(options.skip) {
         Separator::Certain(separator) | Separator::Likely(separator) => Ok(separator),
         Separator::None => Ok(b','),
-        Separator::Ambiguous(b',', _) if options.is_literal => Ok(b','),
         Separator::Ambiguous(one, other) => Err(ImportError::invalid(format!(
             "{}: {:?} or {:?} may separate its columns; choose one, such as --separator {:?}",
             input.name,
@@ -363,7 +363,7 @@ fn has_header(
     if table_columns.is_empty() {
         let is_value =
             |text: &str| text.trim_start_matches(['+', '-', '.']).starts_with(|c: char| c.is_ascii_digit());
-        let value = first.fields.iter().find(|field| !options.is_literal && is_value(field.text.trim()));
+        let value = first.fields.iter().find(|field| is_value(field.text.trim()));
         return match value {
             Some(field) => {
                 let text: String = field.text.trim().chars().take(40).collect();
@@ -378,7 +378,7 @@ fn has_header(
     let matched = first.fields.len() - usize::from(missing.is_some()) - unknown.count();
     match missing {
         None => Ok(true),
-        Some(field) if !options.is_literal && 2 * matched > first.fields.len() => {
+        Some(field) if 2 * matched > first.fields.len() => {
             Err(RowError::PartialHeader { table: options.table.clone(), name: field.text.clone() })
         }
         Some(_) => Ok(false),
@@ -389,9 +389,8 @@ fn position_of(table_columns: &[ImportColumn], name: &str) -> Option<usize> {
     table_columns.iter().position(|column| heading(&column.name).eq_ignore_ascii_case(name))
 }
 
-fn column(name: String, values: &ColumnStats, options: &ImportOptions) -> ImportColumn {
-    let kind = if options.is_literal { "TEXT" } else { values.values.declared() };
-    ImportColumn { name, kind: kind.into(), commas: None }
+fn column(name: String, values: &ColumnStats) -> ImportColumn {
+    ImportColumn { name, kind: values.values.declared().into(), commas: None }
 }
 
 /// The columns of a new table, without those that have neither heading nor values.
@@ -403,12 +402,12 @@ fn new_columns(
     let has_heading = |at: usize| !heading(&header.fields[at].text).is_empty();
     // The first column needs no heading, as it may hold row labels.
     let nameless = (1..values.len()).find(|at| !has_heading(*at) && values[*at].values.has_values);
-    if let Some(at) = nameless.filter(|_| !options.is_literal && options.has_header.is_none()) {
+    if let Some(at) = nameless.filter(|_| options.has_header.is_none()) {
         return Err(RowError::MissingHeading(at + 1));
     }
     let all = names(header).into_iter().zip(values).enumerate();
     let kept = all.filter(|(at, (_, values))| has_heading(*at) || values.values.has_values);
-    Ok(kept.map(|(at, (name, values))| (at, column(name, values, options))).collect())
+    Ok(kept.map(|(at, (name, values))| (at, column(name, values))).collect())
 }
 
 /// Matches the headings to the columns of an existing table.
