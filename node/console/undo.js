@@ -36,11 +36,16 @@ import { count } from './value.js';
 /** Rows of each table that the preview shows. */
 const PREVIEW_ROWS = 20;
 
+/** Quotes a table's name for a comma-separated list. @param {string} name */
+function listItem(name) {
+  return /^"|,/.test(name) ? `"${name.replaceAll('"', '""')}"` : name;
+}
+
 /** @param {UndoRange} undoing */
 export function rangeOf({ database, from, to, tables, key, isForced }) {
   const query = new URLSearchParams({ db: database, from });
   if (to) query.set('to', to);
-  if (tables) query.set('tables', tables.join(','));
+  if (tables) query.set('tables', tables.map(listItem).join(','));
   for (const part of key ?? []) query.append('key', part);
   if (isForced) query.set('force', '');
   return query;
@@ -79,7 +84,7 @@ export async function undo(app, undoing) {
     run: async (report) => {
       report('Undoing…');
       /** @type {UndoResult} */
-      const result = await api.json(path, { method: 'POST' });
+      const result = await api.json(`${path}&all_requests`, { method: 'POST' });
       const skipped = total(own(result), 'kept');
       const rest = skipped > 0 ? `, ${skipped.toLocaleString('en')} skipped` : '';
       notify(`Undo complete: ${count(total(own(result), 'rows'), 'row')} reverted${rest}. ${result.notes.join(' ')}`.trim());

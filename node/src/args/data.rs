@@ -113,7 +113,7 @@ pub struct RevertArgs {
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     pub at: String,
     /// Only this table, with its indexes and triggers; may be repeated.
-    #[arg(long = "table", alias = "tables", value_delimiter = ',', value_name = "TABLE")]
+    #[arg(long = "table", alias = "tables", value_name = "TABLE")]
     pub tables: Vec<String>,
     /// Revert the tables even if checks fail, such as those of foreign keys; each failure is shown as a note.
     #[arg(long, alias = "force", requires = "tables")]
@@ -139,7 +139,7 @@ pub struct DiffArgs {
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, default_value = "now")]
     pub to: String,
     /// Only this table; may be repeated.
-    #[arg(long = "table", alias = "tables", value_delimiter = ',', value_name = "TABLE")]
+    #[arg(long = "table", alias = "tables", value_name = "TABLE")]
     pub tables: Vec<String>,
     /// Show at most this many rows of each table.
     #[arg(long, value_name = "N", default_value_t = 1000)]
@@ -169,7 +169,7 @@ pub struct ChangesArgs {
     #[arg(long, conflicts_with = "from")]
     pub snapshot: bool,
     /// Only this table; may be repeated.
-    #[arg(long = "table", alias = "tables", value_delimiter = ',', value_name = "TABLE")]
+    #[arg(long = "table", alias = "tables", value_name = "TABLE")]
     pub tables: Vec<String>,
     /// Show only changes of the row with this primary key; given once for each column of the key.
     #[arg(long, value_name = "VALUE", allow_hyphen_values = true, conflicts_with_all = ["follow", "snapshot"])]
@@ -255,7 +255,7 @@ pub struct BackupArgs {
     #[arg(long, alias = "fmt", value_enum, default_value_t)]
     pub format: BackupFormat,
     /// Only this table; may be repeated. Needs --format sql.
-    #[arg(long = "table", alias = "tables", value_delimiter = ',', value_name = "TABLE")]
+    #[arg(long = "table", alias = "tables", value_name = "TABLE")]
     pub tables: Vec<String>,
     /// Compact the file, as VACUUM does; the node needs free space for a copy.
     #[arg(long)]

@@ -48,7 +48,8 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
         let target = BackupTarget::new(file, args.force)?;
         is_stdout_free &= target.is_file();
         target.track_partial(&cleanup);
-        let saved = download(&client, &path(args, name, at.as_deref()), name, !args.compress, &target)?;
+        let saved =
+            download(&client, &path(&client, args, name, at.as_deref())?, name, !args.compress, &target)?;
         done.push(json!({ "database": name, "file": file, "bytes": saved.bytes, "index": saved.index }));
     }
     let report = |text: String| if is_stdout_free { println!("{text}") } else { eprintln!("{text}") };
@@ -159,7 +160,7 @@ impl BackupTarget {
 }
 
 /// The request path of a backup.
-fn path(args: &BackupArgs, name: &str, at: Option<&str>) -> String {
+fn path(client: &Client, args: &BackupArgs, name: &str, at: Option<&str>) -> anyhow::Result<String> {
     let format = match args.format {
         BackupFormat::Sqlite => "delete",
         BackupFormat::SqliteWal => "binary",
@@ -174,7 +175,7 @@ fn path(args: &BackupArgs, name: &str, at: Option<&str>) -> String {
     if let Some(at) = at {
         path += &format!("&at={}", escape(at));
     }
-    path + &tables(&args.tables)
+    Ok(path + &tables(&database::tables(client, name, &args.tables, at)?))
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -224,7 +225,7 @@ pub(super) fn tables(names: &[String]) -> String {
     if names.is_empty() {
         return String::new();
     }
-    format!("&tables={}", names.iter().map(|name| escape(name)).collect::<Vec<_>>().join(","))
+    format!("&tables={}", escape(&quire_node_util::list::join(names)))
 }
 
 /// Escapes a value for the query of a URL.

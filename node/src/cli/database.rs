@@ -1,6 +1,6 @@
 //! Chooses the database for a command without `--db`: `main` if it exists, or else the only database.
 
-use super::backup::databases;
+use super::backup::{databases, escape};
 use super::client::{Client, StatusError, list, text};
 use super::display::line;
 use crate::args::{ClientArgs, ConfirmArgs};
@@ -38,14 +38,17 @@ pub(super) fn choose_to_load(
     Ok(name)
 }
 
-/// Like `choose`, for a command that takes several addresses. It uses the first node that responds.
-pub(super) fn choose_on_any_node(args: &ClientArgs, given: Option<&str>) -> anyhow::Result<String> {
-    let mut chosen = Err(anyhow!("no address is given"));
+/// For a command that takes several addresses: runs `request` on the first node that responds.
+pub(super) fn on_any_node<T>(
+    args: &ClientArgs,
+    request: impl Fn(&Client) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let mut result = Err(anyhow!("no address is given"));
     for address in args.http_addr.split(',') {
         let args = ClientArgs { http_addr: address.trim().to_owned(), ..args.clone() };
-        chosen = chosen.or_else(|_| choose(&Client::with(&args)?, given));
+        result = result.or_else(|_| request(&Client::with(&args)?));
     }
-    chosen
+    result
 }
 
 /// The cluster's databases; none if the user may not list them, or the server is rqlite.
@@ -76,6 +79,35 @@ pub(super) fn listed(names: &[String]) -> String {
         Some((first, rest)) if !rest.is_empty() => format!("{} and {} more", first.join(", "), rest.len()),
         _ => names.join(", "),
     }
+}
+
+/// Resolves the values of `--table`. One with a comma is a list, unless a table has that name now, or had it at `at`.
+pub(super) fn tables(
+    client: &Client,
+    name: &str,
+    given: &[String],
+    at: Option<&str>,
+) -> anyhow::Result<Vec<String>> {
+    let mut tables = Vec::new();
+    for value in given {
+        let query = json!([["SELECT 1 FROM sqlite_schema WHERE name = ? COLLATE NOCASE", value]]);
+        let mut exists = !value.contains(',');
+        for state in [Some(String::new()), at.map(|at| format!("&at={}", escape(at)))].into_iter().flatten() {
+            exists = exists
+                || match client.post_json(&format!("/db/query?db={name}{state}"), &query) {
+                    Ok(response) => response["results"][0]["values"][0][0] == 1,
+                    // The state doesn't exist, or the user may only make backups.
+                    Err(error) if error.downcast_ref().is_some_and(|it: &StatusError| it.status < 500) => {
+                        false
+                    }
+                    Err(error) => {
+                        return Err(error.context(format!("can't check whether {value} is one table")));
+                    }
+                };
+        }
+        tables.extend(if exists { vec![value.clone()] } else { quire_node_util::list::split(value) });
+    }
+    Ok(tables)
 }
 
 /// Describes what overwriting or dropping a database would lose; `None` if it is known to be missing or empty.

@@ -23,13 +23,13 @@ pub(super) fn run(args: &DiffArgs) -> anyhow::Result<ExitCode> {
     let (from, to) = (time::resolve("--from", &args.from)?, time::resolve("--to", &args.to)?);
     let client = Client::with(&args.client)?;
     let name = database::choose(&client, args.database.given())?;
+    let tables = database::tables(&client, &name, &args.tables, Some(&from))?;
     let mut response = request(&client, &name, (&from, &to), &format!("&limit={}", args.limit))?;
     let differences = response["differences"].as_array_mut().context("malformed response from the node")?;
     let is_selected =
         |difference: &Value, table: &String| text(&difference["table"]).eq_ignore_ascii_case(table);
-    differences.retain(|difference| {
-        args.tables.is_empty() || args.tables.iter().any(|table| is_selected(difference, table))
-    });
+    differences
+        .retain(|difference| tables.is_empty() || tables.iter().any(|table| is_selected(difference, table)));
     let differs = !differences.is_empty();
     if args.client.json {
         println!("{response}");
@@ -71,7 +71,7 @@ fn print(difference: &Value, limit: usize) {
     for row in rows.iter().take(limit) {
         let values: Vec<&str> = list(row).map(|value| value.as_str().unwrap_or("NULL")).collect();
         let (mark, values) = values.split_first().unwrap_or((&"", &[]));
-        print(format!("{mark} {}", values.join(" | ")));
+        print(line(&format!("{mark} {}", values.join(" | "))));
     }
     if rows.len() > limit {
         println!("… and more; --limit sets how many rows are shown");

@@ -29,7 +29,10 @@ pub(super) fn run(args: &HistoryArgs) -> anyhow::Result<ExitCode> {
     let to = time::resolve("--to", args.to.as_deref().unwrap_or("now"))?;
     let client = Client::with(&args.client)?;
     let name = database::choose(&client, args.rows.db.as_deref())?;
-    let history = History { args, client, name, from };
+    let mut args = args.clone();
+    let before = args.index.map(|index| (index - 1).to_string()).or_else(|| from.clone());
+    args.rows.tables = database::tables(&client, &name, &args.rows.tables, before.as_deref())?;
+    let history = History { args: &args, client, name, from };
     match args.index {
         Some(index) => history.show(index)?,
         None => history.list(to)?,

@@ -90,7 +90,12 @@ fn resolve_changes(mut args: ChangesArgs) -> anyhow::Result<ChangesArgs> {
     if let Some(to) = args.to.as_mut().filter(|to| !to.contains("://")) {
         *to = time::resolve("--to", to)?;
     }
-    args.name = database::choose_on_any_node(&args.client, args.database.given())?;
+    args.name =
+        database::on_any_node(&args.client, |client| database::choose(client, args.database.given()))?;
+    let tables = |client: &_| database::tables(client, &args.name, &args.tables, args.from.as_deref());
+    // A feed may start while all nodes are down. It checks its tables later.
+    args.tables = database::on_any_node(&args.client, tables)
+        .unwrap_or_else(|_| args.tables.iter().flat_map(|list| quire_node_util::list::split(list)).collect());
     Ok(args)
 }
 

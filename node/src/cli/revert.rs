@@ -18,6 +18,8 @@ pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
     let mut at = time::resolve("--at", &args.at)?;
     let client = Client::with(&args.client)?;
     let name = &database::choose(&client, args.database.given())?;
+    let args =
+        &RevertArgs { tables: database::tables(&client, name, &args.tables, Some(&at))?, ..args.clone() };
     let selection = tables(&args.tables);
     let changes_until = |to| diff::paired(&client, name, (&at, to), &selection, PREVIEW_ROWS);
     let what = match args.tables.is_empty() {

@@ -17,7 +17,8 @@ pub(super) fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
     let UndoArgs { index, rows, .. } = args;
     let client = Client::with(&args.client)?;
     let name = &database::choose(&client, rows.db.as_deref())?;
-    let selection = diff::selection(&rows.tables, &rows.key);
+    let tables = database::tables(&client, name, &rows.tables, Some(&(index - 1).to_string()))?;
+    let selection = diff::selection(&tables, &rows.key);
     let commit = diff::commit(&client, name, *index, &selection, PREVIEW_ROWS)?;
     ensure!(
         selection.is_empty() || list(&commit["differences"]).next().is_some(),
@@ -26,9 +27,12 @@ pub(super) fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
     );
     let undo = |preview: &str| {
         let force = if args.skip_checks { "&force" } else { "" };
+        // A script gets no prompt, so only `--yes` confirms for it.
+        let confirmed =
+            if args.confirm.yes || confirm::is_needed(args.confirm) { "&all_requests" } else { "" };
         let (from, timeout) = (index - 1, LOAD_TIMEOUT.as_secs());
         let path = format!(
-            "/db/revert/rows?db={name}&from={from}&to={index}{selection}{force}{preview}&timeout={timeout}s"
+            "/db/revert/rows?db={name}&from={from}&to={index}{selection}{force}{confirmed}{preview}&timeout={timeout}s"
         );
         let bar = spinner(name, if preview.is_empty() { "undoing" } else { "preparing the preview" });
         let response = client.post_long(&path);
@@ -72,6 +76,9 @@ pub(super) fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
 pub(super) fn explain_refusal(error: anyhow::Error) -> anyhow::Error {
     match error.downcast_ref::<StatusError>().map(|refusal| &refusal.body) {
         Some(body) if body["can_force"] == true => anyhow!("{error}\nTo force it, add --skip-checks."),
+        Some(body) if body["code"] == "group_commit" => anyhow!(
+            "{error}\n--dry-run shows the rows, --table and --key select some, and --yes confirms the undo."
+        ),
         Some(body) if body["code"] == "altered" => anyhow!(
             "{error}\nTo return the whole table to a point in time, use: quire db revert --table TABLE --at TIME"
         ),

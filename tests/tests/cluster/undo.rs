@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_raft::rng::{Rng, seed};
+use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::cluster::TestCluster;
 use quire_tests::http::{get, post};
 use serde_json::{Value, json};
@@ -357,4 +358,69 @@ fn the_environment_does_not_turn_a_backup_into_the_output() {
     assert!(restore(&["--db", "loaded"]).status.success());
     assert_eq!(std::fs::read(&backup).unwrap(), saved);
     assert!(post(undoing.address(), "/db/query?db=loaded", r#"["SELECT a FROM saved"]"#).is_done());
+}
+
+/// Regression: the undo of one client's `DELETE` silently removed other clients' rows.
+#[test]
+fn a_commit_of_several_requests_needs_a_confirmation() {
+    let undoing = Undoing::start();
+    let address = undoing.address();
+    let created = undoing.write(&["CREATE TABLE orders(item)", "CREATE TABLE users(id INTEGER PRIMARY KEY)"]);
+    undoing.write(&["INSERT INTO users VALUES (1), (2)"]);
+    // While an app has the lock, the queue takes only one batch. So the deletion shares its commit with an order.
+    let app = undoing.test.open(1, "main");
+    app.execute_batch("BEGIN IMMEDIATE").unwrap();
+    for sql in ["INSERT INTO orders VALUES (1)", "DELETE FROM users", "INSERT INTO orders VALUES (2)"] {
+        assert_eq!(post(address, "/db/execute?queue", &json!([sql]).to_string()).status, 200);
+    }
+    app.execute_batch("ROLLBACK").unwrap();
+    let counts = || undoing.read("SELECT (SELECT count(*) FROM users), count(*) FROM orders");
+    undoing.test.wait("the queued writes", || counts() == json!([[0, 2]]));
+    // This also waits until the archive has the commit.
+    let changes = get(address, &format!("/db/changes?from={created}&to=now"));
+    let line = changes.body.lines().find(|line| line.contains("DELETE")).unwrap();
+    let index = serde_json::from_str::<Value>(line).unwrap()["index"].to_string();
+
+    let undo = ["undo", &index, "--http-addr", address];
+    let refusal = quire_fails(&undo);
+    assert!(
+        refusal.contains("HTTP requests") && refusal.contains("in orders") && refusal.contains("--yes"),
+        "{refusal}"
+    );
+    assert_eq!(counts(), json!([[0, 2]]));
+    quire(&[&undo[..], &["--table", "users", "--key", "1"]].concat());
+    assert_eq!(counts(), json!([[1, 2]]));
+    undoing.write(&["DELETE FROM users"]);
+    assert!(quire_json(&[&undo[..], &["--yes"]].concat())["notes"].to_string().contains("HTTP requests"));
+    assert!(counts()[0][0] == 2 && counts()[0][1] != 2);
+}
+
+#[test]
+fn the_user_version_is_restored_with_the_schema_that_it_describes() {
+    let undoing = Undoing::start();
+    let undo = |index: u64| {
+        post(undoing.address(), &format!("/db/revert/rows?from={}&to={index}", index - 1), "").json()
+    };
+    undoing.write(&["CREATE TABLE t(x)", "PRAGMA user_version = 1"]);
+    undo(undoing.write(&["DROP TABLE t", "PRAGMA user_version = 2", "PRAGMA application_id = 7"]));
+    let header = || undoing.read("SELECT * FROM pragma_user_version, pragma_application_id");
+    assert_eq!(header(), json!([[1, 0]]));
+    let notes = undo(undoing.write(&["CREATE TABLE u(x)", "PRAGMA user_version = 2"]))["notes"].to_string();
+    assert!(notes.contains("user_version, which changed from 1 to 2, stays 2"), "{notes}");
+    assert_eq!(header(), json!([[2, 0]]));
+}
+
+/// Regression: `--table a,b` undid the tables a and b instead of the table "a,b".
+#[test]
+fn a_table_name_may_have_a_comma() {
+    let undoing = Undoing::start();
+    let each = |sql: &str| ["a", "b", "\"a,b\""].map(|table| sql.replace('T', table)).join(";");
+    undoing.write(&[&each("create table T(id integer primary key); insert into T values (1)")]);
+    let index = undoing.write(&[&each("delete from T")]).to_string();
+    let counts =
+        || undoing.read("SELECT (SELECT count(*) FROM a), (SELECT count(*) FROM b), count(*) FROM \"a,b\"");
+    quire(&["undo", &index, "--table", "a,b", "--http-addr", undoing.address()]);
+    assert_eq!(counts(), json!([[0, 0, 1]]));
+    quire(&["undo", &index, "--table", "b,a", "--http-addr", undoing.address()]);
+    assert_eq!(counts(), json!([[1, 1, 1]]));
 }

@@ -10,7 +10,7 @@
 //!  12  u32     number of pages, n, at least 1
 //!  16  u32     number of fills among them
 //!  20  u32     complete: 0; part: its sequence, from 0; last part: number of parts before it
-//!  24  [u8;16] transaction id, random
+//!  24  [u8;16] transaction id: random, but see [`TxnId::with_requests`]
 //!  40  u32, u32  last part only: pages in the parts before it, and fills among those
 //!      u32 × n page numbers, strictly ascending, each ≤ the database size
 //!      page × n page images, in the same order
@@ -74,6 +74,24 @@ impl Piece {
 pub struct TxnId(pub [u8; 16]);
 
 impl TxnId {
+    const GROUP_PREFIX: [u8; 4] = *b"QGRP";
+
+    /// Records in the id how many HTTP requests share its transaction, so that an undo can warn of them. With more than
+    /// one, the id begins with `QGRP` and their number as a u16, and only its other 80 bits are random.
+    #[must_use]
+    pub fn with_requests(mut self, requests: u16) -> TxnId {
+        if requests > 1 {
+            self.0[..4].copy_from_slice(&TxnId::GROUP_PREFIX);
+            self.0[4..6].copy_from_slice(&requests.to_le_bytes());
+        }
+        self
+    }
+
+    /// The number from [`TxnId::with_requests`]; 1 for any other transaction.
+    pub fn requests(self) -> u16 {
+        if self.0.starts_with(&TxnId::GROUP_PREFIX) { u16::from_le_bytes([self.0[4], self.0[5]]) } else { 1 }
+    }
+
     /// Reads 32 hexadecimal digits.
     pub fn parse(text: &str) -> Option<TxnId> {
         let digits = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());

@@ -96,6 +96,11 @@ pub trait Gate: Send {
         None
     }
 
+    /// How many HTTP requests share the open transaction.
+    fn requests(&self) -> u16 {
+        1
+    }
+
     /// Sends a part of a large transaction, encoded after [`proto::COMMIT_PREFIX`] reserved bytes, and waits until it
     /// is in the log. An error is a definite refusal of the entire transaction.
     fn part(&mut self, grant: &Grant, message: Vec<u8>) -> Result<(), Refusal>;
@@ -105,7 +110,7 @@ pub trait Gate: Send {
     fn commit(&mut self, grant: &Grant, id: TxnId, target: WalTarget, message: Vec<u8>) -> Outcome;
 
     /// Waits until a transaction that was definitely refused may be sent again, under a new id. Returns `None` if its
-    /// refusal is final, and an error if it had to wait for a new leader in vain.
+    /// refusal is final, and an error if no new leader has granted a lease.
     fn resume(&mut self, _grant: &Grant, _wait: Duration) -> Option<Result<(), Refusal>> {
         None
     }

@@ -5,6 +5,7 @@ pub mod files;
 pub mod header;
 pub mod journal_mode;
 pub mod limits;
+pub mod list;
 pub mod lock;
 pub mod name;
 pub mod process;

@@ -76,9 +76,11 @@ impl Connection {
     ) -> Result<(TxnId, Instant, Decided), c_int> {
         fault::point("commit.begin");
         let mut id = TxnId::default();
-        let pages = getrandom::fill(&mut id.0)
-            .map_err(|error| (SQLITE_IOERR, format!("can't generate a transaction id: {error}")))
-            .and_then(|()| Pages::gather(id, self.gate.info(), grant.pages, commit))
+        getrandom::fill(&mut id.0).map_err(|error| {
+            self.log_not_proposed(&(SQLITE_IOERR, format!("can't generate a transaction id: {error}")))
+        })?;
+        let id = id.with_requests(self.gate.requests());
+        let pages = Pages::gather(id, self.gate.info(), grant.pages, commit)
             .map_err(|failure| self.log_not_proposed(&failure))?;
         let encode = |connection: &Connection, n: usize| {
             let message = pages.encode(n, |out, offset| read(connection, out, offset));

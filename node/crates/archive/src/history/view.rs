@@ -14,7 +14,7 @@ use futures_util::stream::{self, StreamExt as _};
 use quire_node_util::journal_mode::{JournalMode, set_journal};
 use quire_node_util::lock::lock;
 use quire_vfs::format::checksum::{DbChecksum, page_hash};
-use quire_vfs::format::transaction::Transaction;
+use quire_vfs::format::transaction::{Transaction, TxnId};
 use quire_vfs::format::{PageNo, PageSize};
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::io;
@@ -82,6 +82,8 @@ pub struct HistoricalView {
     addresses: Vec<PageAddress>,
     /// Pages written after the view's last LTX file.
     replayed_pages: BTreeMap<PageNo, Bytes>,
+    /// The last transaction that was replayed.
+    replayed_id: Option<TxnId>,
     /// A local source of pages, which saves fetching pages that haven't changed since this state.
     pub local: Option<LocalPages>,
     /// The most recently fetched blocks, by file and block number.
@@ -130,6 +132,7 @@ impl HistoricalView {
             files: chain.files,
             addresses,
             replayed_pages: BTreeMap::new(),
+            replayed_id: None,
             local: None,
             blocks: Mutex::default(),
             reloaded: Mutex::default(),
@@ -172,10 +175,36 @@ impl HistoricalView {
             self.addresses.clear();
             self.replayed_pages.clear();
         }
+        self.replayed_id = Some(txn.id());
         let images = txn.pages().map(|(page, image)| (page, Bytes::copy_from_slice(image)));
         self.replayed_pages.extend(images);
         self.replayed_pages.split_off(&PageNo(txn.db_size() + 1));
         self.addresses.resize(txn.db_size() as usize, PageAddress::default());
+    }
+
+    /// The id of the transaction that led to this state; `None` if the archive has only the state.
+    pub async fn transaction_id(&self) -> Result<Option<TxnId>, ArchiveError> {
+        if self.replayed_id.is_some() {
+            return Ok(self.replayed_id);
+        }
+        retry_if_compacted(|| self.find_transaction_id()).await
+    }
+
+    async fn find_transaction_id(&self) -> Result<Option<TxnId>, ArchiveError> {
+        let files = self.folder.list().await?;
+        let has_entry = |file: &&File| (file.min..=file.max).contains(&self.index) && !file.is_tombstone();
+        let Some(file) = files.journals.iter().filter(has_entry).min_by_key(|file| file.size) else {
+            return Ok(None);
+        };
+        let (mut journal, mut index) = (Journal::open(&self.folder, file).await?, 0);
+        while let Some(next) = journal.next().await? {
+            match next {
+                journal::JournalItem::Record(record) => index = record.index,
+                journal::JournalItem::Piece(_, txn) if index == self.index => return Ok(Some(txn.id())),
+                journal::JournalItem::Piece(..) => {}
+            }
+        }
+        Ok(None)
     }
 
     /// The database's name.

@@ -5,7 +5,7 @@ use quire_node_util::lock::lock;
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::{NodeStatus, Outcome, ReadGoal, Refusal, RefusalCode, WalTarget};
 use quire_vfs::gate::{DatabaseInfo, Gate, Grant};
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -36,6 +36,7 @@ pub struct GateLog {
     before_proposal: Arc<Mutex<Option<BeforeProposal>>>,
     is_rolling_back: Arc<AtomicBool>,
     never_resumes: Arc<AtomicBool>,
+    requests: Arc<AtomicU16>,
 }
 
 impl GateLog {
@@ -47,6 +48,11 @@ impl GateLog {
     /// Makes every refusal final, for a writer whose requests run again on the next leader.
     pub fn disable_resumption(&self) {
         self.never_resumes.store(true, Relaxed);
+    }
+
+    /// Sets how many HTTP requests share the next transactions.
+    pub fn set_requests(&self, requests: usize) {
+        self.requests.store(requests.try_into().unwrap_or(u16::MAX), Relaxed);
     }
 
     /// Runs a rollback. To the VFS, it may look like a commit without changes, which would wait for a quorum.
@@ -97,6 +103,10 @@ impl Gate for WatchedGate {
         responses.refusal = response.as_ref().err().cloned();
         responses.granted_pages = response.as_ref().ok().map(|grant| grant.pages);
         response
+    }
+
+    fn requests(&self) -> u16 {
+        self.gate_log.requests.load(Relaxed).max(1)
     }
 
     fn part(&mut self, grant: &Grant, message: Vec<u8>) -> Result<(), Refusal> {

@@ -105,7 +105,7 @@ enum Format {
 
 impl BackupOptions {
     fn new(params: &Params) -> Result<BackupOptions, Refused> {
-        let tables = params.get("tables").map(|text| text.split(',').map(str::to_owned).collect::<Vec<_>>());
+        let tables = params.get("tables").map(quire_node_util::list::split);
         let format = match params.get("fmt").unwrap_or("binary") {
             "binary" | "" => Format::File(JournalMode::Wal),
             "delete" => Format::File(JournalMode::Delete),

@@ -91,7 +91,7 @@ fn try_acquire(permits: &Arc<Semaphore>, what: &str) -> Result<OwnedSemaphorePer
 
 /// The tables that a request names; empty for all.
 pub(super) fn tables(params: &Params) -> Vec<String> {
-    params.get("tables").into_iter().flat_map(|text| text.split(',')).map(str::to_owned).collect()
+    params.get("tables").map(quire_node_util::list::split).unwrap_or_default()
 }
 
 /// The two points in time of a request: `from`, and `to`, which is now by default.

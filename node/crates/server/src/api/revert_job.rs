@@ -1,7 +1,8 @@
 //! The retry loop and the error responses that `/db/revert/rows` and `/db/revert/tables` share.
 //!
 //! A refusal is 409 with `{"error", "can_force"}`. `"code":"foreign_key"` marks refusals caused by foreign
-//! keys, and `"code":"altered"` with `"table"` marks refusals that reverting that table would avoid.
+//! keys, and `"code":"altered"` with `"table"` marks refusals that reverting that table would avoid. `"code":"group_commit"`
+//! asks for a confirmation.
 
 use super::common::{ARCHIVE_TIMEOUT, Api};
 use super::refused::Refused;
@@ -25,6 +26,8 @@ impl IntoResponse for RevertError {
             json!({ "error": format!("nothing was changed: {self}"), "can_force": self.can_force() });
         if let Some(table) = self.altered_table() {
             (body["code"], body["table"]) = (json!("altered"), json!(table));
+        } else if matches!(self, RevertError::GroupCommit(_)) {
+            body["code"] = json!("group_commit");
         } else if self.is_foreign_key() {
             body["code"] = json!("foreign_key");
         }

@@ -2,6 +2,7 @@
 //! changes.
 //!
 //! `preview` changes nothing, and gives the same response. `force` overrides the refusals that have `can_force`.
+//! `all_requests` confirms the undo of a commit that several HTTP requests share.
 //!
 //! The response is `{"database", "index", "tables": [{"table", "rows", "kept", "kept_keys", "skipped"}], "notes"}`.
 //! `rows` counts the undone rows, and `kept` the skipped rows. `kept_keys` has the keys of the first thousand
@@ -11,14 +12,16 @@
 use super::common::{self, ApiState};
 use super::refused::HttpResult;
 use super::{Params, body, revert_job};
-use crate::backup::revert::{self, EARLIER, Policy, Selection, UNTIL, Undone};
+use crate::backup::revert::{self, EARLIER, Policy, RevertError, RevertReport, Selection, UNTIL, Undone};
 use crate::backup::revert_job::RevertJob;
 use axum::extract::State;
 use axum::response::IntoResponse as _;
 use quire_node_archive::history::diff::Diff;
 use quire_node_archive::history::paired::key_text;
+use quire_node_archive::history::point_in_time::PointInTime;
 use quire_node_engine::cluster::catalog;
 use quire_node_rowdiff::{Change, Pair, ScanControl};
+use quire_vfs::format::transaction::TxnId;
 use serde_json::{Value, json};
 use tracing::info;
 
@@ -27,11 +30,17 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     let (from, to) = common::time_range(&params)?;
     let (filter, timeout) = (common::change_filter(&params), common::operation_timeout(&params)?);
     let is_preview = params.flag("preview");
+    let is_confirmed = is_preview || params.flag("all_requests");
+    let range = (from, to);
     let permit = api.load_permit()?;
     let (from, to) = (api.historical_view(&name, from).await?, api.historical_view(&name, to).await?);
     if from.index > to.index {
         return Err("from is later than to: give the earlier point in time first".into());
     }
+    // Whoever names a longer range means all requests in it.
+    let is_one_commit =
+        range == (PointInTime::Entry(to.index.saturating_sub(1)), PointInTime::Entry(to.index));
+    let requests = if is_one_commit { to.transaction_id().await?.map_or(1, TxnId::requests) } else { 1 };
     let policy = Policy { force: params.flag("force"), ..Policy::default() };
     let undone_index = to.index;
     let job = RevertJob { states: vec![(EARLIER, from.clone()), (UNTIL, to.clone())], policy, is_preview };
@@ -44,7 +53,17 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
         };
         let has_row = |pair: &Pair, change: &Change| filter.has(pair, change);
         let rows = (!filter.key.is_empty()).then_some(&has_row as _);
-        revert::undo(db, &changes, Selection { tables: &filter.tables, rows }, policy)
+        let mut report = revert::undo(db, &changes, Selection { tables: &filter.tables, rows }, policy)?;
+        match group_commit_warning(requests, &report) {
+            Some(warning) if is_confirmed => {
+                report.notes.insert(0, format!("Commit {undone_index} {warning}."))
+            }
+            Some(warning) => {
+                return Err(RevertError::GroupCommit(format!("commit {undone_index} {warning}")));
+            }
+            None => {}
+        }
+        Ok(report)
     });
     let (mut report, commit) = match Box::pin(undone).await? {
         Ok(report) => report,
@@ -63,6 +82,24 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     let tables: Vec<Value> = report.tables.iter().map(table).collect();
     let response = json!({ "database": name, "index": index, "commit": commit, "changes": report.has_changes, "tables": tables, "notes": report.notes });
     Ok(body(&response, params.flag("pretty")))
+}
+
+/// Describes what an undo reverses, if that may be the work of several requests. A commit doesn't record which request
+/// changed which row.
+fn group_commit_warning(requests: u16, report: &RevertReport<Undone>) -> Option<String> {
+    let changed = report.tables.iter().filter(|table| table.rows > 0);
+    let changes = changed.clone().map(|table| table.rows).sum::<u64>() + report.notes.len() as u64;
+    let mut tables: Vec<_> = changed.map(|table| format!("{} in {}", table.rows, table.table)).collect();
+    if tables.is_empty() {
+        tables.push("none".into());
+    }
+    (requests > 1 && changes > 1 && report.has_changes).then(|| {
+        format!(
+            "holds {requests} HTTP requests, possibly of different clients, and the undo can't tell their changes apart \
+             (rows: {})",
+            tables.join(", ")
+        )
+    })
 }
 
 fn table(undone: &Undone) -> Value {

@@ -225,7 +225,10 @@ impl<'a> BatchRunner<'a> {
                 open,
                 batch.iter().take(ran).filter_map(BatchItem::consent_with_results),
             );
+            open.gate_log
+                .set_requests(batch.iter().take(ran).map(|item| usize::from(item.job.requests)).sum());
             let committed = open.commit();
+            open.gate_log.set_requests(1);
             let abandoned = hook.finish();
             if !abandoned.is_empty() {
                 let is_abandoned =

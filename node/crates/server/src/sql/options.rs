@@ -55,6 +55,8 @@ pub(crate) struct Options {
     pub linearizable_timeout: Duration,
     /// Return a separate result for each statement of a plain-text body.
     pub split: bool,
+    /// How many queued requests a node has merged into this one.
+    pub merged: u16,
     pub database: String,
     /// Read the state at this point in time.
     pub at: Option<PointInTime>,
@@ -79,6 +81,7 @@ impl Default for Options {
             freshness_strict: false,
             linearizable_timeout: LINEARIZABLE_TIMEOUT,
             split: false,
+            merged: 1,
             database: "main".to_owned(),
             at: None,
             against: None,
@@ -150,6 +153,7 @@ impl Options {
             freshness_strict,
             linearizable_timeout: params.duration("linearizable_timeout")?.unwrap_or(LINEARIZABLE_TIMEOUT),
             split: params.flag("split"),
+            merged: params.get("merged").and_then(|count| count.parse().ok()).unwrap_or(1).max(1),
             database: database.to_owned(),
             at,
             against,

@@ -197,8 +197,8 @@ async fn attempt(
     };
     // Set `exact`, as BLOB literals in the parameters have already been converted.
     let (output, db_timeout) = (Output { exact: true, ..Output::default() }, Some(db_timeout));
-    let options =
-        Options { database: database.to_owned(), output, transaction, db_timeout, ..Options::default() };
+    let (database, merged) = (database.to_owned(), requests.len().try_into().unwrap_or(u16::MAX));
+    let options = Options { database, output, transaction, db_timeout, merged, ..Options::default() };
     let request = Arc::new(Request { kind: Kind::Execute, statements, transaction, output, db_timeout });
     let deadline = Instant::now() + ATTEMPT_TIMEOUT;
     let context = RequestContext { node, call: None, options: &options, request: &request, deadline };

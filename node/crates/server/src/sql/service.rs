@@ -74,10 +74,10 @@ pub(crate) enum InvalidCall {
 impl Call {
     /// Encodes a queued write for a remote leader. Sets `exact`, as BLOB literals in the parameters have
     /// already been converted.
-    fn from_queued(database: &str, request: &Request) -> Call {
+    fn from_queued(Options { database, merged, .. }: &Options, request: &Request) -> Call {
         let timeout = request.db_timeout.unwrap_or_default().as_nanos();
         let transaction = if request.transaction { "&transaction" } else { "" };
-        let query = format!("db={database}&exact&db_timeout={timeout}ns{transaction}");
+        let query = format!("db={database}&exact&db_timeout={timeout}ns{transaction}&merged={merged}");
         Call { kind: request.kind, query, text: false, body: encode_statements(&request.statements) }
     }
 }
@@ -544,7 +544,7 @@ impl Service {
         let RequestContext { node, call, options, request, deadline } = context;
         let timeout = deadline.saturating_duration_since(Instant::now());
         let Call { kind, query, text, body } =
-            call.cloned().unwrap_or_else(|| Call::from_queued(&options.database, request));
+            call.cloned().unwrap_or_else(|| Call::from_queued(options, request));
         let number = waiting.map(|waiting| waiting.number);
         let message = Forward { kind, text, timeout, number, query, body }.message();
         let status = node.raft().watch();
@@ -603,7 +603,16 @@ impl Service {
         let cancellation = Cancellation::default();
         let _cancel = cancellation.cancel_on_drop();
         let start = StartClaim::default();
-        let job = Job { request, exclusive, deadline, origin, cancellation, start: start.clone(), reply };
+        let job = Job {
+            request,
+            requests: options.merged,
+            exclusive,
+            deadline,
+            origin,
+            cancellation,
+            start: start.clone(),
+            reply,
+        };
         let submitted = self.get_or_insert_entry(node, &database).writer.submit(job);
         let written = match submitted {
             Err(error) => Err(error),
@@ -803,10 +812,16 @@ mod tests {
                 db_timeout: Some(Duration::from_secs(30)),
                 ..Request::empty(Kind::Execute)
             };
-            let call = Call::from_queued("app", &queued);
+            let call = Call::from_queued(
+                &Options { database: "app".into(), merged: 3, ..Options::default() },
+                &queued,
+            );
             let options = Options::new(&Params::parse(&call.query)).unwrap();
             let received = parse_request(&call, &options).unwrap();
-            assert_eq!((options.database.as_str(), received.transaction), ("app", transaction));
+            assert_eq!(
+                (options.database.as_str(), options.merged, received.transaction),
+                ("app", 3, transaction)
+            );
             assert_eq!((received.statements, received.db_timeout), (queued.statements, queued.db_timeout));
         }
     }

@@ -206,6 +206,7 @@ mod tests {
         let (kind, output) = (Kind::Execute, Default::default());
         Job {
             request: Arc::new(Request { kind, statements, transaction: false, output, db_timeout: None }),
+            requests: 1,
             exclusive,
             deadline: Instant::now() + IDLE_TIMEOUT,
             origin: None,

@@ -40,6 +40,8 @@ use tracing::error;
 #[derive(Debug)]
 pub(crate) struct Job {
     pub request: Arc<Request>,
+    /// How many clients' requests it consists of.
+    pub requests: u16,
     /// Whether the request needs a connection of its own.
     pub exclusive: bool,
     /// When the request times out.

@@ -165,6 +165,8 @@ pub(crate) enum RevertError {
          force the change if there was no VACUUM"
     )]
     Renumbered(String),
+    #[error("{0}; confirm that, or limit the undo to one row")]
+    GroupCommit(String),
     #[error(transparent)]
     Rows(#[from] RowsError),
     #[error("{0}; revert or fork the database instead")]

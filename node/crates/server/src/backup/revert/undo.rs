@@ -5,6 +5,7 @@
 //!
 //! **The schema.** Dropped tables are restored with their rows, and dropped or changed indexes, views and triggers with
 //! their definitions. Newly created objects stay. An altered table can only be reverted.
+//! `user_version` and `application_id` are restored together with the schema that they describe.
 
 use super::catalog::{self, SchemaObject, TableNames};
 use super::checks::Checks;
@@ -158,7 +159,9 @@ pub(crate) fn undo(
     if selection.rows.is_none() {
         notes.extend(undo.restore_objects(db)?);
     }
-    let has_changes = tables.iter().any(|table| table.rows > 0) || catalog::objects(db, MAIN)? != objects;
+    let has_changes = undo.restore_header(db, &mut notes)?
+        || tables.iter().any(|table| table.rows > 0)
+        || catalog::objects(db, MAIN)? != objects;
     for index in diverged.iter().filter(|table| table.content == Content::Own) {
         notes.push(index.rebuild(db)?);
     }
@@ -333,6 +336,36 @@ impl Undo<'_> {
             })?;
         }
         result
+    }
+
+    /// Restores the app's fields of the database header, or notes why not. Returns whether it has changed any.
+    fn restore_header(&self, db: &Connection, notes: &mut Vec<String>) -> Result<bool, RevertError> {
+        let mut has_changes = false;
+        for field in ["user_version", "application_id"] {
+            let read =
+                |schema| db.query_row(&format!("PRAGMA {schema}.{field}"), [], |row| row.get::<_, i32>(0));
+            let (earlier, until, now) = (read(EARLIER)?, read(UNTIL)?, read(MAIN)?);
+            if earlier == until || earlier == now {
+                continue;
+            }
+            let current = catalog::objects(db, MAIN)?;
+            let is_new = |new: &&SchemaObject| !self.earlier.iter().any(|old| old.is_same_object(new));
+            let is_kept = |new: &SchemaObject| current.iter().any(|now| now.is_same_object(new));
+            let result = if self.selection.is_partial() {
+                format!("stays {now}, as only some changes are selected")
+            } else if now != until {
+                format!("stays {now}, as it has changed again since")
+            } else if self.until.iter().filter(is_new).any(is_kept) {
+                // The app would run its migration again, which would fail on these objects.
+                format!("stays {now}, as the objects that were created with it are kept")
+            } else {
+                db.execute_batch(&format!("PRAGMA {MAIN}.{field} = {earlier}"))?;
+                has_changes = true;
+                "is restored".to_owned()
+            };
+            notes.push(format!("The {field}, which changed from {earlier} to {until}, {result}."));
+        }
+        Ok(has_changes)
     }
 
     /// Restores the indexes, views and triggers that were dropped or changed, and describes all differences of the schema.
