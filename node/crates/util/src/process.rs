@@ -1,24 +1,47 @@
 //! Reads the state of an app's process from `/proc`.
+//!
+//! A `/proc` with `hidepid`, as under systemd's `ProtectProc=`, hides other users' processes. Their session and their CPU
+//! time can still be read.
 
+use nix::libc;
+use nix::unistd::{Pid, getsid};
 use std::fs::read_to_string;
 
 /// The pid of the app that uses a connection held by process `peer`. `quire run` holds the connections of the programs
-/// that it supervises, so the pid that the app has `reported` is trusted if it is a descendant of `peer`.
+/// that it supervises, so the pid that the app has `reported` is trusted if it is a descendant of `peer`, or
+/// if it is hidden and in the session of `peer`.
 pub fn app_pid(peer: u32, reported: u32) -> u32 {
-    if is_descendant(reported, peer) { reported } else { peer }
+    let session = |pid: u32| getsid(Some(Pid::from_raw(pid.cast_signed()))).ok().filter(|_| pid != 0);
+    let is_in_session = || session(reported).is_some_and(|found| Some(found) == session(peer));
+    if is_descendant(reported, peer) || stat(reported).is_none() && is_in_session() { reported } else { peer }
 }
 
-/// Whether a process is stopped by a signal, or frozen.
+/// Whether a process is stopped by a signal, or frozen, or may be.
 pub fn is_stopped(pid: u32) -> bool {
     probe(pid).0
 }
 
-/// Returns whether a process is stopped by a signal or frozen, and its CPU time in clock ticks. A process that can't be
-/// read doesn't count as stopped.
+/// Returns whether a process is stopped by a signal or frozen, and a number that changes when it uses CPU time. A hidden
+/// process counts as stopped, so only that number can prove that it runs.
 pub fn probe(pid: u32) -> (bool, u64) {
-    let stat = read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let (state, ticks) = parse(&stat).unwrap_or_default();
-    (state == 'T' || is_frozen(pid), ticks)
+    match stat(pid) {
+        Some((state, ticks)) => (state == 'T' || is_frozen(pid), ticks),
+        None => (true, cpu_nanos(pid).unwrap_or_default()),
+    }
+}
+
+fn stat(pid: u32) -> Option<(char, u64)> {
+    parse(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/stat")).ok()?))
+}
+
+fn cpu_nanos(pid: u32) -> Option<u64> {
+    let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+    // SAFETY: both pointers are to variables that outlive the calls.
+    let is_read = unsafe {
+        libc::clock_getcpuclockid(pid.try_into().ok()?, &raw mut clock) == 0
+            && libc::clock_gettime(clock, &raw mut time) == 0
+    };
+    is_read.then(|| time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)
 }
 
 /// Whether a process descends from another one.
@@ -57,7 +80,7 @@ fn is_frozen(pid: u32) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{is_descendant, parse, probe};
+    use super::{cpu_nanos, is_descendant, parse, probe};
     use nix::sys::signal::{Signal, kill};
     use nix::unistd::Pid;
     use std::time::{Duration, Instant};
@@ -85,6 +108,13 @@ mod tests {
         assert!(!is_descendant(own, own));
         child.kill().unwrap();
         child.wait().unwrap();
-        assert!(!probe(u32::MAX).0);
+    }
+
+    /// Regression: under `ProtectProc=invisible`, a stopped app kept its lease forever.
+    #[test]
+    fn only_cpu_time_proves_that_an_unreadable_process_runs() {
+        assert_eq!(probe(u32::MAX), (true, 0));
+        let before = cpu_nanos(std::process::id()).unwrap();
+        assert!((0..10_000_000).any(|_| cpu_nanos(std::process::id()).unwrap() > before));
     }
 }
