@@ -1,4 +1,5 @@
-//! Handles calls on reserved descriptor numbers. A descriptor that doesn't belong to a database is left to the kernel.
+//! Handles calls on reserved descriptor numbers, and `truncate(2)`. A file that doesn't belong to a database is left to
+//! the kernel.
 
 use super::Supervisor;
 use super::database::WriteOffset;
@@ -7,7 +8,7 @@ use super::kernel::SyscallReply;
 use super::notification::Notification;
 use super::open::log_refused_copy;
 use super::paths::{self, FileKind, Resolved};
-use super::process::{Mappings, OpenFile, Process, TrackedFd};
+use super::process::{self, Mappings, OpenFile, Process, TrackedFd};
 use nix::errno::Errno;
 use nix::libc;
 use quire_node_util::files::beside;
@@ -85,6 +86,21 @@ impl Supervisor {
             // file with them falls back to plain writes.
             _ => SyscallReply::Fail(libc::EOPNOTSUPP),
         })
+    }
+
+    /// Refuses to truncate a database's file by its path, which is at `address`.
+    pub(super) fn truncate(&self, notification: &Notification<'_>, address: u64) -> io::Result<SyscallReply> {
+        notification.yield_listener();
+        let thread = notification.thread();
+        let Ok(path) = process::read_path(thread, address) else { return Ok(SyscallReply::Continue) };
+        match paths::resolve(thread, libc::AT_FDCWD, &path, &self.links) {
+            Ok(Resolved::Database(target)) => {
+                log_refused_copy(&path, &target.path());
+                Ok(SyscallReply::Fail(libc::EACCES))
+            }
+            Err(error) if paths::is_transient(error) => Ok(SyscallReply::Fail(error as i32)),
+            Ok(_) | Err(_) => Ok(SyscallReply::Continue),
+        }
     }
 
     pub(super) fn close_range(&self, notification: &Notification<'_>) -> SyscallReply {

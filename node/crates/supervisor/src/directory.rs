@@ -56,6 +56,9 @@ pub(super) enum ReplicateError {
 /// A directory whose SQLite databases are all replicated. Paths are absolute, and only their last component may be a
 /// symlink.
 pub trait ManagedDirectory: Send + Sync {
+    /// The directory's path.
+    fn root(&self) -> &Path;
+
     /// Whether a database at this path is to be replicated.
     fn covers(&self, path: &Path) -> bool;
 
@@ -81,10 +84,9 @@ pub trait ManagedDirectory: Send + Sync {
 /// A path argument of a system call: its `dirfd`, and the address of the path string.
 type PathArgument = (u64, u64);
 
-/// Translates a path argument of a thread's call into a path that is valid in the supervisor.
-fn locate(thread: u32, (directory, address): PathArgument) -> Option<PathBuf> {
-    let path = process::read_path(thread, address).ok()?;
-    Some(paths::entry(thread, directory as i32, &path).ok()??.path())
+/// The directory entry that a path argument of a thread's call names.
+fn locate(thread: u32, (directory, address): PathArgument) -> Option<DirEntry> {
+    paths::entry(thread, directory as i32, &process::read_path(thread, address).ok()?).ok()?
 }
 
 /// Whether the name at an address is followed by its journal's name, as when SQLite opens a database.
@@ -117,7 +119,7 @@ impl Supervisor {
         if !has_sqlite_flags {
             return Ok(false);
         }
-        let path = entry.path();
+        let path = entry.path_below(directory.root());
         let main = path.with_file_name(main);
         if !directory.covers(&main) || process::is_quire(thread) {
             return Ok(false);
@@ -174,9 +176,10 @@ impl Supervisor {
     ) -> io::Result<SyscallReply> {
         notification.yield_listener();
         // `mv` tries `RENAME_NOREPLACE` first. Fail early, so that nothing is imported for a rename that can't succeed.
-        let exists = || locate(notification.thread(), to).is_some_and(|to| to.symlink_metadata().is_ok());
+        let exists =
+            || locate(notification.thread(), to).is_some_and(|to| to.path().symlink_metadata().is_ok());
         if flags & libc::RENAME_NOREPLACE != 0
-            && locate(notification.thread(), from).is_some_and(|from| from.is_file())
+            && locate(notification.thread(), from).is_some_and(|from| from.path().is_file())
             && exists()
         {
             return Ok(SyscallReply::Fail(libc::EEXIST));
@@ -207,6 +210,7 @@ impl Supervisor {
         else {
             return SyscallReply::Continue;
         };
+        let [target, link] = [&target, &link].map(|entry| entry.path_below(directory.root()));
         // A link to the app's own link is just an alias, as a symlink to an ordinary file would be.
         let is_alias = target.is_symlink() && !HARD_LINKS.contains(&notification.call().0.into());
         if is_alias
@@ -247,7 +251,7 @@ impl Supervisor {
         else {
             return Ok(SyscallReply::Continue);
         };
-        let paths = entries.each_ref().map(DirEntry::path);
+        let paths = entries.each_ref().map(|entry| entry.path_below(directory.root()));
         if !directory.is_affected_by(&paths) || process::is_quire(thread) {
             return Ok(SyscallReply::Continue);
         }

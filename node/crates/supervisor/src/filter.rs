@@ -2,7 +2,10 @@
 //!
 //! A filter sees a call's arguments, but not the program's memory. So the files of replicated databases get descriptor
 //! numbers from [`ReservedFds`], which lets the filter recognize their calls. A program with many open files can reach
-//! these numbers too, so the filter never denies a call: it notifies the supervisor, which knows the file.
+//! these numbers too, so the filter doesn't deny such a call: it notifies the supervisor, which knows the file.
+//!
+//! Interfaces that would hide file operations from the filter fail with `ENOSYS`, as on a kernel that lacks them:
+//! io_uring, the x32 ABI, and opening by handle to write. Programs then fall back to ordinary calls.
 
 use nix::libc::{self, SECCOMP_RET_ALLOW, SECCOMP_RET_USER_NOTIF, c_int, c_long, sock_filter};
 use std::ops::Range;
@@ -14,6 +17,11 @@ const ARCHITECTURE: u32 = 0xC000_003E;
 #[cfg(target_arch = "aarch64")]
 const ARCHITECTURE: u32 = 0xC000_00B7;
 
+/// The lowest call number of the x32 ABI, which shares its architecture with x86-64.
+const X32_CALLS: u32 = 0x4000_0000;
+
+/// The flags by which an open may change a file. Linux truncates even with `O_RDONLY`.
+pub(super) const WRITE_FLAGS: c_int = libc::O_ACCMODE | libc::O_CREAT | libc::O_TRUNC;
 /// The `fcntl(2)` commands that set locks, including open file description locks.
 pub(super) const LOCK_COMMANDS: [c_int; 4] =
     [libc::F_SETLK, libc::F_SETLKW, libc::F_OFD_SETLK, libc::F_OFD_SETLKW];
@@ -122,6 +130,7 @@ fn instruction(code: u16, k: u32, if_true: usize, if_false: usize) -> sock_filte
 
 const ALLOW: sock_filter = sock_filter { code: RETURN, jt: 0, jf: 0, k: SECCOMP_RET_ALLOW };
 const NOTIFY: sock_filter = sock_filter { k: SECCOMP_RET_USER_NOTIF, ..ALLOW };
+const UNSUPPORTED: sock_filter = sock_filter { k: libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32, ..ALLOW };
 
 impl Condition<'_> {
     /// Instructions that allow the call unless the condition holds.
@@ -149,14 +158,22 @@ impl Condition<'_> {
 /// Builds the filter for a program whose databases use these descriptor ranges.
 pub(super) fn filter(reserved_fds: &ReservedFds, extras: Extras) -> Vec<sock_filter> {
     /// Read-only opens are not intercepted.
-    const WRITES: u32 = (libc::O_ACCMODE | libc::O_CREAT) as u32;
+    const WRITES: u32 = WRITE_FLAGS as u32;
     const OPEN_FILES: &[c_int] = &[libc::RLIMIT_NOFILE as c_int];
     let mut program = vec![
+        // The three calls of io_uring have the same numbers on all architectures.
+        instruction(LOAD, NUMBER, 0, 0),
+        instruction(AT_LEAST, X32_CALLS, 2, 0),
+        instruction(AT_LEAST, libc::SYS_io_uring_setup as u32, 0, 2),
+        instruction(AT_LEAST, libc::SYS_io_uring_register as u32 + 1, 1, 0),
+        UNSUPPORTED,
         instruction(LOAD, ARCH, 0, 0),
         instruction(EQUAL, ARCHITECTURE, 1, 0),
         ALLOW,
         instruction(LOAD, NUMBER, 0, 0),
+        instruction(EQUAL, libc::SYS_open_by_handle_at as u32, 0, 4),
     ];
+    program.extend(Condition::AnyBit(2, WRITES).compile().into_iter().chain([UNSUPPORTED]));
     // Intercepts these calls if all conditions hold. Each call has one rule.
     let mut intercept = |calls: &[c_long], tests: &[Condition<'_>]| {
         let body: Vec<_> = tests.iter().flat_map(|test| test.compile()).chain([NOTIFY]).collect();
@@ -176,7 +193,7 @@ pub(super) fn filter(reserved_fds: &ReservedFds, extras: Extras) -> Vec<sock_fil
     intercept(&THIRD_ARG_FD_CALLS, &[Condition::Within(2, reserved_fds)]);
     intercept(&[libc::SYS_close_range], &[Condition::AtLeast(1, reserved_fds.lowest().start)]);
     intercept(&[libc::SYS_openat], &[Condition::AnyBit(2, WRITES)]);
-    intercept(&[libc::SYS_openat2], &[]);
+    intercept(&[libc::SYS_openat2, libc::SYS_truncate], &[]);
     intercept(&[libc::SYS_prlimit64], &[Condition::OneOf(1, OPEN_FILES), Condition::AnyBit(2, u32::MAX)]);
     #[cfg(target_arch = "x86_64")]
     {
@@ -211,8 +228,15 @@ pub(super) const RENAMEAT: c_long = libc::SYS_renameat;
 mod tests {
     use super::*;
 
-    /// Interprets a filter as the kernel does, and returns whether it intercepts the call.
+    /// Whether a filter intercepts a call that it supports.
     fn intercepts(program: &[sock_filter], architecture: u32, call: c_long, arguments: [i64; 4]) -> bool {
+        let action = action(program, architecture, call, arguments);
+        assert_ne!(action, UNSUPPORTED.k, "call {call}");
+        action == NOTIFY.k
+    }
+
+    /// Interprets a filter as the kernel does.
+    fn action(program: &[sock_filter], architecture: u32, call: c_long, arguments: [i64; 4]) -> u32 {
         let (mut at, mut value) = (0, 0);
         loop {
             let sock_filter { code, jt, jf, k } = program[at];
@@ -226,7 +250,7 @@ mod tests {
                     };
                     continue;
                 }
-                RETURN if k == NOTIFY.k || k == ALLOW.k => return k == NOTIFY.k,
+                RETURN => return k,
                 EQUAL => value == k,
                 AT_LEAST => value >= k,
                 ANY_BIT => value & k != 0,
@@ -282,6 +306,7 @@ mod tests {
             (libc::O_RDWR, true),
             (libc::O_WRONLY | libc::O_APPEND, true),
             (libc::O_RDONLY | libc::O_CREAT, true),
+            (libc::O_RDONLY | libc::O_TRUNC, true),
         ] {
             assert_eq!(intercepts(libc::SYS_openat, [-100, 0, flags.into(), 0]), expected, "{flags:#o}");
         }
@@ -293,6 +318,21 @@ mod tests {
         assert!(!intercepts(libc::SYS_prlimit64, [0, libc::RLIMIT_CORE as i64, 0x1000, 0]));
         // A 32-bit program on x86-64.
         assert!(!self::intercepts(&program, 0x4000_0003, libc::SYS_pwrite64, [reserved_fd, 0, 0, 0]));
+    }
+
+    #[test]
+    fn interfaces_that_hide_file_operations_are_unsupported() {
+        let program = filter(&ReservedFds::below(1024).unwrap(), Extras::default());
+        let is_unsupported = |architecture, call, flags: c_int| {
+            action(&program, architecture, call, [0, 0, flags.into(), 0]) == UNSUPPORTED.k
+        };
+        for call in 0..500 {
+            let is_io_uring = (425..=427).contains(&call);
+            assert_eq!(is_unsupported(ARCHITECTURE, call, libc::O_RDONLY), is_io_uring, "call {call}");
+            assert_eq!(is_unsupported(0x4000_0003, call, libc::O_RDWR), is_io_uring, "call {call}");
+            assert!(is_unsupported(ARCHITECTURE, call + c_long::from(X32_CALLS), 0), "call {call}");
+        }
+        assert!(is_unsupported(ARCHITECTURE, libc::SYS_open_by_handle_at, libc::O_RDWR));
     }
 
     /// A signal can make any intercepted call fail, which used to break `unlink` of unrelated files.

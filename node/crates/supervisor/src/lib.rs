@@ -24,7 +24,7 @@
 //! | a database, opened to write, also by a link | the node opens or creates it; the program gets the real file |
 //! | `-shm`, a lock | see `database` |
 //! | `-wal`, a write | the shim captures it; a write that completes a commit waits for the quorum |
-//! | the database file, a write or an exclusive lock | refused: only the node writes there |
+//! | the database file, a write or an exclusive lock | refused: only the node writes there. The descriptor is read-only, so the kernel refuses mappings and asynchronous writes |
 //! | any other file | the kernel runs it |
 //!
 //! **Calls that bypass the supervisor do no harm.** The node keeps its real locks on WRITE and CKPT, so a program
@@ -279,12 +279,13 @@ impl Supervisor {
                 // error.
                 let mut flags = [0; 8];
                 match notification.read(c, &mut flags).map(|()| u64::from_ne_bytes(flags)) {
-                    Ok(flags) if flags as i32 & (libc::O_ACCMODE | libc::O_CREAT) != 0 => {
+                    Ok(flags) if flags as i32 & filter::WRITE_FLAGS != 0 => {
                         return open(a, b, flags);
                     }
                     _ => SyscallReply::Continue,
                 }
             }
+            libc::SYS_truncate => self.truncate(notification, a)?,
             libc::SYS_unlinkat => self.unlink(notification, (a, b))?,
             filter::RENAMEAT => self.rename(notification, (a, b), (c, d), 0)?,
             libc::SYS_renameat2 => self.rename(notification, (a, b), (c, d), e as u32)?,

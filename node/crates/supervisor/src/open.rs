@@ -49,10 +49,6 @@ impl Supervisor {
             Err(_) => return Ok(Some(SyscallReply::Continue)), // Let the kernel report the error.
         };
         notification.check_pending()?;
-        let is_pseudo_fs = ["/dev", "/proc", "/sys"].iter().any(|prefix| path.starts_with(prefix));
-        if is_pseudo_fs && !path.starts_with("/dev/shm") {
-            return Ok(Some(SyscallReply::Continue));
-        }
         let resolve = || paths::resolve(thread, directory, &path, &self.links);
         let (mut resolved, mut flags) = (resolve(), flags);
         if !self.matches_main_file(thread, &path, &resolved) {
@@ -104,7 +100,7 @@ impl Supervisor {
             .map(|process| process.awaiting_wal(Path::new(main)))
             .unwrap_or_default();
         let is_same_database = |open: &Arc<OpenFile>| match resolved {
-            Ok(Resolved::Database(target)) => target.path() == open.database.path(),
+            Ok(Resolved::Database(target)) => target.has_main(&open.database.path()),
             Ok(_) => false,
             Err(_) => true, // The WAL won't be opened anyway.
         };
@@ -124,8 +120,9 @@ impl Supervisor {
     ) -> io::Result<Option<SyscallReply>> {
         let (thread, main, kind) = (notification.thread(), target.path(), target.kind);
         let mappings = Mappings::of(thread)?;
-        // SQLite never opens a file write-only. A program that does so is copying a file, even if it has the extension.
-        let is_copying = kind == FileKind::Main && flags & libc::O_ACCMODE == libc::O_WRONLY;
+        // SQLite never opens a file write-only or to truncate it. Such a program is copying, even if it has the extension.
+        let is_copying =
+            flags & libc::O_TRUNC != 0 || kind == FileKind::Main && flags & libc::O_ACCMODE == libc::O_WRONLY;
         let is_supervised =
             || self.find_process(thread).is_some_and(|process| process.database(&main).is_some());
         if !is_copying && mappings.has_opened(&main) && !is_supervised() {
@@ -137,9 +134,8 @@ impl Supervisor {
                  with a key will fail. Encrypt the node's disk instead",
             );
         }
-        let file = beside(&main, kind.suffix());
         let creates = flags & libc::O_CREAT != 0;
-        if flags & libc::O_EXCL != 0 && creates && file.is_file() {
+        if flags & libc::O_EXCL != 0 && creates && beside(&main, kind.suffix()).is_file() {
             return Ok(Some(SyscallReply::Fail(libc::EEXIST)));
         }
         // Replicated databases have no journal, and programs may not truncate their files.
@@ -164,8 +160,14 @@ impl Supervisor {
         }
         let flags =
             flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC | libc::O_ACCMODE | libc::O_NOFOLLOW);
+        // `target` may be gone, and its path with it.
+        let file = beside(&database.path(), kind.suffix());
         let open = || File::options().read(true).write(true).custom_flags(flags).open(&file);
-        let opened = as_user_of(thread, None, open)?;
+        let mut opened = as_user_of(thread, None, open)?;
+        if kind == FileKind::Main {
+            // Only the node writes this file, also by means that the filter doesn't see.
+            opened = File::options().read(true).custom_flags(flags).open(&file)?;
+        }
         // Keep no duplicate of a file that carries locks: some drivers use locks that last until every duplicate is
         // closed.
         let supervisor_file = match kind {

@@ -71,7 +71,7 @@ pub(super) enum Resolved {
     MissingLink,
     /// Any other file, whether or not it exists.
     Other(DirEntry),
-    /// A path without a file name, such as `..`.
+    /// A path without a file name, such as `..`, or a pseudo-file.
     Directory,
 }
 
@@ -114,10 +114,29 @@ fn open_in_root(thread: u32, path: &Path) -> nix::Result<OwnedFd> {
     result.unwrap_or(Err(Errno::EAGAIN))
 }
 
+/// Replaces a leading link to one of the thread's own files, such as `/dev/fd/3` or `/proc/self/cwd`, with its target.
+/// The supervisor would otherwise follow the link to a file of its own, or not at all.
+fn expand_own_link(thread: u32, path: &Path) -> Option<PathBuf> {
+    let own = [("/dev/fd", "fd"), ("/proc/self/fd", "fd"), ("/proc/self", "")];
+    let (directory, rest) = own.iter().find_map(|(from, to)| Some((to, path.strip_prefix(from).ok()?)))?;
+    let mut names = rest.iter();
+    let target =
+        std::fs::read_link(Path::new(&format!("/proc/{thread}/{directory}")).join(names.next()?)).ok()?;
+    target.is_absolute().then(|| target.iter().chain(names).collect())
+}
+
+/// The path by which the supervisor can follow a thread's path; `None` for a device or another pseudo-file.
+fn on_disk(thread: u32, path: &Path) -> Option<PathBuf> {
+    let path = expand_own_link(thread, path).unwrap_or_else(|| path.to_owned());
+    let is_pseudo_fs = ["/dev", "/proc", "/sys"].iter().any(|prefix| path.starts_with(prefix));
+    (!is_pseudo_fs || path.starts_with("/dev/shm")).then_some(path)
+}
+
 /// Opens the parent directory of a path, without following the last component. `base` anchors a relative path.
 fn open_parent(thread: u32, base: OwnedFd, path: &Path) -> nix::Result<Option<DirEntry>> {
     let (Some(name), Some(parent)) = (path.file_name(), path.parent()) else { return Ok(None) };
-    let directory = if let Ok(inside) = parent.strip_prefix("/") {
+    let expanded = expand_own_link(thread, parent);
+    let directory = if let Ok(inside) = expanded.as_deref().unwrap_or(parent).strip_prefix("/") {
         open_in_root(thread, if inside.as_os_str().is_empty() { Path::new(".") } else { inside })?
     } else if parent.as_os_str().is_empty() {
         base
@@ -133,7 +152,10 @@ fn follow(thread: u32, base: OwnedFd, path: &Path) -> nix::Result<Option<DirEntr
     for _ in 0..MAX_LINKS {
         let Some(entry) = open_parent(thread, base, &path)? else { return Ok(None) };
         match readlinkat(&entry.directory, &*entry.name) {
-            Ok(target) => (base, path) = (entry.directory, target.into()),
+            Ok(target) => match on_disk(thread, Path::new(&target)) {
+                Some(target) => (base, path) = (entry.directory, target),
+                None => return Ok(None),
+            },
             Err(_) => return Ok(Some(entry)),
         }
     }
@@ -160,6 +182,7 @@ pub(super) fn entry(thread: u32, directory: i32, path: &Path) -> nix::Result<Opt
 
 /// Resolves a path of a thread, relative to the descriptor `directory`.
 pub(super) fn resolve(thread: u32, directory: i32, path: &Path, links: &Links) -> nix::Result<Resolved> {
+    let Some(path) = &on_disk(thread, path) else { return Ok(Resolved::Directory) };
     let directory = if path.is_absolute() { libc::AT_FDCWD } else { directory };
     let Some(entry) = follow(thread, base(thread, directory)?, path)? else { return Ok(Resolved::Directory) };
     Ok(match target(thread, &entry)? {
@@ -195,18 +218,42 @@ impl DbFile {
     pub(super) fn path(&self) -> PathBuf {
         self.main.path()
     }
+
+    /// Whether `main` is the main file: the same name in the same directory, through whichever mount.
+    pub(super) fn has_main(&self, main: &Path) -> bool {
+        main.file_name() == Some(self.main.name.as_os_str())
+            && main.parent().is_some_and(|directory| is_same(directory, &self.main.directory_path()))
+    }
+}
+
+/// Whether two paths lead to the same file.
+fn is_same(one: &Path, other: &Path) -> bool {
+    let id = |path: &Path| path.metadata().map(|found| (found.dev(), found.ino())).ok();
+    id(one).is_some_and(|one| Some(one) == id(other))
 }
 
 impl DirEntry {
+    fn directory_path(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.directory.as_raw_fd()).into()
+    }
+
     /// The entry's path in the supervisor. It is valid as long as this value lives.
     pub(super) fn path(&self) -> PathBuf {
-        let fd_path = PathBuf::from(format!("/proc/self/fd/{}", self.directory.as_raw_fd()));
-        let id = |path: &Path| path.metadata().map(|found| (found.dev(), found.ino())).ok();
+        let fd_path = self.directory_path();
         // A file on a mount that only the program has is reachable only through the descriptor.
-        let named = std::fs::read_link(&fd_path)
-            .ok()
-            .filter(|named| id(named).is_some() && id(named) == id(&fd_path));
+        let named = std::fs::read_link(&fd_path).ok().filter(|named| is_same(named, &fd_path));
         named.unwrap_or(fd_path).join(&self.name)
+    }
+
+    /// The entry's path below `root`, even if the program sees `root` at another path; otherwise [`Self::path`].
+    pub(super) fn path_below(&self, root: &Path) -> PathBuf {
+        let fd_path = self.directory_path();
+        let named = std::fs::read_link(&fd_path).unwrap_or_default();
+        let mut candidates =
+            named.ancestors().filter_map(|top| Some(root.join(named.strip_prefix(top).ok()?)));
+        let found = candidates
+            .find(|path| is_same(path, &fd_path) && path.canonicalize().is_ok_and(|real| real == *path));
+        found.map_or_else(|| self.path(), |directory| directory.join(&self.name))
     }
 }
 

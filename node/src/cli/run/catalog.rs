@@ -16,11 +16,19 @@
 //! A database without a path is read-only for apps if it is also in `deleted` ([`quire_node_engine::node::deletions`]).
 //! `id` limits that to one database of this name; NULL means any.
 //! The first deletion creates that table. Earlier versions ignore it, and don't add to it.
+//!
+//! ```sql
+//! CREATE TABLE changes(id INTEGER PRIMARY KEY, token INTEGER DEFAULT (random()), path TEXT);
+//! ```
+//!
+//! Triggers append each changed path to `changes`, whoever writes, and keep the last 1,000 rows. So a machine reads only
+//! what has changed since the last row that it has seen. It reads everything if the table is missing, if that row is gone
+//! or has another token, as after a restore, or if an undo has left a gap. Earlier versions ignore the table.
 
 use anyhow::{Context as _, ensure};
 use quire_node_core::command::DbId;
 use rusqlite::Connection;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt as _;
@@ -30,11 +38,20 @@ use std::time::Duration;
 const VERSION: u32 = 1;
 const SCHEMA: &str = "CREATE TABLE databases(name TEXT PRIMARY KEY, path TEXT UNIQUE) WITHOUT ROWID";
 const DELETED: &str = "CREATE TABLE IF NOT EXISTS deleted(name TEXT PRIMARY KEY, id INTEGER) WITHOUT ROWID";
+const CHANGES: &str = "
+    CREATE TABLE changes(id INTEGER PRIMARY KEY, token INTEGER DEFAULT (random()), path TEXT);
+    CREATE TRIGGER log_insert AFTER INSERT ON databases BEGIN INSERT INTO changes(path) VALUES (new.path); END;
+    CREATE TRIGGER log_update AFTER UPDATE ON databases BEGIN INSERT INTO changes(path) VALUES (old.path), (new.path); END;
+    CREATE TRIGGER log_delete AFTER DELETE ON databases BEGIN INSERT INTO changes(path) VALUES (old.path); END;
+    CREATE TRIGGER trim_log AFTER INSERT ON changes BEGIN DELETE FROM changes WHERE id <= new.id - 1000; END";
 /// How long a change waits for other writers, and for a leader.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The names of databases, by their relative paths.
 pub(super) type Layout = BTreeMap<PathBuf, String>;
+
+/// A row of `changes`: its id and its token.
+pub(super) type ChangeId = (i64, i64);
 
 /// A connection, and the inode of its file.
 pub(super) struct Catalog(Connection, Option<u64>);
@@ -94,10 +111,57 @@ impl Catalog {
         self.0.pragma_query_value(None, "data_version", |row| row.get(0))
     }
 
+    fn has_changes(&self) -> rusqlite::Result<bool> {
+        self.0.prepare_cached("SELECT 1 FROM sqlite_schema WHERE name = 'changes'")?.exists([])
+    }
+
+    /// The newest change, and the paths that have changed since `seen`; `None` if any may have.
+    pub(super) fn changes(
+        &self,
+        seen: Option<ChangeId>,
+    ) -> rusqlite::Result<(Option<ChangeId>, Option<BTreeSet<PathBuf>>)> {
+        if !self.has_changes()? {
+            return Ok((None, None));
+        }
+        let mut since = self.0.prepare_cached(
+            "SELECT id, token, CAST(path AS BLOB) FROM changes WHERE id >= ?
+             AND (SELECT max(id) FROM changes) - (SELECT min(id) FROM changes) < (SELECT count(*) FROM changes) ORDER BY id",
+        )?;
+        let rows = since
+            .query_map([seen.map_or(0, |(id, _)| id)], |row| Ok(((row.get(0)?, row.get(1)?), row.get(2)?)))?;
+        let rows: Vec<(ChangeId, Option<Vec<u8>>)> = rows.collect::<Result<_, _>>()?;
+        let is_complete = rows.first().is_some_and(|(first, _)| Some(*first) == seen);
+        let newest = rows.last().map(|(last, _)| *last);
+        let paths = rows.into_iter().skip(1).filter_map(|(_, path)| Some(OsString::from_vec(path?).into()));
+        Ok((newest, is_complete.then(|| paths.collect())))
+    }
+
+    /// Runs a function on one state of the catalog.
+    pub(super) fn read<T>(&self, read: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let _transaction = self.0.is_autocommit().then(|| self.0.unchecked_transaction()).transpose()?;
+        read()
+    }
+
+    /// The name of the database at a path.
+    pub(super) fn name_at(&self, path: &Path) -> anyhow::Result<Option<String>> {
+        Ok(self.select("path = CAST(? AS TEXT)", [path.as_os_str().as_bytes()])?.into_values().next())
+    }
+
+    /// Whether a database has a path.
+    pub(super) fn has_path(&self, name: &str) -> anyhow::Result<bool> {
+        Ok(!self.select("name = ? AND path NOT NULL", [name])?.is_empty())
+    }
+
     pub(super) fn layout(&self) -> anyhow::Result<Layout> {
-        let mut all = self.0.prepare("SELECT CAST(path AS BLOB), name FROM databases WHERE path NOT NULL")?;
-        let rows =
-            all.query_map([], |row| Ok((PathBuf::from(OsString::from_vec(row.get(0)?)), row.get(1)?)))?;
+        self.select("path NOT NULL", [])
+    }
+
+    fn select(&self, condition: &str, parameters: impl rusqlite::Params) -> anyhow::Result<Layout> {
+        let mut select = self
+            .0
+            .prepare_cached(&format!("SELECT CAST(path AS BLOB), name FROM databases WHERE {condition}"))?;
+        let rows = select
+            .query_map(parameters, |row| Ok((PathBuf::from(OsString::from_vec(row.get(0)?)), row.get(1)?)))?;
         let check = |row: rusqlite::Result<(PathBuf, String)>| {
             let (path, name) = row?;
             let is_below = path.file_name().is_some()
@@ -116,6 +180,9 @@ impl Catalog {
 
     /// Records a database's path, which no other database may have. `None` removes it from the directory.
     pub(super) fn set(&self, name: &str, path: Option<&Path>) -> rusqlite::Result<()> {
+        if !self.has_changes()? {
+            self.0.execute_batch(CHANGES)?;
+        }
         let upsert = "INSERT INTO databases VALUES (?1, CAST(?2 AS TEXT)) ON CONFLICT (name) DO UPDATE SET path = excluded.path";
         self.0.execute(upsert, (name, path.map(|path| path.as_os_str().as_bytes()))).map(drop)
     }
@@ -183,6 +250,30 @@ mod tests {
             catalog.set("a", Some(Path::new(outside))).unwrap();
             assert!(catalog.layout().is_err(), "{outside}");
         }
+    }
+
+    /// Regression: each change read the whole catalog.
+    #[test]
+    fn only_changed_paths_are_read_while_the_log_is_complete() {
+        let catalog = catalog("").unwrap();
+        let set = |name: &str, path: &str| catalog.set(name, Some(Path::new(path))).unwrap();
+        let changed = |seen| catalog.changes(seen).unwrap().1.map(Vec::from_iter);
+        let newest = || catalog.changes(None).unwrap().0;
+        assert_eq!(catalog.changes(None).unwrap(), (None, None));
+        set("a", "a.db");
+        set("b", "b.db");
+        let seen = newest();
+        assert_eq!((changed(None), changed(seen)), (None, Some(vec![])));
+        // An earlier version doesn't know the log.
+        catalog.0.execute_batch("UPDATE databases SET path = 'c.db' WHERE name = 'a'").unwrap();
+        assert_eq!(changed(seen), Some(vec!["a.db".into(), "c.db".into()]));
+        assert_eq!(changed(seen.map(|(id, token)| (id, !token))), None, "a restore");
+        (0..1000).for_each(|n| set(&format!("n{n}"), &format!("{n}.db")));
+        assert_eq!(changed(seen), None, "the log is trimmed");
+        let seen = newest();
+        assert_eq!(changed(seen), Some(vec![]));
+        catalog.0.execute_batch("DELETE FROM changes WHERE path = '500.db'").unwrap();
+        assert_eq!(changed(seen), None, "an undo");
     }
 
     #[test]

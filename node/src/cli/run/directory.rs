@@ -16,7 +16,7 @@
 //! earlier state, proves no deletion. The links that it lacks are added to it.
 
 use super::adopt::{self, Databases};
-use super::catalog::{Catalog, Layout};
+use super::catalog::{Catalog, ChangeId, Layout};
 use super::ignore::Ignored;
 use super::paths::{AppPath, IMPORT_SUFFIX, follow, locate, sanitize};
 use super::source::{ImportSource, NOT_A_DATABASE, ORIGINAL_SUFFIX};
@@ -37,7 +37,7 @@ use std::time::Duration;
 use walkdir::{DirEntry, WalkDir};
 
 /// How often the catalog is polled for changes made by other machines.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How many consecutive polls may fail without a warning, as the node may only be restarting.
 const MAX_SILENT_FAILURES: u32 = 50;
 /// The maximum length of a directory's name, which is the prefix of its databases' names.
@@ -59,6 +59,8 @@ pub(super) struct AppDirectory {
 #[derive(Default)]
 struct Links {
     layout: Layout,
+    /// The catalog's last change that `layout` reflects, if that is known.
+    seen: Option<ChangeId>,
     /// A connection that reads the catalog, and the catalog version that `layout` reflects.
     reader: Option<(Catalog, Option<i64>)>,
 }
@@ -319,45 +321,59 @@ impl AppDirectory {
 
     /// Updates the links if the catalog has changed.
     pub(super) fn refresh(&self) -> anyhow::Result<()> {
-        let Links { layout, reader } = &mut *lock(&self.links);
+        let links = &mut *lock(&self.links);
         // After an error, the next attempt connects again.
-        let current = reader.take().filter(|(catalog, _)| catalog.is_current());
+        let current = links.reader.take().filter(|(catalog, _)| catalog.is_current());
         let (catalog, applied) = current.map_or_else(|| anyhow::Ok((self.catalog(None)?, None)), Ok)?;
         let version = Some(catalog.version()?);
         if version != applied {
-            let unknown = self.sync(&catalog, layout)?;
+            let unknown = self.sync(&catalog, links)?;
             if !unknown.is_empty() {
                 self.record_unknown(&catalog, &unknown)
                     .context("can't add this machine's links to the catalog")?;
-                self.sync(&catalog, layout)?;
+                self.sync(&catalog, links)?;
             }
         }
-        *reader = Some((catalog, version));
+        links.reader = Some((catalog, version));
         Ok(())
     }
 
-    /// Changes the links from `layout` to the catalog's. Keeps and returns those to databases that the catalog doesn't
-    /// know.
-    fn sync(&self, catalog: &Catalog, layout: &mut Layout) -> anyhow::Result<Layout> {
-        let (mut next, mut unknown) = (catalog.layout()?, Layout::new());
-        for (path, name) in layout.iter() {
-            if next.get(path) != Some(name) && !catalog.has(name)? {
-                unknown.insert(path.clone(), name.clone());
+    /// Changes the links to the catalog's. Keeps and returns those to databases that the catalog doesn't know.
+    fn sync(&self, catalog: &Catalog, Links { layout, seen, .. }: &mut Links) -> anyhow::Result<Layout> {
+        let (newest, mut previous, mut next, unknown) = catalog.read(|| {
+            let (newest, changed) = catalog.changes(*seen)?;
+            let (mut previous, mut next, mut unknown) = (Layout::new(), Layout::new(), Layout::new());
+            if changed.is_none() {
+                (previous, next) = (layout.clone(), catalog.layout()?);
             }
-        }
+            for path in changed.into_iter().flatten() {
+                previous.extend(layout.get(&path).map(|name| (path.clone(), name.clone())));
+                next.extend(catalog.name_at(&path)?.map(|name| (path, name)));
+            }
+            for (path, name) in &previous {
+                if next.get(path) != Some(name) && !catalog.has(name)? {
+                    unknown.insert(path.clone(), name.clone());
+                }
+            }
+            Ok((newest, previous, next, unknown))
+        })?;
         next.extend(unknown.clone());
-        self.apply(layout, next);
+        previous.keys().for_each(|path| drop(layout.remove(path)));
+        self.apply(&mut previous, next);
+        layout.extend(previous);
+        // Unknown links must be found again until they are recorded.
+        *seen = newest.filter(|_| unknown.is_empty());
         Ok(unknown)
     }
 
     /// Adds links to a catalog that was replaced. A database whose path is taken there is recorded as deleted.
     fn record_unknown(&self, catalog: &Catalog, unknown: &Layout) -> anyhow::Result<()> {
         let displaced = catalog.write(|| {
-            let (current, mut displaced) = (catalog.layout()?, Vec::new());
+            let mut displaced = Vec::new();
             for (path, name) in unknown {
                 let has_row = catalog.has(name)?;
-                if let Some(other) = current.get(path).filter(|other| *other != name) {
-                    displaced.push((path, name, other.clone()));
+                if let Some(other) = catalog.name_at(path)?.filter(|other| other != name) {
+                    displaced.push((path, name, other));
                     if !has_row {
                         catalog.set(name, None)?;
                         self.mark_deleted(catalog, name)?;
@@ -469,7 +485,7 @@ impl AppDirectory {
     ) -> anyhow::Result<String> {
         let path = self.relative(path);
         catalog.write(|| {
-            let name = catalog.layout()?.remove(path).map_or_else(new, Ok)?;
+            let name = catalog.name_at(path)?.map_or_else(new, Ok)?;
             catalog.set(&name, Some(path))?;
             Ok(name)
         })
@@ -485,7 +501,7 @@ impl AppDirectory {
         stop: &Stop,
     ) -> anyhow::Result<()> {
         ImportSource::with(file, |source| {
-            let existing_name = catalog.layout()?.remove(self.relative(file));
+            let existing_name = catalog.name_at(self.relative(file))?;
             let own = existing_name.map_or_else(|| catalog.write(|| self.add(catalog, file)), Ok)?;
             databases.copy_into(source, file, &own, stop)?;
             let name = self.publish(catalog, file, || Ok(own.clone()))?;
@@ -547,7 +563,7 @@ impl AppDirectory {
             remove_if_there(&beside(path, "-journal"))?;
             self.set_link(path, Some(&name))?;
         }
-        self.sync(&catalog, &mut links.layout).map(drop)
+        self.sync(&catalog, &mut links).map(drop)
     }
 
     /// Runs an operation at these paths. If it renames an ordinary database over a replicated one, the content is
@@ -561,10 +577,10 @@ impl AppDirectory {
         claim: Option<u64>,
         operation: &mut dyn FnMut() -> io::Result<()>,
     ) -> anyhow::Result<io::Result<()>> {
-        let (catalog, layout) = (self.catalog(claim)?, &mut lock(&self.links).layout);
+        let (catalog, links) = (self.catalog(claim)?, &mut *lock(&self.links));
         let (from, to) = match paths {
             [from, to] if has_sqlite_header(from) && self.covers(to) => (from, to),
-            _ => return self.run_and_record(&catalog, layout, paths, operation),
+            _ => return self.run_and_record(&catalog, links, paths, operation),
         };
         ImportSource::with(from, |source| {
             let (databases, name) =
@@ -575,7 +591,7 @@ impl AppDirectory {
                 kept = beside(&kept, ".1");
             }
             let record = self.rename_record();
-            let result = self.run_and_record(&catalog, layout, paths, &mut || {
+            let result = self.run_and_record(&catalog, links, paths, &mut || {
                 if !is_kept {
                     remove_if_there(&kept)?;
                     std::fs::hard_link(from, &kept)?;
@@ -604,28 +620,38 @@ impl AppDirectory {
     fn run_and_record(
         &self,
         catalog: &Catalog,
-        layout: &mut Layout,
+        links: &mut Links,
         paths: &[PathBuf],
         operation: &mut dyn FnMut() -> io::Result<()>,
     ) -> anyhow::Result<io::Result<()>> {
         let (mut deleted, mut has_run, mut has_exchanged) = (Layout::new(), false, false);
         let is_affected = |path: &Path| paths.iter().any(|changed| self.root.join(path).starts_with(changed));
         let recorded = catalog.write(|| {
-            self.sync(catalog, layout)?;
+            self.sync(catalog, links)?;
             if let Err(error) = operation() {
                 return Ok(Err(error));
             }
             (has_run, has_exchanged) = (true, paths.iter().all(|path| path.symlink_metadata().is_ok()));
-            (deleted, *layout) = std::mem::take(layout).into_iter().partition(|(path, _)| is_affected(path));
-            // Copying a link doesn't change the database's path in the catalog.
-            let mut moved: Layout = paths.iter().flat_map(|path| self.links_at(path)).collect();
-            moved.retain(|_, name| !layout.values().any(|other| other == name));
-            layout.extend(moved.clone());
-            deleted.values().try_for_each(|name| catalog.set(name, None))?;
-            moved.iter().try_for_each(|(path, name)| catalog.set(name, Some(path)))?;
-            deleted.retain(|_, name| !moved.values().any(|other| other == name));
+            for changed in paths {
+                // The paths below a directory follow it in the map.
+                let first =
+                    if self.root.starts_with(changed) { Path::new("") } else { self.relative(changed) };
+                let below = links.layout.range(first.to_owned()..).take_while(|(path, _)| is_affected(path));
+                deleted.extend(below.map(|(path, name)| (path.clone(), name.clone())));
+            }
+            for (path, name) in &deleted {
+                links.layout.remove(path);
+                catalog.set(name, None)?;
+            }
+            for (path, name) in paths.iter().flat_map(|path| self.links_at(path)) {
+                // Copying a link doesn't change the database's path in the catalog.
+                if !catalog.has_path(&name)? {
+                    catalog.set(&name, Some(&path))?;
+                    links.layout.insert(path, name);
+                }
+            }
             for (path, name) in std::mem::take(&mut deleted) {
-                if self.mark_deleted(catalog, &name)? {
+                if !catalog.has_path(&name)? && self.mark_deleted(catalog, &name)? {
                     deleted.insert(path, name);
                 }
             }
@@ -638,10 +664,12 @@ impl AppDirectory {
             } else if from.symlink_metadata().is_err() {
                 let _ = std::fs::rename(to, from);
             }
-            layout.retain(|path, _| !is_affected(path));
-            layout.extend(paths.iter().flat_map(|path| self.links_at(path)));
+            links.layout.retain(|path, _| !is_affected(path));
+            links.layout.extend(paths.iter().flat_map(|path| self.links_at(path)));
         }
-        self.sync(catalog, layout)?;
+        // The log lacks what a failed change has done to the links.
+        links.seen = links.seen.filter(|_| recorded.is_ok());
+        self.sync(catalog, links)?;
         for (path, name) in deleted.iter().filter(|_| recorded.is_ok()) {
             note!(
                 "{} was deleted, replaced or moved out. Its content is kept as the database {name}, which apps can only read; if you don't need it, run: \
@@ -654,6 +682,10 @@ impl AppDirectory {
 }
 
 impl ManagedDirectory for AppDirectory {
+    fn root(&self) -> &Path {
+        &self.root
+    }
+
     fn covers(&self, path: &Path) -> bool {
         path.starts_with(&self.root)
             && !self.excluded.iter().any(|excluded| path.starts_with(excluded))

@@ -634,7 +634,7 @@ fn a_database_in_shared_memory_is_replicated() {
 
 /// Tries each system call that copy tools use to overwrite a file without truncating it on open.
 const COPIES: &str = "
-import fcntl, os, sqlite3, sys
+import ctypes, errno, fcntl, mmap, os, sqlite3, sys
 if sys.argv[1] == 'extension':
     sqlite3.connect('app.db').close()
 os.close(os.open('app.db', os.O_WRONLY | os.O_CREAT))
@@ -651,6 +651,11 @@ for how in os.O_WRONLY, os.O_RDWR:
         'copy_file_range': lambda: os.copy_file_range(source, to, 4096),
         'splice': lambda: os.splice(pipe[0], to, 6),
         'FICLONE': lambda: fcntl.ioctl(to, 0x40049409, source),
+        'mmap': lambda: mmap.mmap(to, 1),
+        'truncate': lambda: os.truncate('app.db', 0),
+        '/dev/fd': lambda: os.open(f'/dev/fd/{to}', os.O_WRONLY | os.O_TRUNC),
+        '/proc/self/cwd': lambda: os.open('/proc/self/cwd/app.db', os.O_WRONLY | os.O_TRUNC),
+        'O_RDONLY': lambda: os.open('app.db', os.O_TRUNC),
     }.items():
         try:
             copy()
@@ -658,6 +663,8 @@ for how in os.O_WRONLY, os.O_RDWR:
             pass
         else:
             sys.exit(f'{name} wrote to the database')
+io_uring_setup = 425
+assert ctypes.CDLL(None, use_errno=True).syscall(io_uring_setup, 0, 0) == -1 and ctypes.get_errno() == errno.ENOSYS
 db = sqlite3.connect('app.db', timeout=10)
 db.execute('CREATE TABLE mine AS SELECT 1 AS a')
 print(db.execute('SELECT count(*) FROM mine').fetchone()[0])
