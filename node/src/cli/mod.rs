@@ -19,6 +19,7 @@ mod history;
 pub mod host;
 mod import;
 pub mod in_process;
+mod init;
 pub(crate) mod inspect;
 mod into;
 pub(crate) mod invite;
@@ -101,6 +102,7 @@ fn resolve_changes(mut args: ChangesArgs) -> anyhow::Result<ChangesArgs> {
 
 /// Runs a command.
 pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
+    init::leave_process_1()?;
     let logging = || log::init(&cli.log, cli.log_json);
     // These commands may die of SIGPIPE. The others must stop their child processes first, or write to sockets that may
     // be closed.

@@ -12,7 +12,7 @@ use quire_tests::{KillOnDrop, programs, retry, wait};
 use std::fs::File;
 use std::io::{BufRead, BufReader, Lines};
 use std::net::IpAddr;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{ChildStdout, Command, Output, Stdio};
 use tempfile::TempDir;
@@ -21,6 +21,7 @@ mod catch_up;
 mod directory;
 mod drivers;
 mod hooks;
+mod namespaces;
 mod orphans;
 mod paths;
 mod report;
@@ -234,6 +235,7 @@ fn signals_and_exit_codes_are_forwarded() {
         (Signal::SIGTERM, "trap 'exit 7' TERM", 7, ""),
         (Signal::SIGUSR1, "trap 'exit 8' USR1", 8, ""),
         (Signal::SIGINT, "trap 'exit 9' INT", 9, ""),
+        (Signal::SIGALRM, "trap 'exit 10' ALRM", 10, ""),
         (Signal::SIGTERM, "trap '' TERM", 137, "did not end within 1s after SIGTERM, and is killed"),
     ] {
         let app = machine
@@ -246,6 +248,45 @@ fn signals_and_exit_codes_are_forwarded() {
     node.signal(Signal::SIGTERM);
     assert_eq!(node.end().0, Some(143));
     assert!(!machine.data().join("db/quire.sock").exists(), "the node was stopped gracefully");
+}
+
+/// Regression: SIGWINCH, which stops Apache's images, was dropped; others suspended or killed the command.
+#[test]
+fn job_control_and_real_time_signals_are_forwarded_without_a_terminal() {
+    let machine = Machine::new();
+    let _node = machine.start(&[], "echo up; exec sleep 600");
+    for signal in ["WINCH", "TTIN", "TTOU", "TSTP", "37"] {
+        let script =
+            format!("trap 'exit 7' {signal}; echo up; kill -{signal} $PPID; while :; do sleep 0.05; done");
+        let quire = programs().quire.to_str().unwrap();
+        let arguments = [quire, "run", "--", "sh", "-c", &script];
+        let (code, errors) =
+            machine.watch(machine.command(Path::new("setsid"), &machine.app_dir("app"), &arguments)).end();
+        assert_eq!(code, Some(7), "{signal}: {errors}");
+    }
+}
+
+/// Regression: a command that found the node of a killed command took it for a service, and never replaced it; or it
+/// started a node while that one still held the directory, and ended its own app.
+#[test]
+fn commands_outlive_a_killed_command_that_started_their_node() {
+    let machine = Machine::new();
+    let first = machine.start(&[], "echo up; exec sleep 600");
+    let second = machine.start(&[], "echo up; exec sleep 600");
+    let node = Pid::from_raw(first.children()[0] as i32);
+    // The node holds the command's lock until it has stopped.
+    let lock = File::open(format!("/proc/{node}/fd/0")).unwrap().metadata().unwrap();
+    assert_eq!(lock.ino(), machine.data().join("run.lock").metadata().unwrap().ino());
+    first.signal(Signal::SIGKILL);
+    assert_eq!(first.end().0, None);
+    wait("a new node", || second.children().len() == 2).unwrap();
+    printed(
+        &machine.quire(&machine.app_dir("app"), &["run", "--db", "app.db", "--", "true"]).output().unwrap(),
+    );
+    second.signal(Signal::SIGTERM);
+    let (code, errors) = second.end();
+    assert_eq!(code, Some(143), "{errors}");
+    assert!(!errors.contains("the node has ended"), "{errors}");
 }
 
 /// Nothing is left that would block the next `quire run`.

@@ -7,12 +7,11 @@ use super::launcher::Launcher;
 use super::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF, NodeProcess};
 use super::orphans::Orphans;
 use super::report::{self, SummaryReceiver};
-use super::signals::{Signals, is_from_terminal};
+use super::signals::{Signals, as_stop_signal, forward, is_from_terminal};
 use super::state::{RunState, exit_code};
 use super::unreplicated::FileMonitor;
 use crate::args::RunArgs;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 use quire_node_core::apps::{CRASH_LOOP_FAILURES, ExitRecord, RunReport};
 use quire_node_engine::config::Config;
 use quire_node_engine::runtime::clock::unix_millis;
@@ -100,12 +99,12 @@ impl<'a> App<'a> {
         let report = RunReport { app: name.clone(), single: args.single.is_some(), ..RunReport::default() };
         Ok(App {
             name,
+            files: FileMonitor::new(args, &config.data_dir, launcher.unpacked())?,
             launcher,
             waiter,
             restarts: args.restart,
             stop_timeout: Duration::from_secs(args.stop_timeout),
             report: watch::Sender::new(report),
-            files: FileMonitor::new(args, &config.data_dir)?,
         })
     }
 
@@ -129,7 +128,7 @@ impl<'a> App<'a> {
                 biased;
                 signal = signals.next_stop() => return Ok(AppExit::Ended(128 + signal as u8)),
                 why = wait_claim_lost(&mut claim) => return Ok(AppExit::Moved(why)),
-                waited = self.waiter.wait(node) => waited?,
+                waited = self.catch_up(node) => waited?,
                 () = sleep_until_some(give_up_at) => {
                     note!("this node has not caught up yet, so another one may take the app over");
                     return Ok(AppExit::Failed { backoff: HANDOVER_DELAY });
@@ -184,6 +183,15 @@ impl<'a> App<'a> {
         }
     }
 
+    /// Waits until the node and the links are current.
+    async fn catch_up(&self, node: &mut NodeProcess) -> anyhow::Result<()> {
+        self.waiter.wait(node).await?;
+        tokio::select! {
+            why = node.keep_running() => Err(why),
+            () = self.launcher.refresh_links() => Ok(()),
+        }
+    }
+
     /// Runs the app once, until it and all its orphans have exited.
     async fn run_once(
         &self,
@@ -198,14 +206,11 @@ impl<'a> App<'a> {
         let has_terminal = std::io::stdin().is_terminal();
         loop {
             let app = child.id();
-            let signal_app = |signal| {
-                // The app may have just exited.
-                let _ = app.map(|pid| kill(Pid::from_raw(pid as i32), signal));
-            };
+            let signal_app = |signal: Signal| app.into_iter().for_each(|pid| forward(signal as i32, pid));
             tokio::select! {
                 status = child.wait(), if state.status.is_none() => state.record_exit(status?),
                 () = orphans.changed() => {}
-                signal = signals.next() => {
+                number = signals.next() => if let Some(signal) = as_stop_signal(number) {
                     if !is_from_terminal(signal) {
                         signal_app(signal);
                     }
@@ -218,7 +223,9 @@ impl<'a> App<'a> {
                     if signal == Signal::SIGTERM {
                         state.set_deadline(self.stop_timeout);
                     }
-                }
+                } else {
+                    app.into_iter().chain(orphans.pids().filter(|_| app.is_none())).for_each(|pid| forward(number, pid));
+                },
                 why = node.keep_running(), if state.node_error.is_none() => {
                     state.node_error = Some(why);
                     signal_app(Signal::SIGTERM);

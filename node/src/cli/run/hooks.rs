@@ -238,30 +238,28 @@ fn is_world_accessible(file: &Path) -> bool {
     directories.all(|path| path.metadata().is_ok_and(|found| found.permissions().mode() & 0o001 != 0))
 }
 
+/// Whether a path is on a `noexec` mount, from which the extension can't be loaded.
+pub(super) fn is_noexec(path: &Path) -> bool {
+    statvfs(path).is_ok_and(|found| found.flags().contains(FsFlags::ST_NOEXEC))
+}
+
 fn unpack_shared(libc: Libc) -> Option<PathBuf> {
     let directory = Path::new(SHARED_CACHE_DIR);
     make_readable(directory).ok()?;
-    // The extension can't be loaded from a `noexec` mount.
-    if statvfs(directory).ok()?.flags().contains(FsFlags::ST_NOEXEC) {
-        return None;
-    }
-    let path = extension::unpack(Some(directory), libc).ok()?;
-    is_world_accessible(&path).then_some(path)
+    extension::unpack(Some(directory), libc).ok().filter(|path| is_world_accessible(path) && !is_noexec(path))
 }
 
-/// Unpacks the extension into the user's cache directory, or else the node's directory. Root uses a shared directory if
-/// other users can't read its cache: the app may start processes as other users, as web servers do, and a runtime
-/// doesn't start if it can't read its hook.
+/// Unpacks the extension where it can be loaded: into the user's cache directory, or else the node's directory. Root
+/// uses a shared directory if other users can't read its cache: the app may start processes as other users, as web
+/// servers do, and a runtime doesn't start if it can't read its hook.
 pub(super) fn unpack(data_dir: &Path, libc: Libc) -> anyhow::Result<PathBuf> {
     let own = extension::unpack(None, libc);
-    if geteuid().is_root()
-        && !own.as_ref().is_ok_and(|path| is_world_accessible(path))
-        && let Some(path) = unpack_shared(libc)
-    {
-        return Ok(path);
-    }
-    // If both fail, report the cache directory's error.
-    own.or_else(|why| extension::unpack(Some(&data_dir.join("extension")), libc).map_err(|_| why)).context(
+    let loadable = own.as_ref().ok().filter(|path| !is_noexec(path)).cloned();
+    let needs_shared = geteuid().is_root() && !loadable.as_deref().is_some_and(is_world_accessible);
+    let shared = needs_shared.then(|| unpack_shared(libc)).flatten();
+    let in_data_dir = || extension::unpack(Some(&data_dir.join("extension")), libc).ok();
+    // If all fail, report the cache directory's error.
+    shared.or(loadable).or_else(in_data_dir).map_or(own, Ok).context(
         "can't unpack the extension into a directory that this user may write: name one in XDG_CACHE_HOME, or with \
          CacheDirectory= in the app's systemd unit",
     )

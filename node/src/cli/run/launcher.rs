@@ -2,7 +2,7 @@
 
 use super::super::node::PARENT_PID_VARIABLE;
 use super::diagnosis::{Diagnosis, ExpectedSetup};
-use super::directory::AppDirectory;
+use super::directory::{AppDirectory, POLL_INTERVAL};
 use super::hooks::{self, WriteMode};
 use super::paths::{AppPath, follow};
 use crate::args::RunArgs;
@@ -18,6 +18,8 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::process::{Child, Command};
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 
 const SUPERVISE_ADVICE: &str =
     "Add --supervise to quire run: it replicates what any SQLite writes, except for encrypted databases";
@@ -49,6 +51,13 @@ impl<'a> Launcher<'a> {
             Some(given) => find_extension(Some(given))?,
             None => unpacked.clone(),
         };
+        if write_mode != WriteMode::Supervisor && hooks::is_noexec(&extension) {
+            note!(
+                "the app can't load {}, which is on a noexec mount. Put it elsewhere with XDG_CACHE_HOME or --extension, \
+                 or add --supervise",
+                extension.display()
+            );
+        }
         let replicated = args.db.iter().filter_map(|file| match follow(file) {
             Ok(AppPath::Replicated { link, database }) => Some((link?, database)),
             _ => None,
@@ -83,9 +92,28 @@ impl<'a> Launcher<'a> {
         Ok(Launcher { args, program, write_mode, links, environment, directory, expectation })
     }
 
+    /// The directory of the extension and the hooks.
+    pub(super) fn unpacked(&self) -> &Path {
+        self.expectation.extension.parent().unwrap_or(&self.expectation.extension)
+    }
+
     /// Adds a variable to the app's environment.
     pub(super) fn set_variable(&mut self, variable: (&'static str, OsString)) {
         self.environment.push(variable);
+    }
+
+    /// Waits until the links of `--dir` match the catalog: another machine may have changed it just before the app moved
+    /// here. An error doesn't end this command, as its node would end with it.
+    pub(super) async fn refresh_links(&self) {
+        let mut is_reported = false;
+        while let Some(directory) = self.directory.clone() {
+            let refreshed = spawn_blocking(move || directory.refresh()).await;
+            let Err(why) = refreshed.unwrap_or_else(|panic| Err(panic.into())) else { return };
+            if !std::mem::replace(&mut is_reported, true) {
+                note!("the app waits, as the links of --dir may be outdated: {why:#}");
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Starts the app, through [`super::exec_app`].
@@ -99,11 +127,6 @@ impl<'a> Launcher<'a> {
         if self.write_mode != WriteMode::Supervisor {
             command.env_remove(supervisor::VARIABLE);
             return command.spawn().context("can't start the app");
-        }
-        // Another machine may have created databases just before the app moved here.
-        // An error must not end this command, as its node would end with it.
-        if let Some(Err(error)) = self.directory.as_ref().map(|directory| directory.refresh()) {
-            note!("warning: --dir: {error:#}; the app starts with the links that this machine has");
         }
         // Database drivers often hide the reason of an error, so the extension prints it.
         report::begin_with(Some(std::env::var_os(report::VARIABLE).unwrap_or_else(|| "stderr".into())));

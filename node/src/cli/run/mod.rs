@@ -53,6 +53,8 @@ mod state;
 pub(super) mod systemd;
 mod unreplicated;
 
+pub(super) use state::exit_code;
+
 use super::node::{PARENT_PID_VARIABLE, end_with_parent};
 use crate::args::RunArgs;
 use adopt::Databases;

@@ -2,8 +2,9 @@
 //!
 //! If a node already runs there, it is used as it is. Otherwise this command starts one as a child process, and stops
 //! it gracefully after the app. Several `quire run` processes can share a node. The process that started it holds
-//! `DIR/run.lock`; when that process exits, the next to get the lock starts a new node. The other apps keep running
-//! meanwhile, as in any restart.
+//! `DIR/run.lock`, and its node inherits the lock: if that process is killed, its node is never taken for a service while
+//! it stops. When both have exited, the next to get the lock starts a new node. The other apps keep running meanwhile, as
+//! in any restart.
 //!
 //! Only the directory's owner, such as a service's user, may start a node. For other users, this command waits for the
 //! owner's node.
@@ -138,7 +139,7 @@ impl NodeProcess {
                 self.node = Node::Shared;
                 return Ok(());
             }
-            if began.elapsed() > START_TIMEOUT {
+            if began.elapsed() > START_TIMEOUT + self.stop_timeout {
                 bail!(
                     "{}: another quire run holds this directory, but its node is not responding",
                     self.dir.display()
@@ -149,9 +150,7 @@ impl NodeProcess {
         self.spawn()?;
         let Err(why) = self.wait_for_child().await else { return Ok(()) };
         // A service of this user may hold the directory; if it is restarting, it will be up soon.
-        while matches!(directory::lock(&self.dir.join("lock")), Err(DataDirError::Locked(_)))
-            && began.elapsed() < START_TIMEOUT
-        {
+        while self.is_in_use() && began.elapsed() < START_TIMEOUT {
             if self.is_up() {
                 note!("using the node that already runs in {}", self.dir.display());
                 self.node = Node::Foreign;
@@ -199,6 +198,11 @@ impl NodeProcess {
         self.connect().is_ok()
     }
 
+    /// Whether a node holds the directory. It does so before it is up, and while it stops.
+    fn is_in_use(&self) -> bool {
+        matches!(directory::lock(&self.dir.join("lock")), Err(DataDirError::Locked(_)))
+    }
+
     /// Tries to take `run.lock`. Returns whether this command holds it, and so must keep a node running.
     fn try_lock(&mut self) -> anyhow::Result<bool> {
         if self.run_lock.is_none() {
@@ -219,7 +223,9 @@ impl NodeProcess {
         command.env_remove(NOTIFY_SOCKET);
         command.env(super::super::node::PARENT_PID_VARIABLE, std::process::id().to_string());
         // Give the node its own process group, so that Ctrl-C at the terminal doesn't stop it before the app.
-        command.stdin(Stdio::null()).process_group(0);
+        command.process_group(0);
+        let run_lock = self.run_lock.as_deref().map(File::try_clone).transpose()?;
+        command.stdin(run_lock.map_or_else(Stdio::null, Stdio::from));
         let child = command.spawn().context("can't start a node")?;
         self.node = Node::Child(Box::new(child));
         Ok(())
@@ -271,8 +277,8 @@ impl NodeProcess {
                     sleep(POLL_INTERVAL).await;
                     match self.try_lock() {
                         Err(error) => return error,
-                        // The node of an ended `quire run` may still be stopping.
-                        Ok(true) if !self.is_up() => self.node = Node::Exited(Instant::now()),
+                        // A service doesn't hold `run.lock`, nor does a node that an earlier version has started.
+                        Ok(true) if !self.is_in_use() => self.node = Node::Exited(Instant::now()),
                         Ok(_) => {}
                     }
                 }

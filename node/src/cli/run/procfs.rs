@@ -25,7 +25,7 @@ pub(super) fn process(pid: u32) -> FileUser {
 }
 
 /// The descriptors of a process, as links to its files.
-fn descriptors(pid: u32) -> impl Iterator<Item = PathBuf> {
+pub(super) fn descriptors(pid: u32) -> impl Iterator<Item = PathBuf> {
     let entries = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten();
     entries.filter_map(|entry| Some(entry.ok()?.path()))
 }
@@ -39,7 +39,7 @@ fn has_open(pid: u32, file: &Metadata) -> bool {
     descriptors(pid).any(|found| std::fs::metadata(found).is_ok_and(|found| is_same(&found, file)))
 }
 
-fn all() -> impl Iterator<Item = u32> {
+pub(super) fn all() -> impl Iterator<Item = u32> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten();
     entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok())
 }

@@ -1,25 +1,40 @@
 //! Signals that a service manager, a terminal or another process sends to `quire run`.
 
+use nix::libc;
 use nix::sys::signal::Signal;
-use nix::unistd::{getpgrp, tcgetpgrp};
+use nix::unistd::{getpgrp, getsid, tcgetpgrp};
 use std::fs::File;
 use std::future::poll_fn;
 use std::task::Poll;
 use tokio::signal::unix::{self, SignalKind, signal};
 
-const FORWARDED: [Signal; 6] =
-    [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT, Signal::SIGUSR1, Signal::SIGUSR2];
+/// Signals that ask a program to stop.
+const STOP: [Signal; 4] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT];
+/// Signals whose meaning only the app knows, as with the real-time signals.
+const APP_DEFINED: [Signal; 4] = [Signal::SIGUSR1, Signal::SIGUSR2, Signal::SIGALRM, Signal::SIGPWR];
+/// Signals that a terminal sends to a whole job, and that must suspend this command with its app. Elsewhere they are
+/// forwarded: Apache stops on SIGWINCH, and Gunicorn scales on SIGTTIN and SIGTTOU.
+const JOB_CONTROL: [Signal; 5] =
+    [Signal::SIGWINCH, Signal::SIGTSTP, Signal::SIGTTIN, Signal::SIGTTOU, Signal::SIGCONT];
 
-/// The signals that are forwarded to the app.
-pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
+/// The signals that are forwarded to the app, by number.
+pub(super) struct Signals(Vec<(i32, unix::Signal)>);
 
 impl Signals {
     pub(super) fn new() -> std::io::Result<Signals> {
-        let streams = FORWARDED.iter().map(|&kind| Ok((kind, signal(SignalKind::from_raw(kind as i32))?)));
+        // A shell gives each job a process group of its own.
+        let is_job = File::open("/dev/tty").is_ok() && getsid(None) != Ok(getpgrp());
+        let named = STOP.iter().chain(&APP_DEFINED).chain(JOB_CONTROL.iter().filter(|_| !is_job));
+        let numbers = named.map(|&kind| kind as i32).chain(libc::SIGRTMIN()..=libc::SIGRTMAX());
+        // An emulator may reserve real-time signals.
+        let streams = numbers.filter_map(|number| match signal(SignalKind::from_raw(number)) {
+            Err(_) if number >= libc::SIGRTMIN() => None,
+            stream => Some(stream.map(|stream| (number, stream))),
+        });
         Ok(Signals(streams.collect::<std::io::Result<_>>()?))
     }
 
-    pub(super) async fn next(&mut self) -> Signal {
+    pub(super) async fn next(&mut self) -> i32 {
         poll_fn(|context| {
             let received = self
                 .0
@@ -33,16 +48,22 @@ impl Signals {
     /// The next signal that asks a program to stop.
     pub(super) async fn next_stop(&mut self) -> Signal {
         loop {
-            let signal = self.next().await;
-            if is_stop_signal(signal) {
+            if let Some(signal) = as_stop_signal(self.next().await) {
                 return signal;
             }
         }
     }
 }
 
-pub(super) fn is_stop_signal(signal: Signal) -> bool {
-    !matches!(signal, Signal::SIGUSR1 | Signal::SIGUSR2)
+/// The signal with this number, if it asks a program to stop.
+pub(super) fn as_stop_signal(number: i32) -> Option<Signal> {
+    STOP.into_iter().find(|signal| *signal as i32 == number)
+}
+
+/// Sends a signal by its number. The process may have just exited.
+pub(super) fn forward(number: i32, pid: u32) {
+    // SAFETY: takes only integers.
+    unsafe { libc::kill(pid.cast_signed(), number) };
 }
 
 /// Whether the terminal has sent the signal to the app as well, as to all programs in the foreground.

@@ -6,7 +6,6 @@
 //! | failed | are stopped, so that a service manager or `--restart` can start afresh. At a terminal they keep running, as a shell exits with the status of its last command |
 //! | was asked to stop, or lost its node or claim | are stopped |
 
-use super::signals::is_stop_signal;
 use nix::sys::signal::Signal;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
@@ -40,10 +39,10 @@ pub(super) struct RunState {
 }
 
 impl RunState {
-    /// Records a signal. Returns whether the signal must stop the orphans too; background processes ignore the
+    /// Records a stop signal. Returns whether the signal must stop the orphans too; background processes ignore the
     /// terminal's SIGHUP.
     pub(super) fn record_signal(&mut self, signal: Signal) -> bool {
-        let is_stop = is_stop_signal(signal) && (self.status.is_none() || signal != Signal::SIGHUP);
+        let is_stop = self.status.is_none() || signal != Signal::SIGHUP;
         if is_stop {
             self.stop_request = Some(StopRequest { signal, at: Instant::now() });
         }
@@ -78,7 +77,7 @@ impl RunState {
 }
 
 /// The exit status, by the convention of shells.
-pub(super) fn exit_code(status: ExitStatus) -> u8 {
+pub(in crate::cli) fn exit_code(status: ExitStatus) -> u8 {
     let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default());
     u8::try_from(code).unwrap_or(u8::MAX)
 }

@@ -56,6 +56,18 @@ pub(super) fn redirect_pid_variables(app: &mut Command) {
     app.env_remove("LISTEN_PIDFDID");
 }
 
+/// Takes over the sockets and the watchdog that are meant for process 1, which has forked this process.
+///
+/// # Safety
+///
+/// The process must have only one thread.
+pub(in crate::cli) unsafe fn inherit_pid_variables() {
+    for variable in PID_VARIABLES.iter().filter(|name| std::env::var_os(name).is_some_and(|pid| pid == "1")) {
+        // SAFETY: no other thread reads the environment.
+        unsafe { std::env::set_var(variable, std::process::id().to_string()) };
+    }
+}
+
 /// Closes the app's sockets in a node that `quire run` has started. Otherwise the node would keep them open, and
 /// clients' connections would hang for as long as it runs. Must be called before the process opens anything.
 pub(in crate::cli) fn close_sockets() {

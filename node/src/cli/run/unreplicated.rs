@@ -1,28 +1,32 @@
-//! Reports the databases and other files that change beside the app's replicated databases while it runs.
+//! Reports the databases and other files that the app writes outside its replicated databases.
 //!
-//! The monitor polls, so it works regardless of how the app writes. Candidates are the files below the directories of
-//! `--db` and `--dir`, and the databases that the app's processes have open for writing. A file is reported if its
-//! inode has changed since the app's start; which process changed it is unknown. A scan of a large tree is spread over
-//! many steps.
+//! The monitor polls, so it works regardless of how the app writes. Candidates are the files below the working directory
+//! and the directories of `--db` and `--dir`, and the databases that the app's processes have open for writing. A scan of
+//! a large tree is spread over many steps.
+//!
+//! A file is reported if it was created or modified since the app's start. Linux doesn't tell an unprivileged process who
+//! did that, so the monitor rules out what it can: files that the app's user can't write, and files that another process
+//! has open for writing while the app hasn't.
 
 use super::adopt::is_own_file;
 use super::ignore::Ignored;
 use super::paths::locate;
-use super::procfs::{children, with_descendants};
+use super::procfs::{self, children, with_descendants};
 use crate::args::RunArgs;
 use nix::libc;
+use nix::unistd::{AccessFlags, access, geteuid};
 use quire_node_core::apps::{RunReport, Unreplicated, printable};
 use quire_node_util::files::beside;
 use quire_node_util::header::has_sqlite_header;
 use quire_node_util::lock::lock;
 use quire_vfs::gate::MARKER;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Metadata;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -61,16 +65,25 @@ pub(super) struct FileMonitor {
 }
 
 impl FileMonitor {
-    pub(super) fn new(args: &RunArgs, data_dir: &Path) -> anyhow::Result<FileMonitor> {
+    /// `unpacked` is the directory of the extension and the hooks.
+    pub(super) fn new(args: &RunArgs, data_dir: &Path, unpacked: &Path) -> anyhow::Result<FileMonitor> {
         let replicated: Vec<PathBuf> = args.db.iter().filter_map(|file| locate(file)).collect();
         let parents = replicated.iter().filter_map(|file| Some(file.parent()?.to_owned()));
         let outputs = [1, 2].iter().filter_map(|fd| std::fs::read_link(format!("/proc/self/fd/{fd}")).ok());
+        let cwd = std::env::current_dir().unwrap_or_else(|_| "/".into());
+        // Services and containers start in `/` by default, which isn't theirs.
+        let directories = args.dir.iter().chain(cwd.parent().map(|_| &cwd));
         let scanner = Scanner {
-            roots: parents.chain(args.dir.iter().filter_map(|dir| dir.canonicalize().ok())).collect(),
+            roots: parents.chain(directories.filter_map(|dir| dir.canonicalize().ok())).collect(),
             // `link_monitor` reports a file that replaces a link.
-            skipped: replicated.into_iter().chain(outputs).chain(data_dir.canonicalize()).collect(),
+            skipped: replicated
+                .into_iter()
+                .chain(outputs)
+                .chain(data_dir.canonicalize())
+                .chain([unpacked.to_owned()])
+                .collect(),
             ignored: Ignored::new(&args.ignore)?,
-            cwd: std::env::current_dir().unwrap_or_else(|_| "/".into()),
+            cwd,
             parent: Some(std::process::id()),
             ..Scanner::default()
         };
@@ -170,7 +183,11 @@ struct Scanner {
     /// The remaining directory walks of the current scan, as a stack.
     pending: Option<Vec<(PathBuf, walkdir::IntoIter)>>,
     open_files: BTreeSet<PathBuf>,
+    /// The files below the roots that only other processes were seen to have open for writing.
+    foreign_files: BTreeSet<PathBuf>,
     found: Unreplicated,
+    /// The index and the path of each entry of `found.files`, by the child of a root that contains it.
+    entries: BTreeMap<PathBuf, (usize, PathBuf)>,
 }
 
 impl Scanner {
@@ -219,15 +236,18 @@ impl Scanner {
     }
 
     fn check_open_files(&mut self, since: FileTime) {
+        // Listed first, so that a process that the app starts meanwhile isn't among the others.
+        let all: Vec<u32> = self.pending.is_none().then(procfs::all).into_iter().flatten().collect();
         let processes = with_descendants(&self.parent.map(children).unwrap_or_default());
-        let tables = processes.iter().filter_map(|pid| std::fs::read_dir(format!("/proc/{pid}/fd")).ok());
         let mut files = std::mem::take(&mut self.open_files);
-        for descriptor in tables.flat_map(|table| table.flatten().take(MAX_DESCRIPTORS)).take(STEP_ENTRIES) {
-            // The link's permissions are the descriptor's access mode.
-            if descriptor.metadata().is_ok_and(|link| link.mode() & 0o200 != 0)
-                && let Ok(path) = std::fs::read_link(descriptor.path())
-                && path.is_absolute()
-                && files.len() < MAX_OPEN_FILES
+        let others = all.into_iter().filter(|pid| !processes.contains(pid));
+        let is_below_root = |path: &PathBuf| self.roots.iter().any(|root| path.starts_with(root));
+        self.foreign_files.retain(|path| path.exists());
+        let room = MAX_OPEN_FILES.saturating_sub(self.foreign_files.len());
+        self.foreign_files.extend(open_for_writing(others).filter(is_below_root).take(room));
+        for path in open_for_writing(processes.iter().copied()) {
+            self.foreign_files.remove(&path);
+            if files.len() < MAX_OPEN_FILES
                 && !files.contains(&path)
                 && !self.is_skipped(&self.cwd, &path)
                 && !path.parent().is_some_and(is_quire_directory)
@@ -247,8 +267,9 @@ impl Scanner {
     /// Adds a file to `found` if it has changed. If `root` is `None`, only databases are added.
     fn check(&mut self, root: Option<&Path>, path: &Path, since: FileTime) {
         // An empty file is a lock, or a database that can't be recognized yet.
-        let is_changed = |found: Metadata| found.len() > 0 && (found.ctime(), found.ctime_nsec()) >= since;
-        if !path.symlink_metadata().is_ok_and(is_changed) {
+        let is_written =
+            |found: Metadata| found.len() > 0 && is_written_since(&found, since) && may_write(path, &found);
+        if !path.symlink_metadata().is_ok_and(is_written) || self.foreign_files.contains(path) {
             return;
         }
         let bytes = path.as_os_str().as_bytes();
@@ -263,12 +284,26 @@ impl Scanner {
         if file != path && bytes.ends_with(b"-shm") || !has_content || self.is_skipped(own_root, file) {
             return;
         }
+        let is_database = has_sqlite_header(file);
         let (list, shown) = match root {
-            _ if has_sqlite_header(file) => (&mut self.found.databases, shorten(file)),
-            Some(root) => (&mut self.found.files, shorten(&collapse(root, file))),
+            _ if is_database => (&mut self.found.databases, shorten(file)),
+            Some(root) => {
+                // Files below the same child of a root share an entry: the deepest directory that contains them all.
+                let child: PathBuf = file.iter().take(root.iter().count() + 1).collect();
+                if let Some((index, listed)) = self.entries.get_mut(&child) {
+                    let common = listed.ancestors().find(|above| file.starts_with(above)).unwrap_or(&child);
+                    *listed = if common == file { file.to_owned() } else { common.join("") };
+                    self.found.files[*index] = shorten(listed);
+                    return;
+                }
+                if self.found.files.len() < MAX_LISTED {
+                    self.entries.insert(child, (self.found.files.len(), file.to_owned()));
+                }
+                (&mut self.found.files, shorten(file))
+            }
             None => return,
         };
-        if !list.contains(&shown) {
+        if !is_database || !list.contains(&shown) {
             self.found.truncated |= list.len() >= MAX_LISTED;
             list.extend((list.len() < MAX_LISTED).then_some(shown));
         }
@@ -291,11 +326,27 @@ fn is_quire_directory(directory: &Path) -> bool {
         .any(|marker| marker.exists())
 }
 
-/// The root's direct child that is or contains the file; a directory ends in `/`.
-fn collapse(root: &Path, file: &Path) -> PathBuf {
-    let mut names = file.strip_prefix(root).unwrap_or(file).iter();
-    let top = root.join(names.next().unwrap_or_default());
-    if names.next().is_some() { top.join("") } else { top }
+/// The files that these processes have open for writing.
+fn open_for_writing(processes: impl Iterator<Item = u32>) -> impl Iterator<Item = PathBuf> {
+    let descriptors =
+        processes.flat_map(|pid| procfs::descriptors(pid).take(MAX_DESCRIPTORS)).take(STEP_ENTRIES);
+    // The link's permissions are the descriptor's access mode.
+    let writable =
+        descriptors.filter(|link| link.symlink_metadata().is_ok_and(|link| link.mode() & 0o200 != 0));
+    writable.filter_map(|link| std::fs::read_link(link).ok()).filter(|path| path.is_absolute())
+}
+
+/// Whether a file was created or modified since a time. A copy may keep the modification time of its original.
+fn is_written_since(file: &Metadata, since: FileTime) -> bool {
+    let created = file.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    let changed = (file.ctime(), file.ctime_nsec());
+    let created = created.map_or(changed, |time| (time.as_secs().cast_signed(), time.subsec_nanos().into()));
+    changed >= since && created.max((file.mtime(), file.mtime_nsec())) >= since
+}
+
+/// Whether this user, and so the app, can have written a file.
+fn may_write(path: &Path, file: &Metadata) -> bool {
+    file.uid() == geteuid().as_raw() || access(path, AccessFlags::W_OK).is_ok()
 }
 
 fn shorten(path: &Path) -> String {
@@ -336,6 +387,9 @@ mod tests {
         let (_dir, mut scanner) = tree(&[
             "uploads/a/1.png",
             "uploads/2.png",
+            "public/uploads/1.png",
+            "public/uploads/2.png",
+            "secrets/key",
             "uploads/a/b/index.db",
             "two\nlines",
             "other.db",
@@ -358,7 +412,10 @@ mod tests {
         assert_eq!(scanner.found, Unreplicated::default());
         assert!(scanner.step((0, 0), STEP_ENTRIES));
         assert_eq!(relative(&scanner, &scanner.found.databases), ["other.db", "uploads/a/b/index.db"]);
-        assert_eq!(relative(&scanner, &scanner.found.files), ["two\\nlines", "uploads/"]);
+        assert_eq!(
+            relative(&scanner, &scanner.found.files),
+            ["public/uploads/", "secrets/key", "two\\nlines", "uploads/"]
+        );
 
         std::fs::remove_file(scanner.cwd.join("other.db")).unwrap();
         std::os::unix::fs::symlink("data/db/other.db", scanner.cwd.join("other.db")).unwrap();
@@ -368,6 +425,25 @@ mod tests {
             ["uploads/a/b/index.db"],
             "it is a link now"
         );
+    }
+
+    /// Regression: a new mode or link made a file count as written, and so did another process's log.
+    #[test]
+    fn files_that_the_app_has_not_written_are_not_listed() {
+        let (_dir, mut scanner) = tree(&["old", "other.log"]);
+        let log = std::fs::File::options().append(true).open(scanner.cwd.join("other.log")).unwrap();
+        // On a busy machine, the scanner's limit on descriptors may hide this process.
+        scanner.foreign_files.extend(open_for_writing([std::process::id()].into_iter()));
+        assert!(scanner.step((0, 0), STEP_ENTRIES));
+        assert_eq!(relative(&scanner, &scanner.found.files), ["old"]);
+        drop(log);
+
+        let old = scanner.cwd.join("old");
+        let created = old.metadata().unwrap();
+        let since =
+            std::iter::repeat_with(file_clock).find(|now| *now > (created.ctime(), created.ctime_nsec()));
+        std::fs::hard_link(&old, scanner.cwd.join("link")).unwrap();
+        assert!(!is_written_since(&old.metadata().unwrap(), since.unwrap()));
     }
 
     #[test]

@@ -284,6 +284,26 @@ fn a_rename_that_the_catalog_refuses_keeps_its_source() {
     assert_eq!(machines.links(1), "a.db");
 }
 
+/// Regression: the app started with a warning, on links that could be outdated.
+#[test]
+fn an_app_does_not_restart_while_the_catalog_is_unreadable() {
+    let machine = Machine::new();
+    let script = "echo up; test ! -e go || exit 0; while test ! -e go; do sleep 0.05; done; exit 1";
+    let running = machine.start(&["--restart", "--dir", "data"], script);
+    ok(
+        &machine.http(),
+        "/db/execute?db=data.dir",
+        r#"["INSERT INTO databases VALUES ('data.a', '../outside.db')"]"#,
+    );
+    std::fs::write(machine.app_dir("app").join("go"), "").unwrap();
+    let errors = || std::fs::read_to_string(&running.errors).unwrap();
+    quire_tests::wait("the app to wait", || errors().contains("the app waits")).unwrap();
+    // The node ends with the app, perhaps before it responds.
+    let _ = post(&machine.http(), "/db/execute?db=data.dir", r#"["UPDATE databases SET path = 'a.db'"]"#);
+    assert_eq!(running.end().0, Some(0));
+    assert!(machine.app_dir("app").join("data/a.db").is_symlink());
+}
+
 /// Regression: all links were removed, without a message.
 #[test]
 fn a_dropped_catalog_removes_no_link() {

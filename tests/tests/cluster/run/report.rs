@@ -87,6 +87,21 @@ fn two_voters_get_a_warning_on_both_machines() {
     }
 }
 
+/// Regression: only the database's directory was watched.
+#[test]
+fn files_below_the_working_directory_are_listed() {
+    let machine = Machine::new();
+    let dir = machine.app_dir("app");
+    for made in ["db", "public/uploads"] {
+        std::fs::create_dir_all(dir.join(made)).unwrap();
+    }
+    let script = "echo x >public/uploads/a; echo x >public/uploads/b";
+    let output =
+        machine.quire(&dir, &["run", "--db", "db/app.db", "--", "sh", "-c", script]).output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(errors.contains("changed on this machine only: public/uploads/ ("), "{errors}");
+}
+
 /// Regression: an app's other databases were lost at a failover, without any warning.
 #[test]
 fn unreplicated_databases_and_files_are_listed_once() {
@@ -101,9 +116,10 @@ def stop(*_):
     open("last.txt", "w").write("x")
     sys.exit(0)
 signal.signal(signal.SIGTERM, stop)
-os.makedirs("uploads/2026")
-for name in ["uploads/2026/a.png", "uploads/b.png", "app.log"]:
+os.makedirs("new.log/2026")
+for name in ["new.log/2026/a.png", "new.log/b.png", "app.log"]:
     open(name, "w").write("x")
+os.rename("new.log", "uploads")
 databases = [sqlite3.connect(name) for name in ["app.db", "budget.sqlite", "../elsewhere/index.db"]]
 for database in databases:
     database.execute("CREATE TABLE t(a)")

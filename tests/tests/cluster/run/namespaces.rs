@@ -1,0 +1,75 @@
+//! Containers and sandboxes: process 1, `noexec` mounts, and directories at other paths.
+
+use super::{Machine, printed};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use quire_tests::hosts::{Program, skip};
+use quire_tests::toolchains::require_with_args;
+use quire_tests::{programs, wait};
+use std::path::Path;
+use std::process::Command;
+
+/// Runs a script, in which `$0` is `quire`, as process 1 of new namespaces. `None` if this user may not.
+fn in_container(machine: &Machine, script: &str) -> Option<Command> {
+    let flags = ["--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
+    if let Err(why) = require_with_args("unshare", &[&flags[..], &["true"]].concat()) {
+        skip(&format!("no namespaces: {why}"));
+        return None;
+    }
+    let arguments = [&flags[..], &["sh", "-ec", script, programs().quire.to_str().unwrap()]].concat();
+    Some(machine.command(Path::new("unshare"), &machine.app_dir("app"), &arguments))
+}
+
+/// Regression: commands without a handler ignored SIGTERM, and orphans stayed zombies.
+#[test]
+fn process_1_reaps_orphans_and_ends_on_sigterm() {
+    let machine = Machine::new();
+    let script = "mkfifo input; sleep 600 & echo up; exec \"$0\" passwd <>input";
+    let Some(command) = in_container(&machine, script) else { return };
+    let running = machine.watch(command);
+    let init = running.children()[0];
+    let children = || -> Vec<i32> {
+        let all = std::fs::read_to_string(format!("/proc/{init}/task/{init}/children")).unwrap();
+        all.split_whitespace().map(|pid| pid.parse().unwrap()).collect()
+    };
+    wait("the command", || children().len() == 2).unwrap();
+    kill(Pid::from_raw(children()[0]), Signal::SIGKILL).unwrap();
+    wait("the orphan to be reaped", || children().len() == 1).unwrap();
+    kill(Pid::from_raw(init as i32), Signal::SIGTERM).unwrap();
+    assert_eq!(running.end().0, Some(143));
+}
+
+/// Regression: the extension was unpacked where it can't be loaded, and the app's writes failed.
+#[test]
+fn the_extension_avoids_noexec_caches() {
+    let machine = Machine::new();
+    let script = r#"
+        mkdir "$XDG_CACHE_HOME"
+        for cache in "$XDG_CACHE_HOME" /var/cache; do mount -t tmpfs -o noexec none "$cache"; done
+        "$0" run --db app.db -- /usr/bin/python3 -c "import sqlite3; sqlite3.connect('app.db', 60).execute('CREATE TABLE t(a)')"
+        mount --bind -o noexec "$QUIRE_DATA_DIR" "$QUIRE_DATA_DIR"
+        "$0" run -- /usr/bin/python3 -c pass 2>&1"#;
+    let Some(mut command) = in_container(&machine, script).filter(|_| Program::Python.is_available()) else {
+        return;
+    };
+    let output = printed(&command.output().unwrap());
+    assert!(output.contains("which is on a noexec mount"), "{output}");
+}
+
+/// Regression: paths were compared as text. A WAL couldn't be opened, and new databases weren't replicated.
+#[test]
+fn a_sandbox_may_mount_directories_at_other_paths() {
+    let machine = Machine::new();
+    let script = r#"
+        mkdir data node sandbox
+        "$0" run --dir data -- unshare --mount sh -ec '
+            mount --bind data sandbox; mount --bind "$QUIRE_DATA_DIR/db" node
+            sqlite3 -cmd ".timeout 60000" sandbox/a.db "CREATE TABLE t(a)"
+            sqlite3 -cmd ".timeout 60000" node/data.a.db "INSERT INTO t VALUES (1)"
+            mv sandbox/a.db sandbox/b.db'
+        "$0" run --dir data -- sh -c 'ls data; sqlite3 data/b.db "SELECT a FROM t"'"#;
+    let Some(mut command) = in_container(&machine, script).filter(|_| Program::Cli.is_available()) else {
+        return;
+    };
+    assert_eq!(printed(&command.output().unwrap()), "b.db\n1");
+}
