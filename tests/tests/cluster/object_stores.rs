@@ -209,6 +209,42 @@ fn an_archive_in_s3_is_written_and_restored() {
     assert!(!done && printed.contains("SignatureDoesNotMatch"), "{printed}");
 }
 
+/// Regression: without the system's CA certificates, even a store with HTTP failed with "builder error".
+#[test]
+fn only_https_needs_ca_certificates() {
+    let mut store = S3::start(&json!({}));
+    store.start_node();
+    store.await_archive();
+    let path = |name: &str| store.dir.path().join(name);
+    let made = rcgen::generate_simple_self_signed(vec![store.ip.to_string()]).unwrap();
+    std::fs::write(path("key.pem"), made.signing_key.serialize_pem()).unwrap();
+    std::fs::write(path("cert.pem"), made.cert.pem()).unwrap();
+    // Any server with TLS will do, as the handshake fails.
+    let https = format!("{}:4003", store.ip);
+    let mut server = store.with_key(&programs().quire, "secret");
+    server.args([
+        "node",
+        "--data-dir=tls",
+        "--http-cert=cert.pem",
+        "--http-key=key.pem",
+        "--http-addr",
+        &https,
+    ]);
+    server.args(["--raft-addr", &format!("{}:4004", store.ip)]).stderr(Stdio::null());
+    let _server = KillOnDrop(server.spawn().unwrap());
+    wait("the server to listen", || std::net::TcpStream::connect(&https).is_ok()).unwrap();
+
+    let list = |endpoint: String| {
+        let mut list = store.with_key(&programs().quire, "secret");
+        list.env("SSL_CERT_FILE", path("none")).env("SSL_CERT_DIR", path("none"));
+        run(list.env("AWS_ENDPOINT_URL", endpoint).args(["restore", "--from", URL, "--list"]))
+    };
+    let (done, printed) = list(format!("http://{}", store.address));
+    assert!(done, "{printed}");
+    let (done, printed) = list(format!("https://{https}"));
+    assert!(!done && printed.contains("install the package ca-certificates"), "{printed}");
+}
+
 /// Parts are retried individually, and an upload that the store has lost starts over.
 #[test]
 fn a_multipart_upload_survives_store_failures() {

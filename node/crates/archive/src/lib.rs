@@ -101,7 +101,11 @@ pub enum ArchiveError {
     Node(String),
 }
 
-/// Formats a store error with the causes that its own text omits, such as a refused connection.
+/// How rustls begins the message for a certificate that it doesn't accept. The error's type is hidden in an I/O error.
+const INVALID_CERTIFICATE: &str = "invalid peer certificate";
+
+/// Formats a store error with the causes that its own text omits, such as a refused connection, and the
+/// remedy for an unknown CA.
 fn with_causes(error: &object_store::Error) -> String {
     let (mut text, mut cause) = (error.to_string(), std::error::Error::source(error));
     while let Some(error) = cause {
@@ -110,6 +114,10 @@ fn with_causes(error: &object_store::Error) -> String {
             text = format!("{text}: {message}");
         }
         cause = error.source();
+    }
+    if text.contains(INVALID_CERTIFICATE) {
+        text += "; if this machine lacks the store's CA, install the package ca-certificates, or name a file \
+                 of CA certificates with SSL_CERT_FILE";
     }
     text
 }

@@ -89,6 +89,11 @@ impl StoreClient {
         dialect: Dialect,
         build: impl Fn(ClientOptions) -> Result<S>,
     ) -> Result<StoreClient> {
+        // No client can be built with the system's CA certificates if there are none. One that trusts no CA still
+        // works with HTTP, and fails HTTPS requests with the cause.
+        let build = |options: ClientOptions| {
+            build(options.clone()).or_else(|_| build(options.with_no_system_certificates(true)))
+        };
         // Self-hosted stores often use HTTP.
         let plain = ClientOptions::new().with_timeout_disabled().with_allow_http(true);
         let store = Arc::new(build(plain.clone().with_read_timeout(READ_TIMEOUT))?);

@@ -23,6 +23,7 @@ pub(super) struct Listing {
 /// Whether a retry may succeed.
 pub(super) fn is_transient(error: &ArchiveError) -> bool {
     matches!(error, ArchiveError::Store(Error::Generic { .. }))
+        && !error.to_string().contains(crate::INVALID_CERTIFICATE)
 }
 
 impl Listing {

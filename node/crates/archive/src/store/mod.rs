@@ -85,7 +85,7 @@ impl Archive {
         // The object store client uses the process's default crypto provider, which may already be installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let (scheme, root) = ObjectStoreScheme::parse(&url).map_err(|_| invalid(URL_HELP.to_owned()))?;
-        let failed = |error: object_store::Error| invalid(error.to_string());
+        let failed = |error: object_store::Error| invalid(crate::with_causes(&error));
         if scheme == ObjectStoreScheme::Local {
             let path = url.to_file_path().map_err(|()| invalid(URL_HELP.to_owned()))?;
             let found = if may_create { std::fs::create_dir_all(&path) } else { path.metadata().map(drop) };
