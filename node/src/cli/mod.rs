@@ -38,6 +38,7 @@ pub(crate) mod run;
 mod settings;
 pub(crate) mod shell;
 pub(crate) mod status;
+mod temp_dir;
 mod time;
 pub(crate) mod tx;
 mod undo;
@@ -130,6 +131,12 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     };
     if is_output_only(&cli.command) {
         end_on_broken_pipe();
+    }
+    // Other commands in a node's container know its directory only from the environment.
+    if !matches!(cli.command, CliCommand::Node(_) | CliCommand::Run(_) | CliCommand::App { .. })
+        && let Some(data_dir) = directory_from_env("QUIRE_DATA_DIR")
+    {
+        temp_dir::fall_back_to(&data_dir);
     }
     match cli.command {
         CliCommand::Node(args) => {

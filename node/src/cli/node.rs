@@ -104,6 +104,7 @@ pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
     #[cfg(target_env = "gnu")]
     return_large_blocks();
     let config = configure(args)?;
+    super::temp_dir::fall_back_to(&config.data_dir);
     abort_on_panic();
     // Raft and the gate share one thread, so a commit passes from task to task without a wake-up
     // (docs/decisions/0010). HTTP has its own threads, so that a flood of requests can't delay a heartbeat.

@@ -227,6 +227,6 @@ impl Live {
 }
 
 fn spill_error_context() -> String {
-    let directory = std::env::temp_dir();
+    let directory = tempfile::env::temp_dir();
     format!("can't buffer a large transaction in {}; name another directory with TMPDIR", directory.display())
 }

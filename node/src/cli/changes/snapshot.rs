@@ -75,7 +75,7 @@ fn download(client: &Client, name: &str) -> Result<anyhow::Result<Snapshot>, Fol
     let spill_error_context = || {
         format!(
             "can't store {size} bytes in {}: name another directory with TMPDIR",
-            std::env::temp_dir().display()
+            tempfile::env::temp_dir().display()
         )
     };
     let mut file = match tempfile::tempfile() {

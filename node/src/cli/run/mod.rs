@@ -89,6 +89,7 @@ const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     let config = super::configure::configure_for_app(args.node.clone())?;
+    super::temp_dir::fall_back_to(&config.data_dir);
     // Checked before a node is started.
     let program = args.app.first().map(|program| hooks::find(program)).transpose()?;
     ensure!(args.name.is_none() || args.db.len() <= 1, "--name can't be used with more than one --db");

@@ -48,10 +48,10 @@ pub struct NodeArgs {
     #[arg(long, env = "QUIRE_RAFT_ADDR", value_name = "ADDR", value_parser = parse_listen_addr)]
     #[serde(deserialize_with = "deserialize_listening")]
     pub raft_addr: Option<SocketAddr>,
-    /// Address of HTTP for others [default: as --http-addr].
+    /// Address of HTTP for others [default: as --http-addr, with the host name for 0.0.0.0].
     #[arg(long, env = "QUIRE_HTTP_ADV_ADDR", value_name = "HOST:PORT")]
     pub http_adv_addr: Option<String>,
-    /// Address for other nodes [default: as --raft-addr].
+    /// Address for other nodes [default: as --raft-addr, with the host name for 0.0.0.0].
     #[arg(long, env = "QUIRE_RAFT_ADV_ADDR", value_name = "HOST:PORT")]
     pub raft_adv_addr: Option<String>,
     /// Join the cluster of these nodes, or of an invitation (quire invite). With --bootstrap-expect, start a

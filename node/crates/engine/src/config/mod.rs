@@ -172,9 +172,10 @@ impl Config {
         let advertised = |flag, given: Option<String>, bound: SocketAddr| match given {
             Some(text) if is_address(&text) => Ok(text),
             Some(text) => Err(bad(flag, format!("{text:?} is not HOST:PORT"))),
-            None if bound.ip().is_unspecified() => {
-                Err(bad(flag, format!("required, as other hosts can't connect to {bound}")))
-            }
+            None if bound.ip().is_unspecified() => host_name()
+                .map(|host| format!("{host}:{}", bound.port()))
+                .filter(|text| is_address(text))
+                .ok_or_else(|| bad(flag, format!("required, as other hosts can't connect to {bound}"))),
             None => Ok(bound.to_string()),
         };
         let http_adv_addr = advertised("--http-adv-addr", args.http_adv_addr, http_addr)?;
