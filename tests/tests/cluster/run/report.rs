@@ -3,6 +3,7 @@
 use super::{Machine, printed};
 use nix::sys::signal::Signal;
 use quire_tests::hosts::Program;
+use quire_tests::http::get;
 use quire_tests::{KillOnDrop, retry, wait};
 use serde_json::Value;
 use std::fs::File;
@@ -46,6 +47,27 @@ fn a_failing_single_app_keeps_its_node_and_fails_the_status() {
     // A clean exit ends the command, as without --single.
     File::create(machine.app_dir("app").join("fixed")).unwrap();
     assert_eq!(running.end().0, Some(0));
+}
+
+/// Regression: a pod stayed ready while its app crashed at each start.
+#[test]
+fn readiness_can_include_the_apps_of_the_node() {
+    let machine = Machine::new();
+    let wait_for = |status, line: &str| {
+        let is_reported = || {
+            let response = get(&machine.http(), "/readyz?app");
+            response.status == status && response.body.contains(line)
+        };
+        wait(line, is_reported).unwrap();
+    };
+    let _node = machine.start(&["--single=worker"], IDLE);
+    wait_for(503, "[-]app has not started");
+    let script = "echo up; while ! test -e broken; do sleep 0.1; done; exit 1";
+    let _running = machine.start(&["--restart"], script);
+    wait_for(200, "[+]app sh ok");
+    File::create(machine.app_dir("app").join("broken")).unwrap();
+    wait_for(503, "[-]app sh is crash-looping");
+    assert_eq!(get(&machine.http(), "/readyz").status, 200);
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! The reports and claims of the `quire run` commands that are connected to this node ([`quire_node_core::apps`]).
 
+use super::Node;
 use crate::runtime::clock;
-use quire_node_core::apps::{ClaimReport, NodeApps, RunReport};
+use quire_node_core::apps::{self, AppStatus, ClaimReport, NodeApps, RunReport};
 use quire_node_core::lease::SessionId;
 use quire_node_util::lock::lock;
 use std::collections::BTreeMap;
@@ -35,5 +36,15 @@ impl LocalApps {
         let all = lock(&self.runs);
         let runs = all.values().filter(|run| run.single).chain(all.values().filter(|run| !run.single));
         NodeApps { time: clock::unix_millis(), runs: runs.take(MAX_LISTED).cloned().collect(), claims }
+    }
+}
+
+impl Node {
+    /// The status of the apps that must run on this node, which are those without `--single`.
+    pub fn local_apps(&self) -> Vec<AppStatus> {
+        let mut report = self.apps.report();
+        report.runs.retain(|run| !run.single);
+        report.claims.clear();
+        apps::statuses(&BTreeMap::from([(self.id(), report)]))
     }
 }

@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | `/db/execute`, `/db/query`, `/db/request` | | SQL, see `sql` |
 //! | `/tx` | | transactions over several requests, see `tx` |
-//! | `/readyz` | GET | 200 or 503, with one line per check, such as `[+]leader ok`. A quorum must confirm the leader within `timeout=2s`; `noleader` skips that check. `sync` waits up to `timeout=10s` for this node to catch up |
+//! | `/readyz` | GET | 200 or 503, with one line per check, such as `[+]leader ok`. A quorum must confirm the leader within `timeout=2s`; `noleader` skips that check. `sync` waits up to `timeout=10s` for this node to catch up. `app` also requires this node's apps to run |
 //! | `/status` | GET | JSON; `key=a.b` selects, `{}` if it isn't there; `pretty` indents |
 //! | `/nodes` | GET | JSON map by id, `ver=2` a list; `nonvoters`, `timeout=5s`; `details` adds the state of each member's databases |
 //! | `/leader` | GET | the leader, as one of `/nodes`; 503 while there is none |

@@ -7,7 +7,7 @@ use crate::sql::service::Service;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use quire_node_core::apps::{self, AppStatus, NodeApps};
+use quire_node_core::apps::{self, AppState, AppStatus, NodeApps};
 use quire_node_core::head::UNVERIFIED;
 use quire_node_engine::cluster::catch_up::{CatchUpStep, catch_up};
 use quire_node_engine::cluster::{self, PeerRequest, PeerResponse, read_index, report};
@@ -60,7 +60,7 @@ enum ProbeError {
 ///
 /// A leader counts only if a quorum confirms it now: if the other nodes are paused or disconnected, Raft
 /// still shows this node, or the old leader, as leading. The node must have caught up once in this process, or, with
-/// `sync`, since this request.
+/// `sync`, since this request. Apps count only with `app`, as the node serves HTTP clients without them.
 pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
     let node = &api.node;
     let (sync, noleader) = (params.flag("sync"), params.flag("noleader"));
@@ -121,6 +121,20 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
     }
     if let Some(why) = node.disk_full().or_else(|| Some(format!("is stalled: {}", node.disk_stalled()?))) {
         line("disk", Some(why));
+    }
+    if params.flag("app") {
+        let local = node.local_apps();
+        if local.is_empty() {
+            line("app", Some("has not started".to_owned()));
+        }
+        for app in local {
+            let fault = match app.state {
+                AppState::Running => None,
+                AppState::CrashLooping => Some("is crash-looping".to_owned()),
+                AppState::Down => Some("is down".to_owned()),
+            };
+            line(&format!("app {}", apps::printable(&app.name)), fault);
+        }
     }
     // The node still serves, so an archive fault must not fail the check: a load balancer would remove every
     // node with the same fault.
