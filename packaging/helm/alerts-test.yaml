@@ -11,7 +11,28 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, owner: infrastructure}
             exp_annotations:
-              summary: No Quire node is being scraped.
+              summary: No node of Quire is being scraped.
+              runbook_url: docs/alerts.md#quirenometrics
+  # Regression: one cluster's metrics hid the loss of another.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="quire",instance="a"}', values: 1x4 0x25}
+      - {series: 'quire_build_info{job="quire",instance="a"}', values: 1x4 stale}
+      - {series: 'up{job="degraded",instance="b"}', values: 1x30}
+      - {series: 'quire_build_info{job="degraded",instance="b"}', values: 1x30}
+      - {series: 'up{job="degraded",instance="c"}', values: 1x4 0x25}
+      - {series: 'quire_build_info{job="degraded",instance="c"}', values: 1x4 stale}
+      - {series: 'up{job="retired",instance="d"}', values: 1x4 stale}
+      - {series: 'quire_build_info{job="retired",instance="d"}', values: 1x4 stale}
+      - {series: 'up{job="unrelated",instance="e"}', values: 0x30}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: QuireNoMetrics}
+      - eval_time: 15m
+        alertname: QuireNoMetrics
+        exp_alerts:
+          - exp_labels: {job: quire, severity: critical, owner: infrastructure}
+            exp_annotations:
+              summary: No node of quire is being scraped.
               runbook_url: docs/alerts.md#quirenometrics
   - interval: 1m
     input_series:

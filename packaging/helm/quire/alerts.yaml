@@ -3,11 +3,14 @@ groups:
   - name: quire
     rules:
       - alert: QuireNoMetrics
-        expr: absent(quire_build_info)
+        # A job that had nodes within a week, and still has targets; or no node at all.
+        expr: >-
+          (group by (namespace, job) (last_over_time(quire_build_info[1w])) and on (namespace, job) up
+          unless on (namespace, job) quire_build_info) or on () absent(quire_build_info)
         for: 5m
         labels: {severity: critical, owner: infrastructure}
         annotations:
-          summary: "No Quire node is being scraped."
+          summary: 'No node of {{ or $labels.job "Quire" }} is being scraped.'
           runbook_url: docs/alerts.md#quirenometrics
       - alert: QuireNoLeader
         expr: max by (namespace, job) (quire_raft_has_leader) == 0

@@ -18,6 +18,13 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{- merge (include "quire.labels" . | fromYaml) .Values.monitoring.labels | toYaml | nindent 4 }}
 spec:
-  {{- $prefix := print "runbook_url: " .Values.monitoring.docsUrl }}
-  {{- .Files.Get "alerts.yaml" | replace "runbook_url: " $prefix | nindent 2 }}
+  {{- $rules := .Files.Get "alerts.yaml" | fromYaml }}
+  {{- range (first $rules.groups).rules }}
+  {{- $_ := set .annotations "runbook_url" (print $.Values.monitoring.docsUrl .annotations.runbook_url) }}
+  {{- /* The release knows its job, so this also fires if its pods are gone, or have never been scraped. */}}
+  {{- if eq .alert "QuireNoMetrics" }}
+  {{- $_ := set . "expr" (printf `absent(quire_build_info{namespace="%s",job="%s-nodes"})` $.Release.Namespace $.Release.Name) }}
+  {{- end }}
+  {{- end }}
+  {{- toYaml $rules | nindent 2 }}
 {{- end }}
