@@ -9,6 +9,8 @@ from pathlib import Path
 
 with socket.create_server(("", 8000)), Path("/archive/acknowledged").open("a", buffering=1) as notes:
     while True:
+        if Path(f"/archive/{os.environ['QUIRE_NODE_NAME']}.crash").exists():
+            raise SystemExit(1)
         row = f"{os.environ['QUIRE_NODE_NAME']}/{uuid.uuid4()}"
         database = sqlite3.connect("/tmp/app.db", timeout=10, isolation_level=None)
         try:

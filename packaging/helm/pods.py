@@ -208,7 +208,13 @@ def main() -> None:
     assert pods[0].status("/db/query?q=SELECT+1") == http.HTTPStatus.UNAUTHORIZED
     assert pods[0].status("/metrics") == http.HTTPStatus.OK
 
-    print("a rolling update")
+    print("an app crashes at each start; a rolling update repairs it")
+    crash = Path(f"/archive/{pods[-1].name}.crash")
+    crash.touch()
+    readiness = SPEC["containers"][0]["readinessProbe"]["httpGet"]["path"]
+    wait("its pod is unready", lambda: pods[-1].status(readiness) == http.HTTPStatus.SERVICE_UNAVAILABLE)
+    wait("its node is still ready", lambda: pods[-1].status("/readyz") == http.HTTPStatus.OK)
+    crash.unlink()
     for pod in reversed(pods):
         pod.stop(signal.SIGTERM)
         pod.start()

@@ -3,6 +3,9 @@
 # Pods, and so voters. Three tolerate one failure, five tolerate two.
 replicas: 3
 
+# With OnDelete, an upgrade or a rollback replaces no pod until you delete it.
+updateStrategy: RollingUpdate
+
 # The image that packaging/container/Containerfile builds, in your registry.
 image:
   repository: quire
@@ -25,6 +28,8 @@ archive: ""
 # For the app and the node: the archive's credentials, and any variable that `quire node --help` names.
 env: []
 envFrom: []
+# An existing ServiceAccount for the pods, such as one with a cloud role for the archive.
+serviceAccountName: ""
 
 # A Secret with cluster.key (32 random bytes), users.json, and admin (NAME:PASSWORD). By default the chart makes one.
 existingSecret: ""
@@ -35,6 +40,7 @@ storage:
 volumes: []
 volumeMounts: []
 
+# With an app, the path /readyz becomes /readyz?app.
 readinessProbe:
   httpGet: {path: /readyz, port: quire}
   periodSeconds: 5

@@ -2,6 +2,12 @@
 {{- if and $app.image (not (and $app.command $app.databases)) }}
 {{- fail "app.image needs app.command and app.databases, as `quire run` replaces the image's entrypoint" }}
 {{- end }}
+{{- $strategy := .Values.updateStrategy | default "RollingUpdate" }}
+{{- if eq $strategy "RollingUpdate" }}{{ include "quire.checkQuorum" . }}{{ end }}
+{{- $readiness := deepCopy (.Values.readinessProbe | default dict) }}
+{{- if and $app.image (eq (dig "httpGet" "path" "" $readiness) "/readyz") }}
+{{- $_ := set $readiness.httpGet "path" "/readyz?app" }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -10,8 +16,13 @@ metadata:
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ .Release.Name }}-nodes
-  # No pod is ready before a majority runs. Updates still go one pod at a time.
+  # No pod is ready before a majority runs, so OrderedReady would never start the second one.
   podManagementPolicy: Parallel
+  updateStrategy:
+    type: {{ $strategy }}
+    {{- if eq $strategy "OnDelete" }}
+    rollingUpdate: null
+    {{- end }}
   minReadySeconds: 5
   selector:
     matchLabels: {{- include "quire.selector" . | nindent 6 }}
@@ -23,6 +34,9 @@ spec:
       enableServiceLinks: false
       # The app stops first; then the node checkpoints, hands over and completes the archive.
       terminationGracePeriodSeconds: 60
+      {{- with .Values.serviceAccountName }}
+      serviceAccountName: {{ . | quote }}
+      {{- end }}
       securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
       imagePullSecrets: {{- toYaml .Values.imagePullSecrets | nindent 8 }}
       nodeSelector: {{- toYaml .Values.nodeSelector | nindent 8 }}
@@ -107,7 +121,9 @@ spec:
             failureThreshold: 43200
           {{- end }}
           # No liveness probe: a node exits when it can't continue, and a restart doesn't bring back a quorum.
-          readinessProbe: {{- toYaml .Values.readinessProbe | nindent 12 }}
+          {{- with $readiness }}
+          readinessProbe: {{- toYaml . | nindent 12 }}
+          {{- end }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           securityContext: {{- toYaml .Values.securityContext | nindent 12 }}
           volumeMounts:
