@@ -93,6 +93,11 @@ fn return_large_blocks() {
     // SAFETY: `mallopt` only sets an allocator parameter, and may be called at any time. If it fails, the default
     // remains.
     unsafe { nix::libc::mallopt(nix::libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD) };
+    // Each further arena reserves 64 MiB of address space, and there would be eight for each core.
+    if quire_node_util::limits::is_address_space_limited() {
+        // SAFETY: as above.
+        unsafe { nix::libc::mallopt(nix::libc::M_ARENA_MAX, 1) };
+    }
 }
 
 pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {

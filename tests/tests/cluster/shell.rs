@@ -105,6 +105,13 @@ fn errors_name_their_line_and_set_the_exit_code() {
         ran.error.contains("near line 1 of /dev/zero: reading the input: a line has more than"),
         "{ran:?}"
     );
+    // So does a statement of many lines, before the rest of the input is read.
+    let unclosed = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&unclosed, format!("\nSELECT '{}", format!("{}\n", "x".repeat(1 << 20)).repeat(66)))
+        .unwrap();
+    let ran = shell(address, &[], &format!(".read {}\n", unclosed.path().display()));
+    let why = "the statement has more than 64 MiB; is a closing ' missing?";
+    assert!(ran.status == 1 && ran.error.contains("near line 2") && ran.error.contains(why), "{ran:?}");
     // The shell warns about settings and temporary tables that last for only one statement.
     let ran = shell(address, &[], "PRAGMA busy_timeout=5;\nCREATE TEMP TABLE gone(x);\n");
     let output_text =

@@ -23,7 +23,7 @@ impl Server {
         let _ =
             tracing_subscriber::fmt().with_env_filter("info,openraft=error").with_test_writer().try_init();
         // A node replaces the allocator of an uninitialized SQLite, which isn't thread-safe. So this node doesn't
-        // limit the memory of long values; `cluster/http/long_values.rs` tests that on a process.
+        // limit SQLite's memory; `cluster/http/memory.rs` tests that on a process.
         rusqlite::Connection::open_in_memory().unwrap();
 
         let dir = tempfile::Builder::new().prefix("quire-test-").tempdir().unwrap();

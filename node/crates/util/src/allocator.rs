@@ -19,6 +19,19 @@ pub fn allocations() -> Option<u64> {
     Some(COUNT.load(Relaxed))
 }
 
+/// Returns free memory to the system: that of this allocator, and that of the C library, which SQLite uses.
+pub fn trim() {
+    unsafe extern "C" {
+        fn mi_collect(force: bool);
+    }
+    // SAFETY: any thread may call these functions at any time.
+    unsafe {
+        mi_collect(true);
+        #[cfg(target_env = "gnu")]
+        nix::libc::malloc_trim(0);
+    }
+}
+
 /// The allocator of `quire`.
 #[derive(Debug)]
 pub struct Allocator;

@@ -2,6 +2,7 @@
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::statvfs::statvfs;
+use std::fs::read_to_string;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::path::Path;
@@ -26,8 +27,88 @@ pub fn leaves_descriptors(connection: &impl AsRawFd, divisor: u64) -> bool {
         .is_ok_and(|number| number < limit - limit.min(MAX_OPEN_FILES) / divisor)
 }
 
+/// The bytes of memory that the process may use: the least that the machine, its cgroups and its rlimits allow.
+pub fn memory_bytes() -> usize {
+    // These two also count stacks and arenas that are reserved, but never touched.
+    let mapped = rlimit(Resource::RLIMIT_AS).min(rlimit(Resource::RLIMIT_DATA)) / 2;
+    let machine = read_to_string("/proc/meminfo").unwrap_or_default();
+    let cgroups = read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let limits = [proc_bytes(&machine, "MemTotal:"), cgroup_memory(Path::new("/sys/fs/cgroup"), &cgroups)];
+    let least = limits.into_iter().flatten().fold(mapped.min(rlimit(Resource::RLIMIT_RSS)), u64::min);
+    usize::try_from(least).unwrap_or(usize::MAX)
+}
+
+/// The lowest memory limit of the listed cgroups and their ancestors, in version 1 or 2. In a container, only the root
+/// of the hierarchy may be visible.
+fn cgroup_memory(mount: &Path, cgroups: &str) -> Option<u64> {
+    let files = |line: &str| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
+        let names: &[&str] = match controllers {
+            "" => &["memory.max", "memory.high"],
+            "memory" => &["memory.limit_in_bytes"],
+            _ => return None,
+        };
+        let directories = Path::new(path).ancestors().map(|group| mount.join(controllers).join(group));
+        Some(directories.flat_map(|dir| names.iter().map(move |name| dir.join(name))).collect::<Vec<_>>())
+    };
+    cgroups
+        .lines()
+        .filter_map(files)
+        .flatten()
+        .filter_map(|file| read_to_string(file).ok()?.trim().parse().ok())
+        .min()
+}
+
+/// How much of [`memory_bytes`] the process uses: its resident memory that no file backs, or its mappings beyond the half
+/// of their rlimit that is set aside. 0 if that is unknown.
+pub fn used_memory_bytes() -> usize {
+    let status = read_to_string("/proc/self/status").unwrap_or_default();
+    let beyond = |key, spare| proc_bytes(&status, key).unwrap_or(0).saturating_sub(spare);
+    let mapped = beyond("VmSize:", rlimit(Resource::RLIMIT_AS) / 2)
+        .max(beyond("VmData:", rlimit(Resource::RLIMIT_DATA) / 2));
+    mapped.max(beyond("RssAnon:", 0)) as usize
+}
+
+/// Whether the process has a limit on its address space.
+pub fn is_address_space_limited() -> bool {
+    rlimit(Resource::RLIMIT_AS) != u64::MAX
+}
+
+fn rlimit(resource: Resource) -> u64 {
+    getrlimit(resource).map_or(u64::MAX, |(soft, _)| soft)
+}
+
+/// Finds a line such as `MemTotal: 1024 kB`.
+fn proc_bytes(text: &str, key: &str) -> Option<u64> {
+    let kib: u64 = text.split_once(key)?.1.split_whitespace().next()?.parse().ok()?;
+    Some(kib << 10)
+}
+
 /// The bytes available to unprivileged users on the file system of `path`.
 pub fn free_disk_bytes(path: &Path) -> io::Result<u64> {
     let stat = statvfs(path)?;
     Ok(stat.blocks_available().saturating_mul(stat.fragment_size()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_of_a_cgroup_and_its_ancestors_applies() {
+        let mount = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(mount.path().join("pod/node")).unwrap();
+        std::fs::create_dir_all(mount.path().join("memory")).unwrap();
+        for (file, limit) in [
+            ("pod/node/memory.max", "max\n"),
+            ("pod/node/memory.high", "3000\n"),
+            ("pod/memory.max", "2000\n"),
+            ("memory/memory.limit_in_bytes", "1000\n"),
+        ] {
+            std::fs::write(mount.path().join(file), limit).unwrap();
+        }
+        assert_eq!(cgroup_memory(mount.path(), "0::/pod/node\n"), Some(2000));
+        assert_eq!(cgroup_memory(mount.path(), "5:cpu:/pod\n4:memory:/docker/hidden\n0::/\n"), Some(1000));
+        assert_eq!(cgroup_memory(mount.path(), "0::/\n"), None);
+    }
 }

@@ -22,7 +22,7 @@ pub(super) struct InputBuffer {
     /// The number of lines read.
     pub(super) lines: u64,
     /// The line on which the open statement begins.
-    start_line: u64,
+    pub(super) start_line: u64,
 }
 
 impl InputBuffer {

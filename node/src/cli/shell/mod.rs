@@ -42,6 +42,7 @@ use nodes::{Nodes, Server};
 use output::ShellOutput;
 pub(super) use output::visible;
 use pinned::PinnedState;
+use quire_node_server::sql::MAX_BODY;
 use rustyline::error::ReadlineError;
 use session::{LEVELS, ShellSession};
 use statement::{StatementKind, kind};
@@ -286,6 +287,14 @@ impl Shell {
     fn run_input(&mut self, input: &mut dyn BufRead, name: Option<&str>) -> Flow {
         let mut buffer = InputBuffer::default();
         loop {
+            if buffer.text.len() > MAX_BODY {
+                let hint = match buffer.pending_delimiter() {
+                    "" => String::new(),
+                    delimiter => format!("; is a closing {delimiter} missing?"),
+                };
+                let why = format!("the statement has more than {} MiB{hint}", MAX_BODY >> 20);
+                return self.report_error(&ShellError::message(why), buffer.start_line, name);
+            }
             let items = match read_line(input) {
                 Ok(Some(line)) => buffer.take(&line),
                 Ok(None) => break,

@@ -5,8 +5,8 @@ use super::error::DotCommandError;
 use super::output::ShellOutput;
 use super::reply::Rows;
 use super::table::TextTable;
+use quire_node_server::sql::bindings::blob_literal;
 use quire_node_server::sql::keywords::quoted;
-use quire_node_server::sql::request::blob_literal;
 use std::io;
 use unicode_width::UnicodeWidthStr;
 

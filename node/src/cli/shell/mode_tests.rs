@@ -34,6 +34,13 @@ fn golden(mode: Mode, expected: &str) {
 }
 
 #[test]
+fn markdown_escapes_tags() {
+    let response = r#"{"results":[{"columns":["<b>|"],"types":["text"],"values":[["<br>&lt;\\|"]]}]}"#;
+    let table = printed(&style(Mode::Markdown), response);
+    assert!(table.starts_with(r"| &lt;b>\| ") && table.contains(r"| &lt;br>&amp;lt;\\\| |"), "{table}");
+}
+
+#[test]
 fn each_mode() {
     golden(
         Mode::List,

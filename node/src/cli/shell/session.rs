@@ -14,6 +14,7 @@ use super::statement::{StatementKind, kind};
 use crate::cli::backup::escape;
 use crate::cli::client::{Client, unauthorized_message};
 use crate::cli::database::{self, MAIN};
+use quire_node_server::sql::MAX_BODY;
 use serde_json::{Value, json};
 use std::time::Duration;
 use ureq::{Body, http::Response};
@@ -197,6 +198,11 @@ impl ShellSession {
         }
         let statement: Vec<Value> = std::iter::once(json!(sql)).chain(params.iter().cloned()).collect();
         let body = json!([statement]).to_string();
+        // A node would close the connection while the body is being sent.
+        if body.len() > MAX_BODY {
+            let why = format!("the statement has more than {} MiB as JSON", MAX_BODY >> 20);
+            return Err(ShellError::message(why));
+        }
         let response = match &self.transaction {
             Transaction::Open { id, address } => {
                 let path = format!("/tx/{id}/request?{}", self.format_parameters());

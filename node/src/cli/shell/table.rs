@@ -37,6 +37,12 @@ pub(super) struct TextTable {
     vertical: Option<u64>,
 }
 
+/// Escapes what would end a Markdown cell, or be read as a tag or an entity.
+fn markdown(text: &str) -> String {
+    let text = text.replace('\\', "\\\\").replace('|', "\\|").replace('&', "&amp;").replace('<', "&lt;");
+    printable_line(&text.replace('\n', "<br>"))
+}
+
 impl TextTable {
     pub(super) fn new(
         mode: Mode,
@@ -45,7 +51,8 @@ impl TextTable {
         null: &str,
         max_width: Option<usize>,
     ) -> TextTable {
-        let names: Vec<String> = names.iter().map(|name| printable_line(name)).collect();
+        let escape: fn(&str) -> String = if mode == Mode::Markdown { markdown } else { printable_line };
+        let names: Vec<String> = names.iter().map(|name| escape(name)).collect();
         // A Markdown table needs headings.
         let has_headers = has_headers || mode == Mode::Markdown;
         let widths = names.iter().map(|name| if has_headers { name.width() } else { 0 }).collect();
@@ -137,7 +144,7 @@ impl TextTable {
             cell => cell.text(&self.null),
         };
         let lines = match self.mode {
-            Mode::Markdown => vec![printable_line(&text.replace('|', "\\|").replace('\n', "<br>"))],
+            Mode::Markdown => vec![markdown(&text)],
             _ => text.trim_end_matches('\n').split('\n').map(printable_line).collect(),
         };
         FormattedCell { lines, is_number: cell.is_number() }

@@ -4,7 +4,7 @@
 
 mod contract;
 mod leader;
-mod long_values;
+mod memory;
 mod older_versions;
 mod quorum;
 mod replica;

@@ -1,50 +1,44 @@
-//! Limits the memory that reads use for long values.
+//! SQLite's allocator. It counts all of SQLite's heap against the [`budget`], and refuses only the allocations of a
+//! client's statement, within a [`StatementScope`]. The node's own SQL is never refused.
 //!
-//! SQLite copies an entire value into memory before its reader gets the first byte. So concurrent requests that read
-//! long values are throttled: a thread that called [`throttle_long_values`] waits inside SQLite's allocator until the
-//! long values of this process fit into `BUDGET`. A thread that already holds a long value may allocate up to
-//! `MAX_BYTES_PER_THREAD` without waiting; otherwise two threads could deadlock. One slow client delays other requests
-//! by at most `SLOW_CLIENT_TIMEOUT`, and a queue of clients by at most `MAX_WAIT`; after that, the limit rises to
-//! `CEILING`.
+//! A statement that finds no room waits inside the allocator, but only while another large statement is running, which
+//! will free its memory. The last one to run fails instead of waiting, so statements never deadlock. Large statements
+//! begin to take turns well before the budget is used up, as otherwise all would grow until most of them fail.
+//!
+//! SQLite's parser calls no progress handler, but it allocates all the time. So the allocator also ends a statement that
+//! has timed out or whose client has left.
 //!
 //! `install` turns off SQLite's memory statistics, as they make SQLite call its allocator under a process-wide lock.
 
+pub mod budget;
+
+use budget::Exhausted;
 use quire_node_util::lock::lock;
 use quire_vfs::fault;
 use rusqlite::ffi;
 use std::cell::{Cell, RefCell};
 use std::ffi::{c_int, c_void};
-use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-/// An allocation of at least this many bytes counts as a long value.
-const LONG_VALUE_BYTES: usize = 4 << 20;
-/// The total size of the long values in memory at a time, in bytes. A single value may exceed it.
-const BUDGET: usize = 128 << 20;
-/// Replaces `BUDGET` while slow clients hold long values.
-const CEILING: usize = 1 << 30;
-/// Bytes of long values that one thread may hold: enough for a 256 MiB value and a result computed from it.
-const MAX_BYTES_PER_THREAD: usize = 520 << 20;
-/// How long a thread waits without any long value being freed before `CEILING` applies.
-const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a thread waits in total before `CEILING` applies. Shorter than the usual `timeout` of a request.
+/// A statement is large once it holds more than its page cache and a sorter take.
+const LARGE_BYTES: usize = 8 << 20;
+/// What SQLite and the C library add to each allocation, in bytes.
+const OVERHEAD_BYTES: usize = 20;
+/// Allocations between two checks for an interrupt. Short statements finish before the first.
+const INTERRUPT_INTERVAL: usize = 256;
+/// How long an allocation waits for room. Shorter than the usual `timeout` of a request.
 const MAX_WAIT: Duration = Duration::from_secs(15);
-/// How often a waiting thread checks whether its request was cancelled.
-const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The error message for a statement whose allocation was refused.
-pub const EXHAUSTED: &str = "out of memory: the long values of one statement may take 520 MiB at a time";
+/// How long a large statement waits for its turn although there is room. It then takes turns no more.
+const TURN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Bounds of the delay between the attempts of an allocation that waits.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// SQLite's own allocator.
 static SYSTEM_ALLOCATOR: OnceLock<Allocator> = OnceLock::new();
-static TOTAL: Mutex<Total> = Mutex::new(Total { bytes: 0, freed: None });
-static FREED: Condvar = Condvar::new();
-
-/// The memory used by long values in this process.
-struct Total {
-    bytes: usize,
-    /// When a long value was last freed.
-    freed: Option<Instant>,
-}
+/// The number of large statements that aren't waiting for memory.
+static RUNNING: Mutex<usize> = Mutex::new(0);
 
 /// Functions with the contracts of `sqlite3_mem_methods`.
 struct Allocator {
@@ -54,13 +48,18 @@ struct Allocator {
     size: unsafe extern "C" fn(*mut c_void) -> c_int,
 }
 
-/// Returns whether the request has ended, so that its value is no longer needed.
-type IsCancelled = Box<dyn Fn() -> bool>;
+type IsInterrupted = Box<dyn Fn() -> bool>;
 
 thread_local! {
-    /// Bytes of the long values that this thread has allocated.
-    static HELD: Cell<usize> = const { Cell::new(0) };
-    static IS_CANCELLED: RefCell<Option<IsCancelled>> = const { RefCell::new(None) };
+    /// The bytes that the client's statement on this thread holds; `None` for the node's own SQL.
+    static HELD: Cell<Option<usize>> = const { Cell::new(None) };
+    static IS_INTERRUPTED: RefCell<Option<IsInterrupted>> = const { RefCell::new(None) };
+    /// The number of the statement's allocations, as long as an interrupt makes them fail.
+    static ALLOCATIONS: Cell<Option<usize>> = const { Cell::new(None) };
+    /// Whether the statement counts in `RUNNING`.
+    static IS_LARGE: Cell<bool> = const { Cell::new(false) };
+    static TAKES_TURNS: Cell<bool> = const { Cell::new(true) };
+    static IS_REFUSED: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Makes SQLite allocate through this module. Has an effect only before the process uses SQLite for the first time.
@@ -100,87 +99,104 @@ pub(crate) fn install() {
     }
 }
 
-/// A guard that throttles its thread's allocations of long values until it is dropped.
+/// While it exists, SQLite works for a client on this thread. Scopes don't nest.
 #[derive(Debug)]
-pub struct ThrottleGuard(());
+pub struct StatementScope(());
 
-/// Makes this thread wait for its turn when SQLite needs memory for a long value. If the request has ended,
-/// its statement fails instead.
-pub fn throttle_long_values(is_cancelled: impl Fn() -> bool + 'static) -> ThrottleGuard {
-    IS_CANCELLED.set(Some(Box::new(is_cancelled)));
-    // Reset the count, which still includes any allocation that another thread has freed.
-    HELD.set(0);
-    ThrottleGuard(())
+impl StatementScope {
+    /// Makes SQLite's allocations on this thread fail if the budget has no room, or once `is_interrupted` holds.
+    pub fn enter(is_interrupted: impl Fn() -> bool + 'static) -> StatementScope {
+        IS_INTERRUPTED.set(Some(Box::new(is_interrupted)));
+        HELD.set(Some(0));
+        ALLOCATIONS.set(Some(0));
+        TAKES_TURNS.set(true);
+        IS_REFUSED.set(false);
+        StatementScope(())
+    }
 }
 
-impl Drop for ThrottleGuard {
+impl Drop for StatementScope {
     fn drop(&mut self) {
-        IS_CANCELLED.set(None);
-    }
-}
-
-/// Whether `BUDGET` still applies to a thread that has waited since `began`.
-fn budget_applies(now: Instant, began: Instant, freed: Option<Instant>) -> bool {
-    let progress = freed.map_or(began, |freed| freed.max(began));
-    now - progress < SLOW_CLIENT_TIMEOUT && now - began < MAX_WAIT
-}
-
-/// Whether a thread that holds `held` bytes may allocate `bytes` more. `None` means that it must wait.
-fn may_allocate(bytes: usize, held: usize, total: usize, budget_applies: bool) -> Option<bool> {
-    if held > 0 {
-        return Some(held + bytes <= MAX_BYTES_PER_THREAD);
-    }
-    let limit = if budget_applies { BUDGET } else { CEILING };
-    (total == 0 || total + bytes <= limit).then_some(true)
-}
-
-/// Waits until this thread may allocate a long value. Returns the lock to hold while allocating, or `None` if refused.
-fn wait_for_turn(bytes: usize) -> Option<MutexGuard<'static, Total>> {
-    let mut total = lock(&TOTAL);
-    let began = Instant::now();
-    loop {
-        let budget_applies =
-            fault::disables_client_timeouts() || budget_applies(Instant::now(), began, total.freed);
-        let decision = IS_CANCELLED.try_with(|is_cancelled| match &*is_cancelled.borrow() {
-            None => Some(true),
-            Some(is_cancelled) => may_allocate(bytes, HELD.get(), total.bytes, budget_applies)
-                .or_else(|| is_cancelled().then_some(false)),
-        });
-        // The thread-local is gone when the thread is exiting; allow the allocation then.
-        match decision.unwrap_or(Some(true)) {
-            Some(true) => return Some(total),
-            Some(false) => return None,
-            None => {
-                total =
-                    FREED.wait_timeout(total, CANCEL_POLL_INTERVAL).unwrap_or_else(PoisonError::into_inner).0
-            }
+        exempt();
+        IS_INTERRUPTED.set(None);
+        if IS_LARGE.replace(false) {
+            *lock(&RUNNING) -= 1;
         }
     }
 }
 
-/// Updates the totals for an allocation whose size changes.
-fn update_totals(mut total: MutexGuard<'_, Total>, before: usize, now: usize) {
-    total.bytes = (total.bytes + now).saturating_sub(before);
-    if now < before {
-        total.freed = Some(Instant::now());
+/// Refuses nothing for the rest of the statement.
+pub(super) fn exempt() {
+    HELD.set(None);
+}
+
+/// Leaves interrupts to the progress handler for the rest of the statement, which has been parsed.
+pub fn end_parsing() {
+    ALLOCATIONS.set(None);
+}
+
+/// Whether the statement on this thread is one that others wait for when memory is short.
+pub fn is_large() -> bool {
+    IS_LARGE.get()
+}
+
+/// Fails if an allocation of this thread's last statement found no room.
+pub fn check_refused() -> Result<(), Exhausted> {
+    if IS_REFUSED.get() { Err(Exhausted) } else { Ok(()) }
+}
+
+/// Whether the statement has timed out or is cancelled. Checks only now and then, so that hot paths can call it.
+pub fn poll_interrupt() -> bool {
+    let count = ALLOCATIONS.get().map(|count| count + 1);
+    ALLOCATIONS.set(count);
+    count.is_some_and(|count| count.is_multiple_of(INTERRUPT_INTERVAL)) && is_interrupted()
+}
+
+fn is_interrupted() -> bool {
+    IS_INTERRUPTED.with_borrow(|is_interrupted| is_interrupted.as_ref().is_some_and(|check| check()))
+}
+
+/// Takes `bytes` from the budget for a statement that has `held`. May wait.
+fn admit(bytes: usize, held: usize) -> bool {
+    let size = held + bytes;
+    if poll_interrupt() {
+        return false;
     }
-    // Saturate, as this thread may free memory that another thread allocated.
-    HELD.set((HELD.get() + now).saturating_sub(before));
-    drop(total);
-    if now < before {
-        FREED.notify_all();
+    let needs_turn = || size > LARGE_BYTES && TAKES_TURNS.get() && budget::is_crowded(bytes);
+    if (size <= LARGE_BYTES || IS_LARGE.get()) && !needs_turn() && budget::try_take(bytes, held) {
+        return true;
+    }
+    let may_wait = size > budget::SMALL_BYTES && !budget::never_fits(size) && !IS_REFUSED.get();
+    let began = Instant::now();
+    loop {
+        let mut running = lock(&RUNNING);
+        *running -= usize::from(IS_LARGE.replace(false));
+        let has_waited = |time| began.elapsed() >= time && !fault::disables_client_timeouts();
+        let is_last_try = !may_wait || *running == 0 || has_waited(MAX_WAIT) || is_interrupted();
+        TAKES_TURNS.set(TAKES_TURNS.get() && !has_waited(TURN_TIMEOUT));
+        let is_granted = (is_last_try || !needs_turn()) && budget::try_take(bytes, held);
+        if is_granted || is_last_try {
+            // A statement that fails counts as running until it has freed its memory.
+            IS_LARGE.set((if is_granted { size } else { held }) > LARGE_BYTES);
+            *running += usize::from(IS_LARGE.get());
+            if !is_granted {
+                IS_REFUSED.set(true);
+                budget::record_refusal(size);
+            }
+            return is_granted;
+        }
+        drop(running);
+        std::thread::sleep(began.elapsed().clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY));
     }
 }
 
-/// The size of an allocation if it holds a long value, otherwise 0.
+/// The bytes that an allocation counts for; 0 for null.
 ///
 /// # Safety
 /// `memory` is null or comes from SQLite's allocator.
-unsafe fn long_size(memory: *mut c_void) -> usize {
-    let system = SYSTEM_ALLOCATOR.get().filter(|_| !memory.is_null());
+unsafe fn cost(system: &Allocator, memory: *mut c_void) -> usize {
     // SAFETY: the caller guarantees that `memory` comes from SQLite's allocator.
-    let size = system.map_or(0, |system| unsafe { (system.size)(memory) });
-    usize::try_from(size).ok().filter(|size| *size >= LONG_VALUE_BYTES).unwrap_or(0)
+    if memory.is_null() { 0 } else { OVERHEAD_BYTES + unsafe { (system.size)(memory) } as usize }
 }
 
 /// SQLite's `xMalloc`.
@@ -193,65 +209,32 @@ unsafe extern "C" fn allocate(bytes: c_int) -> *mut c_void {
 /// unchanged.
 unsafe extern "C" fn reallocate(memory: *mut c_void, bytes: c_int) -> *mut c_void {
     let Some(system) = SYSTEM_ALLOCATOR.get() else { return std::ptr::null_mut() };
-    let resize = || {
-        // SAFETY: SQLite passes what its allocator returned, and requests at least one byte.
-        unsafe { if memory.is_null() { (system.malloc)(bytes) } else { (system.realloc)(memory, bytes) } }
+    // SAFETY: SQLite passes what its allocator returned.
+    let before = unsafe { cost(system, memory) };
+    let (held, growth) = (HELD.get(), (OVERHEAD_BYTES + bytes as usize).saturating_sub(before));
+    let taken = match held.filter(|_| growth > 0) {
+        Some(held) if !admit(growth, held) => return std::ptr::null_mut(),
+        Some(_) => growth,
+        None => 0,
     };
-    // SAFETY: as above.
-    let before = unsafe { long_size(memory) };
-    let wanted = usize::try_from(bytes).unwrap_or(0);
-    if wanted < LONG_VALUE_BYTES && before == 0 {
-        return resize();
-    }
-    let Some(total) = wait_for_turn(wanted.saturating_sub(before)) else { return std::ptr::null_mut() };
-    let new = resize();
-    if !new.is_null() {
-        // SAFETY: SQLite's allocator has just returned it.
-        update_totals(total, before, unsafe { long_size(new) });
-    }
+    // SAFETY: as above, and SQLite requests at least one byte.
+    let (new, after) = unsafe {
+        let new = if memory.is_null() { (system.malloc)(bytes) } else { (system.realloc)(memory, bytes) };
+        (new, if new.is_null() { before } else { cost(system, new) })
+    };
+    budget::record(before + taken, after);
+    HELD.set(held.map(|held| (held + after).saturating_sub(before)));
     new
 }
 
 /// SQLite's `xFree`.
 unsafe extern "C" fn release(memory: *mut c_void) {
+    let Some(system) = SYSTEM_ALLOCATOR.get() else { return };
     // SAFETY: SQLite passes what its allocator returned.
-    let held = unsafe { long_size(memory) };
-    if let Some(system) = SYSTEM_ALLOCATOR.get() {
-        // SAFETY: as above.
-        unsafe { (system.free)(memory) };
-    }
-    if held > 0 {
-        update_totals(lock(&TOTAL), held, 0);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_first_long_value_waits_and_further_ones_have_a_limit() {
-        let mb = 1 << 20;
-        assert_eq!(may_allocate(200 * mb, 0, 0, true), Some(true), "alone");
-        assert_eq!(may_allocate(100 * mb, 0, 100 * mb, true), None);
-        assert_eq!(may_allocate(100 * mb, 0, 100 * mb, false), Some(true), "a slow client holds the other");
-        assert_eq!(may_allocate(100 * mb, 0, 1000 * mb, false), None);
-        assert_eq!(
-            may_allocate(100 * mb, 200 * mb, 1000 * mb, true),
-            Some(true),
-            "it may not wait for itself"
-        );
-        assert_eq!(may_allocate(100 * mb, 500 * mb, 500 * mb, true), Some(false));
-    }
-
-    /// Readers queued behind several fast clients exceeded the budget, as if one client had been slow.
-    #[test]
-    fn a_queue_of_fast_clients_keeps_to_the_budget() {
-        let began = Instant::now();
-        let after = |seconds| began + Duration::from_secs(seconds);
-        assert!(budget_applies(after(4), began, None) && !budget_applies(after(5), began, None));
-        assert!(budget_applies(after(9), began, Some(after(5))), "a value was just freed");
-        assert!(!budget_applies(after(15), began, Some(after(14))), "the maximum wait has passed");
-        assert!(budget_applies(after(4), began, Some(began - SLOW_CLIENT_TIMEOUT)), "freed before the wait");
-    }
+    let before = unsafe { cost(system, memory) };
+    // SAFETY: as above.
+    unsafe { (system.free)(memory) };
+    budget::record(before, 0);
+    // Saturate, as a statement may free what an earlier one allocated.
+    HELD.set(HELD.get().map(|held| held.saturating_sub(before)));
 }

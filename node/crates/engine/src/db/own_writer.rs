@@ -118,6 +118,8 @@ impl Gate for WatchedGate {
     }
 
     fn commit(&mut self, grant: &Grant, id: TxnId, target: WalTarget, message: Vec<u8>) -> Outcome {
+        // Publishing a commit must not fail for a client's timeout or lack of memory.
+        super::memory::exempt();
         let response = lock(&self.gate_log.before_proposal).as_mut().map_or(Ok(()), |hook| hook(id));
         let outcome = match response {
             Ok(()) => self.inner.commit(grant, id, target, message),

@@ -53,7 +53,7 @@ impl From<ParamError> for Refused {
 
 impl From<InvalidCall> for Refused {
     fn from(error: InvalidCall) -> Refused {
-        error.to_string().into()
+        Refused(StatusCode::from_u16(error.status()).unwrap_or(StatusCode::BAD_REQUEST), error.to_string())
     }
 }
 

@@ -7,6 +7,7 @@ use crate::sql::service::Service;
 use axum::body::Body;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use quire_node_engine::db::memory::budget;
 use quire_node_util::lock::lock;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::{self, PemObject};
@@ -25,6 +26,8 @@ use tracing::{debug, info, warn};
 
 /// Limit for concurrent connections.
 const MAX_CONNECTIONS: usize = 8192;
+/// Limit for a connection's buffers, and so for a request's head. A URL has at most 64 KiB.
+const MAX_BUFFER_BYTES: usize = 96 << 10;
 /// A TLS handshake must be over within this time.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A request's headers must arrive within this time, counted from the end of the previous request.
@@ -141,12 +144,14 @@ fn read(cert: &Path, key: &Path) -> Result<Arc<ServerConfig>, TlsError> {
     Ok(Arc::new(config))
 }
 
-/// The connection limit, chosen to leave enough file descriptors for the log, the databases and other nodes.
+/// The connection limit, chosen to leave enough file descriptors for the log, the databases and other nodes,
+/// and enough memory.
 fn connection_limit() -> usize {
     const RESERVED_FDS: u64 = 512;
     // Use at most half of the remaining descriptors: a reader or a writer may need files for its request.
     let connections = quire_node_util::limits::raise_open_file_limit().saturating_sub(RESERVED_FDS) / 2;
-    usize::try_from(connections).unwrap_or(MAX_CONNECTIONS).clamp(64, MAX_CONNECTIONS)
+    let affordable = budget::capacity() / (2 * MAX_BUFFER_BYTES);
+    usize::try_from(connections).unwrap_or(MAX_CONNECTIONS).min(affordable).clamp(64, MAX_CONNECTIONS)
 }
 
 /// Serves until `closed` is set. Then the port is closed, and each connection ends after its current request.
@@ -219,7 +224,7 @@ async fn connection(
         async move { Ok::<_, Infallible>(middleware.handle(request.map(Body::new)).await) }
     });
     let mut http = hyper::server::conn::http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(MAX_BUFFER_BYTES);
     let mut serving = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
     let served = tokio::select! {
         biased;

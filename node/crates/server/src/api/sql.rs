@@ -2,27 +2,29 @@
 
 use super::common::ApiState;
 use crate::sql::MAX_BODY;
+use crate::sql::reader::Truncated;
 use crate::sql::request::Kind;
-use crate::sql::service::{Call, Reply, Served};
+use crate::sql::service::{Call, InvalidCall, Reply, Served};
+use crate::sql::slow_client::{CLIENT_STALL_TIMEOUT, wait_for_client};
 use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
+use quire_node_engine::db::memory::budget::Reservation;
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tokio::sync::mpsc;
 
 /// A body must be complete within this time.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The memory budget for all bodies that are being received or handled, in KiB.
-const MAX_BODIES_KIB: usize = 256 << 10;
-static BODY_MEMORY: Semaphore = Semaphore::const_new(MAX_BODIES_KIB);
+/// Longer results are sent in chunks of this size, so that a client that stops reading can't keep them in memory.
+const CHUNK_BYTES: usize = 128 << 10;
 
 pub(super) async fn serve(State(api): ApiState, kind: Kind, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let query = parts.uri.query().unwrap_or_default().to_owned();
     // The body counts against the memory budget until the response is built.
-    let mut permit = None;
+    let mut memory = Reservation::default();
     let (text, body) = if parts.method == Method::GET {
         let bad = |why| failed(StatusCode::BAD_REQUEST, why, false);
         match super::Params::parse(&query).get("q").filter(|sql| !sql.trim().is_empty()) {
@@ -32,7 +34,7 @@ pub(super) async fn serve(State(api): ApiState, kind: Kind, request: Request) ->
         }
     } else {
         let text = is_text(&parts.headers);
-        match read_body(&parts.headers, body, &mut permit).await {
+        match read_body(&parts.headers, body, &mut memory).await {
             Ok(body) => (text, body),
             Err(response) => return response,
         }
@@ -63,35 +65,35 @@ pub(super) fn is_text(headers: &HeaderMap) -> bool {
     kind.is_some_and(|kind| kind.trim_start().to_ascii_lowercase().starts_with("text/plain"))
 }
 
-/// A body's share of the memory budget. Dropping the permit releases the share.
-pub(super) type BodyPermit = Option<tokio::sync::SemaphorePermit<'static>>;
-
-/// Receives a body, with a timeout.
+/// Receives a body, within the limits for its size and time, and reserves `memory` for it as it arrives.
 pub(super) async fn read_body(
     headers: &HeaderMap,
     body: Body,
-    permit: &mut BodyPermit,
+    memory: &mut Reservation,
 ) -> Result<Bytes, Response> {
     let declared = headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
-    match tokio::time::timeout(BODY_TIMEOUT, receive(body, declared.unwrap_or(0), permit)).await {
-        Ok(received) => received,
-        Err(_) => Err(failed(StatusCode::REQUEST_TIMEOUT, "the request body took too long to arrive", false)),
-    }
-}
-
-/// Receives a body, within the size limit and the shared memory budget.
-async fn receive(body: Body, declared: usize, permit: &mut BodyPermit) -> Result<Bytes, Response> {
     let too_large = || {
         let message = format!("the body exceeds {} MiB; load large databases with /db/load", MAX_BODY >> 20);
         failed(StatusCode::PAYLOAD_TOO_LARGE, &message, false)
     };
-    if declared > MAX_BODY {
+    if declared.is_some_and(|declared: usize| declared > MAX_BODY) {
         return Err(too_large());
     }
     let mut frames = body.into_data_stream();
-    let mut all: Vec<Bytes> = Vec::new();
-    let (mut len, mut reserved) = (0, 0);
-    while let Some(frame) = frames.next().await {
+    // `None` once the budget has no room. The rest is then discarded, so that the client gets to read the refusal.
+    let mut all = Some(Vec::new());
+    let (mut len, mut waited) = (0, Duration::ZERO);
+    loop {
+        let timeout = BODY_TIMEOUT.saturating_sub(waited);
+        let holds_memory = all.is_some() && len > 0;
+        let Some(next) = wait_for_client(frames.next(), &mut waited, timeout, holds_memory).await else {
+            return Err(failed(
+                StatusCode::REQUEST_TIMEOUT,
+                "the request body took too long to arrive",
+                false,
+            ));
+        };
+        let Some(frame) = next else { break };
         let frame = frame.map_err(|why| {
             failed(StatusCode::BAD_REQUEST, &format!("the body can't be read: {why}"), false)
         })?;
@@ -99,23 +101,40 @@ async fn receive(body: Body, declared: usize, permit: &mut BodyPermit) -> Result
         if len > MAX_BODY {
             return Err(too_large());
         }
-        let kib = (len >> 10) + 1;
-        if kib > reserved {
-            let more = BODY_MEMORY.try_acquire_many((kib - reserved) as u32).map_err(|_| {
-                failed(StatusCode::SERVICE_UNAVAILABLE, "too many large requests at once", true)
-            })?;
-            reserved = kib;
-            match permit {
-                Some(held) => held.merge(more),
-                None => *permit = Some(more),
+        match &mut all {
+            // Twice, as the buffer is copied when it grows.
+            Some(all) if memory.resize(2 * len).is_ok() => all.extend_from_slice(&frame),
+            _ => (all, *memory) = (None, Reservation::default()),
+        }
+    }
+    let all = all.ok_or_else(|| respond(InvalidCall::Memory(2 * len).into(), "", "", ""))?;
+    let _ = memory.resize(len);
+    Ok(all.into())
+}
+
+/// Sends buffered results from a task of their own, which frees them if the client stalls. The connection can't, as it
+/// doesn't poll a body while it can't write.
+fn send_in_chunks(results: Bytes) -> Body {
+    let (chunks, received) = mpsc::channel(1);
+    let length = results.len();
+    tokio::spawn(async move {
+        let (_memory, mut waited) = (Reservation::existing(length), Duration::ZERO);
+        for chunk in results.chunks(CHUNK_BYTES) {
+            match wait_for_client(chunks.reserve(), &mut waited, CLIENT_STALL_TIMEOUT, true).await {
+                Some(Ok(slot)) => slot.send(Bytes::copy_from_slice(chunk)),
+                _ => return,
             }
         }
-        all.push(frame);
-    }
-    Ok(match all.len() {
-        1 => all.swap_remove(0),
-        _ => all.concat().into(),
-    })
+    });
+    Body::from_stream(futures_util::stream::unfold((received, length), |(mut received, left)| async move {
+        match received.recv().await {
+            Some(chunk) => {
+                let left = left - chunk.len();
+                Some((Ok(chunk), (received, left)))
+            }
+            None => (left > 0).then_some((Err(Truncated), (received, 0))),
+        }
+    }))
 }
 
 /// An error response in rqlite's form: the message as plain text.
@@ -130,6 +149,9 @@ fn failed(status: StatusCode, message: &str, retry: bool) -> Response {
 pub(super) fn respond(reply: Reply, scheme: &str, path: &str, query: &str) -> Response {
     const JSON: [(header::HeaderName, &str); 1] = [(header::CONTENT_TYPE, "application/json; charset=utf-8")];
     match reply {
+        Reply::Results(body) if body.len() > CHUNK_BYTES => {
+            (JSON, [(header::CONTENT_LENGTH, body.len())], send_in_chunks(body)).into_response()
+        }
         Reply::Results(body) => (JSON, body).into_response(),
         Reply::Stream(first, reading) => {
             let rest = futures_util::stream::unfold(reading, |mut reading| async {

@@ -17,6 +17,7 @@ use crate::sql::service::{Call, Reply};
 use crate::sql::writer::WriteError;
 use axum::extract::{Path, RawQuery, Request, State};
 use axum::http::StatusCode;
+use quire_node_engine::db::memory::budget::Reservation;
 use serde_json::json;
 use std::time::Duration;
 
@@ -35,7 +36,7 @@ pub(super) async fn begin(State(api): ApiState, RawQuery(query): RawQuery) -> Ht
             let status = match why {
                 WriteError::Refused(_) | WriteError::Unknown(_) => StatusCode::BAD_REQUEST,
                 WriteError::TimedOut(_) => StatusCode::REQUEST_TIMEOUT,
-                WriteError::Overloaded | WriteError::NotLeader(_) => StatusCode::SERVICE_UNAVAILABLE,
+                WriteError::Overloaded(_) | WriteError::NotLeader(_) => StatusCode::SERVICE_UNAVAILABLE,
             };
             Err(Refused(status, why.to_string()))
         }
@@ -60,8 +61,8 @@ pub(super) async fn step(
         _ => return Err(Refused(StatusCode::NOT_FOUND, "there is no such path".into())),
     };
     let (parts, request) = request.into_parts();
-    let mut permit = None;
-    let request = match super::sql::read_body(&parts.headers, request, &mut permit).await {
+    let mut memory = Reservation::default();
+    let request = match super::sql::read_body(&parts.headers, request, &mut memory).await {
         Ok(request) => request,
         Err(response) => return Ok(response),
     };

@@ -13,6 +13,7 @@ use crate::sql::ffi::{Failed, execute};
 use crate::sql::guard;
 use crate::sql::nesting::{self, Nesting, TxnEffect};
 use crate::sql::splitter::Splitter;
+use quire_node_engine::db::memory::{self, StatementScope};
 use quire_node_util::lock::lock;
 use quire_node_util::text::Utf8;
 use rusqlite::config::DbConfig;
@@ -187,14 +188,18 @@ impl Runner<'_> {
                 return Err(self.error(Some(at), "the script contains a NUL character".into()));
             }
         };
+        let stop = self.stop.clone();
+        let scope = StatementScope::enter(move || stop.reason().is_some());
         let result =
             execute(self.connection, &sql).or_else(|failed| self.retry_with_sequence_table(&sql, failed));
+        drop(scope);
         self.text = sql.into_bytes();
         if let Err(Failed { error, offset }) = result {
-            if let Some(why) = self.stop.interrupted(&error) {
+            if let Some(why) = self.stop.reason() {
                 return Err(self.stopped(why));
             }
             let refused = lock(self.log).refused.take();
+            let refused = refused.or_else(|| memory::check_refused().err().map(|why| why.to_string()));
             return Err(self.error(offset, refused.unwrap_or_else(|| error.to_string())));
         }
         let (line, _) = self.position(None);

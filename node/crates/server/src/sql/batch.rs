@@ -13,6 +13,7 @@ use super::run::{self, BoundedSink, FOREIGN_KEY_ERROR, Failure, Runner, write_er
 use super::writer::{Job, WriteError, Writer, WriterSettings};
 use super::{MAX_RESULT_BYTES, ffi};
 use quire_node_engine::db::database::Database;
+use quire_node_engine::db::memory::budget::{self, Exhausted};
 use quire_node_util::lock::lock;
 use quire_vfs::gate::proto::{Outcome, Refusal, RefusalCode};
 use rusqlite::config::DbConfig;
@@ -199,12 +200,19 @@ impl<'a> BatchRunner<'a> {
                 item.sharing_deadline = (ran > 1).then(|| Instant::now() + MAX_SHARED_RUNTIME);
                 let (aborted_count, is_rolled_back) = (item.aborted_statements.len(), item.is_rolled_back);
                 let ended = open.run_request(item);
+                let lacks_memory = budget::take_contention();
                 if item.sharing_deadline.is_some_and(|sharing_deadline| Instant::now() >= sharing_deadline) {
                     // This request is slow: commit the earlier requests without it.
                     item.aborted_statements.truncate(aborted_count);
                     item.is_rolled_back = is_rolled_back;
                     open.rollback();
                     count_before_slow = Some(ran - 1);
+                    continue 'attempt;
+                }
+                if lacks_memory {
+                    // Refuse the entire request, so that it can be sent again.
+                    open.rollback();
+                    batch.remove(ran - 1).fail(WriteError::Overloaded(Exhausted.to_string()));
                     continue 'attempt;
                 }
                 if ended.is_err() {
@@ -601,6 +609,7 @@ impl WriteConnection {
         if item.is_rolled_back || !item.start() {
             return Ok(());
         }
+        budget::take_contention();
         item.error = None;
         item.json = run::begin(&item.job.request.output);
         ffi::reset_last_rowid(&self.connection);

@@ -2,6 +2,7 @@
 //! nothing.
 
 use quire_node_engine::db::database::Database;
+use quire_node_engine::db::memory::budget;
 pub(crate) use quire_node_engine::db::own_writer::{GateLog, GateResponses};
 use quire_node_engine::db::{DbError, sql};
 use quire_node_engine::gate::own::WriteTarget;
@@ -33,6 +34,14 @@ pub(crate) fn open_reader(database: &Database) -> Result<Connection, ConnectErro
     let connection = sql::reader(database.path(), &database.name, database.page_size)?;
     database.storage.ensure_present()?;
     Ok(connection)
+}
+
+/// Frees the cached statements and pages of a connection that becomes idle, if memory is scarce.
+pub(super) fn shrink_caches(connection: &Connection) {
+    if budget::is_scarce() {
+        connection.flush_prepared_statement_cache();
+        let _ = connection.release_memory();
+    }
 }
 
 /// Whether a connection that was opened earlier can still read the database. A load may have changed the database's

@@ -295,11 +295,9 @@ mod tests {
 
     fn only_autocommit_requests_can_commit_partially() {
         let request = |body: &str, transaction| Request {
-            kind: Kind::Execute,
             statements: parse_json(body.as_bytes()).unwrap(),
             transaction,
-            output: Default::default(),
-            db_timeout: None,
+            ..Request::empty(Kind::Execute)
         };
         assert!(is_one_transaction(&request(
             r#"["INSERT INTO t VALUES(1)","INSERT INTO t VALUES(2)"]"#,

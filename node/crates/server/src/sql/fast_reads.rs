@@ -48,20 +48,14 @@ impl FastReads {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sql::request::Kind;
     use crate::sql::request::parse_json;
-    use crate::sql::request::{Kind, Output};
 
     #[test]
     fn the_last_duration_decides_whether_a_request_is_fast() {
         let request = |sql: &str| {
             let statements = parse_json(format!("[[\"{sql}\", 1]]").as_bytes()).unwrap();
-            Request {
-                kind: Kind::Query,
-                statements,
-                transaction: false,
-                output: Output::default(),
-                db_timeout: None,
-            }
+            Request { statements, ..Request::empty(Kind::Query) }
         };
         let (fast_reads, one, other) = (FastReads::default(), request("SELECT ?"), request("SELECT ? + 1"));
         assert!(!fast_reads.contains(&one));

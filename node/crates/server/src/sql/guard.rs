@@ -8,6 +8,7 @@
 
 use super::nesting::is_internal_savepoint;
 use super::run::UNBALANCED_TRANSACTION;
+use quire_node_engine::db::memory::{self, StatementScope};
 use quire_node_util::lock::lock;
 use rusqlite::config::DbConfig;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
@@ -194,6 +195,12 @@ impl Guard {
         self.0.interrupt_flag.load(Relaxed) || is_cancelled() || self.is_timed_out()
     }
 
+    /// Subjects SQLite's work on this thread to the memory budget, and its parser to [`Guard::should_interrupt`].
+    pub(crate) fn scope(&self) -> StatementScope {
+        let guard = self.clone();
+        StatementScope::enter(move || guard.should_interrupt())
+    }
+
     /// Extends the deadline by the time spent waiting for the client.
     pub(crate) fn extend_deadline(&self, by: Duration) {
         let extended = |at: u64| (at != u64::MAX).then(|| at.saturating_add(by.as_nanos() as u64));
@@ -214,6 +221,10 @@ impl Guard {
         let mode = *lock(&self.0.mode);
         if mode == SqlOrigin::Internal {
             return Authorization::Allow;
+        }
+        // Resolving the names of columns may take long, and allocates nothing.
+        if matches!(context.action, AuthAction::Read { .. }) && memory::poll_interrupt() {
+            return Authorization::Deny;
         }
         let (last_switch, pinned_foreign_keys) =
             (switch_set_by(&context.action), *lock(&self.0.pinned_foreign_keys));

@@ -3,6 +3,7 @@
 //! that wait, a transaction is rolled back after an idle timeout, or at its deadline.
 
 use super::batch::{BeginError, CommitResult, WriteConnection};
+use super::connect::shrink_caches;
 use super::ffi;
 use super::guard::{Cancellation, SqlOrigin};
 use super::request::Request;
@@ -81,7 +82,9 @@ impl Transactions {
         {
             let mut all = lock(&self.0);
             if all.len() >= MAX_OPEN {
-                return Err(WriteError::Overloaded);
+                return Err(WriteError::Overloaded(format!(
+                    "{MAX_OPEN} interactive transactions are open or waiting on this node; end one, or try again"
+                )));
             }
             all.insert(id.clone(), commands);
         }
@@ -198,6 +201,7 @@ fn serve(open: &WriteConnection, commands: &Receiver<Command>, timeouts: Timeout
         match commands.recv_timeout(remaining.min(timeouts.idle)) {
             Ok(Command::Run(request, cancellation, reply)) => {
                 let ran = run_statements(open, &request, (timeouts.until, &cancellation));
+                shrink_caches(&open.connection);
                 let is_rolled_back = ran.is_err();
                 let _ = reply.send(ran);
                 if is_rolled_back {

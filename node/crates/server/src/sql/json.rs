@@ -3,6 +3,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use quire_node_engine::db::memory::budget::{Exhausted, Reservation};
 use rusqlite::types::ValueRef;
 use serde::Serialize as _;
 use std::convert::Infallible;
@@ -27,6 +28,7 @@ pub struct Json {
     is_after_key: bool,
     /// The offset and message of the first `error` member.
     first_error: Option<(usize, String)>,
+    memory: Reservation,
 }
 
 /// A position in a document.
@@ -46,7 +48,14 @@ impl Json {
             open: Vec::with_capacity(INITIAL_DEPTH),
             is_after_key: false,
             first_error: None,
+            memory: Reservation::default(),
         }
+    }
+
+    /// Counts the undrained bytes against the memory budget, in whole chunks.
+    pub(super) fn reserve(&mut self) -> Result<(), Exhausted> {
+        // Twice, as the buffer is copied when it grows.
+        self.memory.resize(self.out.len() / CHUNK_BYTES * CHUNK_BYTES * 2)
     }
 
     /// The current position, for [`Json::reset`]. It is invalid once `out` has been drained.

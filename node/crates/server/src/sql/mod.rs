@@ -4,6 +4,7 @@
 //! | module | what it is |
 //! |---|---|
 //! | [`request`] | statements and parameters, from JSON or text |
+//! | [`bindings`] | the parameters of a statement, packed |
 //! | [`params`], `options` | the query string, and the options in it |
 //! | `service` | routes a request: local or to the leader, immediate or queued |
 //! | `threads` | the threads that serve connections and requests of other nodes |
@@ -28,10 +29,12 @@
 //! | `keywords` | names that have to be quoted |
 //! | `connect` | opens connections through the node's gate |
 //! | [`json`], `time` | how results are written |
+//! | `slow_client` | how long a client may keep a request waiting |
 //! | `stats` | counters |
 
 mod autocommit;
 mod batch;
+pub mod bindings;
 pub(crate) mod connect;
 pub(crate) mod consent;
 mod fast_reads;
@@ -52,6 +55,7 @@ pub mod request;
 pub(crate) mod results;
 pub(crate) mod run;
 pub(crate) mod service;
+pub(crate) mod slow_client;
 pub mod splitter;
 pub(crate) mod stats;
 pub(crate) mod threads;
@@ -63,6 +67,6 @@ pub mod writer;
 /// Limit for the results of one request that are buffered until its transaction has an outcome.
 pub(crate) const MAX_RESULT_BYTES: usize = 32 << 20;
 /// Limit for a request body, in bytes.
-pub(crate) const MAX_BODY: usize = 64 << 20;
+pub const MAX_BODY: usize = 64 << 20;
 /// The name of threads that serve requests. A panic in such a thread doesn't terminate the node.
 pub const THREAD: &str = "quire-http";

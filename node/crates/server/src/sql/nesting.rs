@@ -304,7 +304,7 @@ mod tests {
     #[test]
     fn balanced_requests_are_recognized() {
         let is_balanced = |sql: &[&str]| {
-            let statement = |sql: &&str| Statement { sql: (*sql).to_owned(), params: Vec::new() };
+            let statement = |sql: &&str| Statement { sql: (*sql).to_owned(), params: Default::default() };
             super::is_balanced(&sql.iter().map(statement).collect::<Vec<_>>())
         };
         for balanced in [

@@ -11,6 +11,7 @@ use super::results::RequestFailure;
 use super::service::{Reply, RequestContext, Service, WriteOutcome};
 use super::words::{needs_own_connection, reads_connection_state};
 
+use quire_node_engine::db::memory::budget;
 use quire_node_engine::node::Node;
 use quire_node_engine::node::leader;
 use quire_node_util::lock::lock;
@@ -24,7 +25,8 @@ use tracing::warn;
 
 /// The maximum number of queued requests per database.
 const MAX_QUEUED_REQUESTS: usize = 1024;
-/// The maximum total size of all queued requests, in KiB.
+/// The maximum total size of all queued requests, in KiB. At most a tenth of the memory budget, so that they leave
+/// room for the one that runs.
 const MAX_QUEUED_KIB: usize = 64 << 10;
 /// The maximum number of requests taken from the queue at once.
 const MAX_BATCH: usize = 128;
@@ -60,7 +62,7 @@ impl Default for Queues {
         let (by_database, last_sequence_number) = (Mutex::default(), AtomicU64::new(0));
         Queues {
             by_database,
-            capacity_kib: Arc::new(Semaphore::new(MAX_QUEUED_KIB)),
+            capacity_kib: Arc::new(Semaphore::new(MAX_QUEUED_KIB.min((budget::capacity() >> 10) / 10))),
             last_sequence_number,
             written: Mutex::default(),
         }
@@ -199,7 +201,8 @@ async fn attempt(
     let (output, db_timeout) = (Output { exact: true, ..Output::default() }, Some(db_timeout));
     let (database, merged) = (database.to_owned(), requests.len().try_into().unwrap_or(u16::MAX));
     let options = Options { database, output, transaction, db_timeout, merged, ..Options::default() };
-    let request = Arc::new(Request { kind: Kind::Execute, statements, transaction, output, db_timeout });
+    let request =
+        Arc::new(Request { statements, transaction, output, db_timeout, ..Request::empty(Kind::Execute) });
     let deadline = Instant::now() + ATTEMPT_TIMEOUT;
     let context = RequestContext { node, call: None, options: &options, request: &request, deadline };
     service.write(context).await.0.into()
@@ -260,7 +263,7 @@ mod tests {
     fn request(sql: &str, transaction: bool) -> Request {
         let statements =
             crate::sql::request::parse_json(serde_json::json!([sql]).to_string().as_bytes()).unwrap();
-        Request { kind: Kind::Execute, statements, transaction, output: Default::default(), db_timeout: None }
+        Request { statements, transaction, ..Request::empty(Kind::Execute) }
     }
 
     #[test]

@@ -9,7 +9,7 @@
 //! doesn't block other reads (`SLOW_CLIENT_THRESHOLD`). If a client reads nothing for `CLIENT_STALL_TIMEOUT`,
 //! its connection is closed, which signals that the results are incomplete.
 
-use super::connect::{ConnectError, is_reusable, open_reader};
+use super::connect::{ConnectError, is_reusable, open_reader, shrink_caches};
 use super::fast_reads::FastReads;
 use super::guard::{self, Guard, SqlOrigin};
 use super::json::Json;
@@ -17,6 +17,7 @@ use super::nesting::Nesting;
 use super::reader_pool::ReaderPool;
 use super::request::{Kind, Request};
 use super::run::{self, BoundedSink, Runner, Sink, SinkError};
+use super::slow_client::{CLIENT_STALL_TIMEOUT, wait_for_client};
 use bytes::Bytes;
 use quire_node_archive::history::view::HistoricalView;
 use quire_node_engine::db::database::Database;
@@ -39,8 +40,6 @@ const MAX_READERS: usize = 16;
 const MAX_SLOW_READERS: usize = 64;
 /// A read that has waited for its client for this long releases its permit, so that another read can start.
 const SLOW_CLIENT_THRESHOLD: Duration = Duration::from_millis(100);
-/// A client that reads nothing for this long is disconnected.
-const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of requests that wait for a connection.
 const MAX_WAITING: usize = 4096;
 /// An unused connection is closed after this time.
@@ -111,7 +110,7 @@ pub(crate) struct Readers {
 
 /// The client stalled for too long, and has only a part of the results.
 #[derive(Debug, thiserror::Error)]
-#[error("{}", SinkError::Stalled(CLIENT_STALL_TIMEOUT))]
+#[error("{}", SinkError::Stalled)]
 pub(crate) struct Truncated;
 
 #[derive(Debug)]
@@ -216,7 +215,15 @@ impl Stream {
     }
 
     fn send(&mut self, json: &mut Json) -> Result<(), SinkError> {
-        let chunk = Bytes::from(std::mem::take(&mut json.out));
+        let all = std::mem::take(&mut json.out);
+        if all.len() <= 4 * CHUNK_BYTES {
+            return self.send_chunk(all.into());
+        }
+        // Copy the chunks, so that none of them keeps the entire buffer.
+        all.chunks(CHUNK_BYTES).try_for_each(|chunk| self.send_chunk(Bytes::copy_from_slice(chunk)))
+    }
+
+    fn send_chunk(&mut self, chunk: Bytes) -> Result<(), SinkError> {
         let gone = || Err(SinkError::Disconnected);
         if let Some(first) = self.first.take() {
             let (chunks, received) = mpsc::channel(MAX_BUFFERED_CHUNKS);
@@ -229,23 +236,30 @@ impl Stream {
             Err(TrySendError::Full(chunk)) => chunk,
             Err(TrySendError::Closed(_)) => return gone(),
         };
-        let began = Instant::now();
-        let (slow, permit) = (&self.slow, &mut self.permit);
-        let sent = self.runtime.block_on(async move {
+        let (slow, permit, waited) = (&self.slow, &mut self.permit, &mut self.waited);
+        let sending = async move {
             let mut sending = pin!(chunks.send(chunk));
             if let Ok(sent) = tokio::time::timeout(SLOW_CLIENT_THRESHOLD, &mut sending).await {
-                return Ok(sent);
+                return sent;
             }
             if let Ok(other) = slow.clone().try_acquire_owned() {
                 *permit = other;
             }
-            tokio::time::timeout(CLIENT_STALL_TIMEOUT, sending).await
-        });
-        self.waited += began.elapsed();
-        match sent {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => gone(),
-            Err(_) => Err(SinkError::Stalled(CLIENT_STALL_TIMEOUT)),
+            sending.await
+        };
+        match self.runtime.block_on(wait_for_client(
+            sending,
+            waited,
+            CLIENT_STALL_TIMEOUT,
+            memory::is_large(),
+        )) {
+            Some(Ok(())) => Ok(()),
+            Some(Err(_)) => gone(),
+            None => {
+                // Send nothing more, as a part of the results is missing.
+                self.chunks = None;
+                Err(SinkError::Stalled)
+            }
         }
     }
 }
@@ -326,8 +340,7 @@ impl Readers {
         let pooled = self.idle_connection()?;
         pooled.guard.interrupt_flag().store(false, Relaxed);
         let began = Instant::now();
-        // An inline read must not wait for memory or for a writer.
-        let _throttle = memory::throttle_long_values(|| true);
+        // An inline read must not wait for a writer.
         pooled.connection.busy_timeout(Duration::ZERO).ok()?;
         let mut json = run::begin(&request.output);
         let runner = Runner::of(&pooled, request);
@@ -340,6 +353,7 @@ impl Readers {
         self.fast_reads.record(request, began.elapsed());
         pooled.connection.busy_timeout(guard::BUSY_TIMEOUT).ok()?;
         if pooled.connection.is_autocommit() {
+            shrink_caches(&pooled.connection);
             lock(&self.idle).push(PooledConnection { used: began, ..pooled });
         }
         run::end(&mut json, &request.output, None, began, None);
@@ -378,7 +392,7 @@ impl Readers {
             };
             let mut last = None;
             if attach_stop(&shared, pooled.guard.interrupt_flag()) {
-                if request.kind == Kind::Request && is_write(&pooled, &request, &readers.source) {
+                if request.kind == Kind::Request && is_write(&pooled, &request, &readers.source, deadline) {
                     let _ = first.send(Err(ReadError::Writes));
                 } else {
                     let (guard, slow) = (pooled.guard.clone(), readers.slow.clone());
@@ -401,6 +415,7 @@ impl Readers {
             }
             lock(&shared).stop = None;
             if pooled.connection.is_autocommit() {
+                shrink_caches(&pooled.connection);
                 lock(&readers.idle).push(PooledConnection { used: Instant::now(), ..pooled });
             }
             // Send the last chunk only now, so that the client's next request finds the connection in the idle pool and
@@ -428,10 +443,15 @@ impl<'a> Runner<'a> {
 
 /// Whether any statement of a request may write. A statement that fails to compile counts as a write, as it
 /// may depend on an earlier write in the request.
-fn is_write(pooled: &PooledConnection, request: &Request, source: &Source) -> bool {
-    pooled.guard.enter(SqlOrigin::Shared, None);
+fn is_write(pooled: &PooledConnection, request: &Request, source: &Source, deadline: Instant) -> bool {
+    pooled.guard.enter(SqlOrigin::Shared, Some(deadline));
+    let _scope = pooled.guard.scope();
     let writes = request.statements.iter().any(|s| match pooled.connection.prepare_cached(&s.sql) {
-        Ok(statement) => !statement.readonly(),
+        Ok(prepared) => {
+            let writes = !prepared.readonly();
+            run::uncache_if_large(prepared, &s.sql);
+            writes
+        }
         Err(rusqlite::Error::Empty) => false,
         // The database doesn't exist yet. Treated as a write, the request would make the leader create the database,
         // only to report the same error.
@@ -453,8 +473,6 @@ fn serve(pooled: &PooledConnection, request: &Request, stream: &mut Stream, dead
     let runner = Runner::of(pooled, request);
     let mut json = run::begin(&request.output);
     let mut error = None;
-    let guard = pooled.guard.clone();
-    let _throttle = memory::throttle_long_values(move || guard.should_interrupt());
     pooled.guard.leave();
     if request.transaction
         && let Err(why) = pooled.connection.execute_batch("BEGIN")
@@ -466,7 +484,10 @@ fn serve(pooled: &PooledConnection, request: &Request, stream: &mut Stream, dead
             pooled.guard.enter(SqlOrigin::Shared, Some(limit + stream.waited));
             let ran = runner.run_statement(statement, &mut json, stream);
             pooled.guard.leave();
-            if (ran.is_err() && request.transaction) || stream.is_disconnected() {
+            if (ran.is_err() && request.transaction)
+                || stream.written(&mut json).is_err()
+                || stream.is_disconnected()
+            {
                 break;
             }
         }
@@ -502,13 +523,7 @@ mod tests {
             let sql = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < ?) SELECT max(n) AS n FROM c";
             let statements = crate::sql::request::parse_json(format!("[[\"{sql}\", {last}]]").as_bytes());
             let (kind, statements) = (Kind::Query, statements.unwrap());
-            let request = Request {
-                kind,
-                statements,
-                transaction: false,
-                output: Default::default(),
-                db_timeout: None,
-            };
+            let request = Request { statements, ..Request::empty(kind) };
             let is_inline = readers.fast_reads.contains(&request);
             let deadline = Instant::now() + Duration::from_secs(60);
             match readers.read(Arc::new(request), deadline).await.unwrap() {

@@ -4,8 +4,9 @@
 //! A value is a number as in SQL, a bool (0 or 1 in SQLite), a string, null, or an array of bytes, which is a
 //! BLOB. No JSON tree is built, so parsing needs about as much memory as the body's strings, at any nesting depth.
 
-use super::words::exceeds_in_list_limit;
+use super::bindings::{Bindings, Param};
 use crate::sql::splitter;
+use quire_node_engine::db::memory::budget::Reservation;
 use rusqlite::types::Value;
 use serde::de::{
     self, Deserialize, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Unexpected, Visitor,
@@ -18,9 +19,6 @@ use std::time::Duration;
 pub(crate) const MAX_STATEMENTS: usize = 100_000;
 /// Limit for the parameters of one statement: SQLite's own limit.
 pub(crate) const MAX_PARAMETERS: usize = 32_766;
-
-/// Limit for the items in a statement's `IN` lists. SQLite limits its other lists by itself.
-const MAX_IN_ITEMS: usize = 1_000_000;
 
 /// The endpoint of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,37 +37,7 @@ pub struct Statement {
     /// The SQL text.
     pub sql: String,
     /// The values to bind.
-    pub params: Vec<Param>,
-}
-
-/// A value for a statement, positional or named.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Param {
-    /// The parameter's name, without `:`, `@` or `$`.
-    pub(crate) name: Option<String>,
-    /// The value to bind.
-    pub value: Value,
-}
-
-impl Param {
-    /// Converts a string that is an SQL BLOB literal, such as `x'6869'`, to that BLOB. rqlite does so, and
-    /// some of its clients send BLOBs only in this way.
-    pub fn convert_blob_literal(&mut self) {
-        if let Value::Text(text) = &self.value
-            && let Some(bytes) = blob_literal(text)
-        {
-            self.value = Value::Blob(bytes);
-        }
-    }
-}
-
-/// Parses a BLOB literal, such as `x'6869'`.
-pub fn blob_literal(text: &str) -> Option<Vec<u8>> {
-    let digits = text.trim().strip_prefix(['x', 'X'])?.strip_prefix('\'')?.strip_suffix('\'')?;
-    let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
-    let (pairs, rest) = digits.as_bytes().as_chunks::<2>();
-    let bytes = pairs.iter().map(|[high, low]| Some(digit(*high)? << 4 | digit(*low)?));
-    if rest.is_empty() { bytes.collect() } else { None }
+    pub params: Bindings,
 }
 
 /// The result format.
@@ -104,27 +72,27 @@ pub(crate) struct Request {
     pub output: Output,
     /// How long the statements may run.
     pub db_timeout: Option<Duration>,
+    /// The request's part of the memory budget, for as long as it waits or runs.
+    pub _memory: Reservation,
 }
 
 impl Request {
     /// A request without statements.
     pub(crate) fn empty(kind: Kind) -> Request {
         let (statements, output) = (Vec::new(), Output::default());
-        Request { kind, statements, transaction: false, output, db_timeout: None }
+        Request {
+            kind,
+            statements,
+            transaction: false,
+            output,
+            db_timeout: None,
+            _memory: Reservation::default(),
+        }
     }
 
     /// The request's approximate size in memory.
     pub(crate) fn size(&self) -> usize {
-        let param = |p: &Param| {
-            let value = match &p.value {
-                Value::Text(text) => text.len(),
-                Value::Blob(bytes) => bytes.len(),
-                _ => 0,
-            };
-            size_of::<Param>() + value + p.name.as_ref().map_or(0, String::len)
-        };
-        let statement =
-            |s: &Statement| size_of::<Statement>() + s.sql.len() + s.params.iter().map(param).sum::<usize>();
+        let statement = |s: &Statement| size_of::<Statement>() + s.sql.len() + s.params.size();
         size_of::<Request>() + self.statements.iter().map(statement).sum::<usize>()
     }
 }
@@ -168,37 +136,19 @@ pub(crate) fn parse_text(body: &[u8], split: bool) -> Result<Vec<Statement>, Par
     if sql.trim().is_empty() {
         return Err(ParseError::Empty);
     }
-    check_sql(sql).map_err(|why| ParseError::Invalid(why.to_string()))?;
+    check_sql(sql).map_err(|why| ParseError::Invalid(why.into()))?;
     // Counts semicolons first, which is quicker than counting statements.
     let is_short = sql.bytes().filter(|byte| *byte == b';').count() < MAX_STATEMENTS;
     if !is_short && splitter::split(sql).nth(MAX_STATEMENTS).is_some() {
         return Err(ParseError::Invalid(format!("more than {MAX_STATEMENTS} statements")));
     }
-    let statement = |sql: &str| Statement { sql: sql.to_owned(), params: Vec::new() };
+    let statement = |sql: &str| Statement { sql: sql.to_owned(), params: Bindings::default() };
     Ok(if split { splitter::split(sql).map(statement).collect() } else { vec![statement(sql)] })
 }
 
-/// Why SQL text is rejected before SQLite parses it.
-#[derive(Debug, thiserror::Error)]
-enum SqlTextError {
-    #[error("the SQL contains a NUL character")]
-    Nul,
-    #[error(
-        "a statement's IN lists have more than 1000000 items; put them into a table, or pass them to json_each()"
-    )]
-    LongInLists,
-}
-
-fn check_sql(sql: &str) -> Result<(), SqlTextError> {
+fn check_sql(sql: &str) -> Result<(), &'static str> {
     // SQLite would ignore everything after a NUL.
-    if sql.contains('\0') {
-        return Err(SqlTextError::Nul);
-    }
-    // SQLite allocates 200 bytes for each item of an `IN` list, before the statement can be interrupted.
-    if sql.len() > 2 * MAX_IN_ITEMS && exceeds_in_list_limit(sql, MAX_IN_ITEMS) {
-        return Err(SqlTextError::LongInLists);
-    }
-    Ok(())
+    if sql.contains('\0') { Err("the SQL contains a NUL character") } else { Ok(()) }
 }
 
 struct Statements(Vec<Statement>);
@@ -239,14 +189,15 @@ impl<'de> Deserialize<'de> for Statement {
             }
             fn visit_string<E: de::Error>(self, sql: String) -> Result<Statement, E> {
                 check_sql(&sql).map_err(E::custom)?;
-                Ok(Statement { sql, params: Vec::new() })
+                Ok(Statement { sql, params: Bindings::default() })
             }
             fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Statement, A::Error> {
                 let sql: String =
                     seq.next_element()?.ok_or_else(|| de::Error::custom("a statement without SQL"))?;
                 check_sql(&sql).map_err(de::Error::custom)?;
-                let mut params = Vec::new();
+                let mut params = Bindings::default();
                 while seq.next_element_seed(Params { all: &mut params, name: None })?.is_some() {}
+                params.shrink_to_fit();
                 Ok(Statement { sql, params })
             }
         }
@@ -256,17 +207,17 @@ impl<'de> Deserialize<'de> for Statement {
 
 /// An item after the SQL: a value, or an object of named values.
 struct Params<'a> {
-    all: &'a mut Vec<Param>,
+    all: &'a mut Bindings,
     /// The parameter's name, for a value in an object.
     name: Option<String>,
 }
 
 impl Params<'_> {
     fn push<E: de::Error>(self, value: Value) -> Result<(), E> {
-        if self.all.len() == MAX_PARAMETERS {
+        if self.all.count() == MAX_PARAMETERS {
             return Err(E::custom(format!("a statement with more than {MAX_PARAMETERS} parameters")));
         }
-        self.all.push(Param { name: self.name, value });
+        self.all.push(Param { name: self.name.as_deref(), value: (&value).into() });
         Ok(())
     }
 }
@@ -330,6 +281,7 @@ fn strip_position<T, E: de::Error>(result: Result<T, serde_json::Error>) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rusqlite::types::ValueRef;
 
     fn one(body: &str) -> Statement {
         let mut all = parse_json(body.as_bytes()).unwrap();
@@ -337,17 +289,28 @@ mod tests {
         all.remove(0)
     }
 
+    fn owned(params: &Bindings) -> Vec<Value> {
+        let owned = |param: Param<'_>| match param.value {
+            ValueRef::Null => Value::Null,
+            ValueRef::Integer(n) => Value::Integer(n),
+            ValueRef::Real(n) => Value::Real(n),
+            ValueRef::Text(text) => Value::Text(String::from_utf8(text.to_vec()).unwrap()),
+            ValueRef::Blob(bytes) => Value::Blob(bytes.to_vec()),
+        };
+        params.iter().map(owned).collect()
+    }
+
     fn values(body: &str) -> Vec<Value> {
-        one(body).params.into_iter().map(|p| p.value).collect()
+        owned(&one(body).params)
     }
 
     #[test]
     fn statements() {
-        assert_eq!(one(r#"["SELECT 1"]"#), Statement { sql: "SELECT 1".into(), params: vec![] });
+        assert_eq!(one(r#"["SELECT 1"]"#), Statement { sql: "SELECT 1".into(), params: Bindings::default() });
         assert_eq!(one(r#"[["SELECT 1"]]"#).sql, "SELECT 1");
         let both = parse_json(br#" ["A", ["B", 1], "C"] "#).unwrap();
         assert_eq!(both.iter().map(|s| s.sql.as_str()).collect::<Vec<_>>(), ["A", "B", "C"]);
-        assert_eq!(both[1].params.len(), 1);
+        assert_eq!(both[1].params.count(), 1);
     }
 
     /// Regression: some 17-digit numbers were parsed as an adjacent floating-point value.
@@ -421,16 +384,17 @@ mod tests {
             ]
         );
         let named = one(r#"[["x", {"a": 1, "b": [7]}]]"#);
-        assert_eq!(named.params[0], Param { name: Some("a".into()), value: Value::Integer(1) });
-        assert_eq!(named.params[1], Param { name: Some("b".into()), value: Value::Blob(vec![7]) });
+        let param = |name, value| Param { name: Some(name), value };
+        assert!(named.params.iter().eq([param("a", ValueRef::Integer(1)), param("b", ValueRef::Blob(&[7]))]));
     }
 
     #[test]
     fn strings_that_read_as_blobs() {
         let read = |text: &str| {
-            let mut param = Param { name: None, value: Value::Text(text.to_owned()) };
-            param.convert_blob_literal();
-            param.value
+            let mut params = one(&serde_json::json!([["x", -1, {"a": text}]]).to_string()).params;
+            params.convert_blob_literals();
+            assert!(params.iter().map(|param| param.name).eq([None, Some("a")]));
+            owned(&params).remove(1)
         };
         for (text, bytes) in [("x'6869'", &b"hi"[..]), (" X'fF00'\n", b"\xff\0"), ("x''", b"")] {
             assert_eq!(read(text), Value::Blob(bytes.to_vec()), "{text:?}");
@@ -490,14 +454,11 @@ mod tests {
         assert!(parse_json(statements.as_bytes()).is_err());
     }
 
-    /// Regression: a list of 10 MB took 1 GiB before SQLite gave up.
+    /// Regression: each parameter took 56 bytes.
     #[test]
-    fn a_huge_in_list_is_refused_before_sqlite_parses_it() {
-        let items = |n: usize| format!("f(1,2){}", ",1".repeat(n - 1));
-        let parses = |sql: String| parse_text(sql.as_bytes(), false).is_ok();
-        assert!(!parses(format!("SELECT 1 WHERE 2 IN (3) OR 1 in /**/ ({})", items(MAX_IN_ITEMS))));
-        assert!(parses(format!("SELECT 1 IN ({}), 2; SELECT 1 IN (2)", items(MAX_IN_ITEMS))));
-        assert!(parses(format!("SELECT 1 IN ('{}')", items(MAX_IN_ITEMS + 1))));
+    fn parameters_take_no_more_memory_than_their_json() {
+        let body = format!("[[\"x\"{}]]", r#",1,-1,1.5,null,"a",[]"#.repeat(5000));
+        assert!(one(&body).params.size() <= body.len());
     }
 
     #[test]

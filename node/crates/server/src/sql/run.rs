@@ -5,21 +5,27 @@
 //! replaces the result; after the first row, it follows the rows.
 
 use super::MAX_RESULT_BYTES;
+use super::bindings::{Bindings, Param};
 use super::ffi;
 use super::guard::Guard;
 use super::json::{Json, infinity};
 use super::nesting::{Nesting, NestingError, TxnEffect};
-use super::request::{Kind, Output, Param, Statement};
+use super::request::{Kind, Output, Statement};
 use super::time;
 use super::words::queries_journal_mode;
 use crate::sql::splitter;
-use quire_node_engine::db::memory;
+use quire_node_engine::db::memory::budget::Exhausted;
+use quire_node_engine::db::memory::{self, StatementScope};
 use rusqlite::config::DbConfig;
 use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::types::ValueRef;
-use rusqlite::{Batch, Connection, Error, ErrorCode};
+use rusqlite::{Batch, Connection, Error, ErrorCode, StatementStatus};
 use std::cell::RefCell;
-use std::time::{Duration, Instant};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Instant;
+
+/// A prepared statement that takes more bytes than this isn't cached.
+const MAX_CACHED_BYTES: i32 = 1 << 20;
 
 /// Receives long results.
 pub(crate) trait Sink {
@@ -35,8 +41,10 @@ pub(crate) enum SinkError {
     TooLarge(usize),
     #[error("the client is gone")]
     Disconnected,
-    #[error("the results were cut off, as the client read nothing for {} s", .0.as_secs())]
-    Stalled(Duration),
+    #[error("the results were cut off, as the client read them too slowly")]
+    Stalled,
+    #[error(transparent)]
+    Memory(#[from] Exhausted),
 }
 
 /// Keeps results in memory, up to a size.
@@ -48,7 +56,7 @@ impl Sink for BoundedSink {
         if json.out.len() > self.0 {
             return Err(SinkError::TooLarge(self.0));
         }
-        Ok(())
+        Ok(json.reserve()?)
     }
 }
 
@@ -169,10 +177,13 @@ impl Runner<'_> {
         }
         self.nesting.borrow().check_not_aborted()?;
         self.guard.allow_vacuum(&statement.sql);
+        let _scope = self.scope(out.json)?;
         match self.connection.prepare_cached(&statement.sql) {
             Ok(mut prepared) => {
-                bind(&mut prepared, &statement.params, &mut 0, true)?;
-                self.run_prepared(&mut prepared, out)
+                let ran = bind(&mut prepared, &statement.params, &mut 0, true)
+                    .and_then(|()| self.run_prepared(&mut prepared, out));
+                uncache_if_large(prepared, &statement.sql);
+                ran
             }
             Err(Error::Empty) => {
                 out.json.begin_object();
@@ -185,6 +196,12 @@ impl Runner<'_> {
             }
             Err(error) => Err(self.failure(error)),
         }
+    }
+
+    /// Begins a statement, if the results so far fit into the memory budget.
+    fn scope(&self, json: &mut Json) -> Result<StatementScope, Failure> {
+        json.reserve().map_err(|why| Failure::new(why.to_string()))?;
+        Ok(self.guard.scope())
     }
 
     /// If the authorizer denied a `PRAGMA foreign_keys`, applies the setting through SQLite's C API and returns true.
@@ -216,6 +233,7 @@ impl Runner<'_> {
                 self.apply_effect(effect, out)?;
                 continue;
             }
+            let _scope = self.scope(out.json).inspect_err(|_| out.json.reset(start))?;
             let mut batch = Batch::new(self.connection, part);
             while let Some(mut prepared) = match batch.next() {
                 Err(_) if self.try_switch_foreign_keys() => None,
@@ -303,10 +321,12 @@ impl Runner<'_> {
         let mut columns = columns(statement, &self.output);
         let mut rows = statement.raw_query();
         let mut row = rows.next().map_err(|error| self.failure(error))?;
-        if let Some(row) = row {
-            for (i, column) in columns.iter_mut().enumerate().filter(|(_, column)| column.declared.is_empty())
+        memory::end_parsing();
+        if let Some(Ok(values)) = row.map(|row| values(row, columns.len())) {
+            for (column, value) in
+                columns.iter_mut().zip(values).filter(|(column, _)| column.declared.is_empty())
             {
-                column.declared = row.get_ref(i).map_or("", type_name).into();
+                column.declared = type_name(value).into();
             }
         }
         out.json.begin_object();
@@ -373,16 +393,15 @@ impl Runner<'_> {
         out: &mut ResultWriter<'_>,
     ) -> Result<(), SinkError> {
         let associative = self.output.associative;
+        let values = values(row, columns.len())?;
         out.json.begin(if associative { b'{' } else { b'[' });
-        for (i, column) in columns.iter().enumerate() {
+        for (column, value) in columns.iter().zip(values) {
             if associative {
                 if column.hidden {
                     continue;
                 }
                 out.json.key(&column.name);
             }
-            // This can't fail, as `i` is the index of one of the statement's columns.
-            let value = row.get_ref(i).unwrap_or(ValueRef::Null);
             self.write_value(&column.kind, value, out)?;
         }
         out.json.end(if associative { b'}' } else { b']' });
@@ -422,12 +441,18 @@ impl Runner<'_> {
         let denial = self.guard.take_denial();
         let message = match (denial, code, error) {
             (Some(why), _, _) => why,
-            (_, Some(ErrorCode::OperationInterrupted | ErrorCode::OutOfMemory), _)
-                if self.guard.is_timed_out() =>
-            {
+            (
+                _,
+                Some(
+                    ErrorCode::OperationInterrupted
+                    | ErrorCode::OutOfMemory
+                    | ErrorCode::AuthorizationForStatementDenied,
+                ),
+                _,
+            ) if self.guard.is_timed_out() => {
                 return self.timeout_failure();
             }
-            (_, Some(ErrorCode::OutOfMemory), _) => memory::EXHAUSTED.into(),
+            (_, Some(ErrorCode::OutOfMemory), _) => Exhausted.to_string(),
             (_, _, Error::SqliteFailure(_, Some(message))) => message,
             (_, _, Error::SqlInputError { msg, .. }) => msg,
             (_, _, error) => error.to_string(),
@@ -473,6 +498,23 @@ pub(super) fn is_single_statement(sql: &str) -> bool {
     !sql.trim_end().trim_end_matches([';', ' ', '\n']).contains(';')
 }
 
+/// Keeps a large statement out of the connection's cache, where it would hold its memory.
+pub(super) fn uncache_if_large(prepared: rusqlite::CachedStatement<'_>, sql: &str) {
+    // Measuring takes time, so skip it for short statements.
+    if sql.len() > 4096 && prepared.get_status(StatementStatus::MemUsed) > MAX_CACHED_BYTES {
+        prepared.discard();
+    }
+}
+
+/// The values of a row. SQLite may need memory to convert them; without it, `rusqlite` panics for a text, and returns an
+/// empty BLOB.
+fn values<'a>(row: &'a rusqlite::Row<'_>, count: usize) -> Result<Vec<ValueRef<'a>>, Exhausted> {
+    // `get_ref` fails only for an index beyond the statement's columns.
+    let read = || (0..count).map(|i| row.get_ref(i).unwrap_or(ValueRef::Null)).collect::<Vec<_>>();
+    let values = catch_unwind(AssertUnwindSafe(read)).map_err(|_| Exhausted)?;
+    memory::check_refused().map(|()| values)
+}
+
 fn type_name(value: ValueRef<'_>) -> &'static str {
     match value {
         ValueRef::Null => "",
@@ -513,27 +555,29 @@ fn columns(statement: &rusqlite::Statement<'_>, output: &Output) -> Vec<Column> 
 /// have consumed.
 fn bind(
     statement: &mut rusqlite::Statement<'_>,
-    params: &[Param],
+    params: &Bindings,
     used: &mut usize,
     is_only_statement: bool,
 ) -> Result<(), Failure> {
     let expected = statement.parameter_count();
-    if expected == 0 && params.is_empty() {
+    if expected == 0 && params.count() == 0 {
         return Ok(());
     }
     let mut bound = vec![false; expected];
-    let mut set = |statement: &mut rusqlite::Statement<'_>, index: usize, param: &Param| {
+    let mut set = |statement: &mut rusqlite::Statement<'_>, index: usize, param: Param<'_>| {
         if let Some(bound) = bound.get_mut(index - 1) {
             *bound = true;
         }
-        statement.raw_bind_parameter(index, &param.value).map_err(|error| Failure::new(error.to_string()))
+        statement.raw_bind_parameter(index, param.value).map_err(|error| match error.sqlite_error_code() {
+            Some(ErrorCode::OutOfMemory) => Failure::new(Exhausted.to_string()),
+            _ => Failure::new(error.to_string()),
+        })
     };
-    let given = params.iter().filter(|p| p.name.is_none()).count();
+    let given = params.count() - params.count_named();
     for (i, param) in params.iter().filter(|p| p.name.is_none()).skip(*used).take(expected).enumerate() {
         set(statement, i + 1, param)?;
     }
-    for param in params {
-        let Some(name) = &param.name else { continue };
+    for (name, param) in params.iter().filter_map(|p| Some((p.name?, p))).take(params.count_named()) {
         let has_prefix = name.starts_with([':', '@', '$']);
         let prefixes: &[&str] = if has_prefix { &[""] } else { &[":", "@", "$"] };
         for prefix in prefixes {

@@ -83,7 +83,7 @@ fn a_long_text_is_interrupted_at_its_deadline() {
     fixture.execute(r#"["CREATE TABLE t(x)"]"#);
     let output = Output::default();
     let runner = fixture.runner(Kind::Execute, output);
-    let text = Statement { sql: "INSERT INTO t VALUES(1);".repeat(1000), params: Vec::new() };
+    let text = Statement { sql: "INSERT INTO t VALUES(1);".repeat(1000), params: Default::default() };
     let run = |limit| {
         let mut json = Json::new(false);
         fixture.guard.enter(SqlOrigin::Shared, limit);

@@ -5,6 +5,7 @@
 //! had no effect. Reads run locally: a follower asks the leader which entry it must have applied (Raft's read index),
 //! so that results never cross the network twice.
 
+use super::bindings::Param;
 use super::consent::{self, Origin, PendingRequest, PendingRequests, RequestOutcome};
 use super::forward::{ConsentRequest, Forward, ForwardResponse, encode_consent};
 use super::freshness::{catch_up, open, open_to_read, wait_until_fresh};
@@ -16,7 +17,7 @@ use super::params::{ParamError, Params};
 use super::queue::Queues;
 use super::reader::{ChunkStream, ReadError, Readers, Results, Source};
 use super::reader_pool::ReaderPool;
-use super::request::{Kind, Param, ParseError, Request, Statement, parse_json, parse_text};
+use super::request::{Kind, ParseError, Request, Statement, parse_json, parse_text};
 use super::results::{LocalResults, WriteResults};
 use super::run::UNBALANCED_TRANSACTION;
 use super::stats::Stats;
@@ -29,6 +30,7 @@ use quire_node_archive::ArchiveError;
 use quire_node_archive::history::point_in_time::PointInTime;
 use quire_node_core::command::DbId;
 use quire_node_engine::db::database::Database;
+use quire_node_engine::db::memory::budget::{self, Exhausted, Reservation};
 use quire_node_engine::node::Node;
 use quire_node_engine::node::leader;
 use quire_node_engine::runtime::consensus::replaced;
@@ -52,6 +54,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(30);
 /// How long past its deadline a request that has started may wait for its outcome.
 const OUTCOME_GRACE_PERIOD: Duration = Duration::from_secs(15);
 
+/// A larger body is parsed on another thread, so that it doesn't delay the other connections of its own.
+const MAX_INLINE_BODY: usize = 256 << 10;
+
 /// A request from a client.
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
@@ -69,6 +74,29 @@ pub(crate) enum InvalidCall {
     Query(#[from] ParamError),
     #[error(transparent)]
     Body(#[from] ParseError),
+    /// The memory budget has no room for a request of this size.
+    #[error("{}", Exhausted)]
+    Memory(usize),
+    #[error("timeout: the body could not be parsed in time; nothing was changed")]
+    TimedOut,
+}
+
+impl InvalidCall {
+    pub(crate) fn status(&self) -> u16 {
+        match self {
+            InvalidCall::Query(_) | InvalidCall::Body(_) => 400,
+            InvalidCall::Memory(size) if budget::never_fits(*size) => 413,
+            InvalidCall::Memory(_) => 503,
+            InvalidCall::TimedOut => 408,
+        }
+    }
+}
+
+impl From<InvalidCall> for Reply {
+    fn from(error: InvalidCall) -> Reply {
+        let status = error.status();
+        Reply::Failed { status, message: error.to_string(), retry: matches!(status, 408 | 503) }
+    }
 }
 
 impl Call {
@@ -332,22 +360,24 @@ impl Service {
             Err(why) => return Reply::bad_request(why.to_string()).into(),
         };
         let is_queued = options.queue && call.kind == Kind::Execute;
-        let request = match parse_request(&call, &options) {
+        let deadline = Instant::now() + options.timeout;
+        let request = match admit(&call, &options, deadline).await {
             Ok(request) => Arc::new(request),
             // An empty request with `wait` returns once the earlier queued writes have run.
-            Err(ParseError::Empty) if is_queued && options.wait => Arc::new(Request::empty(call.kind)),
+            Err(InvalidCall::Body(ParseError::Empty)) if is_queued && options.wait => {
+                Arc::new(Request::empty(call.kind))
+            }
             // An empty text has no results.
-            Err(ParseError::Empty) if call.text && !is_queued => {
+            Err(InvalidCall::Body(ParseError::Empty)) if call.text && !is_queued => {
                 let mut json = super::run::begin(&options.output);
                 super::run::end(&mut json, &options.output, None, Instant::now(), None);
                 return Reply::Results(json.out.into()).into();
             }
-            Err(error) => return Reply::bad_request(error.to_string()).into(),
+            Err(error) => return Reply::from(error).into(),
         };
         if !is_balanced(&request.statements) {
             return Reply::write_error_reply(&options, UNBALANCED_TRANSACTION).into();
         }
-        let deadline = Instant::now() + options.timeout;
         let context =
             RequestContext { node, call: Some(&call), options: &options, request: &request, deadline };
         if let Some(point) = options.at {
@@ -402,7 +432,7 @@ impl Service {
         call: &Call,
     ) -> Result<Result<Vec<u8>, TransactionError>, InvalidCall> {
         let options = Options::new(&Params::parse(&call.query))?;
-        let request = parse_request(call, &options)?;
+        let request = admit(call, &options, Instant::now() + options.timeout).await?;
         Ok(self.transactions.run(id, Arc::new(request)).await)
     }
 
@@ -426,11 +456,11 @@ impl Service {
             Ok(options) => options,
             Err(why) => return Reply::bad_request(why.to_string()).into(),
         };
-        let request = match parse_request(&call, &options) {
-            Ok(request) => Arc::new(request),
-            Err(error) => return Reply::bad_request(error.to_string()).into(),
-        };
         let deadline = Instant::now() + timeout;
+        let request = match admit(&call, &options, deadline).await {
+            Ok(request) => Arc::new(request),
+            Err(error) => return Reply::from(error).into(),
+        };
         let context =
             RequestContext { node, call: Some(&call), options: &options, request: &request, deadline };
         let outcome = match self.write_locally(context, origin).await {
@@ -635,7 +665,7 @@ impl Service {
         match error {
             WriteError::NotLeader(why) => Attempt::NotLeader(why),
             WriteError::Unknown(why) => Attempt::Unknown(why),
-            WriteError::Overloaded => Reply::unavailable(message).into(),
+            WriteError::Overloaded(_) => Reply::unavailable(message).into(),
             WriteError::TimedOut(_) => Reply::Failed { status: 408, message, retry: true }.into(),
             WriteError::Refused(_) => Attempt::Final(WriteOutcome::Refused(message)),
         }
@@ -746,17 +776,37 @@ impl From<Reply> for ForwardResponse {
     }
 }
 
+/// Parses a request, if the memory budget has room for it.
+async fn admit(call: &Call, options: &Options, deadline: Instant) -> Result<Request, InvalidCall> {
+    let length = call.body.len();
+    // A string is copied up to three times, and each statement has an overhead, however short it is.
+    let peak = 3 * length + 32 * length.min(MAX_INLINE_BODY);
+    let mut memory = Reservation::default();
+    memory.resize(peak).map_err(|Exhausted| InvalidCall::Memory(length + peak))?;
+    let parse = move |call: &Call, options: &Options| -> Result<Request, InvalidCall> {
+        let request = parse_request(call, options)?;
+        // A forwarded request also has a copy of its body, on either node.
+        let size = request.size() + length;
+        memory.resize(size).map_err(|Exhausted| InvalidCall::Memory(size))?;
+        Ok(Request { _memory: memory, ..request })
+    };
+    if length <= MAX_INLINE_BODY {
+        return parse(call, options);
+    }
+    let (call, options) = (call.clone(), options.clone());
+    let parsing = tokio::task::spawn_blocking(move || parse(&call, &options));
+    let parsed = tokio::time::timeout_at(deadline.into(), parsing).await;
+    parsed.map_err(|_| InvalidCall::TimedOut)?.map_err(|error| ParseError::Invalid(error.to_string()))?
+}
+
 fn parse_request(call: &Call, options: &Options) -> Result<Request, ParseError> {
     let mut statements =
         if call.text { parse_text(&call.body, options.split) } else { parse_json(&call.body) }?;
     let Options { transaction, output, db_timeout, .. } = *options;
     if !output.exact {
-        statements
-            .iter_mut()
-            .flat_map(|statement| &mut statement.params)
-            .for_each(Param::convert_blob_literal);
+        statements.iter_mut().for_each(|statement| statement.params.convert_blob_literals());
     }
-    Ok(Request { kind: call.kind, statements, transaction, output, db_timeout })
+    Ok(Request { statements, transaction, output, db_timeout, ..Request::empty(call.kind) })
 }
 
 /// Whether the first keyword shows that a statement writes. Other statements may write too, which only SQLite
@@ -774,9 +824,8 @@ fn encode_statements(statements: &[Statement]) -> Bytes {
     for statement in statements {
         json.begin_array();
         json.string(&statement.sql);
-        for param in &statement.params {
-            let value = rusqlite::types::ValueRef::from(&param.value);
-            match &param.name {
+        for Param { name, value } in statement.params.iter() {
+            match name {
                 None => json.value(value, true),
                 Some(name) => {
                     json.begin_object();

@@ -110,26 +110,6 @@ pub(crate) fn needs_own_connection(sql: &str) -> bool {
     false
 }
 
-/// Whether the `IN` lists of a statement have more than `max` items together.
-pub(super) fn exceeds_in_list_limit(sql: &str, max: usize) -> bool {
-    // Whether each open parenthesis follows `IN`.
-    let (mut open, mut is_after_in, mut items) = (Vec::new(), false, 0);
-    for word in Words(sql.as_bytes()) {
-        match word {
-            Word::Symbol(b'(') => open.push(is_after_in),
-            Word::Symbol(b')') => _ = open.pop(),
-            Word::Symbol(b';') => items = 0,
-            _ => {}
-        }
-        items += usize::from(matches!(word, Word::Symbol(b'(' | b',')) && open.last() == Some(&true));
-        if items > max {
-            return true;
-        }
-        is_after_in = word.is("in");
-    }
-    false
-}
-
 /// Whether `sql` is `PRAGMA journal_mode` without a value, which SQLite counts as a write.
 pub(super) fn queries_journal_mode(sql: &str) -> bool {
     let words: Vec<_> = words(sql).take(5).collect();

@@ -108,7 +108,7 @@ impl WriteQueue {
         let mut state = lock(&self.state);
         let is_full = state.jobs.len() >= MAX_WAITING || state.bytes + size > MAX_WAITING_BYTES;
         if is_full && !state.jobs.is_empty() {
-            return Err(WriteError::Overloaded);
+            return Err(WriteError::Overloaded("too many requests wait for this database".into()));
         }
         if !state.is_running {
             start().map_err(|why| WriteError::TimedOut(format!("can't start a thread: {why}")))?;
@@ -203,9 +203,8 @@ mod tests {
 
     fn job(sql: &str, exclusive: bool) -> Job {
         let statements = parse_json(serde_json::json!([sql]).to_string().as_bytes()).unwrap();
-        let (kind, output) = (Kind::Execute, Default::default());
         Job {
-            request: Arc::new(Request { kind, statements, transaction: false, output, db_timeout: None }),
+            request: Arc::new(Request { statements, ..Request::empty(Kind::Execute) }),
             requests: 1,
             exclusive,
             deadline: Instant::now() + IDLE_TIMEOUT,

@@ -22,6 +22,7 @@
 //!   (`consent`).
 
 use super::batch::BatchRunner;
+use super::connect::shrink_caches;
 use super::consent::{Origin, PendingRequests};
 use super::guard::Cancellation;
 use super::request::Request;
@@ -91,9 +92,9 @@ pub(crate) enum WriteError {
     /// Nothing was changed: this node doesn't lead.
     #[error("{0}")]
     NotLeader(String),
-    /// Nothing was changed: too many requests are waiting.
-    #[error("too many requests wait for this database")]
-    Overloaded,
+    /// Nothing was changed: the node is at one of its limits.
+    #[error("{0}")]
+    Overloaded(String),
     #[error("timeout: {0}; nothing was changed")]
     TimedOut(String),
     /// Nothing was changed, and another attempt would fail, too.
@@ -164,6 +165,9 @@ impl Writer {
             if std::panic::catch_unwind(run).is_err() {
                 error!(database = self.database.name, "a batch of requests panicked; this is a bug");
                 runner.open = None;
+            }
+            if let Some(open) = &runner.open {
+                shrink_caches(&open.connection);
             }
             last_duration = began.elapsed();
         }

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use quire_node_server::backup::import::{ImportColumn, ImportError, ImportOptions, ImportTarget, Plan};
 use quire_node_server::backup::input::Input;
 use quire_node_server::sql::json::Json;
-use quire_node_server::sql::request::{Param, parse_json};
+use quire_node_server::sql::request::parse_json;
 use rusqlite::Connection;
 use rusqlite::types::{Value as Stored, ValueRef};
 use serde_json::{Value, json};
@@ -131,8 +131,8 @@ impl ImportTarget for Local<'_> {
 
     fn run(&mut self, statements: &[Value]) -> Result<Option<(usize, String)>, ImportError> {
         for mut statement in parse_json(json!(statements).to_string().as_bytes()).unwrap() {
-            statement.params.iter_mut().for_each(Param::convert_blob_literal);
-            let values = statement.params.iter().map(|param| &param.value);
+            statement.params.convert_blob_literals();
+            let values = statement.params.iter().map(|param| param.value);
             self.0.execute(&statement.sql, rusqlite::params_from_iter(values)).unwrap();
         }
         Ok(None)

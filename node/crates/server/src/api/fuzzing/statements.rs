@@ -4,11 +4,11 @@
 //! same statements and values. Limits hold, no SQL contains a NUL, and memory use is proportional to the body
 //! (`-malloc_limit_mb`).
 
+use crate::sql::bindings::{Bindings, Param};
 use crate::sql::request::{
-    Kind, MAX_PARAMETERS, MAX_STATEMENTS, Output, Param, ParseError, Request, Statement, parse_json,
-    parse_text,
+    Kind, MAX_PARAMETERS, MAX_STATEMENTS, ParseError, Request, Statement, parse_json, parse_text,
 };
-use rusqlite::types::Value;
+use rusqlite::types::{Value, ValueRef};
 use serde_json::Value as Json;
 
 /// Checks one input.
@@ -40,15 +40,9 @@ pub fn run(data: &[u8]) {
     }
     assert!(!statements.is_empty() && statements.len() <= MAX_STATEMENTS);
     for statement in &statements {
-        assert!(!statement.sql.contains('\0') && statement.params.len() <= MAX_PARAMETERS);
+        assert!(!statement.sql.contains('\0') && statement.params.count() <= MAX_PARAMETERS);
     }
-    let request = Request {
-        kind: Kind::Request,
-        statements,
-        transaction: false,
-        output: Output::default(),
-        db_timeout: None,
-    };
+    let request = Request { statements, ..Request::empty(Kind::Request) };
     assert!(request.size() <= 4096 + 128 * body.len(), "{} for {} bytes", request.size(), body.len());
 }
 
@@ -74,17 +68,21 @@ fn text(body: &[u8]) {
     }
 }
 
-fn has_duplicates(params: &[Param]) -> bool {
-    let mut names: Vec<_> = params.iter().filter_map(|param| param.name.as_ref()).collect();
+fn has_duplicates(params: &Bindings) -> bool {
+    let mut names: Vec<_> = params.iter().filter_map(|param| param.name).collect();
     names.sort();
     names.windows(2).any(|two| two[0] == two[1])
 }
 
 /// Normalizes what a JSON tree doesn't preserve: the order of names, and whether `-0` is a REAL.
 fn sort(statement: &mut Statement) {
-    let zeros = statement.params.iter_mut().filter(|param| param.value == Value::Real(0.0));
-    zeros.for_each(|param| param.value = Value::Integer(0));
-    statement.params.sort_by(|a, b| a.name.cmp(&b.name));
+    let unsorted = std::mem::take(&mut statement.params);
+    let mut params: Vec<_> = unsorted.iter().collect();
+    params.sort_by_key(|param| param.name);
+    for param in params {
+        let value = if param.value == ValueRef::Real(0.0) { ValueRef::Integer(0) } else { param.value };
+        statement.params.push(Param { value, ..param });
+    }
 }
 
 /// The statements of a tree, if it has the documented form.
@@ -105,18 +103,18 @@ fn statement(item: &Json) -> Option<Statement> {
     if sql.contains('\0') {
         return None;
     }
-    let mut params = Vec::new();
+    let mut params = Bindings::default();
     for item in rest {
         match item {
             Json::Object(named) => {
                 for (name, item) in named {
-                    params.push(Param { name: Some(name.clone()), value: value(item)? });
+                    params.push(Param { name: Some(name), value: (&value(item)?).into() });
                 }
             }
-            item => params.push(Param { name: None, value: value(item)? }),
+            item => params.push(Param { name: None, value: (&value(item)?).into() }),
         }
     }
-    (params.len() <= MAX_PARAMETERS).then(|| Statement { sql: sql.clone(), params })
+    (params.count() <= MAX_PARAMETERS).then(|| Statement { sql: sql.clone(), params })
 }
 
 fn value(item: &Json) -> Option<Value> {

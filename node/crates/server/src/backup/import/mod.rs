@@ -14,8 +14,8 @@ mod rows;
 mod staged;
 
 use crate::backup::input::Input;
+use crate::sql::bindings::blob_literal;
 use crate::sql::keywords::quoted;
-use crate::sql::request::blob_literal;
 use batch::RowBatch;
 use encoding_rs::Encoding;
 pub use numbers::Commas;

@@ -3,7 +3,7 @@
 use super::{ImportColumn, ImportError, ImportOptions, ImportTarget, Plan};
 use crate::backup::load::{LoadError, Staged, WRITE_LOCK_TIMEOUT, sqlite, write_failure};
 use crate::backup::stop::Stop;
-use crate::sql::request::{Param, parse_json};
+use crate::sql::request::parse_json;
 use quire_node_engine::db::own_writer::GateLog;
 use quire_node_engine::gate::own::WriteTarget;
 use quire_vfs::gate::proto::Outcome;
@@ -52,8 +52,8 @@ impl ImportTarget for Writer<'_> {
         let text = serde_json::to_vec(statements).map_err(std::io::Error::from)?;
         let statements = parse_json(&text).map_err(|error| LoadError::Rows(error.to_string()))?;
         for (at, mut statement) in statements.into_iter().enumerate() {
-            statement.params.iter_mut().for_each(Param::convert_blob_literal);
-            let values = statement.params.iter().map(|param| &param.value);
+            statement.params.convert_blob_literals();
+            let values = statement.params.iter().map(|param| param.value);
             let run = |sql| self.connection.prepare_cached(sql)?.execute(params_from_iter(values));
             let Err(error) = run(&statement.sql) else { continue };
             if let Some(why) = self.stop.interrupted(&error) {
