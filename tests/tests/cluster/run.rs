@@ -21,6 +21,7 @@ mod catch_up;
 mod directory;
 mod drivers;
 mod hooks;
+mod idioms;
 mod namespaces;
 mod orphans;
 mod paths;

@@ -7,6 +7,7 @@ mod directories;
 mod disk;
 mod external_changes;
 mod fake_node;
+mod file_faults;
 mod gate_bypass;
 mod messages;
 mod offline_changes;

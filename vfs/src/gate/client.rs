@@ -10,8 +10,8 @@ use super::address::SocketPath;
 use super::fork::PrivateFd;
 use super::lock::{GateLock, HELD};
 use super::proto::{
-    self, Decided, Hello, NodeStatus, Outcome, Pipelining, ReadGoal, Refusal, RefusalCode, Request, Response,
-    WalTarget, Welcome,
+    self, Decided, FileOperation, Hello, NodeStatus, Outcome, Pipelining, ReadGoal, Refusal, RefusalCode,
+    Request, Response, WalTarget, Welcome,
 };
 use super::{DatabaseInfo, Gate, Grant, MARKER, PipelineGate};
 use crate::fault;
@@ -241,7 +241,8 @@ impl SocketGate {
         hello: Hello,
         claim: Option<u64>,
     ) -> Result<SocketGate, ClientError> {
-        let (wire, welcome) = handshake(&socket, &hello, claim, Instant::now() + OPEN_TIMEOUT)?;
+        let (wire, welcome) =
+            handshake(&socket, &Request::Hello(hello.clone()), claim, Instant::now() + OPEN_TIMEOUT)?;
         let info = DatabaseInfo::of(&hello.name, &welcome);
         let pid = std::process::id();
         // Read the file's identity after the node has responded and before SQLite opens the file. `ensure_connected`
@@ -303,7 +304,8 @@ impl SocketGate {
         match &mut self.wire {
             Some(wire) => Ok(wire),
             empty => {
-                let (wire, welcome) = handshake(&self.socket, &self.hello, self.claim, deadline)?;
+                let (wire, welcome) =
+                    handshake(&self.socket, &Request::Hello(self.hello.clone()), self.claim, deadline)?;
                 // If another file has the database's name by now, the database was dropped and recreated. SQLite still
                 // has the old file open, and its pages must not be committed to the new database.
                 if self.identity != identity(&self.database) {
@@ -482,15 +484,20 @@ pub fn claim() -> Option<u64> {
     *CLAIM.get_or_init(|| std::env::var(CLAIM_VARIABLE).ok()?.parse().ok())
 }
 
+/// Requests an operation on a database's file, on a connection of its own.
+pub(crate) fn request_file(socket: &Path, operation: FileOperation, hello: Hello) -> Result<(), ClientError> {
+    handshake(socket, &Request::File(operation, hello), None, Instant::now() + OPEN_TIMEOUT).map(drop)
+}
+
 fn handshake(
     socket: &Path,
-    hello: &Hello,
+    hello: &Request,
     claim: Option<u64>,
     deadline: Instant,
 ) -> Result<(Wire, Welcome), ClientError> {
     let wire = Wire::connect(socket, proto::MAX_TURN, deadline)
         .map_err(|error| ClientError::Connect { path: socket.to_owned(), error })?;
-    let response = exchange(&wire, socket, &Request::Hello(hello.clone()).encode(), deadline)?;
+    let response = exchange(&wire, socket, &hello.encode(), deadline)?;
     match response {
         Response::Welcome(welcome) => {
             if let Some(claim) = claim {

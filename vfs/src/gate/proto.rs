@@ -4,8 +4,9 @@
 //!
 //! ```text
 //! app → node
-//!   1 Hello    u8 kind, u8 flags (1 create, 2 read-only, 4 can pipeline, 8 can confirm), u16 version, u32 pid,
-//!              u32 page size or 0, u64 device and u64 inode of the database's directory, string name
+//!   1 Hello    u8 kind, u8 flags (1 create, 2 read-only, 4 can pipeline, 8 can confirm, 16 reserve the file,
+//!              32 checkpoint), u16 version, u32 pid, u32 page size or 0, u64 device and u64 inode of the database's
+//!              directory, string name
 //!   2 Acquire  u8 kind, 3 × 0, u32 wait in ms
 //!   3 Commit   u8 kind, 7 × 0, u64 token, [u8;8] salts, u32 frame, 20 × 0, transaction
 //!   4 Release  u8 kind, u8 flags (1 linger), 6 × 0, u64 token
@@ -57,6 +58,9 @@
 //! A write transaction that has changed nothing ends with Confirm instead of Release. The node responds with Confirmed
 //! if a quorum shows that the transaction's snapshot was current, and otherwise with Refused. A node offers Confirm only
 //! if Hello has flag 8, which earlier nodes ignore. Without that flag, it confirms the snapshot before each grant.
+//!
+//! A Hello with flag 16 or 32 requests a [`FileOperation`], and the connection ends after the response. Earlier nodes
+//! ignore these flags.
 //!
 //! `quire run --single` sends Claim instead of Hello, and nothing else. Claim requests the right to run an app that
 //! must run on one node of the cluster at a time. The node responds with Claim, and again whenever the claim's state
@@ -229,6 +233,15 @@ pub struct Hello {
     pub name: String,
 }
 
+/// What the node does with a database's file. The value is a flag of Hello.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileOperation {
+    /// If the database doesn't exist, put an empty file at its path, and refuse with [`RefusalCode::NotFound`].
+    Reserve = 16,
+    /// Copy all commits into the file before responding.
+    Checkpoint = 32,
+}
+
 /// How fresh the local replica must be for a reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadGoal {
@@ -245,6 +258,8 @@ pub enum ReadGoal {
 pub enum Request {
     /// Opens a database.
     Hello(Hello),
+    /// Requests an operation on a database's file, instead of opening the database.
+    File(FileOperation, Hello),
     /// Requests the right to write.
     Acquire {
         /// How long the app waits, in milliseconds.

@@ -101,6 +101,8 @@ pub struct Connection {
     /// Where SQLite stores the calling `sqlite3*` handle.
     handle_slot: Option<HandleSlot>,
     options: Options,
+    /// Whether a transaction has written the entire database.
+    has_rewritten: bool,
     /// Set if commits are pipelined. SQLite then sees neither the real WAL nor its index.
     pipelined: Option<Pipelined>,
 }
@@ -174,8 +176,14 @@ impl Connection {
             pace: Pace::default(),
             handle_slot: None,
             options: Options::default(),
+            has_rewritten: false,
             pipelined: None,
         }
+    }
+
+    /// Whether a transaction has written the entire database since the last call, as SQLite's backup does.
+    pub fn take_rewritten(&mut self) -> bool {
+        std::mem::take(&mut self.has_rewritten)
     }
 
     /// Records that a handle has opened the database. With a shared cache, several handles use one `Connection`.

@@ -20,8 +20,10 @@ use super::host::HostFile;
 use super::pragma::{self, PragmaResult};
 use super::report;
 use crate::format::wal_index::REGION_SIZE;
-use std::ffi::{CStr, CString, c_char, c_int, c_void};
+use std::ffi::{CStr, CString, OsStr, c_char, c_int, c_void};
+use std::os::unix::ffi::OsStrExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::ptr::NonNull;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -198,6 +200,11 @@ unsafe extern "C" fn x_close(file: *mut sqlite3_file) -> c_int {
             if std::ptr::eq(quire_file.base.methods, &raw const MAIN) {
                 with_connection(file, Connection::abandon);
                 (*quire_file.vfs).forget(quire_file.name);
+                if with_connection(file, Connection::take_rewritten) && (*quire_file.vfs).is_transparent() {
+                    super::vfs::checkpoint(Path::new(OsStr::from_bytes(
+                        CStr::from_ptr(quire_file.name).to_bytes(),
+                    )));
+                }
             } else {
                 with_connection(file, |c| c.attach_wal(None));
             }

@@ -44,7 +44,7 @@ unsafe fn with_gate<T>(file: *mut sqlite3_file, body: impl FnOnce(&mut Historica
     }
 }
 
-static METHODS: sqlite3_io_methods = sqlite3_io_methods {
+pub(super) static METHODS: sqlite3_io_methods = sqlite3_io_methods {
     version: 1,
     close: Some(x_close),
     read: Some(x_read),

@@ -9,6 +9,7 @@
 //! | [`connection`] | the logic behind the trampolines, in safe code |
 //! | [`reads`] | read consistency levels |
 //! | [`pragma`] | Quire's own pragmas, and those that it overrides |
+//! | `deferred` | the empty file of a database that is created at its first use |
 //! | `historical` | the read-only file of a point in time |
 //! | `backpressure` | when a writer waits for a checkpoint, so that the WAL can restart |
 //! | `busy_timeout` | how long a writer waits at the gate, by its busy timeout |
@@ -26,6 +27,7 @@ mod backpressure;
 mod busy_timeout;
 mod caller;
 pub mod connection;
+mod deferred;
 pub mod extension;
 pub mod ffi;
 pub mod file;

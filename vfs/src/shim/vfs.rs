@@ -5,14 +5,14 @@ use super::ffi::*;
 use super::file::{self, Kind};
 use super::host::HostFile;
 use super::reads::{ParseError, ReadLevel, Reads, parse_switch, parse_token};
-use super::{busy_timeout, historical, report};
+use super::{busy_timeout, deferred, historical, report};
 use crate::format::PageSize;
 use crate::gate::Gate;
 pub use crate::gate::MARKER;
-use crate::gate::client::{ClientError, SocketGate, claim};
+use crate::gate::client::{ClientError, SocketGate, claim, request_file};
 use crate::gate::historical::HistoricalGate;
 use crate::gate::lock::mark;
-use crate::gate::proto::Hello;
+use crate::gate::proto::{FileOperation, Hello, RefusalCode};
 use std::collections::HashMap;
 use std::ffi::{CStr, CString, OsStr, c_char, c_double, c_int, c_void};
 use std::os::unix::ffi::OsStrExt;
@@ -240,12 +240,24 @@ fn links() -> Option<&'static [PathBuf]> {
 /// Opens a database's gate on behalf of the process `pid`, which may be another process, and under that process's
 /// `claim`.
 pub fn open_gate(request: &OpenRequest, pid: u32, claim: Option<u64>) -> Result<Box<dyn Gate>, OpenError> {
+    let (directory, socket, hello) = address(request, pid)?;
+    let is_named = named_socket(request).is_some();
+    let gate = SocketGate::open_with_retry(socket, request.path.clone(), hello, claim).map_err(|error| {
+        match directory_hint(&request.path, &directory).filter(|_| error.is_unconnected()) {
+            Some(hint) if is_named => OpenError::WrongSocket { error, hint },
+            Some(hint) => OpenError::WrongDirectory { error, hint },
+            None => OpenError::Node(error),
+        }
+    })?;
+    Ok(Box::new(gate))
+}
+
+/// The directory of a database, its node's socket, and the message that opens it.
+fn address(request: &OpenRequest, pid: u32) -> Result<(PathBuf, PathBuf, Hello), OpenError> {
     let (directory, name) = locate(&request.path)?;
     let metadata = std::fs::metadata(&directory)
         .map_err(|error| OpenError::Access { path: directory.clone(), error })?;
-    let named = named_socket(request);
-    let is_named = named.is_some();
-    let socket = named.unwrap_or_else(|| directory.join(SOCKET));
+    let socket = named_socket(request).unwrap_or_else(|| directory.join(SOCKET));
     let hello = Hello {
         create: request.create,
         read_only: request.read_only,
@@ -256,14 +268,51 @@ pub fn open_gate(request: &OpenRequest, pid: u32, claim: Option<u64>) -> Result<
         can_pipeline: !request.read_only,
         can_confirm: !request.is_supervised,
     };
-    let gate = SocketGate::open_with_retry(socket, request.path.clone(), hello, claim).map_err(|error| {
-        match directory_hint(&request.path, &directory).filter(|_| error.is_unconnected()) {
-            Some(hint) if is_named => OpenError::WrongSocket { error, hint },
-            Some(hint) => OpenError::WrongDirectory { error, hint },
-            None => OpenError::Node(error),
-        }
-    })?;
-    Ok(Box::new(gate))
+    Ok((directory, socket, hello))
+}
+
+fn request_operation(database: &Path, operation: FileOperation) -> Result<(), OpenError> {
+    let request = OpenRequest { path: database.to_owned(), ..OpenRequest::default() };
+    let (_, socket, hello) = address(&request, std::process::id())?;
+    Ok(request_file(&socket, operation, hello)?)
+}
+
+/// Whether a database's file is missing or empty, and the node has no side file for it.
+pub fn is_uncreated(database: &Path) -> bool {
+    let has_content = database.metadata().is_ok_and(|found| found.len() > 0 || !found.is_file());
+    !has_content && !database.with_extension("db-quire").exists()
+}
+
+/// Whether an empty file stands for a database that doesn't exist yet. As in SQLite, any open accepts such a file, and
+/// creates the database.
+pub fn is_empty_file(database: &Path) -> bool {
+    is_uncreated(database) && database.exists()
+}
+
+/// Has the node put an empty file at the path of a database, unless the cluster has that database. Returns whether the
+/// file is there. Many apps create their tables only if the file's size is 0.
+pub fn reserve(database: &Path) -> Result<bool, OpenError> {
+    match is_uncreated(database).then(|| request_operation(database, FileOperation::Reserve)) {
+        Some(Err(OpenError::Node(ClientError::Refused(refusal)))) => match refusal.code {
+            RefusalCode::NotFound => Ok(is_empty_file(database)),
+            _ => Err(ClientError::Refused(refusal).into()),
+        },
+        // An ordinary open waits for a node that is down, and explains other errors.
+        _ => Ok(false),
+    }
+}
+
+/// Waits until a database's file has all commits. Called when an app closes a database that it has written entirely, as
+/// a backup does: the app may copy the file next.
+pub fn checkpoint(database: &Path) {
+    match request_operation(database, FileOperation::Checkpoint) {
+        Err(OpenError::Node(ClientError::Refused(refusal))) if refusal.code == RefusalCode::NotFound => {}
+        Err(why) => report::log(&format!(
+            "{} was closed without a checkpoint, so a copy of that file may lack commits: {why}",
+            database.display()
+        )),
+        Ok(()) => {}
+    }
 }
 
 /// The socket given by the URI parameter `node` or by `QUIRE_SOCKET`, if any.
@@ -335,6 +384,11 @@ impl QuireVfs {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Whether this VFS serves an unmodified app under `quire run`, which may treat a database as an ordinary file.
+    pub(super) fn is_transparent(&self) -> bool {
+        self.is_default && links().is_some()
+    }
+
     /// Forgets a main file, which was closed.
     pub fn forget(&self, name: *const c_char) {
         self.open_files().remove(&(name as usize));
@@ -400,7 +454,7 @@ impl QuireVfs {
         let pipeline = pipeline.map_err(|error| invalid("pipeline", error))?;
         // Handles that open later would find undecided pages in the shared cache.
         let pipeline = if cache.as_deref() == Some("shared") { Some(false) } else { pipeline };
-        let create = flags & SQLITE_OPEN_CREATE != 0;
+        let create = flags & SQLITE_OPEN_CREATE != 0 || is_empty_file(&path);
         let read_only = flags & SQLITE_OPEN_READONLY != 0;
         Ok(Some(OpenRequest {
             path,
@@ -448,6 +502,54 @@ impl QuireVfs {
                 Some(open) => open(self.host, name, file, flags, out),
                 None => SQLITE_CANTOPEN,
             }
+        }
+    }
+
+    fn fail_open(&self, request: &OpenRequest, why: &OpenError) -> c_int {
+        connection::log(&self.api, SQLITE_CANTOPEN, &format!("can't open {}: {why}", request.path.display()));
+        SQLITE_CANTOPEN
+    }
+
+    /// Opens a database at the node, and then its main file. If that fails, `file` keeps its methods.
+    ///
+    /// # Safety
+    /// The last four arguments must be those of `xOpen`.
+    pub(super) unsafe fn open_main(
+        &self,
+        request: &OpenRequest,
+        name: *const c_char,
+        file: *mut sqlite3_file,
+        flags: c_int,
+        out: *mut c_int,
+    ) -> c_int {
+        // SAFETY: as the caller vouches.
+        unsafe {
+            let gate = match (self.opener)(request) {
+                Ok(gate) => gate,
+                Err(why) => return self.fail_open(request, &why),
+            };
+            let reads = Reads::new(request.reads, request.session);
+            let mut connection = Connection::new(self.api, gate, reads);
+            if let Some(directory) = request.path.parent() {
+                connection.allow_pipelining(directory.to_owned(), request.pipeline);
+            }
+            let connection = Arc::new(Mutex::new(connection));
+            // The node has created the file; SQLite must not.
+            let flags = flags & !SQLITE_OPEN_CREATE;
+            let code = self.open_replicated(Kind::Main, connection.clone(), name, file, flags, out);
+            if code != SQLITE_OK
+                && let Err(error) = std::fs::File::open(&request.path)
+            {
+                connection::log(&self.api, code, &access_error_message(&request.path, &error));
+            }
+            if code == SQLITE_OK {
+                // The host's VFS falls back to read-only if it lacks write permission.
+                if !request.read_only && !out.is_null() && *out & SQLITE_OPEN_READONLY != 0 {
+                    connection.lock().unwrap_or_else(PoisonError::into_inner).set_read_only();
+                }
+                self.open_files().insert(name as usize, connection);
+            }
+            code
         }
     }
 
@@ -550,11 +652,6 @@ unsafe extern "C" fn x_open(
                     return SQLITE_CANTOPEN;
                 }
             };
-            let failed = |why: OpenError| {
-                let text = format!("can't open {}: {why}", request.path.display());
-                connection::log(&vfs.api, SQLITE_CANTOPEN, &text);
-                SQLITE_CANTOPEN
-            };
             if let Some(at) = &request.at {
                 return match open_historical(&request, at) {
                     Ok(historical) => {
@@ -564,35 +661,21 @@ unsafe extern "C" fn x_open(
                         }
                         SQLITE_OK
                     }
-                    Err(why) => failed(why),
+                    Err(why) => vfs.fail_open(&request, &why),
                 };
             }
-            let gate = match (vfs.opener)(&request) {
-                Ok(gate) => gate,
-                Err(why) => return failed(why),
-            };
-            let reads = Reads::new(request.reads, request.session);
-            let mut connection = Connection::new(vfs.api, gate, reads);
-            if let Some(directory) = request.path.parent() {
-                connection.allow_pipelining(directory.to_owned(), request.pipeline);
-            }
-            let connection = Arc::new(Mutex::new(connection));
-            // The node has created the file; SQLite must not.
-            let flags = flags & !SQLITE_OPEN_CREATE;
-            let code = vfs.open_replicated(Kind::Main, connection.clone(), name, file, flags, out);
-            if code != SQLITE_OK
-                && let Err(error) = std::fs::File::open(&request.path)
-            {
-                connection::log(&vfs.api, code, &access_error_message(&request.path, &error));
-            }
-            if code == SQLITE_OK {
-                // The host's VFS falls back to read-only if it lacks write permission.
-                if !request.read_only && !out.is_null() && *out & SQLITE_OPEN_READONLY != 0 {
-                    connection.lock().unwrap_or_else(PoisonError::into_inner).set_read_only();
+            let may_defer = vfs.is_transparent() && request.create && request.node.is_none();
+            match if may_defer { reserve(&request.path) } else { Ok(false) } {
+                Ok(false) => vfs.open_main(&request, name, file, flags, out),
+                Ok(true) => {
+                    deferred::install(file, vfs, request, name, flags);
+                    if !out.is_null() {
+                        *out = flags;
+                    }
+                    SQLITE_OK
                 }
-                vfs.open_files().insert(name as usize, connection);
+                Err(why) => vfs.fail_open(&request, &why),
             }
-            code
         })
     }
 }

@@ -11,9 +11,9 @@ use quire_vfs::format::wal::{ByteOrder, Salts};
 use quire_vfs::format::wal_index::IndexHeader;
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::gate::proto::{
-    ClaimState, Hello, HistoricalState, NodeStatus, Outcome, Overlap, Pipelining, ReadGoal, Refusal,
-    RefusalCode, Request, Response, Turn, UndecidedPages, WalTarget, Welcome, commit_buffer, finish_commit,
-    finish_part, message_length,
+    ClaimState, FileOperation, Hello, HistoricalState, NodeStatus, Outcome, Overlap, Pipelining, ReadGoal,
+    Refusal, RefusalCode, Request, Response, Turn, UndecidedPages, WalTarget, Welcome, commit_buffer,
+    finish_commit, finish_part, message_length,
 };
 
 const ID: TxnId = TxnId([0xa1; 16]);
@@ -176,6 +176,23 @@ fn golden_messages_of_reports() {
 #[test]
 fn golden_catch_up_message() {
     golden_dialogue("gate-3-catch-up", &[Request::CatchUp { databases: "app jobs".into() }], &[]);
+}
+
+#[test]
+fn golden_file_operations() {
+    let hello = Hello {
+        create: false,
+        read_only: false,
+        pid: 77,
+        page_size: None,
+        directory: (3, 4),
+        name: "app".into(),
+        can_pipeline: false,
+        can_confirm: false,
+    };
+    let requests =
+        [FileOperation::Reserve, FileOperation::Checkpoint].map(|it| Request::File(it, hello.clone()));
+    golden_dialogue("gate-3-file", &requests, &[]);
 }
 
 #[test]

@@ -34,7 +34,7 @@ use quire_vfs::shim::ffi::*;
 use quire_vfs::shim::plain::PlainFile;
 use quire_vfs::shim::reads::{ReadLevel, Reads};
 use quire_vfs::shim::report;
-use quire_vfs::shim::vfs::{OpenError, OpenRequest, open_gate};
+use quire_vfs::shim::vfs::{OpenError, OpenRequest, checkpoint, open_gate};
 use std::ffi::c_int;
 use std::fs::File;
 use std::io;
@@ -44,7 +44,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// Where SQLite's locks begin in `-shm` (`UNIX_SHM_BASE`).
@@ -87,6 +87,8 @@ pub(super) struct SupervisedDb {
     has_extension: AtomicBool,
     /// Whether the process may have a descriptor of the WAL whose writes are not intercepted.
     has_unintercepted_wal: AtomicBool,
+    /// When the exclusive lock of the file was refused, unless a connection has closed since.
+    exclusive_refused_at: Mutex<Option<Instant>>,
 }
 
 struct State {
@@ -172,6 +174,7 @@ impl SupervisedDb {
             index_inode,
             has_extension: false.into(),
             has_unintercepted_wal: false.into(),
+            exclusive_refused_at: Mutex::default(),
         })
     }
 
@@ -220,12 +223,58 @@ impl SupervisedDb {
     }
 
     /// Handles a lock call on the database file.
-    pub(super) fn lock_file(&self, notification: &Notification<'_>, request: &libc::flock) -> SyscallReply {
+    pub(super) fn lock_file(
+        self: &Arc<Self>,
+        notification: &Notification<'_>,
+        process: &Process,
+        open: &OpenFile,
+        request: &libc::flock,
+    ) -> SyscallReply {
         match c_int::from(request.l_type) {
-            // SQLite requests more than a shared lock to leave WAL mode, or to delete the WAL.
-            libc::F_WRLCK => SyscallReply::Fail(EAGAIN),
+            libc::F_WRLCK if !process.has_wal(self) => {
+                // Either the locking mode needs the lock before the WAL, or a forked child closes its parent's connection.
+                if lock(&open.awaits_wal).is_some() {
+                    self.log_refused_mode();
+                }
+                SyscallReply::Fail(EAGAIN)
+            }
+            libc::F_WRLCK => {
+                // Only SQLite's own file code uses `F_SETLK`; other drivers retry. A signal may restart the call.
+                if notification.call().1[1] as c_int == libc::F_SETLK && notification.is_pending() {
+                    self.report_refused_mode(|_| true);
+                }
+                *lock(&self.exclusive_refused_at) = notification.is_pending().then(Instant::now);
+                SyscallReply::Fail(EAGAIN)
+            }
             libc::F_RDLCK if !self.has_index(notification) => SyscallReply::Fail(EAGAIN),
             _ => SyscallReply::Continue,
+        }
+    }
+
+    /// Explains a refused exclusive lock, if `is_due` for the time since then. A connection that closes requests that lock
+    /// once, to delete the WAL, and then closes the WAL. Any other request is for a mode that a replicated database
+    /// can't have.
+    pub(super) fn report_refused_mode(&self, is_due: impl FnOnce(Duration) -> bool) {
+        if lock(&self.exclusive_refused_at).take_if(|at| is_due(at.elapsed())).is_some() {
+            self.log_refused_mode();
+        }
+    }
+
+    fn log_refused_mode(&self) {
+        report::log(&format!(
+            "{} must stay in WAL mode, so PRAGMA journal_mode=DELETE (or TRUNCATE, PERSIST, MEMORY, OFF) and \
+             locking_mode=EXCLUSIVE fail with \"database is locked\". Set the app's journal mode to WAL, and its locking \
+             mode to NORMAL",
+            self.path().display()
+        ));
+    }
+
+    /// Called when a connection closes its WAL.
+    pub(super) fn close_wal(&self, notification: &Notification<'_>) {
+        *lock(&self.exclusive_refused_at) = None;
+        if try_lock(&self.state).is_some_and(|mut state| state.connection.take_rewritten()) {
+            notification.yield_listener();
+            checkpoint(&self.path());
         }
     }
 

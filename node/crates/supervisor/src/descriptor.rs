@@ -3,20 +3,23 @@
 
 use super::Supervisor;
 use super::database::WriteOffset;
-use super::filter::{LOCK_COMMANDS, THIRD_ARG_FD_CALLS};
+use super::filter::{DUP_CALLS, LOCK_COMMANDS, THIRD_ARG_FD_CALLS};
 use super::kernel::SyscallReply;
 use super::notification::Notification;
 use super::open::log_refused_copy;
 use super::paths::{self, FileKind, Resolved};
-use super::process::{self, Mappings, OpenFile, Process, TrackedFd};
+use super::process::{self, EmptyFile, Mappings, OpenFile, Process, TrackedFd};
 use nix::errno::Errno;
 use nix::libc;
 use quire_node_util::files::beside;
-use quire_vfs::shim::vfs::EXTENSION;
+use quire_node_util::lock::lock;
+use quire_vfs::shim::report;
+use quire_vfs::shim::vfs::{EXTENSION, is_empty_file};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -33,7 +36,18 @@ impl Supervisor {
         let number = args[if THIRD_ARG_FD_CALLS.contains(&call) { 2 } else { 0 }] as u32;
         let caller = self.find_process(notification.thread());
         let tracked = caller.and_then(|process| Some((process.tracked(number)?, process)));
+        let is_lock = call == libc::SYS_fcntl && LOCK_COMMANDS.contains(&(args[1] as i32));
         let (process, open) = match (tracked, call) {
+            (Some((TrackedFd::Empty(empty), _)), _) if is_lock => {
+                let (process, open) = self.inherited(notification, number)?.ok_or(Errno::EIO)?;
+                *lock(&open.awaits_wal) = Some(empty.name.clone());
+                (process, open)
+            }
+            (Some((TrackedFd::Empty(_), process)), libc::SYS_close) => {
+                process.forget(number);
+                return Ok(SyscallReply::Continue);
+            }
+            (Some((TrackedFd::Empty(empty), _)), _) => return Ok(on_empty_file(&empty, call, args)),
             (Some((TrackedFd::File(_), process)), libc::SYS_close) => {
                 close(notification, &process, number);
                 return Ok(SyscallReply::Continue);
@@ -48,13 +62,12 @@ impl Supervisor {
             },
         };
         let database = &open.database;
-        let is_lock = call == libc::SYS_fcntl && LOCK_COMMANDS.contains(&(args[1] as i32));
         Ok(match (call, open.kind) {
             (_, FileKind::Index) if is_lock => {
                 database.lock_index(notification, &process, &open, &read_lock(notification, args[2])?)
             }
             (_, FileKind::Main) if is_lock => {
-                database.lock_file(notification, &read_lock(notification, args[2])?)
+                database.lock_file(notification, &process, &open, &read_lock(notification, args[2])?)
             }
             _ if is_lock => SyscallReply::Continue,
             (libc::SYS_fsync | libc::SYS_fdatasync, FileKind::Wal) => database.sync_wal(notification),
@@ -116,15 +129,16 @@ impl Supervisor {
         SyscallReply::Continue
     }
 
-    /// Registers a database file that the calling process inherited through a fork. Returns `None` if the descriptor
-    /// refers to another file.
+    /// Registers a database file that the calling process inherited through a fork, or opened while it was empty.
+    /// Returns `None` if the descriptor refers to another file.
     fn inherited(
         self: &Arc<Self>,
         notification: &Notification<'_>,
         number: u32,
     ) -> io::Result<Option<(Arc<Process>, Arc<OpenFile>)>> {
         let thread = notification.thread();
-        let Ok(link) = std::fs::read_link(format!("/proc/{thread}/fd/{number}")) else { return Ok(None) };
+        let descriptor = format!("/proc/{thread}/fd/{number}");
+        let Ok(link) = std::fs::read_link(&descriptor) else { return Ok(None) };
         let deleted = link.as_os_str().as_bytes().strip_suffix(b" (deleted)");
         let path = deleted.map_or(&*link, |path| Path::new(OsStr::from_bytes(path)));
         if Path::new(FileKind::split(path.as_os_str()).1).extension() != Some(OsStr::new(EXTENSION)) {
@@ -139,7 +153,18 @@ impl Supervisor {
             Ok(_) | Err(_) => return Ok(None),
         };
         let (process, kind) = (self.register_process(notification)?, target.kind);
-        let database = self.database(notification, &process, target, false).map_err(io::Error::other)?;
+        let main = target.path();
+        let database =
+            self.database(notification, &process, target, is_empty_file(&main)).map_err(|why| {
+                report::log(&format!("can't open {}: {why}", main.display()));
+                io::Error::other(why)
+            })?;
+        // The node replaces an empty file that it can't use.
+        if kind == FileKind::Main
+            && std::fs::metadata(&descriptor)?.ino() != database.path().metadata()?.ino()
+        {
+            return Err(Errno::EIO.into());
+        }
         if Mappings::of(thread)?.has_extension() {
             database.allow_extension();
         }
@@ -151,10 +176,30 @@ impl Supervisor {
     }
 }
 
+/// Handles a call other than a lock on the read-only descriptor of an empty file.
+fn on_empty_file(empty: &EmptyFile, call: libc::c_long, args: [u64; 6]) -> SyscallReply {
+    match call {
+        libc::SYS_fsync | libc::SYS_fdatasync => SyscallReply::Continue,
+        libc::SYS_ftruncate if args[1] == 0 => SyscallReply::Done(0),
+        libc::SYS_write if args[2] == 0 => SyscallReply::Done(0),
+        // `touch` duplicates its descriptor. So does a shell's `>`, whose writes could then fail without a reason.
+        _ if (DUP_CALLS.contains(&call) || call == libc::SYS_fcntl) && !empty.truncates => {
+            SyscallReply::Continue
+        }
+        _ => {
+            log_refused_copy(&empty.name, &empty.target.path());
+            SyscallReply::Fail(libc::EACCES)
+        }
+    }
+}
+
 fn close(notification: &Notification<'_>, process: &Process, number: u32) {
     // Closing the wal-index releases all locks on it.
     if let Some(TrackedFd::File(open)) = process.tracked(number) {
         open.database.unlock_write(notification, &open);
+        if open.kind == FileKind::Wal {
+            open.database.close_wal(notification);
+        }
     }
     process.forget(number);
 }

@@ -30,7 +30,7 @@ const DUP_COMMANDS: [c_int; 2] = [libc::F_DUPFD, libc::F_DUPFD_CLOEXEC];
 /// The ioctls that clone another file's content into a file (`ioctl_ficlonerange(2)`).
 const CLONE_IOCTLS: [c_int; 2] = [0x4004_9409, 0x4020_940D];
 
-/// Calls that write to the descriptor in their first argument, sync it, duplicate it or close it.
+/// Calls that write to the descriptor in their first argument, sync it or close it.
 const FIRST_ARG_FD_CALLS: &[c_long] = &[
     libc::SYS_write,
     libc::SYS_pwrite64,
@@ -43,6 +43,9 @@ const FIRST_ARG_FD_CALLS: &[c_long] = &[
     libc::SYS_pwritev,
     libc::SYS_pwritev2,
     libc::SYS_sendfile,
+];
+/// Calls that duplicate the descriptor in their first argument.
+pub(super) const DUP_CALLS: &[c_long] = &[
     libc::SYS_dup,
     libc::SYS_dup3,
     #[cfg(target_arch = "x86_64")]
@@ -184,7 +187,8 @@ pub(super) fn filter(reserved_fds: &ReservedFds, extras: Extras) -> Vec<sock_fil
         program.extend(body);
     };
     let reserved = Condition::Within(0, reserved_fds);
-    intercept(FIRST_ARG_FD_CALLS, &[reserved]);
+    intercept(&[FIRST_ARG_FD_CALLS, DUP_CALLS, &[libc::SYS_fchmod]].concat(), &[reserved]);
+    intercept(&[libc::SYS_fchmodat], &[]);
     intercept(
         &[libc::SYS_fcntl],
         &[reserved, Condition::OneOf(1, &[&LOCK_COMMANDS[..], &DUP_COMMANDS].concat())],
@@ -198,7 +202,7 @@ pub(super) fn filter(reserved_fds: &ReservedFds, extras: Extras) -> Vec<sock_fil
     #[cfg(target_arch = "x86_64")]
     {
         intercept(&[libc::SYS_open], &[Condition::AnyBit(1, WRITES)]);
-        intercept(&[libc::SYS_creat], &[]);
+        intercept(&[libc::SYS_creat, libc::SYS_chmod], &[]);
         intercept(&[libc::SYS_setrlimit], &[Condition::OneOf(0, OPEN_FILES)]);
         if extras.renames {
             intercept(&[libc::SYS_unlink, libc::SYS_rename, libc::SYS_link, libc::SYS_symlink], &[]);
@@ -278,7 +282,7 @@ mod tests {
         let reserved = [14_336, 16_383, 30_720, 32_767, (1 << 22) - 1].map(|number| (number, true));
         let others = [0, 14_335, 16_384, 30_719, 1 << 22, -1].map(|number| (number, false));
         for (number, expected) in reserved.into_iter().chain(others) {
-            for call in FIRST_ARG_FD_CALLS.iter().chain(&[libc::SYS_fcntl]) {
+            for call in FIRST_ARG_FD_CALLS.iter().chain(DUP_CALLS).chain(&[libc::SYS_fcntl]) {
                 assert_eq!(intercepts(*call, [number, lock, 0, 0]), expected, "call {call} on {number}");
             }
             for call in [libc::SYS_read, libc::SYS_pread64, libc::SYS_fstat] {

@@ -25,6 +25,7 @@
 //! | `-shm`, a lock | see `database` |
 //! | `-wal`, a write | the shim captures it; a write that completes a commit waits for the quorum |
 //! | the database file, a write or an exclusive lock | refused: only the node writes there. The descriptor is read-only, so the kernel refuses mappings and asynchronous writes |
+//! | a database's file, `chmod` by another user | succeeds without effect |
 //! | any other file | the kernel runs it |
 //!
 //! **Calls that bypass the supervisor do no harm.** The node keeps its real locks on WRITE and CKPT, so a program
@@ -220,7 +221,10 @@ impl Supervisor {
         let (supervisor, watched, dispatcher) =
             (self.clone(), process.clone(), notification.dispatcher().clone());
         std::thread::spawn(move || {
-            watched.wait(|| supervisor.release_lost_locks(&watched, dispatcher.interrupted()));
+            watched.wait(|| {
+                supervisor.release_lost_locks(&watched, dispatcher.interrupted());
+                watched.report_refused_modes(false);
+            });
             supervisor.forget(&watched);
         });
         Ok(process)
@@ -250,6 +254,7 @@ impl Supervisor {
             lock(&self.threads).retain(|_, (pid, _)| *pid != ended.pid);
         }
         drop(processes);
+        ended.report_refused_modes(true);
         ended.end();
     }
 
@@ -271,6 +276,17 @@ impl Supervisor {
             libc::SYS_setrlimit => self.set_limit(notification, b, 0),
             #[cfg(target_arch = "x86_64")]
             libc::SYS_link | libc::SYS_symlink => self.link(notification, (CWD, a), (CWD, b)),
+            #[cfg(target_arch = "x86_64")]
+            libc::SYS_chmod => {
+                self.set_mode(notification, libc::AT_FDCWD, process::read_path(notification.thread(), a))
+            }
+            libc::SYS_fchmodat => {
+                self.set_mode(notification, a as i32, process::read_path(notification.thread(), b))
+            }
+            libc::SYS_fchmod => {
+                let path = std::fs::read_link(format!("/proc/{}/fd/{}", notification.thread(), a as u32));
+                self.set_mode(notification, libc::AT_FDCWD, path)
+            }
             libc::SYS_linkat => self.link(notification, (a, b), (c, d)),
             libc::SYS_symlinkat => self.link(notification, (CWD, a), (b, c)),
             libc::SYS_openat => return open(a, b, c),

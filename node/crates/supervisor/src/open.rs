@@ -5,24 +5,28 @@
 //! handling. If the extension is first, the kernel opens the database's files, and the node's locks keep the other
 //! SQLite from writing. Otherwise the supervisor opens all of the database's files, so that every write to the WAL
 //! needs a grant.
+//!
+//! A database that doesn't exist yet is created at the program's first lock. Until then its file is empty, as it would
+//! be with plain SQLite, and a program can create it with any flags.
 
 use super::credentials::as_user_of;
 use super::database::{AttachError, SupervisedDb};
 use super::kernel::SyscallReply;
 use super::notification::Notification;
 use super::paths::{self, DbFile, FileKind, Resolved};
-use super::process::{self, Mappings, OpenFile, Process, TrackedFd};
+use super::process::{self, EmptyFile, Mappings, OpenFile, Process, TrackedFd};
 use super::{CANT_OPEN, Supervisor};
 use nix::errno::Errno;
 use nix::libc;
+use nix::unistd::geteuid;
 use quire_node_util::files::beside;
 use quire_node_util::lock::lock;
-use quire_vfs::shim::report;
+use quire_vfs::shim::{report, vfs};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 impl Supervisor {
@@ -60,7 +64,7 @@ impl Supervisor {
         }
         if let Ok(Resolved::Other(entry)) = &resolved {
             match self.replicate(notification, entry, (address, &path), flags) {
-                Ok(true) => (resolved, flags) = (resolve(), flags & !libc::O_EXCL),
+                Ok(true) => (resolved, flags) = (resolve(), flags & !libc::O_EXCL | libc::O_CREAT),
                 Ok(false) => {}
                 Err(why) => {
                     report::log(&format!("can't open {}: {why}", entry.path().display()));
@@ -123,8 +127,10 @@ impl Supervisor {
         // SQLite never opens a file write-only or to truncate it. Such a program is copying, even if it has the extension.
         let is_copying =
             flags & libc::O_TRUNC != 0 || kind == FileKind::Main && flags & libc::O_ACCMODE == libc::O_WRONLY;
-        let is_supervised =
-            || self.find_process(thread).is_some_and(|process| process.database(&main).is_some());
+        let is_supervised = || {
+            self.find_process(thread)
+                .is_some_and(|process| process.has_empty(&main) || process.database(&main).is_some())
+        };
         if !is_copying && mappings.has_opened(&main) && !is_supervised() {
             return Ok(Some(SyscallReply::Continue));
         }
@@ -140,6 +146,18 @@ impl Supervisor {
         }
         // Replicated databases have no journal, and programs may not truncate their files.
         let truncates = flags & libc::O_TRUNC != 0;
+        let creates = kind == FileKind::Main && (creates || vfs::is_empty_file(&main));
+        let refuse = |why: &dyn std::fmt::Display| {
+            report::log(&format!("can't open {}: {why}", main.display()));
+            Ok(Some(SyscallReply::Fail(CANT_OPEN)))
+        };
+        match if creates && !mappings.has_opened(&main) { vfs::reserve(&main) } else { Ok(false) } {
+            Ok(true) => {
+                return self.open_empty(notification, EmptyFile { target, name: path.to_owned(), truncates });
+            }
+            Ok(false) => {}
+            Err(why) => return refuse(&why),
+        }
         if kind == FileKind::Main && truncates {
             log_refused_copy(path, &main);
         }
@@ -147,13 +165,9 @@ impl Supervisor {
             return Ok(Some(SyscallReply::Fail(libc::EACCES)));
         }
         let process = self.register_process(notification)?;
-        let database = match self.database(notification, &process, target, creates && kind == FileKind::Main)
-        {
+        let database = match self.database(notification, &process, target, creates) {
             Ok(database) => database,
-            Err(why) => {
-                report::log(&format!("can't open {}: {why}", main.display()));
-                return Ok(Some(SyscallReply::Fail(CANT_OPEN)));
-            }
+            Err(why) => return refuse(&why),
         };
         if mappings.has_extension() {
             database.allow_extension();
@@ -185,6 +199,51 @@ impl Supervisor {
         Ok(None)
     }
 
+    /// Gives the program the empty file of a database that doesn't exist yet.
+    fn open_empty(
+        self: &Arc<Self>,
+        notification: &Notification<'_>,
+        empty: EmptyFile,
+    ) -> io::Result<Option<SyscallReply>> {
+        let (thread, main) = (notification.thread(), empty.target.path());
+        let opened = as_user_of(thread, None, || File::open(&main))?;
+        self.register_process(notification)?.install_fd(
+            notification,
+            TrackedFd::Empty(Arc::new(empty)),
+            |number| {
+                // The extension of another thread has just opened the database without interception. SQLite retries.
+                if Mappings::of(thread).map_err(|_| Errno::EIO)?.has_opened(&main) {
+                    return Err(Errno::EINTR);
+                }
+                notification.reply_with_fd(opened.as_fd(), number)
+            },
+        )?;
+        Ok(None)
+    }
+
+    /// Handles a `chmod`. A program that doesn't own a database's file can't change its mode, and shouldn't: the node
+    /// decides who has access. So the call succeeds without effect.
+    pub(super) fn set_mode(
+        &self,
+        notification: &Notification<'_>,
+        directory: i32,
+        path: io::Result<PathBuf>,
+    ) -> SyscallReply {
+        notification.yield_listener();
+        let thread = notification.thread();
+        let resolved = path.ok().and_then(|path| paths::resolve(thread, directory, &path, &self.links).ok());
+        let Some(Resolved::Database(target)) = resolved else { return SyscallReply::Continue };
+        let is_foreign = || {
+            let (owner, user) = (beside(&target.path(), target.kind.suffix()).metadata()?.uid(), geteuid());
+            Ok(!user.is_root() && user.as_raw() != owner)
+        };
+        if as_user_of(thread, None, is_foreign).unwrap_or(false) {
+            SyscallReply::Done(0)
+        } else {
+            SyscallReply::Continue
+        }
+    }
+
     /// Returns the process's connection to a database, and opens it if necessary.
     pub(super) fn database(
         &self,
@@ -207,7 +266,9 @@ impl Supervisor {
         process.register_database(&main, &database);
         // From here on, the supervisor opens all of the process's files of this database. If the extension has already
         // opened some of them, writes to those files aren't intercepted.
-        if Mappings::of(notification.thread()).ok().is_none_or(|mappings| mappings.has_opened(&main)) {
+        let has_opened =
+            Mappings::of(notification.thread()).ok().is_none_or(|mappings| mappings.has_opened(&main));
+        if has_opened && !process.has_empty(&main) {
             database.refuse_writers();
         }
         Ok(database)

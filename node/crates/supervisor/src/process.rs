@@ -7,13 +7,14 @@ use super::database::SupervisedDb;
 use super::filter::ReservedFds;
 use super::locks::IndexLocks;
 use super::notification::Notification;
-use super::paths::FileKind;
+use super::paths::{DbFile, FileKind};
 use nix::errno::Errno;
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::uio::{RemoteIoVec, process_vm_readv, process_vm_writev};
 use nix::unistd::Pid;
 use quire_node_util::lock::lock;
+use quire_node_util::process::is_stopped;
 use quire_vfs::gate::lock::is_marked_in;
 use std::collections::HashMap;
 use std::fs::File;
@@ -24,9 +25,12 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 /// Interval of the watchdog for lost unlocks, in milliseconds.
 const WATCHDOG_INTERVAL_MS: u8 = 200;
+/// How long SQLite may take to close a WAL after it was refused the exclusive lock.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest path that a system call takes.
 const MAX_PATH: usize = 4096;
 /// File names of the extension and of the `quire` binary.
@@ -52,10 +56,21 @@ impl OpenFile {
     }
 }
 
+/// An open file that stands for a database that doesn't exist yet.
+pub(super) struct EmptyFile {
+    pub(super) target: DbFile,
+    /// The name by which the file was opened.
+    pub(super) name: PathBuf,
+    /// Whether it was opened with `O_TRUNC`, as for a copy.
+    pub(super) truncates: bool,
+}
+
 /// What a descriptor of the program refers to.
 #[derive(Clone)]
 pub(super) enum TrackedFd {
     File(Arc<OpenFile>),
+    /// The empty file of a database that is created at the first lock.
+    Empty(Arc<EmptyFile>),
     /// The descriptor of a database's gate lock, which the program must not close. Once the database is closed, the
     /// next gate lock reuses the descriptor number.
     Gate(Weak<SupervisedDb>),
@@ -247,9 +262,25 @@ impl Process {
     pub(super) fn has_wal(&self, database: &Arc<SupervisedDb>) -> bool {
         let is_database_wal = |tracked: &TrackedFd| match tracked {
             TrackedFd::File(open) => open.kind == FileKind::Wal && Arc::ptr_eq(&open.database, database),
-            TrackedFd::Gate(_) | TrackedFd::Tether => false,
+            TrackedFd::Empty(_) | TrackedFd::Gate(_) | TrackedFd::Tether => false,
         };
         lock(&self.tracked).values().any(is_database_wal)
+    }
+
+    /// Whether the process has a database's file open since before the database was created.
+    pub(super) fn has_empty(&self, main: &Path) -> bool {
+        lock(&self.tracked)
+            .values()
+            .any(|it| matches!(it, TrackedFd::Empty(empty) if empty.target.has_main(main)))
+    }
+
+    /// Reports exclusive locks that were refused, and that no closing connection has requested.
+    pub(super) fn report_refused_modes(&self, has_ended: bool) {
+        let databases: Vec<_> = lock(&self.databases).values().filter_map(Weak::upgrade).collect();
+        for database in databases {
+            database
+                .report_refused_mode(|waited| has_ended || waited > CLOSE_TIMEOUT && !is_stopped(self.pid));
+        }
     }
 
     /// The process's main files that were opened by this name, and have no WAL yet.
@@ -280,7 +311,7 @@ impl Process {
         let mut all = lock(&self.tracked);
         let gates = all.iter().filter_map(|(number, tracked)| match tracked {
             TrackedFd::Gate(of) => Some((*number, of)),
-            TrackedFd::File(_) | TrackedFd::Tether => None,
+            TrackedFd::File(_) | TrackedFd::Empty(_) | TrackedFd::Tether => None,
         });
         let existing_gate = gates.clone().find(|(_, of)| of.as_ptr() == Arc::as_ptr(database));
         let Some((number, _)) =

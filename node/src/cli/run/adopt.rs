@@ -18,7 +18,7 @@
 //! database's WAL.
 //!
 //! Many apps create their tables only if `FILE` is missing, and treat an empty database as corrupt. So if the database
-//! doesn't exist yet, the link dangles until the app creates it by opening `FILE`. Until then, a guard
+//! doesn't exist yet, the link dangles, or its target is empty, until the app first uses it. Until then, a guard
 //! ([`creation::guard`]) keeps a SQLite without the extension from using an ordinary file there. If a program copies a
 //! database file there, the next start imports that file.
 
@@ -41,7 +41,7 @@ use quire_vfs::format::PageSize;
 use quire_vfs::gate::client::{ClientError, SocketGate, claim};
 use quire_vfs::gate::proto::{Hello, RefusalCode};
 use quire_vfs::shim::reads::ReadLevel;
-use quire_vfs::shim::vfs::{OpenRequest, SOCKET, open_gate};
+use quire_vfs::shim::vfs::{OpenRequest, SOCKET, open_gate, reserve};
 use rusqlite::backup::Backup;
 use rusqlite::{Connection, OpenFlags};
 use std::ffi::OsStr;
@@ -269,7 +269,10 @@ impl Databases {
             }
             found => {
                 let database = target.database();
-                let app_creates_it = found.is_err() && has_extension && !self.exists_in_cluster(&database)?;
+                // An empty file stays empty.
+                let app_creates_it = has_extension
+                    && !self.exists_in_cluster(&database)?
+                    && (found.is_err() || reserve(&database)?);
                 let has_content = !app_creates_it && {
                     let found = self.open_or_create(&database, PageSize::DEFAULT)?;
                     has_content(&found)?

@@ -7,12 +7,16 @@
 
 use super::procfs;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+use nix::unistd::geteuid;
 use quire_node_engine::db::storage::side_file::side_path;
 use quire_vfs::gate::lock::{gate_path, is_marked_in};
+use quire_vfs::shim::vfs::{is_empty_file, is_uncreated};
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
+use std::sync::Once;
 use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 use tokio::time::{Instant, sleep_until};
@@ -20,6 +24,9 @@ use tokio::time::{Instant, sleep_until};
 /// The minimum interval between inspections. It grows by a quarter with each inspection, within these bounds.
 const MIN_INSPECTION_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_INSPECTION_INTERVAL: Duration = Duration::from_secs(5);
+
+/// An app that fails within this time may have failed while it set up its database.
+const STARTUP_TIME: Duration = Duration::from_secs(120);
 
 /// The databases and the extension that an app is expected to use.
 #[derive(Clone, Debug)]
@@ -44,8 +51,10 @@ impl AsRawFd for Events {
 
 /// The diagnosis of one run of the app.
 pub(super) struct Diagnosis {
-    /// `None` if there is nothing to diagnose, or the problem was reported.
+    /// `None` if there is nothing to diagnose.
     expectation: Option<ExpectedSetup>,
+    is_reported: bool,
+    began: Instant,
     /// Reports opened files. `None` if inotify is unavailable; inspections are then periodic.
     events: Option<AsyncFd<Events>>,
     /// The files of the app's databases that were opened, by any process.
@@ -64,6 +73,8 @@ impl Diagnosis {
         });
         Diagnosis {
             expectation,
+            is_reported: false,
+            began: Instant::now(),
             events,
             opened: BTreeSet::new(),
             interval: MIN_INSPECTION_INTERVAL,
@@ -73,7 +84,7 @@ impl Diagnosis {
 
     /// Returns when the app's processes should be inspected. Cancel safe.
     pub(super) async fn due(&mut self) {
-        if self.expectation.is_none() {
+        if self.expectation.is_none() || self.is_reported {
             return std::future::pending().await;
         }
         loop {
@@ -114,7 +125,8 @@ impl Diagnosis {
         self.next = Instant::now() + self.interval;
         let Some(expectation) = &self.expectation else { return };
         let lacks_extension = |pid: u32| {
-            let open = procfs::databases(pid, &expectation.databases);
+            // A SQLite that writes opens the file to read and write, unlike a program that creates or copies it.
+            let open = procfs::databases(pid, &expectation.databases, 0o600);
             // Read the mappings after the descriptors, as the extension leaves its mark before it opens a database. An
             // exiting process has no mappings.
             let maps = std::fs::read(format!("/proc/{pid}/maps")).ok().filter(|maps| !maps.is_empty())?;
@@ -135,12 +147,13 @@ impl Diagnosis {
     /// Runs a final check after the app has exited, as it may have exited before any inspection.
     pub(super) fn conclude(mut self, status: ExitStatus) {
         self.read_events();
-        let Some(expectation) = &self.expectation else { return };
+        let Some(expectation) = self.expectation.clone() else { return };
+        let has_failed = status.code().is_some_and(|code| code != 0);
         let lacked_extension = |database: &&PathBuf| {
-            let is_stray = database.exists() && !side_path(database).exists();
+            let is_stray = !is_uncreated(database) && !side_path(database).exists();
             // The extension opens the gate file, too.
             let is_suspect = self.opened.contains(*database) && !self.opened.contains(&gate_path(database));
-            is_stray || is_suspect && status.code().is_some_and(|code| code != 0)
+            is_stray || is_suspect && has_failed
         };
         if let Some(database) = expectation.own.iter().find(lacked_extension) {
             self.report(&format!(
@@ -148,12 +161,46 @@ impl Diagnosis {
                 database.display()
             ));
         }
+        if self.is_reported {
+            // The refused SQLite has left an empty file, which the app may take for its database at the next start.
+            expectation
+                .own
+                .iter()
+                .filter(|it| is_empty_file(it))
+                .for_each(|it| drop(std::fs::remove_file(it)));
+        } else if status.code().is_some_and(|code| (1..128).contains(&code))
+            && self.began.elapsed() < STARTUP_TIME
+        {
+            expectation
+                .own
+                .iter()
+                .filter(|it| self.opened.contains(*it))
+                .for_each(|it| explain_ownership(it));
+        }
     }
 
     fn report(&mut self, found: &str) {
-        let Some(ExpectedSetup { remedy, .. }) = self.expectation.take() else { return };
-        self.events = None;
+        let Some(ExpectedSetup { remedy, .. }) = self.expectation.as_ref().filter(|_| !self.is_reported)
+        else {
+            return;
+        };
         note!("{found} writes fail with \"database is locked\" or \"disk I/O error\". {remedy}");
+        (self.events, self.is_reported) = (None, true);
+    }
+}
+
+/// Explains once that the app can't change the mode of another user's database. A failed `chmod` leaves no trace.
+fn explain_ownership(database: &Path) {
+    static EXPLAINED: Once = Once::new();
+    let user = geteuid();
+    if !user.is_root() && database.metadata().is_ok_and(|found| found.uid() != user.as_raw()) {
+        EXPLAINED.call_once(|| {
+            note!(
+                "if the app has failed in chmod (\"Operation not permitted\"): {} belongs to the node's user. Add \
+                 --supervise to quire run, which lets that call succeed without effect",
+                database.display()
+            );
+        });
     }
 }
 

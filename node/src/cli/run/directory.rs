@@ -558,7 +558,6 @@ impl AppDirectory {
             self.import(&catalog, &databases, path, false, &Stop::after(super::IMPORT_TIMEOUT))?;
         } else {
             let name = self.publish(&catalog, path, || self.add(&catalog, path))?;
-            databases.connect(&name)?;
             // SQLite discards the journal of an empty database, too.
             remove_if_there(&beside(path, "-journal"))?;
             self.set_link(path, Some(&name))?;

@@ -71,9 +71,11 @@ pub(super) fn with_descendants(of: &[u32]) -> Vec<u32> {
     all
 }
 
-/// The database files in `directory` that a process has open.
-pub(super) fn databases(pid: u32, directory: &Path) -> BTreeSet<PathBuf> {
-    let files = descriptors(pid).filter_map(|descriptor| std::fs::read_link(descriptor).ok());
+/// The database files in `directory` that a process has open with at least the access in `mode`, such as `0o400` to read.
+pub(super) fn databases(pid: u32, directory: &Path, mode: u32) -> BTreeSet<PathBuf> {
+    let has_access = |link: &PathBuf| link.symlink_metadata().is_ok_and(|found| found.mode() & mode == mode);
+    let files =
+        descriptors(pid).filter(has_access).filter_map(|descriptor| std::fs::read_link(descriptor).ok());
     let is_database = |file: &PathBuf| {
         file.parent() == Some(directory) && file.extension().is_some_and(|extension| extension == "db")
     };
@@ -85,7 +87,7 @@ pub(super) fn foreign_process(directory: &Path) -> Option<(FileUser, PathBuf)> {
     let own = process(std::process::id()).name;
     let managed = with_descendants(&all().filter(|&pid| process(pid).name == own).collect::<Vec<_>>());
     let mut others = all().filter(|pid| !managed.contains(pid));
-    others.find_map(|pid| Some((process(pid), databases(pid, directory).pop_first()?)))
+    others.find_map(|pid| Some((process(pid), databases(pid, directory, 0).pop_first()?)))
 }
 
 #[cfg(test)]
@@ -109,7 +111,8 @@ mod tests {
         }
         assert_eq!(users(&metadata, None), std::slice::from_ref(&expected));
         assert_eq!(users(&metadata, Some(&metadata)), []);
-        assert_eq!(databases(cat.id(), path.parent().unwrap()), BTreeSet::from([path]));
+        assert_eq!(databases(cat.id(), path.parent().unwrap(), 0o600), BTreeSet::new());
+        assert_eq!(databases(cat.id(), path.parent().unwrap(), 0o200), BTreeSet::from([path]));
         drop(cat.stdin.take());
         cat.wait().unwrap();
     }

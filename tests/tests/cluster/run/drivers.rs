@@ -38,10 +38,9 @@ fn a_driver_with_its_own_sqlite_is_refused_with_the_flag_that_replicates_it() {
     {
         let text = refused(&run(&machine, &app("0", first)));
         assert!(text.contains("--supervise"), "{first}: {text}");
-        assert_eq!(machine.app_dir("app").join("app.db").metadata().unwrap().len(), 0, "{first}");
+        // The refusal leaves no file that the app would mistake for its database.
+        assert!(!machine.app_dir("app").join("app.db").exists(), "{first}");
     }
-    // The refusals leave no file that the app would mistake for its database.
-    printed(&run(&machine, &["--", "test", "!", "-e", "app.db"]));
     printed(&run(&machine, &[&["--supervise"], &app("60000", "")[..]].concat()));
     assert_eq!(rows(&machine), "1");
     let names = std::fs::read_dir(machine.data().join("db")).unwrap().map(|entry| entry.unwrap().file_name());

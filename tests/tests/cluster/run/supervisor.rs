@@ -635,8 +635,9 @@ fn a_database_in_shared_memory_is_replicated() {
 /// Tries each system call that copy tools use to overwrite a file without truncating it on open.
 const COPIES: &str = "
 import ctypes, errno, fcntl, mmap, os, sqlite3, sys
-if sys.argv[1] == 'extension':
-    sqlite3.connect('app.db').close()
+db = sqlite3.connect('app.db')
+db.execute('PRAGMA user_version')
+db.close()
 os.close(os.open('app.db', os.O_WRONLY | os.O_CREAT))
 for how in os.O_WRONLY, os.O_RDWR:
     if how == os.O_RDWR and sys.argv[1] == 'extension':

@@ -16,7 +16,8 @@ impl PipelineGate for SocketGate {
     fn refresh_pipelining(&mut self) {
         // A new connection, as reconnecting would end an open transaction.
         let deadline = Instant::now() + RESPONSE_GRACE_PERIOD;
-        if let Ok((_, welcome)) = handshake(&self.socket, &self.hello, None, deadline) {
+        if let Ok((_, welcome)) = handshake(&self.socket, &Request::Hello(self.hello.clone()), None, deadline)
+        {
             self.pipelining = welcome.pipelining;
         }
     }

@@ -1,9 +1,9 @@
 //! Encodes and decodes each message; the layouts are in the module documentation of [`super`].
 
 use super::{
-    COMMIT_PREFIX, ClaimState, Hello, HistoricalState, NodeStatus, Outcome, Overlap, Pipelining, ReadGoal,
-    Refusal, RefusalCode, Request, Response, Turn, UndecidedPages, VERSION, WalTarget, Welcome,
-    commit_buffer, finish_commit, finish_part, finish_submit, frame,
+    COMMIT_PREFIX, ClaimState, FileOperation, Hello, HistoricalState, NodeStatus, Outcome, Overlap,
+    Pipelining, ReadGoal, Refusal, RefusalCode, Request, Response, Turn, UndecidedPages, VERSION, WalTarget,
+    Welcome, commit_buffer, finish_commit, finish_part, finish_submit, frame,
 };
 use crate::format::transaction::TxnId;
 use crate::format::wal::Salts;
@@ -157,11 +157,12 @@ impl Request {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; 4];
         match self {
-            Request::Hello(hello) => {
+            Request::Hello(hello) | Request::File(_, hello) => {
                 let flags = u8::from(hello.create)
                     | u8::from(hello.read_only) << 1
                     | u8::from(hello.can_pipeline) << 2
-                    | u8::from(hello.can_confirm) << 3;
+                    | u8::from(hello.can_confirm) << 3
+                    | if let Request::File(operation, _) = self { *operation as u8 } else { 0 };
                 out.extend_from_slice(&[1, flags]);
                 out.extend_from_slice(&VERSION.to_le_bytes());
                 out.extend_from_slice(&hello.pid.to_le_bytes());
@@ -274,16 +275,15 @@ impl Request {
                 let directory = (r.u64()?, r.u64()?);
                 let name = r.string()?;
                 let [create, read_only, can_pipeline, can_confirm] = [1, 2, 4, 8].map(|bit| flags & bit != 0);
-                Request::Hello(Hello {
-                    create,
-                    read_only,
-                    can_pipeline,
-                    can_confirm,
-                    pid,
-                    page_size,
-                    directory,
-                    name,
-                })
+                let hello =
+                    Hello { create, read_only, can_pipeline, can_confirm, pid, page_size, directory, name };
+                match [FileOperation::Reserve, FileOperation::Checkpoint]
+                    .into_iter()
+                    .find(|it| flags & *it as u8 != 0)
+                {
+                    Some(operation) => Request::File(operation, hello),
+                    None => Request::Hello(hello),
+                }
             }
             2 => {
                 r.zeros(3)?;

@@ -61,6 +61,8 @@ impl Connection {
                 }
             }
             self.check_outcome(grant, id, decided.outcome.clone())?;
+            // SQLite never writes the lock page, which only large databases have.
+            self.has_rewritten |= commit.pages.len() as u32 >= commit.db_size - commit.db_size / 1024;
             return Ok((id, decided));
         }
     }

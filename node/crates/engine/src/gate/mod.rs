@@ -6,6 +6,7 @@
 //! | [`own`] | the node's own writers, which need no socket |
 //! | `catch_up` | `quire run` waits for the node before it starts an app |
 //! | `confirm` | write transactions that change nothing |
+//! | `file` | operations on a database's file, for apps that inspect or copy it |
 //! | `parts` | large transactions in a session |
 //! | `pipeline` | pipelined commits in a session |
 //! | [`historical`] | read-only connections to a database as of an earlier time |
@@ -19,6 +20,7 @@
 
 mod catch_up;
 mod confirm;
+mod file;
 pub mod historical;
 pub mod own;
 mod parts;

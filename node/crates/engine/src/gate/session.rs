@@ -222,6 +222,7 @@ pub(crate) async fn run(
     };
     let hello = match hello {
         Ok(Request::Hello(hello)) => hello,
+        Ok(Request::File(operation, hello)) => return session.serve_file(operation, &hello).await,
         Ok(Request::Claim { app, address }) => return session.claim(app, address).await,
         Ok(Request::CatchUp { databases }) => return session.serve_catch_up(&databases).await,
         Ok(Request::Report(json)) => {
@@ -308,7 +309,7 @@ impl Session {
         }
     }
 
-    async fn open(&mut self, hello: &Hello) -> Result<Arc<Database>, Refusal> {
+    pub(super) async fn open(&mut self, hello: &Hello) -> Result<Arc<Database>, Refusal> {
         let invalid = |why: String| Refusal::new(RefusalCode::Invalid, why);
         let identity = self.node.registry().directory_identity();
         if identity.is_ok_and(|identity| identity != hello.directory) {
@@ -339,6 +340,7 @@ impl Session {
         while let Some(message) = self.inbox.next().await? {
             let response = match Request::decode(&message)? {
                 Request::Hello(_)
+                | Request::File(..)
                 | Request::Claim { .. }
                 | Request::Report(_)
                 | Request::CatchUp { .. }

@@ -199,7 +199,8 @@ impl Access {
                 let (data_dir, user) = (data_dir.to_owned(), user.as_raw());
                 return Err(AccessError::RootOwnedFile { file, data_dir, user });
             }
-            if metadata.is_dir() {
+            // A file in `db` affects only its own database.
+            if metadata.is_dir() && file != data_dir.join("db") {
                 let entries = std::fs::read_dir(&file).map_err(failed(&file))?;
                 files.extend(entries.filter_map(|entry| Some(entry.ok()?.path())));
             }

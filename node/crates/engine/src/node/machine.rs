@@ -16,7 +16,7 @@ use crate::db::DbError;
 use crate::db::apply::entry::{Entry, Logged};
 use crate::db::context::Context;
 use crate::db::database::Database;
-use crate::db::registry::Registry;
+use crate::db::registry::{ManifestEntry, Registry};
 use crate::node::commit_clock::CommitClock;
 use crate::node::manifest::{Dropped, Manifest, ManifestError};
 use crate::runtime::blocking;
@@ -109,7 +109,7 @@ impl Machine {
         let mut dropped = manifest.dropped.clone();
         for database in &manifest.databases {
             let DbDescriptor { id, name, .. } = database;
-            if registry.was_dropped(*id, name)? {
+            if registry.was_dropped(*id, name) {
                 dropped.push(Dropped { id: *id, by: None, name: name.clone() });
             } else {
                 registry.start(database);
@@ -184,7 +184,7 @@ impl Machine {
 
     /// Drops a database that a snapshot doesn't name. If the snapshot isn't installed after all, the entry
     /// that drops the database comes later.
-    pub(crate) fn drop_early(&self, id: DbId) -> Result<(), DbError> {
+    pub(crate) fn drop_early(&self, id: DbId) {
         let mut state = lock(&self.state);
         if let Some(database) = self.registry.get(id) {
             // A transaction may have committed before the drop, in entries that this node lacks.
@@ -194,10 +194,9 @@ impl Machine {
                 )
             });
         }
-        if let Some(name) = self.registry.drop_database(id)? {
+        if let Some(name) = self.registry.drop_database(id) {
             state.dropped.push(Dropped { id, by: None, name });
         }
-        Ok(())
     }
 
     /// The index of the last entry that was dispatched, as a watch channel.
@@ -265,7 +264,7 @@ impl Machine {
                 }
                 Ok(Command::CreateDatabase { name, page_size }) => {
                     let is_taken = state.dropped.iter().any(|gone| gone.has_name(&name, position.index));
-                    if is_taken || !self.registry.create(position, &name, page_size)? {
+                    if is_taken || !self.registry.create(position, &name, page_size) {
                         info!(database = name, "not created: the database exists already");
                     }
                 }
@@ -273,7 +272,7 @@ impl Machine {
                     if let Some(gone) = state.dropped.iter_mut().find(|gone| gone.id == database) {
                         gone.by = gone.by.or(Some(position.index));
                     }
-                    if let Some(name) = self.registry.drop_database(database)? {
+                    if let Some(name) = self.registry.drop_database(database) {
                         state.dropped.push(Dropped { id: database, by: Some(position.index), name });
                     }
                     self.context.heads().remove(database);
@@ -325,14 +324,22 @@ impl Machine {
     /// The manifest for the present state; `None` if there is no position yet.
     fn next_manifest(&self, state: &State) -> Option<Manifest> {
         let mut position = state.dispatched?;
-        let databases = self.registry.manifest_entries();
+        let mut databases = self.registry.manifest_entries();
+        // If a database's files couldn't be created, a restart must replay the entry that creates it.
+        let stored = state.manifest.position;
+        let must_replay =
+            |db: &ManifestEntry| db.needs_creation && stored.is_none_or(|at| at.index < db.database.id.0);
+        if databases.iter().any(must_replay) {
+            position = stored?;
+            databases.retain(|db| !must_replay(db));
+        }
         for complete in databases.iter().filter_map(|database| database.lacks_after) {
             if complete.index < position.index {
                 position = complete;
             }
         }
         // The manifest never moves back, even if a database doesn't know its own position after a restart.
-        if let Some(stored) = state.manifest.position.filter(|stored| stored.index > position.index) {
+        if let Some(stored) = stored.filter(|stored| stored.index > position.index) {
             position = stored;
         }
         let membership = state.memberships.iter().rev().find(|(at, _)| *at <= position.index);
@@ -537,7 +544,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let first = machine(dir.path());
         let named = [DbDescriptor { id: DbId(3), name: "x".into(), page_size: PageSize::DEFAULT }];
-        first.registry.register_arrivals(&named).unwrap();
+        first.registry.register_arrivals(&named);
         first.registry.prepare(&named[0]).unwrap();
         assert_eq!(apply(&first, &[(1, create()), (2, drop_of(1)), (3, create())]), Some(3));
         let database = first.registry.open(DbId(3)).await.unwrap().unwrap();

@@ -500,7 +500,7 @@ mod tests {
         quire_node_engine::db::sql::register().unwrap();
         let keep = OpenLimits { max_open: 1, idle_timeout: Duration::from_secs(60) };
         let registry = Arc::new(Registry::new(dir.path(), Arc::new(Context::alone()), keep).unwrap());
-        assert!(registry.create(stored(ID.0).position, "app", PageSize::DEFAULT).unwrap());
+        assert!(registry.create(stored(ID.0).position, "app", PageSize::DEFAULT));
         let feeds = Feeds::new(dir.path(), 64 << 20);
         let status = || {
             let all = feeds.status(&registry).databases;

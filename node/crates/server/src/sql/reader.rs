@@ -515,7 +515,7 @@ mod tests {
         let keep = OpenLimits { max_open: 4, idle_timeout: Duration::from_secs(60) };
         let registry = Arc::new(Registry::new(dir.path(), Arc::new(Context::alone()), keep).unwrap());
         let position = quire_raft::LogPosition { term: 1, leader: 1, index: 1 };
-        registry.create(position, "app", quire_vfs::format::PageSize::DEFAULT).unwrap();
+        assert!(registry.create(position, "app", quire_vfs::format::PageSize::DEFAULT));
         let database = registry.open(DbId(1)).await.unwrap().unwrap();
         let readers =
             Readers::new(Source::Database(database), Arc::new(ReaderPool::new(Handle::current())), false);

@@ -88,8 +88,10 @@ pub(crate) fn sweep(directory: &Path) -> Result<(), DbError> {
         let path = entry.map_err(DbError::io(directory, "reading it"))?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let id = name.rsplit_once("-parts-").filter(|(before, _)| before.ends_with(".db")).map(|(_, id)| id);
-        if id.is_some_and(|id| id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit())) {
-            std::fs::remove_file(&path).map_err(DbError::io(&path, "removing it"))?;
+        if id.is_some_and(|id| id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
+            && let Err(error) = std::fs::remove_file(&path)
+        {
+            tracing::warn!("{}: {error}", path.display());
         }
     }
     Ok(())

@@ -113,9 +113,7 @@ mod tests {
         let context = Arc::new(Context::alone());
         let limits = OpenLimits { max_open: 16, idle_timeout: Duration::from_secs(60) };
         let registry = Arc::new(Registry::new(dir, context.clone(), limits).unwrap());
-        assert!(
-            registry.create(at(1), "busy", SIZE).unwrap() && registry.create(at(2), "other", SIZE).unwrap()
-        );
+        assert!(registry.create(at(1), "busy", SIZE) && registry.create(at(2), "other", SIZE));
         let busy = registry.open(DbId(1)).await.unwrap().unwrap();
         let other = registry.open(DbId(2)).await.unwrap().unwrap();
         (registry, context, busy, other)

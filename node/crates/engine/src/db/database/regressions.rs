@@ -65,7 +65,7 @@ pub(super) fn hashes(pages: &[(PageNo, Vec<u8>)]) -> PageHashes {
 pub(crate) async fn created(dir: &Path) -> (Arc<Registry>, Arc<Database>) {
     let limits = OpenLimits { max_open: 16, idle_timeout: Duration::from_secs(60) };
     let registry = Arc::new(Registry::new(dir, context(), limits).unwrap());
-    assert!(registry.create(at(1), "x", SIZE).unwrap());
+    assert!(registry.create(at(1), "x", SIZE));
     let database = registry.open(DbId(1)).await.unwrap().unwrap();
     (registry, database)
 }
@@ -402,7 +402,7 @@ async fn a_drop_that_comes_with_a_snapshot_does_not_refuse_what_may_have_committ
     let target = WalTarget { salts: Default::default(), frame: FrameNo(2) };
     let outcome = database.begin_commit(session, token, target, &txn).unwrap().outcome;
     let machine = Machine::open(dir.path(), registry, context()).unwrap();
-    machine.drop_early(DbId(1)).unwrap();
+    machine.drop_early(DbId(1));
     let outcome = outcome.await.unwrap();
     assert!(matches!(outcome, Outcome::Unknown(_)), "{outcome:?}");
 }

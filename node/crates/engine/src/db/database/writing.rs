@@ -385,7 +385,7 @@ mod tests {
         context.leases.set(Arc::downgrade(&(leader.clone() as Arc<dyn Leases>))).unwrap();
         let keep = OpenLimits { max_open: 4, idle_timeout: Duration::from_secs(60) };
         let registry = Arc::new(Registry::new(dir.path(), Arc::new(context), keep).unwrap());
-        registry.create(LogPosition { term: 1, leader: 1, index: 1 }, "app", PageSize::DEFAULT).unwrap();
+        assert!(registry.create(LogPosition { term: 1, leader: 1, index: 1 }, "app", PageSize::DEFAULT));
         let database = registry.open(DbId(1)).await.unwrap().unwrap();
         let messages = || std::mem::take(&mut *leader.0.lock().unwrap());
         let reserve = async |token| {

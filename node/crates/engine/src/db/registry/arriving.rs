@@ -12,8 +12,6 @@ use crate::db::database::Database;
 use crate::db::registry::tombstone;
 use crate::db::repair::Health;
 use crate::db::repair::Progress;
-use crate::db::repair::rebuild::has_files;
-use crate::db::storage::creation::create_files;
 use crate::db::storage::database_path;
 use crate::runtime::blocking;
 use quire_node_core::command::{DbDescriptor, DbId};
@@ -23,6 +21,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
+use tracing::warn;
 
 /// How often a thread checks whether another thread has finished with a database's files.
 pub(super) const FILES_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -47,7 +46,7 @@ enum Files {
 impl Registry {
     /// Registers as arriving each database that a snapshot names and this node lacks. Discards arriving databases that
     /// the snapshot doesn't name. Blocks.
-    pub(crate) fn register_arrivals(&self, named: &[DbDescriptor]) -> Result<(), DbError> {
+    pub(crate) fn register_arrivals(&self, named: &[DbDescriptor]) {
         let ids: BTreeSet<_> = named.iter().map(|database| database.id).collect();
         let stale: Vec<_> = {
             let mut slots = self.wait_for_arriving_files(|_| true);
@@ -60,15 +59,16 @@ impl Registry {
             }
             stale
         };
-        stale.iter().try_for_each(|slot| match slot {
-            Slot::Arriving(Arrival { files: Files::Open(database), .. }) => self.discard(database),
-            _ => Ok(()),
-        })
+        for slot in stale {
+            if let Slot::Arriving(Arrival { files: Files::Open(database), .. }) = slot {
+                self.discard(&database);
+            }
+        }
     }
 
     /// Opens the files of an arriving database, and creates them if necessary. Blocks.
     pub(crate) fn prepare(self: &Arc<Self>, described: &DbDescriptor) -> Result<Arc<Database>, DbError> {
-        let &DbDescriptor { id, ref name, page_size } = described;
+        let &DbDescriptor { id, ref name, .. } = described;
         self.evict_lru();
         let path = database_path(&self.directory, name);
         let arrival = |files| Slot::Arriving(Arrival { database: described.clone(), files });
@@ -90,12 +90,9 @@ impl Registry {
         }
         // Open the files without the lock, as that may be slow.
         let position = LogPosition { index: id.0, ..LogPosition::default() };
-        let files = match has_files(&path, id, page_size) {
-            Ok(false) => create_files(&path, position, page_size).map(drop),
-            result => result.map(drop),
-        };
+        let files = self.ensure_files(described, position);
         let context = self.context.clone();
-        let opened = files.and_then(|()| Database::open(context, &path, described));
+        let opened = files.and_then(|_| Database::open(context, &path, described));
 
         let files = opened.as_ref().map_or(Files::None, |database| Files::Open(database.clone()));
         lock(&self.slots).put(id, arrival(files));
@@ -166,11 +163,14 @@ impl Registry {
     }
 
     /// Removes an arriving database that was never admitted.
-    pub(super) fn discard(&self, database: &Arc<Database>) -> Result<(), DbError> {
+    pub(super) fn discard(&self, database: &Arc<Database>) {
         database.mark_dropped();
         // No manifest names the database, so its tombstone can be removed at once.
-        tombstone::remove_database(database.path(), database.id)?.remove();
-        Ok(())
+        match tombstone::remove_database(database.path(), database.id) {
+            Ok(tombstone) => tombstone.remove(),
+            // The next database with this name moves the files aside.
+            Err(error) => warn!(database = database.name, "its files were not removed: {error}"),
+        }
     }
 }
 

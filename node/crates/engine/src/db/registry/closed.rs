@@ -23,6 +23,7 @@ use quire_raft::LogPosition;
 use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
+use tracing::error;
 
 /// A closed database, without its files.
 #[derive(Clone, Debug)]
@@ -36,6 +37,8 @@ pub(super) struct Closed {
     pub large: RunParts,
     /// Why the last attempt to open the database failed.
     pub failure: Option<String>,
+    /// Whether creating the files has failed, so that opening the database must create them first.
+    pub needs_creation: bool,
 }
 
 impl Closed {
@@ -48,6 +51,7 @@ impl Closed {
             verifications: VecDeque::new(),
             large: RunParts::default(),
             failure: None,
+            needs_creation: false,
         }
     }
 
@@ -55,6 +59,13 @@ impl Closed {
     pub(super) fn before_creation(position: LogPosition, database: DbDescriptor) -> Closed {
         let (.., durable) = empty_state(position, database.page_size);
         Closed::new(database, durable, ScrubMark::default())
+    }
+
+    /// Records why the files couldn't be created.
+    pub(super) fn fail_creation(&mut self, error: &DbError) {
+        let why = format!("it can't be created: {error}");
+        error!(database = self.database.name, "fenced: {why}");
+        (self.failure, self.needs_creation) = (Some(why), true);
     }
 
     /// Reads the files of a database that this process doesn't have open. `None` if it wasn't closed cleanly, or if
@@ -122,6 +133,6 @@ impl Closed {
 
 impl From<DatabaseSummary> for Closed {
     fn from(DatabaseSummary { database, durable, scrub, verifications, large }: DatabaseSummary) -> Closed {
-        Closed { database, durable, scrub, verifications, large, failure: None }
+        Closed { database, durable, scrub, verifications, large, failure: None, needs_creation: false }
     }
 }

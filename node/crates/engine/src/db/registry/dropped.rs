@@ -25,37 +25,52 @@ use std::sync::Arc;
 use tracing::warn;
 
 impl Registry {
-    /// Drops a database, if it exists, and returns its name. Its files are removed before this returns, or by
-    /// the thread that uses them.
-    pub(crate) fn drop_database(self: &Arc<Self>, id: DbId) -> Result<Option<String>, DbError> {
+    /// Drops a database, if it exists, and returns its name. Its files are removed before this returns, by the thread
+    /// that uses them, or by a retry.
+    pub(crate) fn drop_database(self: &Arc<Self>, id: DbId) -> Option<String> {
         let mut slots = lock(&self.slots);
         if !slots.has(id) {
-            return Ok(None);
+            return None;
         }
-        let (name, has_files) = match slots.remove(id) {
-            Some(Slot::Open(Open { database, .. })) => {
+        let (closed, has_files) = match slots.remove(id)? {
+            Slot::Open(Open { database, .. }) => {
                 database.mark_dropped();
-                (database.name.clone(), true)
+                (database.summary().into(), true)
             }
-            Some(Slot::Closed(closed)) => (closed.database.name, true),
-            Some(Slot::Moving(Moving { closed, step, .. })) => {
-                let name = closed.database.name.clone();
+            Slot::Closed(closed) => (closed, true),
+            Slot::Moving(Moving { closed, step, .. }) => {
                 if matches!(step, Step::Busy | Step::Creating) {
-                    slots.put(id, Slot::Dropped(closed));
+                    slots.put(id, Slot::Dropped(closed.clone()));
                 }
-                (name, matches!(step, Step::Queued | Step::Backoff))
+                (closed, matches!(step, Step::Queued | Step::Backoff))
             }
-            Some(Slot::Dropped(_) | Slot::Arriving(_)) | None => return Ok(None),
+            Slot::Dropped(_) | Slot::Arriving(_) => return None,
         };
+        let name = closed.database.name.clone();
         slots.names.remove(&name);
         slots.catalogs.remove(&name);
         slots.retention.forget(id);
         drop(slots);
         if has_files {
-            lock(&self.tombstones)
-                .push(tombstone::remove_database(&database_path(&self.directory, &name), id)?);
+            match tombstone::remove_database(&database_path(&self.directory, &name), id) {
+                Ok(tombstone) => lock(&self.tombstones).push(tombstone),
+                Err(error) => {
+                    lock(&self.slots).put(id, Slot::Dropped(closed));
+                    self.retry_drop(id, &name, &error);
+                }
+            }
         }
-        Ok(Some(name))
+        Some(name)
+    }
+
+    fn retry_drop(self: &Arc<Self>, id: DbId, name: &str, error: &DbError) {
+        warn!(database = name, "dropped, but removing or replacing its files failed; retrying: {error}");
+        let registry = self.clone();
+        self.context.spawn(async move {
+            tokio::time::sleep(FILES_RETRY_DELAY).await;
+            let context = registry.context.clone();
+            context.run_blocking(move || registry.finish_drop(id));
+        });
     }
 
     /// Called when a thread has finished with the files of a database that was dropped meanwhile. Blocks.
@@ -66,19 +81,7 @@ impl Registry {
         };
         let next = match self.replace(id, &name) {
             Ok(next) => next,
-            Err(error) => {
-                warn!(
-                    database = name,
-                    "dropped, but removing or replacing its files failed; retrying: {error}"
-                );
-                let registry = self.clone();
-                self.context.spawn(async move {
-                    tokio::time::sleep(FILES_RETRY_DELAY).await;
-                    let context = registry.context.clone();
-                    context.run_blocking(move || registry.finish_drop(id));
-                });
-                return;
-            }
+            Err(error) => return self.retry_drop(id, &name, &error),
         };
         // Request a new manifest, which no longer names the database.
         let _ = self.context.checkpoints.send(id);
@@ -91,7 +94,7 @@ impl Registry {
     /// successor's id if it has been dropped meanwhile, too.
     fn replace(self: &Arc<Self>, id: DbId, name: &str) -> Result<Option<DbId>, DbError> {
         let path = database_path(&self.directory, name);
-        let tombstone = match tombstone::find(&path, id)? {
+        let tombstone = match tombstone::find(&path, id) {
             Some(tombstone) => tombstone,
             None => tombstone::remove_database(&path, id)?,
         };
@@ -114,11 +117,7 @@ impl Registry {
         };
         match created {
             Ok(durable) => (moving.closed.durable, moving.closed.failure) = (durable, None),
-            Err(error) => {
-                moving.step = Step::Blocked;
-                moving.closed.failure = Some(format!("it can't be created: {error}"));
-                return Err(error);
-            }
+            Err(error) => moving.closed.fail_creation(&error),
         }
         self.release_files(&mut slots, next);
         self.forget_dropped(&mut slots, id);
@@ -199,7 +198,7 @@ mod tests {
     }
 
     fn create(registry: &Arc<Registry>, id: u64, page_size: PageSize) {
-        assert!(registry.create(at(id), "x", page_size).unwrap());
+        assert!(registry.create(at(id), "x", page_size));
     }
 
     fn identity(registry: &Registry) -> Option<u64> {
@@ -226,7 +225,7 @@ mod tests {
         create(&registry, 1, PageSize::DEFAULT);
         begin_opening(&registry, 1);
         let shared = registry.clone();
-        let dropped = tokio::task::spawn_blocking(move || shared.drop_database(DbId(1)).unwrap());
+        let dropped = tokio::task::spawn_blocking(move || shared.drop_database(DbId(1)));
         let dropped = timeout(Duration::from_secs(60), dropped).await.expect("it doesn't wait").unwrap();
         assert_eq!(dropped.as_deref(), Some("x"));
         assert_eq!((registry.id_of("x"), registry.contains(DbId(1))), (None, false));
@@ -260,7 +259,7 @@ mod tests {
         create(&registry, 1, PageSize::DEFAULT);
         begin_opening(&registry, 1);
         for id in [1, 3, 5] {
-            registry.drop_database(DbId(id)).unwrap().unwrap();
+            registry.drop_database(DbId(id)).unwrap();
             create(&registry, id + 2, PageSize::DEFAULT);
         }
         assert_eq!(named(&registry), [(1, true)]);
@@ -269,7 +268,7 @@ mod tests {
         registry.wait_dropped();
         assert_eq!((identity(&registry), named(&registry)), (Some(7), vec![(7, false)]));
         // The last database can be dropped normally.
-        registry.drop_database(DbId(7)).unwrap().unwrap();
+        registry.drop_database(DbId(7)).unwrap();
         assert_eq!((identity(&registry), named(&registry)), (None, vec![]));
     }
 

@@ -108,7 +108,7 @@ mod tests {
         let registry = Arc::new(Registry::new(&dir.join("db"), Arc::new(Context::alone()), limits).unwrap());
         for index in 1..=databases {
             let position = LogPosition { term: 1, leader: 1, index };
-            assert!(registry.create(position, &format!("db{index}"), PageSize::DEFAULT).unwrap());
+            assert!(registry.create(position, &format!("db{index}"), PageSize::DEFAULT));
         }
         registry
     }

@@ -23,6 +23,8 @@ pub struct ManifestEntry {
     pub database: DbDescriptor,
     /// The last entry up to which the database file is complete, if later entries were dispatched to the database.
     pub(crate) lacks_after: Option<LogPosition>,
+    /// Whether creating its files has failed.
+    pub(crate) needs_creation: bool,
 }
 
 /// Tracks the log entries that each database still needs: entries that were dispatched but aren't in its file yet.
@@ -144,6 +146,7 @@ impl Registry {
             Some(ManifestEntry {
                 database: DbDescriptor { id, name: name.to_owned(), page_size },
                 lacks_after,
+                needs_creation: slot.unopened().is_some_and(|closed| closed.needs_creation),
             })
         };
         let mut all: Vec<_> = slots.iter().filter_map(|(id, slot)| of(id, slot)).collect();
@@ -152,7 +155,11 @@ impl Registry {
             if !all.iter().any(|known| known.database.name == dropped.database.name) {
                 // Hold the manifest's position back, so that a restart replays the drop.
                 let lacks_after = Some(dropped.durable.position);
-                all.push(ManifestEntry { database: dropped.database.clone(), lacks_after });
+                all.push(ManifestEntry {
+                    database: dropped.database.clone(),
+                    lacks_after,
+                    needs_creation: false,
+                });
             }
         }
         all.sort_by_key(|known| known.database.id);

@@ -4,6 +4,9 @@
 //! The registry closes a database when nothing else refers to it, its file contains all commits, and it has been idle
 //! for a while or too many databases are open. The most recently used databases stay open however long they are idle,
 //! so a node with few databases never closes any.
+//!
+//! Applying an entry never fails because of one database's files. If they can't be created, opened or removed, that
+//! database alone is unavailable, the operation is retried, and the log keeps the entries that the files lack.
 
 mod arriving;
 mod closed;
@@ -17,6 +20,7 @@ mod tombstone;
 mod waiting;
 
 pub(crate) use for_scrub::Scrubbable;
+pub(crate) use listing::ManifestEntry;
 
 use crate::db::DbError;
 use crate::db::apply::entry::Entry;
@@ -25,7 +29,7 @@ use crate::db::context::Context;
 use crate::db::database::Database;
 use crate::db::registry::closed::Closed;
 use crate::db::repair::rebuild::has_files;
-use crate::db::storage::creation::{create_files, empty_state, move_aside};
+use crate::db::storage::creation::{self, create_files, empty_state, move_aside};
 use crate::db::storage::database_path;
 use crate::db::storage::side_file::{Durable, ScrubMark};
 use crate::runtime::boot::Boot;
@@ -302,14 +306,16 @@ impl Registry {
                 // one.
                 self.evict_lru();
             }
-            let (id, database) = {
+            let (id, database, uncreated) = {
                 let mut slots = lock(&self.slots);
                 let Some(id) = slots.queue.pop_front() else { continue };
                 let Some(moving) = slots.moving(id) else { continue };
                 moving.step = Step::Busy;
-                (id, moving.closed.database.clone())
+                let Closed { database, durable, needs_creation, .. } = &moving.closed;
+                (id, database.clone(), needs_creation.then_some(durable.position))
             };
-            match self.open_files(&database) {
+            let created = uncreated.map(|position| self.ensure_files(&database, position)).transpose();
+            match created.and_then(|_| self.open_files(&database)) {
                 Ok(database) => self.finish_open(id, database, true),
                 Err(error) => self.fail_open(id, error),
             }
@@ -400,11 +406,11 @@ impl Registry {
     }
 
     /// Whether a database that the manifest names was dropped after the manifest was stored.
-    pub(crate) fn was_dropped(&self, id: DbId, name: &str) -> Result<bool, DbError> {
-        let tombstone = tombstone::find(&database_path(&self.directory, name), id)?;
+    pub(crate) fn was_dropped(&self, id: DbId, name: &str) -> bool {
+        let tombstone = tombstone::find(&database_path(&self.directory, name), id);
         let found = tombstone.is_some();
         lock(&self.tombstones).extend(tombstone);
-        Ok(found)
+        found
     }
 
     /// Removes the tombstones that the manifest just stored no longer needs. `named` holds that manifest's databases.
@@ -443,49 +449,72 @@ impl Registry {
 
     /// Creates a database for the entry at `position`, initially closed. Its files may exist already, from a snapshot
     /// or because the log is being replayed. Returns false if an older database has the name.
-    pub fn create(
-        self: &Arc<Self>,
-        position: LogPosition,
-        name: &str,
-        page_size: PageSize,
-    ) -> Result<bool, DbError> {
-        let exists = self.register(position, name, page_size)?;
+    pub fn create(self: &Arc<Self>, position: LogPosition, name: &str, page_size: PageSize) -> bool {
+        let exists = self.register(position, name, page_size);
         if exists {
             let (.., Durable { checksum, .. }) = empty_state(position, page_size);
             self.context.heads().create(position, checksum);
             self.sync_head(DbId(position.index));
         }
-        Ok(exists)
+        exists
     }
 
-    fn register(&self, position: LogPosition, name: &str, page_size: PageSize) -> Result<bool, DbError> {
+    fn register(&self, position: LogPosition, name: &str, page_size: PageSize) -> bool {
         let id = DbId(position.index);
         let mut slots = self.wait_for_arriving_files(|arrival| arrival.database.name == name);
         slots.admit(id);
         if slots.has(id) {
-            return Ok(true);
+            return true;
         }
         if slots.names.contains_key(name) {
-            return Ok(false);
+            return false;
         }
         let step = if slots.is_being_dropped(name) { Step::Blocked } else { Step::Creating };
         let database = DbDescriptor { id, name: name.to_owned(), page_size };
-        let closed = Closed::before_creation(position, database.clone());
-        slots.put(id, Slot::Moving(Moving::new(closed, step)));
+        let mut closed = Closed::before_creation(position, database.clone());
+        slots.put(id, Slot::Moving(Moving::new(closed.clone(), step)));
         let other = slots.take_arriving_files(name);
         drop(slots);
-        other.iter().try_for_each(|other| self.discard(other))?;
+        other.iter().for_each(|other| self.discard(other));
         if step == Step::Creating {
-            let path = database_path(&self.directory, name);
-            if has_files(&path, id, page_size)? {
-                self.start(&database);
-            } else {
-                let durable = create_files(&path, position, page_size)?;
-                self.insert_closed(Closed::new(database, durable, ScrubMark::default()));
+            match self.ensure_files(&database, position) {
+                Ok(None) => self.start(&database),
+                Ok(Some(durable)) => self.insert_closed(Closed::new(database, durable, ScrubMark::default())),
+                Err(error) => {
+                    closed.fail_creation(&error);
+                    self.insert_closed(closed);
+                }
             }
         }
         info!(database = name, %id, %page_size, "created");
-        Ok(true)
+        true
+    }
+
+    /// Creates the files of a database that this node doesn't have yet, and returns their state; `None` if they exist.
+    fn ensure_files(
+        &self,
+        database: &DbDescriptor,
+        position: LogPosition,
+    ) -> Result<Option<Durable>, DbError> {
+        let path = database_path(&self.directory, &database.name);
+        match has_files(&path, database.id, database.page_size) {
+            Ok(true) => Ok(None),
+            // Files with a corrupt side file are moved aside, like those of another database.
+            Ok(false) | Err(DbError::Format { .. }) => {
+                create_files(&path, position, database.page_size).map(Some)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Puts an empty file at the path of a database that doesn't exist ([`creation::reserve`]). Blocks.
+    pub(crate) fn reserve(&self, name: &str) -> std::io::Result<()> {
+        // While the lock is held, no thread begins to create the database.
+        let slots = self.wait_for_arriving_files(|arrival| arrival.database.name == name);
+        if slots.names.contains_key(name) || slots.is_being_dropped(name) {
+            return Ok(());
+        }
+        creation::reserve(&database_path(&self.directory, name))
     }
 }
 

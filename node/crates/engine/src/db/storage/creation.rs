@@ -3,6 +3,9 @@
 use super::database_path;
 use crate::db::DbError;
 use crate::db::storage::side_file::{Durable, SideFile, Stamp, side_path};
+use nix::errno::Errno;
+use nix::sys::stat::{Mode, SFlag, mknod};
+use nix::unistd::geteuid;
 use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_util::files::{beside, remove_if_there, sync_dir};
 use quire_node_util::journal_mode::{JournalMode, set_journal};
@@ -10,7 +13,8 @@ use quire_raft::LogPosition;
 use quire_vfs::format::checksum::{DbChecksum, PageHashes, page_hash};
 use quire_vfs::format::database::empty_database;
 use quire_vfs::format::{PageNo, PageSize};
-use std::fs::File;
+use quire_vfs::shim::vfs::is_uncreated;
+use std::fs::{File, Metadata};
 use std::io::{self, BufReader, Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, chown, fchown, symlink};
 use std::path::{Path, PathBuf};
@@ -135,10 +139,6 @@ const GUARD_ENTRY: &str = "not-created-yet";
 pub fn guard(database: &Path) -> io::Result<()> {
     let (guard, reference) =
         (crate::db::storage::wal::wal_path(database), database.with_file_name(".").metadata()?);
-    // A SQLite connection that failed on the guard leaves an empty database file.
-    if database.metadata().is_ok_and(|found| found.len() == 0) && guard.is_dir() {
-        remove_if_there(database)?;
-    }
     let created = std::fs::create_dir(&guard).and_then(|()| {
         // The node may run as another user. Only root can change the owner; other users rely on the group.
         let _ = chown(&guard, Some(reference.uid()), None);
@@ -152,6 +152,28 @@ pub fn guard(database: &Path) -> io::Result<()> {
         }
         created => created,
     }
+}
+
+/// Puts a [`guard`] and an empty file at the path of a database that doesn't exist yet. The database is later created in
+/// that same inode, so an app may already have it open.
+pub(crate) fn reserve(database: &Path) -> io::Result<()> {
+    if !is_uncreated(database) {
+        return Ok(());
+    }
+    guard(database)?;
+    if database.metadata().is_ok_and(|found| found.len() == 0 && !is_reusable(&found)) {
+        remove_if_there(database)?;
+    }
+    // Unlike an open, this doesn't look like an access to `quire run`, which watches the directory.
+    match mknod(database, SFlag::S_IFREG, Mode::from_bits_truncate(0o666), 0) {
+        Err(Errno::EEXIST) => Ok(()),
+        created => Ok(created?),
+    }
+}
+
+/// Whether an empty file can become one of a database's files. Another user's could keep the node out, now or later.
+fn is_reusable(file: &Metadata) -> bool {
+    file.uid() == geteuid().as_raw() && file.mode() & 0o600 == 0o600
 }
 
 /// Removes the [`guard`] of a database, if it has one.
@@ -173,12 +195,17 @@ pub(crate) fn move_aside(file: &Path) -> Result<PathBuf, DbError> {
 }
 
 /// Moves aside any files at the database's paths, as they don't belong to the cluster. Empty files and empty databases,
-/// which an interrupted creation leaves, aren't kept.
+/// which apps and interrupted creations leave, aren't kept.
 fn move_existing_files_aside(path: &Path, empty: &[u8]) -> Result<(), DbError> {
     let aside = |file: &Path| -> Result<(), DbError> {
-        let Ok(metadata) = file.metadata() else { return Ok(()) };
+        let Ok(metadata) = file.symlink_metadata() else { return Ok(()) };
         let has_size_of_empty = metadata.len() == empty.len() as u64;
-        if metadata.len() == 0 || has_size_of_empty && std::fs::read(file).is_ok_and(|found| found == empty) {
+        let is_empty =
+            metadata.len() == 0 || has_size_of_empty && std::fs::read(file).is_ok_and(|found| found == empty);
+        if metadata.is_file() && is_empty {
+            if !is_reusable(&metadata) {
+                remove_if_there(file).map_err(DbError::io(file, "removing it"))?;
+            }
             return Ok(());
         }
         let moved = move_aside(file)?;

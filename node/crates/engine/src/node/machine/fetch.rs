@@ -17,7 +17,6 @@
 //! stalled app or of corruption, it is left behind: fenced, and repaired later (`db/database/lag.rs`).
 
 use super::Machine;
-use crate::db::DbError;
 use crate::db::database::Database;
 use crate::db::repair::install::InstallError;
 use crate::db::storage::behind;
@@ -94,7 +93,7 @@ impl Machine {
             manifest.position.ok_or_else(|| io::Error::other("the snapshot has no log position"))?;
         // If the snapshot doesn't list a database, it was dropped by an entry that this node will never receive.
         let named = manifest.ids();
-        self.drop_unnamed(position.index, &named).map_err(io::Error::other)?;
+        self.drop_unnamed(position.index, &named);
         let (machine, databases) = (self.clone(), manifest.databases.clone());
         let expected = self.context.on_thread(move || machine.mark_arriving(&databases, position.index));
         expected.await.map_err(io::Error::other)??;
@@ -113,11 +112,11 @@ impl Machine {
 
     /// Marks the snapshot's databases that this node lacks as arriving. `at` is the snapshot's index. Blocks.
     fn mark_arriving(&self, named: &[DbDescriptor], at: u64) -> io::Result<()> {
-        self.registry.register_arrivals(named).map_err(io::Error::other)?;
+        self.registry.register_arrivals(named);
         // The log is applied concurrently, so mark first and check for dropped databases second. If a database is
         // dropped after this check, the drop clears its mark.
         if let Err(error) = named.iter().try_for_each(|database| self.ensure_not_dropped(database, at)) {
-            self.registry.register_arrivals(&[]).map_err(io::Error::other)?;
+            self.registry.register_arrivals(&[]);
             return Err(error);
         }
         // Wait until dropped databases are removed, as an arriving database may reuse one's name.
@@ -263,9 +262,9 @@ impl Machine {
     }
 
     /// Drops the databases that a snapshot as of this entry doesn't name.
-    fn drop_unnamed(&self, at: u64, named: &BTreeSet<DbId>) -> Result<(), DbError> {
+    fn drop_unnamed(&self, at: u64, named: &BTreeSet<DbId>) {
         let gone = |id: &DbId| id.0 <= at && !named.contains(id);
-        self.registry.ids().into_iter().filter(gone).try_for_each(|id| self.drop_early(id))
+        self.registry.ids().into_iter().filter(gone).for_each(|id| self.drop_early(id));
     }
 
     /// Opens databases whose files were restored as of `position`, instead of fetching them. Returns the snapshot that
@@ -324,7 +323,7 @@ impl Machine {
     pub(super) fn adopt(&self, applied: AppliedState, snapshot: Manifest) -> io::Result<()> {
         // The log may have created databases meanwhile, and this node skips the entries that drop them.
         let at = applied.position.map_or(0, |position| position.index);
-        self.drop_unnamed(at, &snapshot.ids()).map_err(io::Error::other)?;
+        self.drop_unnamed(at, &snapshot.ids());
         // The manifest must not name a dropped database.
         self.registry.wait_dropped();
         let _guard = blocking::lock(&self.storing);
@@ -392,7 +391,7 @@ mod tests {
         let position = Some(LogPosition { term: 1, leader: 1, index: 5 });
         let database = DbDescriptor { id, name: "x".into(), page_size: PageSize::DEFAULT };
         let manifest = Manifest { position, databases: vec![database.clone()], ..Manifest::default() };
-        machine.registry.register_arrivals(&manifest.databases).unwrap();
+        machine.registry.register_arrivals(&manifest.databases);
         let why = machine.registry.prepare(&database).unwrap_err().to_string();
         assert!(
             machine.handle_fetch_result(id, "x", 5, Err(FetchError::Failed(why.clone()))).await.is_err(),

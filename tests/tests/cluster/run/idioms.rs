@@ -1,0 +1,212 @@
+//! What apps do around their database file works in every mode, or `quire run` says why not.
+
+use super::Machine;
+use nix::unistd::{Gid, Group, geteuid};
+use quire_tests::hosts::{Program, skip, stock};
+use quire_tests::{KillOnDrop, http, programs, wait};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+const PRELUDE: &str = "
+import os, pathlib, sqlite3, subprocess, sys
+path = sys.argv[1]
+def connect(options=''):
+    return sqlite3.connect(f'file:{path}?{options}', uri=True, isolation_level=None, timeout=60)
+def fill(db):
+    db.executescript('CREATE TABLE t(a); INSERT INTO t VALUES (7)')
+";
+
+/// When an idiom can't work, and what `quire run` then prints.
+type Refusal = Option<(fn(&Mode, bool) -> bool, &'static str)>;
+
+/// Each idiom begins without a file, and ends with one row in the database.
+const IDIOMS: &[(&str, &str, Refusal)] = &[
+    ("touch", "pathlib.Path(path).touch(); db = connect(); db.execute('PRAGMA journal_mode = WAL'); fill(db); db.close()
+pathlib.Path(path).touch()", None),
+    (
+        "touch-command",
+        "subprocess.run(['touch', path], check=True); assert os.path.getsize(path) == 0; fill(connect('mode=rw'))",
+        None,
+    ),
+    (
+        "create-if-missing",
+        "assert not os.path.exists(path); open(path, 'w').close(); assert os.path.getsize(path) == 0; fill(connect())",
+        None,
+    ),
+    (
+        "size-after-open",
+        "first, second = connect(), connect(); assert os.path.getsize(path) == 0
+fill(second); first.execute('UPDATE t SET a = 7'); assert os.path.getsize(path) > 0",
+        None,
+    ),
+    (
+        "roundcube",
+        "open(path, 'w').close(); os.chmod(path, 0o640); db = connect(); assert os.path.getsize(path) == 0; fill(db)",
+        None,
+    ),
+    (
+        "chmod",
+        "fill(connect()); os.chmod(path, 0o600); connect().execute('UPDATE t SET a = 7')",
+        Some((
+            |mode, is_foreign| is_foreign && !mode.is_supervised,
+            "belongs to the node's user. Add --supervise",
+        )),
+    ),
+    (
+        "journal-mode",
+        "db = connect(); db.execute('PRAGMA journal_mode = TRUNCATE'); fill(db)",
+        Some((|mode, _| mode.is_supervised, "Set the app's journal mode to WAL")),
+    ),
+    (
+        "locking-mode",
+        "db = connect(); db.execute('PRAGMA busy_timeout = 0'); db.execute('PRAGMA locking_mode = EXCLUSIVE')
+db.execute('PRAGMA schema_version'); db.execute('PRAGMA busy_timeout = 60000'); fill(db)",
+        Some((|mode, _| mode.is_supervised, "locking mode to NORMAL")),
+    ),
+    (
+        "backup",
+        "source = sqlite3.connect(':memory:'); fill(source)
+for table in 'monday', 'tuesday':
+    source.execute(f'CREATE TABLE {table}(a)')
+    target = connect(); source.backup(target); target.close()
+    assert table.encode() in open(path, 'rb').read()",
+        None,
+    ),
+];
+
+struct Mode {
+    flags: &'static [&'static str],
+    is_supervised: bool,
+}
+
+const MODES: [Mode; 4] = [
+    Mode { flags: &["--db", "app.db"], is_supervised: false },
+    Mode { flags: &["--db", "app.db", "--supervise"], is_supervised: true },
+    Mode { flags: &["--dir", "."], is_supervised: true },
+    Mode { flags: &["--dir", ".", "--supervise"], is_supervised: true },
+];
+
+const NODE_USER: u32 = 61001;
+const APP_USER: u32 = 61002;
+const GROUP: u32 = 65534;
+
+/// A machine with a running node.
+struct Site {
+    _node: KillOnDrop,
+    machine: Machine,
+    quire: PathBuf,
+    /// Whether node and app have users of their own, as with the Debian package.
+    is_foreign: bool,
+}
+
+impl Site {
+    fn start(is_foreign: bool) -> Site {
+        let (machine, mut quire) = (Machine::new(), programs().quire.clone());
+        let mut node = machine.quire(machine.dir.path(), &["node"]);
+        if is_foreign {
+            // The build may be in a directory that others can't enter.
+            quire = machine.dir.path().join("quire");
+            std::fs::copy(&programs().quire, &quire).unwrap();
+            chown(machine.app_dir("cache"), Some(APP_USER), None).unwrap();
+            for dir in ["data", "data/db"] {
+                chown(machine.app_dir(dir), Some(NODE_USER), Some(GROUP)).unwrap();
+            }
+            // Regression: the file that root's `touch` had left kept the node from starting.
+            std::fs::write(machine.data().join("db/touched.db"), "").unwrap();
+            std::fs::set_permissions(machine.data().join("db/touched.db"), PermissionsExt::from_mode(0o600))
+                .unwrap();
+            let group = Group::from_gid(Gid::from_raw(GROUP)).unwrap().unwrap().name;
+            node = as_user(&machine, NODE_USER, &quire, machine.dir.path());
+            node.args(["node", "--socket-group", &group]);
+        }
+        let node = KillOnDrop(node.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+        let is_ready =
+            || http::request(&machine.http(), "GET", "/readyz", &[], b"").is_ok_and(|it| it.status == 200);
+        wait("the node", is_ready).unwrap();
+        Site { _node: node, machine, quire, is_foreign }
+    }
+
+    /// Runs an idiom, and returns what is wrong.
+    fn check(&self, name: &str, mode: &Mode, script: &str, refusal: Refusal) -> Option<String> {
+        let (home, dir) = (self.machine.app_dir(name), self.machine.app_dir(&format!("{name}/app")));
+        let mut run = self.machine.command(&self.quire, &dir, &[]);
+        if self.is_foreign {
+            [&home, &dir].iter().for_each(|dir| chown(dir, Some(APP_USER), None).unwrap());
+            run = as_user(&self.machine, APP_USER, &self.quire, &dir);
+        }
+        run.args(["run", "--quiet", "--name", name]).args(mode.flags);
+        let output = run
+            .args(["--", "/usr/bin/python3", "-c", &format!("{PRELUDE}{script}"), "app.db"])
+            .output()
+            .unwrap();
+        let errors = String::from_utf8_lossy(&output.stderr);
+        let is_right = match refusal.filter(|(applies, _)| applies(mode, self.is_foreign)) {
+            Some((_, reason)) => !output.status.success() && errors.contains(reason),
+            None => {
+                let is_expected =
+                    |line: &str| line.contains("links to the") || line.contains("flags have no effect");
+                let file = dir.join("app.db");
+                output.status.success()
+                    && errors.lines().all(is_expected)
+                    && file.is_symlink()
+                    && file.metadata().unwrap().uid() == self.machine.data().metadata().unwrap().uid()
+                    && stock(&file, "SELECT a FROM t").is_ok_and(|row| row == "7")
+            }
+        };
+        (!is_right).then(|| {
+            format!("{name} {:?}, other user: {}: {}\n{errors}", mode.flags, self.is_foreign, output.status)
+        })
+    }
+}
+
+fn as_user(machine: &Machine, user: u32, quire: &Path, dir: &Path) -> Command {
+    let (user, group) = (user.to_string(), GROUP.to_string());
+    let ids = ["--reuid", &user, "--regid", &user, "--groups", &group];
+    let mut command = machine.command(Path::new("setpriv"), dir, &ids);
+    command.arg(quire).env("HOME", dir);
+    command
+}
+
+/// Regression: Roundcube's `touch` ended the node, its test for size 0 never held, and pgAdmin's `chmod` failed without
+/// a reason.
+#[test]
+fn idioms_work_in_every_mode_or_are_explained() {
+    if !Program::Python.is_available() || !Program::Cli.is_available() {
+        return;
+    }
+    let mut sites = vec![Site::start(false)];
+    if geteuid().is_root() {
+        sites.push(Site::start(true));
+    } else {
+        skip("an app and a node of different users: the tests don't run as root");
+    }
+    let failures: Vec<String> = std::thread::scope(|scope| {
+        let columns = sites.iter().flat_map(|site| MODES.iter().enumerate().map(move |mode| (site, mode)));
+        let threads = columns.map(|(site, (number, mode))| {
+            let check = move |&(name, script, refusal): &(&str, &str, Refusal)| {
+                site.check(&format!("{name}-{number}"), mode, script, refusal)
+            };
+            scope.spawn(move || IDIOMS.iter().filter_map(check).collect::<Vec<_>>())
+        });
+        threads.collect::<Vec<_>>().into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+    });
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+/// Many frameworks ask the user to create the file.
+#[test]
+fn an_empty_file_stays_empty_until_the_app_uses_it() {
+    if !Program::Python.is_available() || !Program::Cli.is_available() {
+        return;
+    }
+    let machine = Machine::new();
+    let dir = machine.app_dir("app");
+    std::fs::write(dir.join("app.db"), "").unwrap();
+    for script in ["", "fill(connect('mode=rw'))"] {
+        let mut app = Command::new("/usr/bin/python3");
+        app.args(["-c", &format!("{PRELUDE}assert os.path.getsize(path) == 0\n{script}"), "app.db"]);
+        machine.run(&dir, &["--db", "app.db"], &app);
+    }
+    assert_eq!(stock(&machine.data().join("db/app.db"), "SELECT a FROM t").unwrap(), "7");
+}
