@@ -138,9 +138,8 @@ fn slow_clients_give_their_memory_up() {
     let (test, at) = &start_limited(&[]);
     let stall = |_| {
         let mut stream = http::connect(at, scaled_timeout()).unwrap();
-        write!(stream, "POST /db/query HTTP/1.0\r\nContent-Length: {}\r\n\r\n", 64 << 20).unwrap();
-        // This fails if the node already counts the client as slow.
-        let _ = stream.write_all(&vec![b' '; 16 << 20]);
+        write!(stream, "POST /db/query HTTP/1.0\r\nContent-Length: {}\r\n\r\n", (16 << 20) + 1).unwrap();
+        stream.write_all(&vec![b' '; 16 << 20]).unwrap();
         stream
     };
     let mut stalled: Vec<_> = (0..8).map(stall).collect();
@@ -155,7 +154,9 @@ fn slow_clients_give_their_memory_up() {
         );
         response.is_done()
     });
-    assert_eq!(http::read(&mut stalled[0]).unwrap().status, 408);
+    stalled[0].write_all(b" ").unwrap();
+    let slow = http::read(&mut stalled[0]).unwrap();
+    assert!(slow.status == 503 && slow.body.contains(REFUSAL), "{slow:?}");
 }
 
 /// Regression: SQLite's parser ran for minutes, and kept the database's writer busy.

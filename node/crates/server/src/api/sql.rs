@@ -80,13 +80,18 @@ pub(super) async fn read_body(
         return Err(too_large());
     }
     let mut frames = body.into_data_stream();
-    // `None` once the budget has no room. The rest is then discarded, so that the client gets to read the refusal.
+    // `None` once the budget has no room, or others need it. The rest is then discarded, so that the client gets to
+    // read the refusal.
     let mut all = Some(Vec::new());
     let (mut len, mut waited) = (0, Duration::ZERO);
     loop {
         let timeout = BODY_TIMEOUT.saturating_sub(waited);
         let holds_memory = all.is_some() && len > 0;
         let Some(next) = wait_for_client(frames.next(), &mut waited, timeout, holds_memory).await else {
+            if waited < BODY_TIMEOUT {
+                (all, *memory) = (None, Reservation::default());
+                continue;
+            }
             return Err(failed(
                 StatusCode::REQUEST_TIMEOUT,
                 "the request body took too long to arrive",

@@ -510,9 +510,15 @@ pub(super) fn uncache_if_large(prepared: rusqlite::CachedStatement<'_>, sql: &st
 /// empty BLOB.
 fn values<'a>(row: &'a rusqlite::Row<'_>, count: usize) -> Result<Vec<ValueRef<'a>>, Exhausted> {
     // `get_ref` fails only for an index beyond the statement's columns.
-    let read = || (0..count).map(|i| row.get_ref(i).unwrap_or(ValueRef::Null)).collect::<Vec<_>>();
-    let values = catch_unwind(AssertUnwindSafe(read)).map_err(|_| Exhausted)?;
-    memory::check_refused().map(|()| values)
+    let mut values = Vec::with_capacity(count);
+    let read = || {
+        while values.len() < count {
+            values.push(row.get_ref(values.len()).unwrap_or(ValueRef::Null));
+        }
+    };
+    catch_unwind(AssertUnwindSafe(read)).map_err(|_| Exhausted)?;
+    memory::check_refused()?;
+    Ok(values)
 }
 
 fn type_name(value: ValueRef<'_>) -> &'static str {
