@@ -12,6 +12,17 @@ import { h } from './dom.js';
  * @property {string[]} standby
  * @property {{ node: string, time: number, uptime_ms: number, reason: string }[]} exits
  * @property {{ node: string, databases: string[], files: string[], truncated: boolean }[]} unreplicated
+ * @property {FilesReport[]} [files]
+ */
+
+/**
+ * The state of an app's replicated files on one node.
+ * @typedef {object} FilesReport
+ * @property {string} node
+ * @property {string | null} problem
+ * @property {{ path: string, reason: string }[]} skipped
+ * @property {number} more_skipped
+ * @property {string[]} set_aside
  */
 
 /** @param {number} time */
@@ -21,7 +32,7 @@ const when = (time) => new Date(time).toLocaleString();
  * The state of an app in a sentence, and the lines below it.
  * @param {AppStatus} app
  */
-export function describeApp({ name, state, node, since, standby, exits, unreplicated }) {
+export function describeApp({ name, state, node, since, standby, exits, unreplicated, files: replicated = [] }) {
   const where = node === null ? '' : ` on node ${node}${since === null ? '' : ` since ${when(since)}`}`;
   const others = standby.length > 0 ? ` Standby: node ${standby.join(', ')}.` : '';
   const exited = exits.map(
@@ -33,7 +44,16 @@ export function describeApp({ name, state, node, since, standby, exits, unreplic
     ...(files.length > 0 ? [`Unreplicated files on node ${id}: ${files.join(', ')}`] : []),
     ...(truncated ? [`More unreplicated paths on node ${id} are not listed`] : []),
   ]);
-  return { text: `${name} is ${state}${where}.${others}`, details: [...exited, ...paths] };
+  const copies = replicated.flatMap(({ node: id, problem, skipped, more_skipped: more, set_aside: aside }) => {
+    const [good, bad] = id === node ? ['replicated', 'not replicated'] : ['ready to take over', "can't take over"];
+    return [
+      `Files on node ${id}: ${problem === null ? good : `${bad}: ${problem}`}`,
+      ...skipped.map(({ path, reason }) => `Skipped ${path}: ${reason}`),
+      ...(more > 0 ? [`At least ${more} more files are skipped`] : []),
+      ...aside.map((path) => `Local differences on node ${id} were set aside in ${path}`),
+    ];
+  });
+  return { text: `${name} is ${state}${where}.${others}`, details: [...exited, ...copies, ...paths] };
 }
 
 /**
@@ -42,7 +62,8 @@ export function describeApp({ name, state, node, since, standby, exits, unreplic
  */
 export function appElement(app, statement) {
   const { text, details } = describeApp(app);
-  const isSafe = app.state === 'running' && app.unreplicated.every(({ databases }) => databases.length === 0);
+  const hasFiles = (app.files ?? []).every(({ problem }) => problem === null);
+  const isSafe = app.state === 'running' && hasFiles && app.unreplicated.every(({ databases }) => databases.length === 0);
   return h(
     'div',
     {},

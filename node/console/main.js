@@ -308,7 +308,7 @@ export class App {
   get ownDatabase() {
     const last = this.databases.find(({ name }) => name === this.database);
     if (last && (last.name !== 'main' || last.pages > 1)) return last.name;
-    const [largest] = [...this.databases].sort((one, other) => other.bytes - one.bytes);
+    const [largest] = this.databases.filter(({ name }) => !name.endsWith('.files')).sort((one, other) => other.bytes - one.bytes);
     return largest?.name ?? 'main';
   }
 

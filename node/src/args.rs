@@ -28,8 +28,8 @@ pub use bench::{
 pub use client::{ClientArgs, ConfigAction, LeaderArgs, RemoveArgs, ShellArgs, TxArgs, VerifyArgs};
 pub use common::{ConfirmArgs, DatabaseArgs, RequiredDatabaseArgs};
 pub use data::{
-    BackupArgs, BackupFormat, ChangesArgs, Db, DiffArgs, ForkArgs, ImportArgs, Inspect, RestoreArgs,
-    RevertArgs,
+    BackupArgs, BackupFormat, ChangesArgs, Db, DiffArgs, ExtractArgs, ForkArgs, ImportArgs, Inspect,
+    RestoreArgs, RevertArgs,
 };
 pub use history::{ChangeKind, HistoryArgs, UndoArgs};
 pub use quire_node_engine::config::args::NodeArgs;

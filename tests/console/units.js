@@ -351,6 +351,8 @@ async function conclusions() {
   assert.match(text, /^shop is running on node 2 since .*\. Standby: node 1\.$/);
   assert.match(details[0], /^Exited on node 1 at .*, after 1.5 s: exit status: 3$/);
   assert.equal(details[1], 'Unreplicated databases on node 1: /a.db');
+  const files = [{ node: '1', problem: 'its disk is full', skipped: [], more_skipped: 0, set_aside: [] }];
+  assert.equal(describeApp({ ...app, files }).details[1], "Files on node 1: can't take over: its disk is full");
   assert.equal(describeApp({ ...app, state: 'down', node: null, standby: [] }).text, 'shop is down.');
 }
 

@@ -63,6 +63,13 @@ pub enum Db {
         after_help = with_times("Example:\n  quire db diff --from -10m --table orders")
     )]
     Diff(DiffArgs),
+    /// Write a file or directory of quire run --files as of a point in time.
+    #[command(
+        long_about = "Write a file or directory of quire run --files as of a point in time. Run it on a machine with a \
+        node; the cluster needs an archive. What it writes into the directory of the running app is replicated.",
+        after_help = with_times("Example:\n  quire db extract data/uploads/logo.png --app shop --at -1h")
+    )]
+    Extract(ExtractArgs),
     /// Create a database from another one as of a point in time.
     #[command(after_help = with_times("Example:\n  quire db fork app-test --db app --at yesterday"))]
     Fork(ForkArgs),
@@ -125,6 +132,28 @@ pub struct RevertArgs {
     pub confirm: ConfirmArgs,
     #[command(flatten)]
     pub client: ClientArgs,
+}
+
+/// Flags of `quire db extract`.
+#[derive(Clone, Debug, Args)]
+pub struct ExtractArgs {
+    /// The name of a --files directory, and a path below it.
+    pub path: PathBuf,
+    /// The app's name, as quire status shows it.
+    #[arg(long, value_name = "NAME")]
+    pub app: String,
+    /// The point in time.
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    pub at: String,
+    /// Where to write it [default: PATH, in the working directory].
+    #[arg(long, value_name = "PATH")]
+    pub to: Option<PathBuf>,
+    /// Replace existing files.
+    #[arg(long)]
+    pub force: bool,
+    /// Data directory of a node on this machine [default: ~/.local/share/quire, or else /var/lib/quire].
+    #[arg(long, env = "QUIRE_DATA_DIR", value_name = "DIR")]
+    pub data_dir: Option<PathBuf>,
 }
 
 /// Flags of `quire db diff`.

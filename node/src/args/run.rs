@@ -20,8 +20,8 @@ pub struct RunArgs {
     /// Replicate every SQLite database below this directory, including those that the app creates later.
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// Paths that belong to this machine alone, such as 'cache' or '*.log': --dir skips them, and they aren't
-    /// reported as unreplicated. May be given several times.
+    /// Paths that belong to this machine alone, such as 'cache' or '*.log': --dir and --files skip them, and they
+    /// aren't reported as unreplicated. May be given several times.
     #[arg(long, value_name = "PATTERN")]
     pub ignore: Vec<String>,
     /// Name of the replicated database, or of the directory [default: the file's name without its extension,
@@ -55,6 +55,10 @@ pub struct RunArgs {
     #[arg(long, value_name = "NAME", num_args = 0..=1, require_equals = true, default_missing_value = "")]
     #[arg(conflicts_with = "undo", help_heading = SINGLE)]
     pub single: Option<String>,
+    /// Replicate the app's files below this directory, such as uploads and keys, so that they fail over with it. May be
+    /// given several times.
+    #[arg(long, value_name = "DIR", requires = "single", help_heading = SINGLE)]
+    pub files: Vec<PathBuf>,
     /// Run this command before the app starts on this node.
     #[arg(long, value_name = "COMMAND", requires = "single", help_heading = SINGLE)]
     pub on_active: Option<String>,

@@ -66,10 +66,13 @@ pub(super) fn names(databases: &[Value]) -> Vec<String> {
 
 /// The default among these databases.
 pub(super) fn default_of(names: &[String]) -> anyhow::Result<String> {
-    match names {
+    // An app's files are never the default.
+    let names: Vec<_> =
+        names.iter().filter(|name| !name.ends_with(quire_node_util::name::FILES_SUFFIX)).cloned().collect();
+    match &names[..] {
         [only] => Ok(only.clone()),
         _ if names.is_empty() || names.iter().any(|name| name == MAIN) => Ok(MAIN.into()),
-        _ => bail!("there are several databases: {}. Choose one with --db NAME", listed(names)),
+        _ => bail!("there are several databases: {}. Choose one with --db NAME", listed(&names)),
     }
 }
 

@@ -34,7 +34,9 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
         && store["removed"].is_null()
         && store["membership_change"].is_null();
     let (own_faults, faults) = (faults_of(store), peer_faults(nodes, text(&store["node_id"])));
-    let apps_run = apps.iter().all(|app| app.state == AppState::Running);
+    let apps_run = apps.iter().all(|app| {
+        app.state == AppState::Running && app.files.iter().all(|files| files.item.problem.is_none())
+    });
     let healthy = is_cluster_up && own_faults.is_empty() && faults.is_empty() && apps_run;
     let archive = archive_faults(store, nodes);
     let code = match (healthy, archive.is_empty()) {

@@ -25,6 +25,7 @@ mod django;
 mod empty_writes;
 mod encodings;
 mod failover;
+mod files;
 mod follow;
 mod host_matrix;
 mod hosts;

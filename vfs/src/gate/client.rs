@@ -174,11 +174,16 @@ impl Wire {
     }
 
     /// Receives a message, and strips its length prefix.
-    fn recv(&self, deadline: Instant) -> io::Result<Vec<u8>> {
+    fn recv(&self, mut deadline: Instant) -> io::Result<Vec<u8>> {
+        let timeout = deadline.saturating_duration_since(Instant::now());
         let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         let mut message = vec![0; 4 + self.max.min(RECEIVE_BYTES)];
         let (mut filled, mut must_wait) = (0, true);
         let end = loop {
+            while message[..filled].starts_with(&proto::WAITING) {
+                message.copy_within(proto::WAITING.len()..filled, 0);
+                (filled, deadline) = (filled - proto::WAITING.len(), Instant::now() + timeout);
+            }
             if let Some(prefix) = message[..filled].first_chunk::<4>() {
                 let len = proto::message_length(*prefix, self.max).map_err(|e| invalid(e.to_string()))?;
                 if filled > 4 + len {

@@ -26,6 +26,8 @@
 //!  18 Confirm  u8 kind, 7 × 0, u64 token
 //!  19 CatchUp  u8 kind, string names of databases, separated by spaces
 //!  20 Resume   u8 kind, 3 × 0, u32 wait in ms, u64 token
+//!  21 Files    u8 kind, 7 × 0, u64 claim
+//!  22 Flushed  u8 kind, u8 (0 done, 1 running, 2 failed), string reason
 //! node → app
 //!   1 Welcome  u8 kind, u8 pipelining (0 unsupported, 1 off, 2 on) + 4 if it can confirm, u16 version, u32 page size,
 //!              u64 node id, u32 commit deadline in ms, u64 max transaction in bytes, u64 WAL limit in bytes,
@@ -44,12 +46,14 @@
 //!              u32 count, u32 size of all images, count × u32 page number, the images
 //!  13 Published u8 kind, 7 × 0, u64 index, header or zeros
 //!  14 Confirmed u8 kind
+//!  15 Flush    u8 kind
+//!  16 Waiting  u8 kind
 //! ```
 //!
 //! In this table, "header" is the wal-index header, as 12 × `u32`.
 //!
 //! The code in Refused is a [`RefusalCode`], numbered from 0. Nodes of earlier versions refuse Claim, Historical,
-//! Report and CatchUp.
+//! Report, CatchUp and Files.
 //!
 //! Hello comes first and gets Welcome or Refused. Acquire gets Granted or Refused; Commit and Resolve get Outcome. Part
 //! gets PartAccepted, or a refusing Outcome. Read gets Reached or Refused, and Status gets Status. Release has no
@@ -66,6 +70,11 @@
 //! must run on one node of the cluster at a time. The node responds with Claim, and again whenever the claim's state
 //! changes. The claim ends with the connection. The app's own connections send `Request::UseClaim` after Welcome, and
 //! get no response to it. These connections can write only as long as the claim lasts.
+//!
+//! With `--files`, it then opens a connection that begins with Files. The node sends Flush at once, and again before it
+//! proposes a Commit or Submit under that claim. `quire run` responds with Flushed once a quorum has the app's files, and
+//! with "running" until then. Meanwhile the node sends Waiting to the app after each half of the commit deadline, which
+//! restarts that deadline. An earlier extension closes its connection at Waiting, and its commit is refused.
 //!
 //! Every `quire run` also opens a connection on which it sends Reports about its app instead of Hello; the first Report
 //! is empty. The node responds to each with a Summary of its own state, and keeps the last Report until the connection
@@ -129,6 +138,9 @@ pub const MAX_RESPONSE: usize = MAX_SMALL;
 pub const MAX_REPORT: usize = 32 << 10;
 /// The longest Page response, in bytes.
 pub const MAX_PAGE: usize = 8 + 65_536;
+
+/// [`Response::Waiting`] with its length prefix.
+pub(super) const WAITING: [u8; 5] = [1, 0, 0, 0, 16];
 
 /// The separator in a [`RefusalCode::Busy`] message between the lease's holder and the time when it got the lease.
 pub const SINCE: &str = ", since ";
@@ -375,6 +387,24 @@ pub enum Request {
         /// How long the app waits, in milliseconds.
         wait_ms: u32,
     },
+    /// Makes the commits under a claim wait until the app's files are flushed.
+    Files {
+        /// The claim's number.
+        claim: u64,
+    },
+    /// Responds to [`Response::Flush`].
+    Flushed(FlushState),
+}
+
+/// The state of a flush of an app's files.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FlushState {
+    /// A quorum has all changes from before the request.
+    Done,
+    /// The flush makes progress; another response follows.
+    Running,
+    /// The flush has failed, for this reason.
+    Failed(String),
 }
 
 /// The state of a [`Request::Claim`].
@@ -465,6 +495,10 @@ pub enum Response {
     },
     /// The snapshot of a write transaction that has changed nothing was current.
     Confirmed,
+    /// Asks `quire run` to commit the changes of its app's files.
+    Flush,
+    /// The response is delayed by work that makes progress.
+    Waiting,
 }
 
 /// A database at a point in time.

@@ -239,6 +239,14 @@ fn golden_confirm_messages() {
     golden_dialogue("gate-3-confirm", &requests, &[Response::Welcome(welcome), Response::Confirmed]);
 }
 
+#[test]
+fn golden_gate_files() {
+    use quire_vfs::gate::proto::FlushState::{Done, Failed, Running};
+    let flushed = [Running, Done, Failed("full".into())].map(Request::Flushed);
+    let requests = [&[Request::Files { claim: 9 }][..], &flushed].concat();
+    golden_dialogue("gate-3-files", &requests, &[Response::Flush, Response::Waiting]);
+}
+
 /// Nodes of one cluster must agree on these: a new database's first page, and the hash of a page.
 #[test]
 fn golden_database_checksum() {

@@ -34,6 +34,32 @@ pub struct RunReport {
     pub exits: Vec<ExitRecord>,
     /// The paths that the app has changed on this machine only.
     pub unreplicated: Unreplicated,
+    /// The state of the directories of `--files`.
+    pub files: Option<FilesReport>,
+}
+
+/// The state of an app's replicated files on one machine.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FilesReport {
+    /// Why a standby can't take over now, or why the active machine can't store its changes.
+    pub problem: Option<String>,
+    /// On the active machine, the first files that aren't replicated.
+    pub skipped: Vec<SkippedFile>,
+    /// How many further files are known to be skipped.
+    pub more_skipped: usize,
+    /// The directories that hold local differences which were set aside.
+    pub set_aside: Vec<String>,
+}
+
+/// A file below a directory of `--files` that isn't replicated.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SkippedFile {
+    /// Its absolute path.
+    pub path: String,
+    /// Why it is skipped, as shown to the user.
+    pub reason: String,
 }
 
 /// One exit of an app's process.
@@ -139,6 +165,8 @@ pub struct AppStatus {
     pub exits: Vec<OnNode<ExitRecord>>,
     /// The paths that the app has changed on one machine only, by node.
     pub unreplicated: Vec<OnNode<Unreplicated>>,
+    /// The state of the app's replicated files, by node. Empty without `--files`.
+    pub files: Vec<OnNode<FilesReport>>,
 }
 
 /// The health of an app.
@@ -237,6 +265,13 @@ fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> A
             unreplicated.push(OnNode { node: id.to_string(), item: run.unreplicated.clone() });
         }
     }
+    let lacks_flag =
+        || FilesReport { problem: Some("its command has no --files".into()), ..FilesReport::default() };
+    let has_files = runs.iter().any(|(.., run)| run.files.is_some());
+    let files = runs.iter().filter(|_| has_files).map(|(id, _, run)| OnNode {
+        node: id.to_string(),
+        item: run.files.clone().unwrap_or_else(lacks_flag),
+    });
     exits.sort_by_key(|exit| std::cmp::Reverse(exit.item.time));
     exits.truncate(MAX_EXITS);
     AppStatus {
@@ -246,6 +281,7 @@ fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> A
         since: location.and_then(|(_, since)| since),
         exits,
         unreplicated,
+        files: files.collect(),
         ..AppStatus::default()
     }
 }

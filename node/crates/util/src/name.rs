@@ -4,6 +4,8 @@
 pub const MAX_LEN: usize = 64;
 /// The catalog of a directory of `quire run --dir` is the database with the directory's name and this suffix.
 pub const CATALOG_SUFFIX: &str = ".dir";
+/// The files of `quire run --files` are in the database with the app's name and this suffix.
+pub const FILES_SUFFIX: &str = ".files";
 
 /// The name isn't valid for a database.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

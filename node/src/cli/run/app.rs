@@ -3,6 +3,7 @@
 use super::banner::Banner;
 use super::catch_up::CatchUpWaiter;
 use super::claim::ClaimRequest;
+use super::files::{self, Files};
 use super::launcher::Launcher;
 use super::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF, NodeProcess};
 use super::orphans::Orphans;
@@ -12,13 +13,14 @@ use super::state::{RunState, exit_code};
 use super::unreplicated::FileMonitor;
 use crate::args::RunArgs;
 use nix::sys::signal::Signal;
-use quire_node_core::apps::{CRASH_LOOP_FAILURES, ExitRecord, RunReport};
+use quire_node_core::apps::{CRASH_LOOP_FAILURES, ExitRecord, RunReport, printable};
 use quire_node_engine::config::Config;
 use quire_node_engine::runtime::clock::unix_millis;
 use quire_vfs::shim::vfs::SOCKET;
 use std::io::IsTerminal;
 use std::path::Path;
 use std::process::ExitStatus;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -40,7 +42,8 @@ pub(super) struct App<'a> {
     restarts: bool,
     stop_timeout: Duration,
     report: watch::Sender<RunReport>,
-    files: FileMonitor,
+    monitor: FileMonitor,
+    pub files: Option<Arc<Files>>,
 }
 
 /// Why [`App::run`] returned.
@@ -97,14 +100,17 @@ impl<'a> App<'a> {
     ) -> anyhow::Result<App<'a>> {
         let name = name(args);
         let report = RunReport { app: name.clone(), single: args.single.is_some(), ..RunReport::default() };
+        let report = watch::Sender::new(report);
+        let files = Files::start(args, &name, &config.data_dir, report.clone())?;
         Ok(App {
             name,
-            files: FileMonitor::new(args, &config.data_dir, launcher.unpacked())?,
+            monitor: FileMonitor::new(args, &config.data_dir, launcher.unpacked())?,
             launcher,
             waiter,
             restarts: args.restart,
             stop_timeout: Duration::from_secs(args.stop_timeout),
-            report: watch::Sender::new(report),
+            report,
+            files,
         })
     }
 
@@ -134,6 +140,22 @@ impl<'a> App<'a> {
                     return Ok(AppExit::Failed { backoff: HANDOVER_DELAY });
                 }
             }
+            let _flush_server = match self.files.as_ref().zip(claim.as_ref().map(|claim| claim.number)) {
+                None => None,
+                Some((files, number)) => tokio::select! {
+                    biased;
+                    signal = signals.next_stop() => return Ok(AppExit::Ended(128 + signal as u8)),
+                    why = wait_claim_lost(&mut claim) => return Ok(AppExit::Moved(why)),
+                    why = node.keep_running() => return Err(why),
+                    server = files.take_over(number) => match server {
+                        Ok(server) => Some(server),
+                        Err(error) => {
+                            note!("the app can't start here, so another node may take it over: {}", printable(&format!("{error:#}")));
+                            return Ok(AppExit::Failed { backoff: files::RETRY_BACKOFF });
+                        }
+                    },
+                },
+            };
             let began = Instant::now();
             let run = async {
                 self.report.send_modify(|report| report.since = Some(unix_millis()));
@@ -141,8 +163,12 @@ impl<'a> App<'a> {
                 self.report.send_modify(|report| report.since = None);
                 outcome.map(|(status, state)| (status, state, began.elapsed()))
             };
-            let (status, state, uptime) = self.files.observe(&self.report, Box::pin(run)).await?;
+            let (status, state, uptime) = self.monitor.observe(&self.report, Box::pin(run)).await?;
             let was_stopped = state.stop_request(self.stop_timeout).is_some();
+            let flushed = match &self.files {
+                Some(files) => files.stand_by(state.claim_loss.is_none() && state.node_error.is_none()).await,
+                None => Ok(()),
+            };
             if let Some(fault) = state.node_error {
                 return Err(fault);
             }
@@ -157,7 +183,7 @@ impl<'a> App<'a> {
             }
             // With a claim, `quire run` keeps running after its app fails, as the cluster needs this node.
             if was_stopped || status.success() || !self.restarts && claim.is_none() {
-                return Ok(AppExit::Ended(exit_code(status)));
+                return flushed.map(|()| AppExit::Ended(exit_code(status)));
             }
             record(true, status.to_string());
             let last = if uptime >= BACKOFF_RESET_UPTIME { Duration::ZERO } else { *backoff };
@@ -183,12 +209,24 @@ impl<'a> App<'a> {
         }
     }
 
-    /// Waits until the node and the links are current.
+    /// Waits until the node and the links are current, and no files are being written.
     async fn catch_up(&self, node: &mut NodeProcess) -> anyhow::Result<()> {
         self.waiter.wait(node).await?;
+        if let Some(files) = &self.files {
+            files.wait_idle().await;
+        }
         tokio::select! {
             why = node.keep_running() => Err(why),
             () = self.launcher.refresh_links() => Ok(()),
+        }
+    }
+
+    /// Waits until the app has to leave this node, and returns the reason.
+    async fn wait_evicted(&self, claim: &mut Option<&mut ClaimRequest>) -> String {
+        let Some(files) = &self.files else { return wait_claim_lost(claim).await };
+        tokio::select! {
+            why = wait_claim_lost(claim) => why,
+            why = files.wait_diverged() => why,
         }
     }
 
@@ -231,7 +269,7 @@ impl<'a> App<'a> {
                     signal_app(Signal::SIGTERM);
                     state.set_deadline(self.stop_timeout);
                 }
-                why = wait_claim_lost(claim), if state.claim_loss.is_none() => {
+                why = self.wait_evicted(claim), if state.claim_loss.is_none() => {
                     state.claim_loss = Some(why);
                     signal_app(Signal::SIGTERM);
                     state.set_deadline(self.stop_timeout);

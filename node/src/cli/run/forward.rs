@@ -5,6 +5,7 @@
 mod hop;
 mod http;
 
+use super::files::Files;
 use super::report::SummaryReceiver;
 use crate::args::ClientAddress;
 use anyhow::{Context as _, bail};
@@ -13,7 +14,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
@@ -26,6 +27,8 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for connecting to the app or another node, and for sending a 503 response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
+/// The most bytes of a response that are read before the app's files are flushed.
+const BUFFER_BYTES: usize = 64 << 10;
 const UNAVAILABLE_RESPONSE: &[u8] =
     b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain\r\nRetry-After: 1\r\n\
                          Connection: close\r\nContent-Length: 34\r\n\r\nthe app runs on no node at present";
@@ -50,6 +53,7 @@ struct Target {
     mode: ClientAddress,
     location: watch::Receiver<AppLocation>,
     summaries: SummaryReceiver,
+    files: Option<Arc<Files>>,
     /// The address that the app sees its connections come from, for messages.
     seen_as: &'static str,
 }
@@ -69,6 +73,7 @@ impl Forwarder {
         (app, mode): (String, ClientAddress),
         location: watch::Receiver<AppLocation>,
         summaries: SummaryReceiver,
+        files: Option<Arc<Files>>,
     ) -> anyhow::Result<Forwarder> {
         let listener = TcpListener::bind(listen).await.with_context(|| format!("--listen {listen}"))?;
         let bound = listener.local_addr()?;
@@ -83,7 +88,7 @@ impl Forwarder {
         let is_loopback =
             resolved.iter().any(|resolved| resolved.ip().is_loopback() || resolved.ip().is_unspecified());
         let seen_as = if is_loopback { "loopback" } else { "this machine" };
-        let target = Target { app, mode, location, summaries, seen_as };
+        let target = Target { app, mode, location, summaries, files, seen_as };
         Ok(Forwarder { listener, target: Arc::new(target) })
     }
 
@@ -140,7 +145,7 @@ impl Target {
         }
         let relay = async {
             match location {
-                AppLocation::Here => self.deliver(client, endpoints, next).await,
+                AppLocation::Here => Box::pin(self.deliver(client, endpoints, next)).await,
                 _ => copy_bidirectional(&mut client, &mut next).await.map(drop),
             }
         };
@@ -153,11 +158,44 @@ impl Target {
     }
 
     /// Connects a client to the app on this machine.
-    async fn deliver(
+    async fn deliver(&self, client: TcpStream, endpoints: Endpoints, app: TcpStream) -> io::Result<()> {
+        let Some(files) = &self.files else { return self.proxy(client, endpoints, app).await };
+        let (outer, inner) = tokio::io::duplex(BUFFER_BYTES);
+        let ((mut from_client, mut to_client), (mut from_app, mut to_app)) =
+            (tokio::io::split(inner), app.into_split());
+        let requests = async {
+            // An app may respond before it has read all of a request.
+            let _ = tokio::io::copy(&mut from_client, &mut to_app).await;
+            let _ = to_app.shutdown().await;
+            let _ = tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await;
+            std::future::pending().await
+        };
+        // A response may acknowledge any earlier change of a file, and so may its end.
+        let responses = async {
+            let mut buffer = vec![0; BUFFER_BYTES];
+            loop {
+                let read = from_app.read(&mut buffer).await;
+                files.flush().await.map_err(io::Error::other)?;
+                match read {
+                    Ok(0) | Err(_) => break,
+                    Ok(n) => to_client.write_all(&buffer[..n]).await?,
+                }
+            }
+            to_client.shutdown().await?;
+            std::future::pending().await
+        };
+        tokio::select! {
+            result = self.proxy(client, endpoints, outer) => result,
+            result = requests => result,
+            result = responses => result,
+        }
+    }
+
+    async fn proxy(
         &self,
         mut client: TcpStream,
         endpoints: Endpoints,
-        mut app: TcpStream,
+        mut app: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     ) -> io::Result<()> {
         match self.mode {
             ClientAddress::None => {}

@@ -8,6 +8,9 @@ use anyhow::Context as _;
 use glob::{MatchOptions, Pattern};
 use std::path::{Component, Path, PathBuf};
 
+/// Where `--files` keeps a machine's index, and what it has set aside. It is always ignored.
+pub(super) const STATE_DIRECTORY: &str = ".quire-files";
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ignored(Vec<(Pattern, bool)>);
 
@@ -35,11 +38,12 @@ impl Ignored {
     pub(super) fn matches(&self, root: &Path, path: &Path) -> bool {
         let options = MatchOptions { require_literal_separator: true, ..MatchOptions::new() };
         let relative = path.strip_prefix(root).unwrap_or(path);
-        self.0.iter().any(|(pattern, is_anchored)| {
-            let named = (if *is_anchored { path } else { relative }).ancestors();
-            let mut named = named.filter(|path| !path.as_os_str().is_empty());
-            named.any(|path| pattern.matches_with(&path.to_string_lossy(), options))
-        })
+        relative.iter().any(|name| name == STATE_DIRECTORY)
+            || self.0.iter().any(|(pattern, is_anchored)| {
+                let named = (if *is_anchored { path } else { relative }).ancestors();
+                let mut named = named.filter(|path| !path.as_os_str().is_empty());
+                named.any(|path| pattern.matches_with(&path.to_string_lossy(), options))
+            })
     }
 }
 

@@ -13,6 +13,7 @@
 //! | `state`, `orphans` | why a run ends, and the processes that the app leaves behind |
 //! | `systemd` | socket activation, watchdog and notifications |
 //! | `single`, `claim` | an app that runs on one node of the cluster at a time |
+//! | `files` | replicates that app's files |
 //! | `forward` | a proxy on every node that forwards to that app |
 //! | `channel`, `report`, `banner` | what this command and its node report to each other |
 //! | `unreplicated` | files that the app changes on this machine only |
@@ -36,6 +37,7 @@ mod channel;
 mod claim;
 mod diagnosis;
 mod directory;
+pub(super) mod files;
 mod forward;
 mod hooks;
 mod ignore;
@@ -94,6 +96,7 @@ pub fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     let program = args.app.first().map(|program| hooks::find(program)).transpose()?;
     ensure!(args.name.is_none() || args.db.len() <= 1, "--name can't be used with more than one --db");
     ignore::Ignored::new(&args.ignore)?;
+    files::create_directories(args)?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let code = runtime.block_on(Box::pin(run_with_node(args, &config, program)));
     runtime.shutdown_timeout(ROLLBACK_TIMEOUT);

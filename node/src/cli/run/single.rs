@@ -52,8 +52,9 @@ pub(super) async fn run(
 ) -> anyhow::Result<u8> {
     let location = watch::Sender::new(AppLocation::Nowhere);
     let forwarder = match (args.listen, args.app_addr.clone()) {
-        (Some(listen), Some(app)) => {
-            Some(Forwarder::bind(listen, (app, args.client_address), location.subscribe(), summaries).await?)
+        (Some(listen), Some(address)) => {
+            let target = (address, args.client_address);
+            Some(Forwarder::bind(listen, target, location.subscribe(), summaries, app.files.clone()).await?)
         }
         _ => None,
     };
@@ -95,6 +96,10 @@ impl Single<'_> {
             self.location.send_replace(AppLocation::Here);
             let outcome = app.run(node, signals, Some(&mut claim), &mut restarts).await;
             self.location.send_replace(AppLocation::Nowhere);
+            if let Some(files) = &app.files {
+                // The takeover may have ended without a start of the app.
+                files.stand_by(false).await?;
+            }
             self.run_hook(self.args.on_standby.as_deref()).await;
             // Release the claim, so that a standby can start the app.
             drop(claim);

@@ -80,6 +80,7 @@ impl FileMonitor {
                 .into_iter()
                 .chain(outputs)
                 .chain(data_dir.canonicalize())
+                .chain(args.files.iter().filter_map(|directory| directory.canonicalize().ok()))
                 .chain([unpacked.to_owned()])
                 .collect(),
             ignored: Ignored::new(&args.ignore)?,
@@ -157,7 +158,7 @@ fn messages(before: &Unreplicated, now: &Unreplicated, cwd: &Path, is_quiet: boo
         )
     });
     let files = new(&now.files, &before.files)
-        .map(|list| format!("changed on this machine only: {list} (--ignore PATTERN silences this)"));
+        .map(|list| format!("changed on this machine only: {list} (--single --files DIR replicates it; --ignore PATTERN silences this)"));
     let more =
         (now.truncated && !before.truncated).then(|| "more unreplicated paths are not listed".to_owned());
     databases.into_iter().chain(files.into_iter().chain(more).filter(|_| !is_quiet)).collect()

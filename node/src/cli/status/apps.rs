@@ -26,6 +26,24 @@ pub(super) fn lines(apps: &[AppStatus]) -> Vec<String> {
             let (at, uptime) = (time(exit.time), exit.uptime_ms as f64 / 1000.0);
             lines.push(format!("  exited on node {node} at {at}, after {uptime:.1} s: {}", exit.reason));
         }
+        for OnNode { node, item: files } in &app.files {
+            let state = match (app.node.as_ref() == Some(node), &files.problem) {
+                (true, None) => "replicated".into(),
+                (true, Some(why)) => format!("NOT REPLICATED: {why}"),
+                (false, None) => "ready to take over".into(),
+                (false, Some(why)) => format!("CAN'T TAKE OVER: {why}"),
+            };
+            lines.push(format!("  files on node {node}: {state}"));
+            lines.extend(
+                files.skipped.iter().map(|file| format!("    skipped {}: {}", file.path, file.reason)),
+            );
+            lines.extend(
+                (files.more_skipped > 0).then(|| format!("    and at least {} more", files.more_skipped)),
+            );
+            lines.extend(
+                files.set_aside.iter().map(|path| format!("    local differences were set aside in {path}")),
+            );
+        }
         for OnNode { node, item: paths } in &app.unreplicated {
             for (kind, list) in [("DATABASES", &paths.databases), ("files", &paths.files)] {
                 if !list.is_empty() {

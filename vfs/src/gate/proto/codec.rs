@@ -1,9 +1,9 @@
 //! Encodes and decodes each message; the layouts are in the module documentation of [`super`].
 
 use super::{
-    COMMIT_PREFIX, ClaimState, FileOperation, Hello, HistoricalState, NodeStatus, Outcome, Overlap,
-    Pipelining, ReadGoal, Refusal, RefusalCode, Request, Response, Turn, UndecidedPages, VERSION, WalTarget,
-    Welcome, commit_buffer, finish_commit, finish_part, finish_submit, frame,
+    COMMIT_PREFIX, ClaimState, FileOperation, FlushState, Hello, HistoricalState, NodeStatus, Outcome,
+    Overlap, Pipelining, ReadGoal, Refusal, RefusalCode, Request, Response, Turn, UndecidedPages, VERSION,
+    WalTarget, Welcome, commit_buffer, finish_commit, finish_part, finish_submit, frame,
 };
 use crate::format::transaction::TxnId;
 use crate::format::wal::Salts;
@@ -243,6 +243,19 @@ impl Request {
                 out.extend_from_slice(&wait_ms.to_le_bytes());
                 out.extend_from_slice(&token.to_le_bytes());
             }
+            Request::Files { claim } => {
+                out.extend_from_slice(&[21, 0, 0, 0, 0, 0, 0, 0]);
+                out.extend_from_slice(&claim.to_le_bytes());
+            }
+            Request::Flushed(state) => {
+                let (tag, why) = match state {
+                    FlushState::Done => (0, ""),
+                    FlushState::Running => (1, ""),
+                    FlushState::Failed(why) => (2, why.as_str()),
+                };
+                out.extend_from_slice(&[22, tag]);
+                put_string(&mut out, why);
+            }
             Request::Reserve { wait_ms } => {
                 out.extend_from_slice(&[13, 0, 0, 0]);
                 out.extend_from_slice(&wait_ms.to_le_bytes());
@@ -373,6 +386,16 @@ impl Request {
                 r.zeros(3)?;
                 Request::Resume { wait_ms: r.u32()?, token: r.u64()? }
             }
+            21 => {
+                r.zeros(7)?;
+                Request::Files { claim: r.u64()? }
+            }
+            22 => Request::Flushed(match (r.u8()?, r.string()?) {
+                (0, why) if why.is_empty() => FlushState::Done,
+                (1, why) if why.is_empty() => FlushState::Running,
+                (2, why) => FlushState::Failed(why),
+                (tag, _) => return Err(r.err(format!("invalid state of a flush: {tag}"))),
+            }),
             kind => return Err(r.err(format!("unknown kind {kind}"))),
         };
         r.end()?;
@@ -463,6 +486,8 @@ impl Response {
                 put_header(&mut out, *header);
             }
             Response::Confirmed => out.push(14),
+            Response::Flush => out.push(15),
+            Response::Waiting => out.push(16),
         }
         frame(out)
     }
@@ -575,6 +600,8 @@ impl Response {
                 Response::Published { index: r.u64()?, header: r.header()? }
             }
             14 => Response::Confirmed,
+            15 => Response::Flush,
+            16 => Response::Waiting,
             kind => return Err(r.err(format!("unknown kind {kind}"))),
         };
         r.end()?;

@@ -100,6 +100,8 @@ fn response() -> impl Strategy<Value = Response> {
         proptest::collection::vec(any::<u8>(), 1..600).prop_map(Response::Page),
         ".{0,80}".prop_map(Response::Summary),
         Just(Response::Confirmed),
+        Just(Response::Flush),
+        Just(Response::Waiting),
     ]
 }
 

@@ -7,6 +7,7 @@
 //! | `catch_up` | `quire run` waits for the node before it starts an app |
 //! | `confirm` | write transactions that change nothing |
 //! | `file` | operations on a database's file, for apps that inspect or copy it |
+//! | `flush` | commits that wait for their app's files |
 //! | `parts` | large transactions in a session |
 //! | `pipeline` | pipelined commits in a session |
 //! | [`historical`] | read-only connections to a database as of an earlier time |
@@ -21,6 +22,7 @@
 mod catch_up;
 mod confirm;
 mod file;
+mod flush;
 pub mod historical;
 pub mod own;
 mod parts;

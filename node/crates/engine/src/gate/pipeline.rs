@@ -159,6 +159,9 @@ impl Session {
         mut message: BytesMut,
     ) -> Result<Response, SessionError> {
         let id = self.check_commit(&mut message)?;
+        if let Err(why) = self.await_files(database).await? {
+            return Ok(Response::Outcome(Outcome::Refused(why)));
+        }
         let (began, txn) = (tokio::time::Instant::now(), proto::commit_transaction(&message)?);
         let (submitted, known) = match database.submit(self.id, token, &txn, drains) {
             Ok(submitted) => submitted,

@@ -224,6 +224,7 @@ pub(crate) async fn run(
         Ok(Request::Hello(hello)) => hello,
         Ok(Request::File(operation, hello)) => return session.serve_file(operation, &hello).await,
         Ok(Request::Claim { app, address }) => return session.claim(app, address).await,
+        Ok(Request::Files { claim }) => return session.serve_flushes(claim).await,
         Ok(Request::CatchUp { databases }) => return session.serve_catch_up(&databases).await,
         Ok(Request::Report(json)) => {
             let result = session.serve_reports(json).await;
@@ -342,6 +343,8 @@ impl Session {
                 Request::Hello(_)
                 | Request::File(..)
                 | Request::Claim { .. }
+                | Request::Files { .. }
+                | Request::Flushed(_)
                 | Request::Report(_)
                 | Request::CatchUp { .. }
                 | Request::Historical { .. }
@@ -548,6 +551,9 @@ impl Session {
         mut message: BytesMut,
     ) -> Result<Outcome, SessionError> {
         let id = self.check_commit(&mut message)?;
+        if let Err(why) = self.await_files(database).await? {
+            return Ok(Outcome::Refused(why));
+        }
         let (session, deadline) = (self.id, self.commit_deadline());
         let txn = proto::commit_transaction(&message)?;
         let prepare = || database.begin_commit(session, token, target, &txn);

@@ -8,6 +8,10 @@ use quire_node_util::lock::lock;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+
+/// Requests a flush of an app's files, and gets its result.
+pub(crate) type FlushSender = mpsc::UnboundedSender<oneshot::Sender<Result<(), String>>>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Claims {
@@ -21,6 +25,8 @@ struct LocalClaims {
     held: BTreeSet<u64>,
     /// Connections that write under a claim.
     sessions: HashMap<SessionId, u64>,
+    /// Claims whose apps have replicated files. An entry outlives its claim, so that late commits fail.
+    files: HashMap<u64, FlushSender>,
 }
 
 impl Claims {
@@ -60,6 +66,19 @@ impl Claims {
     /// Records the end of a connection.
     pub(crate) fn unbind(&self, session: SessionId) {
         lock(&self.local).sessions.remove(&session);
+    }
+
+    /// Makes the commits under a claim wait for its app's files.
+    pub(crate) fn set_files(&self, number: u64, flushes: FlushSender) {
+        let LocalClaims { held, sessions, files } = &mut *lock(&self.local);
+        files.retain(|claim, _| held.contains(claim) || sessions.values().any(|used| used == claim));
+        files.insert(number, flushes);
+    }
+
+    /// Where a connection requests a flush before it commits, if it has to.
+    pub(crate) fn files_of(&self, session: SessionId) -> Option<FlushSender> {
+        let local = lock(&self.local);
+        local.files.get(local.sessions.get(&session)?).cloned()
     }
 
     /// The claim under which a connection writes, if it needs one.

@@ -9,12 +9,14 @@
 //! - After many failed logins, a client is throttled: for a while, even a correct password isn't checked
 //!   (`api/throttle.rs`).
 
+use super::Params;
 use super::throttle::Throttle;
 use super::users::{self, Secret, User, Users, UsersError, digest};
 use argon2::Argon2;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier, phc::PasswordHash};
-use axum::http::{HeaderMap, Method, header};
+use axum::http::{HeaderMap, Method, Uri, header};
 use quire_node_util::lock::lock;
+use quire_node_util::name::FILES_SUFFIX;
 use std::collections::{BTreeSet, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
@@ -252,8 +254,28 @@ fn grants(perms: &HashSet<String>, required: &str) -> bool {
     required.split(" or ").any(|perm| perms.contains(perm))
 }
 
-/// The permissions that a request needs. Unknown requests need `all`.
-pub(crate) fn required_permissions(method: &Method, path: &str) -> &'static [&'static str] {
+/// The permissions that a request needs.
+pub(crate) fn required_permissions(method: &Method, uri: &Uri) -> &'static [&'static str] {
+    let required = route_permissions(method, uri.path());
+    // Only a query with that word, or an escape, can name an app's files.
+    let query = uri.query().filter(|query| query.contains(FILES_SUFFIX) || query.contains('%'));
+    let params = query.map(Params::parse);
+    let is_files =
+        |key| params.as_ref().is_some_and(|it| it.all(key).any(|name| name.ends_with(FILES_SUFFIX)));
+    if !is_files("db") && !is_files("to") {
+        return required;
+    }
+    // They hold the app's secrets. A statement that writes can read too, and so can a fork.
+    match required {
+        ["query"] => &["backup"],
+        ["load"] if uri.path() == "/db/load" => required,
+        ["execute"] | ["query", "execute"] | ["load"] => &["backup", "load"],
+        _ => required,
+    }
+}
+
+/// The permissions that a route needs. Unknown routes need `all`.
+fn route_permissions(method: &Method, path: &str) -> &'static [&'static str] {
     let reads = matches!(*method, Method::GET | Method::HEAD);
     match path {
         "/db/execute" | "/db/create" | "/db/drop" | "/db/load/rows" => &["execute"],
@@ -457,9 +479,16 @@ mod tests {
 
     #[test]
     fn unknown_routes_require_all() {
-        assert_eq!(required_permissions(&Method::GET, "/something"), ["all"]);
-        assert_eq!(required_permissions(&Method::GET, "/leader"), ["status or leader-ops"]);
-        assert_eq!(required_permissions(&Method::POST, "/leader"), ["leader-ops"]);
-        assert_eq!(required_permissions(&Method::POST, "/db/request"), ["query", "execute"]);
+        assert_eq!(route_permissions(&Method::GET, "/something"), ["all"]);
+        let of_uri = |uri| required_permissions(&Method::POST, &Uri::from_static(uri));
+        assert_eq!(of_uri("/db/query?db=shop"), ["query"]);
+        assert_eq!(of_uri("/db/query?db=shop%2Efiles"), ["backup"]);
+        assert_eq!(of_uri("/db/load?db=shop.files"), ["load"]);
+        for uri in ["/db/execute?db=shop.files", "/tx?db=shop.files", "/db/revert?db=shop.files&to=copy"] {
+            assert_eq!(of_uri(uri), ["backup", "load"]);
+        }
+        assert_eq!(route_permissions(&Method::GET, "/leader"), ["status or leader-ops"]);
+        assert_eq!(route_permissions(&Method::POST, "/leader"), ["leader-ops"]);
+        assert_eq!(route_permissions(&Method::POST, "/db/request"), ["query", "execute"]);
     }
 }

@@ -102,7 +102,7 @@ impl Middleware {
             return Some(StatusCode::OK.into_response());
         }
         let auth = self.api.auth.as_ref()?;
-        match auth.check(sender(extensions), headers, auth::required_permissions(method, uri.path())).await {
+        match auth.check(sender(extensions), headers, auth::required_permissions(method, uri)).await {
             Authorization::Allowed => None,
             Authorization::Denied if console::is_request_with_credentials(headers) => Some(error(
                 StatusCode::UNAUTHORIZED,

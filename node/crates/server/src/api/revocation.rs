@@ -30,7 +30,7 @@ impl Credentials {
             reloads: auth.reloads(),
             from: sender(&request.extensions),
             headers: password.map(|value| (header::AUTHORIZATION, value)).into_iter().collect(),
-            required_permissions: auth::required_permissions(&request.method, request.uri.path()),
+            required_permissions: auth::required_permissions(&request.method, &request.uri),
         }
     }
 

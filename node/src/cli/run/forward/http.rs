@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::copy_bidirectional;
+use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 
@@ -33,7 +33,11 @@ struct Upstream {
 }
 
 /// Serves a client until it or the app closes its connection.
-pub(super) async fn proxy(client: TcpStream, source: IpAddr, app: TcpStream) -> io::Result<()> {
+pub(super) async fn proxy(
+    client: TcpStream,
+    source: IpAddr,
+    app: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) -> io::Result<()> {
     let mut builder = client::Builder::new();
     builder.preserve_header_case(true).title_case_headers(true).max_headers(MAX_HEADERS);
     builder

@@ -64,7 +64,8 @@ async fn forwarder(
     let location = watch::Sender::new(location);
     let summary = NodeSummary { forwarding_keys: vec!["secret".into()], ..NodeSummary::default() };
     let (listen, summaries) = ("127.0.0.1:0".parse().unwrap(), watch::channel(Some(summary)).1);
-    let forwarder = Forwarder::bind(listen, (app, mode), location.subscribe(), summaries).await.unwrap();
+    let forwarder =
+        Forwarder::bind(listen, (app, mode), location.subscribe(), summaries, None).await.unwrap();
     let address = forwarder.address().unwrap().to_string();
     tokio::spawn(forwarder.serve());
     (address, location)

@@ -40,7 +40,9 @@ impl FeedWatermark {
 
     /// Whether the database with this name has a feed.
     pub fn has(&self, name: &str) -> bool {
-        lock(&self.names).iter().any(|configured| configured == name || configured == ALL)
+        // An app's files hold its secrets.
+        let is_in_all = !name.ends_with(quire_node_util::name::FILES_SUFFIX);
+        lock(&self.names).iter().any(|configured| configured == name || configured == ALL && is_in_all)
     }
 
     /// The names of the databases that have a feed; `*` stands for all.

@@ -1,0 +1,201 @@
+//! Stores the active machine's changes in the database.
+//!
+//! Deletions come last, so a renamed file is never missing from a committed state. The index is committed after the
+//! database, and names stay due until then.
+
+use super::index::Indexed;
+use super::progress::Progress;
+use super::root::{Found, LocalFile, Root};
+use super::rules::Skip;
+use super::table::Table;
+use super::tree;
+use super::watcher::Watcher;
+use anyhow::Context as _;
+use nix::time::ClockId;
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// A transaction is committed once it has this many bytes. Each file counts as at least a page.
+const MAX_BATCH_BYTES: u64 = 32 << 20;
+const PAGE_BYTES: u64 = 4096;
+/// How often a flush follows renames that happen while it runs.
+const MAX_ROUNDS: usize = 8;
+/// How often a file that changes while it is read is read again. The last copy is stored, until the next event.
+const MAX_READS: usize = 3;
+/// The longest tick of the kernel's clock, in milliseconds.
+const MAX_TICK_MS: usize = 10;
+
+/// The directory and the database no longer belong together, so the app has to stop.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct Diverged(pub String);
+
+/// What the active machine has committed under its claim.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Position {
+    pub claim: i64,
+    pub seq: i64,
+}
+
+impl Position {
+    /// Fails with [`Diverged`] if a directory is gone, or someone else has changed the database.
+    pub(super) fn verify(self, roots: &[Root], table: &Table) -> anyhow::Result<()> {
+        roots.iter().try_for_each(Root::check_present).map_err(|error| Diverged(error.to_string()))?;
+        let owners = table.owners()?;
+        let is_owner = |root: &Root| owners.get(&root.label).is_some_and(|owner| owner.claim == self.claim);
+        if !roots.iter().all(is_owner) || table.last_change()? < self.seq {
+            return Err(
+                Diverged("the database of its files was reverted, replaced or taken over".into()).into()
+            );
+        }
+        Ok(())
+    }
+}
+
+pub(super) struct Batch<'a> {
+    roots: &'a [Root],
+    table: &'a Table,
+    position: &'a mut Position,
+    progress: &'a Progress,
+    bytes: u64,
+}
+
+impl<'a> Batch<'a> {
+    pub(super) fn new(
+        roots: &'a [Root],
+        table: &'a Table,
+        position: &'a mut Position,
+        progress: &'a Progress,
+    ) -> Self {
+        Batch { roots, table, position, progress, bytes: 0 }
+    }
+
+    /// Commits all that is due. `watchers` belong to the roots, in their order. After an error, the caller must close
+    /// the database.
+    pub(super) fn flush(&mut self, watchers: &mut [Watcher], is_barrier: bool) -> anyhow::Result<()> {
+        let mut taken = vec![BTreeSet::new(); watchers.len()];
+        let flushed = self.store_due(watchers, &mut taken, is_barrier);
+        if flushed.is_err() {
+            watchers.iter_mut().zip(taken).for_each(|(watcher, taken)| watcher.due.extend(taken));
+            self.roots.iter().try_for_each(|root| root.index.roll_back())?;
+        }
+        flushed
+    }
+
+    fn store_due(
+        &mut self,
+        watchers: &mut [Watcher],
+        taken: &mut [BTreeSet<PathBuf>],
+        is_barrier: bool,
+    ) -> anyhow::Result<()> {
+        let (roots, mut gone) = (self.roots, Vec::new());
+        let shown = |root: &Root, name: &Path| root.path.join(name).display().to_string();
+        for round in 0..MAX_ROUNDS {
+            let moves = roots.iter().zip(&mut *watchers).map(|(root, watcher)| watcher.read_events(root));
+            if moves.filter(|has_moves| *has_moves).count() == 0 && round > 0 {
+                break;
+            }
+            let gone_before = gone.len();
+            for ((root, watcher), taken) in roots.iter().zip(&mut *watchers).zip(&mut *taken) {
+                watcher.collect(root, is_barrier, self.progress)?;
+                let due = std::mem::take(&mut watcher.due);
+                taken.extend(due.iter().cloned());
+                for name in due {
+                    if !self.store(root, &name).with_context(|| shown(root, &name))? {
+                        gone.push((root, name));
+                    }
+                }
+            }
+            // A name that is gone may have been renamed since its event.
+            if gone.len() == gone_before {
+                break;
+            }
+        }
+        for (root, name) in gone {
+            if !self.store(root, &name).with_context(|| shown(root, &name))? {
+                if self.table.version(&root.label, &name)?.is_some() {
+                    self.begin(0)?;
+                    self.table.remove(&root.label, &name)?;
+                }
+                root.index.set(&name, None)?;
+            }
+        }
+        self.commit()
+    }
+
+    /// Stores a name if it has changed. Returns false if it must not be in the database.
+    fn store(&mut self, root: &Root, name: &Path) -> anyhow::Result<bool> {
+        for _ in 0..MAX_READS {
+            self.progress.advance()?;
+            let file = match root.inspect(name)? {
+                Found::Present(file) => file,
+                // Its stored version may still be right.
+                Found::Skipped(Skip::Unreadable | Skip::MountPoint | Skip::Ignored) => return Ok(true),
+                Found::Skipped(_) | Found::Missing => return Ok(false),
+            };
+            if let Some(parent) = name.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+                let has_parent = |table: &Table| {
+                    table.version(&root.label, parent).map(|it| it.is_some_and(|it| it.is_dir()))
+                };
+                if !(has_parent(self.table)? || self.store(root, parent)? && has_parent(self.table)?) {
+                    return Ok(false);
+                }
+            }
+            wait_for_tick(&file)?;
+            let version = match self.table.version(&root.label, name)? {
+                Some(stored) if stored == file.version(self.progress)? => stored,
+                _ => {
+                    self.begin(file.metadata.len())?;
+                    self.table.write((&root.label, name), &file.metadata, file.content()?, self.progress)?
+                }
+            };
+            root.index
+                .set(name, Some(Indexed { fingerprint: tree::fingerprint(&file.metadata), version }))?;
+            if !file.has_changed()? {
+                break;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Makes sure that a transaction is open, with room for `bytes` more.
+    fn begin(&mut self, bytes: u64) -> anyhow::Result<()> {
+        if self.bytes > 0 && self.bytes + bytes > MAX_BATCH_BYTES {
+            self.commit()?;
+        }
+        if !self.table.is_in_transaction() {
+            self.progress.wait_for_node(|| self.table.execute("BEGIN IMMEDIATE"))?;
+            self.position.verify(self.roots, self.table)?;
+        }
+        self.bytes += bytes.max(PAGE_BYTES);
+        Ok(())
+    }
+
+    fn commit(&mut self) -> anyhow::Result<()> {
+        // Files that have gone with their directory weren't deleted.
+        self.roots.iter().try_for_each(Root::check_present).map_err(|error| Diverged(error.to_string()))?;
+        if self.table.is_in_transaction() {
+            self.table.compact(self.position.seq)?;
+            let seq = self.table.last_change()?;
+            self.progress.wait_for_node(|| self.table.execute("COMMIT"))?;
+            (self.position.seq, self.bytes) = (seq, 0);
+        }
+        Ok(self.roots.iter().try_for_each(|root| root.index.commit(self.position.seq))?)
+    }
+}
+
+/// Waits until a further write would change the file's fingerprint: the clock of its times advances in ticks.
+fn wait_for_tick(LocalFile { metadata, .. }: &LocalFile) -> nix::Result<()> {
+    for _ in 0..MAX_TICK_MS {
+        let now = ClockId::CLOCK_REALTIME_COARSE.now()?;
+        let age = (now.tv_sec() - metadata.ctime(), now.tv_nsec() - metadata.ctime_nsec());
+        // A time that is far ahead has come from another clock.
+        if metadata.is_dir() || age > (0, 0) || age.0 < -1 {
+            break;
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Ok(())
+}

@@ -1,0 +1,172 @@
+//! Access to the files below a directory. Each name is resolved by `openat2`, which follows no symbolic link and enters
+//! no mount point, so no stored name or link leads outside.
+
+use super::progress::Progress;
+use nix::errno::Errno;
+use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
+use nix::libc::{S_IFDIR, S_IFLNK, S_IFMT, S_IFREG};
+use ring::digest::{Context, SHA256};
+use std::ffi::OsStr;
+use std::fs::{File, Metadata, Permissions};
+use std::io::{self, Read, Write};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+/// The name under which a file is written, before it is renamed.
+pub(super) const TEMPORARY_NAME: &str = ".quire-part";
+const BUFFER_BYTES: usize = 64 << 10;
+const MAX_LINK_BYTES: u64 = 4096;
+
+/// What is replicated of a file, besides its name. Files of the same version are interchangeable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Version {
+    /// The type and the permissions, as in `st_mode`.
+    pub mode: u32,
+    /// The SHA-256 of the content, or of a link's target.
+    pub hash: [u8; 32],
+}
+
+impl Version {
+    pub(super) fn kind(self) -> u32 {
+        self.mode & S_IFMT
+    }
+
+    pub(super) fn is_dir(self) -> bool {
+        self.kind() == S_IFDIR
+    }
+}
+
+/// The mode that is replicated: without set-user-ID and the like. The owner must be able to fill a directory.
+pub(super) fn mode(metadata: &Metadata) -> u32 {
+    metadata.mode() & (S_IFMT | 0o777) | if metadata.is_dir() { 0o700 } else { 0 }
+}
+
+/// Metadata that changes whenever a file's version does.
+pub(super) type Fingerprint = [u8; 32];
+
+pub(super) fn fingerprint(metadata: &Metadata) -> Fingerprint {
+    let changed = metadata.ctime().wrapping_mul(1_000_000_000).wrapping_add(metadata.ctime_nsec());
+    let mode = u64::from(mode(metadata));
+    let fields = match metadata.is_dir() {
+        true => [mode, 0, 0, 0],
+        false => [mode, metadata.ino(), metadata.len(), changed.cast_unsigned()],
+    };
+    let mut bytes = Fingerprint::default();
+    bytes.copy_from_slice(fields.map(u64::to_le_bytes).as_flattened());
+    bytes
+}
+
+/// Copies a stream, and returns its hash.
+pub(super) fn copy(mut from: impl Read, mut to: impl Write, progress: &Progress) -> io::Result<[u8; 32]> {
+    let (mut hasher, mut buffer) = (Context::new(&SHA256), [0; BUFFER_BYTES]);
+    loop {
+        progress.advance()?;
+        let n = from.read(&mut buffer)?;
+        if n == 0 {
+            return hasher.finish().as_ref().try_into().map_err(io::Error::other);
+        }
+        hasher.update(&buffer[..n]);
+        to.write_all(&buffer[..n])?;
+    }
+}
+
+/// A path that leads to an open file, wherever that is by now.
+pub(super) fn path_of(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+/// Whether an error means that a name leads to nothing, or only through a link.
+pub(super) fn is_missing(error: &io::Error) -> bool {
+    matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP))
+}
+
+#[derive(Debug)]
+pub(super) struct Tree(File);
+
+/// A name in an open directory.
+pub(super) struct Entry {
+    parent: File,
+    /// Valid while `parent` is open.
+    pub path: PathBuf,
+}
+
+impl Tree {
+    pub(super) fn open(path: &Path) -> io::Result<Tree> {
+        File::options().read(true).custom_flags(OFlag::O_DIRECTORY.bits()).open(path).map(Tree)
+    }
+
+    /// Opens a name; the empty one is the directory itself.
+    pub(super) fn resolve(&self, name: &Path, flags: OFlag) -> io::Result<File> {
+        let limits =
+            ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS | ResolveFlag::RESOLVE_NO_XDEV;
+        let how = OpenHow::new().flags(flags | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC).resolve(limits);
+        let name = if name.as_os_str().is_empty() { Path::new(".") } else { name };
+        Ok(openat2(&self.0, name, how)?.into())
+    }
+
+    pub(super) fn entry(&self, name: &Path) -> io::Result<Entry> {
+        let is_plain = |part: &[u8]| !matches!(part, b"" | b"." | b"..");
+        let leaf = name
+            .file_name()
+            .filter(|_| name.as_os_str().as_bytes().split(|byte| *byte == b'/').all(is_plain));
+        let (Some(parent), Some(leaf)) = (name.parent(), leaf) else {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the name is not below the directory"));
+        };
+        let parent = self.resolve(parent, OFlag::O_PATH | OFlag::O_DIRECTORY)?;
+        Ok(Entry { path: path_of(&parent).join(leaf), parent })
+    }
+
+    /// Creates or atomically replaces a file, if `content` has the version's hash. `modified` is in seconds since 1970.
+    pub(super) fn write(
+        &self,
+        name: &Path,
+        version: Version,
+        modified: u64,
+        content: impl Read,
+        progress: &Progress,
+    ) -> io::Result<Metadata> {
+        let entry = self.entry(name)?;
+        let permissions = Permissions::from_mode(version.mode & 0o777);
+        if version.is_dir() {
+            match std::fs::create_dir(&entry.path) {
+                Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+                _ => self.resolve(name, OFlag::O_DIRECTORY)?.set_permissions(permissions)?,
+            }
+            return entry.path.symlink_metadata();
+        }
+        let verify = |hash| match hash == version.hash {
+            true => Ok(()),
+            false => {
+                Err(io::Error::new(io::ErrorKind::InvalidData, "its stored content doesn't match its hash"))
+            }
+        };
+        let temporary = path_of(&entry.parent).join(TEMPORARY_NAME);
+        let remove_temporary = || quire_node_util::files::remove_if_there(&temporary);
+        remove_temporary()?;
+        let write = || match version.kind() {
+            S_IFLNK => {
+                let mut target = Vec::new();
+                verify(copy(content.take(MAX_LINK_BYTES), &mut target, progress)?)?;
+                symlink(OsStr::from_bytes(&target), &temporary)
+            }
+            S_IFREG => {
+                let file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
+                verify(copy(content, &file, progress)?)?;
+                file.set_modified(
+                    UNIX_EPOCH.checked_add(Duration::from_secs(modified)).unwrap_or(UNIX_EPOCH),
+                )?;
+                file.set_permissions(permissions)
+            }
+            _ => Err(io::Error::new(io::ErrorKind::InvalidData, "its stored mode is invalid")),
+        };
+        if let Err(error) = write().and_then(|()| std::fs::rename(&temporary, &entry.path)) {
+            // The first error is the cause.
+            let _ = remove_temporary();
+            return Err(error);
+        }
+        entry.path.symlink_metadata()
+    }
+}

@@ -1,0 +1,317 @@
+//! `quire run --single --files`: an app's files fail over with its database.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
+
+use nix::sys::signal::{Signal, kill};
+use quire_tests::admin::{quire, quire_fails, quire_json};
+use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster, unique_loopback_address};
+use quire_tests::http::{get, post};
+use quire_tests::standby::Standby;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::{IpAddr, TcpStream};
+use std::os::unix::fs::{MetadataExt as _, symlink};
+use std::path::{Path, PathBuf};
+
+/// Runs the Python code that is posted to it, in the directory `data`.
+const APP: &str = "
+import http.server, os, shutil, sqlite3, sys
+db = sqlite3.connect('app.db', 60, isolation_level=None)
+db.execute('CREATE TABLE IF NOT EXISTS t(x)')
+os.chdir('data')
+def put(name, text):
+    with open(name, 'w') as file: file.write(text)
+def commit(): db.execute('INSERT INTO t VALUES (1)')
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        try: exec(self.rfile.read(int(self.headers['content-length'])), globals()); body = b''
+        except Exception as error: body = repr(error).encode()
+        self.send_response(200); self.send_header('content-length', len(body)); self.end_headers(); self.wfile.write(body)
+http.server.HTTPServer((sys.argv[1], int(sys.argv[2])), Handler).serve_forever()
+";
+
+struct Site {
+    commands: BTreeMap<u64, Standby>,
+    test: TestCluster,
+    ip: IpAddr,
+}
+
+/// The mode and the content or target of each name below a directory.
+fn listing(top: &Path) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
+    let (mut all, mut directories) = (BTreeMap::new(), vec![top.to_owned()]);
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            let (path, Ok(metadata)) = (entry.path(), entry.metadata()) else { continue };
+            if entry.file_name() == ".quire-files" {
+                continue;
+            }
+            directories.extend(metadata.is_dir().then(|| path.clone()));
+            let target = fs::read_link(&path).map(|target| target.into_os_string().into_encoded_bytes());
+            let content = target.or_else(|_| fs::read(&path)).unwrap_or_default();
+            all.insert(path.strip_prefix(top).unwrap().to_owned(), (metadata.mode(), content));
+        }
+    }
+    all
+}
+
+impl Site {
+    fn new(nodes: u64, flags: &[&str]) -> Site {
+        let test = TestCluster::start(nodes, &[&[QUICK_ELECTIONS], flags].concat());
+        Site { commands: BTreeMap::new(), test, ip: unique_loopback_address() }
+    }
+
+    fn data(&self, node: u64) -> PathBuf {
+        self.test.node(node).dir.with_extension("app").join("data")
+    }
+
+    fn put(&self, node: u64, name: &str, text: &str) {
+        fs::create_dir_all(self.data(node)).unwrap();
+        fs::write(self.data(node).join(name), text).unwrap();
+    }
+
+    /// The app's own address, and that of `--listen`.
+    fn addresses(&self, node: u64) -> [String; 2] {
+        [8000, 9000].map(|port| format!("{}:{}", self.ip, port + node))
+    }
+
+    fn start(&mut self, node: u64) {
+        let ([app, listen], ip, port) =
+            (self.addresses(node), self.ip.to_string(), (8000 + node).to_string());
+        let flags = ["--files", "data", "--listen", &listen, "--app-addr", &app];
+        let command =
+            Standby::start(self.test.node(node), &flags, &["/usr/bin/python3", "-c", APP, &ip, &port]);
+        self.commands.insert(node, command);
+    }
+
+    fn wait(&self, what: &str, condition: impl FnMut() -> bool) {
+        let printed = || self.commands.values().map(Standby::stderr_text).collect::<Vec<_>>().join("\n");
+        quire_tests::wait(what, condition).unwrap_or_else(|error| panic!("{error}\n{}", printed()));
+    }
+
+    fn wait_active(&self, node: u64) {
+        self.wait("the app", || TcpStream::connect(&self.addresses(node)[0]).is_ok());
+    }
+
+    fn start_active(&mut self, node: u64) {
+        self.start(node);
+        self.wait_active(node);
+    }
+
+    fn stop(&mut self, node: u64) {
+        let mut command = self.commands.remove(&node).unwrap();
+        kill(command.pid(), Signal::SIGTERM).unwrap();
+        command.child.wait().unwrap();
+    }
+
+    /// Runs code in the app, bypassing `--listen`.
+    fn run(&self, node: u64, code: &str) {
+        assert_eq!(post(&self.addresses(node)[0], "/", code).body, "", "{code}");
+    }
+
+    /// The content of a file in the cluster's database.
+    fn stored(&self, name: &str) -> Value {
+        let query = json!([["SELECT CAST(data AS TEXT) FROM sqlar WHERE name = 'data/' || ?", name]]);
+        let response = post(&self.test.node(1).http, "/db/query?db=counter.files", &query.to_string());
+        assert!(response.is_done(), "{response:?}");
+        response.json()["results"][0]["values"][0][0].clone()
+    }
+
+    fn status(&self) -> String {
+        String::from_utf8(quire(&["status", "--http-addr", &self.test.node(1).http]).stdout).unwrap()
+    }
+
+    /// The contents of the files that a node has set aside.
+    fn set_aside(&self, node: u64) -> Vec<String> {
+        let all = listing(&self.data(node).join(".quire-files/aside")).into_values();
+        all.filter_map(|(_, content)| String::from_utf8(content).ok().filter(|text| !text.is_empty()))
+            .collect()
+    }
+}
+
+#[test]
+fn files_survive_the_loss_of_their_machine() {
+    let mut site = Site::new(3, &[]);
+    site.put(2, "key", "secret");
+    site.start_active(2);
+    site.start(3);
+    site.run(2, "os.makedirs('a/b'); put('a/b/c', 'c'); put('gone', '1'); put('kind', '2'); os.mkdir('dir'); put('dir/x', '3')");
+    site.wait("the standby", || listing(&site.data(3)) == listing(&site.data(2)));
+    site.wait("its report", || site.status().contains("files on node 3: ready to take over"));
+    site.run(
+        2,
+        "os.rename('a', 'moved'); os.remove('gone'); os.chmod('key', 0o600); os.symlink('/etc', 'link')\n\
+         os.link('key', 'hard'); put(b'\\xff \\n', 'odd'); put('empty', ''); os.mkdir('hollow', 0o750)\n\
+         os.remove('kind'); os.mkdir('kind'); put('kind/y', '4'); shutil.rmtree('dir'); put('dir', '5')\n\
+         put('upload', 'u' * 3_000_000); commit()",
+    );
+    site.commands.remove(&2);
+    site.test.kill(2);
+    site.wait_active(3);
+    assert!(listing(&site.data(3)) == listing(&site.data(2)) && site.data(3).join("moved/b/c").exists());
+    assert_eq!(site.set_aside(3), [""; 0]);
+}
+
+#[test]
+fn commits_and_responses_wait_for_earlier_changes() {
+    let mut site = Site::new(1, &[]);
+    site.start_active(1);
+    for round in 0..6 {
+        if round == 3 {
+            site.run(
+                1,
+                "db = sqlite3.connect('file:../app.db?pipeline=on', 60, isolation_level=None, uri=True)",
+            );
+        }
+        site.run(1, &format!("os.mkdir('d{round}'); put('d{round}/part', 'x'); os.rename('d{round}/part', 'd{round}/f'); commit()"));
+        assert_eq!(
+            [site.stored(&format!("d{round}/f")), site.stored(&format!("d{round}/part"))],
+            [json!("x"), Value::Null]
+        );
+        assert_eq!(post(&site.addresses(1)[1], "/", &format!("put('response', '{round}')")).status, 200);
+        assert_eq!(site.stored("response"), round.to_string());
+        // A file that stays open.
+        site.run(1, "index = open('response', 'a'); index.write('!'); index.flush(); commit()");
+        assert_eq!(site.stored("response"), format!("{round}!"));
+        site.run(1, "index.close()");
+    }
+}
+
+/// The commit waits for several of its timeouts, and the file isn't held in memory.
+#[test]
+fn a_commit_waits_for_a_large_file() {
+    let mut site = Site::new(1, &["--commit-timeout-ms 2000"]);
+    site.start_active(1);
+    let peak_kib = || {
+        let status = fs::read_to_string(format!("/proc/{}/status", site.commands[&1].pid())).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+        line.trim().trim_end_matches(" kB").parse::<u64>().unwrap()
+    };
+    let before = peak_kib();
+    site.run(1, "put('large', 'x' * (100 << 20)); put('larger', 'x' * ((100 << 20) + 1)); commit()");
+    let sizes =
+        post(&site.test.node(1).http, "/db/query?db=counter.files", r#"["SELECT name, sz FROM sqlar"]"#);
+    assert_eq!(sizes.json()["results"][0]["values"], json!([["data/large", 100 << 20]]));
+    assert!(peak_kib() - before < 50 << 10, "{before} KiB, then {}", peak_kib());
+    site.wait("the report", || site.status().contains("data/larger: larger than 100 MiB"));
+}
+
+#[test]
+fn a_commit_fails_while_its_files_are_stalled() {
+    let mut site = Site::new(1, &["--commit-timeout-ms 2000"]);
+    site.start_active(1);
+    let command = site.commands[&1].pid();
+    kill(command, Signal::SIGSTOP).unwrap();
+    site.wait("the command to stop", || quire_tests::breakpoint::is_stopped(command));
+    let code = "put('f', 'x')\ntry: commit()\nexcept Exception: raise Exception(db.execute('PRAGMA quire_error').fetchall())";
+    let error = post(&site.addresses(1)[0], "/", code).body;
+    kill(command, Signal::SIGCONT).unwrap();
+    assert!(error.contains("refused") && error.contains("no progress"), "{error}");
+    site.run(1, "commit(); assert db.execute('SELECT count(*) FROM t').fetchone() == (1,)");
+    assert_eq!(site.stored("f"), "x");
+}
+
+#[test]
+fn local_differences_are_set_aside_unless_their_machine_was_the_last_to_run_the_app() {
+    let mut site = Site::new(2, &[]);
+    site.put(1, "key", "first");
+    site.put(1, "kept", "kept");
+    site.put(2, "key", "second");
+    site.put(2, "extra", "extra");
+    site.start_active(1);
+    site.stop(1);
+    site.put(1, "key", "edited");
+    fs::remove_file(site.data(1).join("kept")).unwrap();
+    site.start_active(1);
+    assert_eq!([site.stored("key"), site.stored("kept")], ["edited", "kept"]);
+    site.stop(1);
+    site.put(1, "key", "late");
+    site.start_active(2);
+    assert_eq!(site.set_aside(2), ["extra", "second"]);
+    site.start(1);
+    site.wait("the standby", || listing(&site.data(1)) == listing(&site.data(2)));
+    assert_eq!((site.set_aside(1), site.stored("key")), (vec!["late".to_owned()], json!("edited")));
+    site.wait("the report", || site.status().matches("local differences were set aside").count() == 2);
+
+    // A new database proves nothing about the files of the old one.
+    site.stop(1);
+    site.stop(2);
+    quire_json(&["db", "drop", "counter.files", "--force", "--http-addr", &site.test.node(1).http]);
+    fs::remove_dir_all(site.data(2)).unwrap();
+    site.start_active(2);
+    site.start(1);
+    site.wait("the standby", || listing(&site.data(1)).is_empty());
+    assert_eq!(site.set_aside(1), ["late", "kept", "edited"]);
+}
+
+#[test]
+fn a_missing_directory_is_not_a_deletion() {
+    let mut site = Site::new(2, &[]);
+    site.put(1, "key", "secret");
+    site.start_active(1);
+    site.start(2);
+    fs::rename(site.data(1), site.data(1).with_extension("away")).unwrap();
+    fs::create_dir(site.data(1)).unwrap();
+    site.wait_active(2);
+    assert_eq!(fs::read_to_string(site.data(2).join("key")).unwrap(), "secret");
+    site.wait("the report", || site.status().contains("files on node 1: CAN'T TAKE OVER"));
+    site.stop(1);
+    site.start(1);
+    site.wait("the directory to be filled", || site.data(1).join("key").exists());
+}
+
+#[test]
+fn no_stored_name_leads_outside_the_directory() {
+    let mut site = Site::new(2, &[]);
+    let outside = site.test.dir.path().join("outside");
+    fs::create_dir(&outside).unwrap();
+    site.put(1, "f", "x");
+    symlink(&outside, site.data(1).join("link")).unwrap();
+    site.start_active(1);
+    site.start(2);
+    let mut last = "data/f".to_owned();
+    for (name, error) in
+        [("link/f", "link/f: Not a directory"), ("../../outside/f", "not below the directory")]
+    {
+        let name = format!("data/{name}");
+        let rename = json!([
+            ["UPDATE sqlar SET name = ? WHERE name = ?", name, last],
+            [
+                "UPDATE changes SET name = CAST(? AS BLOB), seq = seq + 10 WHERE name = CAST(? AS BLOB)",
+                name,
+                last
+            ],
+        ]);
+        assert!(
+            post(&site.test.node(1).http, "/db/execute?db=counter.files&transaction", &rename.to_string())
+                .is_done()
+        );
+        site.wait("the refusal", || site.commands[&2].stderr_text().contains(error));
+        assert!(listing(&outside).is_empty());
+        last = name;
+    }
+}
+
+#[test]
+fn skipped_files_are_reported_and_old_ones_can_be_extracted() {
+    let archive = tempfile::tempdir().unwrap();
+    let mut site = Site::new(1, &[&format!("--archive file://{} --changes *", archive.path().display())]);
+    site.start_active(1);
+    site.run(1, "os.mkdir('d'); put('d/f', 'old'); put('server.log', 'x'); sqlite3.connect('own.db').execute('CREATE TABLE t(x)'); commit()");
+    site.wait("the report", || {
+        let status = site.status();
+        status.contains("server.log: excluded") && status.contains("own.db: a SQLite database")
+    });
+    let node = site.test.node(1);
+    let at = node.database_status("counter.files")["index"].to_string();
+    site.run(1, "put('d/f', 'new'); commit()");
+    let to = site.data(1).join("d");
+    let (data_dir, to) = (node.dir.to_str().unwrap(), to.to_str().unwrap());
+    let extract =
+        ["db", "extract", "data/d", "--app", "counter", "--at", &at, "--data-dir", data_dir, "--to", to];
+    assert!(quire_fails(&extract).contains("--force"));
+    assert!(quire(&[&extract[..], &["--force"]].concat()).status.success());
+    site.wait("the old content", || site.stored("d/f") == "old");
+
+    assert_eq!(quire(&["shell", "SELECT count(*) FROM t", "--http-addr", &node.http]).stdout, b"2\n");
+    assert!(get(&node.http, "/db/changes?db=counter.files").status >= 400);
+}
