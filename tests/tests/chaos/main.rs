@@ -65,6 +65,40 @@ fn an_app_that_runs_on_one_node_at_a_time_has_one_writer() {
     assert!(report.violations.is_empty(), "replay with SEED={seed}");
 }
 
+/// The app restarts on its own damaged directory, and then moves to a standby's.
+fn files_survive_power_cuts(seed: u64) {
+    use single::plan::{Fault, FaultDuration, Target};
+    if !have_app() {
+        return;
+    }
+    let steps = [
+        (Fault::PowerCutOfAll, FaultDuration::Fixed(Duration::ZERO)),
+        (Fault::PowerCut(Target::Active), FaultDuration::UntilMoved),
+    ];
+    let steps = steps.into_iter().map(|(fault, duration)| Step {
+        faults: vec![fault],
+        duration,
+        cooldown: Duration::from_millis(500),
+        awaits_recovery: true,
+    });
+    let report =
+        single::run_steps(&Config { seed, duration: Duration::from_secs(3600), nodes: 3 }, steps).unwrap();
+    println!("{report}");
+    assert!(report.violations.is_empty());
+    // Without root there are no power cuts.
+    assert!(report.damage.is_empty() || report.files.starts > 0);
+}
+
+#[test]
+fn an_app_finds_its_files_after_power_cuts() {
+    files_survive_power_cuts(0);
+}
+
+#[test]
+fn a_pipelined_app_finds_its_files_after_power_cuts() {
+    files_survive_power_cuts(PIPELINED_SEED);
+}
+
 #[test]
 fn lost_disks_are_restored_from_the_archive() {
     let report =

@@ -1,7 +1,7 @@
 """An app that can run once only: it reads its last number when it starts, counts on in memory, and writes each number down.
 
 It logs each successful commit to a journal outside the database: NODE RUN N BEGAN ENDED, in nanoseconds. Over
-HTTP it reports which run it is. It ends by force only.
+HTTP it reports which run it is. It ends by force only. Before each commit but its first, it changes files.
 """
 
 import os
@@ -12,7 +12,9 @@ import sys
 import threading
 import time
 
-journal, node, address = sys.argv[1:]
+from app_files import Files
+
+journal, logs, seed, pipeline, node, address = sys.argv[1:]
 run = f"{node}-{time.time_ns()}"
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
@@ -55,12 +57,14 @@ def write():
 
 
 threading.Thread(target=serve, daemon=True).start()
-db = sqlite3.connect("app.db", timeout=1, isolation_level=None)
+db = sqlite3.connect(f"file:app.db?pipeline={pipeline}", timeout=1, isolation_level=None, uri=True)
 log = os.open(journal, os.O_WRONLY | os.O_APPEND)
+files = Files(f"{logs}/{run}", seed)
 # A plain read: what it finds is all that it ever learns of earlier runs.
-n = persist(last)
+n = persist(last) + 1
 while True:
-    n += 1
     began = persist(write)
     os.write(log, f"{node} {run} {n} {began} {time.time_ns()}\n".encode())
     time.sleep(0.005)
+    n += 1
+    files.change(n)

@@ -6,19 +6,32 @@ use super::super::nodes::Nodes;
 use super::super::tally::Tally;
 use super::check::{Ack, Journal};
 use super::plan::{Fault, FaultDuration, Part, Step, Target};
+use super::power::{Snapshot, with_boot_id};
+use crate::hosts::skip;
 use crate::standby::Standby;
 use crate::wait;
 use anyhow::{Context as _, ensure};
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use quire_raft::rng::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-const SCRIPT: &str = include_str!("app.py");
+const SCRIPTS: [(&str, &str); 2] =
+    [("app.py", include_str!("app.py")), ("app_files.py", include_str!("app_files.py"))];
+/// The writes before and after the first write-back, so that even the first fault finds synced and unsynced files.
+const FIRST_WRITES: usize = 12;
+/// The directory with each run's log of file operations.
+pub const LOGS: &str = "runs";
+
+/// Whether the app's commits are pipelined.
+pub fn is_pipelined(seed: u64) -> bool {
+    !seed.is_multiple_of(2)
+}
 
 /// The time since 1970, as in the app's journal.
 pub fn now() -> Duration {
@@ -34,7 +47,15 @@ pub struct Fixture {
     pub journal: Journal,
     /// The faults so far.
     pub tally: Tally,
+    /// What power cuts have done to files, by kind.
+    pub damage: BTreeMap<&'static str, usize>,
     dir: PathBuf,
+    seed: u64,
+    rng: Rng,
+    /// Whether a machine can be given another boot id.
+    can_reboot: bool,
+    /// What each machine has written back of the app's directory.
+    synced: BTreeMap<u64, Snapshot>,
     commands: BTreeMap<u64, Standby>,
     /// Commands that were sent SIGTERM.
     stopping: BTreeSet<u64>,
@@ -46,8 +67,12 @@ pub struct Fixture {
 
 impl Fixture {
     /// Starts a command on each node. The nodes must be running.
-    pub fn start(dir: &Path, nodes: Nodes) -> anyhow::Result<Fixture> {
-        std::fs::write(dir.join("app.py"), SCRIPT)?;
+    pub fn start(dir: &Path, nodes: Nodes, seed: u64) -> anyhow::Result<Fixture> {
+        SCRIPTS.iter().try_for_each(|(name, text)| std::fs::write(dir.join(name), text))?;
+        std::fs::create_dir(dir.join(LOGS))?;
+        let probe = with_boot_id(&dir.join("app.py"), || ());
+        let can_reboot =
+            probe.inspect_err(|why| skip(&format!("power cuts, which need root: {why}"))).is_ok();
         let lock = |id: u64| {
             let file = File::create(nodes.cluster.node(id)?.dir.join("run.lock"))?;
             Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, error)| error.into())
@@ -58,14 +83,25 @@ impl Fixture {
             nodes,
             journal: Journal::create(&dir.join("journal"))?,
             tally: Tally::default(),
+            damage: BTreeMap::new(),
             dir: dir.to_owned(),
+            seed,
+            rng: Rng::new(seed),
+            can_reboot,
+            synced: BTreeMap::new(),
             commands: BTreeMap::new(),
             stopping: BTreeSet::new(),
             paused: Vec::new(),
             _locks: locks,
         };
         ids.into_iter().try_for_each(|id| fixture.start_command(id))?;
-        fixture.wait_write("the app's first write", now(), None)?;
+        let fill = |fixture: &mut Fixture| {
+            (0..FIRST_WRITES)
+                .try_for_each(|_| fixture.wait_write("the app's first writes", Duration::ZERO, None))
+        };
+        fill(&mut fixture)?;
+        fixture.write_back()?;
+        fill(&mut fixture)?;
         Ok(fixture)
     }
 
@@ -84,13 +120,17 @@ impl Fixture {
         wait("a node to take apps", || UnixStream::connect(&socket).is_ok())?;
         let text = |name: &str| self.dir.join(name).display().to_string();
         let (script, journal, id_text) = (text("app.py"), text("journal"), id.to_string());
-        let app = ["/usr/bin/python3", &script, &journal, &id_text, &address];
-        let arguments = ["--restart", "--listen", &listen, "--app-addr", &address];
+        let (logs, seed) = (text(LOGS), self.seed.to_string());
+        let pipeline = if is_pipelined(self.seed) { "on" } else { "off" };
+        let app = ["/usr/bin/python3", &script, &journal, &logs, &seed, pipeline, &id_text, &address];
+        let arguments = ["--restart", "--files", "data", "--listen", &listen, "--app-addr", &address];
         let start = || Standby::start(node, &arguments, &app);
         let before = std::fs::read_to_string(node.dir.with_extension("app").join("errors"));
         let before = before.map_or(0, |output| output.len());
         let namespace = self.nodes.network.as_ref().and_then(|network| network.namespace(id as u8));
-        let command = namespace.map_or_else(start, |namespace| namespace.run_inside(start));
+        let start = || namespace.map_or_else(start, |namespace| namespace.run_inside(start));
+        let boot_id = self.boot_id_file(id);
+        let command = if boot_id.exists() { with_boot_id(&boot_id, start)? } else { start() };
         let stands_by = || {
             let output = command.stderr_text();
             ["runs here now", "standing by"].iter().any(|state| output[before..].contains(state))
@@ -98,6 +138,19 @@ impl Fixture {
         wait("a command to stand by", stands_by)
             .with_context(|| command.stderr_text()[before..].to_owned())?;
         self.commands.insert(id, command);
+        Ok(())
+    }
+
+    /// The file with a machine's boot id, once it has rebooted.
+    fn boot_id_file(&self, id: u64) -> PathBuf {
+        self.dir.join(format!("boot_id{id}"))
+    }
+
+    /// From now on, a power cut can't lose earlier changes of the app's directories.
+    fn write_back(&mut self) -> anyhow::Result<()> {
+        for (id, command) in &self.commands {
+            self.synced.insert(*id, Snapshot::take(&command.dir.canonicalize()?.join("data")));
+        }
         Ok(())
     }
 
@@ -166,6 +219,7 @@ impl Fixture {
             FaultDuration::Fixed(time) => self.nodes.flap(time, &flaps),
         }
         self.heal()?;
+        self.write_back()?;
         Ok(true)
     }
 
@@ -185,6 +239,8 @@ impl Fixture {
         };
         match *fault {
             Fault::Kill(target, part) => self.kill(resolve(target)?, part)?,
+            Fault::PowerCut(target) => self.cut_power(&[resolve(target)?])?,
+            Fault::PowerCutOfAll => self.cut_power(&self.nodes.cluster.ids())?,
             Fault::Stop(target, Part::Node) => self.nodes.stop(resolve(target)?)?,
             Fault::Stop(target, _) => {
                 let id = resolve(target)?;
@@ -236,6 +292,31 @@ impl Fixture {
         Ok(())
     }
 
+    /// Kills all processes of these machines, damages their files, and prepares their next boot.
+    fn cut_power(&mut self, ids: &[u64]) -> anyhow::Result<()> {
+        ensure!(self.can_reboot, "boot ids can't be changed here");
+        let commands: Vec<Standby> = ids.iter().filter_map(|id| self.commands.remove(id)).collect();
+        let apps: Vec<Pid> = commands.iter().flat_map(Standby::app).collect();
+        // The apps end with their commands, which get no time to store their last changes.
+        drop(commands);
+        for id in ids {
+            self.nodes.kill(*id)?;
+        }
+        let has_ended = |app: &Pid| std::fs::read_link(format!("/proc/{app}/cwd")).is_err();
+        wait("the app to end", || apps.iter().all(has_ended))?;
+        for id in ids {
+            let booted = now().as_micros().to_string();
+            std::fs::write(self.boot_id_file(*id), &booted)?;
+            let environment = &mut self.nodes.cluster.node_mut(*id)?.env;
+            environment.retain(|(name, _)| name != "QUIRE_BOOTED");
+            environment.push(("QUIRE_BOOTED".into(), booted));
+            for kind in self.synced[id].cut_power(&mut self.rng)? {
+                *self.damage.entry(kind).or_default() += 1;
+            }
+        }
+        Ok(())
+    }
+
     fn pause(&mut self, id: u64, part: Part) -> anyhow::Result<()> {
         let processes = match part {
             Part::Node => vec![],
@@ -272,7 +353,8 @@ impl Fixture {
             wait("a command to end", || matches!(command.child.try_wait(), Ok(Some(_))))?;
         }
         self.reap_exited();
-        for id in self.nodes.cluster.ids() {
+        // The machine that last ran the app comes first, as it is the one that may trust its own files.
+        for id in [self.last()?.node].into_iter().chain(self.nodes.cluster.ids()) {
             if !self.commands.contains_key(&id) {
                 self.start_command(id)?;
             }

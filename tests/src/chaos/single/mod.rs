@@ -1,10 +1,13 @@
 //! Chaos for `quire run --single`: an app that keeps its state in memory, on one of several nodes at a time. Whatever happens to
 //! nodes, commands, apps and links ([`mod@plan`], [`fixture`]), there are never two writers, nothing acknowledged is lost
-//! (`check.rs`), and the app writes again soon.
+//! (`check.rs`), and the app writes again soon. It also changes its [`files`], which must match a model at each start, even
+//! after a cut of [`power`].
 
 pub mod check;
+pub mod files;
 pub mod fixture;
 pub mod plan;
+pub mod power;
 
 use super::nodes::Nodes;
 use super::run::{Config, run_on_own_thread, write_verdict};
@@ -13,8 +16,9 @@ use crate::cluster::create;
 use crate::hosts::rows;
 use anyhow::Context as _;
 use check::{Ack, Write, check};
-use fixture::{Fixture, now};
+use fixture::{Fixture, LOGS, is_pipelined, now};
 use plan::{Step, plan};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
@@ -92,6 +96,10 @@ pub struct Report {
     pub runs: usize,
     /// How often that was on another node than the last time.
     pub moves: usize,
+    /// The operations on files, and their checks.
+    pub files: files::Counts,
+    /// What power cuts have done to files, by kind.
+    pub damage: BTreeMap<&'static str, usize>,
     /// The violations found.
     pub violations: Vec<String>,
     /// The run's directory, which is kept if there are violations.
@@ -108,15 +116,17 @@ fn distribution(mut times: Vec<Duration>) -> String {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Config { seed, nodes, .. } = &self.config;
+        let pipelined = if is_pipelined(*seed) { ", pipelined" } else { "" };
         writeln!(
             f,
-            "seed {seed}, {nodes} nodes: {} faults; {} writes by {} runs of the app, which moved {} times",
+            "seed {seed}, {nodes} nodes{pipelined}: {} faults; {} writes by {} runs of the app, which moved {} times",
             self.faults.total(),
             self.writes,
             self.runs,
             self.moves
         )?;
-        write!(f, "{}", self.faults)?;
+        write!(f, "{}{}", self.faults, self.files)?;
+        writeln!(f, "  damage by power cuts: {:?}", self.damage)?;
         let times = |time: fn(&Outage) -> Option<Duration>| {
             distribution(self.outages.iter().filter_map(time).collect())
         };
@@ -135,17 +145,22 @@ impl fmt::Display for Report {
 
 /// Runs such an app on nodes that fail.
 pub fn run(config: &Config) -> anyhow::Result<Report> {
-    run_on_own_thread("chaos --single", config, run_on_this_thread)
+    run_steps(config, plan(config.seed))
 }
 
-fn run_on_this_thread(config: &Config) -> anyhow::Result<Report> {
+/// The same with these steps, instead of the seed's.
+pub fn run_steps(config: &Config, steps: impl Iterator<Item = Step> + Send) -> anyhow::Result<Report> {
+    run_on_own_thread("chaos --single", config, |config| run_on_this_thread(config, steps))
+}
+
+fn run_on_this_thread(config: &Config, steps: impl Iterator<Item = Step>) -> anyhow::Result<Report> {
     let dir = tempfile::Builder::new().prefix("quire-chaos-").tempdir()?;
     let mut nodes = Nodes::prepare(dir.path(), config.seed)?;
     nodes.start_all(config.nodes)?;
     create(&nodes.cluster, DATABASE, &serde_json::json!([TABLE]))?;
-    let mut fixture = Fixture::start(dir.path(), nodes)?;
+    let mut fixture = Fixture::start(dir.path(), nodes, config.seed)?;
     let mut injections = Vec::new();
-    let survived = inject_faults(config, &mut fixture, &mut injections);
+    let survived = inject_faults(config, steps, &mut fixture, &mut injections);
     let verified = fixture.verify();
     // Read the journal first: everything acknowledged by now must be in the database.
     let mut acks = fixture.journal.acks().to_vec();
@@ -155,6 +170,9 @@ fn run_on_this_thread(config: &Config) -> anyhow::Result<Report> {
     let mut violations = std::mem::take(&mut fixture.nodes.violations);
     // A node that has not caught up proves nothing.
     violations.extend(if verified.is_ok() { check(&history, &acks) } else { Vec::new() });
+    let (files, differences) = files::check(&dir.path().join(LOGS), &history)
+        .unwrap_or_else(|why| (files::Counts::default(), vec![format!("{why:#}")]));
+    violations.extend(differences.into_iter().filter(|_| verified.is_ok()));
     violations.extend([survived, verified].into_iter().filter_map(Result::err).map(|why| format!("{why:#}")));
     let mut runs: Vec<&str> = history.iter().map(|write| write.run.as_str()).collect();
     runs.dedup();
@@ -162,6 +180,7 @@ fn run_on_this_thread(config: &Config) -> anyhow::Result<Report> {
     let mut hosts: Vec<_> = runs.iter().map(|run| run.split('-').next()).collect();
     hosts.dedup();
     let faults = std::mem::take(&mut fixture.tally);
+    let damage = std::mem::take(&mut fixture.damage);
     drop(fixture);
     Ok(Report {
         config: config.clone(),
@@ -170,6 +189,8 @@ fn run_on_this_thread(config: &Config) -> anyhow::Result<Report> {
         writes: history.len(),
         runs: runs.len(),
         moves: hosts.len().saturating_sub(1),
+        files,
+        damage,
         kept: (!violations.is_empty()).then(|| dir.keep()),
         violations,
     })
@@ -178,11 +199,12 @@ fn run_on_this_thread(config: &Config) -> anyhow::Result<Report> {
 /// Injects the planned faults for the configured duration, then waits until the app writes again.
 fn inject_faults(
     config: &Config,
+    steps: impl Iterator<Item = Step>,
     fixture: &mut Fixture,
     injections: &mut Vec<Injection>,
 ) -> anyhow::Result<()> {
     let start = Instant::now();
-    for step in plan(config.seed) {
+    for step in steps {
         let is_last = start.elapsed() >= config.duration;
         println!("{:7.1?} {step:?}", start.elapsed());
         let began = now();

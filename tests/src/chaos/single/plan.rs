@@ -34,6 +34,10 @@ pub enum Part {
 pub enum Fault {
     /// SIGKILL.
     Kill(Target, Part),
+    /// A machine loses power, and boots again.
+    PowerCut(Target),
+    /// All machines do.
+    PowerCutOfAll,
     /// SIGTERM.
     Stop(Target, Part),
     /// SIGSTOP, later SIGCONT.
@@ -62,6 +66,8 @@ impl Fault {
             Fault::Kill(_, Part::Command) => "kill -9 of the command",
             Fault::Kill(_, Part::App) => "kill -9 of the app",
             Fault::Kill(_, Part::Machine) => "kill -9 of all three",
+            Fault::PowerCut(_) => "power cut",
+            Fault::PowerCutOfAll => "power cut of all machines",
             Fault::Stop(_, Part::Node) => "SIGTERM of the node",
             Fault::Stop(..) => "SIGTERM of the command",
             Fault::Pause(_, Part::Node) => "SIGSTOP of the node",
@@ -83,8 +89,10 @@ impl Fault {
         match self {
             Fault::Kill(Target::Active, _)
             | Fault::Stop(Target::Active, _)
-            | Fault::Pause(Target::Active, _) => 0,
-            Fault::Kill(..) | Fault::Stop(..) | Fault::Pause(..) => 1,
+            | Fault::Pause(Target::Active, _)
+            | Fault::PowerCut(Target::Active)
+            | Fault::PowerCutOfAll => 0,
+            Fault::PowerCut(_) | Fault::Kill(..) | Fault::Stop(..) | Fault::Pause(..) => 1,
             Fault::Cut(_) | Fault::OneWay(..) | Fault::Flap(_) => 2,
             Fault::Loss(_) | Fault::Delay(_) => 3,
             Fault::Transfer => 4,
@@ -102,7 +110,9 @@ impl Fault {
         match self {
             Fault::Kill(Target::Active, part) | Fault::Stop(Target::Active, part) => *part != Part::App,
             Fault::Pause(Target::Active, part) => matches!(part, Part::Node | Part::Machine),
-            Fault::Cut(Target::Active) | Fault::OneWay(Target::Active, _) => true,
+            Fault::PowerCut(Target::Active)
+            | Fault::Cut(Target::Active)
+            | Fault::OneWay(Target::Active, _) => true,
             _ => false,
         }
     }
@@ -155,6 +165,9 @@ fn all_kinds(rng: &mut Rng) -> Vec<Fault> {
         Fault::Kill(target(pick()), killed),
         Fault::Pause(target(pick()), paused),
         Fault::Stop(target(pick()), Part::Node),
+        Fault::PowerCut(Target::Active),
+        Fault::PowerCut(target(pick())),
+        Fault::PowerCutOfAll,
         Fault::Cut(Target::Active),
         Fault::Cut(target(pick())),
         Fault::OneWay(Target::Active, true),
@@ -184,7 +197,7 @@ mod tests {
         assert_ne!(steps(1), steps(2));
         let steps = steps(1);
         let kinds: BTreeSet<_> = steps.iter().flat_map(|step| &step.faults).map(Fault::kind).collect();
-        assert_eq!(kinds.len(), 17, "{kinds:?}");
+        assert_eq!(kinds.len(), 19, "{kinds:?}");
         assert!(steps.iter().any(|step| step.duration == FaultDuration::UntilMoved));
     }
 }
