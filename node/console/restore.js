@@ -4,7 +4,7 @@ import { Failure, reason } from './api.js';
 import { differenceList, inverted } from './differences.js';
 import { notify, openDialog, setReady } from './dialog.js';
 import { button, fill, h } from './dom.js';
-import { count } from './value.js';
+import { count, listItem } from './value.js';
 
 /** @typedef {import('./differences.js').Difference} Difference */
 
@@ -20,7 +20,7 @@ const WORDS = { deleted: 'lost', changed: 'overwritten', added: 'restored' };
 export async function restore(app, target) {
   const { database, index, when, table, isForced } = target;
   const name = table ?? database;
-  const scope = { db: database, ...(table === undefined ? {} : { tables: table }) };
+  const scope = { db: database, ...(table === undefined ? {} : { tables: listItem(table) }) };
   const params = new URLSearchParams({ ...scope, at: index, ...(isForced ? { force: '' } : {}) });
   const preview = h('div', { class: 'differences' }, h('p', { class: 'faint', role: 'status' }, 'Comparing with the current data…'));
   const intro = `The schema and rows of ${name} will be restored to ${when}. Later changes are reverted, but remain in History.`;

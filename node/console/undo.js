@@ -5,7 +5,7 @@ import { UNDONE, differenceList, inverted } from './differences.js';
 import { button, fill, h } from './dom.js';
 import { notify, openDialog, setReady } from './dialog.js';
 import { restore } from './restore.js';
-import { count } from './value.js';
+import { count, listItem } from './value.js';
 
 /** @typedef {import('./main.js').App} App */
 /** @typedef {import('./differences.js').Difference} Difference */
@@ -35,11 +35,6 @@ import { count } from './value.js';
 
 /** Rows of each table that the preview shows. */
 const PREVIEW_ROWS = 20;
-
-/** Quotes a table's name for a comma-separated list. @param {string} name */
-function listItem(name) {
-  return /^"|,/.test(name) ? `"${name.replaceAll('"', '""')}"` : name;
-}
 
 /** @param {UndoRange} undoing */
 export function rangeOf({ database, from, to, tables, key, isForced }) {

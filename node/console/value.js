@@ -148,3 +148,8 @@ export function size(bytes) {
 export function count(number, noun, many = `${noun}s`) {
   return `${number.toLocaleString('en')} ${Number(number) === 1 ? noun : many}`;
 }
+
+/** Quotes a table's name for a comma-separated list. @param {string} name */
+export function listItem(name) {
+  return /^"|,/.test(name) ? `"${name.replaceAll('"', '""')}"` : name;
+}

@@ -29,6 +29,8 @@ const OVERHEAD_BYTES: usize = 20;
 const INTERRUPT_INTERVAL: usize = 256;
 /// How long an allocation waits for room. Shorter than the usual `timeout` of a request.
 const MAX_WAIT: Duration = Duration::from_secs(15);
+/// How long it waits while it blocks the database's other writers.
+const MAX_WRITER_WAIT: Duration = Duration::from_secs(2);
 /// How long a large statement waits for its turn although there is room. It then takes turns no more.
 const TURN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bounds of the delay between the attempts of an allocation that waits.
@@ -59,6 +61,7 @@ thread_local! {
     /// Whether the statement counts in `RUNNING`.
     static IS_LARGE: Cell<bool> = const { Cell::new(false) };
     static TAKES_TURNS: Cell<bool> = const { Cell::new(true) };
+    static WAIT_LIMIT: Cell<Duration> = const { Cell::new(MAX_WAIT) };
     static IS_REFUSED: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -111,7 +114,14 @@ impl StatementScope {
         ALLOCATIONS.set(Some(0));
         TAKES_TURNS.set(true);
         IS_REFUSED.set(false);
-        StatementScope(())
+        StatementScope(()).holding_write_lock(false)
+    }
+
+    /// Sets whether other writers wait for this statement, which then waits less for memory.
+    #[must_use]
+    pub fn holding_write_lock(self, is_holding: bool) -> StatementScope {
+        WAIT_LIMIT.set(if is_holding { MAX_WRITER_WAIT } else { MAX_WAIT });
+        self
     }
 }
 
@@ -172,7 +182,7 @@ fn admit(bytes: usize, held: usize) -> bool {
         let mut running = lock(&RUNNING);
         *running -= usize::from(IS_LARGE.replace(false));
         let has_waited = |time| began.elapsed() >= time && !fault::disables_client_timeouts();
-        let is_last_try = !may_wait || *running == 0 || has_waited(MAX_WAIT) || is_interrupted();
+        let is_last_try = !may_wait || *running == 0 || has_waited(WAIT_LIMIT.get()) || is_interrupted();
         TAKES_TURNS.set(TAKES_TURNS.get() && !has_waited(TURN_TIMEOUT));
         let is_granted = (is_last_try || !needs_turn()) && budget::try_take(bytes, held);
         if is_granted || is_last_try {

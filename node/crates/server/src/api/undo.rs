@@ -31,16 +31,19 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     let (filter, timeout) = (common::change_filter(&params), common::operation_timeout(&params)?);
     let is_preview = params.flag("preview");
     let is_confirmed = is_preview || params.flag("all_requests");
-    let range = (from, to);
+    let given_from = from;
     let permit = api.load_permit()?;
     let (from, to) = (api.historical_view(&name, from).await?, api.historical_view(&name, to).await?);
     if from.index > to.index {
         return Err("from is later than to: give the earlier point in time first".into());
     }
-    // Whoever names a longer range means all requests in it.
-    let is_one_commit =
-        range == (PointInTime::Entry(to.index.saturating_sub(1)), PointInTime::Entry(to.index));
-    let requests = if is_one_commit { to.transaction_id().await?.map_or(1, TxnId::requests) } else { 1 };
+    // Whoever names a longer range means all requests in it, and whoever names a row means that row.
+    let is_one_commit = given_from == PointInTime::Entry(to.index.saturating_sub(1));
+    let requests = if is_one_commit && filter.key.is_empty() {
+        to.transaction_id().await?.map_or(1, TxnId::requests)
+    } else {
+        1
+    };
     let policy = Policy { force: params.flag("force"), ..Policy::default() };
     let undone_index = to.index;
     let job = RevertJob { states: vec![(EARLIER, from.clone()), (UNTIL, to.clone())], policy, is_preview };
@@ -88,12 +91,11 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
 /// changed which row.
 fn group_commit_warning(requests: u16, report: &RevertReport<Undone>) -> Option<String> {
     let changed = report.tables.iter().filter(|table| table.rows > 0);
-    let changes = changed.clone().map(|table| table.rows).sum::<u64>() + report.notes.len() as u64;
     let mut tables: Vec<_> = changed.map(|table| format!("{} in {}", table.rows, table.table)).collect();
     if tables.is_empty() {
         tables.push("none".into());
     }
-    (requests > 1 && changes > 1 && report.has_changes).then(|| {
+    (requests > 1 && report.has_changes).then(|| {
         format!(
             "holds {requests} HTTP requests, possibly of different clients, and the undo can't tell their changes apart \
              (rows: {})",

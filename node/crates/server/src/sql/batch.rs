@@ -525,6 +525,7 @@ impl WriteConnection {
         (deadline, cancellation): (Instant, &Cancellation),
         json: &mut Json,
     ) -> Result<(), Failure> {
+        let is_outermost = self.connection.is_autocommit();
         let has_savepoint =
             may_return_rows(&statement.sql) && self.execute_internal("SAVEPOINT results").is_ok();
         self.guard.enter(mode, Some(deadline));
@@ -534,6 +535,11 @@ impl WriteConnection {
         self.guard.watch_cancellation(cancellation);
         let ran = self.runner(request).run_statement(statement, json, &mut BoundedSink(MAX_RESULT_BYTES));
         self.guard.leave();
+        // Releasing the savepoint would commit, which looks like the statement's own commit.
+        if has_savepoint && is_outermost && ran.as_ref().is_err_and(|failure| failure.is_reported) {
+            self.rollback();
+            return ran;
+        }
         if has_savepoint { self.finish_returning(ran) } else { ran }
     }
 

@@ -201,7 +201,10 @@ impl Runner<'_> {
     /// Begins a statement, if the results so far fit into the memory budget.
     fn scope(&self, json: &mut Json) -> Result<StatementScope, Failure> {
         json.reserve().map_err(|why| Failure::new(why.to_string()))?;
-        Ok(self.guard.scope())
+        Ok(self
+            .guard
+            .scope()
+            .holding_write_lock(!self.connection.is_autocommit() && self.kind != Kind::Query))
     }
 
     /// If the authorizer denied a `PRAGMA foreign_keys`, applies the setting through SQLite's C API and returns true.
@@ -273,6 +276,8 @@ impl Runner<'_> {
         statement: &mut rusqlite::Statement<'_>,
         out: &mut ResultWriter<'_>,
     ) -> Result<(), Failure> {
+        // A failed allocation would roll back the transaction, which an interrupted read doesn't.
+        memory::end_parsing();
         // EXPLAIN doesn't run its statement.
         let reads = statement.readonly()
             || statement.is_explain() != 0
@@ -321,7 +326,6 @@ impl Runner<'_> {
         let mut columns = columns(statement, &self.output);
         let mut rows = statement.raw_query();
         let mut row = rows.next().map_err(|error| self.failure(error))?;
-        memory::end_parsing();
         if let Some(Ok(values)) = row.map(|row| values(row, columns.len())) {
             for (column, value) in
                 columns.iter_mut().zip(values).filter(|(column, _)| column.declared.is_empty())
