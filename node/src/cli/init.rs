@@ -16,6 +16,8 @@ pub(super) fn leave_process_1() -> nix::Result<()> {
         return Ok(());
     }
     let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
+    // SAFETY: installs no handler. An inherited `SIG_IGN` would discard the command's exit status.
+    unsafe { libc::signal(libc::SIGCHLD, libc::SIG_DFL) };
     // SAFETY: the process has one thread.
     if let ForkResult::Parent { child } = unsafe { fork() }? {
         std::process::exit(exit_code(serve(child)).into());

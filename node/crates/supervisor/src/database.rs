@@ -89,6 +89,7 @@ pub(super) struct SupervisedDb {
     has_unintercepted_wal: AtomicBool,
     /// When the exclusive lock of the file was refused, unless a connection has closed since.
     exclusive_refused_at: Mutex<Option<Instant>>,
+    has_logged_mode: AtomicBool,
 }
 
 struct State {
@@ -175,6 +176,7 @@ impl SupervisedDb {
             has_extension: false.into(),
             has_unintercepted_wal: false.into(),
             exclusive_refused_at: Mutex::default(),
+            has_logged_mode: false.into(),
         })
     }
 
@@ -261,6 +263,9 @@ impl SupervisedDb {
     }
 
     fn log_refused_mode(&self) {
+        if self.has_logged_mode.swap(true, Relaxed) {
+            return;
+        }
         report::log(&format!(
             "{} must stay in WAL mode, so PRAGMA journal_mode=DELETE (or TRUNCATE, PERSIST, MEMORY, OFF) and \
              locking_mode=EXCLUSIVE fail with \"database is locked\". Set the app's journal mode to WAL, and its locking \

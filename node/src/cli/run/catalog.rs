@@ -127,8 +127,11 @@ impl Catalog {
             "SELECT id, token, CAST(path AS BLOB) FROM changes WHERE id >= ?
              AND (SELECT max(id) FROM changes) - (SELECT min(id) FROM changes) < (SELECT count(*) FROM changes) ORDER BY id",
         )?;
-        let rows = since
-            .query_map([seen.map_or(0, |(id, _)| id)], |row| Ok(((row.get(0)?, row.get(1)?), row.get(2)?)))?;
+        // Reverting the table fires no triggers, but changes the schema's version.
+        let schema: i64 = self.0.pragma_query_value(None, "schema_version", |row| row.get(0))?;
+        let rows = since.query_map([seen.map_or(0, |(id, _)| id)], |row| {
+            Ok(((row.get(0)?, row.get::<_, i64>(1)? ^ schema), row.get(2)?))
+        })?;
         let rows: Vec<(ChangeId, Option<Vec<u8>>)> = rows.collect::<Result<_, _>>()?;
         let is_complete = rows.first().is_some_and(|(first, _)| Some(*first) == seen);
         let newest = rows.last().map(|(last, _)| *last);
@@ -268,6 +271,10 @@ mod tests {
         catalog.0.execute_batch("UPDATE databases SET path = 'c.db' WHERE name = 'a'").unwrap();
         assert_eq!(changed(seen), Some(vec!["a.db".into(), "c.db".into()]));
         assert_eq!(changed(seen.map(|(id, token)| (id, !token))), None, "a restore");
+        let before = newest();
+        catalog.0.execute_batch("CREATE TABLE reverted(x)").unwrap();
+        assert_eq!(changed(before), None, "a revert of the table");
+        let seen = newest();
         (0..1000).for_each(|n| set(&format!("n{n}"), &format!("{n}.db")));
         assert_eq!(changed(seen), None, "the log is trimmed");
         let seen = newest();

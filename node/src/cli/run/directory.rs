@@ -29,6 +29,7 @@ use quire_node_util::files::{beside, remove_if_there};
 use quire_node_util::header::has_sqlite_header;
 use quire_node_util::lock::lock;
 use quire_node_util::name;
+use quire_vfs::shim::vfs::{is_uncreated, reserve};
 use std::io;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::{Path, PathBuf};
@@ -162,6 +163,7 @@ impl AppDirectory {
                 Some(Ok(AppPath::Replicated { link: Some(link), database })) if link == path => {
                     let name = self.adopt_link(&catalog, &path, &database, stop);
                     let name = name.with_context(|| path.display().to_string())?;
+                    self.reserve(&database)?;
                     links.layout.extend(name.map(|name| (self.relative(&path).to_owned(), name)));
                 }
                 // The node's directory has moved, or was lost.
@@ -455,9 +457,18 @@ impl AppDirectory {
                     "another file occupies the path of the link to the database {name}; move it away, and restart quire run"
                 );
                 create_parents(path)?;
-                adopt::link(&database, path)
+                adopt::link(&database, path)?;
+                self.reserve(&database)
             }
         }
+    }
+
+    /// Gives a database that was opened without a statement its empty file, and keeps stock SQLite from using that path.
+    fn reserve(&self, database: &Path) -> anyhow::Result<()> {
+        if is_uncreated(database) && !reserve(database).unwrap_or(false) && is_uncreated(database) {
+            self.databases.guard(database)?;
+        }
+        Ok(())
     }
 
     /// Adds a database to the catalog, without a path: other machines must not find it before it has its content.
