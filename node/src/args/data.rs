@@ -147,10 +147,12 @@ pub struct ExtractArgs {
     pub at: String,
     /// Where to write it [default: PATH, in the working directory].
     #[arg(long, value_name = "PATH")]
-    pub to: Option<PathBuf>,
+    pub output: Option<PathBuf>,
     /// Replace existing files.
     #[arg(long)]
     pub force: bool,
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
     /// Data directory of a node on this machine [default: ~/.local/share/quire, or else /var/lib/quire].
     #[arg(long, env = "QUIRE_DATA_DIR", value_name = "DIR")]
     pub data_dir: Option<PathBuf>,

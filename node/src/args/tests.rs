@@ -64,11 +64,11 @@ fn released_spellings_still_parse() {
         ("db import f --replace", "db import f --force"),
         ("backup f --fmt delete --noleader", "backup f --format sqlite --no-leader"),
         ("backup f --fmt binary", "backup f --format sqlite-wal"),
-        ("backup f --fmt sql --tables a,b", "backup f --format sql --table a --table b"),
+        ("backup f --fmt sql --tables a,b", "backup f --format sql --table a,b"),
         ("restore --from /a --at -1h f", "restore --archive /a --at -1h f"),
         ("restore --from /a --all --into", "restore --archive /a --all --into"),
         ("db revert a --at 7 --table t --force", "db revert a --at 7 --table t --skip-checks"),
-        ("changes a --from -1h --tables t,u", "changes a --from -1h --table t --table u"),
+        ("changes a --from -1h --tables t,u", "changes a --from -1h --table t,u"),
         ("shell --node h:1", "shell --http-addr h:1"),
         ("recover --data-dir d --yes-i-know-what-may-be-lost", "recover --data-dir d --yes"),
     ] {

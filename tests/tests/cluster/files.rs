@@ -169,6 +169,13 @@ fn commits_and_responses_wait_for_earlier_changes() {
         );
         assert_eq!(post(&site.addresses(1)[1], "/", &format!("put('response', '{round}')")).status, 200);
         assert_eq!(site.stored("response"), round.to_string());
+        site.run(1, &format!("put('key', '{round}'); db.execute('UPDATE t SET x = x')"));
+        assert_eq!(site.stored("key"), round.to_string(), "after a commit that changes no page");
+        site.run(1, &format!("os.link('key', 'l{round}'); os.utime('l{round}', ns=(1, 1)); new = open('n{round}', 'w'); commit()"));
+        assert_eq!(
+            [site.stored(&format!("l{round}")), site.stored(&format!("n{round}"))],
+            [round.to_string(), String::new()]
+        );
         // A file that stays open.
         site.run(1, "index = open('response', 'a'); index.write('!'); index.flush(); commit()");
         assert_eq!(site.stored("response"), format!("{round}!"));
@@ -307,11 +314,56 @@ fn skipped_files_are_reported_and_old_ones_can_be_extracted() {
     let to = site.data(1).join("d");
     let (data_dir, to) = (node.dir.to_str().unwrap(), to.to_str().unwrap());
     let extract =
-        ["db", "extract", "data/d", "--app", "counter", "--at", &at, "--data-dir", data_dir, "--to", to];
+        ["db", "extract", "data/d", "--app", "counter", "--at", &at, "--data-dir", data_dir, "--output", to];
     assert!(quire_fails(&extract).contains("--force"));
     assert!(quire(&[&extract[..], &["--force"]].concat()).status.success());
     site.wait("the old content", || site.stored("d/f") == "old");
 
     assert_eq!(quire(&["shell", "SELECT count(*) FROM t", "--http-addr", &node.http]).stdout, b"2\n");
     assert!(get(&node.http, "/db/changes?db=counter.files").status >= 400);
+}
+
+/// Regression: a deposed app acknowledged a write, as its node's outdated replica had the same content.
+#[test]
+fn a_change_that_equals_the_local_replica_needs_a_quorum() {
+    let mut site = Site::new(1, &[]);
+    site.put(1, "f", "x");
+    site.start_active(1);
+    let index = || site.test.node(1).database_status("counter.files")["index"].as_u64();
+    let before = index();
+    assert_eq!(post(&site.addresses(1)[1], "/", "put('f', 'x')").status, 200);
+    site.wait("a log entry", || index() > before);
+}
+
+/// Regression: a machine with fewer directories took over without the others.
+#[test]
+fn an_app_does_not_start_without_one_of_its_directories() {
+    let mut site = Site::new(1, &[]);
+    site.start_active(1);
+    site.stop(1);
+    for (flags, error) in
+        [(&[][..], "add --files"), (&["--files", "other"], "directory data, which no --files names")]
+    {
+        let command = Standby::start(site.test.node(1), flags, &["touch", "started"]);
+        site.wait("the refusal", || command.stderr_text().contains(error));
+        assert!(!command.dir.join("started").exists());
+    }
+}
+
+/// Regression: a machine that had missed a restore took its newer files for replicated ones, and deleted them.
+#[test]
+fn files_that_a_restored_database_never_had_are_set_aside() {
+    let mut site = Site::new(2, &[]);
+    let (backup, http) = (site.test.dir.path().join("backup.db"), site.test.node(1).http.clone());
+    let (backup, database) = (backup.to_str().unwrap(), ["--db", "counter.files", "--http-addr", &http]);
+    site.start_active(1);
+    quire_json(&[&["backup", backup], &database[..]].concat());
+    site.run(1, "put('late', 'only copy'); commit()");
+    site.stop(1);
+    quire_json(&[&["restore", backup, "--force"], &database[..]].concat());
+    site.start_active(2);
+    site.run(2, "put('a', ''); put('b', ''); commit()");
+    site.start(1);
+    site.wait("the standby", || listing(&site.data(1)) == listing(&site.data(2)));
+    assert_eq!(site.set_aside(1), ["only copy"]);
 }

@@ -72,7 +72,7 @@
 //! get no response to it. These connections can write only as long as the claim lasts.
 //!
 //! With `--files`, it then opens a connection that begins with Files. The node sends Flush at once, and again before it
-//! proposes a Commit or Submit under that claim. `quire run` responds with Flushed once a quorum has the app's files, and
+//! serves a Commit, Submit or Confirm under that claim. `quire run` responds with Flushed once a quorum has the app's files, and
 //! with "running" until then. Meanwhile the node sends Waiting to the app after each half of the commit deadline, which
 //! restarts that deadline. An earlier extension closes its connection at Waiting, and its commit is refused.
 //!

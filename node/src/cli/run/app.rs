@@ -3,7 +3,7 @@
 use super::banner::Banner;
 use super::catch_up::CatchUpWaiter;
 use super::claim::ClaimRequest;
-use super::files::{self, Files};
+use super::files::{self, Files, FlushServer};
 use super::launcher::Launcher;
 use super::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF, NodeProcess};
 use super::orphans::Orphans;
@@ -18,7 +18,7 @@ use quire_node_engine::config::Config;
 use quire_node_engine::runtime::clock::unix_millis;
 use quire_vfs::shim::vfs::SOCKET;
 use std::io::IsTerminal;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,6 +43,7 @@ pub(super) struct App<'a> {
     stop_timeout: Duration,
     report: watch::Sender<RunReport>,
     monitor: FileMonitor,
+    data_dir: PathBuf,
     pub files: Option<Arc<Files>>,
 }
 
@@ -111,6 +112,7 @@ impl<'a> App<'a> {
             stop_timeout: Duration::from_secs(args.stop_timeout),
             report,
             files,
+            data_dir: config.data_dir.clone(),
         })
     }
 
@@ -140,19 +142,16 @@ impl<'a> App<'a> {
                     return Ok(AppExit::Failed { backoff: HANDOVER_DELAY });
                 }
             }
-            let _flush_server = match self.files.as_ref().zip(claim.as_ref().map(|claim| claim.number)) {
+            let _flush_server = match claim.as_ref().map(|claim| claim.number) {
                 None => None,
-                Some((files, number)) => tokio::select! {
+                Some(number) => tokio::select! {
                     biased;
                     signal = signals.next_stop() => return Ok(AppExit::Ended(128 + signal as u8)),
                     why = wait_claim_lost(&mut claim) => return Ok(AppExit::Moved(why)),
                     why = node.keep_running() => return Err(why),
-                    server = files.take_over(number) => match server {
-                        Ok(server) => Some(server),
-                        Err(error) => {
-                            note!("the app can't start here, so another node may take it over: {}", printable(&format!("{error:#}")));
-                            return Ok(AppExit::Failed { backoff: files::RETRY_BACKOFF });
-                        }
+                    server = self.prepare_files(number) => match server {
+                        Ok(server) => server,
+                        Err(error) => return Ok(self.fail_start(&error)),
                     },
                 },
             };
@@ -219,6 +218,21 @@ impl<'a> App<'a> {
             why = node.keep_running() => Err(why),
             () = self.launcher.refresh_links() => Ok(()),
         }
+    }
+
+    async fn prepare_files(&self, claim: u64) -> anyhow::Result<Option<FlushServer>> {
+        match &self.files {
+            Some(files) => files.take_over(claim).await.map(Some),
+            None => files::check_none(&self.name, &self.data_dir).map(|()| None),
+        }
+    }
+
+    fn fail_start(&self, error: &anyhow::Error) -> AppExit {
+        let reason = format!("can't start: {}", files::describe(error));
+        note!("the app {}. Another node may take it over", printable(&reason));
+        let exit = ExitRecord { time: unix_millis(), uptime_ms: 0, failed: true, reason };
+        self.report.send_modify(|report| report.record_exit(exit));
+        AppExit::Failed { backoff: files::RETRY_BACKOFF }
     }
 
     /// Waits until the app has to leave this node, and returns the reason.

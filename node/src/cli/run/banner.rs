@@ -28,6 +28,11 @@ impl Banner {
         if databases.is_empty() {
             databases = format!("those in {} (no --db or --dir)", data_dir.join("db").display());
         }
+        if !args.files.is_empty() {
+            let directories: Vec<_> =
+                args.files.iter().map(|directory| directory.to_string_lossy()).collect();
+            databases += &format!("; files: all below {}", directories.join(", "));
+        }
         Banner { is_quiet: args.quiet, databases: Some(printable(&databases)), voters: 0 }
     }
 

@@ -158,7 +158,7 @@ fn messages(before: &Unreplicated, now: &Unreplicated, cwd: &Path, is_quiet: boo
         )
     });
     let files = new(&now.files, &before.files)
-        .map(|list| format!("changed on this machine only: {list} (--single --files DIR replicates it; --ignore PATTERN silences this)"));
+        .map(|list| format!("changed on this machine only: {list} (--single --files DIR replicates data; --ignore PATTERN silences this)"));
     let more =
         (now.truncated && !before.truncated).then(|| "more unreplicated paths are not listed".to_owned());
     databases.into_iter().chain(files.into_iter().chain(more).filter(|_| !is_quiet)).collect()

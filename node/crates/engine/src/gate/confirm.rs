@@ -123,6 +123,11 @@ impl Session {
         let last = self.last_grant.take().filter(|last| last.grant.token == token);
         let LastGrant { grant, requested_at } =
             last.ok_or(SessionError::Order("a Confirm without a grant"))?;
+        // An app may replace a file and write its row's old values again.
+        if let Err(why) = self.await_files(database).await? {
+            self.release(database, token, false);
+            return Ok(Response::Refused(Refusal::new(RefusalCode::Unavailable, why)));
+        }
         if !holds!(Confirm) {
             self.release(database, token, false);
             return Ok(Response::Confirmed);

@@ -1,11 +1,11 @@
 //! `quire db extract`: writes a file or directory of an app as of a point in time. It reads only the pages that it needs,
 //! through this machine's node.
 
-use super::progress::Progress;
-use super::table::Table;
+use super::progress::WorkProgress;
+use super::table::FileTable;
 use super::tree::Tree;
 use crate::args::ExtractArgs;
-use crate::cli::{configure, time};
+use crate::cli::{configure, confirm, time};
 use anyhow::{Context as _, bail, ensure};
 use quire_node_core::apps::printable;
 use quire_node_engine::db::sql;
@@ -29,7 +29,7 @@ pub(in crate::cli) fn run(args: &ExtractArgs) -> anyhow::Result<ExitCode> {
         "the path must begin with the name of a --files directory: {}",
         labels.join(", ")
     );
-    let to = std::path::absolute(args.to.as_ref().unwrap_or(&args.path))?;
+    let to = std::path::absolute(args.output.as_ref().unwrap_or(&args.path))?;
     // All of a --files directory goes into `to`; anything else becomes `to`.
     let (parent, leaf) = match (below.as_os_str().is_empty(), to.parent().zip(to.file_name())) {
         (false, Some((parent, leaf))) => (parent, Path::new(leaf)),
@@ -48,8 +48,11 @@ pub(in crate::cli) fn run(args: &ExtractArgs) -> anyhow::Result<ExitCode> {
     }
     files.sort_unstable_by(|one, other| one.0.cmp(&other.0));
     ensure!(!files.is_empty(), "there was no file {} at that time", args.path.display());
+    confirm::ask_if_destructive(args.confirm, || {
+        (args.force && to.exists()).then(|| format!("This replaces existing files at {}.", to.display()))
+    })?;
     std::fs::create_dir_all(parent).with_context(|| parent.display().to_string())?;
-    let (tree, progress) = (Tree::open(parent)?, Progress::default());
+    let (tree, progress) = (Tree::open(parent)?, WorkProgress::default());
     let mut existing = Vec::new();
     for (target, name, version) in &files {
         let write = || {
@@ -74,14 +77,14 @@ pub(in crate::cli) fn run(args: &ExtractArgs) -> anyhow::Result<ExitCode> {
         let others =
             if existing.len() > 1 { format!(" and {} more", existing.len() - 1) } else { String::new() };
         bail!(
-            "kept the existing {}{others}; replace with --force, or choose another path with --to",
+            "kept the existing {}{others}; replace with --force, or choose another path with --output",
             first.display()
         );
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn open(args: &ExtractArgs) -> anyhow::Result<Table> {
+fn open(args: &ExtractArgs) -> anyhow::Result<FileTable> {
     let name = format!("{}{FILES_SUFFIX}", args.app.strip_suffix(FILES_SUFFIX).unwrap_or(&args.app));
     name::check(&name)?;
     let at = time::resolve("--at", &args.at)?;
@@ -94,5 +97,5 @@ fn open(args: &ExtractArgs) -> anyhow::Result<Table> {
         format!("file:{}?at={}", uri_path(&directory.join(format!("{name}.db"))), uri_path(Path::new(&at)));
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
     let connection = Connection::open_with_flags_and_vfs(uri, flags, c"quire")?;
-    Table::new(connection, false)?.with_context(|| format!("{name} had no files at that time"))
+    FileTable::new(connection, false)?.with_context(|| format!("{name} had no files at that time"))
 }

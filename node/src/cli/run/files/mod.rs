@@ -30,7 +30,7 @@ use super::adopt::Databases;
 use super::channel::GateChannel;
 use crate::args::RunArgs;
 use anyhow::{Context as _, anyhow, bail, ensure};
-use progress::Progress;
+use progress::WorkProgress;
 use quire_node_core::apps::{FilesReport, RunReport, printable};
 use quire_node_util::name::{self, FILES_SUFFIX};
 use quire_vfs::gate::proto::{FlushState, Request, Response};
@@ -56,13 +56,13 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// A standby that writes for longer than this isn't ready to take over.
 const MAX_READY_DELAY: Duration = Duration::from_secs(2);
 const COPYING: &str = "it is still copying files";
-const MAX_PROBLEM_CHARS: usize = 1000;
+const MAX_PROBLEM_CHARS: usize = 500;
 
 /// The files of an app.
 pub(super) struct Files {
     replica: Arc<Mutex<Replica>>,
     rules: Arc<Rules>,
-    progress: Arc<Progress>,
+    progress: Arc<WorkProgress>,
     socket: PathBuf,
     report: watch::Sender<RunReport>,
     /// Why the app has to stop.
@@ -88,13 +88,28 @@ pub(super) fn create_directories(args: &RunArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Fails if the cluster has files of an app that runs without `--files` here.
+pub(super) fn check_none(app: &str, data_dir: &Path) -> anyhow::Result<()> {
+    let name = format!("{app}{FILES_SUFFIX}");
+    ensure!(
+        !data_dir.join("db").join(format!("{name}.db")).exists(),
+        "the cluster has this app's files; add --files, or stop replicating them with: quire db drop {name} --force"
+    );
+    Ok(())
+}
+
+/// An error's text, short enough for a report.
+pub(super) fn describe(error: &anyhow::Error) -> String {
+    format!("{error:#}").chars().take(MAX_PROBLEM_CHARS).collect()
+}
+
 /// The name of a directory in the database, which must be the same on all machines.
 fn label(directory: &Path, app: &str) -> String {
     directory.file_name().map_or_else(|| app.to_owned(), |name| name.to_string_lossy().into_owned())
 }
 
 /// Cancels the current work on the blocking thread, if it is dropped before it is cleared.
-struct CancelGuard<'a>(Option<&'a Progress>);
+struct CancelGuard<'a>(Option<&'a WorkProgress>);
 
 impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
@@ -112,17 +127,11 @@ impl Files {
     ) -> anyhow::Result<Option<Arc<Files>>> {
         let name = format!("{app}{FILES_SUFFIX}");
         if args.files.is_empty() {
-            if args.single.is_some() && data_dir.join("db").join(format!("{name}.db")).exists() {
-                note!(
-                    "warning: the cluster has this app's files in {name}, but without --files it runs here without them"
-                );
-            }
             return Ok(None);
         }
         name::check(&name).context("name the app with --single=NAME")?;
         let databases = Databases::new(data_dir)?;
-        let rules =
-            Arc::new(Rules::new(&args.ignore, data_dir.canonicalize()?, databases.directory().to_owned())?);
+        let rules = Arc::new(Rules::new(args, data_dir.canonicalize()?, databases.directory().to_owned())?);
         let mut roots: Vec<Root> = Vec::new();
         for directory in &args.files {
             let root = Root::create(label(directory, app), directory, rules.clone());
@@ -144,7 +153,7 @@ impl Files {
             }
             roots.push(root);
         }
-        let (progress, socket) = (Arc::<Progress>::default(), databases.directory().join(SOCKET));
+        let (progress, socket) = (Arc::<WorkProgress>::default(), databases.directory().join(SOCKET));
         let replica = Arc::new(Mutex::new(Replica::new(name, databases, roots, progress.clone())));
         let (divergence, has_taken_over, has_ended_cleanly) = Default::default();
         let files = Arc::new(Files {
@@ -198,10 +207,7 @@ impl Files {
         if let Some(Diverged(why)) = result.as_ref().err().and_then(anyhow::Error::downcast_ref) {
             self.divergence.send_replace(Some(why.clone()));
         }
-        let problem = result
-            .as_ref()
-            .err()
-            .map(|error| format!("{error:#}").chars().take(MAX_PROBLEM_CHARS).collect::<String>());
+        let problem = result.as_ref().err().map(describe);
         let is_new = self.report.borrow().files.as_ref().is_none_or(|files| files.problem != problem);
         if let Some(problem) = problem.as_ref().filter(|_| is_new) {
             note!("warning: --files: {}", printable(problem));
@@ -255,9 +261,7 @@ impl Files {
             match timeout(HEARTBEAT_INTERVAL, &mut flush).await {
                 Ok(Ok(())) => return Ok(FlushState::Done),
                 Ok(Err(error)) => {
-                    return Ok(FlushState::Failed(
-                        format!("{error:#}").chars().take(MAX_PROBLEM_CHARS / 2).collect(),
-                    ));
+                    return Ok(FlushState::Failed(describe(&error)));
                 }
                 Err(_) if self.progress.has_advanced(&mut seen) => {
                     channel.send(&Request::Flushed(FlushState::Running)).await?

@@ -4,13 +4,13 @@ use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct WorkProgress {
     steps: AtomicU64,
     is_waiting_for_node: AtomicBool,
     is_cancelled: AtomicBool,
 }
 
-impl Progress {
+impl WorkProgress {
     /// Counts a step, unless the work is cancelled.
     pub(super) fn advance(&self) -> io::Result<()> {
         self.steps.fetch_add(1, Relaxed);

@@ -2,14 +2,13 @@
 //! [`Replica::is_flushed`] block.
 
 use super::super::adopt::Databases;
-use super::progress::Progress;
+use super::progress::WorkProgress;
 use super::restore::Restore;
 use super::root::Root;
-use super::store::{Batch, Diverged, Position};
-use super::table::{MAX_LAG, Owner, Table};
+use super::store::{Diverged, FileBatch, OwnerState};
+use super::table::{FileTable, MAX_LAG, Owner};
 use super::watcher::Watcher;
 use anyhow::{Context as _, bail, ensure};
-use quire_node_core::settings::EPOCH_SPAN;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -18,26 +17,29 @@ pub(super) struct Replica {
     name: String,
     databases: Databases,
     pub roots: Vec<Root>,
-    progress: Arc<Progress>,
+    progress: Arc<WorkProgress>,
     /// Closed after each error, which also rolls back.
-    table: Option<Table>,
+    table: Option<FileTable>,
     role: Role,
 }
 
 enum Role {
     /// With the owners and the last change that the files are known to match.
     Standby(Option<(HashMap<String, Owner>, i64)>),
-    Active(Vec<Watcher>, Position),
+    Active(Vec<Watcher>, OwnerState),
 }
 
 /// Whether this directory's changes since the last flush are newer than the database, and intact.
 fn is_last_owner(root: &Root, owner: &Owner) -> bool {
-    owner.machine == root.machine && (owner.boot == root.boot || !owner.is_complete)
+    owner.machine == root.machine() && (owner.boot == root.boot || !owner.is_complete)
 }
 
-/// Names a history of the database. A cluster that is restored from its archive begins another epoch.
-fn history(owner: &Owner) -> String {
-    format!("{} {}", owner.origin, owner.claim.cast_unsigned() / EPOCH_SPAN)
+/// Makes a directory's index refer to the database's present state. Returns whether its files are still known.
+fn advance_index(root: &Root, table: &FileTable, is_new: bool) -> rusqlite::Result<bool> {
+    let (token, seq) = root.index.position();
+    let continues = !is_new && table.descends_from(token, seq)?;
+    root.index.advance((table.token()?, table.last_change()?), continues);
+    Ok(continues)
 }
 
 impl Replica {
@@ -45,7 +47,7 @@ impl Replica {
         name: String,
         databases: Databases,
         roots: Vec<Root>,
-        progress: Arc<Progress>,
+        progress: Arc<WorkProgress>,
     ) -> Replica {
         Replica { name, databases, roots, progress, table: None, role: Role::Standby(None) }
     }
@@ -58,10 +60,9 @@ impl Replica {
     fn with_locks<T>(&mut self, work: impl FnOnce(&mut Replica) -> anyhow::Result<T>) -> anyhow::Result<T> {
         let lock = |root: &mut Root| {
             let is_replaced = root.reopen_if_replaced()?;
-            let locked = root.state.try_lock();
-            locked
-                .with_context(|| format!("another command uses {}", root.path.display()))
-                .map(|()| is_replaced)
+            root.state.try_lock().with_context(|| format!("another command uses {}", root.path.display()))?;
+            root.index.refresh();
+            Ok(is_replaced)
         };
         let result =
             self.roots.iter_mut().map(lock).collect::<anyhow::Result<Vec<bool>>>().and_then(|replaced| {
@@ -91,15 +92,13 @@ impl Replica {
         self.unlock();
     }
 
-    /// Fails if the database has a directory that this command seems to know by another name, or has only part of one.
+    /// Fails if the database has a directory that this command lacks, or has only part of one.
     fn check_owners(&self, owners: &HashMap<String, Owner>) -> anyhow::Result<()> {
-        let new = self.roots.iter().find(|root| !owners.contains_key(&root.label));
-        let other = owners.keys().find(|label| self.roots.iter().all(|root| root.label != **label));
-        if let (Some(new), Some(other)) = (new, other) {
+        if let Some(label) = owners.keys().find(|label| self.roots.iter().all(|root| root.label != **label)) {
             bail!(
-                "the cluster has this app's directory {other}, but not {}; give a directory the same name on all \
-                 machines, or both to --files",
-                new.label
+                "the cluster has this app's directory {label}, which no --files names here; add it, or start over with: \
+                 quire db drop {} --force",
+                self.name
             );
         }
         for root in &self.roots {
@@ -116,7 +115,7 @@ impl Replica {
     /// As a standby, writes the changes that this node has applied.
     pub(super) fn follow(&mut self) -> anyhow::Result<()> {
         self.with_locks(|replica| {
-            let table = match replica.table.take().filter(Table::is_current) {
+            let table = match replica.table.take().filter(FileTable::is_current) {
                 Some(table) => Some(table),
                 // Until an app has run, there is nothing to follow.
                 None if !replica.databases.path(&replica.name).exists() => None,
@@ -125,7 +124,7 @@ impl Replica {
                     replica
                         .databases
                         .connect_if_exists(&replica.name)?
-                        .map_or(Ok(None), |it| Table::new(it, false))?
+                        .map_or(Ok(None), |it| FileTable::new(it, false))?
                 }
             };
             if let Some(table) = table {
@@ -136,7 +135,7 @@ impl Replica {
         })
     }
 
-    fn apply_changes(&mut self, table: &Table) -> anyhow::Result<()> {
+    fn apply_changes(&mut self, table: &FileTable) -> anyhow::Result<()> {
         let Role::Standby(followed) = &self.role else { return Ok(()) };
         table.execute("BEGIN")?;
         let mut state = (table.owners()?, table.last_change()?);
@@ -153,11 +152,11 @@ impl Replica {
         }
         let (owners, seq) = &state;
         for root in self.roots.iter().filter(|_| since != Some(*seq)) {
-            let Some(owner) = owners.get(&root.label).filter(|owner| !is_last_owner(root, owner)) else {
+            if owners.get(&root.label).is_none_or(|owner| is_last_owner(root, owner)) {
                 continue;
-            };
+            }
             let restore = Restore::new(root, table, false, &self.progress);
-            match (root.index.check_history(&history(owner), *seq)?, since) {
+            match (advance_index(root, table, false)?, since) {
                 (true, Some(since)) => restore.apply(table.changes(&root.label, since)?)?,
                 _ => restore.all(&mut |_, _| Ok(()))?,
             };
@@ -172,26 +171,18 @@ impl Replica {
         self.with_locks(|replica| {
             replica.table = None;
             let connection = replica.databases.with_claim(Some(claim)).connect(&replica.name)?;
-            let table = Table::new(connection, true)?.context("the database is empty")?;
+            let table = FileTable::new(connection, true)?.context("the database is empty")?;
             table.execute("BEGIN")?;
             let (before, seq, claim) = (table.owners()?, table.last_change()?, claim.cast_signed());
             replica.check_owners(&before)?;
             let (mut watchers, mut owners) = (Vec::new(), Vec::new());
             for root in &replica.roots {
                 let last = before.get(&root.label);
-                let origin = last.map_or_else(|| getrandom::u32().map(i64::from), |last| Ok(last.origin))?;
                 let is_complete = last.is_some_and(|last| last.is_complete);
-                let owner = Owner {
-                    origin,
-                    claim,
-                    machine: root.machine.clone(),
-                    boot: root.boot.clone(),
-                    is_complete,
-                };
-                let continues = root.index.check_history(&history(&owner), seq)?;
-                let keeps_changes =
-                    !is_complete || continues && last.is_some_and(|last| is_last_owner(root, last));
-                let mut watcher = Watcher::new()?;
+                advance_index(root, &table, last.is_none())?;
+                let keeps_changes = !is_complete || last.is_some_and(|last| is_last_owner(root, last));
+                let owner = Owner { claim, machine: root.machine(), boot: root.boot.clone(), is_complete };
+                let mut watcher = Watcher::new(root)?;
                 let restore = Restore::new(root, &table, keeps_changes, &replica.progress);
                 let kept = restore.all(&mut |directory, name| watcher.watch(directory, name))?;
                 watcher.due.extend(kept);
@@ -206,11 +197,15 @@ impl Replica {
                     .iter()
                     .zip(owners)
                     .try_for_each(|(root, owner)| table.set_owner(&root.label, owner))?;
-                table.execute("COMMIT")
+                table.record_takeover()?;
+                table.execute("COMMIT")?;
+                let position = (table.token()?, table.last_change()?);
+                replica.roots.iter().for_each(|root| root.index.advance(position, true));
+                anyhow::Ok(())
             };
             set_owners(&owners)?;
-            let mut position = Position { claim, seq };
-            Batch::new(&replica.roots, &table, &mut position, &replica.progress)
+            let mut position = OwnerState { claim, seq, is_confirmed: true };
+            FileBatch::new(&replica.roots, &table, &mut position, &replica.progress)
                 .flush(&mut watchers, true)?;
             if owners.iter().any(|owner| !owner.is_complete) {
                 owners.iter_mut().for_each(|owner| owner.is_complete = true);
@@ -223,8 +218,9 @@ impl Replica {
 
     /// Whether this machine is active, and all earlier changes are committed.
     pub(super) fn is_flushed(&mut self) -> bool {
-        let Role::Active(watchers, _) = &mut self.role else { return false };
+        let Role::Active(watchers, position) = &mut self.role else { return false };
         self.table.is_some()
+            && position.is_confirmed
             && self.roots.iter().zip(watchers).all(|(root, watcher)| {
                 watcher.read_events(root);
                 watcher.is_idle() && root.check_present().is_ok()
@@ -250,15 +246,15 @@ impl Replica {
                 .connect_if_exists(&self.name)?;
             let connection =
                 connection.ok_or_else(|| Diverged("the database of its files was dropped".into()))?;
-            Table::new(connection, true)?.context("the database is empty")
+            FileTable::new(connection, true)?.context("the database is empty")
         };
         let table = self
             .table
             .take()
-            .filter(Table::is_current)
+            .filter(FileTable::is_current)
             .map_or_else(|| self.progress.wait_for_node(reopen), Ok)?;
         position.verify(&self.roots, &table)?;
-        Batch::new(&self.roots, &table, position, &self.progress).flush(watchers, is_barrier)?;
+        FileBatch::new(&self.roots, &table, position, &self.progress).flush(watchers, is_barrier)?;
         self.table = Some(table);
         Ok(())
     }

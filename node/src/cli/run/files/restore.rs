@@ -8,14 +8,14 @@
 //! | has any other version | keeps it, to store it | sets it aside |
 
 use super::index::Indexed;
-use super::progress::Progress;
+use super::progress::WorkProgress;
 use super::root::{Found, Root};
 use super::rules::Skip;
-use super::table::Table;
+use super::table::FileTable;
 use super::tree::{self, Version, is_missing};
 use anyhow::{Context as _, bail};
 use quire_node_core::apps::printable;
-use quire_node_engine::runtime::clock::unix_millis;
+use quire_node_engine::runtime::clock::{rfc3339, unix_millis};
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::fs::File;
@@ -24,8 +24,8 @@ use std::path::{Path, PathBuf};
 
 pub(super) struct Restore<'a> {
     root: &'a Root,
-    table: &'a Table,
-    progress: &'a Progress,
+    table: &'a FileTable,
+    progress: &'a WorkProgress,
     /// Whether local changes are newer than the database.
     keeps_changes: bool,
     /// The local differences that remain.
@@ -35,15 +35,31 @@ pub(super) struct Restore<'a> {
     moved: Vec<PathBuf>,
 }
 
+/// Runs `change` again if a directory that the app has made read-only is in its way.
+fn with_write_access<T>(
+    root: &Root,
+    name: &Path,
+    mut change: impl FnMut() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    change().or_else(|error| {
+        if error.downcast_ref().is_none_or(|it: &std::io::Error| it.kind() != ErrorKind::PermissionDenied) {
+            return Err(error);
+        }
+        // The name itself needn't be a directory.
+        name.ancestors().take(2).for_each(|directory| drop(root.tree.make_writable(directory)));
+        change()
+    })
+}
+
 impl<'a> Restore<'a> {
     /// The caller has a read transaction on `table`.
     pub(super) fn new(
         root: &'a Root,
-        table: &'a Table,
+        table: &'a FileTable,
         keeps_changes: bool,
-        progress: &'a Progress,
+        progress: &'a WorkProgress,
     ) -> Restore<'a> {
-        let aside = root.aside().join(unix_millis().to_string());
+        let aside = root.aside().join(rfc3339(unix_millis() / 1000));
         Restore { root, table, progress, keeps_changes, kept: Vec::new(), aside, moved: Vec::new() }
     }
 
@@ -53,7 +69,7 @@ impl<'a> Restore<'a> {
         watch: &mut dyn FnMut(&File, &Path) -> anyhow::Result<()>,
     ) -> anyhow::Result<Vec<PathBuf>> {
         let Restore { root, table, progress, .. } = self;
-        let (mut wanted, mut indexed) = (table.changes(&root.label, 0)?, root.index.below(Path::new(""))?);
+        let (mut wanted, mut indexed) = (table.changes(&root.label, 0)?, root.index.below(Path::new("")));
         wanted.retain(|_, version| version.is_some());
         let mut enter = |directory: &File, name: &Path| {
             // A killed command may have left it. It does no harm in a directory that can't be written.
@@ -85,7 +101,7 @@ impl<'a> Restore<'a> {
         wanted.sort_unstable_by(|one, other| other.0.cmp(&one.0));
         let applied = self.apply_sorted(&wanted);
         // Also after an error: the index describes what was done.
-        let committed = self.root.index.commit(self.table.last_change()?);
+        self.root.index.commit(self.table.last_change()?);
         if let Some(first) = self.moved.last() {
             let others = if self.moved.len() > 1 {
                 format!(" and {} more", self.moved.len() - 1)
@@ -99,7 +115,7 @@ impl<'a> Restore<'a> {
             );
             note!("warning: {}", printable(&message));
         }
-        applied.and(committed.map_err(Into::into)).map(|()| self.kept)
+        applied.map(|()| self.kept)
     }
 
     /// Clears children before their parents, and writes in the opposite order.
@@ -109,17 +125,23 @@ impl<'a> Restore<'a> {
         let mut missing = Vec::new();
         for (name, version) in wanted {
             self.progress.advance()?;
-            let needs_write = self.clear(name, *version).with_context(|| shown(name))?;
+            let needs_write =
+                with_write_access(root, name, || self.clear(name, *version)).with_context(|| shown(name))?;
             missing.extend(version.filter(|_| needs_write).map(|version| (name, version)));
         }
         for (name, version) in missing.into_iter().rev() {
-            let (modified, content) = self.table.read(&root.label, name).with_context(|| shown(name))?;
-            match root.tree.write(name, version, modified, content, self.progress) {
+            let write = || {
+                let (modified, content) = self.table.read(&root.label, name)?;
+                Ok(root.tree.write(name, version, modified, content, self.progress)?)
+            };
+            match with_write_access(root, name, write) {
                 // The app has replaced a parent by a file.
-                Err(error) if self.keeps_changes && is_missing(&error) => self.kept.push(name.clone()),
+                Err(error) if self.keeps_changes && error.downcast_ref().is_some_and(is_missing) => {
+                    self.kept.push(name.clone())
+                }
                 written => {
                     let fingerprint = tree::fingerprint(&written.with_context(|| shown(name))?);
-                    root.index.set(name, Some(Indexed { fingerprint, version }))?;
+                    root.index.set(name, Some(Indexed { fingerprint, version }));
                 }
             }
         }
@@ -129,10 +151,13 @@ impl<'a> Restore<'a> {
     /// Makes room for a version. Returns whether it has to be written.
     fn clear(&mut self, name: &Path, wanted: Option<Version>) -> anyhow::Result<bool> {
         let Root { index, tree, .. } = self.root;
-        let indexed = index.get(name)?;
+        let indexed = index.get(name);
         let file = match self.root.inspect(name)? {
             Found::Present(file) => file,
-            Found::Missing => return Ok(index.set(name, None).map(|()| true)?),
+            Found::Missing => {
+                index.set(name, None);
+                return Ok(true);
+            }
             Found::Skipped(Skip::Ignored) => return Ok(false),
             Found::Skipped(Skip::DatabaseFile) => return Ok(self.keep(name)),
             Found::Skipped(_) if self.keeps_changes || wanted.is_none() => return Ok(self.keep(name)),
@@ -145,7 +170,8 @@ impl<'a> Restore<'a> {
             _ => file.version(self.progress)?,
         };
         if wanted == Some(version) {
-            return Ok(index.set(name, Some(Indexed { fingerprint, version })).map(|()| false)?);
+            index.set(name, Some(Indexed { fingerprint, version }));
+            return Ok(false);
         }
         let was_replicated = indexed.is_some_and(|indexed| indexed.version == version);
         if self.keeps_changes && !was_replicated {
@@ -167,7 +193,8 @@ impl<'a> Restore<'a> {
                 removed => removed?,
             },
         }
-        Ok(index.set(name, None).map(|()| true)?)
+        index.set(name, None);
+        Ok(true)
     }
 
     fn keep(&mut self, name: &Path) -> bool {
@@ -178,6 +205,7 @@ impl<'a> Restore<'a> {
     fn set_aside(&mut self, name: &Path) -> anyhow::Result<bool> {
         self.root.set_aside(name, &self.aside).context("can't set it aside")?;
         self.moved.push(name.to_owned());
-        Ok(self.root.index.set(name, None).map(|()| true)?)
+        self.root.index.set(name, None);
+        Ok(true)
     }
 }

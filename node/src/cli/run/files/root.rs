@@ -2,7 +2,7 @@
 
 use super::super::ignore::STATE_DIRECTORY;
 use super::index::Index;
-use super::progress::Progress;
+use super::progress::WorkProgress;
 use super::rules::{MAX_FILE_BYTES, Rules, Skip};
 use super::tree::{self, Fingerprint, Tree, Version, is_missing, path_of};
 use anyhow::{Context as _, ensure};
@@ -34,8 +34,6 @@ pub(super) struct Root {
     pub state: File,
     /// The device and inode of the state directory.
     state_id: (u64, u64),
-    /// Identifies this directory, but not its copies.
-    pub machine: String,
     pub boot: String,
 }
 
@@ -62,7 +60,7 @@ impl LocalFile {
         })
     }
 
-    pub(super) fn version(&self, progress: &Progress) -> io::Result<Version> {
+    pub(super) fn version(&self, progress: &WorkProgress) -> io::Result<Version> {
         Ok(Version {
             mode: tree::mode(&self.metadata),
             hash: tree::copy(self.content()?, io::sink(), progress)?,
@@ -101,12 +99,14 @@ impl Root {
         let state =
             state.with_context(|| format!("can't open {STATE_DIRECTORY} with openat2, of Linux 5.6"))?;
         let (metadata, boot) = (state.metadata()?, std::fs::read_to_string(BOOT_ID).context(BOOT_ID)?);
-        let (file, boot) = (path.join(STATE_DIRECTORY).join("index"), boot.trim().to_owned());
-        let index =
-            Index::open(&file, &boot).with_context(|| format!("{}; you may delete it", file.display()))?;
-        let (machine, state_id) =
-            (format!("{} {}", index.id()?, metadata.ino()), (metadata.dev(), metadata.ino()));
-        Ok(Root { label, given, path, tree, index, rules, state, state_id, machine, boot })
+        let (boot, state_id) = (boot.trim().to_owned(), (metadata.dev(), metadata.ino()));
+        let index = Index::open(path.join(STATE_DIRECTORY).join("index"), &boot);
+        Ok(Root { label, given, path, tree, index, rules, state, state_id, boot })
+    }
+
+    /// Identifies this directory, but not its copies.
+    pub(super) fn machine(&self) -> String {
+        format!("{} {}", self.index.id(), self.state_id.1)
     }
 
     /// Fails if the path no longer leads to the directory that was opened, or its index is gone.
@@ -170,7 +170,7 @@ impl Root {
         &self,
         top: &Path,
         watch: &mut dyn FnMut(&File, &Path) -> anyhow::Result<()>,
-        progress: &Progress,
+        progress: &WorkProgress,
     ) -> anyhow::Result<HashMap<OsString, Fingerprint>> {
         let (mut found, mut directories) = (HashMap::new(), vec![top.to_owned()]);
         while let Some(parent) = directories.pop() {

@@ -3,6 +3,7 @@
 use super::super::adopt::is_own_file;
 use super::super::ignore::Ignored;
 use super::tree::TEMPORARY_NAME;
+use crate::args::RunArgs;
 use quire_node_core::apps::{SkippedFile, printable};
 use quire_node_util::lock::lock;
 use std::collections::BTreeMap;
@@ -56,22 +57,30 @@ pub(super) struct Rules {
     /// The node's directory, and that of its databases.
     pub data_dir: PathBuf,
     pub databases: PathBuf,
+    /// The directories that the node may archive to. Replicating one would archive it again, without end.
+    archives: Vec<PathBuf>,
     skipped: Mutex<BTreeMap<PathBuf, Skip>>,
 }
 
 impl Rules {
-    pub(super) fn new(patterns: &[String], data_dir: PathBuf, databases: PathBuf) -> anyhow::Result<Rules> {
+    pub(super) fn new(args: &RunArgs, data_dir: PathBuf, databases: PathBuf) -> anyhow::Result<Rules> {
+        let (patterns, last_archive) = (&args.ignore, std::fs::read_to_string(data_dir.join("archive")).ok());
+        let archives = args.node.archive.iter().chain(&last_archive).filter_map(|url| {
+            let path = Path::new(url.trim_end().strip_prefix("file://").unwrap_or(url.trim_end()));
+            path.canonicalize().or_else(|_| std::path::absolute(path)).ok()
+        });
+        let archives = archives.collect();
         let included: Vec<_> =
             patterns.iter().filter_map(|pattern| Some(pattern.strip_prefix('!')?.to_owned())).collect();
         let (ignored, included) = (Ignored::new(patterns)?, Ignored::new(&included)?);
-        Ok(Rules { ignored, included, data_dir, databases, skipped: Mutex::default() })
+        Ok(Rules { ignored, included, data_dir, databases, archives, skipped: Mutex::default() })
     }
 
     /// Whether a name below `root` is excluded, if its parent isn't.
     pub(super) fn exclusion(&self, root: &Path, name: &Path) -> Option<Skip> {
         let (path, leaf) = (root.join(name), name.file_name()?.as_bytes());
         let is_own = leaf == TEMPORARY_NAME.as_bytes() || path == self.data_dir || is_own_file(name);
-        if is_own || self.ignored.matches(root, &path) {
+        if is_own || self.archives.contains(&path) || self.ignored.matches(root, &path) {
             return Some(Skip::Ignored);
         }
         // Rotated logs have a number.

@@ -1,13 +1,14 @@
 //! Stores the active machine's changes in the database.
 //!
-//! Deletions come last, so a renamed file is never missing from a committed state. The index is committed after the
+//! New names come first and deletions last, and all that overwrites or deletes shares one transaction. So a renamed file
+//! is never missing from a committed state. The index is committed after the
 //! database, and names stay due until then.
 
 use super::index::Indexed;
-use super::progress::Progress;
+use super::progress::WorkProgress;
 use super::root::{Found, LocalFile, Root};
 use super::rules::Skip;
-use super::table::Table;
+use super::table::FileTable;
 use super::tree;
 use super::watcher::Watcher;
 use anyhow::Context as _;
@@ -19,6 +20,8 @@ use std::time::Duration;
 
 /// A transaction is committed once it has this many bytes. Each file counts as at least a page.
 const MAX_BATCH_BYTES: u64 = 32 << 20;
+/// The limit for a transaction that overwrites or deletes, which is split only to bound the WAL.
+const MAX_ATOMIC_BYTES: u64 = 1 << 30;
 const PAGE_BYTES: u64 = 4096;
 /// How often a flush follows renames that happen while it runs.
 const MAX_ROUNDS: usize = 8;
@@ -34,14 +37,16 @@ pub(super) struct Diverged(pub String);
 
 /// What the active machine has committed under its claim.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Position {
+pub(super) struct OwnerState {
     pub claim: i64,
     pub seq: i64,
+    /// False if a change was found to equal the local replica, which may be outdated, and nothing was committed since.
+    pub is_confirmed: bool,
 }
 
-impl Position {
+impl OwnerState {
     /// Fails with [`Diverged`] if a directory is gone, or someone else has changed the database.
-    pub(super) fn verify(self, roots: &[Root], table: &Table) -> anyhow::Result<()> {
+    pub(super) fn verify(self, roots: &[Root], table: &FileTable) -> anyhow::Result<()> {
         roots.iter().try_for_each(Root::check_present).map_err(|error| Diverged(error.to_string()))?;
         let owners = table.owners()?;
         let is_owner = |root: &Root| owners.get(&root.label).is_some_and(|owner| owner.claim == self.claim);
@@ -54,22 +59,24 @@ impl Position {
     }
 }
 
-pub(super) struct Batch<'a> {
+pub(super) struct FileBatch<'a> {
     roots: &'a [Root],
-    table: &'a Table,
-    position: &'a mut Position,
-    progress: &'a Progress,
+    table: &'a FileTable,
+    position: &'a mut OwnerState,
+    progress: &'a WorkProgress,
     bytes: u64,
+    /// How many stored versions this flush has replaced or deleted.
+    replaced: usize,
 }
 
-impl<'a> Batch<'a> {
+impl<'a> FileBatch<'a> {
     pub(super) fn new(
         roots: &'a [Root],
-        table: &'a Table,
-        position: &'a mut Position,
-        progress: &'a Progress,
+        table: &'a FileTable,
+        position: &'a mut OwnerState,
+        progress: &'a WorkProgress,
     ) -> Self {
-        Batch { roots, table, position, progress, bytes: 0 }
+        FileBatch { roots, table, position, progress, bytes: 0, replaced: 0 }
     }
 
     /// Commits all that is due. `watchers` belong to the roots, in their order. After an error, the caller must close
@@ -79,7 +86,7 @@ impl<'a> Batch<'a> {
         let flushed = self.store_due(watchers, &mut taken, is_barrier);
         if flushed.is_err() {
             watchers.iter_mut().zip(taken).for_each(|(watcher, taken)| watcher.due.extend(taken));
-            self.roots.iter().try_for_each(|root| root.index.roll_back())?;
+            self.roots.iter().for_each(|root| root.index.roll_back());
         }
         flushed
     }
@@ -97,19 +104,26 @@ impl<'a> Batch<'a> {
             if moves.filter(|has_moves| *has_moves).count() == 0 && round > 0 {
                 break;
             }
-            let gone_before = gone.len();
-            for ((root, watcher), taken) in roots.iter().zip(&mut *watchers).zip(&mut *taken) {
+            let before = gone.len() + self.replaced;
+            let mut due = Vec::new();
+            for (at, (root, watcher)) in roots.iter().zip(&mut *watchers).enumerate() {
                 watcher.collect(root, is_barrier, self.progress)?;
-                let due = std::mem::take(&mut watcher.due);
-                taken.extend(due.iter().cloned());
-                for name in due {
-                    if !self.store(root, &name).with_context(|| shown(root, &name))? {
-                        gone.push((root, name));
-                    }
+                due.extend(watcher.due.iter().map(|name| (at, name.clone())));
+                taken[at].extend(std::mem::take(&mut watcher.due));
+            }
+            self.position.is_confirmed &= due.is_empty();
+            due.sort_by_cached_key(|(at, name)| roots[*at].index.get(name).is_some());
+            for (at, name) in due {
+                let root = &roots[at];
+                if !self.store(root, &name).with_context(|| shown(root, &name))? {
+                    gone.push((root, name));
+                } else if let Some(file) = root.index.get(&name).filter(|_| watchers[at].is_open(&name)) {
+                    // Further writes through a mapping may leave its metadata unchanged.
+                    root.index.set(&name, Some(Indexed { fingerprint: tree::NO_FINGERPRINT, ..file }));
                 }
             }
-            // A name that is gone may have been renamed since its event.
-            if gone.len() == gone_before {
+            // A file that is gone or replaced may have been renamed since its event.
+            if gone.len() + self.replaced == before {
                 break;
             }
         }
@@ -118,9 +132,14 @@ impl<'a> Batch<'a> {
                 if self.table.version(&root.label, &name)?.is_some() {
                     self.begin(0)?;
                     self.table.remove(&root.label, &name)?;
+                    self.replaced += 1;
                 }
-                root.index.set(&name, None)?;
+                root.index.set(&name, None);
             }
+        }
+        if is_barrier && !self.position.is_confirmed && !self.table.is_in_transaction() {
+            self.begin(0)?;
+            self.table.touch()?;
         }
         self.commit()
     }
@@ -136,7 +155,7 @@ impl<'a> Batch<'a> {
                 Found::Skipped(_) | Found::Missing => return Ok(false),
             };
             if let Some(parent) = name.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-                let has_parent = |table: &Table| {
+                let has_parent = |table: &FileTable| {
                     table.version(&root.label, parent).map(|it| it.is_some_and(|it| it.is_dir()))
                 };
                 if !(has_parent(self.table)? || self.store(root, parent)? && has_parent(self.table)?) {
@@ -146,13 +165,13 @@ impl<'a> Batch<'a> {
             wait_for_tick(&file)?;
             let version = match self.table.version(&root.label, name)? {
                 Some(stored) if stored == file.version(self.progress)? => stored,
-                _ => {
+                stored => {
                     self.begin(file.metadata.len())?;
+                    self.replaced += usize::from(stored.is_some());
                     self.table.write((&root.label, name), &file.metadata, file.content()?, self.progress)?
                 }
             };
-            root.index
-                .set(name, Some(Indexed { fingerprint: tree::fingerprint(&file.metadata), version }))?;
+            root.index.set(name, Some(Indexed { fingerprint: tree::fingerprint(&file.metadata), version }));
             if !file.has_changed()? {
                 break;
             }
@@ -162,7 +181,8 @@ impl<'a> Batch<'a> {
 
     /// Makes sure that a transaction is open, with room for `bytes` more.
     fn begin(&mut self, bytes: u64) -> anyhow::Result<()> {
-        if self.bytes > 0 && self.bytes + bytes > MAX_BATCH_BYTES {
+        let limit = if self.replaced > 0 { MAX_ATOMIC_BYTES } else { MAX_BATCH_BYTES };
+        if self.bytes > 0 && self.bytes + bytes > limit {
             self.commit()?;
         }
         if !self.table.is_in_transaction() {
@@ -180,9 +200,10 @@ impl<'a> Batch<'a> {
             self.table.compact(self.position.seq)?;
             let seq = self.table.last_change()?;
             self.progress.wait_for_node(|| self.table.execute("COMMIT"))?;
-            (self.position.seq, self.bytes) = (seq, 0);
+            (self.position.seq, self.position.is_confirmed, self.bytes) = (seq, true, 0);
         }
-        Ok(self.roots.iter().try_for_each(|root| root.index.commit(self.position.seq))?)
+        self.roots.iter().for_each(|root| root.index.commit(self.position.seq));
+        Ok(())
     }
 }
 

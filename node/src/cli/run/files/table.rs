@@ -4,7 +4,8 @@
 //! PRAGMA user_version = 1;
 //! CREATE TABLE sqlar(name TEXT PRIMARY KEY, mode INT, mtime INT, sz INT, data BLOB);
 //! CREATE TABLE changes(seq INTEGER PRIMARY KEY AUTOINCREMENT, name BLOB UNIQUE, mode INT, hash BLOB);
-//! CREATE TABLE directories(label TEXT PRIMARY KEY, origin INT, claim INT, machine TEXT, boot TEXT, complete INT);
+//! CREATE TABLE directories(label TEXT PRIMARY KEY, claim INT, machine TEXT, boot TEXT, complete INT);
+//! CREATE TABLE takeovers(id INTEGER PRIMARY KEY, token INT, seq INT);
 //! ```
 //!
 //! - `sqlar` is an uncompressed SQLite archive. A name is the label of a `--files` directory, `/`, and a path below it,
@@ -12,8 +13,10 @@
 //! - `changes` has the last change of each name, with the SHA-256 of its content; standbys follow it. A deletion has no
 //!   hash, and is forgotten after [`MAX_LAG`] further changes.
 //! - `directories` has the last [`Owner`] of each label.
+//! - `takeovers` has a random token for each of the last starts of the app, and the last change before it. A token and a
+//!   change identify a state even across reverts and restores, which reuse numbers.
 
-use super::progress::Progress;
+use super::progress::WorkProgress;
 use super::tree::{self, Version};
 use anyhow::{Context as _, anyhow, ensure};
 use nix::libc::{S_IFDIR, S_IFLNK, S_IFMT};
@@ -30,17 +33,18 @@ const VERSION: u32 = 1;
 const SCHEMA: &str = "\
     CREATE TABLE sqlar(name TEXT PRIMARY KEY, mode INT, mtime INT, sz INT, data BLOB);
     CREATE TABLE changes(seq INTEGER PRIMARY KEY AUTOINCREMENT, name BLOB UNIQUE, mode INT, hash BLOB);
-    CREATE TABLE directories(label TEXT PRIMARY KEY, origin INT, claim INT, machine TEXT, boot TEXT, complete INT)";
+    CREATE TABLE directories(label TEXT PRIMARY KEY, claim INT, machine TEXT, boot TEXT, complete INT);
+    CREATE TABLE takeovers(id INTEGER PRIMARY KEY, token INT, seq INT)";
 /// A standby that lags by this many changes compares all files.
 pub(super) const MAX_LAG: i64 = 100_000;
+/// A machine that has missed this many takeovers sets its differences aside.
+const MAX_TAKEOVERS: i64 = 100_000;
 /// How long a write waits for a leader.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The machine that last ran the app on a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Owner {
-    /// A random number from the first import, which tells this database from a dropped one.
-    pub origin: i64,
     pub claim: i64,
     /// Identifies the local directory, and the kernel's boot.
     pub machine: String,
@@ -50,7 +54,7 @@ pub(super) struct Owner {
 }
 
 /// A connection, and the inode of its file.
-pub(super) struct Table(Connection, Option<u64>);
+pub(super) struct FileTable(Connection, Option<u64>);
 
 fn inode(connection: &Connection) -> Option<u64> {
     Some(Path::new(connection.path()?).metadata().ok()?.ino())
@@ -65,12 +69,12 @@ pub(super) fn range_below(directory: &[u8]) -> (Vec<u8>, Vec<u8>) {
     ([directory, b"/"].concat(), [directory, b"0"].concat())
 }
 
-impl Table {
+impl FileTable {
     /// Returns `None` if the database is empty, unless `creates` is set.
-    pub(super) fn new(connection: Connection, creates: bool) -> anyhow::Result<Option<Table>> {
+    pub(super) fn new(connection: Connection, creates: bool) -> anyhow::Result<Option<FileTable>> {
         connection.busy_timeout(BUSY_TIMEOUT)?;
         let inode = inode(&connection);
-        let table = Table(connection, inode);
+        let table = FileTable(connection, inode);
         let pragma = |name| table.0.pragma_query_value(None, name, |row| row.get::<_, u32>(0));
         if creates {
             // Overwriting deleted files would replicate each of them once more.
@@ -115,17 +119,42 @@ impl Table {
 
     pub(super) fn owners(&self) -> rusqlite::Result<HashMap<String, Owner>> {
         let mut all =
-            self.0.prepare_cached("SELECT label, origin, claim, machine, boot, complete FROM directories")?;
+            self.0.prepare_cached("SELECT label, claim, machine, boot, complete FROM directories")?;
         let rows = all.query_map([], |row| {
-            let (origin, claim, machine, boot) = (row.get(1)?, row.get(2)?, row.get(3)?, row.get(4)?);
-            Ok((row.get(0)?, Owner { origin, claim, machine, boot, is_complete: row.get(5)? }))
+            let (claim, machine, boot) = (row.get(1)?, row.get(2)?, row.get(3)?);
+            Ok((row.get(0)?, Owner { claim, machine, boot, is_complete: row.get(4)? }))
         })?;
         rows.collect()
     }
 
     pub(super) fn set_owner(&self, label: &str, owner: &Owner) -> rusqlite::Result<()> {
-        let values = (label, owner.origin, owner.claim, &owner.machine, &owner.boot, owner.is_complete);
-        self.0.execute("REPLACE INTO directories VALUES (?, ?, ?, ?, ?, ?)", values).map(drop)
+        let values = (label, owner.claim, &owner.machine, &owner.boot, owner.is_complete);
+        self.0.execute("REPLACE INTO directories VALUES (?, ?, ?, ?, ?)", values).map(drop)
+    }
+
+    pub(super) fn record_takeover(&self) -> rusqlite::Result<()> {
+        self.0.execute("INSERT INTO takeovers(token, seq) VALUES (random(), ?)", [self.last_change()?])?;
+        self.0
+            .execute("DELETE FROM takeovers WHERE id <= ?", [self.0.last_insert_rowid() - MAX_TAKEOVERS])
+            .map(drop)
+    }
+
+    /// The token of the last takeover; 0 before the first.
+    pub(super) fn token(&self) -> rusqlite::Result<i64> {
+        self.0.query_one(
+            "SELECT ifnull((SELECT token FROM takeovers ORDER BY id DESC LIMIT 1), 0)",
+            [],
+            |row| row.get(0),
+        )
+    }
+
+    /// Whether the database has had the state after change `seq` under the takeover with this token.
+    pub(super) fn descends_from(&self, token: i64, seq: i64) -> rusqlite::Result<bool> {
+        let sql = "SELECT ? <= ifnull((SELECT seq FROM takeovers WHERE id > t.id ORDER BY id LIMIT 1), ?)
+                   FROM takeovers t WHERE token = ? ORDER BY id DESC LIMIT 1";
+        let found =
+            self.0.prepare_cached(sql)?.query_one((seq, self.last_change()?, token), |row| row.get(0));
+        Ok(found.optional()?.unwrap_or(false))
     }
 
     pub(super) fn last_change(&self) -> rusqlite::Result<i64> {
@@ -176,7 +205,7 @@ impl Table {
         (label, name): (&str, &Path),
         metadata: &std::fs::Metadata,
         content: impl Read,
-        progress: &Progress,
+        progress: &WorkProgress,
     ) -> anyhow::Result<Version> {
         let (key, mode, size) = (key(label, name), tree::mode(metadata), metadata.len());
         let insert =
@@ -221,6 +250,11 @@ impl Table {
             }
         }
         Ok(())
+    }
+
+    /// Writes a page, so that the transaction needs a quorum.
+    pub(super) fn touch(&self) -> rusqlite::Result<()> {
+        self.0.pragma_update(None, "user_version", VERSION)
     }
 
     /// Forgets the deletions that the changes after `seq` have made too old.

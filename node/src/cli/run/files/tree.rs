@@ -1,7 +1,7 @@
 //! Access to the files below a directory. Each name is resolved by `openat2`, which follows no symbolic link and enters
 //! no mount point, so no stored name or link leads outside.
 
-use super::progress::Progress;
+use super::progress::WorkProgress;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::libc::{S_IFDIR, S_IFLNK, S_IFMT, S_IFREG};
@@ -46,6 +46,8 @@ pub(super) fn mode(metadata: &Metadata) -> u32 {
 
 /// Metadata that changes whenever a file's version does.
 pub(super) type Fingerprint = [u8; 32];
+/// In the index, it matches no file.
+pub(super) const NO_FINGERPRINT: Fingerprint = [0; 32];
 
 pub(super) fn fingerprint(metadata: &Metadata) -> Fingerprint {
     let changed = metadata.ctime().wrapping_mul(1_000_000_000).wrapping_add(metadata.ctime_nsec());
@@ -60,7 +62,7 @@ pub(super) fn fingerprint(metadata: &Metadata) -> Fingerprint {
 }
 
 /// Copies a stream, and returns its hash.
-pub(super) fn copy(mut from: impl Read, mut to: impl Write, progress: &Progress) -> io::Result<[u8; 32]> {
+pub(super) fn copy(mut from: impl Read, mut to: impl Write, progress: &WorkProgress) -> io::Result<[u8; 32]> {
     let (mut hasher, mut buffer) = (Context::new(&SHA256), [0; BUFFER_BYTES]);
     loop {
         progress.advance()?;
@@ -87,7 +89,7 @@ pub(super) fn is_missing(error: &io::Error) -> bool {
 pub(super) struct Tree(File);
 
 /// A name in an open directory.
-pub(super) struct Entry {
+pub(super) struct TreeEntry {
     parent: File,
     /// Valid while `parent` is open.
     pub path: PathBuf,
@@ -107,7 +109,7 @@ impl Tree {
         Ok(openat2(&self.0, name, how)?.into())
     }
 
-    pub(super) fn entry(&self, name: &Path) -> io::Result<Entry> {
+    pub(super) fn entry(&self, name: &Path) -> io::Result<TreeEntry> {
         let is_plain = |part: &[u8]| !matches!(part, b"" | b"." | b"..");
         let leaf = name
             .file_name()
@@ -116,7 +118,13 @@ impl Tree {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the name is not below the directory"));
         };
         let parent = self.resolve(parent, OFlag::O_PATH | OFlag::O_DIRECTORY)?;
-        Ok(Entry { path: path_of(&parent).join(leaf), parent })
+        Ok(TreeEntry { path: path_of(&parent).join(leaf), parent })
+    }
+
+    /// Lets the owner change a directory, as its replicated mode does.
+    pub(super) fn make_writable(&self, name: &Path) -> io::Result<()> {
+        let directory = self.resolve(name, OFlag::O_DIRECTORY)?;
+        directory.set_permissions(Permissions::from_mode(directory.metadata()?.mode() | 0o700))
     }
 
     /// Creates or atomically replaces a file, if `content` has the version's hash. `modified` is in seconds since 1970.
@@ -126,7 +134,7 @@ impl Tree {
         version: Version,
         modified: u64,
         content: impl Read,
-        progress: &Progress,
+        progress: &WorkProgress,
     ) -> io::Result<Metadata> {
         let entry = self.entry(name)?;
         let permissions = Permissions::from_mode(version.mode & 0o777);

@@ -6,23 +6,27 @@
 //! | a file that was | is due |
 //! |---|---|
 //! | closed, renamed, linked or deleted, or whose mode was changed | at once |
-//! | written and is still open, and was stored before | when the app commits or responds |
-//! | written and is still open, like an upload in progress | after [`IDLE_TIMEOUT`] without a write |
+//! | written and is still open | when the app commits or responds, or after [`IDLE_TIMEOUT`] without a write |
+//! | created, is still open and exceeds [`MAX_NEW_OPEN_BYTES`], like an upload in progress | only after that timeout |
 
-use super::progress::Progress;
+use super::progress::WorkProgress;
 use super::root::Root;
 use super::tree::path_of;
 use anyhow::anyhow;
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::inotify::{AddWatchFlags as Event, InitFlags, Inotify, InotifyEvent, WatchDescriptor};
 use std::collections::{BTreeSet, HashMap};
-use std::fs::File;
+use std::fs::{File, Metadata};
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_NEW_OPEN_BYTES: u64 = 1 << 20;
+const MOUNTS: &str = "/proc/self/mountinfo";
 const WATCHED: Event = Event::IN_MODIFY
     .union(Event::IN_ATTRIB)
     .union(Event::IN_CLOSE_WRITE)
@@ -40,19 +44,42 @@ pub(super) struct Watcher {
     pub due: BTreeSet<PathBuf>,
     /// Directories to scan.
     unscanned: BTreeSet<PathBuf>,
-    /// New names that haven't been written yet.
-    created: BTreeSet<PathBuf>,
-    /// Open files, with the time of their last write.
+    /// The files that may be open for writing.
+    open: HashMap<PathBuf, OpenFile>,
+    /// Those that have changes, with the time of the last one.
     written: HashMap<PathBuf, Instant>,
+    /// Signals changes of mounts, which cause no event.
+    mount_table: File,
+    mounts: Vec<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OpenFile {
+    /// It hasn't been written, so it may be a link, which is never closed.
+    Created,
+    New,
+    Existing,
+}
+
+/// The mount points below a directory. Empty if they can't be read.
+fn mounts_below(root: &Root) -> Vec<String> {
+    let escaped = root.path.to_string_lossy().replace('\\', "\\134").replace(' ', "\\040");
+    let table = std::fs::read(MOUNTS).unwrap_or_default();
+    String::from_utf8_lossy(&table)
+        .lines()
+        .filter(|line| line.contains(&escaped))
+        .map(str::to_owned)
+        .collect()
 }
 
 impl Watcher {
-    pub(super) fn new() -> anyhow::Result<Watcher> {
+    pub(super) fn new(root: &Root) -> anyhow::Result<Watcher> {
         let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC).map_err(|error| {
             anyhow!("can't watch files: {error}; raise the sysctl fs.inotify.max_user_instances")
         })?;
-        let (due, unscanned, created) = Default::default();
-        Ok(Watcher { inotify, directories: HashMap::new(), due, unscanned, created, written: HashMap::new() })
+        let (mount_table, mounts) = (File::open(MOUNTS)?, mounts_below(root));
+        let (directories, due, unscanned, open, written) = Default::default();
+        Ok(Watcher { inotify, directories, due, unscanned, open, written, mount_table, mounts })
     }
 
     pub(super) fn watch(&mut self, directory: &File, name: &Path) -> anyhow::Result<()> {
@@ -73,12 +100,25 @@ impl Watcher {
 
     /// Empties the queue, without blocking. Returns whether something may have been renamed.
     pub(super) fn read_events(&mut self, root: &Root) -> bool {
+        let mut ready = [
+            PollFd::new(self.inotify.as_fd(), PollFlags::POLLIN),
+            PollFd::new(self.mount_table.as_fd(), PollFlags::POLLPRI),
+        ];
+        if poll(&mut ready, PollTimeout::ZERO) == Ok(0) {
+            return false;
+        }
+        if ready[1].any() != Some(false)
+            && std::mem::replace(&mut self.mounts, mounts_below(root)) != self.mounts
+        {
+            self.rescan();
+        }
         let mut has_moves = false;
         for _ in 0..MAX_READS {
             match self.inotify.read_events() {
                 Ok(events) => {
-                    has_moves |=
-                        events.iter().any(|it| it.mask.intersects(Event::IN_MOVED_TO | Event::IN_Q_OVERFLOW));
+                    has_moves |= events.iter().any(|it| {
+                        it.mask.intersects(Event::IN_MOVE | Event::IN_DELETE | Event::IN_Q_OVERFLOW)
+                    });
                     events.into_iter().for_each(|event| self.record(root, event));
                 }
                 Err(Errno::EAGAIN) => return has_moves,
@@ -103,23 +143,32 @@ impl Watcher {
             let is_gone = mask.intersects(Event::IN_DELETE | Event::IN_MOVED_FROM);
             return root.rules.record(root.path.join(name), (!is_gone).then_some(skip));
         }
-        let was_created = self.created.remove(&name);
         if mask.contains(Event::IN_ISDIR) {
             self.unscanned.insert(name.clone());
             self.due.insert(name);
-        } else if mask == Event::IN_CREATE || mask == Event::IN_ATTRIB && was_created {
-            self.created.insert(name);
-        } else if mask == Event::IN_MODIFY || mask == Event::IN_ATTRIB && self.written.contains_key(&name) {
+        } else if mask == Event::IN_CREATE {
+            self.open.insert(name.clone(), OpenFile::Created);
+            self.written.insert(name, Instant::now());
+        } else if mask == Event::IN_MODIFY {
+            let state = self.open.entry(name.clone()).or_insert(OpenFile::Existing);
+            *state = if *state == OpenFile::Created { OpenFile::New } else { *state };
+            self.written.insert(name, Instant::now());
+        } else if mask == Event::IN_ATTRIB && self.open.contains_key(&name) {
             self.written.insert(name, Instant::now());
         } else {
+            self.open.remove(&name);
             self.written.remove(&name);
             self.due.insert(name);
         }
     }
 
+    pub(super) fn is_open(&self, name: &Path) -> bool {
+        self.open.contains_key(name)
+    }
+
     /// Whether nothing can be due.
     pub(super) fn is_idle(&self) -> bool {
-        self.due.is_empty() && self.unscanned.is_empty() && self.created.is_empty() && self.written.is_empty()
+        self.due.is_empty() && self.unscanned.is_empty() && self.written.is_empty()
     }
 
     /// Adds the scans' results and the open files to `due`. `is_barrier` means that the app waits.
@@ -127,13 +176,13 @@ impl Watcher {
         &mut self,
         root: &Root,
         is_barrier: bool,
-        progress: &Progress,
+        progress: &WorkProgress,
     ) -> anyhow::Result<()> {
         if !self.unscanned.is_empty() {
             root.rules.forget_missing();
         }
         while let Some(top) = self.unscanned.first().cloned() {
-            let mut indexed = root.index.below(&top)?;
+            let mut indexed = root.index.below(&top);
             for (name, fingerprint) in
                 root.scan(&top, &mut |directory, name| self.watch(directory, name), progress)?
             {
@@ -146,20 +195,26 @@ impl Watcher {
                 self.unscanned.pop_first();
             }
         }
-        while let Some(name) = self.created.pop_first() {
-            // A link is complete when it is created, and no other event follows.
-            let metadata = root.tree.resolve(&name, OFlag::O_PATH).and_then(|file| file.metadata());
-            match metadata.is_ok_and(|it| it.is_file() && it.len() == 0 && it.nlink() == 1) {
-                true => drop(self.written.insert(name, Instant::now())),
-                false => drop(self.due.insert(name)),
+        let is_due = |name: &PathBuf, written_at: &mut Instant| {
+            let metadata = root.tree.resolve(name, OFlag::O_PATH).and_then(|file| file.metadata()).ok();
+            // Only a write gives a file equal times; making a link or setting its time doesn't.
+            let is_written = |it: &Metadata| {
+                it.is_file() && (it.mtime(), it.mtime_nsec()) == (it.ctime(), it.ctime_nsec())
+            };
+            let size = metadata.filter(is_written).map(|it| it.len());
+            let state = self.open.get(name).copied();
+            if state == Some(OpenFile::Created) && size != Some(0) {
+                self.open.remove(name);
+                return true;
             }
-        }
-        // If the index can't be read, the file may have been stored.
-        let was_stored = |name: &Path| !matches!(root.index.get(name), Ok(None));
-        let due = self
-            .written
-            .extract_if(|name, at| at.elapsed() >= IDLE_TIMEOUT || is_barrier && was_stored(name));
-        self.due.extend(due.map(|(name, _)| name));
+            let Some(size) = size else { return true };
+            if written_at.elapsed() >= IDLE_TIMEOUT {
+                self.open.insert(name.clone(), OpenFile::Existing);
+                return true;
+            }
+            is_barrier && (state != Some(OpenFile::New) || size <= MAX_NEW_OPEN_BYTES)
+        };
+        self.due.extend(self.written.extract_if(is_due).map(|(name, _)| name));
         Ok(())
     }
 }
