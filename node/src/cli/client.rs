@@ -221,7 +221,13 @@ impl Client {
             };
             bail!(StatusError { status: status.as_u16(), body, message });
         }
-        let text = response.body_mut().read_to_string().with_context(|| self.base.clone())?;
+        // A preview has entire rows.
+        let text = response
+            .body_mut()
+            .with_config()
+            .limit(u64::MAX)
+            .read_to_string()
+            .with_context(|| self.base.clone())?;
         serde_json::from_str(&text)
             .with_context(|| format!("{} did not respond with JSON (HTTP {status})", self.base))
     }

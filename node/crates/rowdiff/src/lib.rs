@@ -53,6 +53,10 @@ pub trait Pages {
     fn count(&self) -> u32;
     /// The bytes of a page; page numbers start at 1.
     fn read(&self, page: u32) -> Result<Bytes, RowsError>;
+    /// Called before a record that spans several pages is read into memory, with its size.
+    fn admit(&self, _bytes: usize) -> Result<(), RowsError> {
+        Ok(())
+    }
 }
 
 /// Why rows can't be compared.

@@ -132,6 +132,7 @@ impl<'s> Side<'s> {
         if cell.overflow == 0 {
             return page::record(&cell.local, self.encoding).ok_or(RowsError::Corrupt(of));
         }
+        self.pages.admit(cell.size)?;
         let mut bytes = cell.local.to_vec();
         for part in self.overflow(cell) {
             bytes.extend_from_slice(&part?.1);

@@ -5,7 +5,7 @@ use super::error::ShellError;
 use super::import;
 use super::mode::{DEFAULT_SEPARATOR, Mode, Style};
 use super::{Shell, visible};
-use quire_node_server::backup::import::{ImportOptions, Plan, encoding, separator};
+use quire_node_server::backup::import::{Commas, ImportOptions, Plan, encoding, separator};
 use quire_node_server::backup::input::Input;
 use std::path::Path;
 
@@ -24,6 +24,8 @@ pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
                 options.skip =
                     args.next().and_then(|rows| rows.parse().ok()).ok_or(ShellError::message(""))?;
             }
+            "--decimal-comma" => options.commas = Some(Commas::Decimal),
+            "--thousands-comma" => options.commas = Some(Commas::Thousands),
             "--header" => options.has_header = Some(true),
             "--no-header" => options.has_header = Some(false),
             "--separator" => separator = Some(args.next().ok_or(ShellError::message(""))?.clone()),

@@ -120,7 +120,7 @@ impl Changes {
     ) -> Result<(), ChangesError> {
         let base = self.base.as_deref().map(|view| CancellableView { view, check_cancelled });
         let at = self.base.as_ref().map_or(0, |base| base.index);
-        let replay = Replay::new(base, directory)?;
+        let replay = Replay::new(base, check_cancelled, directory)?;
         let missing = filter.tables.clone();
         let mut reader = Reader {
             changes: self,
@@ -199,7 +199,7 @@ impl Reader<'_> {
             while let Some(found) = runtime.block_on(journal.next())? {
                 match found {
                     journal::JournalItem::Record(found) => {
-                        check_cancelled().map_err(io::Error::other)?;
+                        check_cancelled.check().map_err(io::Error::other)?;
                         if found.index > self.changes.through {
                             return Ok(());
                         }

@@ -32,8 +32,25 @@ impl Cancelled {
     }
 }
 
-/// Fails if the work was cancelled. Called before each page is read.
-pub type CancelCheck<'a> = &'a dyn Fn() -> Result<(), Cancelled>;
+/// Lets a caller end the work. A plain function only checks for cancellation.
+pub trait WorkLimit {
+    /// Fails if the work was cancelled. Called before each page is read.
+    fn check(&self) -> Result<(), Cancelled>;
+
+    /// Fails if there is no memory to handle a record of this size.
+    fn admit(&self, _bytes: usize) -> Result<(), Cancelled> {
+        Ok(())
+    }
+}
+
+impl<F: Fn() -> Result<(), Cancelled>> WorkLimit for F {
+    fn check(&self) -> Result<(), Cancelled> {
+        self()
+    }
+}
+
+/// A caller's [`WorkLimit`].
+pub type CancelCheck<'a> = &'a dyn WorkLimit;
 
 /// A historical view whose reads fail once the request is cancelled.
 pub(super) struct CancellableView<'a> {
@@ -46,8 +63,12 @@ impl Pages for CancellableView<'_> {
         self.view.pages()
     }
 
+    fn admit(&self, bytes: usize) -> Result<(), rowdiff::RowsError> {
+        self.check_cancelled.admit(bytes).map_err(|Cancelled(reason)| rowdiff::RowsError::Read(reason))
+    }
+
     fn read(&self, page: u32) -> Result<Bytes, rowdiff::RowsError> {
-        (self.check_cancelled)().map_err(|Cancelled(reason)| rowdiff::RowsError::Read(reason))?;
+        self.check_cancelled.check().map_err(|Cancelled(reason)| rowdiff::RowsError::Read(reason))?;
         self.view.image(PageNo(page)).map_err(|error| rowdiff::RowsError::Read(error.to_string()))
     }
 }

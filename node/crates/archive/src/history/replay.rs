@@ -1,6 +1,6 @@
 //! Replays a database's transactions in order, on top of a historical view.
 
-use super::diff::CancellableView;
+use super::diff::{CancelCheck, CancellableView};
 use super::overlay::{NextPages, PageOverlay, Pool};
 use super::spill::SpillFile;
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex};
 /// The state of a database during a replay.
 pub(super) struct Replay<'a> {
     base: Option<CancellableView<'a>>,
+    limit: CancelCheck<'a>,
     /// Pages up to this number come from `base`, unless they were written since; higher pages were truncated away.
     base_pages: u32,
     page_size: PageSize,
@@ -28,11 +29,15 @@ pub(super) struct ReplayedState<'r, 'a> {
 
 impl<'a> Replay<'a> {
     /// Starts from a view, or from an empty database.
-    pub(super) fn new(base: Option<CancellableView<'a>>, directory: &Path) -> io::Result<Replay<'a>> {
+    pub(super) fn new(
+        base: Option<CancellableView<'a>>,
+        limit: CancelCheck<'a>,
+        directory: &Path,
+    ) -> io::Result<Replay<'a>> {
         let pool = Arc::new(Mutex::new(Pool::new(SpillFile::new(directory)?, 0)));
         let base_pages = base.as_ref().map_or(0, Pages::count);
         let page_size = base.as_ref().map_or(PageSize::DEFAULT, |base| base.view.page_size());
-        Ok(Replay { base, base_pages, page_size, written: PageOverlay::new(pool, base_pages) })
+        Ok(Replay { base, limit, base_pages, page_size, written: PageOverlay::new(pool, base_pages) })
     }
 
     /// Resets to an empty database after a drop. A new incarnation may follow.
@@ -63,8 +68,12 @@ impl Pages for ReplayedState<'_, '_> {
         self.replay.written.count(self.next)
     }
 
+    fn admit(&self, bytes: usize) -> Result<(), RowsError> {
+        self.replay.limit.admit(bytes).map_err(|why| RowsError::Read(why.to_string()))
+    }
+
     fn read(&self, page: u32) -> Result<Bytes, RowsError> {
-        let Replay { base, base_pages, page_size, written } = self.replay;
+        let Replay { base, base_pages, page_size, written, .. } = self.replay;
         match (written.read(self.next, page)?, base) {
             (Some(image), _) => Ok(image),
             (None, Some(base)) if page <= *base_pages => base.read(page),

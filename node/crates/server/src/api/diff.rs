@@ -12,7 +12,7 @@
 use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::{Params, body};
-use crate::backup::stop::Stop;
+use crate::backup::stop::{RowBudget, Stop};
 use axum::extract::State;
 use quire_node_archive::history::diff::Diff;
 use quire_node_archive::history::point_in_time::rfc3339;
@@ -45,15 +45,20 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
     }
     let compared = spawn_blocking(move || {
         let (_permit, limit) = (permit, limit.min(MAX_LIMIT));
-        let check_cancelled = || stop.check_cancelled();
+        let budget = RowBudget::new(|| stop.check_cancelled());
         let failed = |why| Refused::unavailable(format!("{name} can't be compared: {why}"));
-        let Some(filter) = filter else { return diff.differences(limit, &check_cancelled).map_err(failed) };
-        if let Some(table) = diff.missing_table(&filter.tables, &check_cancelled).map_err(failed)? {
-            return Err(format!("there is no table {table} in either state of {name}").into());
-        }
-        diff.paired(&filter, limit, &check_cancelled).map_err(failed)
+        let differences = match filter {
+            None => diff.differences(limit, &budget),
+            Some(filter) => {
+                if let Some(table) = diff.missing_table(&filter.tables, &budget).map_err(failed)? {
+                    return Err(format!("there is no table {table} in either state of {name}").into());
+                }
+                diff.paired(&filter, limit, &budget)
+            }
+        };
+        Ok::<_, Refused>((differences.map_err(failed)?, budget.into_reservation()))
     });
-    let differences = compared.await??;
+    let (differences, _reservation) = compared.await??;
     response["differences"] = differences.into();
     Ok(body(&response, params.flag("pretty")))
 }

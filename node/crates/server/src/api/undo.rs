@@ -14,6 +14,7 @@ use super::refused::HttpResult;
 use super::{Params, body, revert_job};
 use crate::backup::revert::{self, EARLIER, Policy, RevertError, RevertReport, Selection, UNTIL, Undone};
 use crate::backup::revert_job::RevertJob;
+use crate::backup::stop::RowBudget;
 use axum::extract::State;
 use axum::response::IntoResponse as _;
 use quire_node_archive::history::diff::Diff;
@@ -50,9 +51,9 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     let diff = Diff::new(from, to).await?;
     let database = catalog::open(&api.node, &name, false, None).await?;
     let undone = revert_job::run(&api, &permit, &database, job, timeout, move |db, policy, stop| {
-        let check_cancelled = || stop.check_cancelled();
+        let budget = RowBudget::new(|| stop.check_cancelled());
         let changes = |visit: &mut dyn FnMut(&Pair, Option<&Change>) -> ScanControl| {
-            diff.changes(&check_cancelled, &mut |pair, change| Ok(visit(pair, change))).map(drop)
+            diff.changes(&budget, &mut |pair, change| Ok(visit(pair, change))).map(drop)
         };
         let has_row = |pair: &Pair, change: &Change| filter.has(pair, change);
         let rows = (!filter.key.is_empty()).then_some(&has_row as _);

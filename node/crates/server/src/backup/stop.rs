@@ -1,12 +1,43 @@
 //! Ends blocking work at its deadline, or as soon as its caller is gone.
 
 use crate::sql::guard::{CancelOnDrop, Cancellation};
-use quire_node_archive::history::diff::Cancelled;
+use quire_node_archive::history::diff::{Cancelled, WorkLimit};
+use quire_node_engine::db::memory::budget::Reservation;
 use rusqlite::{Connection, ErrorCode};
+use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 /// The number of SQLite VM instructions between checks for cancellation.
 const PROGRESS_INTERVAL: i32 = 2000;
+
+/// Bytes of memory that a comparison takes for each byte of its largest record: two states, decoded and as JSON.
+const BYTES_PER_RECORD_BYTE: usize = 11;
+
+/// Counts a comparison of rows against the memory budget, until this is dropped. `F` checks for cancellation.
+pub(crate) struct RowBudget<F>(F, RefCell<(usize, Reservation)>);
+
+impl<F: Fn() -> Result<(), Cancelled>> RowBudget<F> {
+    pub(crate) fn new(check_cancelled: F) -> RowBudget<F> {
+        RowBudget(check_cancelled, RefCell::default())
+    }
+
+    /// Keeps the memory reserved, for the results.
+    pub(crate) fn into_reservation(self) -> Reservation {
+        self.1.into_inner().1
+    }
+}
+
+impl<F: Fn() -> Result<(), Cancelled>> WorkLimit for RowBudget<F> {
+    fn check(&self) -> Result<(), Cancelled> {
+        self.0()
+    }
+
+    fn admit(&self, bytes: usize) -> Result<(), Cancelled> {
+        let (size, reservation) = &mut *self.1.borrow_mut();
+        *size = bytes.saturating_mul(BYTES_PER_RECORD_BYTE).max(*size);
+        reservation.resize(*size).map_err(Cancelled::new)
+    }
+}
 
 /// A deadline and a cancellation flag for blocking work.
 #[derive(Clone, Debug)]

@@ -66,7 +66,7 @@ pub struct Plan<'a> {
 pub(super) struct FieldStyle {
     /// All fields are quoted.
     quotes: bool,
-    /// A quoted field has only letters and digits.
+    /// A quoted field would need no quotes.
     has_quoted_word: bool,
     /// All fields but the first begin with a space.
     pub(super) spaces: bool,
@@ -81,7 +81,12 @@ impl FieldStyle {
     }
 
     fn observe(&mut self, row: &TextRow) {
-        let is_word = |field: &Field| !field.text.is_empty() && field.text.chars().all(char::is_alphanumeric);
+        let is_plain = |c: char| c.is_alphanumeric() || "_-.@ ".contains(c);
+        let is_word = |field: &Field| {
+            field.text.starts_with(char::is_alphanumeric)
+                && field.text.trim_end() == field.text
+                && field.text.chars().all(is_plain)
+        };
         self.has_quoted_word = self.has_quoted_word || self.quotes && row.fields.iter().any(is_word);
         self.quotes &= row.fields.iter().all(|field| field.is_quoted);
         let mut others = row.fields.iter().skip(1).filter(|field| !field.is_quoted && !field.text.is_empty());

@@ -159,7 +159,7 @@ pub(crate) fn undo(
     if selection.rows.is_none() {
         notes.extend(undo.restore_objects(db)?);
     }
-    let has_changes = undo.restore_header(db, &mut notes)?
+    let has_changes = undo.restore_header(db, tables.iter().any(|table| table.skipped > 0), &mut notes)?
         || tables.iter().any(|table| table.rows > 0)
         || catalog::objects(db, MAIN)? != objects;
     for index in diverged.iter().filter(|table| table.content == Content::Own) {
@@ -339,7 +339,12 @@ impl Undo<'_> {
     }
 
     /// Restores the app's fields of the database header, or notes why not. Returns whether it has changed any.
-    fn restore_header(&self, db: &Connection, notes: &mut Vec<String>) -> Result<bool, RevertError> {
+    fn restore_header(
+        &self,
+        db: &Connection,
+        has_skipped: bool,
+        notes: &mut Vec<String>,
+    ) -> Result<bool, RevertError> {
         let mut has_changes = false;
         for field in ["user_version", "application_id"] {
             let read =
@@ -353,6 +358,8 @@ impl Undo<'_> {
             let is_kept = |new: &SchemaObject| current.iter().any(|now| now.is_same_object(new));
             let result = if self.selection.is_partial() {
                 format!("stays {now}, as only some changes are selected")
+            } else if has_skipped {
+                format!("stays {now}, as rows were skipped")
             } else if now != until {
                 format!("stays {now}, as it has changed again since")
             } else if self.until.iter().filter(is_new).any(is_kept) {
