@@ -2,9 +2,10 @@
 
 use nix::libc;
 use nix::sys::signal::Signal;
-use nix::unistd::{getpgrp, getsid, tcgetpgrp};
+use nix::unistd::{getpgrp, getsid};
 use std::fs::File;
 use std::future::poll_fn;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::Poll;
 use tokio::signal::unix::{self, SignalKind, signal};
 
@@ -17,11 +18,22 @@ const APP_DEFINED: [Signal; 4] = [Signal::SIGUSR1, Signal::SIGUSR2, Signal::SIGA
 const JOB_CONTROL: [Signal; 5] =
     [Signal::SIGWINCH, Signal::SIGTSTP, Signal::SIGTTIN, Signal::SIGTTOU, Signal::SIGCONT];
 
+/// Signals that a key sends, with whether the last one came from a terminal rather than from a process.
+static KEYS: [(Signal, AtomicBool); 2] =
+    [(Signal::SIGINT, AtomicBool::new(false)), (Signal::SIGQUIT, AtomicBool::new(false))];
+
 /// The signals that are forwarded to the app, by number.
 pub(super) struct Signals(Vec<(i32, unix::Signal)>);
 
 impl Signals {
     pub(super) fn new() -> std::io::Result<Signals> {
+        for (signal, is_from_terminal) in &KEYS {
+            let record = move |info: &libc::siginfo_t| {
+                is_from_terminal.store(info.si_code == libc::SI_KERNEL, Relaxed)
+            };
+            // SAFETY: the handler only stores to an atomic.
+            unsafe { signal_hook_registry::register_sigaction(*signal as i32, record) }?;
+        }
         // A shell gives each job a process group of its own.
         let is_job = File::open("/dev/tty").is_ok() && getsid(None) != Ok(getpgrp());
         let named = STOP.iter().chain(&APP_DEFINED).chain(JOB_CONTROL.iter().filter(|_| !is_job));
@@ -68,6 +80,5 @@ pub(super) fn forward(number: i32, pid: u32) {
 
 /// Whether the terminal has sent the signal to the app as well, as to all programs in the foreground.
 pub(super) fn is_from_terminal(signal: Signal) -> bool {
-    let is_key = matches!(signal, Signal::SIGINT | Signal::SIGQUIT);
-    is_key && File::open("/dev/tty").is_ok_and(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()))
+    KEYS.iter().any(|(key, is_from_terminal)| *key == signal && is_from_terminal.load(Relaxed))
 }

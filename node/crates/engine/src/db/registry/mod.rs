@@ -98,6 +98,8 @@ pub struct Registry {
     files_released: Condvar,
     /// Tombstones of dropped databases that the stored manifest may name.
     tombstones: Mutex<Vec<Tombstone>>,
+    /// The databases whose files this process has created, and not opened yet.
+    created: Mutex<BTreeSet<DbId>>,
 }
 
 impl Registry {
@@ -117,7 +119,16 @@ impl Registry {
         let (directory, slots) = (directory.to_owned(), Mutex::default());
         let (files_released, tombstones) = (Condvar::new(), Mutex::default());
         let began = clock::now();
-        Ok(Registry { directory, context, limits, began, slots, files_released, tombstones })
+        Ok(Registry {
+            directory,
+            context,
+            limits,
+            began,
+            slots,
+            files_released,
+            tombstones,
+            created: Mutex::default(),
+        })
     }
 
     pub(crate) fn node_id(&self) -> u64 {
@@ -501,7 +512,9 @@ impl Registry {
             Ok(true) => Ok(None),
             // Files with a corrupt side file are moved aside, like those of another database.
             Ok(false) | Err(DbError::Format { .. }) => {
-                create_files(&path, position, database.page_size).map(Some)
+                let durable = create_files(&path, position, database.page_size)?;
+                lock(&self.created).insert(database.id);
+                Ok(Some(durable))
             }
             Err(error) => Err(error),
         }

@@ -26,7 +26,8 @@ impl Registry {
         let &DbDescriptor { id, ref name, page_size } = described;
         let path = database_path(&self.directory, name);
         let open = || Database::open(self.context.clone(), &path, described);
-        let mut missing = repair_files(&path, page_size)?;
+        let is_new = quire_node_util::lock::lock(&self.created).remove(&id);
+        let mut missing = repair_files(&path, page_size, is_new)?;
         let mut database = match open() {
             Err(error) if is_side_file_error(&path, &error) => {
                 missing = rebuild_side_file(&path, id, page_size, &error)?.or(missing);

@@ -22,9 +22,16 @@ use std::time::Duration;
 use tracing::warn;
 
 /// Prepares a database's files to be opened, and describes any lost data. None of the files may be open.
-pub(crate) fn repair_files(database: &Path, page_size: PageSize) -> Result<Option<String>, DbError> {
+pub(crate) fn repair_files(
+    database: &Path,
+    page_size: PageSize,
+    is_new: bool,
+) -> Result<Option<String>, DbError> {
     rebuild::complete(database)?;
-    detach_stale_apps(database)?;
+    // An app may have locked a new database's file while that was empty, and so had no wal-index.
+    if !is_new {
+        detach_stale_apps(database)?;
+    }
     // Apps may still have a retired index mapped.
     let mut head = [0; 4];
     let index = File::open(beside(database, "-shm")).and_then(|file| file.read_exact_at(&mut head, 0));
