@@ -26,7 +26,7 @@
 //!  18 Confirm  u8 kind, 7 × 0, u64 token
 //!  19 CatchUp  u8 kind, string names of databases, separated by spaces
 //!  20 Resume   u8 kind, 3 × 0, u32 wait in ms, u64 token
-//!  21 Files    u8 kind, 7 × 0, u64 claim
+//!  21 Files    u8 kind, 7 × 0, u64 claim, string name of their database
 //!  22 Flushed  u8 kind, u8 (0 done, 1 running, 2 failed), string reason
 //! node → app
 //!   1 Welcome  u8 kind, u8 pipelining (0 unsupported, 1 off, 2 on) + 4 if it can confirm, u16 version, u32 page size,
@@ -391,6 +391,8 @@ pub enum Request {
     Files {
         /// The claim's number.
         claim: u64,
+        /// The database that holds the files. Its commits don't wait.
+        database: String,
     },
     /// Responds to [`Response::Flush`].
     Flushed(FlushState),

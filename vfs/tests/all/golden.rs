@@ -243,7 +243,7 @@ fn golden_confirm_messages() {
 fn golden_gate_files() {
     use quire_vfs::gate::proto::FlushState::{Done, Failed, Running};
     let flushed = [Running, Done, Failed("full".into())].map(Request::Flushed);
-    let requests = [&[Request::Files { claim: 9 }][..], &flushed].concat();
+    let requests = [&[Request::Files { claim: 9, database: "a.files".into() }][..], &flushed].concat();
     golden_dialogue("gate-3-files", &requests, &[Response::Flush, Response::Waiting]);
 }
 

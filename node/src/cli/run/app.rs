@@ -222,7 +222,11 @@ impl<'a> App<'a> {
 
     async fn prepare_files(&self, claim: u64) -> anyhow::Result<Option<FlushServer>> {
         match &self.files {
-            Some(files) => files.take_over(claim).await.map(Some),
+            Some(files) => {
+                let server = files.take_over(claim).await?;
+                self.launcher.refresh_links().await;
+                Ok(Some(server))
+            }
             None => files::check_none(&self.name, &self.data_dir).map(|()| None),
         }
     }

@@ -50,6 +50,8 @@ pub(super) struct AppDirectory {
     root: PathBuf,
     name: String,
     ignored: Ignored,
+    /// The relative paths whose links couldn't be set. `--files` may remove what is in their way.
+    blocked: Mutex<Vec<PathBuf>>,
     /// Paths below the root that are not managed: the node's directory, and the files of `--db`.
     excluded: Vec<PathBuf>,
     databases: Databases,
@@ -91,7 +93,8 @@ impl AppDirectory {
         let excluded = args.db.iter().filter_map(|file| locate(file)).chain([data_dir.clone()]).collect();
         let (ignored, databases) = (Ignored::new(&args.ignore)?, Databases::new(&data_dir)?);
         let links = Mutex::default();
-        let directory = AppDirectory { root, name, ignored, excluded, databases, links };
+        let directory =
+            AppDirectory { root, name, ignored, blocked: Mutex::default(), excluded, databases, links };
         directory.reserve_name(may_share)?;
         Ok(directory)
     }
@@ -336,6 +339,13 @@ impl AppDirectory {
                 self.sync(&catalog, links)?;
             }
         }
+        let is_blocked = |path: &PathBuf| {
+            links
+                .layout
+                .get(path)
+                .is_some_and(|name| self.set_link(&self.root.join(path), Some(name)).is_err())
+        };
+        lock(&self.blocked).retain(is_blocked);
         links.reader = Some((catalog, version));
         Ok(())
     }
@@ -425,12 +435,13 @@ impl AppDirectory {
                 .filter(|(path, name)| layout.get(*path) != Some(name))
                 .map(|(path, name)| (path, Some(name))),
         );
-        for (path, name) in changes {
-            let path = self.root.join(path);
+        for (relative, name) in changes {
+            let path = self.root.join(relative);
             if self.covers(&path)
                 && let Err(why) = self.set_link(&path, name.map(String::as_str))
             {
                 note!("ATTENTION: {} is out of sync with the cluster: {why:#}", path.display());
+                lock(&self.blocked).push(relative.clone());
             }
         }
         *layout = next;
@@ -477,7 +488,11 @@ impl AppDirectory {
         let base = base_name(&self.name, self.relative(path));
         let mut name = base.clone();
         for number in 2.. {
-            if !catalog.has(&name)? && !self.databases.exists_in_cluster(&self.databases.path(&name))? {
+            let is_reserved = name.ends_with(name::FILES_SUFFIX);
+            if !is_reserved
+                && !catalog.has(&name)?
+                && !self.databases.exists_in_cluster(&self.databases.path(&name))?
+            {
                 break;
             }
             name = format!("{base}.{number}");

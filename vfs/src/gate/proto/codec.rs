@@ -243,9 +243,10 @@ impl Request {
                 out.extend_from_slice(&wait_ms.to_le_bytes());
                 out.extend_from_slice(&token.to_le_bytes());
             }
-            Request::Files { claim } => {
+            Request::Files { claim, database } => {
                 out.extend_from_slice(&[21, 0, 0, 0, 0, 0, 0, 0]);
                 out.extend_from_slice(&claim.to_le_bytes());
+                put_string(&mut out, database);
             }
             Request::Flushed(state) => {
                 let (tag, why) = match state {
@@ -388,7 +389,7 @@ impl Request {
             }
             21 => {
                 r.zeros(7)?;
-                Request::Files { claim: r.u64()? }
+                Request::Files { claim: r.u64()?, database: r.string()? }
             }
             22 => Request::Flushed(match (r.u8()?, r.string()?) {
                 (0, why) if why.is_empty() => FlushState::Done,

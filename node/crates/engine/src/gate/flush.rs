@@ -3,7 +3,6 @@
 
 use super::session::{Session, SessionError};
 use crate::db::database::Database;
-use quire_node_util::name::FILES_SUFFIX;
 use quire_vfs::gate::proto::{FlushState, Request, Response};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -14,9 +13,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Session {
     /// Serves the connection on which `quire run` flushes the files of a claim's app.
-    pub(super) async fn serve_flushes(&mut self, claim: u64) -> Result<(), SessionError> {
+    pub(super) async fn serve_flushes(&mut self, claim: u64, database: String) -> Result<(), SessionError> {
         let (sender, mut requests) = mpsc::unbounded_channel();
-        self.node.claims.set_files(claim, sender);
+        self.node.claims.set_files(claim, database, sender);
         // The first Flush acknowledges the connection.
         let mut waiting: Vec<oneshot::Sender<Result<(), String>>> = Vec::new();
         loop {
@@ -52,8 +51,7 @@ impl Session {
         &mut self,
         database: &Database,
     ) -> Result<Result<(), String>, SessionError> {
-        let flushes = self.node.claims.files_of(self.id).filter(|_| !database.name.ends_with(FILES_SUFFIX));
-        let Some(flushes) = flushes else { return Ok(Ok(())) };
+        let Some(flushes) = self.node.claims.files_of(self.id, &database.name) else { return Ok(Ok(())) };
         let (sender, mut flushed) = oneshot::channel();
         // If `quire run` is gone, the sender is dropped.
         let _ = flushes.send(sender);

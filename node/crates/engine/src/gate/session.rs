@@ -224,7 +224,7 @@ pub(crate) async fn run(
         Ok(Request::Hello(hello)) => hello,
         Ok(Request::File(operation, hello)) => return session.serve_file(operation, &hello).await,
         Ok(Request::Claim { app, address }) => return session.claim(app, address).await,
-        Ok(Request::Files { claim }) => return session.serve_flushes(claim).await,
+        Ok(Request::Files { claim, database }) => return session.serve_flushes(claim, database).await,
         Ok(Request::CatchUp { databases }) => return session.serve_catch_up(&databases).await,
         Ok(Request::Report(json)) => {
             let result = session.serve_reports(json).await;

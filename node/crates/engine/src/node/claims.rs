@@ -25,8 +25,8 @@ struct LocalClaims {
     held: BTreeSet<u64>,
     /// Connections that write under a claim.
     sessions: HashMap<SessionId, u64>,
-    /// Claims whose apps have replicated files. An entry outlives its claim, so that late commits fail.
-    files: HashMap<u64, FlushSender>,
+    /// Claims whose apps have replicated files, with the database that holds those. An entry outlives its claim, so that late commits fail.
+    files: HashMap<u64, (String, FlushSender)>,
 }
 
 impl Claims {
@@ -69,16 +69,17 @@ impl Claims {
     }
 
     /// Makes the commits under a claim wait for its app's files.
-    pub(crate) fn set_files(&self, number: u64, flushes: FlushSender) {
+    pub(crate) fn set_files(&self, number: u64, database: String, flushes: FlushSender) {
         let LocalClaims { held, sessions, files } = &mut *lock(&self.local);
         files.retain(|claim, _| held.contains(claim) || sessions.values().any(|used| used == claim));
-        files.insert(number, flushes);
+        files.insert(number, (database, flushes));
     }
 
     /// Where a connection requests a flush before it commits, if it has to.
-    pub(crate) fn files_of(&self, session: SessionId) -> Option<FlushSender> {
+    pub(crate) fn files_of(&self, session: SessionId, database: &str) -> Option<FlushSender> {
         let local = lock(&self.local);
-        local.files.get(local.sessions.get(&session)?).cloned()
+        let (own, flushes) = local.files.get(local.sessions.get(&session)?)?;
+        (own != database).then(|| flushes.clone())
     }
 
     /// The claim under which a connection writes, if it needs one.

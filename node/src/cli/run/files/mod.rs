@@ -60,6 +60,8 @@ const MAX_PROBLEM_CHARS: usize = 500;
 
 /// The files of an app.
 pub(super) struct Files {
+    /// The database's name.
+    name: String,
     replica: Arc<Mutex<Replica>>,
     rules: Arc<Rules>,
     progress: Arc<WorkProgress>,
@@ -154,9 +156,10 @@ impl Files {
             roots.push(root);
         }
         let (progress, socket) = (Arc::<WorkProgress>::default(), databases.directory().join(SOCKET));
-        let replica = Arc::new(Mutex::new(Replica::new(name, databases, roots, progress.clone())));
+        let replica = Arc::new(Mutex::new(Replica::new(name.clone(), databases, roots, progress.clone())));
         let (divergence, has_taken_over, has_ended_cleanly) = Default::default();
         let files = Arc::new(Files {
+            name,
             replica,
             rules,
             progress,
@@ -232,7 +235,8 @@ impl Files {
 
     /// Prepares the directories for the app, and makes its commits wait for them.
     pub(super) async fn take_over(self: &Arc<Self>, claim: u64) -> anyhow::Result<FlushServer> {
-        let mut channel = GateChannel::open(&self.socket, &Request::Files { claim }).await?;
+        let mut channel =
+            GateChannel::open(&self.socket, &Request::Files { claim, database: self.name.clone() }).await?;
         let Response::Flush = channel.receive().await? else {
             bail!("the node runs an earlier version of Quire, which has no --files; upgrade it")
         };

@@ -143,6 +143,12 @@ impl Watcher {
             let is_gone = mask.intersects(Event::IN_DELETE | Event::IN_MOVED_FROM);
             return root.rules.record(root.path.join(name), (!is_gone).then_some(skip));
         }
+        if mask.contains(Event::IN_ISDIR | Event::IN_MOVED_FROM) {
+            // It may have left the directory. Otherwise the scan of its new name watches it again.
+            for (watch, _) in self.directories.extract_if(|_, directory| directory.starts_with(&name)) {
+                let _ = self.inotify.rm_watch(watch);
+            }
+        }
         if mask.contains(Event::IN_ISDIR) {
             self.unscanned.insert(name.clone());
             self.due.insert(name);
