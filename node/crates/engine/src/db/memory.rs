@@ -191,7 +191,7 @@ fn admit(bytes: usize, held: usize) -> bool {
             *running += usize::from(IS_LARGE.get());
             if !is_granted {
                 IS_REFUSED.set(true);
-                budget::record_refusal(size);
+                budget::record_refusal(size, held);
             }
             return is_granted;
         }

@@ -330,7 +330,13 @@ impl<'a> BatchRunner<'a> {
                 if let Err(error) = open.connection.set_db_config(foreign_keys_option, foreign_keys) {
                     return item.fail(WriteError::Refused(format!("can't configure foreign keys: {error}")));
                 }
-                match open.run_statements(&mut item, SqlOrigin::Exclusive) {
+                budget::take_contention();
+                let ran = open.run_statements(&mut item, SqlOrigin::Exclusive);
+                if budget::take_contention() {
+                    open.rollback();
+                    return item.fail(WriteError::Overloaded(Exhausted.to_string()));
+                }
+                match ran {
                     Err(TransactionAborted) if item.is_rolled_back => return item.respond(None),
                     // Retry without the statement that caused the rollback.
                     Err(TransactionAborted) => {
@@ -419,6 +425,7 @@ impl<'a> BatchRunner<'a> {
             open.gate_log.take();
             let hook = ConsentHook::install(writer, open, item.consent_without_results());
             let cancellation = &item.job.cancellation;
+            budget::take_contention();
             let ran = open.run_statement(
                 &request,
                 statement,
@@ -427,7 +434,9 @@ impl<'a> BatchRunner<'a> {
                 &mut item.json,
             );
             let is_abandoned = !hook.finish().is_empty() || item.job.reply.is_closed();
+            let lacks_memory = ran.is_err() && budget::take_contention();
             let why = match classify(ran, open.gate_log.take(), run::is_single_statement(&statement.sql)) {
+                AutocommitResult::Done(None) if lacks_memory => Exhausted.to_string(),
                 AutocommitResult::Done(index) => return Ok(index),
                 AutocommitResult::Partial(index, why) => {
                     item.json.reset(mark);

@@ -40,11 +40,13 @@ impl Skip {
     pub(super) fn reason(self) -> &'static str {
         match self {
             Skip::TooLarge => "larger than 100 MiB",
-            Skip::Database | Skip::DatabaseFile => "a SQLite database, which needs --db or --dir",
+            Skip::Database | Skip::DatabaseFile => {
+                "a SQLite database, which only --db or --dir can replicate"
+            }
             Skip::Unreadable => "unreadable",
             Skip::MountPoint => "a mount point, which needs its own --files",
             Skip::Special => "a socket, pipe or device",
-            Skip::Excluded | Skip::Ignored => "excluded by its name",
+            Skip::Excluded | Skip::Ignored => "excluded by its name, unless you add --ignore '!PATTERN'",
         }
     }
 }
@@ -102,7 +104,7 @@ impl Rules {
             return;
         }
         let similar = skipped.values().filter(|other| **other == skip).count();
-        if similar < MAX_LISTED && skip < Skip::Special {
+        if similar < MAX_LISTED && skip != Skip::Special {
             note!(
                 "warning: {} is not replicated: it is {}",
                 printable(&path.to_string_lossy()),

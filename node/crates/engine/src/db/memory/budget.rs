@@ -73,9 +73,10 @@ pub fn take_contention() -> bool {
     IS_WORTH_RETRYING.replace(false)
 }
 
-/// Records that work on this thread has failed, as it couldn't grow to `size`.
-pub(super) fn record_refusal(size: usize) {
-    IS_WORTH_RETRYING.set(size <= capacity() / 2);
+/// Records that work on this thread has failed, as it couldn't grow from `held` to `size`.
+pub(super) fn record_refusal(size: usize, held: usize) {
+    let has_rivals = USED.load(Relaxed).saturating_sub(held) > capacity() / 8;
+    IS_WORTH_RETRYING.set(size <= capacity() / 2 || has_rivals && !never_fits(size));
 }
 
 /// How much may be in use once a request has grown to `size`.
@@ -143,7 +144,7 @@ impl Reservation {
         if bytes <= self.0 {
             record(self.0, bytes);
         } else if !try_take(bytes - self.0, self.0) {
-            record_refusal(bytes);
+            record_refusal(bytes, self.0);
             return Err(Exhausted);
         }
         self.0 = bytes;
