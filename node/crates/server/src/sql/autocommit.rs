@@ -32,6 +32,9 @@ pub(super) fn classify(
     }
     let Err(failure) = result else { return AutocommitResult::Done(committed) };
     match committed {
+        Some(_) if is_single_statement && failure.may_keep_rows() && !failure.aborts_transaction => {
+            return AutocommitResult::Done(committed);
+        }
         Some(index) if is_single_statement => {
             return AutocommitResult::Failed(WriteError::Unknown(committed_but_not_visible(
                 index,
@@ -79,6 +82,15 @@ mod tests {
 
     fn not_leader() -> Option<Refusal> {
         Some(Refusal::new(RefusalCode::NotLeader, "node 1 does not lead"))
+    }
+
+    #[test]
+    fn a_constraint_violation_that_commits_rows_is_the_result_of_its_statement() {
+        let mut failure = Failure::new("UNIQUE constraint failed");
+        failure.code = Some(ErrorCode::ConstraintViolation);
+        let outcome = Some(Outcome::Committed(7));
+        let responses = GateResponses { refusal: None, outcome, committed: Some(7), granted_pages: None };
+        assert_eq!(classify(Err(failure), responses, true), AutocommitResult::Done(Some(7)));
     }
 
     #[test]

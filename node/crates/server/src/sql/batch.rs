@@ -545,7 +545,10 @@ impl WriteConnection {
         let ran = self.runner(request).run_statement(statement, json, &mut BoundedSink(MAX_RESULT_BYTES));
         self.guard.leave();
         // Releasing the savepoint would commit, which looks like the statement's own commit.
-        if has_savepoint && is_outermost && ran.as_ref().is_err_and(|failure| failure.is_reported) {
+        let keeps_nothing = |failure: &Failure| {
+            failure.is_reported || !failure.may_keep_rows() && run::is_single_statement(&statement.sql)
+        };
+        if has_savepoint && is_outermost && ran.as_ref().is_err_and(keeps_nothing) {
             self.rollback();
             return ran;
         }

@@ -471,6 +471,11 @@ impl Runner<'_> {
 }
 
 impl Failure {
+    /// Whether the statement may have kept the rows that it changed before it failed, as `OR FAIL` does.
+    pub(super) fn may_keep_rows(&self) -> bool {
+        self.code == Some(ErrorCode::ConstraintViolation)
+    }
+
     pub(super) fn sqlite(error: &Error) -> Failure {
         Failure { code: error.sqlite_error_code(), ..Failure::new(error.to_string()) }
     }
