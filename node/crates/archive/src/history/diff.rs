@@ -204,18 +204,19 @@ impl Diff {
         limit: usize,
         check_cancelled: CancelCheck<'_>,
     ) -> Result<Vec<Value>, rowdiff::RowsError> {
-        self.compare(check_cancelled, |compared| self.list_differences(compared, limit))
+        self.compare(check_cancelled, |compared| self.list_differences(compared, limit, check_cancelled))
     }
 
     fn list_differences(
         &self,
         compared: ComparedStates<'_>,
         limit: usize,
+        work_limit: CancelCheck<'_>,
     ) -> Result<Vec<Value>, rowdiff::RowsError> {
         let ComparedStates { was, is, tables, new_tables, comparison, mut parents } = compared;
         let of = |tables: &[Arc<Table>], name: &str| tables.iter().find(|table| table.name == name).cloned();
         let formatter = Connection::open_in_memory()?;
-        let mut all = Vec::new();
+        let (mut all, mut earlier_bytes) = (Vec::new(), 0);
         for (object, sql) in objects(was, is) {
             let (_, kind, name) = object;
             let altered = self.altered(object, sql);
@@ -228,14 +229,19 @@ impl Diff {
                 matches_by_values: !is_altered && new.alias.is_none(),
                 ..RowDifferences::default()
             };
-            let mut take =
-                |change: Change| Ok(found.take(if self.is_backwards { invert(change) } else { change }));
+            let mut take = |change: Change| {
+                let next = found.take(if self.is_backwards { invert(change) } else { change });
+                // These sizes count both states of a row, and a record is one.
+                let admitted = work_limit.admit((earlier_bytes + found.size) / 2);
+                admitted.map(|()| next).map_err(|Cancelled(reason)| rowdiff::RowsError::Read(reason))
+            };
             if is_altered {
                 comparison.rows(&pair, &mut parents, &mut take)?;
             } else {
                 comparison.changed_records(&pair, &mut parents, &mut take)?;
             }
             let is_truncated = found.size > MAX_BUFFERED_BYTES;
+            earlier_bytes += found.size;
             let [removed, added] = found.finish();
             let (from, to) = if self.is_backwards { (new, old) } else { (old, new) };
             let removed = removed.iter().map(|row| ("-", from, row));

@@ -22,7 +22,7 @@ use super::refused::Refused;
 use super::sink::{self, BodySink};
 use super::tally::Tally;
 use super::{Params, live};
-use crate::backup::stop::{RowBudget, Stop};
+use crate::backup::stop::{RowBudget, RowUse, Stop};
 use crate::feed::event;
 use crate::feed::values::ValueFormat;
 use crate::sql::json::Json;
@@ -120,9 +120,9 @@ fn send(
     };
     let tally = output.counts.then(Tally::default);
     let mut lines = Lines { sink, open: None, tally, values: output.values, last_write: Instant::now() };
-    let read = changes.read(filter, &api.staging, &RowBudget::new(check_cancelled), &mut |at, event| {
-        lines.add_event(at, &event)
-    });
+    let budget =
+        RowBudget::new(if output.counts { RowUse::Compare } else { RowUse::Render }, check_cancelled);
+    let read = changes.read(filter, &api.staging, &budget, &mut |at, event| lines.add_event(at, &event));
     let read = match read {
         Err(ChangesError::NoTable(_)) if output.allows_missing => Ok(()),
         read => read,

@@ -12,7 +12,7 @@
 use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::{Params, body};
-use crate::backup::stop::{RowBudget, Stop};
+use crate::backup::stop::{RowBudget, RowUse, Stop};
 use axum::extract::State;
 use quire_node_archive::history::diff::Diff;
 use quire_node_archive::history::point_in_time::rfc3339;
@@ -45,7 +45,7 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
     }
     let compared = spawn_blocking(move || {
         let (_permit, limit) = (permit, limit.min(MAX_LIMIT));
-        let budget = RowBudget::new(|| stop.check_cancelled());
+        let budget = RowBudget::new(RowUse::Render, || stop.check_cancelled());
         let failed = |why| Refused::unavailable(format!("{name} can't be compared: {why}"));
         let differences = match filter {
             None => diff.differences(limit, &budget),

@@ -14,7 +14,7 @@ use super::refused::HttpResult;
 use super::{Params, body, revert_job};
 use crate::backup::revert::{self, EARLIER, Policy, RevertError, RevertReport, Selection, UNTIL, Undone};
 use crate::backup::revert_job::RevertJob;
-use crate::backup::stop::RowBudget;
+use crate::backup::stop::{RowBudget, RowUse};
 use axum::extract::State;
 use axum::response::IntoResponse as _;
 use quire_node_archive::history::diff::Diff;
@@ -31,27 +31,24 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     let (from, to) = common::time_range(&params)?;
     let (filter, timeout) = (common::change_filter(&params), common::operation_timeout(&params)?);
     let is_preview = params.flag("preview");
-    let is_confirmed = is_preview || params.flag("all_requests");
+    let names_one_row = filter.tables.len() == 1 && !filter.key.is_empty();
+    let is_confirmed = is_preview || names_one_row || params.flag("all_requests");
     let given_from = from;
     let permit = api.load_permit()?;
     let (from, to) = (api.historical_view(&name, from).await?, api.historical_view(&name, to).await?);
     if from.index > to.index {
         return Err("from is later than to: give the earlier point in time first".into());
     }
-    // Whoever names a longer range means all requests in it, and whoever names a row means that row.
+    // Whoever names a longer range means all requests in it.
     let is_one_commit = given_from == PointInTime::Entry(to.index.saturating_sub(1));
-    let requests = if is_one_commit && filter.key.is_empty() {
-        to.transaction_id().await?.map_or(1, TxnId::requests)
-    } else {
-        1
-    };
+    let requests = if is_one_commit { to.transaction_id().await?.map_or(1, TxnId::requests) } else { 1 };
     let policy = Policy { force: params.flag("force"), ..Policy::default() };
     let undone_index = to.index;
     let job = RevertJob { states: vec![(EARLIER, from.clone()), (UNTIL, to.clone())], policy, is_preview };
     let diff = Diff::new(from, to).await?;
     let database = catalog::open(&api.node, &name, false, None).await?;
     let undone = revert_job::run(&api, &permit, &database, job, timeout, move |db, policy, stop| {
-        let budget = RowBudget::new(|| stop.check_cancelled());
+        let budget = RowBudget::new(RowUse::Compare, || stop.check_cancelled());
         let changes = |visit: &mut dyn FnMut(&Pair, Option<&Change>) -> ScanControl| {
             diff.changes(&budget, &mut |pair, change| Ok(visit(pair, change))).map(drop)
         };
