@@ -367,3 +367,25 @@ fn files_that_a_restored_database_never_had_are_set_aside() {
     site.wait("the standby", || listing(&site.data(1)) == listing(&site.data(2)));
     assert_eq!(site.set_aside(1), ["only copy"]);
 }
+
+#[test]
+fn a_deletion_is_stored_with_the_open_file_that_has_taken_its_data() {
+    let mut site = Site::new(1, &[]);
+    site.start_active(1);
+    site.run(1, "put('chunk', 'c' * 2_000_000); commit()");
+    site.run(1, "whole = open('whole', 'w'); whole.write(open('chunk').read()); whole.flush(); os.remove('chunk'); commit()");
+    assert_eq!(site.stored("whole").as_str().map(str::len), Some(2_000_000));
+    assert_eq!(site.stored("chunk"), Value::Null);
+}
+
+#[test]
+fn a_corrupt_index_is_replaced() {
+    let mut site = Site::new(1, &[]);
+    fs::create_dir_all(site.data(1).join(".quire-files")).unwrap();
+    site.put(1, ".quire-files/index", &"not a database".repeat(100));
+    site.start_active(1);
+    site.stop(1);
+    site.put(1, "key", "edited");
+    site.start_active(1);
+    assert_eq!((site.stored("key"), site.set_aside(1)), (json!("edited"), vec![]));
+}

@@ -2,11 +2,12 @@
 //!
 //! It saves hashing unchanged files, and it proves that a local file may be replaced: its version was replicated. It is
 //! kept in memory, and saved in `DIR/.quire-files/index` when that is possible. A full disk must not keep the app from
-//! running, and with an outdated index nothing is lost: more is hashed and set aside.
+//! running, and without a saved index nothing is lost: more is hashed and set aside.
 
 use super::table::range_below;
 use super::tree::{Fingerprint, NO_FINGERPRINT, Version};
-use rusqlite::{Connection, OptionalExtension as _};
+use quire_node_util::files::beside;
+use rusqlite::{Connection, ErrorCode, OptionalExtension as _};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::{OsStr, OsString};
@@ -58,6 +59,13 @@ fn open(path: &Path) -> rusqlite::Result<(Connection, i64)> {
     data_version(&file).map(|version| (file, version))
 }
 
+/// Removes a saved index, if that is possible.
+fn remove(path: &Path) {
+    for suffix in ["", "-wal", "-shm"] {
+        let _ = std::fs::remove_file(beside(path, suffix));
+    }
+}
+
 impl State {
     fn read(path: &Path, boot: &str) -> rusqlite::Result<State> {
         let (file, version) = open(path)?;
@@ -79,7 +87,16 @@ impl State {
         Ok(State { file: Some((file, version)), id, token, seq, files, undo: Vec::new(), unsaved })
     }
 
-    fn save(&mut self, path: &Path, boot: &str) -> rusqlite::Result<()> {
+    /// Saves the index. If that fails, the next change tries again.
+    fn save(&mut self, path: &Path, boot: &str) {
+        if self.write(path, boot).is_err() {
+            // With an outdated position, a restored backup would seem to continue it.
+            (self.file, self.unsaved) = (None, None);
+            remove(path);
+        }
+    }
+
+    fn write(&mut self, path: &Path, boot: &str) -> rusqlite::Result<()> {
         let file = self.file.take().map_or_else(|| open(path), Ok)?;
         let transaction = self.file.insert(file).0.transaction()?;
         if self.unsaved.is_none() {
@@ -122,6 +139,10 @@ impl Index {
     pub(super) fn open(path: PathBuf, boot: &str) -> Index {
         let state = State::read(&path, boot).unwrap_or_else(|error| {
             note!("warning: can't use {}: {error}; all files are read again", path.display());
+            if matches!(error.sqlite_error_code(), Some(ErrorCode::NotADatabase | ErrorCode::DatabaseCorrupt))
+            {
+                remove(&path);
+            }
             State::default()
         });
         Index { path, boot: boot.to_owned(), state: RefCell::new(state) }
@@ -156,15 +177,14 @@ impl Index {
         }
         state.seq = seq;
         if std::mem::replace(&mut state.token, token) != token {
-            // The next change tries again.
-            let _ = state.save(&self.path, &self.boot);
+            state.save(&self.path, &self.boot);
         }
     }
 
     /// Keeps the changes, once the database has all up to `seq`.
     pub(super) fn commit(&self, seq: i64) {
         let state = &mut *self.state.borrow_mut();
-        if state.undo.is_empty() && state.unsaved.is_some() {
+        if state.undo.is_empty() && (state.unsaved.is_some() || state.file.is_none()) {
             return;
         }
         let changed = std::mem::take(&mut state.undo).into_iter().map(|(name, _)| name);
@@ -172,8 +192,7 @@ impl Index {
             unsaved.extend(changed);
         }
         state.seq = seq;
-        // The next change tries again.
-        let _ = state.save(&self.path, &self.boot);
+        state.save(&self.path, &self.boot);
     }
 
     pub(super) fn roll_back(&self) {

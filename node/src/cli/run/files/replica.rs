@@ -175,6 +175,7 @@ impl Replica {
             table.execute("BEGIN")?;
             let (before, seq, claim) = (table.owners()?, table.last_change()?, claim.cast_signed());
             replica.check_owners(&before)?;
+            let token = table.token()?;
             let (mut watchers, mut owners) = (Vec::new(), Vec::new());
             for root in &replica.roots {
                 let last = before.get(&root.label);
@@ -190,8 +191,8 @@ impl Replica {
                 owners.push(owner);
             }
             table.execute("COMMIT")?;
+            // Ends a write transaction.
             let set_owners = |owners: &[Owner]| {
-                table.execute("BEGIN IMMEDIATE")?;
                 replica
                     .roots
                     .iter()
@@ -203,12 +204,19 @@ impl Replica {
                 replica.roots.iter().for_each(|root| root.index.advance(position, true));
                 anyhow::Ok(())
             };
+            table.execute("BEGIN IMMEDIATE")?;
+            ensure!(
+                (table.owners()?, table.token()?, table.last_change()?) == (before, token, seq),
+                "the database of its files has changed while they were restored"
+            );
             set_owners(&owners)?;
             let mut position = OwnerState { claim, seq, is_confirmed: true };
             FileBatch::new(&replica.roots, &table, &mut position, &replica.progress)
                 .flush(&mut watchers, true)?;
             if owners.iter().any(|owner| !owner.is_complete) {
                 owners.iter_mut().for_each(|owner| owner.is_complete = true);
+                table.execute("BEGIN IMMEDIATE")?;
+                position.verify(&replica.roots, &table)?;
                 set_owners(&owners)?;
             }
             (replica.table, replica.role) = (Some(table), Role::Active(watchers, position));

@@ -16,7 +16,7 @@ use super::tree::{self, Version, is_missing};
 use anyhow::{Context as _, bail};
 use quire_node_core::apps::printable;
 use quire_node_engine::runtime::clock::{rfc3339, unix_millis};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::ErrorKind;
@@ -122,14 +122,27 @@ impl<'a> Restore<'a> {
     fn apply_sorted(&mut self, wanted: &[(PathBuf, Option<Version>)]) -> anyhow::Result<()> {
         let root = self.root;
         let shown = |name: &Path| root.path.join(name).display().to_string();
-        let mut missing = Vec::new();
+        let mut missing = BTreeMap::new();
         for (name, version) in wanted {
             self.progress.advance()?;
             let needs_write =
                 with_write_access(root, name, || self.clear(name, *version)).with_context(|| shown(name))?;
-            missing.extend(version.filter(|_| needs_write).map(|version| (name, version)));
+            missing.extend(version.filter(|_| needs_write).map(|version| (name.clone(), version)));
         }
-        for (name, version) in missing.into_iter().rev() {
+        if !self.moved.is_empty() {
+            // A directory that was set aside has taken its files along.
+            let moved: HashSet<&Path> = self.moved.iter().map(PathBuf::as_path).collect();
+            let stored = self.table.changes(&root.label, 0)?.into_iter();
+            let stored = stored.filter_map(|(name, version)| Some((PathBuf::from(name), version?)));
+            missing.extend(stored.filter(|(name, _)| name.ancestors().skip(1).any(|it| moved.contains(it))));
+        }
+        for (name, &version) in &missing {
+            // Another process may have written this name meanwhile.
+            if !with_write_access(root, name, || self.clear(name, Some(version)))
+                .with_context(|| shown(name))?
+            {
+                continue;
+            }
             let write = || {
                 let (modified, content) = self.table.read(&root.label, name)?;
                 Ok(root.tree.write(name, version, modified, content, self.progress)?)

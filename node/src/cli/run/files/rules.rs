@@ -61,6 +61,8 @@ pub(super) struct Rules {
     pub databases: PathBuf,
     /// The directories that the node may archive to. Replicating one would archive it again, without end.
     archives: Vec<PathBuf>,
+    /// The directories of `--files`. One that is mounted inside another is no part of that.
+    roots: Vec<PathBuf>,
     skipped: Mutex<BTreeMap<PathBuf, Skip>>,
 }
 
@@ -72,17 +74,19 @@ impl Rules {
             path.canonicalize().or_else(|_| std::path::absolute(path)).ok()
         });
         let archives = archives.collect();
+        let roots = args.files.iter().filter_map(|directory| directory.canonicalize().ok()).collect();
         let included: Vec<_> =
             patterns.iter().filter_map(|pattern| Some(pattern.strip_prefix('!')?.to_owned())).collect();
         let (ignored, included) = (Ignored::new(patterns)?, Ignored::new(&included)?);
-        Ok(Rules { ignored, included, data_dir, databases, archives, skipped: Mutex::default() })
+        Ok(Rules { ignored, included, data_dir, databases, archives, roots, skipped: Mutex::default() })
     }
 
     /// Whether a name below `root` is excluded, if its parent isn't.
     pub(super) fn exclusion(&self, root: &Path, name: &Path) -> Option<Skip> {
         let (path, leaf) = (root.join(name), name.file_name()?.as_bytes());
         let is_own = leaf == TEMPORARY_NAME.as_bytes() || path == self.data_dir || is_own_file(name);
-        if is_own || self.archives.contains(&path) || self.ignored.matches(root, &path) {
+        let is_separate = self.archives.contains(&path) || self.roots.contains(&path);
+        if is_own || is_separate || self.ignored.matches(root, &path) {
             return Some(Skip::Ignored);
         }
         // Rotated logs have a number.

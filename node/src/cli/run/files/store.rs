@@ -20,7 +20,7 @@ use std::time::Duration;
 
 /// A transaction is committed once it has this many bytes. Each file counts as at least a page.
 const MAX_BATCH_BYTES: u64 = 32 << 20;
-/// The limit for a transaction that overwrites or deletes, which is split only to bound the WAL.
+/// The limit for a transaction that overwrites or deletes, which is split only to bound the WAL, or if the disk is full.
 const MAX_ATOMIC_BYTES: u64 = 1 << 30;
 const PAGE_BYTES: u64 = 4096;
 /// How often a flush follows renames that happen while it runs.
@@ -67,6 +67,8 @@ pub(super) struct FileBatch<'a> {
     bytes: u64,
     /// How many stored versions this flush has replaced or deleted.
     replaced: usize,
+    /// The limit for a transaction that overwrites or deletes.
+    max_atomic_bytes: u64,
 }
 
 impl<'a> FileBatch<'a> {
@@ -76,7 +78,15 @@ impl<'a> FileBatch<'a> {
         position: &'a mut OwnerState,
         progress: &'a WorkProgress,
     ) -> Self {
-        FileBatch { roots, table, position, progress, bytes: 0, replaced: 0 }
+        FileBatch {
+            roots,
+            table,
+            position,
+            progress,
+            bytes: 0,
+            replaced: 0,
+            max_atomic_bytes: MAX_ATOMIC_BYTES,
+        }
     }
 
     /// Commits all that is due. `watchers` belong to the roots, in their order. After an error, the caller must close
@@ -87,6 +97,14 @@ impl<'a> FileBatch<'a> {
         if flushed.is_err() {
             watchers.iter_mut().zip(taken).for_each(|(watcher, taken)| watcher.due.extend(taken));
             self.roots.iter().for_each(|root| root.index.roll_back());
+        }
+        // Smaller transactions need less space.
+        if flushed.as_ref().is_err_and(is_disk_full) && self.max_atomic_bytes > MAX_BATCH_BYTES {
+            if self.table.is_in_transaction() {
+                self.table.execute("ROLLBACK")?;
+            }
+            (self.bytes, self.max_atomic_bytes) = (0, MAX_BATCH_BYTES);
+            return self.flush(watchers, is_barrier);
         }
         flushed
     }
@@ -181,7 +199,7 @@ impl<'a> FileBatch<'a> {
 
     /// Makes sure that a transaction is open, with room for `bytes` more.
     fn begin(&mut self, bytes: u64) -> anyhow::Result<()> {
-        let limit = if self.replaced > 0 { MAX_ATOMIC_BYTES } else { MAX_BATCH_BYTES };
+        let limit = if self.replaced > 0 { self.max_atomic_bytes } else { MAX_BATCH_BYTES };
         if self.bytes > 0 && self.bytes + bytes > limit {
             self.commit()?;
         }
@@ -205,6 +223,11 @@ impl<'a> FileBatch<'a> {
         self.roots.iter().for_each(|root| root.index.commit(self.position.seq));
         Ok(())
     }
+}
+
+fn is_disk_full(error: &anyhow::Error) -> bool {
+    let code = error.chain().find_map(|cause| cause.downcast_ref::<rusqlite::Error>()?.sqlite_error_code());
+    code == Some(rusqlite::ErrorCode::DiskFull)
 }
 
 /// Waits until a further write would change the file's fingerprint: the clock of its times advances in ticks.

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | closed, renamed, linked or deleted, or whose mode was changed | at once |
 //! | written and is still open | when the app commits or responds, or after [`IDLE_TIMEOUT`] without a write |
-//! | created, is still open and exceeds [`MAX_NEW_OPEN_BYTES`], like an upload in progress | only after that timeout |
+//! | created, is still open and exceeds [`MAX_NEW_OPEN_BYTES`], like an upload in progress | only after that timeout, or with a deletion: it may hold the deleted data |
 
 use super::progress::WorkProgress;
 use super::root::Root;
@@ -48,6 +48,10 @@ pub(super) struct Watcher {
     open: HashMap<PathBuf, OpenFile>,
     /// Those that have changes, with the time of the last one.
     written: HashMap<PathBuf, Instant>,
+    /// The cookie of the last rename of an open file.
+    open_rename: Option<u32>,
+    /// Whether a stored file was deleted since the last [`Watcher::collect`].
+    has_deletion: bool,
     /// Signals changes of mounts, which cause no event.
     mount_table: File,
     mounts: Vec<String>,
@@ -78,8 +82,19 @@ impl Watcher {
             anyhow!("can't watch files: {error}; raise the sysctl fs.inotify.max_user_instances")
         })?;
         let (mount_table, mounts) = (File::open(MOUNTS)?, mounts_below(root));
-        let (directories, due, unscanned, open, written) = Default::default();
-        Ok(Watcher { inotify, directories, due, unscanned, open, written, mount_table, mounts })
+        let (directories, due, unscanned, open, written, open_rename, has_deletion) = Default::default();
+        Ok(Watcher {
+            inotify,
+            directories,
+            due,
+            unscanned,
+            open,
+            written,
+            open_rename,
+            has_deletion,
+            mount_table,
+            mounts,
+        })
     }
 
     pub(super) fn watch(&mut self, directory: &File, name: &Path) -> anyhow::Result<()> {
@@ -129,7 +144,7 @@ impl Watcher {
         true
     }
 
-    fn record(&mut self, root: &Root, InotifyEvent { wd, mask, name, .. }: InotifyEvent) {
+    fn record(&mut self, root: &Root, InotifyEvent { wd, mask, cookie, name }: InotifyEvent) {
         if mask.contains(Event::IN_Q_OVERFLOW) {
             return self.rescan();
         }
@@ -162,7 +177,13 @@ impl Watcher {
         } else if mask == Event::IN_ATTRIB && self.open.contains_key(&name) {
             self.written.insert(name, Instant::now());
         } else {
-            self.open.remove(&name);
+            if self.open.remove(&name).is_some() && mask == Event::IN_MOVED_FROM {
+                self.open_rename = Some(cookie);
+            }
+            if mask == Event::IN_MOVED_TO && self.open_rename == Some(cookie) {
+                self.open.insert(name.clone(), OpenFile::Existing);
+            }
+            self.has_deletion |= mask == Event::IN_DELETE && root.index.get(&name).is_some();
             self.written.remove(&name);
             self.due.insert(name);
         }
@@ -201,6 +222,7 @@ impl Watcher {
                 self.unscanned.pop_first();
             }
         }
+        let has_deletion = std::mem::take(&mut self.has_deletion);
         let is_due = |name: &PathBuf, written_at: &mut Instant| {
             let metadata = root.tree.resolve(name, OFlag::O_PATH).and_then(|file| file.metadata()).ok();
             // Only a write gives a file equal times; making a link or setting its time doesn't.
@@ -218,7 +240,7 @@ impl Watcher {
                 self.open.insert(name.clone(), OpenFile::Existing);
                 return true;
             }
-            is_barrier && (state != Some(OpenFile::New) || size <= MAX_NEW_OPEN_BYTES)
+            has_deletion || is_barrier && (state != Some(OpenFile::New) || size <= MAX_NEW_OPEN_BYTES)
         };
         self.due.extend(self.written.extract_if(is_due).map(|(name, _)| name));
         Ok(())
