@@ -22,6 +22,7 @@ use super::paths::{AppPath, IMPORT_SUFFIX, follow, locate, sanitize};
 use super::source::{ImportSource, NOT_A_DATABASE, ORIGINAL_SUFFIX};
 use crate::args::RunArgs;
 use anyhow::{Context as _, bail, ensure};
+use quire_node_engine::db::storage::creation::is_guarded;
 use quire_node_engine::db::storage::side_file::{SideFile, side_path};
 use quire_node_server::backup::stop::Stop;
 use quire_node_supervisor::{DirectoryError, ManagedDirectory};
@@ -245,7 +246,10 @@ impl AppDirectory {
         let name = self.databases.resume(link, database, stop)?;
         if catalog.has(&name)? {
             // If the database was dropped, the app will create it again.
-            if !side_path(database).exists() && !self.databases.exists_in_cluster(database)? {
+            if !side_path(database).exists()
+                && !is_guarded(database)
+                && !self.databases.exists_in_cluster(database)?
+            {
                 self.databases.guard(database)?;
             }
             return Ok(Some(name));
@@ -476,6 +480,10 @@ impl AppDirectory {
 
     /// Gives a database that was opened without a statement its empty file, and keeps stock SQLite from using that path.
     fn reserve(&self, database: &Path) -> anyhow::Result<()> {
+        // Asking the node needs a quorum.
+        if is_guarded(database) && database.exists() {
+            return Ok(());
+        }
         if is_uncreated(database) && !reserve(database).unwrap_or(false) && is_uncreated(database) {
             self.databases.guard(database)?;
         }

@@ -176,6 +176,11 @@ fn is_reusable(file: &Metadata) -> bool {
     file.uid() == geteuid().as_raw() && file.mode() & 0o600 == 0o600
 }
 
+/// Whether a database's path has a [`guard`].
+pub fn is_guarded(database: &Path) -> bool {
+    crate::db::storage::wal::wal_path(database).is_dir()
+}
+
 /// Removes the [`guard`] of a database, if it has one.
 pub fn remove_guard(database: &Path) -> io::Result<()> {
     let guard = crate::db::storage::wal::wal_path(database);
