@@ -1,7 +1,8 @@
 """Installs, upgrades and rolls back the chart on a real kube-apiserver and kube-controller-manager, and writes the
 objects that they have stored to a directory.
 
-No pod starts: the test reports their status, as a kubelet would. Run it in a network namespace of its own, as ./test does.
+No pod starts: the test reports their status, as a kubelet would. Run it in a network namespace of its own, as
+./test does.
 """
 
 import base64
@@ -86,7 +87,9 @@ def start_server(work: Path, stack: ExitStack) -> None:
         run("kubectl", "config", *words.split())
     wait("the API server", lambda: exists("namespace", "default"))
     controllers = "--controllers=statefulset,serviceaccount,garbagecollector"
-    start("kube-controller-manager", f"--kubeconfig={work}/config", controllers, "--leader-elect=false", "--secure-port=0")
+    start(
+        "kube-controller-manager", f"--kubeconfig={work}/config", controllers, "--leader-elect=false", "--secure-port=0"
+    )
     wait("the controllers", lambda: exists("serviceaccount", "default"))
 
 
@@ -133,7 +136,9 @@ def settle(release: str, expected: list[str]) -> None:
 
     def is_settled() -> bool:
         found = get("statefulset", release)
-        return found["status"].get("observedGeneration") == found["metadata"]["generation"] and tags(release) == expected
+        return (
+            found["status"].get("observedGeneration") == found["metadata"]["generation"] and tags(release) == expected
+        )
 
     wait(f"{release} has the tags {expected}", is_settled)
 
