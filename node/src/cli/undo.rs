@@ -19,7 +19,8 @@ pub(super) fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
     let name = &database::choose(&client, rows.db.as_deref())?;
     let tables = database::tables(&client, name, &rows.tables, Some(&(index - 1).to_string()))?;
     let selection = diff::selection(&tables, &rows.key);
-    let commit = diff::commit(&client, name, *index, &selection, PREVIEW_ROWS)?;
+    let has_preview = args.dry_run || confirm::is_needed(args.confirm);
+    let commit = diff::commit(&client, name, *index, &selection, if has_preview { PREVIEW_ROWS } else { 0 })?;
     ensure!(
         selection.is_empty() || list(&commit["differences"]).next().is_some(),
         "commit {index} changed no rows that match --table and --key; see: {}",
@@ -39,7 +40,7 @@ pub(super) fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
         bar.finish_and_clear();
         response.map_err(explain_refusal)
     };
-    if args.dry_run || confirm::is_needed(args.confirm) {
+    if has_preview {
         let plan = undo("&preview")?;
         let (when, changes) = (time::local_of(&commit["to"]["time"]), diff::describe(&commit));
         let preview = format!(

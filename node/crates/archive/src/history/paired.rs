@@ -52,6 +52,9 @@ impl Diff {
             if found.rows.len() < limit && row_bytes < MAX_ROW_BYTES {
                 row_bytes +=
                     [&change.before, &change.after].into_iter().flatten().map(Row::size).sum::<usize>();
+                // Rendering takes a little over twice the memory of comparing, and `row_bytes` counts both states.
+                let admitted = check_cancelled.admit(row_bytes + row_bytes / 10);
+                admitted.map_err(|why| rowdiff::RowsError::Read(why.to_string()))?;
                 found.rows.push(row(&formatter, pair, change)?);
             }
             Ok(ScanControl::Continue)

@@ -45,7 +45,9 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
     }
     let compared = spawn_blocking(move || {
         let (_permit, limit) = (permit, limit.min(MAX_LIMIT));
-        let budget = RowBudget::new(RowUse::Render, || stop.check_cancelled());
+        // A paired diff accounts for the rows that it renders.
+        let row_use = if filter.is_some() { RowUse::Compare } else { RowUse::Render };
+        let budget = RowBudget::new(row_use, || stop.check_cancelled());
         let failed = |why| Refused::unavailable(format!("{name} can't be compared: {why}"));
         let differences = match filter {
             None => diff.differences(limit, &budget),
