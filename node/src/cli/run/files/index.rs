@@ -2,7 +2,7 @@
 //!
 //! It saves hashing unchanged files, and it proves that a local file may be replaced: its version was replicated. It is
 //! kept in memory, and saved in `DIR/.quire-files/index` when that is possible. A full disk must not keep the app from
-//! running, and without a saved index nothing is lost: more is hashed and set aside.
+//! running, and with an outdated index nothing is lost: more is hashed and set aside.
 
 use super::table::range_below;
 use super::tree::{Fingerprint, NO_FINGERPRINT, Version};
@@ -47,6 +47,8 @@ struct State {
     undo: Vec<(Vec<u8>, Option<Indexed>)>,
     /// What differs from the saved index; `None` if anything may.
     unsaved: Option<BTreeSet<Vec<u8>>>,
+    /// Whether the last save has failed.
+    needs_retry: bool,
 }
 
 fn data_version(file: &Connection) -> rusqlite::Result<i64> {
@@ -84,16 +86,12 @@ impl State {
             })?
             .collect::<Result<_, _>>()?;
         let unsaved = (!has_rebooted).then(BTreeSet::new);
-        Ok(State { file: Some((file, version)), id, token, seq, files, undo: Vec::new(), unsaved })
+        Ok(State { file: Some((file, version)), id, token, seq, files, unsaved, ..State::default() })
     }
 
-    /// Saves the index. If that fails, the next change tries again.
+    /// Saves the index. If that fails, the next commit tries again, even without a change.
     fn save(&mut self, path: &Path, boot: &str) {
-        if self.write(path, boot).is_err() {
-            // With an outdated position, a restored backup would seem to continue it.
-            (self.file, self.unsaved) = (None, None);
-            remove(path);
-        }
+        self.needs_retry = self.write(path, boot).is_err();
     }
 
     fn write(&mut self, path: &Path, boot: &str) -> rusqlite::Result<()> {
@@ -184,7 +182,7 @@ impl Index {
     /// Keeps the changes, once the database has all up to `seq`.
     pub(super) fn commit(&self, seq: i64) {
         let state = &mut *self.state.borrow_mut();
-        if state.undo.is_empty() && (state.unsaved.is_some() || state.file.is_none()) {
+        if state.undo.is_empty() && state.unsaved.is_some() && !state.needs_retry {
             return;
         }
         let changed = std::mem::take(&mut state.undo).into_iter().map(|(name, _)| name);

@@ -12,6 +12,7 @@ use super::table::FileTable;
 use super::tree;
 use super::watcher::Watcher;
 use anyhow::Context as _;
+use nix::sys::statvfs::statvfs;
 use nix::time::ClockId;
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
@@ -20,8 +21,10 @@ use std::time::Duration;
 
 /// A transaction is committed once it has this many bytes. Each file counts as at least a page.
 const MAX_BATCH_BYTES: u64 = 32 << 20;
-/// The limit for a transaction that overwrites or deletes, which is split only to bound the WAL, or if the disk is full.
+/// The limit for a transaction that overwrites or deletes, which is split only to bound the WAL, or if space is short.
 const MAX_ATOMIC_BYTES: u64 = 1 << 30;
+/// The free space that such a transaction needs for each byte: in the WAL, the log and the database, with a margin.
+const SPACE_PER_BYTE: u64 = 4;
 const PAGE_BYTES: u64 = 4096;
 /// How often a flush follows renames that happen while it runs.
 const MAX_ROUNDS: usize = 8;
@@ -98,7 +101,7 @@ impl<'a> FileBatch<'a> {
             watchers.iter_mut().zip(taken).for_each(|(watcher, taken)| watcher.due.extend(taken));
             self.roots.iter().for_each(|root| root.index.roll_back());
         }
-        // Smaller transactions need less space.
+        // The node may limit the size of transactions.
         if flushed.as_ref().is_err_and(is_disk_full) && self.max_atomic_bytes > MAX_BATCH_BYTES {
             if self.table.is_in_transaction() {
                 self.table.execute("ROLLBACK")?;
@@ -116,7 +119,6 @@ impl<'a> FileBatch<'a> {
         is_barrier: bool,
     ) -> anyhow::Result<()> {
         let (roots, mut gone) = (self.roots, Vec::new());
-        let shown = |root: &Root, name: &Path| root.path.join(name).display().to_string();
         for round in 0..MAX_ROUNDS {
             let moves = roots.iter().zip(&mut *watchers).map(|(root, watcher)| watcher.read_events(root));
             if moves.filter(|has_moves| *has_moves).count() == 0 && round > 0 {
@@ -132,17 +134,24 @@ impl<'a> FileBatch<'a> {
             self.position.is_confirmed &= due.is_empty();
             due.sort_by_cached_key(|(at, name)| roots[*at].index.get(name).is_some());
             for (at, name) in due {
-                let root = &roots[at];
-                if !self.store(root, &name).with_context(|| shown(root, &name))? {
-                    gone.push((root, name));
-                } else if let Some(file) = root.index.get(&name).filter(|_| watchers[at].is_open(&name)) {
-                    // Further writes through a mapping may leave its metadata unchanged.
-                    root.index.set(&name, Some(Indexed { fingerprint: tree::NO_FINGERPRINT, ..file }));
+                if !self.store_watched(&roots[at], &watchers[at], &name)? {
+                    gone.push((&roots[at], name));
                 }
             }
             // A file that is gone or replaced may have been renamed since its event.
             if gone.len() + self.replaced == before {
                 break;
+            }
+        }
+        // An open file may have taken the data of one that is gone.
+        if gone.iter().any(|(root, name)| root.index.get(name).is_some()) {
+            for ((root, watcher), taken) in roots.iter().zip(watchers).zip(taken) {
+                let written = watcher.take_written();
+                taken.extend(written.iter().cloned());
+                for name in written {
+                    self.position.is_confirmed = false;
+                    self.store_watched(root, watcher, &name)?;
+                }
             }
         }
         for (root, name) in gone {
@@ -160,6 +169,16 @@ impl<'a> FileBatch<'a> {
             self.table.touch()?;
         }
         self.commit()
+    }
+
+    /// Like [`FileBatch::store`], for a name that may be open.
+    fn store_watched(&mut self, root: &Root, watcher: &Watcher, name: &Path) -> anyhow::Result<bool> {
+        let is_stored = self.store(root, name).with_context(|| shown(root, name))?;
+        if let Some(file) = root.index.get(name).filter(|_| is_stored && watcher.is_open(name)) {
+            // Further writes through a mapping may leave its metadata unchanged.
+            root.index.set(name, Some(Indexed { fingerprint: tree::NO_FINGERPRINT, ..file }));
+        }
+        Ok(is_stored)
     }
 
     /// Stores a name if it has changed. Returns false if it must not be in the database.
@@ -199,8 +218,7 @@ impl<'a> FileBatch<'a> {
 
     /// Makes sure that a transaction is open, with room for `bytes` more.
     fn begin(&mut self, bytes: u64) -> anyhow::Result<()> {
-        let limit = if self.replaced > 0 { self.max_atomic_bytes } else { MAX_BATCH_BYTES };
-        if self.bytes > 0 && self.bytes + bytes > limit {
+        if self.bytes > 0 && !self.has_room(self.bytes + bytes) {
             self.commit()?;
         }
         if !self.table.is_in_transaction() {
@@ -209,6 +227,17 @@ impl<'a> FileBatch<'a> {
         }
         self.bytes += bytes.max(PAGE_BYTES);
         Ok(())
+    }
+
+    /// Whether the open transaction may grow to this size.
+    fn has_room(&self, bytes: u64) -> bool {
+        // A transaction that fills the disk leaves its pages in the WAL and in the log for a while.
+        let fits = |root: &Root| {
+            let disk = statvfs(&root.rules.databases);
+            disk.is_ok_and(|disk| bytes <= disk.blocks_available() * disk.fragment_size() / SPACE_PER_BYTE)
+        };
+        bytes <= MAX_BATCH_BYTES
+            || self.replaced > 0 && bytes <= self.max_atomic_bytes && self.roots.first().is_some_and(fits)
     }
 
     fn commit(&mut self) -> anyhow::Result<()> {
@@ -223,6 +252,10 @@ impl<'a> FileBatch<'a> {
         self.roots.iter().for_each(|root| root.index.commit(self.position.seq));
         Ok(())
     }
+}
+
+fn shown(root: &Root, name: &Path) -> String {
+    root.path.join(name).display().to_string()
 }
 
 fn is_disk_full(error: &anyhow::Error) -> bool {

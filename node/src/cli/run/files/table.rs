@@ -18,7 +18,7 @@
 
 use super::progress::WorkProgress;
 use super::tree::{self, Version};
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, ensure};
 use nix::libc::{S_IFDIR, S_IFLNK, S_IFMT};
 use rusqlite::{Connection, MAIN_DB, OptionalExtension as _};
 use std::collections::HashMap;
@@ -104,7 +104,10 @@ impl FileTable {
     pub(super) fn execute(&self, sql: &str) -> anyhow::Result<()> {
         self.0.execute_batch(sql).map_err(|error| {
             let cause = self.0.pragma_query_value(None, "quire_error", |row| row.get::<_, String>(0));
-            anyhow!("{}", cause.ok().filter(|cause| !cause.is_empty()).unwrap_or_else(|| error.to_string()))
+            match (error.sqlite_error(), cause.ok().filter(|cause| !cause.is_empty())) {
+                (Some(code), Some(cause)) => rusqlite::Error::SqliteFailure(*code, Some(cause)).into(),
+                _ => error.into(),
+            }
         })
     }
 

@@ -50,8 +50,6 @@ pub(super) struct Watcher {
     written: HashMap<PathBuf, Instant>,
     /// The cookie of the last rename of an open file.
     open_rename: Option<u32>,
-    /// Whether a stored file was deleted since the last [`Watcher::collect`].
-    has_deletion: bool,
     /// Signals changes of mounts, which cause no event.
     mount_table: File,
     mounts: Vec<String>,
@@ -82,19 +80,8 @@ impl Watcher {
             anyhow!("can't watch files: {error}; raise the sysctl fs.inotify.max_user_instances")
         })?;
         let (mount_table, mounts) = (File::open(MOUNTS)?, mounts_below(root));
-        let (directories, due, unscanned, open, written, open_rename, has_deletion) = Default::default();
-        Ok(Watcher {
-            inotify,
-            directories,
-            due,
-            unscanned,
-            open,
-            written,
-            open_rename,
-            has_deletion,
-            mount_table,
-            mounts,
-        })
+        let (directories, due, unscanned, open, written, open_rename) = Default::default();
+        Ok(Watcher { inotify, directories, due, unscanned, open, written, open_rename, mount_table, mounts })
     }
 
     pub(super) fn watch(&mut self, directory: &File, name: &Path) -> anyhow::Result<()> {
@@ -183,10 +170,15 @@ impl Watcher {
             if mask == Event::IN_MOVED_TO && self.open_rename == Some(cookie) {
                 self.open.insert(name.clone(), OpenFile::Existing);
             }
-            self.has_deletion |= mask == Event::IN_DELETE && root.index.get(&name).is_some();
             self.written.remove(&name);
             self.due.insert(name);
         }
+    }
+
+    /// Takes the open files that have changes, including those that aren't due.
+    pub(super) fn take_written(&mut self) -> Vec<PathBuf> {
+        let has_content = |name: &PathBuf, _: &mut Instant| self.open.get(name) != Some(&OpenFile::Created);
+        self.written.extract_if(has_content).map(|(name, _)| name).collect()
     }
 
     pub(super) fn is_open(&self, name: &Path) -> bool {
@@ -222,7 +214,6 @@ impl Watcher {
                 self.unscanned.pop_first();
             }
         }
-        let has_deletion = std::mem::take(&mut self.has_deletion);
         let is_due = |name: &PathBuf, written_at: &mut Instant| {
             let metadata = root.tree.resolve(name, OFlag::O_PATH).and_then(|file| file.metadata()).ok();
             // Only a write gives a file equal times; making a link or setting its time doesn't.
@@ -240,7 +231,7 @@ impl Watcher {
                 self.open.insert(name.clone(), OpenFile::Existing);
                 return true;
             }
-            has_deletion || is_barrier && (state != Some(OpenFile::New) || size <= MAX_NEW_OPEN_BYTES)
+            is_barrier && (state != Some(OpenFile::New) || size <= MAX_NEW_OPEN_BYTES)
         };
         self.due.extend(self.written.extract_if(is_due).map(|(name, _)| name));
         Ok(())
