@@ -33,6 +33,7 @@ pub mod ffi;
 pub mod file;
 mod historical;
 pub mod host;
+mod missing;
 mod pages;
 pub mod plain;
 pub mod pragma;
