@@ -187,6 +187,11 @@ fn rollbacks_affect_only_their_own_request() {
     let value: Value = serde_json::from_str(&ok(at, "/db/execute", keys)).unwrap();
     assert_eq!(value["results"][3], json!({ "error": "FOREIGN KEY constraint failed" }));
     assert_eq!(value["results"][5], json!({ "last_insert_id": 1, "rows_affected": 1 }));
+    // Regression: the rows were returned without an error, although their commit had failed.
+    let returning = r#"["PRAGMA foreign_keys=ON","INSERT INTO q VALUES(2) RETURNING p"]"#;
+    let value: Value = serde_json::from_str(&ok(at, "/db/execute", returning)).unwrap();
+    assert_eq!(value["results"][1], json!({ "error": "FOREIGN KEY constraint failed" }));
+    assert_eq!(fixture.rows("SELECT p FROM q"), json!([[1]]));
 }
 
 pub(super) fn settings_end_with_their_request(fixture: &Fixture) {

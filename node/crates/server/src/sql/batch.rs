@@ -542,6 +542,7 @@ impl WriteConnection {
             self.guard.pin_foreign_keys(Some(self.enforces_foreign_keys()));
         }
         self.guard.watch_cancellation(cancellation);
+        let mark = json.mark();
         let ran = self.runner(request).run_statement(statement, json, &mut BoundedSink(MAX_RESULT_BYTES));
         self.guard.leave();
         // Releasing the savepoint would commit, which looks like the statement's own commit.
@@ -552,12 +553,22 @@ impl WriteConnection {
             self.rollback();
             return ran;
         }
-        if has_savepoint { self.finish_returning(ran) } else { ran }
+        if !has_savepoint {
+            return ran;
+        }
+        let has_succeeded = ran.is_ok();
+        // The results already say that the statement has succeeded.
+        self.finish_returning(ran, is_outermost).inspect_err(|failure| {
+            if has_succeeded {
+                json.reset(mark);
+                write_error(json, &failure.message);
+            }
+        })
     }
 
     /// Finishes a statement with `RETURNING`. SQLite makes all the changes before it returns the first row,
     /// so this function rolls them back if writing the rows failed.
-    fn finish_returning(&self, ran: Result<(), Failure>) -> Result<(), Failure> {
+    fn finish_returning(&self, ran: Result<(), Failure>, is_outermost: bool) -> Result<(), Failure> {
         let undone = match &ran {
             Err(failure) if failure.is_reported => self.execute_internal("ROLLBACK TO results"),
             _ => Ok(()),
@@ -565,6 +576,12 @@ impl WriteConnection {
         // Outside a transaction, releasing the savepoint commits.
         let ended = undone.and_then(|()| self.execute_internal("RELEASE results"));
         match (ran, ended) {
+            (Ok(()), Err(error)) if is_outermost => {
+                if !self.connection.is_autocommit() {
+                    self.rollback();
+                }
+                Err(Failure::sqlite(&error))
+            }
             (Ok(()), Err(error)) => {
                 let undone = self
                     .execute_internal("ROLLBACK TO results")
