@@ -216,7 +216,11 @@ impl Diff {
         let ComparedStates { was, is, tables, new_tables, comparison, mut parents } = compared;
         let of = |tables: &[Arc<Table>], name: &str| tables.iter().find(|table| table.name == name).cloned();
         let formatter = Connection::open_in_memory()?;
-        let (mut all, mut earlier_bytes) = (Vec::new(), 0);
+        let (mut all, mut rendered_bytes) = (Vec::new(), 0);
+        // These sizes count both states of a row, and a record is one.
+        let admit = |bytes: usize| {
+            work_limit.admit(bytes / 2).map_err(|Cancelled(reason)| rowdiff::RowsError::Read(reason))
+        };
         for (object, sql) in objects(was, is) {
             let (_, kind, name) = object;
             let altered = self.altered(object, sql);
@@ -231,9 +235,8 @@ impl Diff {
             };
             let mut take = |change: Change| {
                 let next = found.take(if self.is_backwards { invert(change) } else { change });
-                // These sizes count both states of a row, and a record is one.
-                let admitted = work_limit.admit((earlier_bytes + found.size) / 2);
-                admitted.map(|()| next).map_err(|Cancelled(reason)| rowdiff::RowsError::Read(reason))
+                // A row that is only buffered takes a fraction of what a rendered one does.
+                admit(rendered_bytes + found.size / 4).map(|()| next)
             };
             if is_altered {
                 comparison.rows(&pair, &mut parents, &mut take)?;
@@ -241,11 +244,12 @@ impl Diff {
                 comparison.changed_records(&pair, &mut parents, &mut take)?;
             }
             let is_truncated = found.size > MAX_BUFFERED_BYTES;
-            earlier_bytes += found.size;
             let [removed, added] = found.finish();
             let (from, to) = if self.is_backwards { (new, old) } else { (old, new) };
             let removed = removed.iter().map(|row| ("-", from, row));
             let rows = removed.chain(added.iter().map(|row| ("+", to, row))).take(limit + 1);
+            rendered_bytes += rows.clone().map(|(_, _, row)| row.size()).sum::<usize>();
+            admit(rendered_bytes)?;
             let rows: Vec<Value> = rows
                 .map(|(mark, table, row)| format_row(&formatter, mark, table, row))
                 .collect::<Result<_, _>>()?;
