@@ -33,7 +33,7 @@ pub mod ffi;
 pub mod file;
 mod historical;
 pub mod host;
-mod missing;
+mod ordinary_open;
 mod pages;
 pub mod plain;
 pub mod pragma;

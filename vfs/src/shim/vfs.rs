@@ -4,7 +4,7 @@ use super::connection::{self, Connection};
 use super::ffi::*;
 use super::file::{self, Kind};
 use super::host::HostFile;
-use super::missing::MissingOpen;
+use super::ordinary_open::OrdinaryOpen;
 use super::reads::{ParseError, ReadLevel, Reads, parse_switch, parse_token};
 use super::{busy_timeout, deferred, historical, report};
 use crate::format::PageSize;
@@ -225,7 +225,7 @@ unsafe fn register_one(
 pub fn socket_opener() -> Opener {
     Box::new(|request| {
         let gate = open_gate(request, std::process::id(), claim())?;
-        if links().is_some() && !MissingOpen::is_any_running() {
+        if links().is_some() && !OrdinaryOpen::is_any_running() {
             mark(&request.path);
         }
         Ok(gate)
@@ -642,7 +642,7 @@ unsafe extern "C" fn x_open(
             if name.is_null() || flags & SQLITE_OPEN_MAIN_DB == 0 {
                 return vfs.host_open(name, file, flags, out);
             }
-            let missing = MissingOpen::take();
+            let ordinary = OrdinaryOpen::take();
             let request = match vfs.parse_request(name, flags) {
                 Ok(Some(request)) => request,
                 Ok(None) => {
@@ -654,7 +654,7 @@ unsafe extern "C" fn x_open(
                     return SQLITE_CANTOPEN;
                 }
             };
-            drop(missing);
+            drop(ordinary);
             if let Some(at) = &request.at {
                 return match open_historical(&request, at) {
                     Ok(historical) => {
@@ -748,15 +748,22 @@ unsafe extern "C" fn x_full_pathname(
     // SAFETY: SQLite passes a registered VFS, a C string and a buffer of `len` bytes, which are forwarded unchanged.
     unsafe {
         let quire_vfs = quire_vfs(vfs);
-        let lookup = quire_vfs.is_transparent().then(MissingOpen::begin);
-        let code = (*quire_vfs.host)
-            .full_pathname
-            .map_or(SQLITE_CANTOPEN, |method| method(quire_vfs.host, name, len, out));
-        if let Some(lookup) = lookup.filter(|_| code & 0xff == SQLITE_OK) {
-            // A link or an ordinary file that was found needs no supervisor.
-            let path = Path::new(OsStr::from_bytes(CStr::from_ptr(out).to_bytes()));
-            if !is_replicated(path) && !path.symlink_metadata().is_ok_and(|found| found.is_file()) {
-                lookup.keep();
+        let look_up = || {
+            (*quire_vfs.host)
+                .full_pathname
+                .map_or(SQLITE_CANTOPEN, |method| method(quire_vfs.host, name, len, out))
+        };
+        let is_ordinary = |code: c_int| {
+            code & 0xff == SQLITE_OK
+                && !is_replicated(Path::new(OsStr::from_bytes(CStr::from_ptr(out).to_bytes())))
+        };
+        drop(OrdinaryOpen::take());
+        let mut code = look_up();
+        if quire_vfs.is_transparent() && is_ordinary(code) {
+            let open = OrdinaryOpen::begin();
+            code = look_up();
+            if is_ordinary(code) {
+                open.keep();
             }
         }
         if code & 0xff == SQLITE_CANTOPEN {

@@ -483,3 +483,21 @@ fn a_directory_takes_over_the_links_of_db_and_becomes_ordinary_files_again() {
     assert_eq!(run(&["--dir", "data", "--", "sqlite3", "data/c.db", "SELECT a FROM t"]), "2");
     assert!(dir.join("data/b.db").is_symlink());
 }
+
+/// Regression: one of the connections could never write, or failed to open.
+#[test]
+fn threads_that_create_the_same_database_can_all_write() {
+    let machines = Machines::start(1);
+    let app = "
+import concurrent.futures, sqlite3, time
+def write(tenant, thread):
+    time.sleep(thread * (tenant % 5 + 1) / 500)
+    db = sqlite3.connect(f'{tenant}.db', timeout=60, isolation_level=None)
+    db.executescript('BEGIN IMMEDIATE; CREATE TABLE IF NOT EXISTS t(a); INSERT INTO t VALUES (1); COMMIT')
+    db.close()
+write(0, 0)
+with concurrent.futures.ThreadPoolExecutor(6) as pool:
+    for tenant in range(1, 21): list(pool.map(write, [tenant] * 6, range(6)))";
+    machines.run(1, &format!("/usr/bin/python3 -c \"{app}\""));
+    machines.expect(1, "sql 20.db 'SELECT count(*) FROM t'", "6");
+}

@@ -1,6 +1,6 @@
-//! Tracks the threads that are opening a path at which they have found nothing.
+//! Tracks the threads that are opening a path that is not a replicated database.
 //!
-//! Under `quire run --dir`, the supervisor makes such a path a database and serves that connection. It can't if another
+//! Under `quire run --dir`, the supervisor replicates such a path and serves that connection. It can't if another
 //! thread meanwhile finds the new link and tells it not to intercept the database.
 
 use std::cell::Cell;
@@ -9,17 +9,17 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 static COUNT: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
-    static CURRENT: Cell<Option<MissingOpen>> = const { Cell::new(None) };
+    static CURRENT: Cell<Option<OrdinaryOpen>> = const { Cell::new(None) };
 }
 
-/// Counts as an open of a missing path until it is dropped.
-pub(super) struct MissingOpen(());
+/// Counts as such an open until it is dropped.
+pub(super) struct OrdinaryOpen(());
 
-impl MissingOpen {
+impl OrdinaryOpen {
     /// Must precede the lookup of the path.
-    pub(super) fn begin() -> MissingOpen {
+    pub(super) fn begin() -> OrdinaryOpen {
         COUNT.fetch_add(1, SeqCst);
-        MissingOpen(())
+        OrdinaryOpen(())
     }
 
     /// Keeps it for the `xOpen` that follows on this thread.
@@ -28,7 +28,7 @@ impl MissingOpen {
         let _ = CURRENT.try_with(|current| current.set(Some(self)));
     }
 
-    pub(super) fn take() -> Option<MissingOpen> {
+    pub(super) fn take() -> Option<OrdinaryOpen> {
         CURRENT.try_with(Cell::take).ok().flatten()
     }
 
@@ -37,7 +37,7 @@ impl MissingOpen {
     }
 }
 
-impl Drop for MissingOpen {
+impl Drop for OrdinaryOpen {
     fn drop(&mut self) {
         COUNT.fetch_sub(1, SeqCst);
     }
