@@ -68,7 +68,7 @@ pub(super) struct FileBatch<'a> {
     position: &'a mut OwnerState,
     progress: &'a WorkProgress,
     bytes: u64,
-    /// How many stored versions this flush has replaced or deleted.
+    /// How many stored contents this flush has replaced or deleted.
     replaced: usize,
     /// The limit for a transaction that overwrites or deletes.
     max_atomic_bytes: u64,
@@ -118,7 +118,7 @@ impl<'a> FileBatch<'a> {
         taken: &mut [BTreeSet<PathBuf>],
         is_barrier: bool,
     ) -> anyhow::Result<()> {
-        let (roots, mut gone) = (self.roots, Vec::new());
+        let (roots, mut gone) = (self.roots, Vec::<(&Root, PathBuf)>::new());
         for round in 0..MAX_ROUNDS {
             let moves = roots.iter().zip(&mut *watchers).map(|(root, watcher)| watcher.read_events(root));
             if moves.filter(|has_moves| *has_moves).count() == 0 && round > 0 {
@@ -138,20 +138,22 @@ impl<'a> FileBatch<'a> {
                     gone.push((&roots[at], name));
                 }
             }
+            // An open file may have taken the data of one that is gone.
+            if gone.iter().any(|(root, name)| root.index.get(name).is_some()) {
+                for (at, watcher) in watchers.iter_mut().enumerate() {
+                    let written = watcher.take_written();
+                    taken[at].extend(written.iter().cloned());
+                    for name in written {
+                        self.position.is_confirmed = false;
+                        if !self.store_watched(&roots[at], watcher, &name)? {
+                            gone.push((&roots[at], name));
+                        }
+                    }
+                }
+            }
             // A file that is gone or replaced may have been renamed since its event.
             if gone.len() + self.replaced == before {
                 break;
-            }
-        }
-        // An open file may have taken the data of one that is gone.
-        if gone.iter().any(|(root, name)| root.index.get(name).is_some()) {
-            for ((root, watcher), taken) in roots.iter().zip(watchers).zip(taken) {
-                let written = watcher.take_written();
-                taken.extend(written.iter().cloned());
-                for name in written {
-                    self.position.is_confirmed = false;
-                    self.store_watched(root, watcher, &name)?;
-                }
             }
         }
         for (root, name) in gone {
@@ -200,11 +202,13 @@ impl<'a> FileBatch<'a> {
                 }
             }
             wait_for_tick(&file)?;
-            let version = match self.table.version(&root.label, name)? {
-                Some(stored) if stored == file.version(self.progress)? => stored,
-                stored => {
+            let stored = self.table.version(&root.label, name)?;
+            let local = stored.map(|_| file.version(self.progress)).transpose()?;
+            let version = match stored {
+                Some(stored) if Some(stored) == local => stored,
+                _ => {
                     self.begin(file.metadata.len())?;
-                    self.replaced += usize::from(stored.is_some());
+                    self.replaced += usize::from(stored.map(|it| it.hash) != local.map(|it| it.hash));
                     self.table.write((&root.label, name), &file.metadata, file.content()?, self.progress)?
                 }
             };
