@@ -481,10 +481,15 @@ impl AppDirectory {
     /// Gives a database that was opened without a statement its empty file, and keeps stock SQLite from using that path.
     fn reserve(&self, database: &Path) -> anyhow::Result<()> {
         // Asking the node needs a quorum.
-        if is_guarded(database) && database.exists() {
+        let has_guard = is_guarded(database);
+        if has_guard && database.exists() {
             return Ok(());
         }
-        if is_uncreated(database) && !reserve(database).unwrap_or(false) && is_uncreated(database) {
+        if is_uncreated(database)
+            && !reserve(database).unwrap_or(false)
+            && is_uncreated(database)
+            && !has_guard
+        {
             self.databases.guard(database)?;
         }
         Ok(())
