@@ -43,6 +43,7 @@ const RULES: &[(&str, &str, &[&str])] = &[
     ("GET", "/status", &["status"]),
     ("GET", "/nodes", &["status or leader-ops"]),
     ("GET", "/metrics", &["status"]),
+    ("GET", "/metrics/history", &["status"]),
     ("GET", "/debug/vars", &["status"]),
     ("GET", "/outcome", &["query"]),
     ("GET", "/verify", &["status or leader-ops"]),

@@ -4,6 +4,7 @@
 use crate::archive_history::write;
 use quire_tests::cluster::TestCluster;
 use quire_tests::http::get;
+use serde_json::Value;
 
 fn metric(test: &TestCluster, node: u64, name: &str) -> Option<f64> {
     let text = get(&test.node(node).http, "/metrics").body;
@@ -31,6 +32,41 @@ fn the_lag_of_a_dead_member_grows_until_it_is_back() {
     }
 }
 
+/// The node that is asked neither leads nor writes.
+#[test]
+fn every_node_keeps_the_history_of_the_whole_cluster() {
+    let mut test = TestCluster::start(3, &[]);
+    test.make_leader(1);
+    write(&test, "main", 1);
+    let address = test.node(3).http.clone();
+    let history = || get(&address, "/metrics/history?range=10m").json();
+    let is_positive =
+        |series: &Value| series.as_array().into_iter().flatten().any(|n| n.as_f64() > Some(0.0));
+    let app = test.open(2, "main");
+    test.wait("the commits of another follower's app", || {
+        app.execute_batch("CREATE TABLE IF NOT EXISTS t(n); INSERT INTO t VALUES (2)").unwrap();
+        let history = history();
+        ["commits_per_second", "latency_p50_ms", "latency_p99_ms"]
+            .iter()
+            .all(|key| is_positive(&history[key]))
+    });
+    drop(app);
+    test.make_leader(2);
+    test.kill(1);
+    write(&test, "main", 3);
+    test.wait("the leader change, and the lag of the dead node", || {
+        let history = history();
+        history["leader_changes"].as_object().unwrap().values().any(|id| id == 2)
+            && is_positive(&history["lag_ms"]["1"])
+    });
+    let history = history();
+    // Before the node started, and without an archive, nothing was measured.
+    assert_eq!(history["commits_per_second"].as_array().unwrap().len(), 120);
+    assert!(history["commits_per_second"][0].is_null(), "{history}");
+    assert!(history["archive_lag_ms"].as_array().unwrap().iter().all(Value::is_null), "{history}");
+    assert_eq!(get(&address, "/metrics/history?range=day").status, 400);
+}
+
 #[test]
 fn each_alert_has_its_metrics_and_a_runbook() {
     let test = TestCluster::start(2, &[]);
@@ -51,5 +87,12 @@ fn each_alert_has_its_metrics_and_a_runbook() {
                 "{name}: {used}"
             );
         }
+    }
+    let dashboard = read("../docs/grafana.json");
+    serde_json::from_str::<Value>(&dashboard).unwrap();
+    let words = dashboard.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    for used in words.filter(|word| word.starts_with("quire_")) {
+        let is_family = metrics.contains(&format!("# TYPE {used} "));
+        assert!(is_family || metrics.contains(&format!("\n{used}")), "Grafana: {used}");
     }
 }

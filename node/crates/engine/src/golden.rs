@@ -412,6 +412,23 @@ fn golden_request_for_lease_holders() {
 }
 
 #[test]
+fn golden_request_for_counters() {
+    let counters = crate::node::time_series::Counters {
+        incarnation: 7,
+        uptime_ms: 5000,
+        commits: Some(40),
+        latencies: vec![(250, 1), (u64::MAX, 3)],
+        leads: Some(2),
+        lag_ms: vec![(3, 900)],
+        archive_lag_ms: None,
+    };
+    let dialogue = (PeerRequest::Counters, PeerResponse::Counters(counters));
+    let kept = golden("peers-5-counters.json", &serde_json::to_vec(&dialogue).unwrap());
+    let read: (PeerRequest, PeerResponse) = serde_json::from_slice(&kept).unwrap();
+    assert_eq!(format!("{read:?}"), format!("{dialogue:?}"));
+}
+
+#[test]
 fn golden_request_for_the_fitness() {
     use quire_node_core::leadership::{Fitness, Rank::*};
     let responses = [Leaving, DiskFault, Starting, DatabaseFault, ArchiveFault, ShortLog, Excluded, Fit]

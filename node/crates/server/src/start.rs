@@ -13,7 +13,7 @@ use crate::uploader::resolver::ViewResolver;
 use crate::uploader::{bootstrap, shutdown, task as archive_task};
 use quire_node_archive::ArchiveError;
 use quire_node_archive::store::{Archive, abort_unfinished};
-use quire_node_engine::cluster::vote_lending;
+use quire_node_engine::cluster::{sampler, vote_lending};
 use quire_node_engine::config::Config;
 use quire_node_engine::gate::server::{self, SocketError};
 use quire_node_engine::maintenance::checkpointer::{self, checkpoint};
@@ -165,6 +165,7 @@ pub async fn start(config: Config, http: Http) -> Result<NodeServer, NodeError> 
     let node = running.node().clone();
     peers.attach(&node);
     running.spawn(archive_task::run(node.clone()));
+    running.spawn(sampler::run(node.clone()));
     let config = node.config();
     if node.context().feed_watermark.get().is_none() {
         store::remove_all(&config.data_dir);

@@ -65,6 +65,7 @@ impl Attempts {
             | PeerResponse::Report(_)
             | PeerResponse::Holders(_)
             | PeerResponse::Fitness(_)
+            | PeerResponse::Counters(_)
             | PeerResponse::Claim { .. } => "malformed response from the leader".into(),
         };
         None

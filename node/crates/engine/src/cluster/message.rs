@@ -2,6 +2,7 @@
 
 use super::holders::LeaseHolder;
 use super::rotation::RotationStep;
+use crate::node::time_series::Counters;
 use bytes::Bytes;
 use quire_node_core::leadership::Fitness;
 use quire_node_core::settings::SettingChange;
@@ -152,6 +153,8 @@ pub enum PeerRequest {
         /// Whether the receiver must test that it can write the archive.
         probe: bool,
     },
+    /// Requests a node's counters. For any node; returns [`PeerResponse::Counters`].
+    Counters,
     /// Checks whether the disks have free space and aren't stalled. For and from earlier versions; returns a dummy index.
     HasRoom,
     /// Announces a leadership transfer. For any node; returns a dummy index if the receiver is fit to lead.
@@ -232,6 +235,8 @@ pub enum PeerResponse {
     Holders(Vec<LeaseHolder>),
     /// The response to [`PeerRequest::Fitness`].
     Fitness(Fitness),
+    /// The response to [`PeerRequest::Counters`].
+    Counters(Counters),
     /// The response to [`PeerRequest::Claim`].
     Claim {
         /// The claim's number, if the requesting node holds the claim.
@@ -279,6 +284,7 @@ impl PeerRequest {
     pub(super) fn message(&self) -> Message {
         let since = match self {
             PeerRequest::CheckAddress { .. }
+            | PeerRequest::Counters
             | PeerRequest::DropEmptyDatabase { .. }
             | PeerRequest::Holders { .. }
             | PeerRequest::Fitness { .. } => 5,

@@ -22,6 +22,7 @@
 //! | `names` | the members' names |
 //! | `clocks` | the median time of all voters' clocks |
 //! | `report` | the progress of a node's databases, for the status of the cluster |
+//! | [`sampler`] | polls the members' counters, for the console's plots |
 //! | `outcome` | finds the outcome of a transaction |
 //! | `vote_lending` | one of two voters lends its vote before it stops |
 //! | `announce` | a node's requests about its own entry in the membership |
@@ -45,6 +46,7 @@ pub mod outcome;
 mod replacement;
 pub mod report;
 pub mod rotation;
+pub mod sampler;
 pub mod serve;
 pub mod settings;
 pub mod vote_lending;

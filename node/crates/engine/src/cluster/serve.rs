@@ -10,6 +10,7 @@ use super::membership;
 use super::message::{PeerRequest, PeerResponse};
 use super::report;
 use super::rotation;
+use super::sampler;
 use super::settings;
 use super::vote_lending;
 use crate::node::Node;
@@ -124,6 +125,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
                 .disk_fault()
                 .map_or(Ok(PeerResponse::Index(0)), |why| Err(PeerResponse::Unavailable(why)));
         }
+        PeerRequest::Counters => return Ok(PeerResponse::Counters(sampler::counters(node))),
         PeerRequest::Holders { term } => return Ok(PeerResponse::Holders(holders::list(node, term))),
         PeerRequest::AwaitArchive { index } => {
             return match node.archive().wait(index, ATTEMPT_TIMEOUT.mul_f32(0.8)).await {

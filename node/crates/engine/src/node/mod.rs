@@ -18,6 +18,7 @@ pub mod manifest;
 pub(crate) mod names;
 pub mod settings;
 pub(crate) mod state;
+pub mod time_series;
 
 use crate::config::{Config, Limits};
 use crate::db::context::{Context, Leases};
@@ -33,6 +34,7 @@ use crate::node::log_times::LogTimes;
 use crate::node::machine::Machine;
 use crate::node::names::MemberNames;
 use crate::node::settings::NodeSettings;
+use crate::node::time_series::TimeSeries;
 use crate::runtime::consensus::Consensus;
 use crate::runtime::leadership::Leadership;
 use nix::fcntl::Flock;
@@ -108,6 +110,7 @@ pub struct Node {
     pub resumed_transactions: AtomicU64,
     /// When the log reached each index, while this node leads.
     pub log_times: Mutex<LogTimes>,
+    pub(crate) time_series: Mutex<TimeSeries>,
     /// Why the node has to stop.
     pub fatal: watch::Sender<Option<String>>,
     /// The state of the lifecycle, and why its last task has not succeeded.
@@ -165,6 +168,7 @@ impl Node {
             commit_latencies: Latencies::default(),
             resumed_transactions: AtomicU64::new(0),
             log_times: Mutex::default(),
+            time_series: Mutex::new(TimeSeries::new()),
             fatal: watch::Sender::default(),
             lifecycle_inputs: watch::Sender::default(),
             changing_voters: tokio::sync::Mutex::default(),

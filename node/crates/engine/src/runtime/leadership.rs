@@ -37,6 +37,8 @@ pub struct Leadership {
     removed: Mutex<Option<String>>,
     /// The number of commits by each node's apps since the last `take_commits`.
     commits: Mutex<BTreeMap<NodeId, u64>>,
+    /// The number of commits before that. Changes only under the lock of `commits`.
+    taken_commits: AtomicU64,
     /// When a leader change was last announced or suspected.
     change_expected: Mutex<Option<Instant>>,
     /// The last term whose leader was found to refuse all proposals, and when.
@@ -79,7 +81,15 @@ impl Leadership {
 
     /// The commits of each node's apps since the last call.
     pub(crate) fn take_commits(&self) -> BTreeMap<NodeId, u64> {
-        std::mem::take(&mut lock(&self.commits))
+        let mut commits = lock(&self.commits);
+        self.taken_commits.fetch_add(commits.values().sum(), Ordering::Relaxed);
+        std::mem::take(&mut commits)
+    }
+
+    /// The commits of all nodes that this process has applied.
+    pub(crate) fn total_commits(&self) -> u64 {
+        let commits = lock(&self.commits);
+        self.taken_commits.load(Ordering::Relaxed) + commits.values().sum::<u64>()
     }
 
     /// Records that the leader is about to transfer its leadership, or appears to be lost.

@@ -286,7 +286,7 @@ fn route_permissions(method: &Method, path: &str) -> &'static [&'static str] {
         "/snapshot" | "/reap" => &["snapshot"],
         "/remove" => &["remove"],
         "/readyz" => &["ready"],
-        "/status" | "/metrics" | "/debug/vars" => &["status"],
+        "/status" | "/metrics" | "/metrics/history" | "/debug/vars" => &["status"],
         "/config" if reads => &["status"],
         // `quire leader` and `quire verify` work with `leader-ops` alone.
         "/db/list" => &["query or leader-ops"],

@@ -113,6 +113,7 @@ pub(super) async fn session(State(api): ApiState, params: Params, request: Reque
     }
     let session = json!({
         "node": node.id().to_string(),
+        "name": node.config().node_name,
         "version": env!("CARGO_PKG_VERSION"),
         "has_users": auth.is_some(),
         "user": user,

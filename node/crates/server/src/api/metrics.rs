@@ -1,12 +1,15 @@
-//! `/metrics` for Prometheus, and `/debug/vars` with the same numbers as JSON.
+//! `/metrics` for Prometheus, `/debug/vars` with the same numbers as JSON, and `/metrics/history` for the console.
 
 use super::common::{Api, ApiState};
+use super::refused::HttpResult;
 use super::{Params, body};
 use crate::feed::store::{FeedStatus, Feeds};
+use axum::Json;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use quire_node_archive::url::without_credentials;
+use quire_node_engine::cluster::sampler;
 use quire_node_engine::config::invitation::Invitation;
 use quire_node_engine::db::database::DatabaseStatus;
 use quire_node_engine::node::{Node, leader};
@@ -16,7 +19,7 @@ use quire_raft::{Histogram, ServerState};
 use serde_json::{Map, Value, json};
 use std::fmt::{Display, Write};
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// A metric family: all samples with one name.
 struct Family {
@@ -30,6 +33,11 @@ struct Family {
 pub(super) async fn metrics(State(api): ApiState) -> Response {
     let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
     (kind, render(&collect(&api))).into_response()
+}
+
+pub(super) async fn history(State(api): ApiState, params: Params) -> HttpResult {
+    let range = params.duration("range")?.unwrap_or(Duration::from_secs(3600));
+    Ok(Json(sampler::plots(&api.node, range)).into_response())
 }
 
 pub(super) async fn vars(State(api): ApiState, params: Params) -> Response {
@@ -359,7 +367,7 @@ mod tests {
     #[test]
     fn output_is_in_prometheus_text_format() {
         let stats = crate::sql::stats::Stats::default();
-        stats.record_commit(3, true, std::time::Duration::from_millis(2));
+        stats.record_commit(3, true, Duration::from_millis(2));
         let text = render(&[
             counter("a_total", "What it is.", 7.0),
             histogram("b", "How many.", 1.0, &stats.batch),

@@ -15,6 +15,7 @@
 //! | `/rotate-key` | POST | gives all members a new cluster key |
 //! | `/config` | GET, POST | the cluster's settings, see `settings` |
 //! | `/metrics`, `/debug/vars` | GET | metrics, for Prometheus and as JSON |
+//! | `/metrics/history` | GET | the cluster's commits, latency and lag over the last `range=1h`, at most 24 hours |
 //! | `/outcome?id=ID` | GET | the outcome of a transaction; `db=NAME` |
 //! | `/verify` | POST | appends a verification, `files` with file hashes; `{"index":N}` |
 //! | `/verify?index=N` | GET | the checksums of this node's databases at that entry; with `nodes`, those of each member |
@@ -107,6 +108,7 @@ fn routes(api: Arc<Api>) -> Router {
         .route("/rotate-key", post(members::rotate_key))
         .route("/config", get(settings::get).post(settings::set))
         .route("/metrics", get(metrics::metrics))
+        .route("/metrics/history", get(metrics::history))
         .route("/debug/vars", get(metrics::vars))
         .route("/outcome", get(outcome::get))
         .route("/verify", get(verify::result).post(verify::start))
