@@ -62,5 +62,6 @@ mod timeouts;
 mod undo;
 mod upgrade;
 mod versions;
+mod wal_size;
 mod workloads;
 mod write_conflicts;

@@ -288,7 +288,8 @@ fn wals_are_checkpointed_under_many_small_commits() {
     let restarts = |name: &str, node: u64| {
         let wal = std::fs::read(format!("{}-wal", test.node(node).database(name).display())).unwrap();
         let restarts = wal.get(12..16).map(|bytes| u32::from_be_bytes(bytes.try_into().unwrap()));
-        (restarts, wal.len())
+        // The node clears the header of an idle WAL that it has restarted.
+        (restarts.filter(|_| wal[0] != 0), wal.len())
     };
     let all_restarted =
         |name: &str| (1..=3).all(|node| restarts(name, node).0.is_none_or(|restarts| restarts > 0));

@@ -234,6 +234,11 @@ impl WritePath {
         self.pending.is_none() && self.writers.is_idle() && self.lessor.is_idle() && self.pipeline.is_idle()
     }
 
+    /// Whether an app of this node may hold the gate lock, or is about to take it.
+    pub fn has_admitted_writer(&self) -> bool {
+        self.writers.admitted.is_some() || self.pending.is_some()
+    }
+
     /// The number of waiting writers: on the leader those of all nodes, otherwise those of this node.
     pub fn waiting(&self) -> usize {
         self.lessor.leases.waiting().max(self.writers.waiters.len()).max(self.pipeline.waiting())

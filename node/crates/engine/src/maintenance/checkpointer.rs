@@ -141,6 +141,7 @@ pub async fn run(node: Arc<Node>, requests: mpsc::UnboundedReceiver<DbId>) {
             _ = poll.tick() => {
                 for database in node.registry().open_databases() {
                     database.watch_readers();
+                    database.watch_wal_size();
                     database.watch_recovery(node.dispatched_index());
                 }
                 let durable = node.machine().durable_position().map_or(0, |position| position.index);

@@ -34,6 +34,8 @@ pub(crate) enum Work {
     },
     /// Copies all of the WAL into the database file while nothing is published.
     Checkpoint,
+    /// Truncates a WAL file that is much longer than necessary.
+    ShrinkWal,
     /// Notifies waiting apps that the database was dropped.
     Drop,
     /// Installs a state received from another node, and replies with the index up to which the database is then

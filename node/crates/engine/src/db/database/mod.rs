@@ -15,7 +15,7 @@
 //! |---|---|
 //! | write | `writing` runs the write path |
 //! | apply the log | `dispatch`, then `worker` with `publish` and `merge`; `backlog` and `lag` bound the queue |
-//! | keep the files current | `checkpoint`; [`view`] reads the database at one entry |
+//! | keep the files current | `checkpoint`, `shrink`; [`view`] reads the database at one entry |
 //! | find faults | `head`, `scrub`, `verify`, `external`, `offline`, `unproven`, `recovering` |
 //! | repair faults | `fencing`, `install` |
 //! | open, close and report | `open`, `lifecycle`, `status` |
@@ -37,6 +37,7 @@ mod recovering;
 #[cfg(test)]
 pub(crate) mod regressions;
 pub(crate) mod scrub;
+mod shrink;
 pub(crate) mod status;
 #[cfg(test)]
 mod testing;

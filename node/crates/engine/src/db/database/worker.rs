@@ -67,7 +67,10 @@ impl Worker {
                 if let Err(error) = self.checkpoint_all() {
                     warn!(database = self.database.name, "checkpoint: {error}");
                 }
+                // Under continuous writes, this is the only time at which no app holds the gate lock.
+                self.shrink_wal();
             }
+            Work::ShrinkWal => self.shrink_wal(),
             Work::Drop => self.finish_drop(),
             Work::Install { received, done } => {
                 let _ = done.send(self.install(received));

@@ -8,12 +8,14 @@ use super::side_file::{Durable, Record, ScrubMark, SideFile};
 use super::wal::{TakePage, Wal};
 use crate::db::DbError;
 use quire_node_core::recovery::Publication;
+use quire_node_util::files::allocate;
 use quire_node_util::lock::lock;
 use quire_vfs::format::PageNo;
 use quire_vfs::format::wal_index::{self, IndexHeader, WalIndex};
 use quire_vfs::holder::Holder;
 use std::fs::File;
 use std::sync::MutexGuard;
+use std::sync::atomic::Ordering;
 
 #[derive(Debug)]
 pub(super) struct WritableFiles {
@@ -130,6 +132,24 @@ impl LockedFiles<'_> {
         self.is_wal_hidden()
             || self.files.wal.is_inherited()
             || !self.storage.holder.region(0).is_ok_and(has_frames_to_copy)
+    }
+
+    /// Restarts the WAL if it is checkpointed and has no readers; returns its header. No writer may be active.
+    pub(crate) fn restart_unused_wal(&mut self, header: IndexHeader) -> Result<IndexHeader, DbError> {
+        self.storage.allocated_bytes.store(0, Ordering::Relaxed);
+        self.files.wal.restart_unused(&self.storage.holder, header)
+    }
+
+    /// Truncates the WAL file towards `target` bytes. Keeps the frames of `header`, and the allocated space.
+    pub(crate) fn truncate_wal(&self, header: &IndexHeader, target: u64) -> Result<(), DbError> {
+        let allocated = || self.storage.allocated_bytes.load(Ordering::SeqCst);
+        let length = target.max(self.storage.wal_bytes(header.max_frame)).max(allocated());
+        if length >= self.storage.wal_file_bytes() {
+            return Ok(());
+        }
+        self.files.wal.truncate(header, length)?;
+        // A pipelined commit may have allocated its space meanwhile.
+        allocate(self.wal_file(), allocated()).map_err(DbError::io(self.storage.path(), "extending its WAL"))
     }
 
     pub(crate) fn is_wal_hidden(&self) -> bool {

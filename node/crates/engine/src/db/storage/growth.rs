@@ -1,5 +1,5 @@
 //! Keeps the WAL short: decides when to request a checkpoint, when to copy all of a long WAL so that the next writer
-//! can restart it, and when to report a reader that prevents that. No I/O.
+//! can restart it, when to report a reader that prevents that, and when to truncate the file. No I/O.
 
 use quire_vfs::format::wal_index::IndexHeader;
 use quire_vfs::format::{FrameNo, PageSize};
@@ -11,6 +11,10 @@ use std::time::{Duration, Instant};
 const FULL_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
 /// A WAL that reaches this multiple of `wal_limit` is assumed to be held by a reader.
 const LONG_WAL_FACTOR: u64 = 2;
+/// The most that is truncated at once, in bytes. Commits wait meanwhile, and several GB would take seconds.
+const MAX_TRUNCATE_BYTES: u64 = 128 << 20;
+/// After this time without a commit, a WAL file needs no room beyond `wal_limit`.
+const SHRINK_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The WAL size, in bytes of pages, at which the worker runs a full checkpoint.
 pub(crate) fn wal_limit(checkpoint_bytes: u64) -> u64 {
@@ -44,6 +48,8 @@ pub(crate) struct WalGrowth {
     reported_bytes: u64,
     /// The index of the database's last entry, and when a poll first saw that index.
     idle: Option<(u64, Instant)>,
+    /// Whether the WAL was unchanged for `SHRINK_IDLE_TIMEOUT` when it was last observed.
+    is_idle: bool,
 }
 
 impl WalGrowth {
@@ -62,6 +68,7 @@ impl WalGrowth {
             last_change: None,
             reported_bytes: 0,
             idle: None,
+            is_idle: false,
         }
     }
 
@@ -130,6 +137,23 @@ impl WalGrowth {
         let Some(timeout) = self.idle_timeout.filter(|_| last > durable) else { return false };
         let unchanged = unchanged_for(&mut self.idle, last, now);
         self.idle.take_if(|_| unchanged >= timeout).is_some()
+    }
+
+    /// Records whether the WAL is idle. Call it periodically.
+    pub(crate) fn observe(&mut self, header: IndexHeader, now: Instant) {
+        self.is_idle = unchanged_for(&mut self.last_change, header, now) >= SHRINK_IDLE_TIMEOUT;
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.is_idle
+    }
+
+    /// The length to which a WAL file of this length should be truncated next, if any. A busy database keeps what
+    /// ordinary commits use, as overwriting a file is cheaper than extending it.
+    pub(crate) fn shrink_target(&self, file_bytes: u64) -> Option<u64> {
+        let limit = wal_limit(self.checkpoint_bytes);
+        let is_due = self.suggests_reader(file_bytes) || self.is_idle && file_bytes > limit;
+        is_due.then(|| limit.max(file_bytes.saturating_sub(MAX_TRUNCATE_BYTES)))
     }
 
     /// Whether a WAL is so long that a reader must be keeping it from restarting.

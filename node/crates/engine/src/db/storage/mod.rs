@@ -39,7 +39,7 @@ use side_file::SideFile;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 use tracing::{debug, warn};
@@ -59,6 +59,8 @@ pub struct Storage {
     identities: Identities,
     /// The WAL's file, for reads that can't wait for `files`.
     wal_file: Arc<File>,
+    /// The length of the WAL that the last pipelined commit has allocated, for itself and its predecessors.
+    allocated_bytes: AtomicU64,
     /// Set once the WAL was found to lack published frames. Later appends may hide the gap again.
     has_lost_frames: AtomicBool,
     is_dropped: AtomicBool,
@@ -81,6 +83,7 @@ impl Storage {
             page_size: database.page_size,
             identities: Identities::of(holder.path()),
             wal_file: wal.file().clone(),
+            allocated_bytes: AtomicU64::new(0),
             has_lost_frames: AtomicBool::new(false),
             holder,
             gate_lock,

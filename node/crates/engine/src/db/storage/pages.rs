@@ -15,6 +15,7 @@ use ring::digest::SHA256;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::sync::atomic::Ordering;
 
 /// The frames of the WAL that pages are read from.
 #[derive(Clone, Copy, Default)]
@@ -36,12 +37,18 @@ impl Storage {
         if frames.0 == 0 { 0 } else { frame_offset(FrameNo(frames.0 + 1), self.page_size) }
     }
 
+    /// The length of the WAL's file, which a restart doesn't change; 0 if it is unknown.
+    pub(in crate::db) fn wal_file_bytes(&self) -> u64 {
+        self.wal_file.metadata().map_or(0, |metadata| metadata.len())
+    }
+
     /// Allocates the disk space for appending this many frames to the WAL and its index.
     pub(in crate::db) fn allocate_frames(&self, count: usize) -> io::Result<()> {
         let last = wal_index::raw_max_frame(&wal_index::raw_header(
             self.holder.region(0).map_err(io::Error::other)?,
         ));
         let last = FrameNo(last.0.saturating_add(count.try_into().unwrap_or(u32::MAX)));
+        self.allocated_bytes.store(self.wal_bytes(last), Ordering::SeqCst);
         allocate(&self.wal_file, self.wal_bytes(last))?;
         self.holder.region(wal_index::regions_for(last) - 1).map(drop).map_err(io::Error::other)
     }
@@ -146,7 +153,7 @@ pub(crate) fn stamp_of(holder: &Holder, page_size: PageSize) -> Result<Stamp, Db
 mod tests {
     use super::*;
     use quire_vfs::format::wal_index::REGION_SIZE;
-    use std::sync::atomic::{AtomicU32, Ordering};
+    use std::sync::atomic::AtomicU32;
     /// Regression: a torn wal-index header counted as a complete checkpoint, so pages that were only in the WAL counted
     /// as durable.
     #[test]

@@ -11,7 +11,7 @@ use quire_node_util::files::{beside, remove_if_there};
 use quire_vfs::fault;
 use quire_vfs::format::append::Appender;
 use quire_vfs::format::wal::{self, Checksum, FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, Salts, WalHeader};
-use quire_vfs::format::wal_index::{self, IndexHeader, WalIndex};
+use quire_vfs::format::wal_index::{self, IndexHeader, Region, WalIndex};
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::holder::{Holder, IndexLock};
 use quire_vfs::pace::Pace;
@@ -281,17 +281,38 @@ impl Wal {
     /// Restarts the WAL if all of it is in the database file and no reader needs it (SQLite's `walRestartLog`).
     fn restart(&self, holder: &Holder, header: IndexHeader) -> Result<IndexHeader, DbError> {
         let region0 = holder.region(0)?;
-        if header.max_frame.0 == 0 || wal_index::backfilled(region0) != header.max_frame {
+        if !is_copied(region0, &header) || !holder.try_lock(IndexLock::Readers)? {
             return Ok(header);
         }
-        if !holder.try_lock(IndexLock::Readers)? {
-            return Ok(header);
-        }
-        let restarted = IndexHeader { max_frame: FrameNo(0), salts: header.salts.next(random()), ..header };
-        wal_index::publish(region0, &restarted);
-        wal_index::reset_checkpoint_info(region0, FrameNo(0));
+        let restarted = publish_restart(region0, header);
         holder.unlock(IndexLock::Readers);
         Ok(restarted)
+    }
+
+    /// Like `restart`, for a node that appends nothing. It spares even the readers that ignore the WAL: the changed
+    /// header would fail their upgrade to a write.
+    pub(crate) fn restart_unused(
+        &mut self,
+        holder: &Holder,
+        header: IndexHeader,
+    ) -> Result<IndexHeader, DbError> {
+        let region0 = holder.region(0)?;
+        if !is_copied(region0, &header) || !holder.try_lock(IndexLock::AllReaders)? {
+            return Ok(header);
+        }
+        let restarted = publish_restart(region0, header);
+        holder.unlock(IndexLock::AllReaders);
+        Ok(*self.published.insert(restarted))
+    }
+
+    /// Truncates the file to `length` bytes, which must include the frames of `header`.
+    pub(crate) fn truncate(&self, header: &IndexHeader, length: u64) -> Result<(), DbError> {
+        // The file of a restarted WAL has its old header until the first append. After a crash, stock SQLite would
+        // recover the old frames that remain, and copy them over newer pages in the database file.
+        if header.max_frame.0 == 0 {
+            self.write_header(&[0; HEADER_SIZE])?;
+        }
+        self.file.set_len(length).map_err(DbError::io(&self.path, "truncating it"))
     }
 
     /// The checkpoint sequence for a new WAL header: one more than in the previous header.
@@ -418,6 +439,19 @@ impl Wal {
         fault::point("apply.published");
         Ok(())
     }
+}
+
+/// Whether the WAL has frames, and all of them are in the database file.
+fn is_copied(region0: &Region, header: &IndexHeader) -> bool {
+    header.max_frame.0 > 0 && wal_index::backfilled(region0) == header.max_frame
+}
+
+/// Empties the wal-index, and returns its new header. The caller has locked the readers out.
+fn publish_restart(region0: &Region, header: IndexHeader) -> IndexHeader {
+    let restarted = IndexHeader { max_frame: FrameNo(0), salts: header.salts.next(random()), ..header };
+    wal_index::publish(region0, &restarted);
+    wal_index::reset_checkpoint_info(region0, FrameNo(0));
+    restarted
 }
 
 fn random() -> u32 {

@@ -1,0 +1,83 @@
+//! The WAL file shrinks after a long read or a large transaction.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
+
+use quire_tests::cluster::{TestCluster, create};
+use quire_tests::hosts::rows;
+use rusqlite::Connection;
+use serde_json::json;
+use std::path::{Path, PathBuf};
+
+const FLAGS: [&str; 1] = ["--checkpoint-mib 1 --checkpoint-idle-s 1"];
+/// The size that a WAL file keeps with these flags.
+const LIMIT: u64 = 4 << 20;
+
+fn beside(file: &Path, suffix: &str) -> PathBuf {
+    format!("{}{suffix}", file.display()).into()
+}
+
+fn wal_bytes(test: &TestCluster, node: u64) -> u64 {
+    beside(&test.node(node).database("app"), "-wal").metadata().unwrap().len()
+}
+
+fn number(connection: &Connection) -> i64 {
+    connection.query_row("SELECT n FROM t", [], |row| row.get(0)).unwrap()
+}
+
+fn shrinks_after_a_long_read(test: &TestCluster) {
+    create(&test.cluster, "app", &json!(["CREATE TABLE t(n, x)", "INSERT INTO t VALUES (0, 0)"])).unwrap();
+    let (reader, writer) = (test.open(1, "app"), test.open(1, "app"));
+    reader.execute_batch("BEGIN").unwrap();
+    assert_eq!(number(&reader), 0);
+    for _ in 0..28 {
+        writer.execute_batch("UPDATE t SET n = n + 1, x = randomblob(500000)").unwrap();
+    }
+    assert!(wal_bytes(test, 1) > 3 * LIMIT);
+    assert_eq!(number(&reader), 0);
+    reader.execute_batch("COMMIT").unwrap();
+    // The database is never idle, and every commit overlaps a read.
+    test.wait("the WAL to shrink", || {
+        reader.execute_batch("BEGIN").unwrap();
+        let before = number(&reader);
+        writer.execute_batch("UPDATE t SET n = n + 1, x = randomblob(50000)").unwrap();
+        assert_eq!(number(&reader), before);
+        reader.execute_batch("COMMIT").unwrap();
+        writer.execute_batch("UPDATE t SET n = n + 1; UPDATE t SET n = n + 1").unwrap();
+        wal_bytes(test, 1) <= 2 * LIMIT
+    });
+    drop((reader, writer));
+    test.assert_identical("app", &["SELECT n FROM t"]);
+    assert!(!test.node(1).log().contains("rebuilding"), "{}", test.node(1).log());
+}
+
+#[test]
+fn a_busy_wal_shrinks_after_a_long_read() {
+    shrinks_after_a_long_read(&TestCluster::start(1, &FLAGS));
+}
+
+#[test]
+fn a_busy_wal_shrinks_beside_pipelined_connections() {
+    shrinks_after_a_long_read(&TestCluster::start_pipelined(1, &FLAGS));
+}
+
+#[test]
+fn an_idle_wal_shrinks_and_leaves_no_old_commit_to_recover() {
+    let mut test = TestCluster::start(2, &FLAGS);
+    create(&test.cluster, "app", &json!(["CREATE TABLE t(n)", "INSERT INTO t VALUES (1)"])).unwrap();
+    let app = test.open(1, "app");
+    app.execute_batch("BEGIN; UPDATE t SET n = 2; CREATE TABLE large AS SELECT randomblob(12000000); COMMIT")
+        .unwrap();
+    test.wait_applied("app");
+    test.wait("the WALs to shrink", || wal_bytes(&test, 1) <= LIMIT && wal_bytes(&test, 2) <= LIMIT);
+
+    // Stock SQLite recovers the WAL that a crash leaves. The commits at its start are older than the file.
+    test.kill(2);
+    let (original, copy) = (test.node(2).database("app"), test.dir.path().join("copy.db"));
+    for suffix in ["", "-wal"] {
+        std::fs::copy(beside(&original, suffix), beside(&copy, suffix)).unwrap();
+    }
+    assert_eq!(rows(&copy, "SELECT n FROM t, large"), ["2"]);
+    test.start_node(2);
+    test.wait("a write", || app.execute_batch("UPDATE t SET n = 3").is_ok());
+    drop(app);
+    test.assert_identical("app", &["SELECT n FROM t, large"]);
+}
