@@ -16,7 +16,7 @@ mod run;
 mod tests;
 
 use clap::parser::ValueSource;
-use clap::{Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{Arg, Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use help::with_times;
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -31,7 +31,7 @@ pub use data::{
     BackupArgs, BackupFormat, ChangesArgs, Db, DiffArgs, ExtractArgs, ForkArgs, ImportArgs, Inspect,
     RestoreArgs, RevertArgs,
 };
-pub use history::{ChangeKind, HistoryArgs, UndoArgs};
+pub use history::{ChangeKind, CommitFilterArgs, HistoryArgs, UndoArgs};
 pub use quire_node_engine::config::args::NodeArgs;
 pub use recover::RecoverArgs;
 pub use run::{ClientAddress, ExtensionArgs, InviteArgs, Libc, RunArgs};
@@ -42,12 +42,13 @@ pub use run::{ClientAddress, ExtensionArgs, InviteArgs, Libc, RunArgs};
 pub struct Cli {
     #[command(subcommand)]
     pub command: CliCommand,
-    /// Log filter, such as `info` or `quire_node=debug`.
+    /// Log filter, such as `quire_node=debug` [default: info; under quire run, warnings and the audit log].
     #[arg(
         long,
         global = true,
         env = "QUIRE_LOG",
         default_value = "info,openraft=error",
+        hide_default_value = true,
         value_name = "FILTER"
     )]
     pub log: String,
@@ -59,12 +60,21 @@ pub struct Cli {
 impl Cli {
     /// All commands and flags, with the overview that `quire --help` prints.
     pub(crate) fn definition() -> Command {
-        help::with_overview(Cli::command())
+        help::with_overview(Cli::command().mut_subcommand("run", help::with_common_flags_first))
     }
 
     /// Parses the command line, and records where values came from. Exits after `--help` or a usage error.
     pub fn from_command_line() -> Cli {
-        let matches = Cli::definition().get_matches();
+        let mut definition = Cli::definition();
+        // A URL is meant for the commands that connect to a node. It is no address to listen on.
+        if std::env::var("QUIRE_HTTP_ADDR").is_ok_and(|address| address.contains("://")) {
+            for name in ["node", "run"] {
+                let without_env = |arg: Arg| arg.env(None::<&str>);
+                definition =
+                    definition.mut_subcommand(name, |command| command.mut_arg("http_addr", without_env));
+            }
+        }
+        let matches = definition.try_get_matches().unwrap_or_else(|error| help::with_tip(error).exit());
         let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
         match (&mut cli.command, matches.subcommand()) {
             (CliCommand::Run(args), Some((_, command_matches))) => {
@@ -86,7 +96,7 @@ pub enum CliCommand {
     Node(Box<NodeArgs>),
     /// Run an app on replicated databases.
     #[command(
-        override_usage = "quire run [--db FILE]... [NODE'S FLAGS] -- APP [ARGUMENT]...\n       quire run --undo --db FILE...",
+        override_usage = "quire run [--db FILE]... [NODE'S FLAGS] -- APP [ARGUMENT]...\n       quire run --eject --db FILE...",
         long_about = "Run an app on replicated databases. If no node runs on the data directory, start one, wait until it \
         serves, and stop it after the app. Apps in Python, Node.js, Ruby, PHP, Perl, R and Java need no change: their runtime loads the extension. \
         Signals are passed on, and the exit status is the app's."
@@ -122,7 +132,8 @@ pub enum CliCommand {
     #[command(
         long_about = "Undo one commit in a new transaction, and keep the later ones. Rows that have changed since are \
         skipped and listed. At a terminal, it shows a preview and asks first. The cluster needs an archive.",
-        after_help = "Examples:\n  quire undo 4711\n  quire undo 4711 --table orders --key 42\n  quire undo 4711 --dry-run"
+        after_help = with_times("Examples:\n  quire undo 4711\n  quire undo 4711 --table orders --key 42\n  \
+        quire undo --kind delete --min-rows 100 --dry-run")
     )]
     Undo(UndoArgs),
     /// Stream row changes as JSON, or send them to a webhook.

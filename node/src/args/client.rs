@@ -13,8 +13,8 @@ pub struct ClientArgs {
     /// HTTP address of a node; https://HOST:PORT if it uses HTTPS.
     #[arg(long, env = "QUIRE_HTTP_ADDR", default_value = DEFAULT_HTTP_ADDR, value_name = "HOST:PORT")]
     pub http_addr: String,
-    /// Credentials, if the node requires authentication.
-    #[arg(long, env = "QUIRE_USER", value_name = "NAME:PASSWORD", hide_env_values = true)]
+    /// The user, if the node has users. QUIRE_PASSWORD may hold the password.
+    #[arg(long, env = "QUIRE_USER", value_name = "NAME[:PASSWORD]", hide_env_values = true)]
     pub user: Option<String>,
     /// The CA certificate for the node's HTTPS, in PEM.
     #[arg(long, env = "QUIRE_CACERT", value_name = "FILE")]
@@ -45,7 +45,7 @@ pub struct ShellArgs {
     /// The same as ADDRESS.
     #[arg(long, alias = "node", env = "QUIRE_HTTP_ADDR", default_value = DEFAULT_HTTP_ADDR, value_name = "HOST:PORT")]
     pub http_addr: String,
-    /// The database [default: the only one, or else main].
+    /// The database [default: the setting default-db, main, or the only one].
     #[arg(long, value_name = "NAME")]
     pub db: Option<String>,
     /// The user, if the node has users. Without a password, the shell reads QUIRE_PASSWORD, or prompts for one.

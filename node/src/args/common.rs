@@ -5,7 +5,7 @@ use clap::Args;
 /// `--db NAME`.
 #[derive(Clone, Debug, Default, Args)]
 pub struct DatabaseArgs {
-    /// The database [default: the only one, or else main].
+    /// The database [default: the setting default-db, main, or the only one].
     #[arg(long, value_name = "NAME")]
     pub db: Option<String>,
     /// The former spelling of --db.

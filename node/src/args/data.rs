@@ -70,8 +70,8 @@ pub enum Db {
         after_help = with_times("Example:\n  quire db extract data/uploads/logo.png --app shop --at -1h")
     )]
     Extract(ExtractArgs),
-    /// Create a database from another one as of a point in time.
-    #[command(after_help = with_times("Example:\n  quire db fork app-test --db app --at yesterday"))]
+    /// Create a database from another one, as it is now or was earlier.
+    #[command(after_help = with_times("Examples:\n  quire db fork staging\n  quire db fork app-test --db app --at yesterday"))]
     Fork(ForkArgs),
     /// Return a database or some tables to a point in time.
     #[command(
@@ -91,12 +91,12 @@ pub struct ForkArgs {
     /// Formerly, the source came first and the new database second.
     #[arg(hide = true, conflicts_with = "db")]
     second: Option<String>,
-    /// The database to copy [default: the only one, or else main].
+    /// The database to copy [default: the setting default-db, main, or the only one].
     #[arg(long, value_name = "NAME")]
     db: Option<String>,
-    /// The point in time to copy.
+    /// The point in time to copy, from the archive [default: the present].
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
-    pub at: String,
+    pub at: Option<String>,
     #[command(flatten)]
     pub client: ClientArgs,
 }
@@ -233,7 +233,7 @@ impl ChangesArgs {
 pub struct ImportArgs {
     /// The file; - for standard input.
     pub file: PathBuf,
-    /// The database, created if it doesn't exist [default: the only one, or else main].
+    /// The database, created if it doesn't exist [default: the setting default-db, main, or the only one].
     #[arg(long, value_name = "NAME")]
     pub db: Option<String>,
     /// Overwrite the database's content; when importing into a table, the table's rows.
@@ -279,7 +279,7 @@ pub struct BackupArgs {
     /// Back up all databases to files NAME.db (or .sql) in this directory.
     #[arg(long, value_name = "DIR", conflicts_with = "db")]
     pub all: Option<PathBuf>,
-    /// The database [default: the only one, or else main].
+    /// The database [default: the setting default-db, main, or the only one].
     #[arg(long, value_name = "NAME")]
     pub db: Option<String>,
     /// The kind of file to write.
@@ -360,7 +360,7 @@ pub struct RestoreArgs {
     /// List the databases and states in the archive.
     #[arg(long, requires = "archive", conflicts_with_all = ["file", "at", "into"], help_heading = "From an archive")]
     pub list: bool,
-    /// The database, created if it doesn't exist [default: the only one, or else main].
+    /// The database, created if it doesn't exist [default: the setting default-db, main, or the only one].
     #[arg(long, value_name = "NAME")]
     pub db: Option<String>,
     /// Overwrite the database's content, or the file that is written.

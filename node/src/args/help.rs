@@ -1,6 +1,7 @@
-//! The overview of `quire --help`, and help text that commands share.
+//! The overview of `quire --help`, help text that commands share, and tips for common mistakes.
 
 use clap::Command;
+use clap::error::{ContextKind, Error, ErrorKind};
 
 /// The commands by task.
 pub(super) const TASKS: [(&str, &[&str]); 7] = [
@@ -32,6 +33,55 @@ const TIMES: &str = "TIME is one of:
 /// A command's examples, followed by the accepted time formats.
 pub(super) fn with_times(examples: &str) -> String {
     format!("{examples}\n\n{TIMES}")
+}
+
+/// The flags that `quire run -h` shows, and `--help` shows first, with their short descriptions.
+const COMMON_RUN_FLAGS: [(&str, &str); 10] = [
+    ("db", "Replicate this database of the app"),
+    ("dir", "Replicate all databases below this directory"),
+    ("single", "Run the app on one node at a time"),
+    ("files", "With --single: also replicate the files below this directory"),
+    ("restart", "Restart the app and the node when they fail"),
+    ("join_file", "Join with the invitation in this file"),
+    ("raft_addr", "Listen for other nodes here"),
+    ("http_addr", "Listen for HTTP here"),
+    ("data_dir", "The node's directory"),
+    ("archive", "Archive all commits to /DIR or s3://BUCKET"),
+];
+
+pub(super) fn with_common_flags_first(run: Command) -> Command {
+    let run = run.mut_args(|arg| match COMMON_RUN_FLAGS.iter().position(|(id, _)| arg.get_id() == *id) {
+        Some(position) => {
+            let long = arg.get_long_help().or(arg.get_help()).cloned().unwrap_or_default();
+            let short = COMMON_RUN_FLAGS[position].1;
+            arg.long_help(long).help(short).help_heading(None::<&str>).display_order(position)
+        }
+        None if arg.is_positional() => arg,
+        None if arg.get_help_heading().is_none() => arg.help_heading("More options").hide_short_help(true),
+        None => arg.hide_short_help(true),
+    });
+    run.after_help("`quire run --help` shows all flags.").after_long_help("")
+}
+
+/// Replaces a usage error with a better one, if the mistake is a common one.
+pub(super) fn with_tip(error: Error) -> Error {
+    let word = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+    let (command, argument) = (word(ContextKind::InvalidSubcommand), word(ContextKind::InvalidArg));
+    let is_db_command = |path: &&str| path.strip_prefix("db ") == Some(command.as_str());
+    let has_word = |word: &str| std::env::args_os().any(|arg| arg == word);
+    let tip = match error.kind() {
+        ErrorKind::InvalidSubcommand if command == "version" => {
+            "there is no such command; use `quire --version`".into()
+        }
+        ErrorKind::InvalidSubcommand if TASKS.iter().any(|(_, paths)| paths.iter().any(is_db_command)) => {
+            format!("there is no such command; use `quire db {command}`")
+        }
+        ErrorKind::UnknownArgument if has_word("run") && !has_word("--") && !argument.starts_with('-') => {
+            format!("put `--` before the app: quire run [FLAGS] -- {argument} ...")
+        }
+        _ => return error,
+    };
+    Error::raw(error.kind(), tip + "\n")
 }
 
 /// Replaces clap's flat list of commands with a list grouped by task.

@@ -6,7 +6,7 @@ use clap::{Args, ValueEnum, value_parser};
 /// Selects a database, and tables or a row in it.
 #[derive(Clone, Debug, Args)]
 pub struct RowFilterArgs {
-    /// The database [default: the only one, or else main].
+    /// The database [default: the setting default-db, main, or the only one].
     #[arg(long, value_name = "NAME")]
     pub db: Option<String>,
     /// Only this table; may be repeated.
@@ -17,14 +17,9 @@ pub struct RowFilterArgs {
     pub key: Vec<String>,
 }
 
-/// Flags of `quire history`.
+/// Selects commits.
 #[derive(Clone, Debug, Args)]
-pub struct HistoryArgs {
-    /// Show the rows of this commit instead of the list.
-    #[arg(value_parser = value_parser!(u64).range(1..), conflicts_with_all = ["from", "to", "kind", "min_rows"])]
-    pub index: Option<u64>,
-    #[command(flatten)]
-    pub rows: RowFilterArgs,
+pub struct CommitFilterArgs {
     /// Only commits after this time.
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     pub from: Option<String>,
@@ -37,6 +32,21 @@ pub struct HistoryArgs {
     /// Only commits with at least this many matching rows.
     #[arg(long, value_name = "N")]
     pub min_rows: Option<u64>,
+}
+
+/// The flags of [`CommitFilterArgs`].
+const COMMIT_FILTERS: [&str; 4] = ["from", "to", "kind", "min_rows"];
+
+/// Flags of `quire history`.
+#[derive(Clone, Debug, Args)]
+pub struct HistoryArgs {
+    /// Show the rows of this commit instead of the list.
+    #[arg(value_parser = value_parser!(u64).range(1..), conflicts_with_all = COMMIT_FILTERS)]
+    pub index: Option<u64>,
+    #[command(flatten)]
+    pub rows: RowFilterArgs,
+    #[command(flatten)]
+    pub commits: CommitFilterArgs,
     /// Show at most this many commits; with INDEX, this many rows of each table.
     #[arg(long, short = 'n', default_value_t = 20, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     pub limit: u32,
@@ -56,11 +66,14 @@ pub enum ChangeKind {
 /// Flags of `quire undo`.
 #[derive(Clone, Debug, Args)]
 pub struct UndoArgs {
-    /// The commit, as quire history lists it.
+    /// The commit, as quire history lists it [default: the newest that matches the filters].
     #[arg(value_parser = value_parser!(u64).range(1..))]
-    pub index: u64,
+    #[arg(required_unless_present_any = COMMIT_FILTERS, conflicts_with_all = COMMIT_FILTERS)]
+    pub index: Option<u64>,
     #[command(flatten)]
     pub rows: RowFilterArgs,
+    #[command(flatten)]
+    pub commits: CommitFilterArgs,
     /// Show what would change, and change nothing.
     #[arg(long)]
     pub dry_run: bool,

@@ -30,8 +30,11 @@ pub struct RunArgs {
     pub name: Option<String>,
     /// Replace the link at the path of --db, or the links below --dir, by ordinary files with the current
     /// content.
-    #[arg(long, requires = "databases", conflicts_with_all = ["app", "restart"])]
+    #[arg(long = "eject", alias = "undo", requires = "databases", conflicts_with_all = ["app", "restart"])]
     pub undo: bool,
+    /// With --eject: use this node's replica without waiting for the cluster. It may lack the newest commits.
+    #[arg(long, requires = "undo", conflicts_with = "app")]
+    pub no_leader: bool,
     /// Intercept the app's writes instead of loading the extension into it. For Python, Node.js and other
     /// runtimes whose driver has its own SQLite, such as libsql.
     #[arg(long, conflicts_with = "undo")]

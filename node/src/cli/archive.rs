@@ -13,6 +13,7 @@ use quire_node_archive::history::locate::ArchivedState;
 use quire_node_archive::history::point_in_time::{PointInTime, now, rfc3339};
 use quire_node_archive::history::restore::{RestoreProgress, Restored, restore as restore_to};
 use quire_node_archive::history::summary::{existed, summary, wait_timeout};
+use quire_node_archive::history::view::HistoricalView;
 use quire_node_archive::store::Archive;
 use quire_node_archive::url::archive_url;
 use serde_json::{Value, json};
@@ -231,7 +232,14 @@ impl ArchiveSource {
                 all.retain(existed);
             }
         }
-        database::default_of(&all)
+        let describe = |name: &String| {
+            let find =
+                || self.runtime.block_on(HistoricalView::find(&self.archive.of(name), self.point)).ok();
+            let pages =
+                (name == database::MAIN && all.len() > 1).then(find).flatten().map(|view| view.pages());
+            json!({ "name": name, "pages": pages })
+        };
+        database::default_of(&all.iter().map(describe).collect::<Vec<_>>())
     }
 
     /// The databases that existed at the point in time.

@@ -7,6 +7,7 @@ use super::run::paths::{AppPath, follow};
 use super::{confirm, database, progress, time};
 use crate::args::{BackupArgs, BackupFormat, ConfirmArgs};
 use anyhow::{Context as _, anyhow, bail, ensure};
+use flate2::read::GzDecoder;
 use quire_node_util::files::{remove_if_there, sync_dir};
 use quire_node_util::replace::{open_partial, partial, replace};
 use serde_json::{Value, json};
@@ -29,7 +30,10 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     let client = Client::with(&args.client)?;
     let at = time::resolve_optional("--at", args.at.as_deref())?;
     let files: Vec<(String, PathBuf)> = match (&args.file, &args.all) {
-        (Some(file), None) => vec![(choose(&client, args.db.as_deref())?, file.clone())],
+        (Some(file), None) => {
+            warn_if_misnamed(args, file);
+            vec![(database::choose(&client, args.db.as_deref())?, file.clone())]
+        }
         (_, Some(dir)) => {
             let names = database::names(&databases(&client)?);
             // The names come from the node and become local paths, so validate them.
@@ -43,13 +47,25 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
         confirm_overwrite(args.confirm, files.iter().map(|(_, file)| file))?;
     }
     let mut done = Vec::new();
-    let mut is_stdout_free = true;
+    let (mut is_stdout_free, mut code) = (true, ExitCode::SUCCESS);
     for (name, file) in &files {
         let target = BackupTarget::new(file, args.force)?;
         is_stdout_free &= target.is_file();
         target.track_partial(&cleanup);
-        let saved =
-            download(&client, &path(&client, args, name, at.as_deref())?, name, !args.compress, &target)?;
+        let path = path(&client, args, name, at.as_deref())?;
+        let saved = match save(&client, &path, name, !args.compress, &target, args.db.is_none()) {
+            Ok(saved) => saved,
+            // The other databases are still backed up.
+            Err(why) if why.is::<EmptyBackup>() => {
+                super::print_error(&why.context(format!("{name} was not backed up")));
+                code = ExitCode::FAILURE;
+                continue;
+            }
+            Err(why) if why.to_string().contains("add noleader") => {
+                bail!(why.to_string().replace("add noleader", "add --no-leader"))
+            }
+            Err(why) => return Err(why),
+        };
         done.push(json!({ "database": name, "file": file, "bytes": saved.bytes, "index": saved.index }));
     }
     let report = |text: String| if is_stdout_free { println!("{text}") } else { eprintln!("{text}") };
@@ -61,24 +77,43 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
             report(format!("{name}: {} bytes in {file}", backup["bytes"]));
         }
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(code)
 }
 
-/// Chooses the database. Warns if the default is an empty `main`, which a mere read could create in earlier versions,
-/// and which is rarely the database that the user means.
-fn choose(client: &Client, given: Option<&str>) -> anyhow::Result<String> {
-    let name = database::choose(client, given)?;
-    if given.is_none() {
-        let all = database::visible_databases(client)?;
-        if all.len() > 1 && all.iter().any(|database| database["name"] == *name && database["pages"] == 1) {
-            let names = database::listed(&database::names(&all));
-            eprintln!(
-                "quire: warning: {name} is empty. Choose a database with --db: {}",
-                super::display::line(&names)
-            );
-        }
+/// Warns if the file's name suggests another format. The name doesn't choose it, as scripts rely on the default.
+fn warn_if_misnamed(args: &BackupArgs, file: &Path) {
+    let name = file.to_string_lossy();
+    let is_sql = name.trim_end_matches(".gz").ends_with(".sql") && args.format != BackupFormat::Sql;
+    let is_gzip = name.ends_with(".gz") && !args.compress;
+    if is_sql {
+        eprintln!("quire: warning: {name} will be a SQLite file; for an SQL script, add --format sql");
     }
-    Ok(name)
+    if is_gzip {
+        eprintln!("quire: warning: {name} will not be compressed; for that, add --compress");
+    }
+}
+
+/// A backup with content would be replaced by an empty one.
+#[derive(Debug, thiserror::Error)]
+#[error("it has content, but the database is empty, so it was kept. Name the database with --db")]
+struct EmptyBackup;
+
+/// Whether a file is known to be empty, or the backup of a database without a schema, in any format.
+fn is_empty(file: &Path) -> bool {
+    /// More than the script of an empty database.
+    const HEAD_BYTES: u64 = 1024;
+    let head = |from: &mut dyn Read| {
+        let mut head = Vec::new();
+        from.take(HEAD_BYTES).read_to_end(&mut head).map(|_| head)
+    };
+    let unpacked = File::open(file).and_then(|file| head(&mut GzDecoder::new(file)));
+    let Ok(head) = unpacked.or_else(|_| head(&mut File::open(file)?)) else { return false };
+    if head.starts_with(b"SQLite format 3\0") {
+        // The root of `sqlite_schema` is a leaf page without cells.
+        return matches!(head.get(100..105), Some([0x0d, _, _, 0, 0]));
+    }
+    let is_frame = |line: &str| ["PRAGMA ", "BEGIN ", "COMMIT;"].iter().any(|word| line.starts_with(word));
+    String::from_utf8_lossy(&head).lines().all(is_frame)
 }
 
 /// Asks before existing files are overwritten.
@@ -204,6 +239,18 @@ pub(super) fn download(
     is_uncompressed: bool,
     target: &BackupTarget,
 ) -> anyhow::Result<Downloaded> {
+    save(client, path, name, is_uncompressed, target, false)
+}
+
+/// Like `download`. With `keeps_content`, an empty backup replaces no file that has content.
+fn save(
+    client: &Client,
+    path: &str,
+    name: &str,
+    is_uncompressed: bool,
+    target: &BackupTarget,
+    keeps_content: bool,
+) -> anyhow::Result<Downloaded> {
     let response = fetch(client, path)?;
     let number = |key: &str| response.headers().get(key)?.to_str().ok()?.parse::<u64>().ok();
     let (size, index) = (number("x-quire-size"), number("x-quire-index"));
@@ -212,7 +259,7 @@ pub(super) fn download(
     let mut body = bar.wrap_read(response.into_body().into_reader());
     let written = match target {
         BackupTarget::File(file) => {
-            write(&mut body, expected, file).with_context(|| file.display().to_string())
+            write(&mut body, expected, file, keeps_content).with_context(|| file.display().to_string())
         }
         BackupTarget::Stream(to) => copy(&mut body, expected, to),
     };
@@ -249,11 +296,20 @@ pub(super) fn create(file: &Path) -> anyhow::Result<File> {
 }
 
 /// Copies the stream to a file atomically: a failure leaves no partial file.
-fn write(from: &mut impl Read, expected: Option<u64>, file: &Path) -> anyhow::Result<u64> {
+fn write(
+    from: &mut impl Read,
+    expected: Option<u64>,
+    file: &Path,
+    keeps_content: bool,
+) -> anyhow::Result<u64> {
     let new = open_partial(file).with_context(|| partial(file).display().to_string())?;
     let written = (|| {
         new.set_len(0)?;
         let bytes = copy(from, expected, &new)?;
+        ensure!(
+            !(keeps_content && file.exists() && !is_empty(file) && is_empty(&partial(file))),
+            EmptyBackup
+        );
         new.sync_all()?;
         replace(file, &new)?;
         sync_dir(file)?;

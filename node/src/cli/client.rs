@@ -348,8 +348,10 @@ pub(super) fn check(address: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The `Authorization` header for `NAME:PASSWORD`.
+/// The `Authorization` header for `NAME:PASSWORD`, or for `NAME` with the password in the environment.
 pub(super) fn authorization(user: &str) -> String {
+    let password = std::env::var("QUIRE_PASSWORD").ok().filter(|_| !user.contains(':'));
+    let user = password.map_or_else(|| user.to_owned(), |password| format!("{user}:{password}"));
     let mut value = b"Basic ".to_vec();
     base64(user.as_bytes(), &mut value);
     String::from_utf8_lossy(&value).into_owned()

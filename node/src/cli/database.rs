@@ -1,4 +1,5 @@
-//! Chooses the database for a command without `--db`: `main` if it exists, or else the only database.
+//! Chooses the database for a command without `--db`: that of the setting `default-db`, or else `main`, or else the only
+//! database. An empty `main` doesn't count beside others, as any failed HTTP write without `db=` creates it.
 
 use super::backup::{databases, escape};
 use super::client::{Client, StatusError, list, text};
@@ -16,7 +17,7 @@ const MAX_LISTED: usize = 20;
 pub(super) fn choose(client: &Client, given: Option<&str>) -> anyhow::Result<String> {
     let name = match given {
         Some(name) => name.to_owned(),
-        None => default_of(&names(&visible_databases(client)?))?,
+        None => default_of(&visible_databases(client)?)?,
     };
     quire_node_util::name::check(&name)?;
     Ok(name)
@@ -64,11 +65,19 @@ pub(super) fn names(databases: &[Value]) -> Vec<String> {
     databases.iter().map(|database| text(&database["name"]).to_owned()).collect()
 }
 
-/// The default among these databases.
-pub(super) fn default_of(names: &[String]) -> anyhow::Result<String> {
+/// The default among these databases, which have the form of `/db/list`.
+pub(super) fn default_of(databases: &[Value]) -> anyhow::Result<String> {
+    if let Some(database) = databases.iter().find(|database| database["default"] == true) {
+        return Ok(text(&database["name"]).to_owned());
+    }
+    let mut names = names(databases);
+    // The size of a fenced replica proves nothing.
+    let has_empty_main =
+        databases.iter().any(|db| db["name"] == MAIN && db["pages"] == 1 && db["fenced"].is_null());
     // An app's files are never the default.
-    let names: Vec<_> =
-        names.iter().filter(|name| !name.ends_with(quire_node_util::name::FILES_SUFFIX)).cloned().collect();
+    names.retain(|name| {
+        !(name.ends_with(quire_node_util::name::FILES_SUFFIX) || has_empty_main && name == MAIN)
+    });
     match &names[..] {
         [only] => Ok(only.clone()),
         _ if names.is_empty() || names.iter().any(|name| name == MAIN) => Ok(MAIN.into()),

@@ -110,8 +110,20 @@ pub(super) fn commit(
     selection: &str,
     limit: u32,
 ) -> anyhow::Result<Value> {
-    let before = index.saturating_sub(1).to_string();
-    let response = paired(client, name, (&before, &index.to_string()), selection, limit)?;
+    let (before, after) = (index.saturating_sub(1).to_string(), index.to_string());
+    let response = paired(client, name, (&before, &after), selection, limit).or_else(|error| {
+        // The user has named the commit, not the entry before it.
+        if [format!("at entry {before}:"), format!("entry {before} does not")]
+            .iter()
+            .any(|part| error.to_string().contains(part))
+        {
+            paired(client, name, (&after, &after), "", 0)?;
+            anyhow::bail!(
+                "the archive has no state of {name} before commit {index}, so its changes are unknown"
+            );
+        }
+        Err(error)
+    })?;
     ensure!(
         response["to"]["index"] == index,
         "{index} is not a commit of {name}; `quire history --db {name}` lists them"

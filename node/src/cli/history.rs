@@ -8,7 +8,7 @@ use super::client::{Client, LOAD_TIMEOUT, list, text};
 use super::diff::{self, RowCounts};
 use super::display::{Hint, line};
 use super::{backup, database, progress, time};
-use crate::args::{ChangeKind, HistoryArgs};
+use crate::args::{ChangeKind, CommitFilterArgs, HistoryArgs, UndoArgs};
 use anyhow::{Context as _, bail};
 use clap::ValueEnum as _;
 use quire_node_archive::history::point_in_time::{PointInTime, now};
@@ -25,27 +25,44 @@ const MAX_PAGES: u32 = 100;
 const LARGE_DELETION: u64 = 100;
 
 pub(super) fn run(args: &HistoryArgs) -> anyhow::Result<ExitCode> {
-    let from = time::resolve_optional("--from", args.from.as_deref())?;
-    let to = time::resolve("--to", args.to.as_deref().unwrap_or("now"))?;
-    let client = Client::with(&args.client)?;
-    let name = database::choose(&client, args.rows.db.as_deref())?;
-    let mut args = args.clone();
-    let before = args.index.map(|index| (index - 1).to_string()).or_else(|| from.clone());
-    args.rows.tables = database::tables(&client, &name, &args.rows.tables, before.as_deref())?;
-    let history = History { args: &args, client, name, from };
+    let history = History::new(args.clone())?;
     match args.index {
         Some(index) => history.show(index)?,
-        None => history.list(to)?,
+        None => history.list()?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-struct History<'a> {
-    args: &'a HistoryArgs,
+/// The index of the newest commit of a database that matches the filters of `quire undo`.
+pub(super) fn newest_match(args: &UndoArgs, name: &str) -> anyhow::Result<u64> {
+    let UndoArgs { mut rows, commits, client, .. } = args.clone();
+    rows.db = Some(name.to_owned());
+    let found = History::new(HistoryArgs { index: None, rows, commits, limit: 1, client })?.search(false)?;
+    let index = found.matched.first().and_then(|commit| commit["index"].as_u64());
+    index.with_context(|| match found.older {
+        Some(older) => format!("no commit of {name} after {older} matches; to search on, add --to {older}"),
+        None => format!("no commit of {name} matches; nothing was changed"),
+    })
+}
+
+struct History {
+    args: HistoryArgs,
     client: Client,
     name: String,
     /// `--from`, in the form that nodes accept.
     from: Option<String>,
+    /// `--to`, likewise.
+    to: String,
+}
+
+/// The result of a search.
+struct Found {
+    /// Newest first.
+    matched: Vec<Value>,
+    /// The tables that the searched commits have changed.
+    tables: BTreeSet<String>,
+    /// The log index at which the search would continue.
+    older: Option<u64>,
 }
 
 /// A page of commits, oldest first.
@@ -55,7 +72,17 @@ struct HistoryPage {
     older: Option<u64>,
 }
 
-impl History<'_> {
+impl History {
+    fn new(mut args: HistoryArgs) -> anyhow::Result<History> {
+        let from = time::resolve_optional("--from", args.commits.from.as_deref())?;
+        let to = time::resolve("--to", args.commits.to.as_deref().unwrap_or("now"))?;
+        let client = Client::with(&args.client)?;
+        let name = database::choose(&client, args.rows.db.as_deref())?;
+        let before = args.index.map(|index| (index - 1).to_string()).or_else(|| from.clone());
+        args.rows.tables = database::tables(&client, &name, &args.rows.tables, before.as_deref())?;
+        Ok(History { args, client, name, from, to })
+    }
+
     fn hint(&self, command: &str) -> Hint {
         Hint::new(command, &self.name, &self.args.client)
     }
@@ -82,8 +109,9 @@ impl History<'_> {
         Ok(())
     }
 
-    fn list(&self, mut to: String) -> anyhow::Result<()> {
-        let args = self.args;
+    /// Finds the matching commits. With `prints`, each is printed when it is found.
+    fn search(&self, prints: bool) -> anyhow::Result<Found> {
+        let (args, mut to) = (&self.args, self.to.clone());
         let from = self.from.as_deref().map(|from| from.parse::<PointInTime>()?.resolve(now()));
         let from = from.transpose().context("--from")?;
         let (mut matched, mut tables, mut older) = (Vec::new(), BTreeSet::new(), None);
@@ -106,7 +134,7 @@ impl History<'_> {
                 }
                 tables.extend(list(&commit["tables"]).map(|table| line(text(&table["table"]))));
                 if self.is_match(&commit) {
-                    if !args.client.json {
+                    if prints {
                         bar.suspend(|| print(&commit, matched.is_empty()));
                     }
                     matched.push(commit);
@@ -116,6 +144,12 @@ impl History<'_> {
             to = index.to_string();
         }
         bar.finish_and_clear();
+        Ok(Found { matched, tables, older })
+    }
+
+    fn list(&self) -> anyhow::Result<()> {
+        let args = &self.args;
+        let Found { matched, tables, older } = self.search(!args.client.json)?;
         if args.client.json {
             println!("{}", json!({ "database": self.name, "commits": matched, "older": older }));
             return Ok(());
@@ -131,7 +165,7 @@ impl History<'_> {
     }
 
     fn is_filtered(&self) -> bool {
-        let HistoryArgs { rows, kind, min_rows, .. } = self.args;
+        let HistoryArgs { rows, commits: CommitFilterArgs { kind, min_rows, .. }, .. } = &self.args;
         !rows.tables.is_empty() || !rows.key.is_empty() || !kind.is_empty() || min_rows.is_some()
     }
 
@@ -162,7 +196,7 @@ impl History<'_> {
     }
 
     fn is_match(&self, commit: &Value) -> bool {
-        let HistoryArgs { rows: filter, kind, min_rows, .. } = self.args;
+        let HistoryArgs { rows: filter, commits: CommitFilterArgs { kind, min_rows, .. }, .. } = &self.args;
         let wants = |one| kind.is_empty() || kind.contains(&one);
         // Dropping a database deletes all its rows, so it matches regardless of `--min-rows`.
         if commit["dropped"] == true {
@@ -189,14 +223,17 @@ impl History<'_> {
     }
 
     fn print_hints(&self, matched: &[Value], older: Option<u64>) {
-        let args = self.args;
+        let args = &self.args;
         println!();
         if let Some(older) = older {
-            let kinds =
-                args.kind.iter().filter_map(|kind| Some(kind.to_possible_value()?.get_name().to_owned()));
+            let kinds = args
+                .commits
+                .kind
+                .iter()
+                .filter_map(|kind| Some(kind.to_possible_value()?.get_name().to_owned()));
             let hint = self.command_for_rows(&format!("history --to {older}")).with("--kind", kinds);
             let hint = hint
-                .with("--min-rows", args.min_rows.map(|rows| rows.to_string()))
+                .with("--min-rows", args.commits.min_rows.map(|rows| rows.to_string()))
                 .with("--from", &self.from);
             println!("Older commits:    {hint}");
             if !self.is_filtered() {

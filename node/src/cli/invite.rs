@@ -28,7 +28,8 @@ pub fn run(args: &InviteArgs) -> anyhow::Result<ExitCode> {
     })?;
     let key = key::newest(&directory, key)?;
     let client = Client::with(&args.client)?;
-    let store = client.get("/status?key=store")?;
+    let status = client.get("/status")?;
+    let store = &status["store"];
     if store["cluster_id"] != hex(&key.cluster_id()) {
         bail!(
             "the node at {} belongs to a different cluster than the key in {}",
@@ -41,23 +42,50 @@ pub fn run(args: &InviteArgs) -> anyhow::Result<ExitCode> {
         "the key in {} was replaced by a key rotation: give --data-dir of a running node",
         path.display()
     );
-    let addresses = addresses(&store);
+    let addresses = addresses(store);
     ensure!(!addresses.is_empty(), "the node at {} has not joined a cluster yet", client.address());
     let token = Invitation { key, addresses: addresses.clone() }.encode();
+    let protection = protection_flags(&status["http"]);
+    // Scripts rely on the invitation being the last word.
     if args.token {
         println!("{token}");
     } else if let Some(loopback) = loopback_only(&addresses) {
-        println!("quire node {} --join {token}", second_node_flags(&directory, loopback, &addresses)?);
+        println!(
+            "quire node {}{protection} --join {token}",
+            second_node_flags(&directory, loopback, &addresses)?
+        );
         eprintln!(
             "quire: the cluster listens on {} only, so this is for another node on this machine. For other machines, \
              start the nodes with --raft-addr ADDRESS:4002.",
             loopback.ip()
         );
     } else {
-        println!("quire node --join {token}");
+        println!("quire node{protection} --join {token}");
+    }
+    if !protection.is_empty() {
+        eprintln!(
+            "quire: users and HTTPS are settings of each node, so the new one needs{protection}. On another machine, \
+             first create these files; a certificate must name that machine."
+        );
     }
     eprintln!("{SECRET_WARNING}");
     Ok(ExitCode::SUCCESS)
+}
+
+/// The flags that protect a node's HTTP like that of the contacted node, each after a space.
+fn protection_flags(http: &Value) -> String {
+    let (tls, is_https) = (&http["tls"], http["tls"]["enabled"] == "true");
+    // Earlier versions don't report the paths.
+    let flags = [
+        (http["auth"] == "enabled", "--auth", http["auth_file"].as_str().unwrap_or("users.json")),
+        (is_https, "--http-cert", tls["cert_file"].as_str().unwrap_or("cert.pem")),
+        (is_https, "--http-key", tls["key_file"].as_str().unwrap_or("key.pem")),
+    ];
+    flags
+        .iter()
+        .filter(|(is_used, ..)| *is_used)
+        .map(|(_, flag, path)| [" ", flag, " ", &quoted(path)].concat())
+        .collect()
 }
 
 /// The addresses of the members. The contacted node's address comes from its own status: the membership learns of a new

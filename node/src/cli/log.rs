@@ -17,7 +17,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 const MAX_QUEUED_BYTES: usize = 1 << 20;
 
 pub(super) fn init(filter: &str, as_json: bool) -> anyhow::Result<()> {
-    let parsed = EnvFilter::try_new(with_crate_targets(filter))
+    let parsed = EnvFilter::try_new(with_crate_targets(&with_quiet_raft(filter)))
         .map_err(|why| anyhow!("--log {filter:?}: {why}; give a level, such as info, or TARGET=LEVEL"))?;
     let has_colours = io::stderr().is_terminal();
     let queue = LogQueue::start(io::stderr())?;
@@ -30,6 +30,14 @@ pub(super) fn init(filter: &str, as_json: bool) -> anyhow::Result<()> {
         builder.init()
     }
     Ok(())
+}
+
+/// Keeps the levels `warn` and `info` from enabling openraft's lines, of which an unreachable member causes ten a second.
+fn with_quiet_raft(filter: &str) -> String {
+    let is_level =
+        |directive: &str| ["warn", "info"].iter().any(|level| directive.trim().eq_ignore_ascii_case(level));
+    let is_noisy = filter.split(',').any(is_level) && !filter.contains("openraft");
+    format!("{filter}{}", if is_noisy { ",openraft=error" } else { "" })
 }
 
 /// Makes `quire_node::MODULE` select that module in whichever of the node's crates has it.

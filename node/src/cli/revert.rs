@@ -1,16 +1,18 @@
 //! `quire db revert` and `quire db fork` commit a historical state of a database, through a node that has an
-//! archive.
+//! archive. A fork of the present needs none.
 
-use super::backup::{escape, tables};
+use super::backup::{BackupTarget, download, escape, tables};
+use super::cleanup::CleanupGuard;
 use super::client::{Client, LOAD_TIMEOUT, StatusError, list, text};
 use super::diff::{self, PREVIEW_ROWS};
 use super::display::{Hint, count, line};
 use super::progress::spinner;
+use super::restore::{StableFile, load};
 use super::undo::explain_refusal;
 use super::{confirm, database, time};
 use crate::args::{ForkArgs, RevertArgs};
 use anyhow::ensure;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::process::ExitCode;
 
 /// Returns a database or some of its tables to a point in time.
@@ -98,22 +100,56 @@ pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Creates a database from a historical state of another one.
+/// Creates a database from the present or a historical state of another one.
 pub(super) fn fork(args: &ForkArgs) -> anyhow::Result<ExitCode> {
     let (source, new) = args.names();
     quire_node_util::name::check(new)?;
-    let at = time::resolve("--at", &args.at)?;
+    let at = time::resolve_optional("--at", args.at.as_deref())?;
     let client = Client::with(&args.client)?;
     let name = &database::choose(&client, source)?;
     // With the same name, the node would revert the source.
-    ensure!(new != name, "a fork of {name} needs another name: quire db fork NEW --db {name} --at TIME");
-    let done = write(client, name, "revert", &at, &format!("&to={new}"))?;
-    super::client::print(
-        args.client.json,
-        &done,
-        format_args!("Created {new} from {name} as of {}.", state(&done)),
-    );
+    ensure!(new != name, "a fork of {name} needs another name: quire db fork NEW --db {name}");
+    let default = database::choose(&client, None).ok();
+    let (done, when) = match at {
+        Some(at) => {
+            let done = write(client.clone(), name, "revert", &at, &format!("&to={new}"))?;
+            let when = format!(" as of {}", state(&done));
+            (done, when)
+        }
+        None => (copy(&client, name, new)?, String::new()),
+    };
+    super::client::print(args.client.json, &done, format_args!("Created {new} from {name}{when}."));
+    // Keep the default, if it was one only for lack of other databases.
+    let is_default = |db: &Value| db["default"] == true;
+    if let Some(default) = default.filter(|default| default != database::MAIN)
+        && !database::visible_databases(&client).is_ok_and(|all| all.iter().any(is_default))
+        && let Err(why) = client.post_json("/config", &json!({ "key": "default-db", "value": default }))
+    {
+        eprintln!("quire: warning: commands need --db {default} now, as default-db can't be set: {why:#}");
+    }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Copies a database through a temporary file, which needs no archive.
+fn copy(client: &Client, name: &str, new: &str) -> anyhow::Result<Value> {
+    // The load checks this again.
+    let exists = |db: &Value| db["name"] == new && db["pages"] != 1;
+    ensure!(
+        !database::visible_databases(client)?.iter().any(exists),
+        "{new} is not empty; name a new database"
+    );
+    let cleanup = CleanupGuard::watch()?;
+    let directory = tempfile::Builder::new().prefix("quire-").tempdir()?;
+    cleanup.track(directory.path());
+    let file = directory.path().join("fork.db");
+    download(
+        client,
+        &format!("/db/backup?db={name}&fmt=delete"),
+        name,
+        true,
+        &BackupTarget::new(&file, false)?,
+    )?;
+    load(client, StableFile::open(&file)?, new, false)
 }
 
 fn state(done: &Value) -> String {

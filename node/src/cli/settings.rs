@@ -4,7 +4,7 @@ use super::client::{Client, list, text};
 use super::shell::visible;
 use crate::args::ConfigAction;
 use quire_node_archive::url::archive_url;
-use quire_node_engine::config::shared::check_key;
+use quire_node_engine::config::shared::{check_key, describe_default};
 use serde_json::json;
 use std::process::ExitCode;
 
@@ -31,14 +31,19 @@ pub fn run(args: &ConfigAction) -> anyhow::Result<ExitCode> {
             client.post_json("/config", &json!({ "key": key, "value": null }))?
         }
     };
+    // A later version has other settings.
+    let default =
+        |key: &str| describe_default(key).map_or("(not set)".into(), |value| format!("{value} (default)"));
     if flags.json {
         println!("{response}");
     } else if let ConfigAction::Get { key: Some(key), .. } = args {
-        let Some(value) = response["settings"][key].as_str() else { anyhow::bail!("{key} is not set") };
+        let Some(value) = response["settings"][key].as_str() else {
+            anyhow::bail!("{key} is not set: {}", default(key))
+        };
         println!("{}", visible(value));
     } else {
         for (key, value) in response["settings"].as_object().into_iter().flatten() {
-            println!("{key:<20} {}", visible(value.as_str().unwrap_or("(not set)")));
+            println!("{key:<20} {}", visible(&value.as_str().map_or_else(|| default(key), str::to_owned)));
         }
         list(&response["ignored_flags"]).for_each(|line| println!("{}", visible(text(line))));
     }

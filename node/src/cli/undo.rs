@@ -14,13 +14,14 @@ use std::process::ExitCode;
 const EXIT_ROWS_SKIPPED: u8 = 3;
 
 pub(super) fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
-    let UndoArgs { index, rows, .. } = args;
+    let rows = &args.rows;
     let client = Client::with(&args.client)?;
     let name = &database::choose(&client, rows.db.as_deref())?;
+    let index = args.index.map_or_else(|| super::history::newest_match(args, name), Ok)?;
     let tables = database::tables(&client, name, &rows.tables, Some(&(index - 1).to_string()))?;
     let selection = diff::selection(&tables, &rows.key);
     let has_preview = args.dry_run || confirm::is_needed(args.confirm);
-    let commit = diff::commit(&client, name, *index, &selection, if has_preview { PREVIEW_ROWS } else { 0 })?;
+    let commit = diff::commit(&client, name, index, &selection, if has_preview { PREVIEW_ROWS } else { 0 })?;
     ensure!(
         selection.is_empty() || list(&commit["differences"]).next().is_some(),
         "commit {index} changed no rows that match --table and --key; see: {}",

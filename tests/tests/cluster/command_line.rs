@@ -154,6 +154,8 @@ fn the_only_database_is_the_default() {
     assert_eq!(user.databases(), ["app"]);
 
     assert_contains(&user.ok("db fork other --at now"), "Created other from app");
+    assert_contains(&user.ok("backup after-fork.db"), "app: ");
+    user.ok("config unset default-db");
     for line in [
         "backup b.db",
         "restore night.db --force",
@@ -175,9 +177,87 @@ fn the_only_database_is_the_default() {
     assert_eq!(user.ok(&format!("shell {name} .db")).trim(), name);
 
     user.ok("db create main");
-    assert_contains(&user.ok("backup main.db"), "warning: main is empty");
+    assert_contains(&user.fails("backup main.db"), "several databases");
     user.ok("db drop other --force");
     assert_contains(&user.ok("restore --archive $ARCHIVE --all all"), "Skipped other: it was dropped.");
+}
+
+/// Regression: the request created an empty `main`, which the next backup saved in place of the app's database.
+#[test]
+fn a_failed_http_write_does_not_change_the_default() {
+    let user = User::with_app();
+    assert!(!post(user.address(), "/db/execute", r#"["DELETE FROM t"]"#).is_done());
+    assert_eq!(user.databases(), ["app", "main"]);
+    assert_contains(&user.ok("backup night.db"), "app: ");
+    assert_eq!(user.ok("shell .db"), "app\n");
+    // Once `main` has content, it is the default, as in earlier versions.
+    user.ok("shell --db main 'CREATE TABLE m(n)'");
+    assert_eq!(user.ok("shell .db"), "main\n");
+}
+
+#[test]
+fn an_empty_backup_replaces_content_only_if_its_database_is_named() {
+    let user = User::with_app();
+    let lines = ["a.db", "b.db.gz --compress", "c.sql --format sql", "d.sql.gz --format sql --compress"];
+    for line in lines.iter().chain(&["--all all"]) {
+        assert!(!user.ok(&format!("backup {line}")).contains("warning"));
+    }
+    assert_contains(&user.ok("backup e.sql"), "add --format sql");
+    assert_contains(&user.ok("backup e.db.gz"), "add --compress");
+    user.ok("db drop app --force");
+    user.ok("db create app");
+    for line in lines {
+        let file = line.split(' ').next().unwrap();
+        let backup = user.file(file);
+        assert_contains(&user.fails(&format!("backup {line} --force")), "Name the database with --db");
+        assert_eq!(user.file(file), backup);
+        user.ok(&format!("backup {line} --force --db app"));
+        user.ok(&format!("backup {line} --force"));
+    }
+    user.ok("db create later");
+    assert_contains(&user.fails("backup --all all --force"), "app was not backed up");
+    assert!(user.file("all/app.db").len() > user.file("all/later.db").len());
+}
+
+#[test]
+fn a_fork_of_the_present_needs_no_archive_and_keeps_the_default() {
+    let user = User { test: TestCluster::start(1, &[]), archive: tempfile::tempdir().unwrap() };
+    user.ok("db create app");
+    user.write("CREATE TABLE t AS SELECT 7");
+    assert_contains(&user.ok("config get"), "off (default)");
+    assert_eq!(user.ok("db fork staging"), "Created staging from app.\n");
+    assert_eq!(user.ok("shell --db staging 'SELECT * FROM t'"), "7\n");
+    assert_contains(&user.fails("db fork staging"), "staging is not empty");
+    user.ok("db fork main --db staging");
+    assert_contains(&user.ok("backup night.db"), "app: ");
+}
+
+#[test]
+fn undo_finds_the_newest_match_and_errors_name_the_given_commit() {
+    let user = User::with_app();
+    user.write("DELETE FROM t WHERE id > 200");
+    let deletion = user.write("DELETE FROM t WHERE id > 150");
+    user.write("DELETE FROM t WHERE id = 1");
+    assert_contains(&user.fails("undo --table t"), "<INDEX>");
+    assert_contains(&user.fails("undo --kind update"), "no commit of app matches");
+    assert_contains(&user.ok("undo --kind delete --min-rows 2"), &format!("Undid commit {deletion} "));
+    assert_eq!(user.rows(), "199");
+    assert_contains(&user.fails("undo 999"), "entry 999 does not exist");
+    assert_contains(&user.fails("undo 2"), "at entry 2:");
+}
+
+#[test]
+fn usage_errors_point_to_the_right_command() {
+    let fails = |line: &str| quire_tests::admin::quire_fails(&line.split(' ').collect::<Vec<_>>());
+    assert_contains(&fails("run --db app.db python3 app.py"), "put `--` before the app");
+    assert_contains(&fails("run --bd app.db"), "unexpected argument");
+    assert_contains(&fails("version"), "quire --version");
+    for command in ["fork", "import", "list"] {
+        assert_contains(&fails(command), &format!("quire db {command}"));
+    }
+    let help = |flag| String::from_utf8(quire_tests::admin::quire(&["run", flag]).stdout).unwrap();
+    assert!(help("-h").lines().count() <= 30, "{}", help("-h"));
+    assert!(help("--help").find("--archive <") < help("--help").find("--ignore <"));
 }
 
 #[test]

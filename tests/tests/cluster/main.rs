@@ -49,6 +49,7 @@ mod reads;
 mod recover;
 mod recovery;
 mod restart;
+mod routine;
 mod run;
 mod secrets;
 mod settings;

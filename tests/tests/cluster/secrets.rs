@@ -42,6 +42,22 @@ fn invite(test: &TestCluster) -> String {
     String::from_utf8(invited.stdout).unwrap().trim().to_owned()
 }
 
+/// Regression: the printed command started a node that served all databases to anyone.
+#[test]
+fn an_invitation_has_the_flag_for_the_users() {
+    let test = start_with_users();
+    let mut command = std::process::Command::new(&quire_tests::programs().quire);
+    command.args(["invite", "--http-addr", &test.node(1).http, "--data-dir"]).arg(&test.node(1).dir);
+    let invited = command.arg("--cluster-key").arg(test.dir.path().join("cluster.key")).output().unwrap();
+    let end = format!(" --auth {}/auth.json --join {}\n", test.dir.path().display(), invite(&test));
+    assert!(invited.stdout.ends_with(end.as_bytes()), "{invited:?}");
+
+    let mut list = std::process::Command::new(&quire_tests::programs().quire);
+    list.args(["db", "list", "--http-addr", &test.node(1).http]).env("QUIRE_USER", "ann");
+    assert!(!list.output().unwrap().status.success());
+    assert!(list.env("QUIRE_PASSWORD", "a").output().unwrap().status.success());
+}
+
 /// Regression: a user with only `status` could read the cluster key in `/debug/vars`.
 #[test]
 fn invitations_and_passwords_in_flags_are_not_shown() {

@@ -7,7 +7,7 @@
 //! | 2 | a link to `FILE.quire-import/NAME`, which no app can open (`ENOTDIR`) | `FILE.quire-import` |
 //! | 3 | unchanged | `FILE.quire-import`, and the replicated database |
 //! | 4 | a link to `DIR/db/NAME.db` | unchanged |
-//! | 5 | unchanged | the replicated database, and `FILE.before-quire` until `--undo` |
+//! | 5 | unchanged | the replicated database, and `FILE.before-quire` until `--eject` |
 //!
 //! Each step is one directory change or one transaction, so a kill between two steps loses nothing. If the next start
 //! finds an import that stopped before step 4, it rolls the import back and retries; the database may then already have
@@ -290,13 +290,8 @@ impl Databases {
                     );
                 } else if !has_content {
                     note!("{shown} links to the new database {name}");
-                } else if may_share {
-                    note!("{shown} links to the cluster's database {name}");
                 } else {
-                    note!(
-                        "{shown} links to the cluster's database {name}. If another app owns it, remove this link, and \
-                         give the file a database of its own with --name"
-                    );
+                    note!("{shown} links to the cluster's database {name}");
                 }
             }
         }
@@ -457,7 +452,7 @@ impl Databases {
                 Ok(_) => return Ok(found),
                 Err(error) if error.sqlite_extended_error_code() == Some(READ_UNCONFIRMED) => {
                     if !std::mem::replace(&mut is_reported, true) {
-                        note!("{}", super::node_process::NO_MAJORITY);
+                        note!("{}", super::node_process::no_majority_to_eject());
                     }
                 }
                 Err(error) => return Err(error.into()),
@@ -468,11 +463,12 @@ impl Databases {
         }
     }
 
-    /// Replaces the link at an app's path with an ordinary file that has the database's content.
-    pub(super) fn undo(&self, file: &Path, stop: &Stop) -> anyhow::Result<()> {
+    /// Replaces the link at an app's path with an ordinary file that has the database's content. With `is_local`, that
+    /// is the content of this node's replica, however old.
+    pub(super) fn undo(&self, file: &Path, is_local: bool, stop: &Stop) -> anyhow::Result<()> {
         let (link, database) = match follow(file)? {
             AppPath::Ordinary(file) => {
-                note!("{} is not a replicated database; nothing to undo", file.display());
+                note!("{} is not a replicated database; nothing to eject", file.display());
                 return Ok(());
             }
             AppPath::Interrupted { link, .. } => return roll_back(&link),
@@ -489,7 +485,10 @@ impl Databases {
             note!("{} linked to a database that was never created; removed the link", link.display());
             return Ok(());
         }
-        let from = self.open_linearizable(&database, stop)?;
+        let from = match is_local {
+            true => self.open(&database, None, ReadLevel::Local)?,
+            false => self.open_linearizable(&database, stop)?,
+        };
         check_import_not_lost(&link, has_content(&from)?)?;
         let check_unused = || check_unused(&database.metadata()?, Some(&self.lock.metadata()?));
         check_unused()?;
@@ -501,7 +500,10 @@ impl Databases {
         std::fs::rename(&new, &link)?;
         sync_dir(&link)?;
         remove_if_there(&beside(&link, IMPORT_SUFFIX))?;
-        remove_with_journals(&original_path)?;
+        if original_path.exists() {
+            remove_with_journals(&original_path)?;
+            note!("removed {}, the file as it was before its import", original_path.display());
+        }
         let name = database.file_stem().unwrap_or_default().display();
         note!(
             "{} is an ordinary file with the content of {name} now. The cluster still has that database; \
@@ -524,7 +526,7 @@ fn await_checkpoint(database: &Path, page_size: PageSize) -> std::io::Result<()>
     Ok(())
 }
 
-/// Whether this is one of the files that an import or `--undo` creates beside the app's database file.
+/// Whether this is one of the files that an import or `--eject` creates beside the app's database file.
 pub(super) fn is_own_file(file: &Path) -> bool {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     let name = ["-journal", "-wal", "-shm"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);

@@ -6,7 +6,7 @@
 //! disk is full. Otherwise the wait has no limit.
 
 use super::channel::GateChannel;
-use super::node_process::{NO_MAJORITY, NodeProcess, WAIT_NOTICE_DELAY};
+use super::node_process::{NO_MAJORITY, NodeProcess, WAIT_NOTICE_DELAY, no_majority_to_eject};
 use super::paths;
 use crate::args::RunArgs;
 use anyhow::bail;
@@ -82,6 +82,7 @@ impl<'a> CatchUpWaiter<'a> {
                 Some(CatchUpStatus { progress: Some(progress), .. }) => {
                     format!("waiting for the node to catch up: {}", printable(progress))
                 }
+                Some(_) if self.args.undo => no_majority_to_eject(),
                 Some(_) => NO_MAJORITY.to_owned(),
                 None => {
                     format!("waiting for the node to respond on {}", self.directory.join(SOCKET).display())

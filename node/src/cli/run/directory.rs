@@ -283,15 +283,15 @@ impl AppDirectory {
     }
 
     /// Converts all databases back to ordinary files.
-    pub(super) fn undo(&self, stop: &Stop) -> anyhow::Result<()> {
+    pub(super) fn undo(&self, is_local: bool, stop: &Stop) -> anyhow::Result<()> {
         let mut links = self.links_at(&self.root);
         if links.is_empty() {
-            note!("{} has no replicated databases; nothing to undo", self.root.display());
+            note!("{} has no replicated databases; nothing to eject", self.root.display());
             return Ok(());
         }
         let catalog = self.open_or_create_catalog()?;
-        while !catalog.catch_up() {
-            note!("{}", super::node_process::NO_MAJORITY);
+        while !is_local && !catalog.catch_up() {
+            note!("{}", super::node_process::no_majority_to_eject());
             if let Some(why) = stop.reason() {
                 bail!(why);
             }
@@ -299,8 +299,9 @@ impl AppDirectory {
         // Links of `--db` aren't in the catalog.
         links.retain(|_, name| catalog.has(name).unwrap_or_default());
         self.apply(&mut links, catalog.layout()?);
-        let undo =
-            |path: PathBuf| self.databases.undo(&path, stop).with_context(|| path.display().to_string());
+        let undo = |path: PathBuf| {
+            self.databases.undo(&path, is_local, stop).with_context(|| path.display().to_string())
+        };
         self.links_at(&self.root).into_keys().map(|path| self.root.join(path)).try_for_each(undo)
     }
 

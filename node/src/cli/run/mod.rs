@@ -203,7 +203,9 @@ async fn prepare(
         );
     }
     // What is imported or linked depends on what the cluster has.
-    waiter.wait(node).await?;
+    if !args.no_leader {
+        waiter.wait(node).await?;
+    }
     node.set_served();
     let stop = Stop::after(IMPORT_TIMEOUT);
     // A signal drops this future, and with it the import.
@@ -213,7 +215,7 @@ async fn prepare(
         let databases = Databases::new(&data_dir)?;
         for file in &args.db {
             let done = match args.undo {
-                true => databases.undo(file, &stop),
+                true => databases.undo(file, args.no_leader, &stop),
                 false => databases.adopt(file, args.name.as_deref(), has_extension, &stop),
             };
             done.with_context(|| file.display().to_string())?;
@@ -221,7 +223,7 @@ async fn prepare(
         let prepare = |root: &PathBuf| {
             let directory = Arc::new(AppDirectory::new(root, &args, &data_dir)?);
             match args.undo {
-                true => directory.undo(&stop)?,
+                true => directory.undo(args.no_leader, &stop)?,
                 false => directory.prepare(&stop).map(|()| directory.clone().follow_catalog())?,
             }
             anyhow::Ok(directory)

@@ -47,8 +47,13 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The message that is printed while the cluster has no quorum.
 pub(super) const NO_MAJORITY: &str = "waiting for the cluster: a majority of its nodes has to run. If they \
                                       aren't running, start this command, or `quire node`, on the other machines, too";
-/// Log filter of the node: its warnings and errors. The node itself reports why Raft has stopped.
-const LOG_FILTER: &str = "warn,openraft=off";
+/// Log filter of the node: its warnings, errors and audit log. The node itself reports why Raft has stopped.
+const LOG_FILTER: &str = "warn,openraft=off,quire_node::api::audit=info";
+
+/// [`NO_MAJORITY`], with the alternative that `--eject` has.
+pub(super) fn no_majority_to_eject() -> String {
+    format!("{NO_MAJORITY}. Or add --no-leader to use this node's replica, which may lack the newest commits")
+}
 
 /// Which process runs the node.
 enum Node {

@@ -82,7 +82,7 @@ impl ShellSession {
     /// The database; if none was named, the cluster's default.
     pub(super) fn database(&mut self) -> Result<String, ShellError> {
         if !self.is_chosen {
-            let chosen = database::default_of(&self.database_names()?);
+            let chosen = database::default_of(&self.databases()?);
             self.database = chosen.map_err(|why| ShellError::message(format!("{why} or .db NAME")))?;
             self.is_chosen = true;
         }
@@ -90,7 +90,7 @@ impl ShellSession {
     }
 
     /// The cluster's databases; none if the user may not list them, or the server is rqlite.
-    fn database_names(&mut self) -> Result<Vec<String>, ShellError> {
+    fn databases(&mut self) -> Result<Vec<Value>, ShellError> {
         let request =
             NodeRequest { path: "/db/list", body: None, is_idempotent: true, timeout: RESPONSE_MARGIN };
         let mut response = match self.nodes.send(request) {
@@ -107,7 +107,7 @@ impl ShellSession {
         }
         let list: Value =
             response.body_mut().read_json().map_err(|error| ShellError::Message(describe_error(&error)))?;
-        Ok(list["databases"].as_array().map(|all| database::names(all)).unwrap_or_default())
+        Ok(list["databases"].as_array().cloned().unwrap_or_default())
     }
 
     /// The transaction's mark in the prompt.

@@ -140,15 +140,53 @@ fn undo_waits_for_a_quorum_and_restores_an_ordinary_file() {
     let mut undone = undo(&one);
     let text = |machine: &Machine| std::fs::read_to_string(machine.log()).unwrap();
     wait("a message about the missing quorum", || text(&one).contains("on the other machines, too")).unwrap();
-    assert!(undone.0.try_wait().unwrap().is_none(), "{}", text(&one));
+    assert!(undone.0.try_wait().unwrap().is_none() && text(&one).contains("--no-leader"), "{}", text(&one));
     // The undo needs the other node, whichever command starts it.
     let other = two.start(&[], "echo up; exec sleep 600");
     assert!(undone.0.wait().unwrap().success(), "{}", text(&one));
     let app = one.app_dir("app").join("app.db");
     assert!(!app.is_symlink());
     assert_eq!(stock(&app, "SELECT a FROM t").unwrap(), "1");
+    assert!(text(&one).contains("removed ") && text(&one).contains("app.db.before-quire"), "{}", text(&one));
     other.signal(Signal::SIGTERM);
     other.end();
+}
+
+#[test]
+fn eject_can_use_the_local_replica_without_a_quorum() {
+    let [one, two] = [1, 2].map(Machine::numbered);
+    let app = one.app_dir("app").join("app.db");
+    rusqlite::Connection::open(&app).unwrap().execute_batch("CREATE TABLE t AS SELECT 7").unwrap();
+    let first = one.start(&["--db", "app.db"], "echo up; exec sleep 600");
+    let invitation = printed(&one.quire(&one.app_dir("app"), &["invite", "--token"]).output().unwrap());
+    let second = two.start(&["--db", "app.db", "--join", &invitation], "echo up; exec sleep 600");
+    let voters = || get(&one.http(), "/nodes").body.matches("\"voter\":true").count() == 2;
+    wait("both to vote", voters).unwrap();
+    for running in [first, second] {
+        running.signal(Signal::SIGTERM);
+        running.end();
+    }
+    let eject = ["run", "--eject", "--no-leader", "--db", "app.db"];
+    printed(&one.quire(&one.app_dir("app"), &eject).output().unwrap());
+    assert!(!app.is_symlink());
+    assert_eq!(quire_tests::hosts::rows(&app, "SELECT * FROM t"), ["7"]);
+}
+
+/// Regressions: the node of `quire run` had no audit log, and a client's URL in the environment was a usage error.
+#[test]
+fn run_has_an_audit_log_and_ignores_a_url_in_the_environment() {
+    let machine = Machine::new();
+    let running = machine.start(&[], "echo up; exec sleep 600");
+    for route in ["create", "drop"] {
+        assert_eq!(quire_tests::http::post(&machine.http(), &format!("/db/{route}?db=a"), "").status, 200);
+    }
+    let log = || std::fs::read_to_string(&running.errors).unwrap();
+    wait("the audit record", || log().contains("/db/drop")).unwrap();
+    let mut run = Command::new(&quire_tests::programs().quire);
+    run.args(["run", "--data-dir"]).arg(machine.data()).args(["--", "true"]);
+    printed(&run.env("QUIRE_HTTP_ADDR", format!("https://{}", machine.http())).output().unwrap());
+    running.signal(Signal::SIGTERM);
+    running.end();
 }
 
 /// Regression: after an import, the content was only in the WAL. Fossil rejected the file, and `cp` copied no tables.
@@ -180,4 +218,13 @@ fn the_file_has_the_content_after_an_import_and_when_idle() {
     run.args(["run", "--db", "copy1.db", "--data-dir"]).arg(&test.node(1).dir).current_dir(&dir);
     printed(&run.args(["--", "true"]).env("XDG_CACHE_HOME", dir.join("cache")).output().unwrap());
     test.wait("the imported pages", || dir.join("copy1.db").metadata().unwrap().len() > 50_000);
+}
+
+/// Regression: while the node retried the port, `quire run` blamed a missing majority.
+#[test]
+fn a_port_in_use_is_the_only_cause_that_run_reports() {
+    let machine = Machine::numbered(9);
+    let _taken = std::net::UdpSocket::bind((machine.ip, 4002)).unwrap();
+    let text = refused(&machine.quire(&machine.app_dir("app"), &["run", "--", "true"]).output().unwrap());
+    assert!(text.contains("is taken by another program") && !text.contains("majority"), "{text}");
 }

@@ -155,6 +155,10 @@ pub struct NodeArgs {
     /// Let web pages of these sites use HTTP, such as `https://app.example` [default: only the console].
     #[arg(long, env = "QUIRE_HTTP_ALLOW_ORIGIN", value_name = "ORIGIN", value_delimiter = ',')]
     pub http_allow_origin: Vec<String>,
+    /// The database of commands without --db; HTTP requests without db= always use main [default: main, or the only
+    /// database].
+    #[arg(long, env = "QUIRE_DEFAULT_DB", value_name = "NAME")]
+    pub default_db: Option<String>,
     /// Enforce foreign keys for SQL over HTTP.
     #[arg(long, env = "QUIRE_FOREIGN_KEYS")]
     pub foreign_keys: bool,
@@ -220,7 +224,7 @@ impl NodeArgs {
             max_open_databases idle_timeout_ms log_retain_mib scrub_rate_mib scrub_pause_s http_threads auth
             http_cert http_key archive archive_interval archive_keep_days archive_log_mib archive_stop_s
             restore_from changes_mib catch_up_ms node_name remove_dead_after_s checkpoint_idle_s pipeline leader
-            leader_window_ms
+            leader_window_ms default_db
         }
     }
 }

@@ -15,6 +15,8 @@ use url::Url;
 struct Setting {
     /// Its flag: two dashes and its key.
     flag: &'static str,
+    /// Describes what applies while it is unset.
+    default: &'static str,
     /// The value of that flag, as the log stores it.
     from_args: fn(&NodeArgs) -> Option<String>,
     /// Checks a value and sets it.
@@ -25,6 +27,7 @@ struct Setting {
 const SETTINGS: &[Setting] = &[
     Setting {
         flag: "--archive",
+        default: "none",
         from_args: |args| args.archive.as_deref().map(archive_url),
         parse: |settings, value| {
             settings.archive = Some(check_url(value.flag, value.text)?.to_owned());
@@ -33,6 +36,7 @@ const SETTINGS: &[Setting] = &[
     },
     Setting {
         flag: "--archive-interval",
+        default: "1, or 0.5 for a directory",
         from_args: |args| args.archive_interval.map(|seconds| seconds.to_string()),
         parse: |settings, value| {
             settings.archive_interval = Some(Duration::from_secs(value.number(1..=3600)?));
@@ -41,6 +45,7 @@ const SETTINGS: &[Setting] = &[
     },
     Setting {
         flag: "--archive-keep-days",
+        default: "forever",
         from_args: |args| args.archive_keep_days.map(|days| days.to_string()),
         parse: |settings, value| {
             settings.archive_keep = Some(Duration::from_secs(86_400 * value.number(0..=u32::MAX.into())?));
@@ -49,6 +54,7 @@ const SETTINGS: &[Setting] = &[
     },
     Setting {
         flag: "--changes",
+        default: "none",
         from_args: |args| (!args.changes.is_empty()).then(|| args.changes.join(",")),
         parse: |settings, RawValue { flag, text }| {
             for name in text.split(',').filter(|name| *name != "*") {
@@ -59,7 +65,18 @@ const SETTINGS: &[Setting] = &[
         },
     },
     Setting {
+        flag: "--default-db",
+        default: "main, or the only database",
+        from_args: |args| args.default_db.clone(),
+        parse: |settings, RawValue { flag, text }| {
+            quire_node_util::name::check(text).map_err(|why| bad(flag, format!("{text:?}: {why}")))?;
+            settings.default_db = Some(text.to_owned());
+            Ok(())
+        },
+    },
+    Setting {
         flag: "--leader",
+        default: "auto",
         from_args: |args| args.leader.clone(),
         parse: |settings, RawValue { flag, text }| {
             let help = "give auto, manual, node ids such as 1,2, or ids to exclude such as not:3";
@@ -70,6 +87,7 @@ const SETTINGS: &[Setting] = &[
     },
     Setting {
         flag: "--lease-timeout-ms",
+        default: "no limit",
         from_args: |args| args.lease_timeout_ms.map(|ms| ms.to_string()),
         parse: |settings, value| {
             settings.lease_timeout = Some(Duration::from_millis(value.number(100..=3_600_000)?));
@@ -78,6 +96,7 @@ const SETTINGS: &[Setting] = &[
     },
     Setting {
         flag: "--max-transaction-mib",
+        default: "no limit",
         from_args: |args| args.max_transaction_mib.map(|mib| mib.to_string()),
         parse: |settings, value| {
             let mib = value.number(0..=u64::MAX)?;
@@ -87,6 +106,7 @@ const SETTINGS: &[Setting] = &[
     },
     Setting {
         flag: "--pipeline",
+        default: "off",
         from_args: |args| args.pipeline.clone(),
         parse: |settings, RawValue { flag, text }| {
             settings.pipeline = match text {
@@ -99,6 +119,7 @@ const SETTINGS: &[Setting] = &[
     },
     Setting {
         flag: "--remove-dead-after-s",
+        default: "never",
         from_args: |args| args.remove_dead_after_s.map(|seconds| seconds.to_string()),
         parse: |settings, value| {
             settings.remove_dead_after = Some(Duration::from_secs(value.number(10..=u32::MAX.into())?));
@@ -145,6 +166,8 @@ pub struct SharedSettings {
     pub archive_keep: Option<Duration>,
     /// The databases with a change feed.
     pub changes: Vec<String>,
+    /// The database of commands without `--db`.
+    pub default_db: Option<String>,
     pub(crate) leader: LeaderPolicy,
     pub(crate) lease_timeout: Option<Duration>,
     /// Whether connections pipeline their commits unless they opt out.
@@ -190,6 +213,11 @@ pub fn check_key(key: &str) -> Result<(), ConfigError> {
     Setting::find(key).map(drop)
 }
 
+/// Describes what applies while a setting is unset.
+pub fn describe_default(key: &str) -> Option<&'static str> {
+    Setting::find(key).ok().map(|setting| setting.default)
+}
+
 /// The given flags for cluster settings, by key.
 pub(super) fn flags(args: &NodeArgs) -> SettingValues {
     SETTINGS
@@ -221,6 +249,7 @@ mod tests {
             ("archive-interval", "5"),
             ("archive-keep-days", "30"),
             ("changes", "app,*"),
+            ("default-db", "app"),
             ("leader", "not:3"),
             ("lease-timeout-ms", "100"),
             ("max-transaction-mib", "1"),

@@ -1,7 +1,8 @@
 //! `/db/list`, `/db/create` and `/db/drop`: lists, creates and drops databases.
 //!
-//! `GET /db/list` returns `{"databases": [{"name", "id", "page_size", "pages", "bytes", "index", "fenced"},
-//! …]}`, sorted by name. `POST /db/create?db=NAME&page_size=N` creates a database on all nodes, whichever node receives
+//! `GET /db/list` returns `{"databases": [{"name", "id", "page_size", "pages", "bytes", "index", "fenced",
+//! "default"}, …]}`, sorted by name.
+//! `POST /db/create?db=NAME&page_size=N` creates a database on all nodes, whichever node receives
 //! the request; 409 if the name is taken. `POST /db/drop?db=NAME` drops a database on all nodes; with `id=N`, only if
 //! it has that id; with `ifempty`, only if it has no content. 409 otherwise.
 
@@ -23,13 +24,14 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) async fn list(State(api): ApiState, params: Params) -> Response {
     let mut databases = api.node.registry().statuses();
     databases.sort_by(|one, other| one.name.cmp(&other.name));
+    let default = api.node.settings().get(|settings| settings.default_db.clone());
     let databases: Vec<Value> = databases
         .iter()
         .map(|db| {
             let bytes = u64::from(db.pages) * u64::from(db.page_size);
             json!({
                 "name": db.name, "id": db.id, "page_size": db.page_size, "pages": db.pages, "bytes": bytes,
-                "index": db.index, "fenced": db.fenced,
+                "index": db.index, "fenced": db.fenced, "default": default.as_deref() == Some(&*db.name),
             })
         })
         .collect();

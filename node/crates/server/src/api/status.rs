@@ -197,12 +197,18 @@ fn describe(Api { node, sql, feeds, .. }: &Api) -> Value {
             json!({ "id": id.to_string(), "addr": peer.raft_addr, "suffrage": suffrage })
         })
         .collect();
+    let absolute = |path: &std::path::Path| Some(std::path::absolute(path).ok()?.display().to_string());
     json!({
         "build": { "version": RQLITE_VERSION, "quire": env!("CARGO_PKG_VERSION") },
         "http": {
             "bind_addr": config.http_addr.to_string(),
             "auth": if config.auth.is_some() { "enabled" } else { "disabled" },
-            "tls": { "enabled": config.https.is_some().to_string() },
+            "auth_file": config.auth.as_deref().map(absolute),
+            "tls": {
+                "enabled": config.https.is_some().to_string(),
+                "cert_file": config.https.as_ref().map(|(cert, _)| absolute(cert)),
+                "key_file": config.https.as_ref().map(|(_, key)| absolute(key)),
+            },
             "queue": queues(sql),
         },
         "node": { "start_time": clock::rfc3339(started), "uptime": format!("{}s", uptime.as_secs()) },

@@ -20,8 +20,10 @@ use quire_vfs::format::{PageNo, PageSize};
 use quire_vfs::holder::Holder;
 use std::io;
 use std::path::Path;
-use tracing::warn;
+use tracing::{info, warn};
 
+/// Operators alert on this message, so it is logged only once the content is known to differ.
+const WAS_CHANGED: &str = "its file was changed while the node was down";
 const STILL_MARKED_CORRUPT: &str =
     "its file was found to differ from the log, and has not been repaired since";
 
@@ -114,7 +116,7 @@ impl Inspection<'_> {
                 (included.map(|p| p.index).chain([position.index]).max(), None)
             }
         };
-        warn!(database = %path.display(), "its file was changed while the node was down; comparing it with the log");
+        info!(database = %path.display(), "its file was used while the node was down; comparing it with the log");
         if !self.holder.exclude_readers()? {
             let why = "a program has changed it and still has it open; end that program";
             return Err(DbError::io(path, "comparing it with the log")(io::Error::other(why)));
@@ -155,6 +157,10 @@ impl Inspection<'_> {
         };
         let condition = compare();
         self.holder.admit_readers();
+        // A program that only reads also writes the file, as it checkpoints the WAL when it closes.
+        if !matches!(condition, Ok(FileCondition::Unchanged)) {
+            warn!(database = %path.display(), "{WAS_CHANGED}");
+        }
         condition
     }
 
@@ -194,11 +200,14 @@ impl Inspection<'_> {
             self.durable.target = copied;
             return self.defer_verification();
         }
-        warn!(database = %path.display(), "its file was changed while the node was down; verifying all pages");
+        info!(database = %path.display(), "its file was used while the node was down; verifying all pages");
         let mut why = match target <= position.index {
             true => first_difference(self.holder, self.hashes)?,
             false => Some(STILL_MARKED_CORRUPT.to_owned()),
         };
+        if why.is_some() {
+            warn!(database = %path.display(), "{WAS_CHANGED}");
+        }
         if let Some(why) = &mut why
             && self.history()? != FileHistory::Unwritten
             && let Some(kept) = keep_file(self.holder, size)?
