@@ -210,8 +210,12 @@ impl Client {
         let mut response = response.map_err(|error| self.unreachable(&error))?;
         let status = response.status();
         if !status.is_success() {
+            // Earlier versions don't say why they reject a user.
+            let denied = response.headers().get("x-quire-denied").and_then(|why| why.to_str().ok());
+            let denied = denied.unwrap_or("wrong password, or the user lacks a permission").to_owned();
             let (base, (why, body)) = (&self.base, error_and_body(response));
             let message = match status.as_u16() {
+                401 if self.authorization.is_some() => format!("{base}: {denied}; check --user"),
                 401 => unauthorized_message(base),
                 429 => format!("{base} has received too many wrong passwords; try again in a few seconds"),
                 _ if why == "there is no such path" => {
@@ -243,6 +247,9 @@ impl Client {
     }
 
     fn unreachable(&self, error: &ureq::Error) -> anyhow::Error {
+        if matches!(tls_error(error), Some(rustls::Error::InvalidCertificate(_))) {
+            return anyhow!("{}: {}", self.base, describe_error(error));
+        }
         let hint = match error {
             // The connection wasn't refused, so the node may be running.
             ureq::Error::Io(io) if io.kind() != ErrorKind::ConnectionRefused => "",
@@ -312,12 +319,22 @@ fn error_and_body(response: Response) -> (String, Value) {
     (error, json.unwrap_or_default())
 }
 
-/// Describes a transport error, with a hint if the URL may have the wrong scheme.
+fn tls_error(error: &ureq::Error) -> Option<&rustls::Error> {
+    let ureq::Error::Io(io) = error else { return None };
+    io.get_ref()?.downcast_ref()
+}
+
+/// Describes a transport error, with the remedy if the URL's scheme or the certificate is wrong.
 pub(super) fn describe_error(error: &ureq::Error) -> String {
-    let tls = |error: &std::io::Error| error.get_ref()?.downcast_ref::<rustls::Error>().cloned();
     match error {
-        ureq::Error::Io(io) => match tls(io) {
+        ureq::Error::Io(io) => match tls_error(error) {
             Some(rustls::Error::InvalidMessage(_)) => "the node uses plain HTTP: leave out https://".into(),
+            // rustls has no variant for this error.
+            Some(why) if why.to_string().contains("CaUsedAsEndEntity") => {
+                "the server's certificate is marked as a CA's, as `openssl req -x509` does by default: create it \
+                 again with `-addext basicConstraints=critical,CA:FALSE`"
+                    .into()
+            }
             _ => io.to_string(),
         },
         // An HTTPS listener responds to plain HTTP with bytes that are not HTTP.

@@ -1,8 +1,10 @@
 //! `quire leader`, `quire remove` and `quire rotate-key`: leadership, membership and the cluster key.
 
-use super::client::{Client, members, print, text};
+use super::client::{Client, members, print};
 use super::confirm;
 use crate::args::{ClientArgs, LeaderArgs, RemoveArgs};
+use quire_node_server::health::responses::Member;
+use serde::Deserialize as _;
 use serde_json::json;
 use std::process::ExitCode;
 
@@ -15,9 +17,9 @@ pub fn leader(args: &LeaderArgs) -> anyhow::Result<ExitCode> {
         client.post_json("/leader?wait", &json!({}))?;
     }
     let leader = client.get("/leader")?;
-    let http = text(&leader["api_addr"]).trim_start_matches("http://");
-    let (id, raft) = (text(&leader["id"]), text(&leader["addr"]));
-    print(args.client.json, &leader, format_args!("node {id} leads; http {http}, raft {raft}"));
+    let member = Member::deserialize(&leader)?;
+    let (label, http, raft) = (member.label(), member.api_addr.trim_start_matches("http://"), &member.addr);
+    print(args.client.json, &leader, format_args!("node {label} leads; http {http}, raft {raft}"));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -41,18 +43,12 @@ pub fn remove(args: &RemoveArgs) -> anyhow::Result<ExitCode> {
 pub(super) fn confirm_removal(client: &Client, id: &str) -> anyhow::Result<()> {
     let mut loss = String::from("Members now:\n");
     // The user may lack the permission to list them.
-    let nodes = client.get("/nodes?nonvoters&ver=2&timeout=2s").map(|nodes| members(&nodes));
+    let nodes = client.get("/nodes?nonvoters&ver=2&details").map(|nodes| members(&nodes));
     for node in nodes.as_deref().unwrap_or_default() {
-        let role = if node["leader"] == true {
-            "leader"
-        } else if node["voter"] == true {
-            "voter"
-        } else {
-            "read replica"
-        };
-        let state = if node["reachable"] == true { "up" } else { "unreachable" };
-        let name = node["name"].as_str().map(|name| format!(" ({name})")).unwrap_or_default();
-        loss += &format!("  node {}{name} at {}: {role}, {state}\n", text(&node["id"]), text(&node["addr"]));
+        let node = Member::deserialize(node)?;
+        let state = if node.reachable { "up" } else { "unreachable" };
+        let name = node.name.as_ref().map(|name| format!(" ({name})")).unwrap_or_default();
+        loss += &format!("  node {}{name} at {}: {}, {state}\n", node.id, node.addr, node.role());
     }
     if nodes.is_err() {
         loss.clear();

@@ -4,7 +4,8 @@ use super::client::{Client, list, text};
 use crate::args::VerifyArgs;
 use anyhow::{Context as _, bail};
 use quire_node_engine::db::repair::offline::IS_COMPARED;
-use serde::Serialize;
+use quire_node_server::health::responses::{Member, MemberList, label_of};
+use serde::{Deserialize as _, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -20,9 +21,11 @@ pub struct Report {
     pub index: u64,
     /// Whether all replicas are identical.
     pub identical: bool,
-    /// The differences.
+    /// Whether replicas are known to differ. If neither this nor `identical` is true, the comparison is incomplete.
+    pub differs: bool,
+    /// The differences, and what couldn't be compared.
     pub faults: Vec<String>,
-    /// Each node's result, with its `node_id`, by database name.
+    /// Each node's result, with its `node_id` and `node_label`, by database name.
     pub databases: BTreeMap<String, Vec<Value>>,
 }
 
@@ -33,6 +36,7 @@ pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
     if args.archive {
         let faults = super::archive::verify(&args.client, &states(&report))?;
         report.identical &= faults.is_empty();
+        report.differs |= faults.iter().any(|fault| fault.contains("its checksum at entry"));
         report.faults.extend(faults);
     }
     if args.client.json {
@@ -75,7 +79,7 @@ fn verify_with(client: &Client, files: bool, scrub: bool, timeout: Duration) -> 
 }
 
 fn verify_once(client: &Client, files: bool, scrub: bool, timeout: Duration) -> anyhow::Result<Report> {
-    let nodes = client.get("/nodes?nonvoters&ver=2")?;
+    let nodes = members(client)?;
     let path = match (files, scrub) {
         (false, false) => "/verify",
         (true, false) => "/verify?files",
@@ -85,40 +89,44 @@ fn verify_once(client: &Client, files: bool, scrub: bool, timeout: Duration) -> 
     let started = client.post_until(path, Instant::now() + timeout)?;
     let index = started["index"].as_u64().context("the node's response has no log index")?;
     let deadline = Instant::now() + timeout;
-    let mut report = Report { index, identical: true, faults: Vec::new(), databases: BTreeMap::new() };
-    for node in list(&nodes["nodes"]) {
-        let id: u64 =
-            node["id"].as_str().and_then(|id| id.parse().ok()).context("a node in /nodes has no valid id")?;
-        let results = fetch_result(client, node, index, deadline);
-        match results {
-            Err(error) => report.faults.push(format!("node {id}: {error:#}")),
+    let mut report =
+        Report { index, identical: true, differs: false, faults: Vec::new(), databases: BTreeMap::new() };
+    for node in &nodes {
+        let id: u64 = node.id.parse().context("a node in /nodes has no valid id")?;
+        match fetch_result(client, id, index, deadline) {
+            Err(error) => report.faults.push(format!("node {}: {error:#}", node.label())),
             Ok(results) => {
                 for database in list(&results["databases"]) {
                     let name = database["name"].as_str().unwrap_or_default().to_owned();
                     let mut entry = database.clone();
                     entry["node_id"] = id.into();
+                    entry["node_label"] = node.label().into();
                     report.databases.entry(name).or_default().push(entry);
                 }
             }
         }
     }
-    let members = nodes["nodes"].as_array().map_or(0, Vec::len);
+    let responded = nodes.len() - report.faults.len();
     // A database that was dropped meanwhile is missing on the nodes that have applied the drop.
     let databases = client.get("/db/list")?;
     let exists = |name: &str| list(&databases["databases"]).any(|db| db["name"] == name);
     for (name, results) in &report.databases {
-        if results.len() + report.faults.len() < members && exists(name) {
+        if results.len() < responded && exists(name) {
+            report.differs = true;
             report.faults.push(format!("{name}: not on every node"));
         }
         for entry in results {
             if let Some(why) = entry["error"].as_str() {
-                report.faults.push(format!("{name} on node {}: {why}", entry["node_id"]));
+                // A replica that could be read is corrupt.
+                report.differs |= !entry["checksum"].is_null();
+                report.faults.push(format!("{name} on node {}: {why}", label_of(&nodes, &entry["node_id"])));
             }
         }
         // A node that couldn't read the database reports an error and no checksum.
         let read: Vec<_> = results.iter().filter(|entry| !entry["checksum"].is_null()).collect();
         for key in ["last_index", "checksum", "pages", "sha256"] {
             if read.iter().any(|entry| entry[key] != read[0][key]) {
+                report.differs = true;
                 report.faults.push(format!("{name}: {key} differs"));
             }
         }
@@ -127,24 +135,38 @@ fn verify_once(client: &Client, files: bool, scrub: bool, timeout: Duration) -> 
     Ok(report)
 }
 
-/// Polls a node for its result at `index`. If the node is unreachable, looks up its address again, as it may have
-/// moved.
-fn fetch_result(cluster: &Client, node: &Value, index: u64, deadline: Instant) -> anyhow::Result<Value> {
-    let at = |node: &Value| cluster.at(node["api_addr"].as_str().unwrap_or_default());
-    let mut client = at(node);
+fn members(client: &Client) -> anyhow::Result<Vec<Member>> {
+    // Whether they are reachable doesn't matter.
+    Ok(MemberList::deserialize(client.get("/nodes?nonvoters&ver=2&timeout=200ms")?)?.nodes)
+}
+
+/// Polls for a member's result at `index`.
+fn fetch_result(client: &Client, id: u64, index: u64, deadline: Instant) -> anyhow::Result<Value> {
     loop {
-        match client.get(&format!("/verify?index={index}")) {
+        match fetch_once(client, id, index) {
             Ok(result) if result["complete"] == true => return Ok(result),
-            Ok(_) if Instant::now() >= deadline => bail!("{} lags behind entry {index}", client.address()),
-            Ok(_) => {}
+            Ok(_) if Instant::now() >= deadline => bail!("lags behind entry {index}"),
             Err(error) if Instant::now() >= deadline => return Err(error),
-            Err(_) => {
-                let nodes = cluster.get("/nodes?nonvoters&ver=2").unwrap_or_default();
-                let mut nodes = list(&nodes["nodes"]);
-                client = nodes.find(|member| member["id"] == node["id"]).map_or(client, at);
-            }
+            _ => sleep(Duration::from_millis(50)),
         }
-        sleep(Duration::from_millis(50));
+    }
+}
+
+/// Has the client's node fetch a member's result over QUIC. Tries the member's HTTP address if that fails, as it does with
+/// the first release. Another node may listen there, such as the client's at 127.0.0.1.
+fn fetch_once(client: &Client, id: u64, index: u64) -> anyhow::Result<Value> {
+    let relayed = client.get(&format!("/verify?index={index}&nodes&node={id}"))?;
+    let relayed = list(&relayed["nodes"]).find(|result| result["node_id"] == id);
+    if let Some(result) = relayed.filter(|result| result["error"].is_null()) {
+        return Ok(result.clone());
+    }
+    let member = members(client)?.into_iter().find(|member| member.id == id.to_string());
+    let direct = client.at(&member.context("is not a member any more")?.api_addr);
+    match (direct.get(&format!("/verify?index={index}")), relayed) {
+        (Ok(result), _) if result["node_id"] == id => Ok(result),
+        (_, Some(failed)) => bail!("{}", text(&failed["error"])),
+        (Ok(_), None) => bail!("another node responds at {}", direct.address()),
+        (Err(error), None) => Err(error),
     }
 }
 
@@ -155,11 +177,20 @@ fn print(report: &Report) {
         for entry in results {
             let checksum = text(&entry["checksum"]);
             let sha = entry["sha256"].as_str().map(|hash| format!("  sha256 {hash}")).unwrap_or_default();
-            println!("  node {}: checksum {checksum}, {} pages{sha}", entry["node_id"], entry["pages"]);
+            println!(
+                "  node {}: checksum {checksum}, {} pages{sha}",
+                text(&entry["node_label"]),
+                entry["pages"]
+            );
         }
     }
     for fault in &report.faults {
         println!("FAULT {fault}");
     }
-    println!("{}", if report.identical { "identical on all nodes" } else { "NOT identical" });
+    let verdict = match (report.identical, report.differs) {
+        (true, _) => "identical on all nodes",
+        (false, true) => "NOT identical",
+        (false, false) => "INCOMPLETE: no difference was found, but not everything could be compared",
+    };
+    println!("{verdict}");
 }

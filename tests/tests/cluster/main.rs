@@ -62,6 +62,7 @@ mod testfixture;
 mod timeouts;
 mod undo;
 mod upgrade;
+mod verdict;
 mod versions;
 mod wal_size;
 mod workloads;

@@ -20,6 +20,17 @@ fn start(names: &[&str]) -> TestCluster {
     test
 }
 
+/// Regression: a name was refused, and an id that was no member's was accepted.
+#[test]
+fn the_setting_leader_takes_names_and_only_members() {
+    let test = start(&["a", "b"]);
+    let set = |value| ["config", "set", "leader", value, "--http-addr", &test.node(1).http];
+    assert_eq!(quire_json(&set("a, 2"))["settings"]["leader"], "1,2");
+    assert_eq!(quire_json(&set("not:b"))["settings"]["leader"], "not:2");
+    assert!(quire_fails(&set("99")).contains("node 99 is not a member"));
+    assert!(quire_fails(&set("a,z")).contains("nor the name of a member"));
+}
+
 #[test]
 fn commands_accept_names_of_members_that_are_down() {
     let mut test = start(&["a", "b", "twin", "twin"]);

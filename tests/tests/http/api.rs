@@ -225,7 +225,20 @@ pub(super) fn status_endpoints(fixture: &Fixture) {
         let keys: Vec<_> = node.as_object().unwrap().keys().map(String::as_str).collect();
         assert_eq!(
             keys,
-            ["addr", "api_addr", "id", "leader", "name", "reachable", "time", "version", "voter"]
+            [
+                "addr",
+                "api_addr",
+                "id",
+                "label",
+                "leader",
+                "name",
+                "profile",
+                "reachable",
+                "role",
+                "time",
+                "version",
+                "voter"
+            ]
         );
         assert_eq!(node["leader"], node["api_addr"] == format!("http://{}", fixture.leader));
     }

@@ -98,7 +98,7 @@ impl Tutorial {
     /// The node id, role and name of each member, as a machine reports them.
     fn members(&self, machine: u8) -> Vec<[String; 3]> {
         let member = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
-            [id, role, http, _, name, ..] if http.ends_with(":4001") => {
+            [name, id, role, _, http, ..] if http.ends_with(":4001") => {
                 Some([id, role, name].map(Into::into))
             }
             _ => None,

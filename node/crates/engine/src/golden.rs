@@ -364,6 +364,7 @@ fn golden_requests_of_nodes() {
             stopping: None,
             archive: None,
             name: None,
+            profile: None,
         },
         PeerResponse::Index(77),
         PeerResponse::NotLeader(Some(address().0)),
@@ -384,6 +385,7 @@ fn golden_requests_of_nodes() {
                 stopping: None,
                 archive: None,
                 name: None,
+                profile: None,
             }
         },
     ];

@@ -106,7 +106,8 @@ async fn follow_leadership(node: Arc<Node>) {
         };
         if last != Some((state, term, leader)) {
             last = Some((state, term, leader));
-            info!(state = state.as_str(), term, leader, "raft");
+            let name = leader.and_then(|id| node.names.get(id));
+            info!(state = state.as_str(), term, leader, name, "raft");
             if state == ServerState::Leader {
                 node.claims.begin(term, members == 1);
                 node.spawn(holders::collect(node.clone(), term));

@@ -7,6 +7,7 @@
 //! | [`recover`] | forms a cluster from a survivor's data directory |
 //! | [`start`] | starts and stops a node and all of its tasks |
 //! | [`api`] | HTTP: routes, users, TLS, status, and the console's files |
+//! | [`health`] | the verdict on the cluster's health, and the responses that carry it |
 //! | `dispatch` | routes each request from another node to its handler |
 //! | [`backup`] | dumps, loads and imports databases; undo and revert |
 //! | [`feed`] | the change feed: the rows that each transaction changes |
@@ -19,6 +20,7 @@ mod dispatch;
 pub mod feed;
 #[cfg(test)]
 mod golden;
+pub mod health;
 pub mod recover;
 pub mod sql;
 pub mod start;

@@ -30,7 +30,7 @@ pub struct AppProcess {
 }
 
 /// A writer that has had the lease for a while.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct LongWriter {
     /// The id of the writer's node.
     pub node: u64,

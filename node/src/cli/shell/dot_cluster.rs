@@ -37,7 +37,7 @@ pub(super) fn print(shell: &mut Shell, columns: &[&str], objects: &[Value]) -> R
 pub(super) fn nodes(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
     let client = shell.session.nodes.reachable_client()?;
     let nodes = members(&client.get("/nodes?nonvoters&ver=2")?);
-    print(shell, &["id", "api_addr", "addr", "voter", "leader", "reachable", "error"], &nodes)
+    print(shell, &["id", "api_addr", "addr", "voter", "leader", "reachable", "error", "name"], &nodes)
 }
 
 /// Prints the JSON at a path of the node's API, or the part of it under the given key.
@@ -79,7 +79,7 @@ pub(super) fn leader(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
         client.post_json("/leader?wait", &to)?;
     }
     let leader = client.get("/leader")?;
-    print(shell, &["id", "api_addr", "addr"], &[leader])
+    print(shell, &["id", "api_addr", "addr", "name"], &[leader])
 }
 
 pub(super) fn remove(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {

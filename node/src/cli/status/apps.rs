@@ -2,15 +2,17 @@
 
 use quire_node_core::apps::{AppState, AppStatus, OnNode, printable};
 use quire_node_engine::runtime::clock;
+use quire_node_server::health::responses::{Member, label_of};
 
 /// The table of apps, with their last exits and unreplicated paths. Empty if there are no apps.
-pub(super) fn lines(apps: &[AppStatus]) -> Vec<String> {
+pub(super) fn lines(apps: &[AppStatus], members: &[Member]) -> Vec<String> {
     if apps.is_empty() {
         return Vec::new();
     }
     let time = |millis: u64| clock::rfc3339(millis / 1000);
+    let label = |id: &String| label_of(members, id);
     let row = |name: &str, state: &str, node: &str, since: &str, standby: &str| {
-        format!("{name:<20} {state:<14} {node:<6} {since:<21} {standby}")
+        format!("{name:<20} {state:<14} {node:<12} {since:<21} {standby}")
     };
     let mut lines = vec![String::new(), row("app", "state", "node", "since", "standby")];
     for app in apps {
@@ -20,10 +22,14 @@ pub(super) fn lines(apps: &[AppStatus]) -> Vec<String> {
             AppState::Down => "down",
         };
         let since = app.since.map_or_else(|| "-".into(), time);
-        let standby = if app.standby.is_empty() { "-".into() } else { app.standby.join(", ") };
-        lines.push(row(&app.name, state, app.node.as_deref().unwrap_or("-"), &since, &standby));
+        let standby = if app.standby.is_empty() {
+            "-".into()
+        } else {
+            Vec::from_iter(app.standby.iter().map(label)).join(", ")
+        };
+        lines.push(row(&app.name, state, &app.node.as_ref().map_or("-".into(), label), &since, &standby));
         for OnNode { node, item: exit } in &app.exits {
-            let (at, uptime) = (time(exit.time), exit.uptime_ms as f64 / 1000.0);
+            let (node, at, uptime) = (label(node), time(exit.time), exit.uptime_ms as f64 / 1000.0);
             lines.push(format!("  exited on node {node} at {at}, after {uptime:.1} s: {}", exit.reason));
         }
         for OnNode { node, item: files } in &app.files {
@@ -33,7 +39,7 @@ pub(super) fn lines(apps: &[AppStatus]) -> Vec<String> {
                 (false, None) => "ready to take over".into(),
                 (false, Some(why)) => format!("CAN'T TAKE OVER: {why}"),
             };
-            lines.push(format!("  files on node {node}: {state}"));
+            lines.push(format!("  files on node {}: {state}", label(node)));
             lines.extend(
                 files.skipped.iter().map(|file| format!("    skipped {}: {}", file.path, file.reason)),
             );
@@ -45,6 +51,7 @@ pub(super) fn lines(apps: &[AppStatus]) -> Vec<String> {
             );
         }
         for OnNode { node, item: paths } in &app.unreplicated {
+            let node = label(node);
             for (kind, list) in [("DATABASES", &paths.databases), ("files", &paths.files)] {
                 if !list.is_empty() {
                     lines.push(format!("  unreplicated {kind} on node {node}: {}", list.join(", ")));

@@ -42,7 +42,7 @@ fn a_failing_single_app_keeps_its_node_and_fails_the_status() {
     assert_eq!(status["status"]["os"]["pid"], node);
     assert_eq!(status["apps"][0]["exits"][0]["reason"], "exit status: 3");
     let text = status_text(&machine);
-    assert!(text.contains("crash-looping") && text.contains("exited on node 1 at "), "{text}");
+    assert!(text.contains("crash-looping") && text.contains("exited on node "), "{text}");
 
     // A clean exit ends the command, as without --single.
     File::create(machine.app_dir("app").join("fixed")).unwrap();
@@ -161,7 +161,7 @@ while True:
     assert_eq!(status["apps"][0]["unreplicated"][0]["files"], serde_json::json!([uploads]));
     let index = elsewhere.canonicalize().unwrap().join("index.db").display().to_string();
     let text = status_text(&machine);
-    assert!(text.contains("unreplicated DATABASES on node 1: ") && text.contains(&index), "{text}");
+    assert!(text.contains("unreplicated DATABASES on node ") && text.contains(&index), "{text}");
 
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(child.0.id() as i32), Signal::SIGTERM).unwrap();
     assert!(child.0.wait().unwrap().success());

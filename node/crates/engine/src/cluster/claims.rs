@@ -103,7 +103,7 @@ pub(super) async fn serve(
     if !node.claims.table(term).grant(app, who, number, crate::runtime::clock::now()) {
         return Err(PeerResponse::Unavailable("the claim was requested twice".into()));
     }
-    info!(app, node = who.node, "granted the claim to run the app");
+    info!(app, node = who.node, name = node.names.get(who.node), "granted the claim to run the app");
     Ok(claim(Some(number)))
 }
 

@@ -104,9 +104,9 @@ pub(crate) async fn transfer(
     match motive {
         Motive::Unfit { .. } if own.rank > Rank::Leaving && own.rank < Rank::Excluded => {
             node.leadership().record_resignation();
-            warn!(to, "this node has transferred its leadership: {why}");
+            warn!(to, name = node.names.get(to), "this node has transferred its leadership: {why}");
         }
-        _ => info!(to, "this node has transferred its leadership: {why}"),
+        _ => info!(to, name = node.names.get(to), "this node has transferred its leadership: {why}"),
     }
     Ok(())
 }

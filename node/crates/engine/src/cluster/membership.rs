@@ -33,7 +33,7 @@ pub(crate) async fn join(node: &Arc<Node>, id: NodeId, peer: Peer, voter: bool) 
     if voter && !raft.status().voters.contains(&id) {
         promote(node, id).await?;
     }
-    info!(node = id, raft_addr = peer.raft_addr, voter, "joined");
+    info!(node = id, name = node.names.get(id), raft_addr = peer.raft_addr, voter, "joined");
     Ok(())
 }
 
@@ -144,7 +144,13 @@ pub(crate) async fn serve_announce(
     }
     let status = raft.status();
     if status.peers.get(&id) != Some(&peer) {
-        info!(node = id, raft_addr = peer.raft_addr, http_addr = peer.http_addr, "a member has moved");
+        info!(
+            node = id,
+            name = node.names.get(id),
+            raft_addr = peer.raft_addr,
+            http_addr = peer.http_addr,
+            "a member has moved"
+        );
         match raft.add_learner(id, peer, Duration::ZERO).await {
             Ok(()) | Err(RaftError::NotCaughtUp { .. }) => {}
             Err(error) => return Err(error),
@@ -152,7 +158,7 @@ pub(crate) async fn serve_announce(
     }
     if voter && !status.voters.contains(&id) {
         promote(node, id).await?;
-        info!(node = id, "a learner has caught up and is now a voter");
+        info!(node = id, name = node.names.get(id), "a learner has caught up and is now a voter");
     }
     Ok(PeerResponse::Index(0))
 }
@@ -206,7 +212,7 @@ pub(crate) async fn serve_remove(node: &Arc<Node>, id: NodeId) -> Result<PeerRes
         return Ok(PeerResponse::NotLeader(None));
     }
     remove_other(node, id).await?;
-    info!(node = id, "removed from the cluster");
+    info!(node = id, name = node.names.get(id), "removed from the cluster");
     Ok(PeerResponse::Index(0))
 }
 

@@ -2,6 +2,7 @@
 
 use super::holders::LeaseHolder;
 use super::rotation::RotationStep;
+use crate::node::names::Profile;
 use crate::node::time_series::Counters;
 use bytes::Bytes;
 use quire_node_core::leadership::Fitness;
@@ -216,6 +217,9 @@ pub enum PeerResponse {
         /// The sender's name. Earlier versions lack this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         name: Option<String>,
+        /// The sender's version and protection. Earlier versions lack this field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        profile: Option<Box<Profile>>,
     },
     /// The request is done once the receiver has applied this entry.
     Index(u64),

@@ -1,15 +1,17 @@
-//! Learns the other members' names by polling them. Names are not in the log, so earlier versions need not know them.
+//! Learns the other members' names and profiles by polling them. These are not in the log, so earlier versions need not know them.
 
 use super::client::call;
 use super::message::{PeerRequest, PeerResponse};
+use super::report::ReportError;
 use crate::node::Node;
 use futures_util::future::join_all;
+use quire_node_util::lock::lock;
 use quire_raft::NodeId;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
-use tracing::debug;
+use tracing::{debug, warn};
 
 /// How often a member is polled until it has responded.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,14 +28,9 @@ pub async fn learn(node: Arc<Node>) {
         }
         let members = node.raft_status().peers;
         let due = members.keys().copied().filter(|id| *id != node.id() && !responded.contains(id));
-        let hello = async |id| (id, call(&node, id, &PeerRequest::Hello, REQUEST_TIMEOUT).await);
-        for (id, response) in join_all(due.map(hello)).await {
-            let PeerResponse::Hello { name, .. } = response else { continue };
-            responded.insert(id);
-            if let Some(name) = name {
-                node.names.set(id, &name);
-            }
-        }
+        let greeted = due.map(async |id| greet(&node, id, REQUEST_TIMEOUT).await.map(|()| id));
+        let greeted = join_all(greeted).await;
+        responded.extend(greeted.into_iter().flatten());
         let names = node.names.of(|id| members.contains_key(&id));
         if names != stored {
             let task_node = node.clone();
@@ -46,15 +43,55 @@ pub async fn learn(node: Arc<Node>) {
     }
 }
 
+/// Checks that another member responds, and records its name and profile. Warns if it is better or worse protected than
+/// this node, once for each profile.
+pub async fn greet(node: &Arc<Node>, id: NodeId, timeout: Duration) -> Result<(), ReportError> {
+    let (name, profile) = match call(node, id, &PeerRequest::Hello, timeout).await {
+        PeerResponse::Hello { name, profile, .. } => (name, profile.map(|profile| *profile)),
+        other => return Err(other.into()),
+    };
+    if let Some(name) = name {
+        node.names.set(id, &name);
+    }
+    let previous = lock(&node.names.profiles).insert(id, profile.clone()).flatten();
+    if let Some(profile) = profile.filter(|profile| previous.as_ref() != Some(profile)) {
+        let (own, other) = (node.own_profile(), node.label(id));
+        for (what, flags) in own.lacks(&profile) {
+            warn!("this node serves HTTP without {what}, unlike node {other}: restart it with {flags}");
+        }
+        for (what, flags) in profile.lacks(&own) {
+            warn!("node {other} serves HTTP without {what}, unlike this node: restart it with {flags}");
+        }
+    }
+    Ok(())
+}
+
 /// The given id or name doesn't identify exactly one member.
 #[derive(Debug, thiserror::Error)]
 pub enum ResolveError {
     /// The text is neither an id nor a member's name.
     #[error("{0:?} is neither a node id nor the name of a member; `quire status` lists them")]
     Unknown(String),
+    /// The id is not a member's.
+    #[error("node {0} is not a member; `quire status` lists them")]
+    NotMember(NodeId),
     /// All of these members have that name.
     #[error("the nodes {1:?} are all named {0:?}: give an id")]
     Ambiguous(String, Vec<NodeId>),
+}
+
+/// A value of the setting `leader` with ids in place of names. Fails unless it lists only members.
+pub fn resolve_leaders(node: &Node, value: &str) -> Result<String, ResolveError> {
+    if matches!(value, "auto" | "manual") {
+        return Ok(value.into());
+    }
+    let (prefix, list) = value.strip_prefix("not:").map_or(("", value), |list| ("not:", list));
+    let members = node.raft_status().peers;
+    let ids = list.split(',').map(|text| match resolve(node, text.trim())? {
+        id if members.contains_key(&id) => Ok(id.to_string()),
+        id => Err(ResolveError::NotMember(id)),
+    });
+    Ok(format!("{prefix}{}", ids.collect::<Result<Vec<_>, _>>()?.join(",")))
 }
 
 /// The member that an id or a name stands for.

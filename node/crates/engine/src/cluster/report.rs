@@ -4,15 +4,70 @@
 use super::client::call;
 use super::message::{PeerRequest, PeerResponse};
 use crate::db::database::DatabaseStatus;
+use crate::db::repair::Progress;
+use crate::db::repair::offline::kept::KeptFile;
 use crate::db::repair::verification::{Hashed, Scrubbed};
-use crate::node::Node;
+use crate::node::archived::ArchiveStatus;
+use crate::node::{Node, leader};
+use quire_node_core::apps::NodeApps;
+use quire_node_writers::LongWriter;
 use quire_raft::NodeId;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum number of databases that a report lists. Those that need attention come first.
 const MAX_DATABASES: usize = 500;
+
+/// The state of a member. Earlier versions lack some keys.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[allow(missing_docs, reason = "the undocumented keys are those of `/status`")]
+pub struct MemberReport {
+    pub commit_index: Option<u64>,
+    pub applied_index: Option<u64>,
+    pub ready: bool,
+    pub rolled_back: Option<String>,
+    pub disk_full: Option<String>,
+    pub disk_stalled: Option<String>,
+    pub removed: Option<String>,
+    pub archive: Option<ArchiveStatus>,
+    pub ignored_flags: Vec<String>,
+    pub arriving: Vec<Value>,
+    pub awaited: Vec<String>,
+    /// Whether it is in contact with a leader.
+    pub has_leader: Option<bool>,
+    /// The cluster setting `pipeline`.
+    pub pipeline: Option<bool>,
+    /// Its apps.
+    pub apps: Option<NodeApps>,
+    /// How many databases it has. `databases` may list fewer.
+    pub database_count: usize,
+    pub databases: Vec<ReplicaReport>,
+}
+
+/// A part of [`DatabaseStatus`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[allow(missing_docs, reason = "see `DatabaseStatus`")]
+pub struct ReplicaReport {
+    pub name: String,
+    pub id: u64,
+    pub index: u64,
+    pub checksum: String,
+    pub pages: u32,
+    pub queued: usize,
+    pub waiting: usize,
+    pub writer: Option<LongWriter>,
+    pub lagging: Option<String>,
+    pub fenced: Option<String>,
+    pub unreadable: Option<String>,
+    pub transfer: Option<Progress>,
+    pub scrub_page: u32,
+    pub scrubbed_at: u64,
+    pub kept: Vec<KeptFile>,
+}
 
 /// The state of this node's databases, and of its work on them.
 pub(crate) fn progress(node: &Node) -> Value {
@@ -22,34 +77,41 @@ pub(crate) fn progress(node: &Node) -> Value {
     // The sort is stable: the remaining databases stay in id order, so all nodes list the same ones.
     databases.sort_by_key(|db| !needs_attention(db));
     databases.truncate(MAX_DATABASES);
-    let databases: Vec<Value> = databases
-        .iter()
-        .map(|db| {
-            json!({
-                "name": db.name, "id": db.id, "index": db.index, "checksum": db.checksum, "pages": db.pages,
-                "queued": db.queued, "waiting": db.waiting, "writer": db.writer, "lagging": db.lagging, "fenced": db.fenced,
-                "unreadable": db.unreadable, "transfer": db.transfer, "scrub_page": db.scrub_page,
-                "scrubbed_at": db.scrubbed_at,
-                "kept": db.kept,
-            })
-        })
-        .collect();
+    let databases = databases.into_iter().map(|db| ReplicaReport {
+        name: db.name,
+        id: db.id,
+        index: db.index,
+        checksum: db.checksum,
+        pages: db.pages,
+        queued: db.queued,
+        waiting: db.waiting,
+        writer: db.writer,
+        lagging: db.lagging,
+        fenced: db.fenced,
+        unreadable: db.unreadable,
+        transfer: db.transfer,
+        scrub_page: db.scrub_page,
+        scrubbed_at: db.scrubbed_at,
+        kept: db.kept,
+    });
     let (awaited, arriving) = awaited(node);
-    json!({
-        "commit_index": status.committed_index,
-        "applied_index": status.applied_index,
-        "ready": is_ready(node),
-        "rolled_back": node.raft().rollback_reason(),
-        "disk_full": node.disk_full(),
-        "disk_stalled": node.disk_stalled(),
-        "removed": node.leadership().removed(),
-        "archive": node.archive().status(),
-        "ignored_flags": node.settings().ignored(),
-        "apps": node.apps.report(),
-        "database_count": total,
-        "databases": databases,
-        "arriving": arriving,
-        "awaited": awaited,
+    json!(MemberReport {
+        commit_index: status.committed_index,
+        applied_index: status.applied_index,
+        ready: is_ready(node),
+        rolled_back: node.raft().rollback_reason(),
+        disk_full: node.disk_full(),
+        disk_stalled: node.disk_stalled(),
+        removed: node.leadership().removed(),
+        archive: node.archive().status(),
+        ignored_flags: node.settings().ignored(),
+        arriving,
+        awaited,
+        has_leader: Some(leader::current(node).is_some()),
+        pipeline: Some(node.settings().get(|shared| shared.pipeline)),
+        apps: Some(node.apps.report()),
+        database_count: total,
+        databases: databases.collect(),
     })
 }
 
@@ -124,6 +186,15 @@ pub enum ReportError {
     Malformed(Box<PeerResponse>),
 }
 
+impl From<PeerResponse> for ReportError {
+    fn from(unexpected: PeerResponse) -> ReportError {
+        match unexpected {
+            PeerResponse::Refused(why) | PeerResponse::Unavailable(why) => ReportError::Unavailable(why),
+            other => ReportError::Malformed(Box::new(other)),
+        }
+    }
+}
+
 /// Fetches any member's report: its results of the verification at `index`, or else its progress.
 pub async fn fetch(
     node: &Arc<Node>,
@@ -136,7 +207,6 @@ pub async fn fetch(
     }
     match call(node, id, &PeerRequest::Report { verification: index }, timeout).await {
         PeerResponse::Report(report) => Ok(report),
-        PeerResponse::Refused(why) | PeerResponse::Unavailable(why) => Err(ReportError::Unavailable(why)),
-        other => Err(ReportError::Malformed(Box::new(other))),
+        other => Err(other.into()),
     }
 }

@@ -64,6 +64,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
                 stopping: node.is_stopping().then_some(true),
                 archive: node.archive().url(),
                 name: Some(node.config().node_name.clone()),
+                profile: Some(node.own_profile().into()),
             });
         }
         PeerRequest::Join { node_id, raft_addr, http_addr, voter } => {

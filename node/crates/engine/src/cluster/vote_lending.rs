@@ -30,7 +30,11 @@ pub async fn lend_vote(node: &Arc<Node>) {
     let Some(other) = other.filter(|_| lifecycle.lends_vote()) else { return };
     match call_leader(node, PeerRequest::LendVote { node_id: node.id() }, LEND_TIMEOUT).await {
         Ok(_) => {
-            info!(to = other, "this node lent its vote until it is back: the other node can write alone")
+            let name = node.names.get(other);
+            info!(
+                to = other,
+                name, "this node lent its vote until it is back: the other node can write alone"
+            )
         }
         Err(why) => info!("this node has not lent its vote: {why}"),
     }

@@ -3,6 +3,7 @@
 use super::session::{Session, SessionError};
 use crate::node::Node;
 use quire_node_core::apps::NodeSummary;
+use quire_node_util::lock::lock;
 use quire_vfs::gate::proto::{MAX_REPORT, Request, Response};
 
 impl Session {
@@ -27,13 +28,17 @@ impl Session {
 
 fn summary(node: &Node) -> NodeSummary {
     let (status, config) = (node.raft_status(), node.config());
-    let is_replica = status.peers.contains_key(&node.id()) && !status.voters.contains(&node.id());
-    let voters = status.voters.len() + usize::from(is_replica && node.lifecycle().wants_vote());
+    // A learner that hasn't responded yet counts as neither. Earlier versions don't say whether they want a vote.
+    let profiles = lock(&node.names.profiles).clone();
+    let learners = status.peers.keys().filter(|id| !status.voters.contains(id));
+    let learners = learners.filter(|id| **id == node.id() || profiles.contains_key(id));
+    let (joining, replicas): (Vec<u64>, _) =
+        learners.partition(|id| node.profile(**id).is_some_and(|profile| profile.wants_vote));
     NodeSummary {
         console: format!("{}://{}/console/", config.http_scheme(), node.peer.http_addr),
         auth: config.auth.is_some(),
-        voters,
-        replicas: status.peers.len().saturating_sub(voters),
+        voters: status.voters.len() + usize::from(joining.contains(&node.id())),
+        replicas: replicas.len(),
         archive: node.archive().url().is_some(),
         archive_fails: node.archive().fault().is_some(),
         forwarding_keys: node.forwarding_keys(),

@@ -153,7 +153,7 @@ async fn repair_one(node: &Arc<Node>, id: DbId) {
         }
         match attempt(node, &database).await {
             Ok(peer) => {
-                info!(database = database.name, peer, "repaired");
+                info!(database = database.name, peer, name = node.names.get(peer), "repaired");
             }
             Err(error) => {
                 let why = error.to_string();

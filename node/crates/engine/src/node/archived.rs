@@ -25,7 +25,8 @@ const DELAY_REPORT_WINDOW: Duration = Duration::from_secs(60);
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state of the archive.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, serde::Deserialize)]
+#[serde(default)]
 pub struct ArchiveStatus {
     /// The archive's URL.
     pub url: String,
@@ -52,7 +53,7 @@ pub struct ArchiveStatus {
     /// archived.
     pub error: Option<String>,
     /// The node that has found the fault.
-    pub(crate) failed_on: Option<u64>,
+    pub failed_on: Option<u64>,
     /// Whether the archive has a different history than the cluster. If so, no historical views are served from the
     /// archive.
     pub foreign: bool,

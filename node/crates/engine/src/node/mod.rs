@@ -15,7 +15,7 @@ pub mod leader;
 pub(crate) mod log_times;
 pub mod machine;
 pub mod manifest;
-pub(crate) mod names;
+pub mod names;
 pub mod settings;
 pub(crate) mod state;
 pub mod time_series;

@@ -1,17 +1,70 @@
-//! The names of a cluster's members, as this node has learned them from each (`cluster::names`).
+//! The names and profiles of a cluster's members, as this node has learned them from each (`cluster::names`).
 //!
-//! `DIR/names` has them as a JSON object by id, so that a restarted node still knows the names of members that are
+//! `DIR/names` has the names as a JSON object by id, so that a restarted node still knows the names of members that are
 //! down. It is a cache: if it can't be read, the names are learned again.
 
+use super::Node;
 use crate::config::check_node_name;
 use quire_node_util::files::replace_file;
 use quire_node_util::lock::lock;
 use quire_raft::NodeId;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use tracing::info;
+
+/// What a node says about itself, apart from its name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Profile {
+    /// Its version of Quire.
+    pub version: String,
+    /// Whether its HTTP API has users.
+    pub auth: bool,
+    /// Whether it serves HTTPS.
+    pub https: bool,
+    /// Whether it asks for a vote when it has none, unlike a read replica.
+    pub wants_vote: bool,
+}
+
+impl Profile {
+    /// The protections that the other node has and this one lacks, each with its flags.
+    pub fn lacks(&self, other: &Profile) -> Vec<(&'static str, &'static str)> {
+        let users = (other.auth && !self.auth).then_some(("users", "--auth"));
+        let tls = (other.https && !self.https).then_some(("TLS", "--http-cert and --http-key"));
+        users.into_iter().chain(tls).collect()
+    }
+}
+
+impl Node {
+    /// This node's profile.
+    pub(crate) fn own_profile(&self) -> Profile {
+        Profile {
+            version: env!("CARGO_PKG_VERSION").into(),
+            auth: self.config().auth.is_some(),
+            https: self.config().https.is_some(),
+            wants_vote: self.lifecycle().wants_vote(),
+        }
+    }
+
+    /// A member's last known profile. Earlier versions have none.
+    pub fn profile(&self, id: NodeId) -> Option<Profile> {
+        if id == self.id() {
+            Some(self.own_profile())
+        } else {
+            lock(&self.names.profiles).get(&id).cloned()?
+        }
+    }
+
+    /// What messages call a member: its name, unless that is unknown, shared or only `node-ID`, or else its id.
+    pub fn label(&self, id: NodeId) -> String {
+        let is_unique = |name: &String| self.names.find(name, self.raft_status().peers.into_keys()).len() < 2;
+        let name = self.names.get(id).filter(|name| *name != format!("node-{id}"));
+        name.filter(is_unique).unwrap_or_else(|| id.to_string())
+    }
+}
 
 /// The known names of the members, including this node's.
 #[derive(Debug)]
@@ -19,13 +72,15 @@ pub struct MemberNames {
     path: PathBuf,
     own: (NodeId, String),
     others: Mutex<BTreeMap<NodeId, String>>,
+    /// The profiles of the nodes that have responded since this one started; `None` for an earlier version.
+    pub(crate) profiles: Mutex<BTreeMap<NodeId, Option<Profile>>>,
 }
 
 impl MemberNames {
     pub(crate) fn load(directory: &Path, own: (NodeId, String)) -> MemberNames {
         let path = directory.join("names");
         let stored = std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        MemberNames { path, own, others: Mutex::new(stored.unwrap_or_default()) }
+        MemberNames { path, own, others: Mutex::new(stored.unwrap_or_default()), profiles: Mutex::default() }
     }
 
     /// A member's name, if it is known.

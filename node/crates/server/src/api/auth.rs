@@ -66,8 +66,10 @@ pub enum AuthError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Authorization {
     Allowed,
-    /// The credentials are missing or wrong, or the user lacks a required permission.
+    /// The credentials are missing or wrong.
     Denied,
+    /// The user lacks a required permission.
+    Forbidden,
     /// The credentials were not checked. The client may retry after this many seconds.
     RetryAfter(u64),
 }
@@ -146,7 +148,7 @@ impl Auth {
             satisfies(&user.perms)
                 || required.iter().all(|perm| grants(&user.perms, perm) || grants(&users.everyone, perm))
         };
-        if all(user) { Authorization::Allowed } else { Authorization::Denied }
+        if all(user) { Authorization::Allowed } else { Authorization::Forbidden }
     }
 
     /// Returns the authenticated user's name (`None` if the credentials are missing or wrong), and the request's

@@ -21,8 +21,8 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) async fn leader(State(api): ApiState, params: Params) -> HttpResult {
     let timeout = params.duration("timeout")?.unwrap_or(PROBE_TIMEOUT);
     let (id, peer) = leader::current(&api.node).ok_or_else(|| Refused::unavailable("leader not found"))?;
-    let entry = probe(&api.node, &api.node.raft_status(), id, &peer, timeout).await;
-    Ok(body(&entry, params.flag("pretty")))
+    let entry = probe(&api.node, id, &peer, false, timeout).await;
+    Ok(body(&json!(entry), params.flag("pretty")))
 }
 
 pub(super) async fn step_down(State(api): ApiState, params: Params, request: Bytes) -> HttpResult {

@@ -102,17 +102,26 @@ impl Middleware {
             return Some(StatusCode::OK.into_response());
         }
         let auth = self.api.auth.as_ref()?;
-        match auth.check(sender(extensions), headers, auth::required_permissions(method, uri)).await {
+        let required = auth::required_permissions(method, uri);
+        match auth.check(sender(extensions), headers, required).await {
             Authorization::Allowed => None,
-            Authorization::Denied if console::is_request_with_credentials(headers) => Some(error(
-                StatusCode::UNAUTHORIZED,
-                "this user lacks the required permission, or the password has changed",
-            )),
+            Authorization::Denied | Authorization::Forbidden
+                if console::is_request_with_credentials(headers) =>
+            {
+                Some(error(
+                    StatusCode::UNAUTHORIZED,
+                    "this user lacks the required permission, or the password has changed",
+                ))
+            }
             // The response has no body, as in rqlite.
-            Authorization::Denied => Some(
-                (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Basic realm=\"quire\"")])
-                    .into_response(),
-            ),
+            refusal @ (Authorization::Denied | Authorization::Forbidden) => {
+                let why = match refusal {
+                    Authorization::Denied => "wrong user name or password".into(),
+                    _ => format!("the user lacks a permission: this needs {}", required.join(" and ")),
+                };
+                let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"quire\"")];
+                Some((StatusCode::UNAUTHORIZED, challenge, [("x-quire-denied", why)]).into_response())
+            }
             Authorization::RetryAfter(seconds) => Some(
                 (StatusCode::TOO_MANY_REQUESTS, [(header::RETRY_AFTER, seconds.to_string())]).into_response(),
             ),

@@ -8,7 +8,7 @@
 //! | `/tx` | | transactions over several requests, see `tx` |
 //! | `/readyz` | GET | 200 or 503, with one line per check, such as `[+]leader ok`. A quorum must confirm the leader within `timeout=2s`; `noleader` skips that check. `sync` waits up to `timeout=10s` for this node to catch up. `app` also requires this node's apps to run |
 //! | `/status` | GET | JSON; `key=a.b` selects, `{}` if it isn't there; `pretty` indents |
-//! | `/nodes` | GET | JSON map by id, `ver=2` a list; `nonvoters`, `timeout=5s`; `details` adds the state of each member's databases |
+//! | `/nodes` | GET | JSON map by id, `ver=2` a list; `nonvoters`, `timeout=5s`; `details` adds each member's state, and with `ver=2` the apps and the verdict |
 //! | `/leader` | GET | the leader, as one of `/nodes`; 503 while there is none |
 //! | `/leader` | POST | makes the leader step down; body `{"id":"2"}` names a successor; `wait`, `timeout=10s` |
 //! | `/remove` | DELETE | removes the member of the body, `{"id":"2"}`; `timeout=30s` |
@@ -18,7 +18,7 @@
 //! | `/metrics/history` | GET | the cluster's commits, latency and lag over the last `range=1h`, at most 24 hours |
 //! | `/outcome?id=ID` | GET | the outcome of a transaction; `db=NAME` |
 //! | `/verify` | POST | appends a verification, `files` with file hashes; `{"index":N}` |
-//! | `/verify?index=N` | GET | the checksums of this node's databases at that entry; with `nodes`, those of each member |
+//! | `/verify?index=N` | GET | the checksums of this node's databases at that entry; with `nodes`, those of each member, or of `node=ID` |
 //! | `/db/backup` | GET | a database as a file or a script, see `backup` |
 //! | `/db/changes` | GET, POST | the rows that each transaction has changed, see `changes` |
 //! | `/db/diff` | GET, POST | what differs between two points in time of a database, see `diff` |

@@ -55,7 +55,7 @@ impl Credentials {
         while self.reloads.changed().await.is_ok() {
             match self.auth.check(self.from, &self.headers, self.required_permissions).await {
                 Authorization::Allowed => {}
-                Authorization::Denied => return,
+                Authorization::Denied | Authorization::Forbidden => return,
                 Authorization::RetryAfter(seconds) => {
                     tokio::time::sleep(Duration::from_secs(seconds)).await;
                     self.reloads.mark_changed();

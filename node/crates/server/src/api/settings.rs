@@ -11,7 +11,7 @@ use axum::extract::State;
 use axum::response::Response;
 use quire_node_archive::url::without_credentials;
 use quire_node_core::settings::SettingChange;
-use quire_node_engine::cluster::settings;
+use quire_node_engine::cluster::{names, settings};
 use quire_node_engine::config::shared::keys;
 use quire_node_engine::node::Node;
 use serde::Deserialize;
@@ -34,7 +34,13 @@ pub(super) async fn get(State(api): ApiState, params: Params) -> Response {
 pub(super) async fn set(State(api): ApiState, params: Params, request: Bytes) -> HttpResult {
     let Request { key, value } = serde_json::from_slice(&request)
         .map_err(|why| format!("the body must be {{\"key\":\"KEY\",\"value\":\"VALUE\"}}: {why}"))?;
-    let value = value.map(|value| if key == "archive" { without_credentials(&value) } else { value });
+    let value = match (key.as_str(), value) {
+        ("archive", Some(url)) => Some(without_credentials(&url)),
+        ("leader", Some(nodes)) => {
+            Some(names::resolve_leaders(&api.node, &nodes).map_err(|why| why.to_string())?)
+        }
+        (_, value) => value,
+    };
     settings::check(&key, value.as_deref()).map_err(|error| error.to_string())?;
     settings::change(&api.node, SettingChange::Set { key: key.clone(), value: value.clone() }).await?;
     info!(key, value, "a cluster setting was changed");

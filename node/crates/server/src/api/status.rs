@@ -3,14 +3,17 @@
 use super::common::{Api, ApiState};
 use super::refused::HttpResult;
 use super::{Params, RQLITE_VERSION, body};
+use crate::health::responses::{Member, StoreStatus, VoterChange};
+use crate::health::{self, RaftView};
 use crate::sql::service::Service;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use quire_node_core::apps::{self, AppState, AppStatus, NodeApps};
+use quire_node_core::apps::{self, AppState};
 use quire_node_core::head::UNVERIFIED;
 use quire_node_engine::cluster::catch_up::{CatchUpStep, catch_up};
-use quire_node_engine::cluster::{self, PeerRequest, PeerResponse, read_index, report};
+use quire_node_engine::cluster::report::{self, ReportError};
+use quire_node_engine::cluster::{names, read_index};
 use quire_node_engine::node::Node;
 use quire_node_engine::node::confirmed::{self, ConfirmError};
 use quire_node_engine::node::leader;
@@ -45,11 +48,8 @@ enum ProbeError {
         "HTTP at {address} is this node's own address; start node {id} with an --http-addr that other nodes can reach"
     )]
     OwnAddress { address: String, id: NodeId },
-    /// The member's message, or why the request didn't reach it.
-    #[error("{0}")]
-    Unavailable(String),
-    #[error("malformed response: {0:?}")]
-    Malformed(Box<PeerResponse>),
+    #[error(transparent)]
+    Silent(#[from] ReportError),
     #[error("HTTP at {address}: {error}")]
     Connect { address: String, error: std::io::Error },
     #[error("HTTP at {address}: no connection within {timeout:?}")]
@@ -198,6 +198,46 @@ fn describe(Api { node, sql, feeds, .. }: &Api) -> Value {
         })
         .collect();
     let absolute = |path: &std::path::Path| Some(std::path::absolute(path).ok()?.display().to_string());
+    let other = json!({
+        "node_name": config.node_name,
+        "addr": config.raft_adv_addr,
+        "key_generation": node.key_generation(),
+        "dir": config.data_dir.display().to_string(),
+        "leader": { "node_id": leader.0, "addr": leader.1 },
+        "nodes": nodes,
+        "db_applied_index": main.map(|db| db.index),
+        "ready": report::is_ready(node),
+        "rolled_back": node.raft().rollback_reason(),
+        "phase": node.lifecycle().phase().as_str(),
+        "raft": raft(&status),
+        "round_trips_ms": round_trips(node),
+        "too_far": node.raft().distance_warning(),
+        "log_bytes": node.raft().log_bytes(),
+        "sqlite3": {
+            "version": rusqlite::version(),
+            "path": main.map(|db| node.registry().directory().join(format!("{}.db", db.name))),
+            "db_size": main.map(|db| u64::from(db.pages) * u64::from(db.page_size)),
+        },
+        "disk_full": node.disk_full(),
+        "disk_stalled": node.disk_stalled(),
+        "changes": node.context().feed_watermark.get().map(|_| feeds.status(node.registry())),
+        "settings": node.settings().values(),
+        "ignored_flags": node.settings().ignored(),
+        "epochs": node.settings().cluster().borrow().epochs,
+        "arriving": arriving,
+        "awaited": awaited,
+    });
+    let store = StoreStatus {
+        node_id: node.id().to_string(),
+        cluster_id: node.cluster_id(),
+        fsm_index: status.applied_index,
+        removed: node.leadership().removed(),
+        restoring: node.restoring.borrow().clone(),
+        membership_change: voter_change(node),
+        archive: node.archive().status(),
+        databases,
+        other: other.as_object().cloned().unwrap_or_default(),
+    };
     json!({
         "build": { "version": RQLITE_VERSION, "quire": env!("CARGO_PKG_VERSION") },
         "http": {
@@ -213,44 +253,12 @@ fn describe(Api { node, sql, feeds, .. }: &Api) -> Value {
         },
         "node": { "start_time": clock::rfc3339(started), "uptime": format!("{}s", uptime.as_secs()) },
         "os": { "os": std::env::consts::OS, "arch": std::env::consts::ARCH, "pid": std::process::id() },
-        "store": {
-            "node_id": node.id().to_string(),
-            "node_name": config.node_name,
-            "addr": config.raft_adv_addr,
-            "cluster_id": node.cluster_id(),
-            "key_generation": node.key_generation(),
-            "dir": config.data_dir.display().to_string(),
-            "leader": { "node_id": leader.0, "addr": leader.1 },
-            "nodes": nodes,
-            "membership_change": node.raft().joint_voters().map(|[from, to]| json!({ "from": from, "to": to })),
-            "fsm_index": status.applied_index,
-            "db_applied_index": main.map(|db| db.index),
-            "ready": report::is_ready(node),
-            "rolled_back": node.raft().rollback_reason(),
-            "phase": node.lifecycle().phase().as_str(),
-            "removed": node.leadership().removed(),
-            "raft": raft(&status),
-            "round_trips_ms": round_trips(node),
-            "too_far": node.raft().distance_warning(),
-            "log_bytes": node.raft().log_bytes(),
-            "sqlite3": {
-                "version": rusqlite::version(),
-                "path": main.map(|db| node.registry().directory().join(format!("{}.db", db.name))),
-                "db_size": main.map(|db| u64::from(db.pages) * u64::from(db.page_size)),
-            },
-            "disk_full": node.disk_full(),
-            "disk_stalled": node.disk_stalled(),
-            "archive": node.archive().status(),
-            "changes": node.context().feed_watermark.get().map(|_| feeds.status(node.registry())),
-            "settings": node.settings().values(),
-            "ignored_flags": node.settings().ignored(),
-            "epochs": node.settings().cluster().borrow().epochs,
-            "restoring": *node.restoring.borrow(),
-            "arriving": arriving,
-            "awaited": awaited,
-            "databases": databases,
-        },
+        "store": store,
     })
+}
+
+fn voter_change(node: &Node) -> Option<VoterChange> {
+    node.raft().joint_voters().map(|[from, to]| VoterChange { from, to })
 }
 
 /// The number of the last queued request that was written, by database. rqlite's tools look for `_default`.
@@ -288,103 +296,97 @@ fn raft(status: &RaftStatus) -> Value {
     })
 }
 
-/// Lists the cluster's members, and whether this node can reach them. `details` adds the state of their databases; with
-/// `ver=2`, it also adds the state of the cluster's apps.
+/// Lists the cluster's members, and whether this node can reach them. `details` adds their reports; with `ver=2`, it also
+/// adds the cluster's apps and the verdict, which takes all members into account.
 pub(super) async fn nodes(State(api): ApiState, params: Params) -> HttpResult {
     let node = &api.node;
     let timeout = params.duration("timeout")?.unwrap_or(PROBE_TIMEOUT);
-    let status = node.raft_status();
-    let members =
-        status.peers.iter().filter(|(id, _)| params.flag("nonvoters") || status.voters.contains(id));
-    let probes = members.map(async |(id, peer)| {
-        let mut entry = probe(node, &status, *id, peer, timeout).await;
-        if params.flag("details") && entry["reachable"] == true {
-            match report::fetch(node, *id, None, timeout).await {
-                Ok(details) => entry["details"] = details,
-                Err(why) => entry["details_error"] = Value::String(why.to_string()),
-            }
-        }
-        entry
-    });
-    let entries = futures_util::future::join_all(probes).await;
-    let value = if params.get("ver") == Some("2") {
-        match params.flag("details") {
-            true => json!({ "apps": app_statuses(&entries), "nodes": entries }),
-            false => json!({ "nodes": entries }),
-        }
+    let (details, is_list) = (params.flag("details"), params.get("ver") == Some("2"));
+    let (status, nonvoters) = (node.raft_status(), params.flag("nonvoters"));
+    let peers = status.peers.iter().filter(|(id, _)| nonvoters || details || status.voters.contains(id));
+    let probes = peers.map(|(id, peer)| probe(node, *id, peer, details, timeout));
+    let deadline = tokio::time::Instant::now() + timeout;
+    let confirm = async { is_list && details && confirm_leader(node, false, deadline).await.is_ok() };
+    let (mut members, is_confirmed) = tokio::join!(futures_util::future::join_all(probes), confirm);
+    // A name that one probe has learned may make another ambiguous.
+    for member in &mut members {
+        member.label = member.id.parse().ok().map(|id| node.label(id));
+    }
+    let is_listed = |member: &Member| nonvoters || member.voter;
+    let value = if is_list && details {
+        // A joining node serves as soon as it has a leader.
+        let serves = is_confirmed && node.lifecycle().grants_leases();
+        let restoring = node.restoring.borrow().as_ref().map(|what| format!("has no cluster yet: {what}"));
+        let not_serving = restoring.or_else(|| node.not_member_reason()).filter(|_| !serves);
+        let mut list =
+            health::assess(&RaftView { is_confirmed, not_serving, change: voter_change(node) }, members);
+        list.nodes.retain(is_listed);
+        json!(list)
+    } else if is_list {
+        json!({ "nodes": members })
     } else {
-        let by_id = entries.into_iter().map(|mut entry| {
-            let id = entry["id"].take().as_str().unwrap_or_default().to_owned();
-            entry["id"] = Value::String(id.clone());
-            (id, entry)
-        });
-        Value::Object(by_id.collect::<Map<_, _>>())
+        members.into_iter().filter(is_listed).map(|member| (member.id.clone(), json!(member))).collect()
     };
     Ok(body(&value, params.flag("pretty")))
 }
 
-/// The apps in the members' details. Members that run earlier versions report no apps.
-fn app_statuses(members: &[Value]) -> Vec<AppStatus> {
-    let report = |member: &Value| {
-        let apps: NodeApps = serde_json::from_value(member["details"].get("apps")?.clone()).ok()?;
-        Some((member["id"].as_str()?.parse().ok()?, apps))
-    };
-    apps::statuses(&members.iter().filter_map(report).collect())
-}
-
-/// Probes a member, and returns its entry for `/nodes`.
+/// Probes a member over QUIC. With `details`, also fetches its report. Without, its HTTP port must accept a connection
+/// too, as clients of rqlite choose nodes from that list.
 pub(super) async fn probe(
     node: &Arc<Node>,
-    status: &RaftStatus,
     id: NodeId,
     peer: &Peer,
+    details: bool,
     timeout: Duration,
-) -> Value {
+) -> Member {
     let began = Instant::now();
-    let reached = if id == status.node_id { Ok(()) } else { check_reachable(node, id, peer, timeout).await };
-    let scheme = node.config().http_scheme();
-    let mut entry = json!({
-        "id": id.to_string(),
-        "name": node.names.get(id),
-        "api_addr": format!("{scheme}://{}", peer.http_addr),
-        "addr": peer.raft_addr,
-        "version": RQLITE_VERSION,
-        "voter": status.voters.contains(&id),
-        "reachable": reached.is_ok(),
-        "leader": leader::current(node).is_some_and(|(leader, _)| leader == id),
-        "time": began.elapsed().as_secs_f64(),
-    });
-    if let Err(why) = reached {
-        entry["error"] = Value::String(why.to_string());
-    }
-    entry
+    let reach = async {
+        if id != node.id() {
+            let greet = async { names::greet(node, id, timeout).await.map_err(ProbeError::from) };
+            tokio::try_join!(greet, async {
+                if details { Ok(()) } else { check_http(node, id, peer, timeout).await }
+            })?;
+        }
+        Ok::<_, ProbeError>(())
+    };
+    let fetch = async {
+        let report = details.then(|| report::fetch(node, id, None, timeout))?.await;
+        let parse = |report| serde_json::from_value(report).map_err(|why| format!("malformed report: {why}"));
+        Some(report.map_err(|why| why.to_string()).and_then(parse))
+    };
+    let (reached, report) = tokio::join!(reach, fetch);
+    let report = report.filter(|_| reached.is_ok());
+    let member = Member {
+        id: id.to_string(),
+        api_addr: format!("{}://{}", node.config().http_scheme(), peer.http_addr),
+        addr: peer.raft_addr.clone(),
+        version: RQLITE_VERSION.into(),
+        voter: node.raft_status().voters.contains(&id),
+        leader: leader::current(node).is_some_and(|(leader, _)| leader == id),
+        time: began.elapsed().as_secs_f64(),
+        reachable: reached.is_ok(),
+        error: reached.err().map(|why| why.to_string()),
+        name: node.names.get(id),
+        label: Some(node.label(id)),
+        profile: node.profile(id),
+        details_error: report.as_ref().and_then(|report| report.as_ref().err().cloned()),
+        details: report.and_then(Result::ok),
+        ..Member::default()
+    };
+    Member { role: member.role().into(), ..member }
 }
 
-/// Checks that a member responds, and that its HTTP port accepts a connection. The connection alone proves
-/// too little, as the kernel accepts connections for a stalled process.
-async fn check_reachable(
-    node: &Arc<Node>,
-    id: NodeId,
-    peer: &Peer,
-    timeout: Duration,
-) -> Result<(), ProbeError> {
+/// Checks that a member's HTTP port accepts a connection. That alone proves too little, as the kernel accepts
+/// connections for a stalled process.
+async fn check_http(node: &Node, id: NodeId, peer: &Peer, timeout: Duration) -> Result<(), ProbeError> {
+    let address = peer.http_addr.clone();
     // With an address such as 127.0.0.1, the probe would reach this node instead of the member.
-    if peer.http_addr == node.peer.http_addr {
-        return Err(ProbeError::OwnAddress { address: peer.http_addr.clone(), id });
+    if address == node.peer.http_addr {
+        return Err(ProbeError::OwnAddress { address, id });
     }
-    let responds = async {
-        match cluster::call(node, id, &PeerRequest::Hello, timeout).await {
-            PeerResponse::Hello { .. } => Ok(()),
-            PeerResponse::Unavailable(why) | PeerResponse::Refused(why) => Err(ProbeError::Unavailable(why)),
-            other => Err(ProbeError::Malformed(Box::new(other))),
-        }
-    };
-    let connects = async {
-        match tokio::time::timeout(timeout, tokio::net::TcpStream::connect(&peer.http_addr)).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(error)) => Err(ProbeError::Connect { address: peer.http_addr.clone(), error }),
-            Err(_) => Err(ProbeError::TimedOut { address: peer.http_addr.clone(), timeout }),
-        }
-    };
-    tokio::try_join!(responds, connects).map(|_| ())
+    match tokio::time::timeout(timeout, tokio::net::TcpStream::connect(&peer.http_addr)).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(error)) => Err(ProbeError::Connect { address, error }),
+        Err(_) => Err(ProbeError::TimedOut { address, timeout }),
+    }
 }

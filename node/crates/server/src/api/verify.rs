@@ -20,14 +20,15 @@ pub(super) async fn start(State(api): ApiState, params: Params) -> HttpResult {
     Ok(body(&json!({ "index": index }), params.flag("pretty")))
 }
 
-/// This node's results at an entry; with `nodes`, those of each member.
+/// This node's results at an entry; with `nodes`, those of each member, or only of `node=ID`.
 pub(super) async fn result(State(api): ApiState, params: Params) -> HttpResult {
     let index = params.get("index").and_then(|text| text.parse::<u64>().ok());
     let index = index.ok_or("index=N is missing: the index that POST /verify returned")?;
     if !params.flag("nodes") {
         return Ok(body(&report::verification(&api.node, index), params.flag("pretty")));
     }
-    let members = api.node.raft_status().peers.into_keys();
+    let is_selected = |id: &u64| params.get("node").is_none_or(|only| only == id.to_string());
+    let members = api.node.raft_status().peers.into_keys().filter(is_selected);
     let reports =
         members.map(async |id| match report::fetch(&api.node, id, Some(index), PROBE_TIMEOUT).await {
             Ok(report) => report,

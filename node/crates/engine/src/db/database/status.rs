@@ -10,7 +10,8 @@ use quire_vfs::format::wal_index::{self, WalIndex};
 use std::sync::Arc;
 
 /// A database in `/status`.
-#[derive(Clone, Debug, Default, serde::Serialize)]
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
 pub struct DatabaseStatus {
     /// The database's id in the cluster.
     pub id: u64,
@@ -60,6 +61,7 @@ pub struct DatabaseStatus {
     /// Files that were set aside for the operator. Filled in only in the registry's list.
     pub kept: Vec<KeptFile>,
     /// The counts of fences and repairs. Filled in only in the registry's list.
+    #[serde(skip_deserializing)]
     pub repairs: RepairStats,
 }
 

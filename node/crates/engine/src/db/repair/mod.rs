@@ -41,7 +41,7 @@ pub(crate) struct Health {
 }
 
 /// The progress of a transfer, in pages.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Progress {
     /// Pages received so far.
     pub received: u64,

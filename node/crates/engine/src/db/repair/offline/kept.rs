@@ -23,11 +23,12 @@ const INFIX: &str = ".db.found-";
 const PARTIAL_SUFFIX: &str = "-part";
 
 /// A copy that was set aside, in `/status`.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct KeptFile {
-    pub(crate) path: String,
+    /// Its absolute path.
+    pub path: String,
     /// The command that replaces the database with this copy on all nodes.
-    pub(crate) adopt: String,
+    pub adopt: String,
 }
 
 impl KeptFile {

@@ -1,0 +1,359 @@
+//! The cluster's health: a pure function of one node's view of Raft, and of what the members have reported to it over
+//! QUIC. `quire status` and the console only display the result.
+//!
+//! Writes count as working only if a quorum has just confirmed the leader. Silence is never health: a member that
+//! doesn't respond is down, and one that reports too little is a warning.
+
+pub mod responses;
+#[cfg(test)]
+mod tests;
+
+use quire_node_core::apps::{self, AppState, AppStatus, printable};
+use quire_node_engine::cluster::report::MemberReport;
+use quire_raft::{NodeId, RequestError};
+use responses::{Member, MemberList, VoterChange, label_of};
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What the asked node knows apart from the members' reports.
+#[derive(Debug, Default)]
+pub struct RaftView {
+    /// Whether a quorum has just confirmed the leader.
+    pub is_confirmed: bool,
+    /// What the node does instead of serving a cluster, such as "has no cluster yet".
+    pub not_serving: Option<String>,
+    /// The change of voters that is under way.
+    pub change: Option<VoterChange>,
+}
+
+/// The cluster's health, as one node sees it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct HealthVerdict {
+    /// The level of the worst finding.
+    pub level: Severity,
+    /// One line: the worst finding, whether writes work, the failures that are tolerated, and what to do.
+    pub summary: String,
+    /// `available`, `limited` if some may fail, or `unavailable`.
+    pub writes: String,
+    /// How many further voters may fail before writes stop.
+    pub failures_tolerated: usize,
+    /// Worst first.
+    pub findings: Vec<Finding>,
+}
+
+/// How bad a finding is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Only a hint.
+    Ok,
+    /// Everything works, but something needs attention or isn't known.
+    Warning,
+    /// A node, a replica, an app or the archive has failed.
+    Degraded,
+    /// The asked node can't write. Also stands for levels that this version doesn't know.
+    #[serde(other)]
+    Down,
+}
+
+/// Something that an operator should know.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Finding {
+    /// How bad it is.
+    pub level: Severity,
+    /// `quorum`, `node`, `replica`, `app`, `archive`, `protection`, `version` or `hint`.
+    pub kind: String,
+    /// The id of the member that it is about.
+    pub node: Option<String>,
+    /// What is the case.
+    pub message: String,
+    /// What to do, unless the message says so.
+    pub advice: Option<String>,
+}
+
+impl Finding {
+    fn new(level: Severity, kind: &str, message: &str) -> Finding {
+        Finding { level, kind: kind.into(), node: None, message: printable(message), advice: None }
+    }
+
+    fn on(member: &Member, level: Severity, kind: &str, what: &str) -> Finding {
+        let message = format!("node {}: {what}", member.label());
+        Finding { node: Some(member.id.clone()), ..Finding::new(level, kind, &message) }
+    }
+
+    fn advise(self, advice: &str) -> Finding {
+        Finding { advice: Some(printable(advice)), ..self }
+    }
+
+    /// Whether it is about the archive.
+    pub fn is_archive(&self) -> bool {
+        self.kind == "archive"
+    }
+}
+
+/// Completes the list of all members with their lags, their apps and the verdict.
+pub fn assess(view: &RaftView, mut nodes: Vec<Member>) -> MemberList {
+    let committed = reports(&nodes).filter_map(|(_, report)| report.commit_index).max();
+    for member in &mut nodes {
+        let applied = member.details.as_ref().and_then(|report| report.applied_index);
+        member.lag = committed.zip(applied).map(|(committed, applied)| committed.saturating_sub(applied));
+    }
+    let apps = reports(&nodes)
+        .filter_map(|(member, report)| member.id.parse::<NodeId>().ok().zip(report.apps.clone()));
+    let apps = apps::statuses(&apps.collect());
+    MemberList { verdict: Some(verdict(view, &nodes, &apps)), nodes, apps }
+}
+
+fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVerdict {
+    let mut findings = Vec::from_iter(quorum(view, members));
+    findings.extend(unreachable(members));
+    members.iter().filter(|member| member.reachable).for_each(|it| check_member(it, view, &mut findings));
+    check_checksums(members, &mut findings);
+    check_apps(apps, members, &mut findings);
+    check_archive(members, &mut findings);
+    check_profiles(members, &mut findings);
+    hints(view, members, &mut findings);
+    findings.sort_by_key(|finding| Reverse(finding.level));
+    let level = findings.first().map_or(Severity::Ok, |worst| worst.level);
+
+    let has_disk_fault = |report: &MemberReport| report.disk_full.is_some() || report.disk_stalled.is_some();
+    let spare = spare_voters(view, members, |member| {
+        let is_out = |report: &MemberReport| {
+            has_disk_fault(report) || report.rolled_back.is_some() || report.has_leader == Some(false)
+        };
+        member.reachable && !member.details.as_ref().is_some_and(is_out)
+    });
+    let is_leader_impaired = reports(members).any(|(member, report)| {
+        member.leader && (has_disk_fault(report) || report.databases.iter().any(|db| db.fenced.is_some()))
+    });
+    let (writes, outlook) = match spare {
+        _ if level == Severity::Down => ("unavailable", "writes fail".into()),
+        Some(0) if !is_leader_impaired => ("available", "writes work; tolerates no failure".into()),
+        Some(1) if !is_leader_impaired => ("available", "writes work; tolerates 1 failure".into()),
+        Some(n) if !is_leader_impaired => ("available", format!("writes work; tolerates {n} failures")),
+        _ => ("limited", "writes may fail".into()),
+    };
+    let summary = match findings.first().filter(|worst| worst.level > Severity::Ok) {
+        Some(Finding { message, advice: Some(advice), .. }) => format!("{message}; {outlook}. {advice}"),
+        Some(Finding { message, .. }) => format!("{message}; {outlook}"),
+        None if members.len() == 1 => format!("the only node is healthy; {outlook}"),
+        None => format!("all {} nodes are healthy; {outlook}", members.len()),
+    };
+    let failures_tolerated = spare.filter(|_| level < Severity::Down).unwrap_or(0);
+    HealthVerdict { level, summary, writes: writes.into(), failures_tolerated, findings }
+}
+
+fn reports(members: &[Member]) -> impl Iterator<Item = (&Member, &MemberReport)> {
+    members.iter().filter_map(|member| Some((member, member.details.as_ref()?)))
+}
+
+fn labels<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
+    members.into_iter().map(Member::label).collect::<Vec<_>>().join(", ")
+}
+
+/// By how many the voters that `counts` accepts exceed a majority; `None` if they aren't one.
+fn spare_voters(view: &RaftView, members: &[Member], counts: impl Fn(&Member) -> bool) -> Option<usize> {
+    let spare = |voters: &BTreeSet<NodeId>| {
+        let is_counted =
+            |it: &&Member| counts(it) && it.id.parse::<NodeId>().is_ok_and(|id| voters.contains(&id));
+        members.iter().filter(is_counted).count().checked_sub(voters.len() / 2 + 1)
+    };
+    match &view.change {
+        Some(change) => spare(&change.from).min(spare(&change.to)),
+        None => spare(
+            &members.iter().filter(|it| it.voter).filter_map(|it| it.id.parse::<NodeId>().ok()).collect(),
+        ),
+    }
+}
+
+/// Why the asked node can't write, if it can't. It can't tell dead members from a partition, in which they go on without
+/// it. So recovery is mentioned last, and never by a node that is removed or hasn't joined.
+fn quorum(view: &RaftView, members: &[Member]) -> Option<Finding> {
+    let down = |message: &str| Finding::new(Severity::Down, "quorum", message);
+    if let Some(what) = view.not_serving.as_deref().or(members.is_empty().then_some("has no cluster yet")) {
+        return Some(down(&format!("this node {what}")));
+    }
+    if view.is_confirmed {
+        return None;
+    }
+    if spare_voters(view, members, |member| member.reachable).is_some() {
+        let advice = "An election takes seconds; if this lasts, check the nodes' logs and the network (UDP)";
+        return Some(
+            down("no leader is confirmed, although a majority of the voters responds").advise(advice),
+        );
+    }
+    let voters = || members.iter().filter(|member| member.voter);
+    let (all, up) = (voters().count(), voters().filter(|member| member.reachable).count());
+    Some(down(&format!("no quorum: this node reaches {up} of {all} voters")).advise(&format!(
+        "Start {}, or repair the network (UDP): they may be running without this node. Only if their disks are lost \
+         for good, see `quire recover --help`; recovery can lose commits",
+        labels(voters().filter(|member| !member.reachable))
+    )))
+}
+
+fn unreachable(members: &[Member]) -> Option<Finding> {
+    let down: Vec<_> = members.iter().filter(|member| !member.reachable).collect();
+    let (verb, them) = if down.len() == 1 { ("is", "it") } else { ("are", "them") };
+    let message = format!("{} of {} nodes {verb} down ({})", down.len(), members.len(), labels(down.clone()));
+    let finding = Finding::new(Severity::Degraded, "node", &message);
+    (!down.is_empty())
+        .then(|| finding.advise(&format!("Start or replace {them}, or check the network (UDP)")))
+}
+
+fn check_member(member: &Member, view: &RaftView, findings: &mut Vec<Finding>) {
+    let fault = |kind, what: &str| Finding::on(member, Severity::Degraded, kind, what);
+    let warning = |kind, what: &str| Finding::on(member, Severity::Warning, kind, what);
+    let Some(report) = &member.details else {
+        // The first release sends no reports, and must not stop a rolling upgrade.
+        let why = member.details_error.as_deref().filter(|why| *why != RequestError::PeerTooOld.to_string());
+        return findings.push(match why {
+            Some(why) => fault("node", &format!("its state is unknown: {why}")),
+            None => warning("version", "its state is unknown, as it runs an earlier version"),
+        });
+    };
+    let faults = [
+        ("the disk is full:", &report.disk_full),
+        ("the disk is stalled:", &report.disk_stalled),
+        ("the log", &report.rolled_back),
+        ("out of service:", &report.removed),
+    ];
+    for (what, why) in faults {
+        findings.extend(why.as_ref().map(|why| fault("node", &format!("{what} {why}"))));
+    }
+    if view.is_confirmed && report.has_leader == Some(false) {
+        findings.push(fault("node", "no contact with the leader").advise("Check the network (UDP)"));
+    }
+    if !report.ready {
+        findings.push(warning("node", "not ready yet"));
+    }
+    for name in &report.awaited {
+        findings.push(fault("replica", &format!("{name} is waiting for a snapshot from another node")));
+    }
+    for db in &report.databases {
+        let name = &db.name;
+        if let Some(why) = db.fenced.as_ref().or(db.unreadable.as_ref()) {
+            let advice = "The node repairs the replica by itself if it can; its log shows the progress";
+            findings.push(fault("replica", &format!("{name}: {why}")).advise(advice));
+        }
+        findings.extend(db.lagging.as_ref().map(|why| warning("replica", &format!("{name} lags: {why}"))));
+        for file in &db.kept {
+            let advice =
+                format!("Remove it, or replace the database with it, on that machine: {}", file.adopt);
+            let what = format!("{name}: a different copy is kept as {}", file.path);
+            findings.push(warning("replica", &what).advise(&advice));
+        }
+    }
+    findings.extend(report.ignored_flags.iter().map(|line| warning("node", line)));
+}
+
+/// Replicas that are served at the same entry must have the same checksum.
+fn check_checksums(members: &[Member], findings: &mut Vec<Finding>) {
+    let mut checksums = BTreeMap::<_, BTreeSet<_>>::new();
+    for db in reports(members).flat_map(|(_, report)| &report.databases) {
+        if db.fenced.is_none() && db.unreadable.is_none() && db.transfer.is_none() {
+            checksums.entry((&db.name, db.id, db.index)).or_default().insert(&db.checksum);
+        }
+    }
+    for ((name, _, index), _) in checksums.iter().filter(|(_, found)| found.len() > 1) {
+        let message = format!("the replicas of {name} differ at entry {index}");
+        findings.push(Finding::new(Severity::Degraded, "replica", &message).advise("Run `quire verify`"));
+    }
+}
+
+fn check_apps(apps: &[AppStatus], members: &[Member], findings: &mut Vec<Finding>) {
+    for app in apps {
+        let fault = |what: &str| Finding::new(Severity::Degraded, "app", &format!("app {} {what}", app.name));
+        let advice = app.exits.first().map_or("See the output of its `quire run`".into(), |exit| {
+            let (node, why) = (label_of(members, &exit.node), &exit.item.reason);
+            format!("See its output on node {node}, where it last exited ({why})")
+        });
+        match app.state {
+            AppState::Running => {}
+            AppState::CrashLooping => findings.push(fault("is crash-looping").advise(&advice)),
+            AppState::Down => findings.push(fault("is down").advise(&advice)),
+        }
+        if app.unreplicated.iter().any(|paths| !paths.item.databases.is_empty()) {
+            let finding =
+                Finding { level: Severity::Warning, ..fault("writes databases that aren't replicated") };
+            findings.push(finding.advise("Name them with --db or --dir"));
+        }
+        for files in &app.files {
+            let node = label_of(members, &files.node);
+            let problem = files.item.problem.as_ref();
+            findings
+                .extend(problem.map(|why| fault(&format!("has a fault in its files on node {node}: {why}"))));
+        }
+    }
+}
+
+fn check_archive(members: &[Member], findings: &mut Vec<Finding>) {
+    // All members repeat the leader's error.
+    let mut errors = BTreeMap::new();
+    for (member, report) in reports(members) {
+        let Some(archive) = &report.archive else { continue };
+        if let Some(why) = &archive.error {
+            errors.insert(archive.failed_on.map_or(member.label().into(), |id| label_of(members, id)), why);
+        } else if member.leader && member.profile.is_some() && archive.complete_until.is_none() {
+            findings.push(Finding::new(Severity::Warning, "archive", "the archive is not verified yet"));
+        }
+    }
+    for (node, why) in errors {
+        let message = format!("the archive fails on node {node}: {why}");
+        let advice =
+            "Repair the store or its credentials; until then, new commits are on the nodes' disks only";
+        findings.push(Finding::new(Severity::Degraded, "archive", &message).advise(advice));
+    }
+}
+
+fn check_profiles(members: &[Member], findings: &mut Vec<Finding>) {
+    let profiles = || members.iter().filter_map(|member| Some((member, member.profile.as_ref()?)));
+    for (member, profile) in profiles() {
+        let lacks: BTreeSet<_> = profiles().flat_map(|(_, other)| profile.lacks(other)).collect();
+        for (what, flags) in lacks {
+            let what = format!("serves HTTP without {what}, unlike other members");
+            let finding = Finding::on(member, Severity::Warning, "protection", &what);
+            findings.push(finding.advise(&format!("Restart it with {flags}")));
+        }
+    }
+    let versions: BTreeSet<_> = profiles().map(|(_, profile)| profile.version.as_str()).collect();
+    let earlier = labels(members.iter().filter(|member| member.reachable && member.profile.is_none()));
+    let message = match versions.len() {
+        _ if !earlier.is_empty() => {
+            format!(
+                "an earlier version runs on node {earlier}, and doesn't report whether it has users and HTTPS"
+            )
+        }
+        2.. => format!("the nodes run different versions ({})", Vec::from_iter(versions).join(", ")),
+        _ => return,
+    };
+    let advice = "Upgrade one node at a time, the leader last";
+    findings.push(Finding::new(Severity::Warning, "version", &message).advise(advice));
+}
+
+fn hints(view: &RaftView, members: &[Member], findings: &mut Vec<Finding>) {
+    let hint = |message: &str| Finding::new(Severity::Ok, "hint", message);
+    if let Some(VoterChange { from, to }) = &view.change {
+        let [from, to] = [from, to].map(|ids| Vec::from_iter(ids.iter().map(|id| label_of(members, id))));
+        let message = format!("the voters are changing from {} to {}", from.join(", "), to.join(", "));
+        let advice = "Until that ends, writes need a majority of both: start those that are down";
+        findings.push(Finding::new(Severity::Degraded, "quorum", &message).advise(advice));
+    } else if members.iter().filter(|member| member.voter).count() == 2 {
+        let message = "both voters are needed to write, unless one is stopped cleanly";
+        findings.push(hint(message).advise("With a third, any one may fail"));
+    }
+    // Only the leader knows about the writers on all nodes.
+    let Some((_, leader)) = reports(members).find(|(member, _)| member.leader) else { return };
+    for db in &leader.databases {
+        let (name, waiting) = (&db.name, db.waiting);
+        if let Some(writer) = db.writer {
+            let [id, label] = [writer.node.to_string(), label_of(members, writer.node)];
+            let writer = writer.to_string().replace(&format!("node {id}"), &format!("node {label}"));
+            findings.push(hint(&format!("{name} is written by {writer}; {waiting} wait")));
+        } else if waiting > 0 && leader.pipeline == Some(false) {
+            let message =
+                format!("writers of {name} queue behind each other ({waiting} now), and pipelining is off");
+            findings.push(hint(&message).advise("`quire config set pipeline on` lets their commits overlap"));
+        }
+    }
+}

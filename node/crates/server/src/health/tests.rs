@@ -1,0 +1,191 @@
+use super::responses::{Member, MemberList, VoterChange};
+use super::{HealthVerdict, RaftView, Severity, assess};
+use serde_json::{Value, json};
+
+/// Healthy voters named a, b, c and so on, of which the first leads.
+fn cluster(size: u8) -> Value {
+    let member = |n: u8| {
+        json!({
+            "id": (n + 1).to_string(), "label": char::from(b'a' + n), "voter": true, "leader": n == 0,
+            "reachable": true, "profile": { "version": "0.3.0", "wants_vote": true },
+            "details": {
+                "ready": true, "has_leader": true, "pipeline": false, "commit_index": 9, "applied_index": 9,
+                "databases": [{ "name": "app" }],
+            },
+        })
+    };
+    (0..size).map(member).collect()
+}
+
+fn without(mut members: Value, down: &[usize]) -> Value {
+    for &n in down {
+        (members[n]["reachable"], members[n]["details"]) = (json!(false), Value::Null);
+    }
+    members
+}
+
+fn confirmed() -> RaftView {
+    RaftView { is_confirmed: true, ..RaftView::default() }
+}
+
+fn list(view: &RaftView, members: &Value) -> MemberList {
+    assess(view, serde_json::from_value(members.clone()).unwrap())
+}
+
+fn judge(view: &RaftView, members: &Value) -> HealthVerdict {
+    list(view, members).verdict.unwrap()
+}
+
+#[track_caller]
+fn check(members: &Value, level: Severity, writes: &str, tolerated: usize, text: &str) {
+    let verdict = judge(&confirmed(), members);
+    let found = (verdict.level, verdict.writes.as_str(), verdict.failures_tolerated);
+    assert_eq!(found, (level, writes, tolerated), "{verdict:#?}");
+    assert!(verdict.summary.contains(text) && !verdict.summary.contains("recover"), "{verdict:#?}");
+}
+
+#[test]
+fn only_able_voters_count_towards_the_tolerated_failures() {
+    check(&cluster(1), Severity::Ok, "available", 0, "the only node is healthy");
+    check(&cluster(2), Severity::Ok, "available", 0, "tolerates no failure");
+    check(&cluster(5), Severity::Ok, "available", 2, "all 5 nodes are healthy; writes work; tolerates 2");
+    check(&without(cluster(3), &[2]), Severity::Degraded, "available", 0, "1 of 3 nodes is down (c); writes");
+    let mut replica_down = without(cluster(4), &[3]);
+    replica_down[3]["voter"] = json!(false);
+    check(&replica_down, Severity::Degraded, "available", 1, "1 of 4 nodes is down (d)");
+    for (key, value) in [("disk_full", json!("x")), ("rolled_back", json!("x")), ("has_leader", json!(false))]
+    {
+        let mut members = cluster(3);
+        members[1]["details"][key] = value;
+        check(&members, Severity::Degraded, "available", 0, "node b: ");
+        check(&without(members, &[2]), Severity::Degraded, "limited", 0, "writes may fail");
+    }
+}
+
+#[test]
+fn a_joint_configuration_needs_both_majorities() {
+    let change = Some(VoterChange { from: [1, 2, 3].into(), to: [1, 2].into() });
+    let verdict = judge(&RaftView { change, ..confirmed() }, &cluster(3));
+    assert_eq!((verdict.level, verdict.failures_tolerated), (Severity::Degraded, 0));
+    assert!(verdict.summary.contains("from a, b, c to a, b"), "{verdict:#?}");
+}
+
+#[test]
+fn recovery_is_mentioned_only_by_a_member_that_reaches_no_majority() {
+    let minority = without(cluster(3), &[1, 2]);
+    let removed = RaftView { not_serving: Some("is out of service".into()), ..RaftView::default() };
+    for (view, members, text, mentions) in [
+        (&RaftView::default(), &minority, "reaches 1 of 3 voters; writes fail. Start b, c, or", true),
+        (&RaftView::default(), &without(cluster(3), &[0]), "no leader", false),
+        (&RaftView::default(), &cluster(0), "has no cluster yet", false),
+        (&removed, &minority, "this node is out of service", false),
+    ] {
+        let verdict = judge(view, members);
+        assert_eq!((verdict.level, verdict.writes.as_str()), (Severity::Down, "unavailable"));
+        assert!(verdict.summary.contains(text), "{verdict:#?}");
+        assert_eq!(json!(verdict).to_string().contains("quire recover"), mentions, "{verdict:#?}");
+    }
+    // The others may reach the leader, but not this node.
+    check(&minority, Severity::Degraded, "limited", 0, "2 of 3 nodes are down");
+}
+
+#[test]
+fn a_fenced_replica_limits_writes_only_on_the_leader() {
+    for (n, writes) in [(0, "limited"), (1, "available")] {
+        let mut members = cluster(3);
+        members[n]["details"]["databases"][0]["fenced"] = json!("page 4\n is corrupt");
+        check(&members, Severity::Degraded, writes, 1, "app: page 4");
+        assert!(!judge(&confirmed(), &members).summary.contains('\n'));
+    }
+}
+
+#[test]
+fn checksums_are_compared_only_at_the_same_entry() {
+    let mut members = cluster(3);
+    members[1]["details"]["databases"][0]["checksum"] = json!("other");
+    check(&members, Severity::Degraded, "available", 1, "the replicas of app differ at entry 0");
+    members[1]["details"]["databases"][0]["index"] = json!(1);
+    check(&members, Severity::Ok, "available", 1, "healthy");
+}
+
+#[test]
+fn an_app_that_is_down_is_a_fault_and_an_unreplicated_database_a_warning() {
+    let mut members = cluster(3);
+    members[1]["details"]["apps"] = json!({ "runs": [{ "app": "shop", "single": true }] });
+    check(&members, Severity::Degraded, "available", 1, "app shop is down");
+    let run = json!({ "app": "shop", "since": 1, "unreplicated": { "databases": ["x.db"] } });
+    members[1]["details"]["apps"] = json!({ "runs": [run] });
+    check(&members, Severity::Warning, "available", 1, "app shop writes databases that aren't replicated");
+}
+
+#[test]
+fn what_is_unknown_is_not_healthy() {
+    for (key, value, text) in [
+        ("profile", Value::Null, "an earlier version runs on node c"),
+        ("profile", json!({ "version": "0.4.0" }), "different versions (0.3.0, 0.4.0)"),
+        ("details", Value::Null, "node c: its state is unknown"),
+        ("details", json!({}), "node c: not ready"),
+    ] {
+        let mut members = cluster(3);
+        members[2][key] = value;
+        check(&members, Severity::Warning, "available", 1, text);
+    }
+    let mut members = cluster(3);
+    (members[2]["details"], members[2]["details_error"]) = (Value::Null, json!("timed out"));
+    check(&members, Severity::Degraded, "available", 1, "its state is unknown: timed out");
+    assert!(!serde_json::from_value::<Member>(json!({ "id": "1" })).unwrap().reachable);
+    assert_eq!(serde_json::from_value::<Severity>(json!("new")).unwrap(), Severity::Down);
+}
+
+#[test]
+fn a_member_with_less_protection_is_named() {
+    for (key, flag) in [("auth", "--auth"), ("https", "--http-cert")] {
+        let mut members = cluster(2);
+        members[0]["profile"][key] = json!(true);
+        check(&members, Severity::Warning, "available", 0, "node b: serves HTTP without");
+        check(&members, Severity::Warning, "available", 0, flag);
+        members[1]["profile"][key] = json!(true);
+        check(&members, Severity::Ok, "available", 0, "healthy");
+    }
+}
+
+#[test]
+fn an_archive_error_is_reported_once_for_the_node_that_found_it() {
+    let mut members = cluster(3);
+    for n in [0, 1] {
+        members[n]["details"]["archive"] = json!({ "error": "denied", "failed_on": 2 });
+    }
+    // An earlier version reports only its own errors.
+    members[2]["details"]["archive"] = json!({ "error": "away" });
+    let messages = Vec::from_iter(judge(&confirmed(), &members).findings.into_iter().map(|it| it.message));
+    assert_eq!(messages, ["the archive fails on node b: denied", "the archive fails on node c: away"]);
+}
+
+#[test]
+fn queued_writers_get_a_hint_while_pipelining_is_off() {
+    let mut members = cluster(3);
+    let hints = |members: &Value| json!(judge(&confirmed(), members).findings).to_string();
+    assert_eq!(hints(&members), "[]");
+    members[0]["details"]["databases"][0]["waiting"] = json!(3);
+    assert!(hints(&members).contains("quire config set pipeline on"));
+    check(&members, Severity::Ok, "available", 1, "healthy");
+    members[0]["details"]["pipeline"] = json!(true);
+    assert_eq!(hints(&members), "[]");
+    // Pipelining doesn't help behind a long transaction.
+    members[0]["details"]["pipeline"] = json!(false);
+    members[0]["details"]["databases"][0]["writer"] = json!({ "node": 2, "pid": 7, "since": 0 });
+    assert!(hints(&members).contains("process 7 on node b") && !hints(&members).contains("pipelin"));
+}
+
+#[test]
+fn lags_and_roles_are_derived() {
+    let mut members = without(cluster(4), &[3]);
+    members[1]["details"]["applied_index"] = json!(4);
+    (1..4).for_each(|n| members[n]["voter"] = json!(false));
+    (members[2]["profile"]["wants_vote"], members[3]["profile"]) = (json!(false), Value::Null);
+    let found = Vec::from_iter(list(&confirmed(), &members).nodes.iter().map(|it| (it.role(), it.lag)));
+    assert_eq!(
+        found,
+        [("leader", Some(0)), ("joining", Some(5)), ("read replica", Some(0)), ("learner", None)]
+    );
+}
