@@ -11,6 +11,7 @@ import { json } from './value.js';
  * Who uses the page, and what this user may do.
  * @typedef {object} Session
  * @property {string} node
+ * @property {string} name
  * @property {string} version
  * @property {boolean} has_users
  * @property {string | null} user
@@ -92,6 +93,7 @@ export class Api {
     /** @type {Session} */
     this.session = {
       node: '',
+      name: '',
       version: '',
       has_users: false,
       user: null,

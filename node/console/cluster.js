@@ -1,15 +1,16 @@
-// The view of the cluster: the leader, lag, replica health and background work, and the
+// The view of the cluster: the health verdict, the nodes, plots, replicas and background work, and the
 // administrative actions.
 
 import { yieldToBrowser, reason } from './api.js';
 import { appElement } from './apps.js';
-import { chart } from './chart.js';
-import { button, fill, h, icon } from './dom.js';
+import { button, dot, fill, h, icon, prose } from './dom.js';
 import { notify, openDialog } from './dialog.js';
+import { compareReplicas, describeArchive, namesOf, nodeName, severityOf, versionOf, work } from './members.js';
+import { Plots } from './plots.js';
 import { count } from './value.js';
 
 /** @typedef {import('./main.js').App} App */
-/** @typedef {import('./members.js').Finding} Finding */
+/** @typedef {import('./members.js').Names} Names */
 /** @typedef {import('./members.js').Member} Member */
 /** @typedef {import('./members.js').ClusterStatus} ClusterStatus */
 
@@ -39,7 +40,7 @@ export class ClusterView {
     this.apps = h('section', { hidden: true });
     this.work = h('section', { hidden: true });
     this.archive = h('section', { hidden: true });
-    this.chart = h('section', {});
+    this.plots = app.api.may('status') ? new Plots(app.api) : null;
     this.replicas = h('div', { class: 'wide', tabindex: 0 });
     this.more = h('p', { class: 'faint' });
     this.verified = h('p', { class: 'verified', role: 'status', hidden: true });
@@ -65,10 +66,10 @@ export class ClusterView {
       this.summary,
       this.verified,
       this.nodes,
-      this.apps,
+      this.plots?.element,
       this.work,
+      this.apps,
       this.archive,
-      this.chart,
       app.api.may('status') && h('section', {}, h('h2', {}, 'Replicas'), this.replicas, this.more),
     );
     /** The nodes that were reachable during the last verification. */
@@ -80,47 +81,40 @@ export class ClusterView {
 
   /** Shows the latest status. */
   update() {
-    const { clusterStatus, points } = this.app.watch;
-    if (!this.app.api.may('status')) {
-      fill(
-        this.summary,
-        h(
-          'p',
-          {},
-          'Cluster status requires the status permission. You are connected to node ',
-          h('b', {}, this.app.api.session.node),
-          '.',
-        ),
-      );
+    const { api, watch } = this.app;
+    const { clusterStatus } = watch;
+    if (!this.plots) {
+      fill(this.summary, `Cluster status requires the status permission. You are connected to ${api.session.name}.`);
       return;
     }
+    if (watch.isResponding) this.plots.update();
+    // What is left on the page is the last known state.
+    this.element.classList.toggle('stale', !clusterStatus);
+    const summary = verdictElements(clusterStatus?.verdict);
+    if (this.isNew('summary', summary.map(({ outerHTML }) => outerHTML))) fill(this.summary, ...summary);
     if (!clusterStatus) return;
-    const rate = points[points.length - 1]?.rate ?? 0;
-    fill(
-      this.chart,
-      h('h2', {}, 'Commits per second ', h('small', {}, rate.toLocaleString('en', { maximumFractionDigits: 1 }))),
-      chart(points, 80, `Commits per second, now ${rate.toFixed(1)}`),
-    );
     // A verification is stale once a node has left or returned.
     if (this.verifiedOn && this.verifiedOn !== there(clusterStatus)) {
       this.verifiedOn = '';
       this.verified.hidden = true;
     }
-    const { archive } = clusterStatus;
-    if (this.isNew('summary', [clusterStatus.nodes, clusterStatus.replicas]))
-      fill(this.summary, statement(clusterStatus.nodes), statement(clusterStatus.replicas));
-    const members = clusterStatus.members.map((member) => ({ ...member, time: 0, details: member.details?.ready }));
-    if (this.isNew('nodes', [members, [...clusterStatus.behind]]))
-      fill(this.nodes, ...clusterStatus.members.map((member) => this.card(member, clusterStatus)));
-    this.apps.hidden = clusterStatus.apps.length === 0;
-    if (this.isNew('apps', clusterStatus.apps))
-      fill(this.apps, h('h2', {}, 'Apps'), ...clusterStatus.apps.map((one) => appElement(one, statement)));
-    this.work.hidden = clusterStatus.work.length === 0;
-    fill(this.work, h('h2', {}, 'In progress'), h('ul', {}, ...clusterStatus.work.map((text) => h('li', {}, text))));
+    const { nodes, apps } = clusterStatus;
+    const names = namesOf(nodes);
+    const members = [...nodes].sort((one, other) => one.label.localeCompare(other.label, 'en', { numeric: true }));
+    const cards = members.map((member) => this.card(member, clusterStatus));
+    if (this.isNew('nodes', cards.map(({ outerHTML }) => outerHTML))) fill(this.nodes, ...cards);
+    this.apps.hidden = apps.length === 0;
+    if (this.isNew('apps', [apps, names])) fill(this.apps, h('h2', {}, 'Apps'), ...apps.map((one) => appElement(one, names)));
+    // These come and go, so they are below the plots, which they would move.
+    const hints = clusterStatus.verdict.findings.filter(({ level }) => level === 'ok');
+    const lines = [...work(members), ...hints.map(({ message, advice }) => (advice ? `${message}. ${advice}` : message))];
+    this.work.hidden = lines.length === 0;
+    if (this.isNew('work', lines))
+      fill(this.work, h('h2', {}, 'Activity and hints'), h('ul', { class: 'details' }, ...lines.map((text) => h('li', {}, prose(text)))));
+    const archive = describeArchive(members);
     this.archive.hidden = !archive;
-    if (archive && this.isNew('archive', archive)) fill(this.archive, h('h2', {}, 'Archive'), statement(archive));
-    if (this.isNew('copies', [...clusterStatus.databases].map(([name, replicas]) => [name, [...replicas]])))
-      this.showReplicas(clusterStatus);
+    if (this.isNew('archive', archive)) fill(this.archive, h('h2', {}, 'Archive'), h('p', {}, archive));
+    this.showReplicas(members, names);
   }
 
   /**
@@ -139,38 +133,50 @@ export class ClusterView {
    * @param {Member} member
    * @param {ClusterStatus} clusterStatus
    */
-  card(member, clusterStatus) {
-    const { id, api_addr: address, reachable, leader, voter, details } = member;
-    const behind = clusterStatus.behind.get(id);
+  card(member, { nodes, verdict }) {
+    const { id, api_addr: address, reachable, leader, role, lag, details } = member;
+    const name = nodeName(namesOf(nodes), id);
     const isHere = id === this.app.api.session.node;
-    const role = leader ? 'leader' : voter ? 'follower' : 'read replica';
-    const progress =
-      behind === undefined ? '' : behind > 0 ? `${count(behind, 'entry', 'entries')} behind` : 'up to date';
-    const state = !reachable ? 'unreachable' : details && !details.ready ? 'starting' : progress || 'up';
+    // Under load, the reports of one poll always differ by a few entries.
+    const isBehind = !!lag && (details?.applied_index ?? 0) < this.app.watch.committedBefore;
+    const progress = lag === undefined ? 'up' : isBehind ? `${count(lag, 'entry', 'entries')} behind` : 'up to date';
+    const state = !reachable ? 'unreachable' : details && !details.ready ? 'starting' : progress;
+    const level = verdict.findings.find(({ node }) => node === id)?.level ?? 'ok';
+    // By default, all nodes have the same loopback address, which would lead back here.
+    const hasConsole = !isHere && nodes.every((other) => other === member || other.api_addr !== address);
     return h(
       'article',
-      { class: `card ${reachable ? '' : 'gone'} ${leader ? 'leads' : ''}`, 'aria-label': `Node ${id}` },
-      h('header', {}, h('h2', {}, `Node ${id}`, member.name ? ` · ${member.name}` : ''), h('span', { class: `tag ${leader ? 'accent' : ''}` }, role)),
-      h('p', { class: 'state' }, dot(reachable ? (behind ? 'busy' : 'good') : 'bad'), state),
+      { class: `card ${reachable ? '' : 'gone'} ${leader ? 'leads' : ''}`, 'aria-label': name },
+      h('header', {}, h('h2', {}, name), h('span', { class: `tag ${leader ? 'accent' : ''}` }, role)),
+      h('p', { class: 'state' }, dot(reachable ? severityOf(level) : 'bad'), state, h('small', {}, versionOf(member))),
       !!member.error && h('p', { class: 'faint' }, member.error),
-      !!member.details_error && h('p', { class: 'faint' }, `This node ${member.details_error}.`),
+      !!member.details_error && h('p', { class: 'faint' }, member.details_error),
       h(
         'footer',
         {},
-        isHere
-          ? h('span', { class: 'faint' }, `${address.replace(/^.*:\/\//, '')} · connected`)
-          : h('a', { href: `${address}/console/` }, address.replace(/^.*:\/\//, '')),
+        h(
+          'span',
+          { class: 'faint' },
+          `ID ${id} · `,
+          hasConsole ? h('a', { href: `${address}/console/` }, address.replace(/^.*:\/\//, '')) : isHere ? 'connected' : member.addr,
+        ),
         !isHere &&
           !leader &&
           this.app.api.may('remove') &&
-          button('trash', `Remove node ${id}`, () => this.remove(id), { bare: true }),
+          button('trash', `Remove ${name}`, () => this.remove(member, name), { bare: true }),
       ),
     );
   }
 
-  /** @param {ClusterStatus} clusterStatus */
-  showReplicas({ databases, members }) {
+  /**
+   * @param {Member[]} members
+   * @param {Names} names
+   */
+  showReplicas(members, names) {
+    const databases = compareReplicas(members);
     const reporting = members.filter(({ details }) => details);
+    const heads = ['Database', ...reporting.map(({ id }) => nodeName(names, id))];
+    if (!this.isNew('replicas', [heads, [...databases].map(([name, replicas]) => [name, [...replicas]])])) return;
     const rows = [...databases].slice(0, MAX_DATABASES).map(([name, replicas]) =>
       h(
         'tr',
@@ -188,7 +194,6 @@ export class ClusterView {
         }),
       ),
     );
-    const heads = ['Database', ...reporting.map(({ id }) => `Node ${id}`)];
     fill(
       this.replicas,
       databases.size === 0
@@ -227,7 +232,7 @@ export class ClusterView {
           setTimeout(resolve, 100);
         });
       } while (Date.now() < end);
-      const faults = compared(reports);
+      const faults = compared(reports, namesOf(this.app.watch.clusterStatus?.nodes ?? []));
       this.verifiedOn = there(this.app.watch.clusterStatus);
       const onDisk = isOnDisk ? ', every page read from disk' : '';
       this.verified.classList.add(faults.length > 0 ? 'bad' : 'good');
@@ -248,13 +253,13 @@ export class ClusterView {
   }
 
   transferLeadership() {
-    const members = this.app.watch.clusterStatus?.members ?? [];
+    const members = this.app.watch.clusterStatus?.nodes ?? [];
     const able = members.filter(({ voter, leader, reachable }) => voter && !leader && reachable);
     const to = h(
       'select',
       {},
       h('option', { value: '' }, 'best candidate'),
-      ...able.map(({ id }) => h('option', { value: id }, `node ${id}`)),
+      ...able.map((one) => h('option', { value: one.id }, `${nodeName(namesOf(members), one.id)} · ${versionOf(one)}`)),
     );
     if (able.length === 0) {
       notify('No other voter is reachable, so leadership can’t be transferred.');
@@ -274,15 +279,19 @@ export class ClusterView {
     );
   }
 
-  /** @param {string} id */
-  remove(id) {
+  /**
+   * @param {Member} member
+   * @param {string} name
+   */
+  remove(member, name) {
+    const { id, label } = member;
     openDialog(
-      `Remove node ${id} from the cluster?`,
+      `Remove ${name} (${versionOf(member)}) from the cluster?`,
       [h('p', {}, 'It will stop receiving data and can’t rejoin with this ID. Stop the node afterwards.')],
       {
         text: 'Remove',
         isDangerous: true,
-        confirm: id,
+        confirm: label,
         run: () => this.app.api.request('/remove', { method: 'DELETE', body: JSON.stringify({ id }) }),
       },
     );
@@ -292,12 +301,13 @@ export class ClusterView {
 /**
  * What differs between nodes; as `quire verify` finds it.
  * @param {Report[]} reports
+ * @param {Names} names
  * @returns {string[]}
  */
-export function compared(reports) {
+function compared(reports, names) {
   const faults = reports.flatMap(({ node_id: id, complete, error }) => {
-    if (error) return [`Node ${id} did not respond: ${error}.`];
-    return complete ? [] : [`Node ${id} has not applied that entry yet. Try again.`];
+    if (error) return [`${nodeName(names, id)} did not respond: ${error}.`];
+    return complete ? [] : [`${nodeName(names, id)} has not applied that entry yet. Try again.`];
   });
   /** @type {Map<string, { id: number, found: Found }[]>} */
   const databases = new Map();
@@ -307,7 +317,7 @@ export function compared(reports) {
   const reporting = reports.filter((report) => report.databases).length;
   for (const [name, replicas] of databases) {
     if (replicas.length < reporting) faults.push(`${name} is missing on some nodes.`);
-    for (const { id, found } of replicas) if (found.error) faults.push(`${name} on node ${id}: ${found.error}.`);
+    for (const { id, found } of replicas) if (found.error) faults.push(`${name} on ${nodeName(names, id)}: ${found.error}.`);
     for (const key of /** @type {const} */ (['last_index', 'checksum', 'pages', 'sha256'])) {
       if (replicas.some(({ found }) => found[key] !== replicas[0]?.found[key]))
         faults.push(`${name}: ${key.replace('_', ' ')} differs between nodes.`);
@@ -321,23 +331,24 @@ export function compared(reports) {
  * @param {ClusterStatus | null} clusterStatus
  */
 function there(clusterStatus) {
-  return (clusterStatus?.members ?? [])
+  return (clusterStatus?.nodes ?? [])
     .filter(({ reachable }) => reachable)
     .map(({ id }) => id)
     .join();
 }
 
-/** @param {Finding} finding */
-function statement({ severity, text, why }) {
-  return h(
-    'p',
-    { class: severity, title: why ?? null },
-    icon(severity === 'good' ? 'check' : severity === 'bad' ? 'warning' : 'refresh'),
-    text,
-  );
-}
-
-/** @param {import('./members.js').Severity} severity */
-export function dot(severity) {
-  return h('i', { class: `dot ${severity}`, 'aria-hidden': 'true' });
+/**
+ * The verdict in one line, and below it what that line leaves out.
+ * @param {import('./members.js').Verdict | undefined} verdict
+ */
+function verdictElements(verdict) {
+  if (!verdict) return [h('p', { class: 'busy' }, icon('refresh'), 'Waiting for the node to report the cluster’s health…')];
+  const { level, summary, findings } = verdict;
+  const rest = findings.filter((finding) => finding.level !== 'ok' && !summary.includes(finding.message));
+  const line = (/** @type {typeof rest[0]} */ finding) =>
+    h('li', {}, dot(severityOf(finding.level)), prose(finding.message), h('span', { class: 'faint' }, prose(finding.advice ?? '')));
+  return [
+    h('p', { class: severityOf(level) }, icon(level === 'ok' ? 'check' : 'warning'), prose(summary)),
+    h('ul', { hidden: rest.length === 0 }, ...rest.map(line)),
+  ];
 }

@@ -123,3 +123,16 @@ export function button(name, text, onclick, attributes = {}) {
   if (bare) made.classList.add('bare');
   return made;
 }
+
+/** @param {string} colour a class of style.css */
+export function dot(colour) {
+  return h('i', { class: `dot ${colour}`, 'aria-hidden': 'true' });
+}
+
+/**
+ * A text of the node, with what it has in backticks as code.
+ * @param {string} text
+ */
+export function prose(text) {
+  return h('span', {}, ...text.split(/`([^`]+)`/).map((part, at) => (at % 2 ? h('code', {}, part) : part)));
+}

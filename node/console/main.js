@@ -5,7 +5,7 @@
 // | requests | api.js, response.js (streamed results), watch.js (polling), failover.js (another node) |
 // | SQL | split.js (statements), sql.js (tokens, names), complete.js, browse.js (statements about rows), schema.js |
 // | values | value.js, save.js (export), spreadsheet.js (text that stays text) |
-// | views | query.js with editor.js and result.js, table.js, databases.js, cluster.js with members.js and apps.js; tree.js at the side |
+// | views | query.js with editor.js and result.js, table.js, databases.js, cluster.js with members.js, plots.js and apps.js; tree.js at the side |
 // | editing a table | typing.js (cells), edits.js (unsaved), delete.js, references.js (foreign keys), definition.js, csv.js, filters.js |
 // | history | history.js (commits) with search.js and feed.js, snapshot.js (a historical view), undo.js, restore.js |
 // | parts of views | grid.js, cell.js, differences.js, plan.js, chart.js, dialog.js, dom.js |
@@ -13,13 +13,14 @@
 
 import { Api, reason } from './api.js';
 import { OPERATORS } from './browse.js';
-import { ClusterView, dot } from './cluster.js';
+import { ClusterView } from './cluster.js';
 import { DatabasesView } from './databases.js';
-import { button, fill, h, icon } from './dom.js';
+import { button, dot, fill, h, icon, prose } from './dom.js';
 import { notify, openDialog } from './dialog.js';
 import { Edits } from './edits.js';
 import { admit, arrived, findOther, moveTo } from './failover.js';
 import { HistoryView } from './history.js';
+import { namesOf, nodeName, severityOf } from './members.js';
 import { showSnapshotBanner } from './snapshot.js';
 import { QueryView } from './query.js';
 import { readSchema } from './schema.js';
@@ -32,6 +33,7 @@ import { Watch } from './watch.js';
 /** @typedef {{ element: HTMLElement, update?: () => void, close?: () => void }} View */
 
 const THEMES = /** @type {const} */ (['system', 'light', 'dark']);
+const LEVELS = { ok: 'Healthy', warning: 'Warning', degraded: 'Degraded', down: 'Down' };
 /** Between two attempts to find another node, in milliseconds. */
 const FAILOVER_RETRY_DELAY = 1000;
 
@@ -365,34 +367,23 @@ export class App {
       this.reload();
     }
     if (this.view instanceof ClusterView) this.view.update();
-    const outage = isResponding && clusterStatus && !clusterStatus.leader ? clusterStatus.nodes.text : '';
+    const verdict = clusterStatus?.verdict;
+    const outage = verdict?.writes === 'unavailable' ? verdict.summary : '';
     this.leaderBanner.hidden = !outage;
     // Screen readers announce each change of an alert.
-    if (this.leaderBanner.textContent !== outage) fill(this.leaderBanner, icon('warning'), outage);
+    if (this.health.title !== (verdict?.summary ?? '')) fill(this.leaderBanner, icon('warning'), prose(outage));
+    this.health.title = verdict?.summary ?? '';
     if (!isResponding) {
       fill(this.health, dot('bad'), h('span', {}, 'Node not responding'));
-      return;
+    } else if (clusterStatus) {
+      const { nodes, verdict: { level, writes } } = clusterStatus;
+      const leader = nodes.find((member) => member.leader);
+      const state = writes === 'available' && leader ? `leader ${nodeName(namesOf(nodes), leader.id)}` : `writes ${writes}`;
+      const parts = [h('span', {}, LEVELS[level] ?? level), h('span', { class: 'between' }, ' · '), h('span', {}, state)];
+      fill(this.health, dot(severityOf(level)), ...parts);
+    } else {
+      fill(this.health, h('span', {}, `${this.api.session.name} · v${this.api.session.version}`));
     }
-    if (!clusterStatus) {
-      fill(this.health, dot('good'), h('span', {}, `Node ${this.api.session.node}`));
-      return;
-    }
-    const { nodes, replicas, archive, leader, members } = clusterStatus;
-    const isArchived = archive?.severity !== 'bad';
-    const failing = clusterStatus.apps.find((app) => app.state !== 'running');
-    const severity = [nodes.severity, replicas.severity].includes('bad') || !isArchived || failing ? 'bad' : replicas.severity;
-    const isRemoved = members.some(({ details }) => details?.removed);
-    const short = leader ? `Leader: node ${leader.id}` : isRemoved ? 'Removed from the cluster' : 'No leader';
-    const down = members.filter(({ reachable }) => !reachable).length;
-    const agree = {
-      good: 'replicas in sync',
-      busy: down === 0 ? 'replicas catching up' : `${down} of ${members.length} nodes unreachable`,
-      bad: 'a replica is unavailable',
-    }[replicas.severity];
-    this.health.title = `${nodes.text} ${replicas.text} ${archive?.why ?? ''}`.trim();
-    const fault = failing ? `${failing.name} is ${failing.state}` : !isArchived && 'archive failing';
-    const state = !leader ? 'writes unavailable' : replicas.severity === 'good' && fault ? fault : agree;
-    fill(this.health, dot(severity), h('span', {}, short), h('span', { class: 'between' }, ' · '), h('span', {}, state));
   }
 
   /** The node is dead: fails over to another one. */

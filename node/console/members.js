@@ -1,11 +1,7 @@
-// Derives the cluster's status from the nodes' reports: the leader, lag, and whether all replicas
-// are in sync. Each node checks its replica at every commit and stops serving one that differs, so they are unless a node reports
-// otherwise. Where two nodes have a database as of the same entry, their checksums are compared as well.
+// Describes the members, their replicas and the archive, from `/nodes`. The node judges the cluster's health; this page
+// only shows its verdict.
 
 import { count, size } from './value.js';
-
-/** An archive that is less behind is up to date, in milliseconds. */
-const MAX_ARCHIVE_LAG = 5000;
 
 /** @typedef {{ received: number, total: number }} Progress in pages */
 
@@ -28,13 +24,7 @@ const MAX_ARCHIVE_LAG = 5000;
 
 /**
  * @typedef {object} Archive how far the archive is, as a node knows it
- * @property {boolean} uploads this node does
- * @property {string | null} error
- * @property {number | null} [failed_on] the node that has found that
  * @property {number} [holes] between how many states others are missing
- * @property {number | null} [waits_since] when the oldest transaction was committed that is yet to come there
- * @property {number | null} [complete_until] the time before which it has every commit; null until that is verified
- * @property {number} delay_ms
  * @property {number} size in bytes
  * @property {number | null} oldest its earliest point in time, in milliseconds since 1970
  */
@@ -44,9 +34,6 @@ const MAX_ARCHIVE_LAG = 5000;
  * @property {number | null} commit_index
  * @property {number | null} applied_index
  * @property {boolean} ready
- * @property {string | null} disk_full
- * @property {string | null} [disk_stalled]
- * @property {string | null} [removed] the cluster continues without this node
  * @property {Archive | null} [archive]
  * @property {number} database_count
  * @property {Replica[]} databases
@@ -58,12 +45,15 @@ const MAX_ARCHIVE_LAG = 5000;
  * @typedef {object} Member as `/nodes` has it
  * @property {string} id
  * @property {string | null} [name]
+ * @property {string} label what commands call it: its name if that is unique, or else its id
+ * @property {string} role
+ * @property {number} [lag] in entries
+ * @property {{ version: string } | null} profile
  * @property {string} api_addr
  * @property {string} addr
  * @property {boolean} voter
  * @property {boolean} reachable
  * @property {boolean} leader
- * @property {number} time
  * @property {string} [error]
  * @property {Details} [details]
  * @property {string} [details_error]
@@ -72,58 +62,55 @@ const MAX_ARCHIVE_LAG = 5000;
 /** @typedef {'good' | 'busy' | 'bad'} Severity */
 /** `checksum`: of a replica that is in sync. @typedef {{ severity: Severity, text: string, why?: string, checksum?: string }} Finding */
 
-/**
- * @typedef {object} ClusterStatus
- * @property {Member[]} members
- * @property {Member | null} leader
- * @property {number} commit the newest entry that any node knows to be committed
- * @property {Map<string, number>} behind entries that a node lacks, by its id
- * @property {Map<string, Map<string, Finding>>} databases findings by database, and node id
- * @property {Finding} replicas whether all are in sync
- * @property {Finding} nodes whether all are there, and who leads
- * @property {Finding | null} archive how far the archive is, if there is one
- * @property {import('./apps.js').AppStatus[]} apps
- * @property {string[]} work what the nodes do beside serving: transfers, repairs, scrubs
- */
+/** @typedef {'ok' | 'warning' | 'degraded' | 'down'} Level */
 
 /**
- * Draws conclusions.
- * @param {Member[]} members
- * @param {number} before what was committed when they were last polled: a node that has that much isn't behind
- * @param {import('./apps.js').AppStatus[]} apps
- * @returns {ClusterStatus}
+ * @typedef {object} Verdict
+ * @property {Level} level
+ * @property {string} summary one line
+ * @property {'available' | 'limited' | 'unavailable'} writes
+ * @property {{ level: Level, kind: string, node: string | null, message: string, advice: string | null }[]} findings worst first
  */
-export function clusterStatus(members, before, apps = []) {
-  const voters = members.filter(({ voter }) => voter);
-  const hasQuorum = voters.filter(({ reachable }) => reachable).length * 2 > voters.length;
-  // A leader without a majority can't commit, even before it steps down.
-  const leader = members.find((member) => hasQuorum && member.leader && member.reachable) ?? null;
-  const commit = Math.max(0, ...members.map((member) => member.details?.commit_index ?? 0));
-  const behind = new Map(
-    members
-      .filter(({ details }) => details)
-      .map((member) => [member.id, Math.max(0, before - (member.details?.applied_index ?? 0))]),
-  );
-  const databases = compareReplicas(members);
-  return {
-    members,
-    leader,
-    commit,
-    behind,
-    databases,
-    replicas: checkReplicas(members, databases, behind),
-    nodes: checkNodes(members, leader),
-    archive: describeArchive(members),
-    apps,
-    work: work(members),
-  };
+
+/** @typedef {{ verdict: Verdict, nodes: Member[], apps: import('./apps.js').AppStatus[] }} ClusterStatus as `/nodes` has it */
+/** @typedef {Record<string, string | null | undefined>} Names by node id */
+
+/**
+ * The colour of a level. One that this page doesn't know is not good.
+ * @param {Level} level
+ * @returns {Severity}
+ */
+export function severityOf(level) {
+  return level === 'ok' ? 'good' : level === 'warning' ? 'busy' : 'bad';
+}
+
+/** @param {Member[]} members */
+export function namesOf(members) {
+  return Object.fromEntries(members.map(({ id, name }) => [id, name]));
 }
 
 /**
+ * A node's name, with its id if the name is unknown or shared.
+ * @param {Names} names
+ * @param {string | number} id
+ */
+export function nodeName(names, id) {
+  const name = names[id];
+  if (!name) return `node ${id}`;
+  return Object.values(names).filter((other) => other === name).length > 1 ? `${name} (${id})` : name;
+}
+
+/** @param {Member} member */
+export function versionOf({ profile }) {
+  return profile ? `v${profile.version}` : 'version unknown';
+}
+
+/**
+ * The state of each replica, by database and node id.
  * @param {Member[]} members
  * @returns {Map<string, Map<string, Finding>>}
  */
-function compareReplicas(members) {
+export function compareReplicas(members) {
   const reporting = members.filter((member) => member.details);
   const all = [...new Set(reporting.flatMap((member) => (member.details?.databases ?? []).map(({ name }) => name)))];
   all.sort((one, other) => (one < other ? -1 : 1));
@@ -184,112 +171,36 @@ function percent({ received, total }) {
 }
 
 /**
+ * What the archive holds; empty if there is none.
  * @param {Member[]} members
- * @param {Map<string, Map<string, Finding>>} databases
- * @param {Map<string, number>} behind
- * @returns {Finding}
  */
-function checkReplicas(members, databases, behind) {
-  const all = [...databases].flatMap(([name, replicas]) => [...replicas].map(([id, finding]) => ({ name, id, finding })));
-  const bad = all.find(({ finding }) => finding.severity === 'bad');
-  if (bad)
-    return {
-      severity: 'bad',
-      text: `The replica of ${bad.name} on node ${bad.id} is unavailable: ${bad.finding.text}.`,
-      why: bad.finding.why,
-    };
-  const missing = members.filter((member) => !member.details);
-  if (missing.length === members.length) return { severity: 'busy', text: 'No node reports the state of its replicas.' };
-  const late = [...behind].find(([, entries]) => entries > 0);
-  const busy = all.find(({ finding }) => finding.severity === 'busy');
-  if (busy) return { severity: 'busy', text: `Node ${busy.id} is receiving a snapshot of ${busy.name}.` };
-  if (late)
-    return { severity: 'busy', text: `Node ${late[0]} is catching up: ${count(late[1], 'entry', 'entries')} behind.` };
-  if (missing.length > 0)
-    return { severity: 'busy', text: `Reachable replicas are in sync; no status from ${names(missing)}.` };
-  return { severity: 'good', text: members.length === 1 ? 'The replica is healthy.' : 'All replicas are in sync.' };
-}
-
-/**
- * @param {Member[]} members
- * @param {Member | null} leader
- * @returns {Finding}
- */
-function checkNodes(members, leader) {
-  const removed = members.find(({ details }) => details?.removed);
-  if (removed && !leader) {
-    const others = members.length > 1 ? ', which continues without it' : '';
-    return { severity: 'bad', text: `Node ${removed.id} was removed from the cluster${others}. Open the console of another node.` };
-  }
-  const gone = members.filter((member) => !member.reachable);
-  if (!leader) {
-    const unreachable = gone.length > 0 ? ` Unreachable: ${names(gone)}.` : '';
-    return { severity: 'bad', text: `No leader: writes are unavailable until a majority of nodes is up.${unreachable}` };
-  }
-  const lead = `Node ${leader.id} is the leader`;
-  if (gone.length > 0) return { severity: 'bad', text: `${lead}. Unreachable: ${names(gone)}.` };
-  return {
-    severity: 'good',
-    text: members.length === 1 ? `${lead} and the only node.` : `${lead}. All ${members.length} nodes are up.`,
-  };
-}
-
-/**
- * @param {Member[]} members
- * @returns {Finding | null}
- */
-function describeArchive(members) {
+export function describeArchive(members) {
   const reporting = members.filter(({ details }) => details?.archive);
   const archive = (reporting.find(({ leader }) => leader) ?? reporting[0])?.details?.archive;
-  if (!archive) return null;
-  const faults = archiveFaults(members);
+  if (!archive) return '';
   const { size: bytes, oldest, holes = 0 } = archive;
-  // Without one that waits, it is how long the last one had waited.
-  const delay = archive.waits_since === null ? 0 : archive.delay_ms;
-  const behind = `${count(Math.round(delay / 1000), 'second')} behind`;
-  const isVerified = archive.complete_until !== null;
-  const current = isVerified ? 'Up to date' : 'Not verified yet';
-  const state = delay >= MAX_ARCHIVE_LAG ? behind : faults.length > 0 ? 'Not up to date' : current;
-  // A new one has not been inspected yet.
-  const since = oldest === null ? '' : `, back to ${new Date(oldest).toLocaleString()}, ${size(bytes)}`;
-  const gaps = holes > 0 ? `, with ${count(holes, 'gap')}` : '';
-  const text = `${state}${since}${gaps}`;
-  if (faults.length > 0) return { severity: 'bad', text, why: faults.join(' ') };
-  return { severity: delay < MAX_ARCHIVE_LAG && isVerified ? 'good' : 'busy', text };
+  if (oldest === null) return 'No state is known to be archived yet.';
+  return `${size(bytes)}, back to ${new Date(oldest).toLocaleString()}${holes > 0 ? `, with ${count(holes, 'gap')}` : ''}.`;
 }
 
 /**
- * What is wrong with the archive. The other nodes repeat the leader's report.
+ * What the nodes do beside serving: transfers, repairs, scrubs.
  * @param {Member[]} members
  */
-function archiveFaults(members) {
-  const found = members.flatMap(({ id, details }) => {
-    const { error, failed_on: on } = details?.archive ?? {};
-    return error ? [`Node ${on ?? id} can’t use the archive: ${error}`] : [];
-  });
-  return [...new Set(found)];
-}
-
-/** @param {Member[]} members */
-function names(members) {
-  return `${members.length === 1 ? 'node' : 'nodes'} ${members.map(({ id }) => id).join(', ')}`;
-}
-
-/** @param {Member[]} members */
-function work(members) {
-  const each = members.flatMap(({ id, details }) => {
+export function work(members) {
+  const names = namesOf(members);
+  return members.flatMap(({ id, details }) => {
     if (!details) return [];
-    const arriving = details.arriving.map(({ name, transfer }) => `Node ${id} is receiving ${name}: ${percent(transfer)}`);
+    const node = nodeName(names, id);
+    const arriving = details.arriving.map(({ name, transfer }) => `${node} is receiving ${name}: ${percent(transfer)}`);
     const awaited = details.awaited
       .filter((name) => !details.arriving.some((one) => one.name === name))
-      .map((name) => `Node ${id} is waiting for ${name} from another node`);
-    const full = [details.disk_full, details.disk_stalled].flatMap((why) => (why ? [`Node ${id}: ${why}`] : []));
+      .map((name) => `${node} is waiting for ${name} from another node`);
     const replicas = details.databases.flatMap(({ name, transfer, fenced, scrub_page: at, pages }) => {
-      if (transfer) return [`Node ${id} is receiving ${name}: ${percent(transfer)}`];
-      if (fenced) return [`Node ${id} is repairing ${name}: ${fenced}`];
-      return at > 0 ? [`Node ${id} is scrubbing ${name}: ${percent({ received: at, total: pages })}`] : [];
+      if (transfer) return [`${node} is receiving ${name}: ${percent(transfer)}`];
+      if (fenced) return [`${node} is repairing ${name}: ${fenced}`];
+      return at > 0 ? [`${node} is scrubbing ${name}: ${percent({ received: at, total: pages })}`] : [];
     });
-    return [...full, ...arriving, ...awaited, ...replicas];
+    return [...arriving, ...awaited, ...replicas];
   });
-  return [...archiveFaults(members), ...each];
 }

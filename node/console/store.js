@@ -4,7 +4,7 @@
 /** @typedef {{ id: number, name: string, text: string }} Sheet a text in the editor */
 /** @typedef {{ sheets: Sheet[], current: number }} Workspace all texts of a tab, and the id of the one that is shown */
 /** @typedef {{ sql: string, database: string, at: number, outcome: string, isError: boolean }} RecentStatement a statement that was run */
-/** @typedef {{ theme: 'system' | 'light' | 'dark', level: import('./api.js').Level, database: string }} Settings */
+/** @typedef {{ theme: 'system' | 'light' | 'dark', level: import('./api.js').Level, database: string, range: string }} Settings */
 
 const PREFIX = 'quire.console.';
 const MAX_RECENT = 300;
@@ -84,6 +84,7 @@ export function readSettings() {
     theme: 'system',
     level: 'weak',
     database: '',
+    range: '',
     ...read(localStorage, 'settings'),
   };
 }

@@ -2,11 +2,9 @@
 // permission for it gets no status, but the page still learns that its node has died.
 
 import { CONSOLE_HEADER } from './api.js';
-import { clusterStatus } from './members.js';
 
 /** @typedef {import('./api.js').Api} Api */
 /** @typedef {import('./members.js').ClusterStatus} ClusterStatus */
-/** @typedef {{ at: number, rate: number }} Point commits per second */
 
 /** In milliseconds; hidden pages poll less often. */
 const POLL_INTERVAL = 1500;
@@ -17,7 +15,6 @@ const RETRY_DELAY = 400;
 const POLL_TIMEOUT = 6000;
 /** The node counts as dead when it hasn't responded for this long, and has missed three polls. */
 const FAILOVER_TIMEOUT = 1500;
-const MAX_POINTS = 80;
 
 export class Watch {
   /**
@@ -29,14 +26,13 @@ export class Watch {
     this.api = api;
     this.onchange = onchange;
     this.ondead = ondead;
-    /** @type {ClusterStatus | null} */
+    /** Null while the node gives no verdict. @type {ClusterStatus | null} */
     this.clusterStatus = null;
-    /** @type {Point[]} */
-    this.points = [];
+    /** The last entry that was committed at the poll before that one. */
+    this.committedBefore = Infinity;
     this.isResponding = true;
     this.silentSince = 0;
     this.misses = 0;
-    this.polledAt = 0;
     /** @type {() => void} */
     this.wake = () => {};
     document.addEventListener('visibilitychange', () => this.wake());
@@ -67,12 +63,15 @@ export class Watch {
       const response = await fetch(path, { signal, headers: CONSOLE_HEADER });
       const body = response.ok ? await response.json() : null;
       this.markResponding();
-      if (seesCluster && body) this.draw(body.nodes, body.apps);
+      const committed = this.clusterStatus?.nodes.map(({ details }) => details?.commit_index ?? 0);
+      this.committedBefore = committed ? Math.max(...committed) : Infinity;
+      this.clusterStatus = body?.verdict ? body : null;
     } catch {
       this.misses += 1;
       this.silentSince ||= Date.now();
       if (this.isResponding && this.misses >= 3 && Date.now() - this.silentSince >= FAILOVER_TIMEOUT) {
         this.isResponding = false;
+        this.clusterStatus = null;
         this.ondead();
       }
     }
@@ -83,19 +82,5 @@ export class Watch {
     this.isResponding = true;
     this.misses = 0;
     this.silentSince = 0;
-  }
-
-  /**
-   * @param {import('./members.js').Member[]} members
-   * @param {import('./apps.js').AppStatus[]} apps
-   */
-  draw(members, apps) {
-    const before = this.clusterStatus;
-    const now = performance.now();
-    this.clusterStatus = clusterStatus(members, before?.commit ?? 0, apps);
-    const commits = this.clusterStatus.commit - (before?.commit ?? this.clusterStatus.commit);
-    if (before && commits >= 0) this.points.push({ at: Date.now(), rate: commits / ((now - this.polledAt) / 1000) });
-    if (this.points.length > MAX_POINTS) this.points.shift();
-    this.polledAt = now;
   }
 }

@@ -522,16 +522,61 @@ async function databases({ page }) {
   await page.locator('.databases tbody tr').filter({ hasText: 'copy' }).waitFor({ state: 'detached' });
 }
 
-/** The leader, and whether all replicas agree. */
+/** The verdict, the nodes by name, and whether all replicas agree. */
 async function cluster({ page }) {
-  await shows(page, '.health', /Leader: node \d · replicas in sync/);
+  await shows(page, '.health', /Healthy · leader web-\d/);
   await page.locator('.health').click();
-  await shows(page, '.summary', /Node \d is the leader. All 3 nodes are up.\s*All replicas are in sync/);
-  await shows(page, '.card', /leader.*up to date/);
+  await shows(page, '.summary p.good', 'writes work');
+  await shows(page, '.card', /web-\d\s*leader\s*up to date\s*v\d/);
+  await shows(page, '.cluster th', 'web-3');
   await shows(page, '.cluster td', /in sync\s*[0-9a-f]{16}/);
   await page.getByRole('button', { name: 'Verify replicas' }).click();
   await shows(page, '.verified', /identical on 3 nodes/);
-  await page.locator('.chart .line').waitFor({ state: 'attached' });
+  await page.getByRole('button', { name: 'Transfer leadership' }).click();
+  assert.match(await page.locator('dialog option').last().textContent(), /^web-\d · v\d/);
+  await page.keyboard.press('Escape');
+  await shows(page, '.legend', /web-1.*web-2.*web-3/);
+  await shows(page, '.legend', /upload\d/);
+  await suits(page, 'the cluster');
+}
+
+/** A mouse, a finger and the keyboard each find values, gaps and leader changes. Names stay text. */
+async function plots({ browser }) {
+  const { context, page, faults } = await open(browser, first, { hasTouch: true, timezoneId: 'Asia/Kolkata' });
+  const history = {
+    start: Date.UTC(2026, 0, 1, 6, 30),
+    step_ms: 900_000,
+    commits_per_second: [10, 20, null, 40, 1234],
+    latency_p50_ms: [1, 2.5, null, 4, 5],
+    latency_p99_ms: [2, 1500, null, 8, 9],
+    lag_ms: { 7: [0, 30, null, 0, 0] },
+    archive_lag_ms: [null, null, null, null, null],
+    leader_changes: { 3: 7 },
+    names: { 7: MARKUP },
+  };
+  await page.route('**/metrics/history?range=1h', (route) => route.fulfill({ json: history }));
+  await page.getByRole('link', { name: 'Cluster' }).click();
+  await page.getByRole('button', { name: '1h' }).click();
+  await page.reload();
+  await shows(page, '.legend', 'all nodes1,234');
+  const plot = page.locator('.plot').first();
+  assert.deepEqual(await plot.locator('.time').allTextContents(), ['12:00', '12:15', '12:30', '12:45', '13:00', '']);
+  const { width } = await plot.boundingBox();
+  const legends = () => page.locator('.legend').allTextContents();
+  await plot.hover({ position: { x: width / 4, y: 40 } });
+  assert.deepEqual(await legends(), ['all nodes20', 'p502.5 msp991.5 s', `${MARKUP}30 ms`, '']);
+  await plot.tap({ position: { x: width / 2, y: 40 } });
+  await shows(page, '.legend', 'all nodes–');
+  await plot.press('ArrowRight');
+  await shows(page, '.chart figcaption', `12:45 · new leader ${MARKUP}`);
+  assert.equal(await page.locator('.leader-change').count(), 4);
+  // A verdict that the node no longer gives is not shown.
+  await shows(page, '.health', 'Healthy');
+  await page.route('**/nodes?*', (route) => route.fulfill({ status: 503 }));
+  await shows(page, '.summary', 'Waiting for the node');
+  assert.equal(await page.locator('.health .good').count(), 0);
+  assert.deepEqual(faults, []);
+  await context.close();
 }
 
 /** A user who may only read reads, and is asked for no other password. */
@@ -581,14 +626,14 @@ async function death({ page }) {
   await shows(page, '.result .grid .row', 'é <b>');
   await page.getByRole('button', { name: 'Recent' }).click();
   await shows(page, '.recent-statements', 'WHERE id = 7');
-  await shows(page, '.health', /Leader: node \d/);
+  await shows(page, '.health', /Degraded · leader web-\d/);
 }
 
 /** With two of three nodes dead, the header says that writes are unavailable. */
 async function quorumLoss({ page }) {
   console.log(`kill all but ${new URL(page.url()).host}`);
-  await shows(page, '.health', 'No leader · writes unavailable');
-  await shows(page, '.banner', /No leader: writes are unavailable until a majority of nodes is up. Unreachable: nodes \d, \d/);
+  await shows(page, '.health', 'Down · writes unavailable');
+  await shows(page, '.banner', /no quorum: this node reaches 1 of 3 voters; writes fail. Start web-\d, web-\d/);
 }
 
 /** Pictures of all views, if they are wanted. */
@@ -643,6 +688,7 @@ async function main() {
       timeTravel,
       fullText,
       cluster,
+      plots,
       databases,
       ...editing,
       ...recovery,

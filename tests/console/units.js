@@ -260,100 +260,50 @@ async function indenting() {
   assert.equal(pretty('[not'), null);
 }
 
-/** What the page concludes from what the nodes report. */
-async function conclusions() {
-  const { clusterStatus } = await load('members.js');
-  const replica = {
-    name: 'main',
-    id: 1,
-    index: 9,
-    checksum: 'a',
-    pages: 4,
-    queued: 0,
-    waiting: 0,
-    lagging: null,
-    fenced: null,
-    unreadable: null,
-    transfer: null,
-    scrub_page: 0,
-    scrubbed_at: 0,
-  };
-  const member = (id, changes = {}, details = {}) => ({
+/** How the page describes what the nodes report. */
+async function descriptions() {
+  const { compareReplicas, describeArchive, nodeName, severityOf, work } = await load('members.js');
+  const names = { 1: 'web', 2: 'twin', 3: 'twin', 4: null };
+  assert.deepEqual([1, 2, 4, 5].map((id) => nodeName(names, id)), ['web', 'twin (2)', 'node 4', 'node 5']);
+  assert.deepEqual(['ok', 'warning', 'degraded', 'down', 'new'].map(severityOf), ['good', 'busy', 'bad', 'bad', 'bad']);
+  const member = (id, replica = {}, archive = null) => ({
     id,
-    api_addr: '',
-    addr: '',
-    voter: true,
-    reachable: true,
-    leader: id === '2',
-    time: 0,
-    ...changes,
+    name: `web-${id}`,
     details: {
-      commit_index: 10,
-      applied_index: 10,
-      ready: true,
-      disk_full: null,
+      archive,
       database_count: 1,
       arriving: [],
       awaited: [],
-      databases: [{ ...replica, ...details }],
+      databases: [{ name: 'main', index: 9, checksum: 'a', pages: 4, ...replica }],
     },
   });
-  const summary = (members, before = 10) => {
-    const { nodes, replicas } = clusterStatus(members, before);
-    return `${nodes.text} ${replicas.text}`;
-  };
-  const good = [member('1'), member('2')];
-  assert.equal(summary([...good, member('3')]), 'Node 2 is the leader. All 3 nodes are up. All replicas are in sync.');
-  assert.match(summary([...good, member('3', {}, { index: 7, checksum: 'b' })]), /All replicas are in sync/);
-  assert.match(
-    summary([...good, member('3', {}, { checksum: 'b' })]),
-    /The replica of main on node 3 is unavailable: checksum mismatch/,
-  );
-  assert.match(summary([...good, member('3', {}, { fenced: 'corrupt' })]), /on node 3 is unavailable: being repaired/);
-  assert.match(
-    summary([...good, member('3', {}, { transfer: { received: 1, total: 4 } })]),
-    /Node 3 is receiving a snapshot of main/,
-  );
-  assert.match(summary(good, 12), /Node 1 is catching up: 2 entries behind/);
-  assert.match(
-    summary([...good, { ...member('3', { reachable: false }), details: undefined }]),
-    /Unreachable: node 3.*Reachable replicas are in sync/,
-  );
-  assert.match(summary([member('1')]), /No leader/);
-  const dead = (id) => ({ ...member(id, { reachable: false }), details: undefined });
-  assert.match(summary([dead('1'), member('2'), dead('3')]), /^No leader/, 'a leader without a majority');
-  const removed = member('1');
-  removed.details.removed = 'stop it';
-  assert.match(summary([removed, member('3')]), /^Node 1 was removed from the cluster/);
-  const archived = member('1', {});
-  const archive = { uploads: true, error: 'no such bucket', delay_ms: 12_400, size: 3_000_000, oldest: null };
-  archived.details.archive = archive;
-  assert.deepEqual(clusterStatus([archived], 10).work, ['Node 1 can’t use the archive: no such bucket']);
-  const failing = clusterStatus([archived], 10).archive;
-  assert.deepEqual([failing.severity, failing.text], ['bad', '12 seconds behind']);
-  // Another node repeats what that one reports.
-  const repeats = member('2');
-  repeats.details.archive = { ...archive, uploads: false, failed_on: 1 };
-  assert.deepEqual(clusterStatus([archived, repeats], 10).work, ['Node 1 can’t use the archive: no such bucket']);
-  Object.assign(archive, { delay_ms: 510, oldest: 1_777_630_830_000 });
-  assert.match(clusterStatus([archived], 10).archive.text, /^Not up to date, back to/);
-  Object.assign(archive, { error: null, holes: 2 });
-  const valid = clusterStatus([archived], 10).archive;
-  assert.equal(valid.severity, 'good');
-  assert.match(valid.text, /^Up to date, back to .*2026.*, 2.9 MiB, with 2 gaps$/);
-  assert.equal(clusterStatus([member('1')], 10).archive, null);
+  const third = (replica) => compareReplicas([member('1'), member('2'), member('3', replica)]).get('main').get('3').text;
+  assert.equal(third({}), 'in sync');
+  assert.equal(third({ index: 7, checksum: 'b' }), 'applying');
+  assert.equal(third({ checksum: 'b' }), 'checksum mismatch');
+  assert.equal(third({ fenced: 'corrupt' }), 'being repaired');
+  assert.deepEqual(work([member('3', { transfer: { received: 1, total: 4 } })]), ['web-3 is receiving main: 25 %']);
+  const archive = { size: 3_000_000, oldest: 1_777_630_830_000, holes: 2 };
+  assert.match(describeArchive([member('1', {}, archive)]), /^2.9 MiB, back to .*2026.*, with 2 gaps\.$/);
+  assert.equal(describeArchive([member('1')]), '');
 
   const { describeApp } = await load('apps.js');
   const exits = [{ node: '1', time: 0, uptime_ms: 1500, reason: 'exit status: 3' }];
   const unreplicated = [{ node: '1', databases: ['/a.db'], files: [], truncated: false }];
   const app = { name: 'shop', state: 'running', node: '2', since: 0, standby: ['1'], exits, unreplicated };
-  const { text, details } = describeApp(app);
-  assert.match(text, /^shop is running on node 2 since .*\. Standby: node 1\.$/);
-  assert.match(details[0], /^Exited on node 1 at .*, after 1.5 s: exit status: 3$/);
-  assert.equal(details[1], 'Unreplicated databases on node 1: /a.db');
+  const { text, details } = describeApp(app, { 1: 'a', 2: 'b' });
+  assert.match(text, /^shop is running on b since .*\. Standby: a\.$/);
+  assert.match(details[0], /^Exited on a at .*, after 1.5 s: exit status: 3$/);
+  assert.equal(details[1], 'Unreplicated databases on a: /a.db');
   const files = [{ node: '1', problem: 'its disk is full', skipped: [], more_skipped: 0, set_aside: [] }];
-  assert.equal(describeApp({ ...app, files }).details[1], "Files on node 1: can't take over: its disk is full");
-  assert.equal(describeApp({ ...app, state: 'down', node: null, standby: [] }).text, 'shop is down.');
+  assert.equal(describeApp({ ...app, files }, {}).details[1], "Files on node 1: can't take over: its disk is full");
+  assert.equal(describeApp({ ...app, state: 'down', node: null, standby: [] }, {}).text, 'shop is down.');
+}
+
+/** A line neither crosses a gap nor falls to zero in it. */
+async function gaps() {
+  const { path } = await load('chart.js');
+  assert.equal(path([null, 2, 0, null, 5, null]), 'M1 -2h0L2 0M4 -5h0');
 }
 
 module.exports = {
@@ -368,5 +318,6 @@ module.exports = {
   browsing,
   editing,
   indenting,
-  conclusions,
+  descriptions,
+  gaps,
 };

@@ -53,7 +53,15 @@ fn the_console_works_in_a_browser() {
     };
     let guarded = guarded();
     let archive = tempfile::tempdir().unwrap();
-    let mut test = TestCluster::start(3, &[&format!("--archive file://{}", archive.path().display())]);
+    let mut test = TestCluster::prepare(3, &[]);
+    for node in &mut test.cluster.nodes {
+        node.set_flags(&[&format!(
+            "--archive file://{} --node-name web-{}",
+            archive.path().display(),
+            node.id
+        )]);
+    }
+    test.cluster.start().unwrap();
     let leader = test.leader();
     let mut command = driver;
     // The leader comes first: its console is used, and it is killed.
