@@ -164,6 +164,8 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
     let age = |at| lock(&node.log_times).lag(at, Instant::now()).as_secs_f64();
     let lag_seconds = status.replication.iter().map(|(id, at)| (id, age(*at)));
     let up = status.replication.keys().map(|id| (id, flag(node.raft().is_responsive(*id))));
+    // Names need no escaping: see `check_node_name`.
+    let named = |id| format!("follower=\"{id}\",name=\"{}\"", node.names.get(id).unwrap_or(format!("{id}")));
     let requests = super::counts::all().map(|(path, _, count)| (path, count as f64));
     let mut all = vec![
         gauges("quire_build_info", "Version of this node.", "version", [(env!("CARGO_PKG_VERSION"), 1.0)]),
@@ -282,6 +284,10 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
             "follower",
             up,
         ),
+        Family {
+            samples: status.replication.keys().map(|id| ("", named(*id), 1.0)).collect(),
+            ..gauge("quire_raft_member_info", "Name of a member; on the leader only.", 1.0)
+        },
         Family {
             kind: "counter",
             ..gauges("quire_http_requests_total", "Requests by path.", "path", requests)
