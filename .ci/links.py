@@ -40,7 +40,9 @@ def faults(page: Path, files: list[str]) -> list[str]:
         if not to.exists() or (anchor and anchor not in anchors(to)):
             found.append(link)
     prose = LINK.sub("", text)
-    for name in {one for path in SOURCE.findall(prose) for one in spelled_out(path)} - READERS:
+    for name in {one for path in SOURCE.findall(prose) for one in spelled_out(path)}:
+        if PurePosixPath(name).name in READERS:
+            continue
         # Pages may leave out the first folders, as in `db/apply/commit.rs`.
         if not any(fnmatch(f"/{file}", f"*/{name.removeprefix('./')}") for file in files):
             found.append(name)
