@@ -251,6 +251,22 @@ fn local_differences_are_set_aside_unless_their_machine_was_the_last_to_run_the_
 }
 
 #[test]
+fn a_name_near_the_path_limit_is_set_aside() {
+    let mut site = Site::new(2, &[]);
+    let directory = vec!["d".repeat(250); 16].join("/");
+    site.start_active(1);
+    site.run(1, &format!("os.makedirs('{directory}'); commit()"));
+    site.stop(1);
+    site.start_active(2);
+    let script = format!("echo local > {directory}/{}", "f".repeat(60));
+    let written = std::process::Command::new("sh").args(["-c", &script]).current_dir(site.data(1)).status();
+    assert!(written.unwrap().success());
+    site.stop(2);
+    site.start_active(1);
+    assert_eq!(site.set_aside(1), ["local\n"]);
+}
+
+#[test]
 fn a_missing_directory_is_not_a_deletion() {
     let mut site = Site::new(2, &[]);
     site.put(1, "key", "secret");

@@ -20,6 +20,8 @@ use std::sync::Arc;
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 const ASIDE: &str = "aside";
+/// Below `PATH_MAX`, with room for a suffix.
+const MAX_ASIDE_PATH_BYTES: usize = 4000;
 
 pub(super) struct Root {
     /// The directory's name in the database.
@@ -209,9 +211,12 @@ impl Root {
         self.path.join(STATE_DIRECTORY).join(ASIDE)
     }
 
-    /// Moves a file or directory to the same name below `to`.
+    /// Moves a file or directory to the same name below `to`, or directly into `to` if that path would be too long.
     pub(super) fn set_aside(&self, name: &Path, to: &Path) -> io::Result<()> {
-        let target = to.join(name);
+        let mut target = to.join(name);
+        if target.as_os_str().len() > MAX_ASIDE_PATH_BYTES {
+            target = to.join(name.file_name().unwrap_or_default());
+        }
         target.parent().map_or(Ok(()), std::fs::create_dir_all)?;
         // Its children may be there already.
         let mut target = target.into_os_string();

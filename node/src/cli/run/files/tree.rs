@@ -154,6 +154,12 @@ impl Tree {
         let temporary = path_of(&entry.parent).join(TEMPORARY_NAME);
         let remove_temporary = || quire_node_util::files::remove_if_there(&temporary);
         remove_temporary()?;
+        let local = || entry.path.symlink_metadata().ok().map(|metadata| fingerprint(&metadata));
+        let replaced = local();
+        let rename = |()| match local() == replaced {
+            true => std::fs::rename(&temporary, &entry.path),
+            false => Err(io::Error::other("another process has written it meanwhile")),
+        };
         let write = || match version.kind() {
             S_IFLNK => {
                 let mut target = Vec::new();
@@ -170,11 +176,39 @@ impl Tree {
             }
             _ => Err(io::Error::new(io::ErrorKind::InvalidData, "its stored mode is invalid")),
         };
-        if let Err(error) = write().and_then(|()| std::fs::rename(&temporary, &entry.path)) {
+        if let Err(error) = write().and_then(rename) {
             // The first error is the cause.
             let _ = remove_temporary();
             return Err(error);
         }
         entry.path.symlink_metadata()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Empty content, during whose reading another process writes the file.
+    struct Racing(PathBuf);
+
+    impl Read for Racing {
+        fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+            std::fs::write(&self.0, "local").map(|()| 0)
+        }
+    }
+
+    #[test]
+    fn a_file_that_is_written_during_its_replacement_is_kept() {
+        let (directory, progress) = (tempfile::tempdir().unwrap(), WorkProgress::default());
+        let tree = Tree::open(directory.path()).unwrap();
+        let version =
+            Version { mode: S_IFREG | 0o600, hash: copy(io::empty(), io::sink(), &progress).unwrap() };
+        tree.write(Path::new("existing"), version, 0, io::empty(), &progress).unwrap();
+        for name in ["new", "existing"] {
+            let path = directory.path().join(name);
+            assert!(tree.write(Path::new(name), version, 0, Racing(path.clone()), &progress).is_err());
+            assert_eq!(std::fs::read_to_string(path).unwrap(), "local");
+        }
     }
 }
