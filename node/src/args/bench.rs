@@ -1,6 +1,7 @@
 //! Flags of the demo, the benchmarks, and the app that they run.
 
 use clap::{Args, Subcommand};
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 /// Flags of `quire demo`.
@@ -44,6 +45,10 @@ pub struct BenchArgs {
     /// Measure one-row commits of PostgreSQL in turns, too, by `pgbench`: postgres://USER@HOST/DATABASE.
     #[arg(long, value_name = "URL")]
     pub beside: Option<String>,
+    /// Simulate a slower disk: add this delay to each fsync and fdatasync. It doesn't apply to --beside and --url;
+    /// start such a server with `quire bench exec`.
+    #[arg(long, global = true, value_name = "MS", value_parser = clap::value_parser!(u64).range(..=1000))]
+    pub sync_delay_ms: Option<u64>,
     #[command(flatten)]
     pub app: BenchAppArgs,
 }
@@ -73,6 +78,12 @@ pub enum BenchCommand {
     Recovery(BenchRecoveryArgs),
     /// Measure all of this in one run.
     All(BenchAllArgs),
+    /// Run another server in the foreground, on the simulated disk of --sync-delay-ms.
+    Exec {
+        /// The program and its arguments.
+        #[arg(last = true, required = true)]
+        command: Vec<OsString>,
+    },
 }
 
 /// Flags of `quire bench reads`.

@@ -80,3 +80,20 @@ fn bench_of_workers_reports_every_case_through_the_relay() {
     }
     assert_eq!(dir.path().read_dir().unwrap().count(), 0);
 }
+
+#[test]
+fn a_simulated_disk_delays_the_syncs_of_nodes_and_baselines() {
+    let dir = tempfile::tempdir().unwrap();
+    let bench = |args: &str| {
+        let mut command = Command::new(&programs().quire);
+        command.arg("bench").args(args.split(' ')).current_dir(dir.path()).output().unwrap()
+    };
+    let output = bench("--sync-delay-ms 20 --nodes 1 --turns 1 --seconds 1 --json");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    for key in ["plain_per_second", "floor_per_second", "quire_per_second"] {
+        assert!(report["details"][0][key].as_f64().unwrap() <= 50.0, "{key}: {report}");
+    }
+    assert_eq!(bench("exec --sync-delay-ms 1 -- sync .").status.code(), Some(0));
+    assert_eq!(bench("exec --sync-delay-ms 1 -- false").status.code(), Some(1));
+}

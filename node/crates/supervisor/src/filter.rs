@@ -222,6 +222,19 @@ pub(super) fn filter(reserved_fds: &ReservedFds, extras: Extras) -> Vec<sock_fil
     program
 }
 
+/// Builds a filter that intercepts all syncs of files.
+pub(super) fn syncs() -> [sock_filter; 7] {
+    [
+        instruction(LOAD, ARCH, 0, 0),
+        instruction(EQUAL, ARCHITECTURE, 0, 4),
+        instruction(LOAD, NUMBER, 0, 0),
+        instruction(EQUAL, libc::SYS_fsync as u32, 1, 0),
+        instruction(EQUAL, libc::SYS_fdatasync as u32, 0, 1),
+        NOTIFY,
+        ALLOW,
+    ]
+}
+
 /// `renameat(2)`, which the C library's constants for aarch64 omit.
 #[cfg(target_arch = "aarch64")]
 pub(super) const RENAMEAT: c_long = 38;

@@ -18,6 +18,7 @@
 //! | `directory` | databases that a program creates, renames and deletes below `--dir` |
 //! | `descriptor` | calls on a database's descriptors |
 //! | `database`, `locks` | a process's locks and writes, handed to the shim |
+//! | `slow_disk` | delays syncs, for benchmarks |
 //!
 //! | a call on | handling |
 //! |---|---|
@@ -49,10 +50,12 @@ mod notification;
 mod open;
 mod paths;
 mod process;
+mod slow_disk;
 
 pub use credentials::loses_privileges;
 pub use directory::{DirectoryError, ManagedDirectory};
 pub use launch::{SUPERVISED, Unsupported, VARIABLE, attach, check};
+pub use slow_disk::delay_syncs;
 
 use filter::ReservedFds;
 use kernel::SyscallReply;

@@ -21,12 +21,16 @@ mod writers;
 use super::local::{LocalCluster, find_extension};
 use super::{client, host, print_line};
 use crate::args::{BenchArgs, BenchCommand};
-use anyhow::anyhow;
+use anyhow::{Context as _, anyhow};
+use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
+use quire_node_supervisor::delay_syncs;
 use relay::DelayRelay;
 use rusqlite::Connection;
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
@@ -49,7 +53,11 @@ macro_rules! print_line_unless {
 use print_line_unless;
 
 pub fn run(args: &BenchArgs) -> anyhow::Result<ExitCode> {
+    if let Some(delay) = args.sync_delay_ms.filter(|delay| *delay > 0) {
+        delay_syncs(Duration::from_millis(delay)).context("--sync-delay-ms needs seccomp notifications")?;
+    }
     let (figures, json) = match &args.what {
+        Some(BenchCommand::Exec { command }) => return exec(command),
         None if args.trace => (commits::trace(args)?, args.app.json),
         None => (commits::measure(args)?, args.app.json),
         Some(BenchCommand::Http(args)) => (http::measure(args, &[args.read.as_deref()])?, args.json),
@@ -66,6 +74,16 @@ pub fn run(args: &BenchArgs) -> anyhow::Result<ExitCode> {
         print_line!("{figures}");
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Runs a program, and returns its exit code. It is stopped with this process, without which its syncs fail.
+fn exec(command: &[OsString]) -> anyhow::Result<ExitCode> {
+    let (program, arguments) = command.split_first().context("no program is named")?;
+    let mut command = Command::new(program);
+    // SAFETY: the closure makes one system call, and neither allocates nor takes a lock.
+    unsafe { command.args(arguments).pre_exec(|| Ok(set_pdeathsig(Signal::SIGTERM)?)) };
+    let status = command.status().with_context(|| format!("can't run {}", program.display()))?;
+    Ok(status.code().map_or(ExitCode::FAILURE, |code| ExitCode::from(code as u8)))
 }
 
 /// A temporary cluster, its directory, and the extension that apps load, if one is named.
