@@ -1,4 +1,4 @@
-/* Times statements, for supervised.py: each line "select 5000" of its input has it run so many, and print the microseconds of one.
+/* Times statements: each line "select 5000" of its input has it run so many, and print the microseconds of one.
 ** Linked with tests/conformance/preload.c, it loads the extension if QUIRE_EXTENSION names it. */
 #include <sqlite3.h>
 #include <stdio.h>
@@ -35,9 +35,9 @@ int main(int argc, char **argv){
   check(sqlite3_open(argv[1], &db));
   sqlite3_busy_timeout(db, 10000);
   run("PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; BEGIN IMMEDIATE;"
-      "CREATE TABLE small(id INTEGER PRIMARY KEY, v); CREATE TABLE large(id INTEGER PRIMARY KEY, v);"
-      "WITH RECURSIVE i(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM i WHERE n<1000) INSERT INTO small SELECT n, hex(zeroblob(50)) FROM i;"
-      "INSERT INTO large SELECT id, randomblob(3500) FROM small WHERE id<=200; COMMIT");
+      "CREATE TABLE IF NOT EXISTS small(id INTEGER PRIMARY KEY, v); CREATE TABLE IF NOT EXISTS large(id INTEGER PRIMARY KEY, v);"
+      "WITH RECURSIVE i(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM i WHERE n<1000) INSERT OR IGNORE INTO small SELECT n, hex(zeroblob(50)) FROM i;"
+      "INSERT OR IGNORE INTO large SELECT id, randomblob(3500) FROM small WHERE id<=200; COMMIT");
   sqlite3_stmt *select = prepare("SELECT v FROM small WHERE id=?");
   sqlite3_stmt *insert = prepare("INSERT INTO small(v) VALUES(hex(zeroblob(50)))");
   sqlite3_stmt *update = prepare("UPDATE large SET v=randomblob(3500)");

@@ -48,11 +48,14 @@ class Runner:
             sys.exit(f"it has ended: {self.process.args!r}")
         return line
 
-    def time(self, what: str, count: int) -> float:
-        """Microseconds of one."""
+    def begin(self, what: str, count: int) -> None:
         assert self.process.stdin
         self.process.stdin.write(f"{what} {count}\n")
         self.process.stdin.flush()
+
+    def time(self, what: str, count: int) -> float:
+        """Microseconds of one."""
+        self.begin(what, count)
         return float(self.read_line())
 
     def end(self) -> None:
