@@ -43,7 +43,9 @@ pub(crate) trait DiskFile: Send + Sync {
     fn sync(&self) -> io::Result<()>;
 }
 
-const ZERO_CHUNK_BYTES: usize = 1 << 20;
+/// Linux caches a file in folios as large as the writes that filled it, and each later write and sync visits all blocks
+/// of its folio.
+const ZERO_CHUNK_BYTES: usize = 16 << 10;
 
 /// The file system.
 pub(crate) struct RealDisk {

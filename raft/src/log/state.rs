@@ -174,6 +174,10 @@ impl Terms {
     }
 }
 
+/// How many committed entries stay in the cache, for members that get batches. Keeping more would make each commit touch
+/// new memory, which costs a page fault on every node.
+const CACHED_COMMITS: u64 = 256;
+
 /// A cache of the newest entries. Its byte limit doesn't apply to entries that aren't on disk yet.
 #[derive(Default)]
 pub(crate) struct Cache {
@@ -300,6 +304,9 @@ impl State {
     /// Shrinks the cache to its limit, now that entries below `next` are on disk.
     pub(crate) fn evict_written(&mut self, next: u64, cache_limit: usize) {
         self.cache.shrink(cache_limit, next);
+        if let Some(committed) = self.committed {
+            self.cache.shrink(0, next.min(committed.index.saturating_sub(CACHED_COMMITS)));
+        }
     }
 
     pub(crate) fn segment(&self, low: u32) -> Option<Arc<Segment>> {

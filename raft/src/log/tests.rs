@@ -724,3 +724,19 @@ fn entries_stream_reads_in_pieces() {
         close(log).await;
     });
 }
+
+/// Regression: the cache grew to its limit, so each of the first 15,000 commits touched new memory.
+#[test]
+fn old_committed_entries_are_read_from_the_disk() {
+    run(async {
+        let options = LogOptions { cache_bytes: 1 << 20, ..options() };
+        let mut log = super::open::open_on(Arc::new(SimDisk::default()), options, None).unwrap();
+        append(&mut log, (0..600).map(|index| command(1, index, 10)).collect()).await.unwrap();
+        assert!(log.cached_entries(0, at(1, 599)).is_some(), "none is committed");
+        log.advance_committed(at(1, 500));
+        append(&mut log, vec![command(1, 600, 10)]).await.unwrap();
+        assert!(log.cached_entries(0, at(1, 0)).is_none() && log.cached_entries(400, at(1, 600)).is_some());
+        assert_eq!(data(&all(&mut log).await[0]), data(&command(1, 0, 10)));
+        close(log).await;
+    });
+}

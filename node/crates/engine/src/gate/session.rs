@@ -13,7 +13,7 @@ use crate::db::database::Database;
 use crate::db::storage::growth;
 use crate::node::Node;
 use crate::node::in_flight::InFlightGuard;
-use bytes::BytesMut;
+use bytes::{BufMut as _, BytesMut};
 use quire_node_core::lease::SessionId;
 use quire_node_util::process;
 use quire_node_writers::AppProcess;
@@ -73,19 +73,20 @@ impl Inbox {
     /// The next message without its length prefix; `None` at the end of the connection.
     pub(super) async fn next(&mut self) -> Result<Option<BytesMut>, SessionError> {
         loop {
+            // The buffer may be much larger, and each read zeroes the part that it is given.
+            let mut limit = BUFFER_CAPACITY;
             if let Some(prefix) = self.buffer.first_chunk::<4>() {
                 let len = proto::message_length(*prefix, self.max)?;
                 if self.buffer.len() >= 4 + len {
                     let _ = self.buffer.split_to(4);
                     return Ok(Some(self.buffer.split_to(len)));
                 }
-                self.buffer.reserve(4 + len - self.buffer.len());
+                limit = 4 + len - self.buffer.len();
             }
             let is_idle = self.buffer.is_empty();
-            if is_idle {
-                self.buffer.reserve(BUFFER_CAPACITY);
-            }
-            let read = self.stream.read_buf(&mut self.buffer);
+            self.buffer.reserve(limit);
+            let mut spare = (&mut self.buffer).limit(limit);
+            let read = self.stream.read_buf(&mut spare);
             let n = if is_idle {
                 read.await?
             } else {
