@@ -63,6 +63,8 @@ pub struct Storage {
     allocated_bytes: AtomicU64,
     /// Set once the WAL was found to lack published frames. Later appends may hide the gap again.
     has_lost_frames: AtomicBool,
+    /// The length up to which the WAL's disk space was last allocated, which may be ahead of `allocated_bytes`.
+    preallocated_bytes: AtomicU64,
     is_dropped: AtomicBool,
     /// Why the node has switched to other files, if it has.
     retired: OnceLock<String>,
@@ -85,6 +87,7 @@ impl Storage {
             wal_file: wal.file().clone(),
             allocated_bytes: AtomicU64::new(0),
             has_lost_frames: AtomicBool::new(false),
+            preallocated_bytes: AtomicU64::new(0),
             holder,
             gate_lock,
             files: Mutex::new(WritableFiles { wal, side }),

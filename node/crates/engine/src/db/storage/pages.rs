@@ -14,8 +14,13 @@ use quire_vfs::holder::{Holder, IndexLock};
 use ring::digest::SHA256;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt as _};
 use std::sync::atomic::Ordering;
+
+/// A growing WAL is allocated ahead, as the next pipelined writer waits for each allocation.
+const MAX_ALLOCATE_AHEAD_BYTES: u64 = 1 << 20;
+/// The unit of `st_blocks`.
+const STAT_BLOCK_BYTES: u64 = 512;
 
 /// The frames of the WAL that pages are read from.
 #[derive(Clone, Copy, Default)]
@@ -48,8 +53,15 @@ impl Storage {
             self.holder.region(0).map_err(io::Error::other)?,
         ));
         let last = FrameNo(last.0.saturating_add(count.try_into().unwrap_or(u32::MAX)));
-        self.allocated_bytes.store(self.wal_bytes(last), Ordering::SeqCst);
-        allocate(&self.wal_file, self.wal_bytes(last))?;
+        let (length, allocated) = (self.wal_bytes(last), self.preallocated_bytes.load(Ordering::Relaxed));
+        self.allocated_bytes.store(length, Ordering::SeqCst);
+        // A truncation frees what was allocated.
+        if length > allocated || self.wal_file.metadata()?.blocks() * STAT_BLOCK_BYTES < allocated {
+            let allocate = |length| allocate(&self.wal_file, length).map(|()| length);
+            let ahead = (length / 4).min(MAX_ALLOCATE_AHEAD_BYTES);
+            self.preallocated_bytes
+                .store(allocate(length + ahead).or_else(|_| allocate(length))?, Ordering::Relaxed);
+        }
         self.holder.region(wal_index::regions_for(last) - 1).map(drop).map_err(io::Error::other)
     }
 
