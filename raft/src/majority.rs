@@ -94,6 +94,10 @@ impl Majority {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(crate) fn log(&self) -> &LogStore {
+        &self.log
+    }
+
     /// Supplies the core once openraft has started.
     pub(crate) fn attach(&self, core: Core) {
         let _ = self.core.set(core);

@@ -30,7 +30,8 @@ impl Raft {
     }
 
     /// As [`Raft::propose`]. `appended` gets the entry's position once the entry is in this node's log; any later
-    /// proposal is then ordered after it. The entry is neither durable nor committed by then.
+    /// proposal is then ordered after it. The entry is neither durable nor committed by then. Proposals that
+    /// follow at once are written and sent together with it.
     pub async fn propose_observed(
         &self,
         command: Bytes,

@@ -31,8 +31,9 @@ impl Proposer {
         (Arc::new(Proposer { appended: Mutex::new(appended), applied: Mutex::new(Some(sender)) }), receiver)
     }
 
-    pub(crate) fn notify_appended(&self, at: LogPosition) {
-        notify(&self.appended, at);
+    /// Returns whether the caller was waiting for that.
+    pub(crate) fn notify_appended(&self, at: LogPosition) -> bool {
+        notify(&self.appended, at)
     }
 
     pub(crate) fn notify_applied(&self, at: LogPosition) {
@@ -40,10 +41,10 @@ impl Proposer {
     }
 }
 
-fn notify(sender: &Mutex<Option<oneshot::Sender<LogPosition>>>, at: LogPosition) {
+fn notify(sender: &Mutex<Option<oneshot::Sender<LogPosition>>>, at: LogPosition) -> bool {
     let sender = sender.lock().unwrap_or_else(PoisonError::into_inner).take();
     // The caller may have given up.
-    let _ = sender.map(|sender| sender.send(at));
+    sender.is_some_and(|sender| sender.send(at).is_ok())
 }
 
 impl From<Bytes> for Command {

@@ -15,12 +15,14 @@
 //! | `store.rs` | implements openraft's log storage |
 //! | `state.rs` | holds the log's state in memory |
 //! | `retention.rs` | computes how much log there is, and what a purge would free |
+//! | `plug.rs` | has a batch of pipelined proposals synced and sent together |
 //! | `writer.rs` | the thread that writes |
 //! | `open.rs` | opens a log from the disk |
 //! | `disk.rs` | the interface to the disk |
 
 pub(crate) mod disk;
 pub(crate) mod open;
+pub(crate) mod plug;
 mod pool;
 pub(crate) mod record;
 mod retention;

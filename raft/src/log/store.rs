@@ -15,6 +15,7 @@ use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::{oneshot, watch};
 
 use super::Shared;
+use super::plug::Plug;
 use super::record::{self, Kind};
 use super::state::{Location, Segment, entry_bytes};
 use super::writer::Op;
@@ -25,7 +26,7 @@ use crate::{Latencies, LogPosition, encode};
 #[derive(Clone)]
 pub(crate) struct LogStore {
     shared: Arc<Shared>,
-    queue: mpsc::Sender<Op>,
+    queue: Arc<Plug>,
     reader: LogReader,
 }
 
@@ -45,7 +46,11 @@ enum EntrySource {
 impl LogStore {
     pub(crate) fn new(shared: Arc<Shared>, queue: mpsc::Sender<Op>, read_bytes: usize) -> Self {
         let reader = LogReader { shared: shared.clone(), read_bytes };
-        LogStore { shared, queue, reader }
+        LogStore { shared, queue: Arc::new(Plug::new(queue)), reader }
+    }
+
+    pub(crate) fn plug(&self) -> Arc<Plug> {
+        self.queue.clone()
     }
 
     pub(super) fn shared(&self) -> &Arc<Shared> {
@@ -197,7 +202,7 @@ impl LogStore {
 
     /// Writes out what is queued, stops the threads and releases the directory. Returns false on timeout.
     pub(crate) async fn close(&self, deadline: Duration) -> bool {
-        let _ = self.queue.send(Op::Close);
+        let _ = self.submit(Op::Close);
         self.shared.pool.stop_waiting();
         let mut closed = self.shared.closed.subscribe();
         tokio::time::timeout(deadline, closed.wait_for(|c| *c)).await.is_ok_and(|r| r.is_ok())
@@ -232,7 +237,7 @@ impl LogStore {
     }
 
     fn submit(&self, op: Op) -> io::Result<()> {
-        self.queue.send(op).map_err(|_| io::Error::other("the log is closed"))
+        self.queue.submit(op)
     }
 
     async fn wait(rx: oneshot::Receiver<io::Result<()>>) -> io::Result<()> {
@@ -459,14 +464,19 @@ impl RaftLogStorage<C> for LogStore {
                     )));
                 }
                 // The very first entry of a log may have any index.
-                self.queue.send(Op::Base(first, None)).map_err(|_| io::Error::other("the log is closed"))?;
+                self.submit(Op::Base(first, None))?;
             }
             entries.iter().for_each(|e| s.append(e));
         }
+        let mut has_successor = false;
         for entry in &entries {
             if let EntryPayload::Normal(Command { proposer: Some(proposer), .. }) = &entry.payload {
-                proposer.notify_appended(position(&entry.log_id));
+                has_successor |= proposer.notify_appended(position(&entry.log_id));
             }
+        }
+        if has_successor {
+            self.queue.hold(entries, callback);
+            return Ok(());
         }
         self.submit(Op::Append(entries, callback))
     }

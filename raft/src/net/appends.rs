@@ -17,6 +17,7 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::ready;
 use std::time::{Duration, Instant};
 
 use futures_util::{Stream, StreamExt, stream};
@@ -207,7 +208,11 @@ where
     S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
 {
     let RequestSink { mut send, mut packer, announced, .. } = sink;
-    let mut input = input.fuse();
+    let (plug, mut input) = (majority.log().plug(), input.fuse());
+    let mut input = stream::poll_fn(|cx| {
+        ready!(plug.poll_unplugged(cx));
+        input.poll_next_unpin(cx)
+    });
     let mut committed = eager.subscribe();
     let mut sent = None::<SentState>;
     let mut withheld = None;
