@@ -283,7 +283,7 @@ impl SocketGate {
         loop {
             let error = match SocketGate::open(socket.clone(), database.clone(), hello.clone(), claim) {
                 // Retry only if the marker file shows that a node has used this directory.
-                Err(error) if error.is_node_down() && database.with_file_name(MARKER).exists() => error,
+                Err(error) if error.is_node_down() && database.with_file_name(MARKER).is_file() => error,
                 response => {
                     outages().remove(&socket);
                     return response;

@@ -344,12 +344,12 @@ fn access_error_message(path: &Path, error: &std::io::Error) -> String {
 
 /// Explains where the database has to be opened, if no node has ever used this directory.
 fn directory_hint(path: &Path, directory: &Path) -> Option<String> {
-    if directory.join(MARKER).exists() {
+    if directory.join(MARKER).is_file() {
         return None;
     }
     let inner = directory.join("db");
     let name = path.file_name()?;
-    Some(match inner.join(MARKER).exists() {
+    Some(match inner.join(MARKER).is_file() {
         true => {
             format!("this node's databases are in {}: open {}", inner.display(), inner.join(name).display())
         }
@@ -478,7 +478,7 @@ impl QuireVfs {
     unsafe fn warn_of_unreplicated(&self, name: *const c_char) {
         // SAFETY: as the caller vouches.
         let path = Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(name) }.to_bytes()));
-        if path.with_file_name(MARKER).exists() {
+        if path.with_file_name(MARKER).is_file() {
             let name = path.with_extension(EXTENSION);
             let text = format!(
                 "{} is an ordinary file, and not replicated: the node's databases are called NAME.{EXTENSION}, such as {}",
@@ -603,7 +603,7 @@ fn log_if_replaced(connection: &Connection, database: *const c_char) -> bool {
 /// Whether a path names a `.db` file in a node's database directory. The node need not be running.
 fn is_replicated(path: &Path) -> bool {
     path.extension() == Some(OsStr::new(EXTENSION))
-        && path.parent().is_some_and(|directory| directory.join(MARKER).exists())
+        && path.parent().is_some_and(|directory| directory.join(MARKER).is_file())
 }
 
 /// The [`QuireVfs`] behind a VFS pointer.

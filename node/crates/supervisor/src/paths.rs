@@ -4,8 +4,7 @@
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, openat, openat2, readlinkat};
 use nix::libc;
-use nix::sys::stat::{Mode, fstat};
-use nix::unistd::{AccessFlags, faccessat};
+use nix::sys::stat::{Mode, fstat, fstatat};
 use quire_vfs::gate::MARKER;
 use quire_vfs::shim::vfs::EXTENSION;
 use std::ffi::{OsStr, OsString};
@@ -210,7 +209,8 @@ fn target(thread: u32, entry: &DirEntry) -> nix::Result<Option<DbFile>> {
 /// Whether a file is in a node's database directory, and has a database's file extension.
 fn is_replicated(directory: &OwnedFd, name: &OsStr) -> bool {
     Path::new(name).extension() == Some(OsStr::new(EXTENSION))
-        && faccessat(directory, MARKER, AccessFlags::F_OK, AtFlags::empty()).is_ok()
+        && fstatat(directory, MARKER, AtFlags::empty())
+            .is_ok_and(|it| it.st_mode & libc::S_IFMT == libc::S_IFREG)
 }
 
 impl DbFile {

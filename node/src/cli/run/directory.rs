@@ -563,7 +563,7 @@ impl AppDirectory {
             let path = entry.path();
             path == self.root
                 || self.covers(path)
-                    && !(entry.file_type().is_dir() && path.join(quire_vfs::gate::MARKER).exists())
+                    && !(entry.file_type().is_dir() && path.join(quire_vfs::gate::MARKER).is_file())
         };
         // The app may delete files meanwhile, and `lost+found` is root's.
         let is_absent = |error: &walkdir::Error| {

@@ -52,7 +52,7 @@ pub(in crate::cli) fn follow(file: &Path) -> anyhow::Result<AppPath> {
         };
         let parent = parent.canonicalize().with_context(|| parent.display().to_string())?;
         let resolved = parent.join(name);
-        if parent.join(MARKER).exists() {
+        if parent.join(MARKER).is_file() {
             return Ok(AppPath::Replicated { link, database: resolved });
         }
         let Ok(target) = std::fs::read_link(&resolved) else { return Ok(AppPath::Ordinary(resolved)) };
@@ -238,5 +238,13 @@ mod tests {
         std::fs::write(&shop, "").unwrap();
         assert_eq!(target(&blog).other_linked_path(), None);
         drop(target(&blog).reserve(false).unwrap());
+    }
+
+    /// Regression: with `--data-dir .quire`, the app's own directory counted as another node's.
+    #[test]
+    fn a_directory_with_the_markers_name_is_no_marker() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join(MARKER)).unwrap();
+        assert!(matches!(follow(&dir.path().join("app.db")).unwrap(), AppPath::Ordinary(_)));
     }
 }

@@ -324,7 +324,7 @@ impl Scanner {
 fn is_quire_directory(directory: &Path) -> bool {
     [directory.join("db").join(MARKER), directory.join(MARKER), directory.join("quire.json")]
         .iter()
-        .any(|marker| marker.exists())
+        .any(|marker| marker.is_file())
 }
 
 /// The files that these processes have open for writing.
