@@ -11,6 +11,7 @@ import argparse
 import contextlib
 import itertools
 import multiprocessing
+import os
 import pathlib
 import sqlite3
 import statistics
@@ -43,8 +44,10 @@ def cluster(quire: str, host: str) -> Iterator[tuple[str, pathlib.Path]]:
         join: list[str] = []
         for node in NODES:
             flags = ["--data-dir", f"{root}/{node}", "--http-addr", f"{host}:{4100 + node}"]
-            command = [quire, "node", *flags, "--raft-addr", f"{host}:{4200 + node}", "--leader", "manual", *join]
-            process = stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL))
+            command = [quire, "node", *flags, "--raft-addr", f"{host}:{4200 + node}", *join]
+            # 0.1.0 would refuse the flag.
+            environment = os.environ | {"QUIRE_LEADER": "manual"}
+            process = stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL, env=environment))
             stack.callback(process.kill)
             wait_until_ready(f"{host}:{4100 + node}")
             join = join or ["--join", subprocess.check_output([quire, "invite", "--token", *flags], text=True).strip()]
