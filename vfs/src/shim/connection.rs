@@ -844,10 +844,15 @@ impl Connection {
 
     /// Refuses a write beyond the end of a truncated WAL. It would restore the file's length, and the lost frames would
     /// read as zeros. [`Pages::encode`](super::pages::Pages::encode) detects a truncation between this check and the write.
+    ///
+    /// Reads a byte rather than call `xFileSize`. Since Linux 6.13, a write after `fstat` advances the timestamps of all
+    /// files, so the next sync of a log on this machine may have to write its inode too.
     fn check_wal_length(&self, wal: HostFile, offset: u64) -> Result<(), c_int> {
         let needed = self.writer.as_ref().map_or(0, |writer| writer.capture.length_before(offset));
-        if wal.file_size()? >= needed {
-            return Ok(());
+        match needed.checked_sub(1).map_or(SQLITE_OK, |last| wal.read(&mut [0], last)) {
+            SQLITE_OK => return Ok(()),
+            _ if wal.file_size()? >= needed => return Err(SQLITE_IOERR_WRITE),
+            _ => {}
         }
         self.log_refusal(
             SQLITE_IOERR_WRITE,

@@ -3,6 +3,7 @@
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statvfs::fstatvfs;
+use rustix::fs::{AtFlags, StatxFlags, statx};
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -37,6 +38,14 @@ pub fn allocate(file: &File, length: u64) -> io::Result<()> {
         Err(errno @ (Errno::ENOSPC | Errno::EDQUOT | Errno::EFBIG)) => Err(errno.into()),
         _ => Ok(()),
     }
+}
+
+/// The disk space that a file has; `None` if that is unknown.
+///
+/// Unlike `fstat`, this doesn't request the timestamps. Since Linux 6.13, a write after that advances the timestamps of all
+/// files, and ext4 without a journal then writes the log's inode in each `fdatasync`.
+pub fn allocated_bytes(file: &File) -> Option<u64> {
+    Some(statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::BLOCKS).ok()?.stx_blocks * 512)
 }
 
 /// Removes a file, if it exists; returns whether it existed.

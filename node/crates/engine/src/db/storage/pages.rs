@@ -4,7 +4,7 @@ use super::Storage;
 use super::stamp::Stamp;
 use super::wal::wal_path;
 use crate::db::{DbError, sql};
-use quire_node_util::files::allocate;
+use quire_node_util::files::{allocate, allocated_bytes};
 use quire_node_util::text::hex;
 use quire_vfs::format::checksum::page_hash;
 use quire_vfs::format::wal::{FRAME_HEADER_SIZE, Salts, frame_offset};
@@ -14,13 +14,11 @@ use quire_vfs::holder::{Holder, IndexLock};
 use ring::digest::SHA256;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt as _};
+use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
 
 /// A growing WAL is allocated ahead, as the next pipelined writer waits for each allocation.
 const MAX_ALLOCATE_AHEAD_BYTES: u64 = 1 << 20;
-/// The unit of `st_blocks`.
-const STAT_BLOCK_BYTES: u64 = 512;
 
 /// The frames of the WAL that pages are read from.
 #[derive(Clone, Copy, Default)]
@@ -56,7 +54,7 @@ impl Storage {
         let (length, allocated) = (self.wal_bytes(last), self.preallocated_bytes.load(Ordering::Relaxed));
         self.allocated_bytes.store(length, Ordering::SeqCst);
         // A truncation frees what was allocated.
-        if length > allocated || self.wal_file.metadata()?.blocks() * STAT_BLOCK_BYTES < allocated {
+        if length > allocated || allocated_bytes(&self.wal_file) < Some(allocated) {
             let allocate = |length| allocate(&self.wal_file, length).map(|()| length);
             let ahead = (length / 4).min(MAX_ALLOCATE_AHEAD_BYTES);
             self.preallocated_bytes

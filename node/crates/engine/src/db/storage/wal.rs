@@ -399,9 +399,11 @@ impl Wal {
         if commit_size != 0 || self.batch.len() >= BATCH_BYTES {
             let end = frame.offset + (frame.header.len() + data.len()) as u64;
             let start = end - self.batch.len() as u64;
-            let len = self.file.metadata().map_err(DbError::io(&self.path, "reading its length"))?.len();
+            // Not `fstat`, which would slow the log's syncs: see `allocated_bytes` in `util/src/files.rs`.
+            let read =
+                || self.file.read_at(&mut [0], start - 1).map_err(DbError::io(&self.path, "reading it"));
             // The header may be hidden.
-            if len.max(HEADER_SIZE as u64) < start && !self.has_gap {
+            if start > HEADER_SIZE as u64 && !self.has_gap && read()? == 0 {
                 self.detach().map_err(DbError::io(&self.path, "copying it after its truncation"))?;
             }
             let written = self.file.write_all_at(&self.batch, start);
