@@ -1,7 +1,7 @@
 //! `quire restore --archive`: restores databases from an archive to files. It needs no running node.
 
 use super::backup::{BackupTarget, confirm_overwrite};
-use super::cleanup::CleanupGuard;
+use super::cleanup::{CleanupGuard, private_directory};
 use super::client::{Client, list, text};
 use super::run::paths::replicated;
 use super::{database, progress, time};
@@ -69,7 +69,9 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
     }
     let databases = match args.all {
         Some(_) => source.existing(all()?)?,
-        None => vec![source.choose(args.db.as_deref(), all()?)?],
+        None => {
+            vec![source.choose(args.db.clone().or_else(|| cluster_default(args, url)).as_deref(), all()?)?]
+        }
     };
     ensure!(!databases.is_empty(), "{url}: this archive has no database at {point}");
     if args.into {
@@ -127,7 +129,7 @@ pub(super) fn verify(flags: &ClientArgs, states: &[(&str, u64, &str)]) -> anyhow
     states.first().into_iter().for_each(|(name, ..)| request_upload(flags, &url, name, PointInTime::Newest));
     let mut problems = Vec::new();
     for &(name, last, checksum) in states {
-        let directory = tempfile::Builder::new().prefix("quire-verify-").tempdir()?;
+        let directory = private_directory("quire-verify-")?;
         source.point = PointInTime::Entry(last);
         match source.restore_one(name, &directory.path().join("restored.db")) {
             Ok(restored) if restored.checksum.to_string() == checksum => {}
@@ -216,6 +218,13 @@ fn request_upload(node: &ClientArgs, url: &str, database: &str, point: PointInTi
     let _ = client.post_json(&path, &json!(["SELECT 1"]));
 }
 
+/// The setting `default-db` of the given node, if `url` is its archive. The archive itself has no settings.
+fn cluster_default(args: &RestoreArgs, url: &str) -> Option<String> {
+    let client = Client::with(&args.client).ok().filter(|_| args.client.has_custom_address() || args.into)?;
+    let store = client.get("/status?key=store").ok().filter(|store| store["archive"]["url"] == *url)?;
+    Some(store["settings"]["default-db"].as_str()?.to_owned())
+}
+
 impl ArchiveSource {
     /// The given database, or else the default among the archive's databases.
     fn choose(&self, given: Option<&str>, mut all: Vec<String>) -> anyhow::Result<String> {
@@ -232,14 +241,16 @@ impl ArchiveSource {
                 all.retain(existed);
             }
         }
-        let describe = |name: &String| {
-            let find =
-                || self.runtime.block_on(HistoricalView::find(&self.archive.of(name), self.point)).ok();
-            let pages =
-                (name == database::MAIN && all.len() > 1).then(find).flatten().map(|view| view.pages());
-            json!({ "name": name, "pages": pages })
-        };
-        database::default_of(&all.iter().map(describe).collect::<Vec<_>>())
+        // Any failed HTTP write creates an empty `main`.
+        let main =
+            || self.runtime.block_on(HistoricalView::find(&self.archive.of(database::MAIN), self.point));
+        if all.len() > 1
+            && all.iter().any(|name| name == database::MAIN)
+            && main().is_ok_and(|view| view.pages() == 1)
+        {
+            all.retain(|name| name != database::MAIN);
+        }
+        database::default_among(all)
     }
 
     /// The databases that existed at the point in time.

@@ -95,7 +95,9 @@ fn warn_if_misnamed(args: &BackupArgs, file: &Path) {
 
 /// A backup with content would be replaced by an empty one.
 #[derive(Debug, thiserror::Error)]
-#[error("it has content, but the database is empty, so it was kept. Name the database with --db")]
+#[error(
+    "it has content, but the database is empty, so it was kept. Name the database with --db (not with --all), or remove the file"
+)]
 struct EmptyBackup;
 
 /// Whether a file is known to be empty, or the backup of a database without a schema, in any format.

@@ -2,8 +2,17 @@
 
 use nix::sys::signal::{SigSet, Signal};
 use quire_node_util::lock::lock;
+use std::fs::Permissions;
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use tempfile::TempDir;
+
+/// A temporary directory for copies of databases, which other users can't read.
+pub(super) fn private_directory(prefix: &str) -> io::Result<TempDir> {
+    tempfile::Builder::new().prefix(prefix).permissions(Permissions::from_mode(0o700)).tempdir()
+}
 
 /// An incomplete file or directory, to remove if the command ends now.
 #[derive(Clone, Debug, Default)]

@@ -1,5 +1,5 @@
 //! Chooses the database for a command without `--db`: that of the setting `default-db`, or else `main`, or else the only
-//! database. An empty `main` doesn't count beside others, as any failed HTTP write without `db=` creates it.
+//! database. A fork, and a write that creates `main`, record the default in that setting so that it stays.
 
 use super::backup::{databases, escape};
 use super::client::{Client, StatusError, list, text};
@@ -17,7 +17,7 @@ const MAX_LISTED: usize = 20;
 pub(super) fn choose(client: &Client, given: Option<&str>) -> anyhow::Result<String> {
     let name = match given {
         Some(name) => name.to_owned(),
-        None => default_of(&visible_databases(client)?)?,
+        None => default_of(&listing(client)?)?,
     };
     quire_node_util::name::check(&name)?;
     Ok(name)
@@ -52,10 +52,10 @@ pub(super) fn on_any_node<T>(
     result
 }
 
-/// The cluster's databases; none if the user may not list them, or the server is rqlite.
-pub(super) fn visible_databases(client: &Client) -> anyhow::Result<Vec<Value>> {
-    databases(client).or_else(|error| match error.downcast_ref() {
-        Some(StatusError { status: 401 | 403 | 404, .. }) => Ok(Vec::new()),
+/// The response of `/db/list`; null if the user may not list databases, or the server is rqlite.
+pub(super) fn listing(client: &Client) -> anyhow::Result<Value> {
+    client.get("/db/list").or_else(|error| match error.downcast_ref() {
+        Some(StatusError { status: 401 | 403 | 404, .. }) => Ok(Value::Null),
         _ => Err(error),
     })
 }
@@ -65,19 +65,18 @@ pub(super) fn names(databases: &[Value]) -> Vec<String> {
     databases.iter().map(|database| text(&database["name"]).to_owned()).collect()
 }
 
-/// The default among these databases, which have the form of `/db/list`.
-pub(super) fn default_of(databases: &[Value]) -> anyhow::Result<String> {
-    if let Some(database) = databases.iter().find(|database| database["default"] == true) {
-        return Ok(text(&database["name"]).to_owned());
+/// The default database, given a response of `/db/list`. The setting applies even if its database doesn't exist.
+pub(super) fn default_of(listing: &Value) -> anyhow::Result<String> {
+    match listing["default"].as_str() {
+        Some(name) => Ok(name.to_owned()),
+        None => default_among(list(&listing["databases"]).map(|db| text(&db["name"]).to_owned()).collect()),
     }
-    let mut names = names(databases);
-    // The size of a fenced replica proves nothing.
-    let has_empty_main =
-        databases.iter().any(|db| db["name"] == MAIN && db["pages"] == 1 && db["fenced"].is_null());
+}
+
+/// The default among these databases while `default-db` is unset.
+pub(super) fn default_among(mut names: Vec<String>) -> anyhow::Result<String> {
     // An app's files are never the default.
-    names.retain(|name| {
-        !(name.ends_with(quire_node_util::name::FILES_SUFFIX) || has_empty_main && name == MAIN)
-    });
+    names.retain(|name| !name.ends_with(quire_node_util::name::FILES_SUFFIX));
     match &names[..] {
         [only] => Ok(only.clone()),
         _ if names.is_empty() || names.iter().any(|name| name == MAIN) => Ok(MAIN.into()),

@@ -5,7 +5,7 @@
 
 use super::archive::{ArchiveSource, check_all_restored, restore_each};
 use super::backup::databases;
-use super::cleanup::CleanupGuard;
+use super::cleanup::{CleanupGuard, private_directory};
 use super::client::Client;
 use super::restore::{StableFile, confirm_replace, load, report};
 use crate::args::RestoreArgs;
@@ -37,7 +37,7 @@ impl ArchiveSource {
         if args.force {
             confirm_replace(args.confirm, &client, names.iter())?;
         }
-        let directory = tempfile::Builder::new().prefix("quire-").tempdir()?;
+        let directory = private_directory("quire-")?;
         cleanup.track(directory.path());
         let (done, failed) = restore_each(names, |name| self.load(&client, args, name, directory.path()))?;
         report(&done, args.client.json);

@@ -2,7 +2,7 @@
 //! archive. A fork of the present needs none.
 
 use super::backup::{BackupTarget, download, escape, tables};
-use super::cleanup::CleanupGuard;
+use super::cleanup::{CleanupGuard, private_directory};
 use super::client::{Client, LOAD_TIMEOUT, StatusError, list, text};
 use super::diff::{self, PREVIEW_ROWS};
 use super::display::{Hint, count, line};
@@ -11,7 +11,7 @@ use super::restore::{StableFile, load};
 use super::undo::explain_refusal;
 use super::{confirm, database, time};
 use crate::args::{ForkArgs, RevertArgs};
-use anyhow::ensure;
+use anyhow::{anyhow, ensure};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
@@ -109,7 +109,16 @@ pub(super) fn fork(args: &ForkArgs) -> anyhow::Result<ExitCode> {
     let name = &database::choose(&client, source)?;
     // With the same name, the node would revert the source.
     ensure!(new != name, "a fork of {name} needs another name: quire db fork NEW --db {name}");
-    let default = database::choose(&client, None).ok();
+    let listing = database::listing(&client)?;
+    // Record the default first, as even a failed fork may leave a database. `main` stays the default anyway while it exists.
+    if listing["databases"].is_array()
+        && listing["default"].is_null()
+        && let Ok(default) = database::default_of(&listing)
+        && let Err(why) = client.post_json("/config", &json!({ "key": "default-db", "value": default }))
+        && default != database::MAIN
+    {
+        eprintln!("quire: warning: commands will need --db {default}, as default-db can't be set: {why:#}");
+    }
     let (done, when) = match at {
         Some(at) => {
             let done = write(client.clone(), name, "revert", &at, &format!("&to={new}"))?;
@@ -119,14 +128,6 @@ pub(super) fn fork(args: &ForkArgs) -> anyhow::Result<ExitCode> {
         None => (copy(&client, name, new)?, String::new()),
     };
     super::client::print(args.client.json, &done, format_args!("Created {new} from {name}{when}."));
-    // Keep the default, if it was one only for lack of other databases.
-    let is_default = |db: &Value| db["default"] == true;
-    if let Some(default) = default.filter(|default| default != database::MAIN)
-        && !database::visible_databases(&client).is_ok_and(|all| all.iter().any(is_default))
-        && let Err(why) = client.post_json("/config", &json!({ "key": "default-db", "value": default }))
-    {
-        eprintln!("quire: warning: commands need --db {default} now, as default-db can't be set: {why:#}");
-    }
     Ok(ExitCode::SUCCESS)
 }
 
@@ -135,11 +136,11 @@ fn copy(client: &Client, name: &str, new: &str) -> anyhow::Result<Value> {
     // The load checks this again.
     let exists = |db: &Value| db["name"] == new && db["pages"] != 1;
     ensure!(
-        !database::visible_databases(client)?.iter().any(exists),
+        !list(&database::listing(client)?["databases"]).any(exists),
         "{new} is not empty; name a new database"
     );
     let cleanup = CleanupGuard::watch()?;
-    let directory = tempfile::Builder::new().prefix("quire-").tempdir()?;
+    let directory = private_directory("quire-")?;
     cleanup.track(directory.path());
     let file = directory.path().join("fork.db");
     download(
@@ -148,7 +149,12 @@ fn copy(client: &Client, name: &str, new: &str) -> anyhow::Result<Value> {
         name,
         true,
         &BackupTarget::new(&file, false)?,
-    )?;
+    )
+    // That advice is for `quire backup`.
+    .map_err(|why| match why.to_string().split_once("; add noleader") {
+        Some((cause, _)) => anyhow!("{cause}"),
+        None => why,
+    })?;
     load(client, StableFile::open(&file)?, new, false)
 }
 

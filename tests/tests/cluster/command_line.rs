@@ -155,6 +155,7 @@ fn the_only_database_is_the_default() {
 
     assert_contains(&user.ok("db fork other --at now"), "Created other from app");
     assert_contains(&user.ok("backup after-fork.db"), "app: ");
+    assert_contains(&user.ok("restore --archive $ARCHIVE after-fork-2.db"), "app: ");
     user.ok("config unset default-db");
     for line in [
         "backup b.db",
@@ -177,7 +178,7 @@ fn the_only_database_is_the_default() {
     assert_eq!(user.ok(&format!("shell {name} .db")).trim(), name);
 
     user.ok("db create main");
-    assert_contains(&user.fails("backup main.db"), "several databases");
+    assert_contains(&user.ok("backup main.db"), "main: ");
     user.ok("db drop other --force");
     assert_contains(&user.ok("restore --archive $ARCHIVE --all all"), "Skipped other: it was dropped.");
 }
@@ -190,9 +191,21 @@ fn a_failed_http_write_does_not_change_the_default() {
     assert_eq!(user.databases(), ["app", "main"]);
     assert_contains(&user.ok("backup night.db"), "app: ");
     assert_eq!(user.ok("shell .db"), "app\n");
-    // Once `main` has content, it is the default, as in earlier versions.
-    user.ok("shell --db main 'CREATE TABLE m(n)'");
+    assert!(post(user.address(), "/db/execute", r#"["CREATE TABLE m(n)"]"#).is_done());
+    assert_eq!(user.ok("shell .db"), "app\n");
+    user.ok("config unset default-db");
     assert_eq!(user.ok("shell .db"), "main\n");
+}
+
+/// Regression: commands used the fork instead.
+#[test]
+fn a_fork_does_not_replace_an_empty_or_dropped_default() {
+    let user = User::new();
+    user.ok("db create main");
+    user.ok("db fork staging");
+    assert_eq!(user.ok("shell .db"), "main\n");
+    user.ok("db drop main --force");
+    assert_contains(&user.fails("backup night.db"), "no database main");
 }
 
 #[test]
@@ -225,6 +238,8 @@ fn a_fork_of_the_present_needs_no_archive_and_keeps_the_default() {
     user.ok("db create app");
     user.write("CREATE TABLE t AS SELECT 7");
     assert_contains(&user.ok("config get"), "off (default)");
+    user.fails("db fork staging --at 1");
+    assert_eq!(get(user.address(), "/db/list").json()["default"], "app");
     assert_eq!(user.ok("db fork staging"), "Created staging from app.\n");
     assert_eq!(user.ok("shell --db staging 'SELECT * FROM t'"), "7\n");
     assert_contains(&user.fails("db fork staging"), "staging is not empty");

@@ -82,32 +82,30 @@ impl ShellSession {
     /// The database; if none was named, the cluster's default.
     pub(super) fn database(&mut self) -> Result<String, ShellError> {
         if !self.is_chosen {
-            let chosen = database::default_of(&self.databases()?);
+            let chosen = database::default_of(&self.listing()?);
             self.database = chosen.map_err(|why| ShellError::message(format!("{why} or .db NAME")))?;
             self.is_chosen = true;
         }
         Ok(self.database.clone())
     }
 
-    /// The cluster's databases; none if the user may not list them, or the server is rqlite.
-    fn databases(&mut self) -> Result<Vec<Value>, ShellError> {
+    /// The response of `/db/list`; null if the user may not list databases, or the server is rqlite.
+    fn listing(&mut self) -> Result<Value, ShellError> {
         let request =
             NodeRequest { path: "/db/list", body: None, is_idempotent: true, timeout: RESPONSE_MARGIN };
         let mut response = match self.nodes.send(request) {
             Err(ShellError::Message(why)) if why == unauthorized_message(self.nodes.client().address()) => {
-                return Ok(Vec::new());
+                return Ok(Value::Null);
             }
             response => response?,
         };
         if matches!(self.nodes.server, Server::Other(_)) || matches!(response.status().as_u16(), 403 | 404) {
-            return Ok(Vec::new());
+            return Ok(Value::Null);
         }
         if !response.status().is_success() {
             return Err(ShellError::Message(error_message(response)));
         }
-        let list: Value =
-            response.body_mut().read_json().map_err(|error| ShellError::Message(describe_error(&error)))?;
-        Ok(list["databases"].as_array().cloned().unwrap_or_default())
+        response.body_mut().read_json().map_err(|error| ShellError::Message(describe_error(&error)))
     }
 
     /// The transaction's mark in the prompt.

@@ -1,7 +1,7 @@
 //! `/db/list`, `/db/create` and `/db/drop`: lists, creates and drops databases.
 //!
-//! `GET /db/list` returns `{"databases": [{"name", "id", "page_size", "pages", "bytes", "index", "fenced",
-//! "default"}, …]}`, sorted by name.
+//! `GET /db/list` returns `{"databases": [{"name", "id", "page_size", "pages", "bytes", "index", "fenced"}, …],
+//! "default": …}`, sorted by name. `default` is the setting `default-db`.
 //! `POST /db/create?db=NAME&page_size=N` creates a database on all nodes, whichever node receives
 //! the request; 409 if the name is taken. `POST /db/drop?db=NAME` drops a database on all nodes; with `id=N`, only if
 //! it has that id; with `ifempty`, only if it has no content. 409 otherwise.
@@ -31,11 +31,11 @@ pub(super) async fn list(State(api): ApiState, params: Params) -> Response {
             let bytes = u64::from(db.pages) * u64::from(db.page_size);
             json!({
                 "name": db.name, "id": db.id, "page_size": db.page_size, "pages": db.pages, "bytes": bytes,
-                "index": db.index, "fenced": db.fenced, "default": default.as_deref() == Some(&*db.name),
+                "index": db.index, "fenced": db.fenced,
             })
         })
         .collect();
-    body(&json!({ "databases": databases }), params.flag("pretty"))
+    body(&json!({ "databases": databases, "default": default }), params.flag("pretty"))
 }
 
 pub(super) async fn create(State(api): ApiState, params: Params) -> HttpResult {
