@@ -59,6 +59,22 @@ fn a_busy_wal_shrinks_beside_pipelined_connections() {
     shrinks_after_a_long_read(&TestCluster::start_pipelined(1, &FLAGS));
 }
 
+/// Regression: the space of a node's last pipelined commit stayed allocated while other nodes wrote.
+#[test]
+fn a_wal_shrinks_after_a_pipelined_commit_while_another_node_writes() {
+    let test = TestCluster::start_pipelined(2, &FLAGS);
+    create(&test.cluster, "app", &json!(["CREATE TABLE t(n)", "INSERT INTO t VALUES (1)"])).unwrap();
+    test.open(2, "app").execute_batch("CREATE TABLE large AS SELECT randomblob(12000000)").unwrap();
+    let writer = test.open(1, "app");
+    test.wait("the large commit", || writer.execute_batch("SELECT 1 FROM large").is_ok());
+    test.wait("the WAL to shrink", || {
+        writer.execute_batch("UPDATE t SET n = n + 1").unwrap();
+        wal_bytes(&test, 2) <= 2 * LIMIT
+    });
+    drop(writer);
+    test.assert_identical("app", &["SELECT n FROM t, large"]);
+}
+
 #[test]
 fn an_idle_wal_shrinks_and_leaves_no_old_commit_to_recover() {
     let mut test = TestCluster::start(2, &FLAGS);

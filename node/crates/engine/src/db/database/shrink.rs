@@ -59,8 +59,11 @@ impl Worker {
         };
         let mut state = database.state();
         // A pipelined writer's turn names the header, so none may begin before the restart is complete.
-        if state.growth.is_idle() && !database.step(&mut state, |path| path.has_local_writers()) {
-            header = files.restart_unused_wal(header)?;
+        if !database.step(&mut state, |path| path.has_local_writers()) {
+            files.release_allocation();
+            if state.growth.is_idle() {
+                header = files.restart_unused_wal(header)?;
+            }
         }
         drop(state);
         files.truncate_wal(&header, target)

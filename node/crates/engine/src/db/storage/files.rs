@@ -134,9 +134,13 @@ impl LockedFiles<'_> {
             || !self.storage.holder.region(0).is_ok_and(has_frames_to_copy)
     }
 
+    /// Lets a truncation take the space that pipelined commits have allocated. None may be pending.
+    pub(crate) fn release_allocation(&self) {
+        self.storage.allocated_bytes.store(0, Ordering::Relaxed);
+    }
+
     /// Restarts the WAL if it is checkpointed and has no readers; returns its header. No writer may be active.
     pub(crate) fn restart_unused_wal(&mut self, header: IndexHeader) -> Result<IndexHeader, DbError> {
-        self.storage.allocated_bytes.store(0, Ordering::Relaxed);
         self.files.wal.restart_unused(&self.storage.holder, header)
     }
 
