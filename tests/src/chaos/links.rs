@@ -12,6 +12,8 @@ pub struct Link {
     pub cut: bool,
     /// A firewall responds to each packet with ICMP "port unreachable", instead of forwarding it.
     pub rejects: bool,
+    /// Larger packets are lost, as on a path with too small an MTU.
+    pub max_bytes: Option<usize>,
     /// Lost packets.
     pub loss: u64,
     /// Packets that arrive twice.

@@ -192,6 +192,9 @@ fn switch(shared: &Shared) {
                 if links.get(from, to).rejects {
                     let _ = port_unreachable(&buffer[..len]).map(|reply| port.as_ref().write(&reply));
                 }
+                if links.get(from, to).max_bytes.is_some_and(|max| len > max) {
+                    continue;
+                }
                 for delay in links.arrival_delays(from, to) {
                     if heap.len() < MAX_QUEUED_PACKETS {
                         order += 1;

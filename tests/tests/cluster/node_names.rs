@@ -31,6 +31,22 @@ fn the_setting_leader_takes_names_and_only_members() {
     assert!(quire_fails(&set("a,z")).contains("nor the name of a member"));
 }
 
+/// Regression: for ten seconds, a name selected the node that had had it before.
+#[test]
+fn names_are_resolved_as_they_are_now() {
+    let mut test = start(&["a", "b", "c"]);
+    for (id, name) in [(2, "z"), (3, "b")] {
+        test.stop(id);
+        test.node_mut(id).set_flags(&["--node-name", name]);
+        test.start_node(id);
+        test.wait("the restart", || {
+            test.node(id).is_responding() && get(&test.node(id).http, "/readyz").status == 200
+        });
+    }
+    let set = ["config", "set", "leader", "not:b", "--http-addr", &test.node(1).http];
+    assert_eq!(quire_json(&set)["settings"]["leader"], "not:3");
+}
+
 #[test]
 fn commands_accept_names_of_members_that_are_down() {
     let mut test = start(&["a", "b", "twin", "twin"]);

@@ -4,10 +4,11 @@
 
 use anyhow::ensure;
 use quire_tests::admin::{quire, quire_fails};
+use quire_tests::chaos::links::Link;
 use quire_tests::chaos::net::Network;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::skip;
-use quire_tests::http::get;
+use quire_tests::http::{get, post};
 use quire_tests::released::released;
 use quire_tests::standby::Standby;
 use quire_tests::{programs, retry};
@@ -104,6 +105,64 @@ fn the_verdict_follows_the_quorum() {
     machines.test.kill(1);
     machines.start_node(2);
     machines.wait_verdict(2, 1, "no quorum: this node reaches 1 of 3 voters");
+}
+
+/// Three healthy machines, of which a leads.
+fn led_by_a() -> Option<Machines> {
+    let machines = Machines::start(|test| test.node_mut(1).flags.extend(["--leader".into(), "1".into()]))?;
+    machines.write();
+    machines.wait_verdict(1, 0, HEALTHY);
+    Some(machines)
+}
+
+/// Regression: heartbeats passed and entries didn't, and the followers said that writes work.
+#[test]
+fn the_verdict_notices_that_nothing_commits() {
+    let Some(machines) = led_by_a() else { return };
+    for to in [2, 3] {
+        machines.network.links().set(1, to, Link { max_bytes: Some(1100), ..Link::default() });
+    }
+    let insert = r#"["INSERT INTO t VALUES(randomblob(20000))"]"#;
+    // The request stays open until the links are healed.
+    std::thread::scope(|scope| {
+        scope.spawn(|| machines.inside(1, || post(HTTP, "/db/execute", insert)));
+        retry(|| {
+            let (code, output) = machines.run(2, &["status"]);
+            let line = output.lines().next().unwrap_or_default();
+            ensure!(code == Some(1) && !line.contains("writes work"), "{output}");
+            Ok(())
+        })
+        .unwrap();
+        machines.network.links().heal();
+    });
+}
+
+/// Regression: the instant without a leader was reported as an outage.
+#[test]
+fn a_leadership_transfer_is_no_outage() {
+    let test = TestCluster::start(3, &["--leader manual"]);
+    let writes =
+        || get(&test.node(3).http, "/nodes?ver=2&details&timeout=20s").json()["verdict"]["writes"].clone();
+    test.wait("the verdict", || writes() == "available");
+    for to in ["2", "1", "2", "1"] {
+        let http = &test.node(3).http;
+        std::thread::scope(|scope| {
+            let transfer = scope.spawn(|| quire(&["leader", "--to", to, "--http-addr", http]));
+            while !transfer.is_finished() {
+                assert_ne!(writes(), "unavailable");
+            }
+        });
+    }
+}
+
+/// Regression: this cluster was said to tolerate a failure, although it can't elect another leader.
+#[test]
+fn the_verdict_notices_followers_that_are_cut_from_each_other() {
+    let Some(machines) = led_by_a() else { return };
+    for (from, to) in [(2, 3), (3, 2)] {
+        machines.network.links().set(from, to, Link { cut: true, ..Link::default() });
+    }
+    machines.wait_verdict(1, 1, "nodes b and c can't reach each other; writes work; tolerates no failure");
 }
 
 #[test]

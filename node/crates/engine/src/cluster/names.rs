@@ -31,6 +31,8 @@ pub async fn learn(node: Arc<Node>) {
         let greeted = due.map(async |id| greet(&node, id, REQUEST_TIMEOUT).await.map(|()| id));
         let greeted = join_all(greeted).await;
         responded.extend(greeted.into_iter().flatten());
+        let is_silent = |id: &NodeId| *id != node.id() && !responded.contains(id);
+        *lock(&node.names.unreachable) = members.keys().copied().filter(is_silent).collect();
         let names = node.names.of(|id| members.contains_key(&id));
         if names != stored {
             let task_node = node.clone();
@@ -81,13 +83,14 @@ pub enum ResolveError {
 }
 
 /// A value of the setting `leader` with ids in place of names. Fails unless it lists only members.
-pub fn resolve_leaders(node: &Node, value: &str) -> Result<String, ResolveError> {
+pub async fn resolve_leaders(node: &Arc<Node>, value: &str) -> Result<String, ResolveError> {
     if matches!(value, "auto" | "manual") {
         return Ok(value.into());
     }
     let (prefix, list) = value.strip_prefix("not:").map_or(("", value), |list| ("not:", list));
+    refresh_for(node, list).await;
     let members = node.raft_status().peers;
-    let ids = list.split(',').map(|text| match resolve(node, text.trim())? {
+    let ids = list.split(',').map(|text| match look_up(node, text.trim())? {
         id if members.contains_key(&id) => Ok(id.to_string()),
         id => Err(ResolveError::NotMember(id)),
     });
@@ -95,7 +98,20 @@ pub fn resolve_leaders(node: &Node, value: &str) -> Result<String, ResolveError>
 }
 
 /// The member that an id or a name stands for.
-pub fn resolve(node: &Node, text: &str) -> Result<NodeId, ResolveError> {
+pub async fn resolve(node: &Arc<Node>, text: &str) -> Result<NodeId, ResolveError> {
+    refresh_for(node, text).await;
+    look_up(node, text)
+}
+
+/// Asks the members for their names, unless the list has only ids: a name may have moved since the last poll.
+async fn refresh_for(node: &Arc<Node>, list: &str) {
+    if list.split(',').any(|text| text.trim().parse::<NodeId>().is_err()) {
+        let others = node.raft_status().peers.into_keys().filter(|id| *id != node.id());
+        join_all(others.map(|id| greet(node, id, REQUEST_TIMEOUT))).await;
+    }
+}
+
+fn look_up(node: &Node, text: &str) -> Result<NodeId, ResolveError> {
     if let Ok(id @ 1..) = text.parse() {
         return Ok(id);
     }

@@ -9,11 +9,14 @@ use crate::db::repair::offline::kept::KeptFile;
 use crate::db::repair::verification::{Hashed, Scrubbed};
 use crate::node::archived::ArchiveStatus;
 use crate::node::{Node, leader};
+use crate::runtime::clock;
 use quire_node_core::apps::NodeApps;
+use quire_node_util::lock::lock;
 use quire_node_writers::LongWriter;
 use quire_raft::NodeId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,6 +41,12 @@ pub struct MemberReport {
     pub awaited: Vec<String>,
     /// Whether it is in contact with a leader.
     pub has_leader: Option<bool>,
+    /// The members that it can't reach.
+    pub unreachable: BTreeSet<NodeId>,
+    /// On the leader: the age of the oldest entry that isn't committed.
+    pub uncommitted_ms: u64,
+    /// On the leader: the age of the oldest entry that a member lacks, for those that lack any.
+    pub lag_ms: BTreeMap<NodeId, u64>,
     /// The cluster setting `pipeline`.
     pub pipeline: Option<bool>,
     /// Its apps.
@@ -95,7 +104,13 @@ pub(crate) fn progress(node: &Node) -> Value {
         kept: db.kept,
     });
     let (awaited, arriving) = awaited(node);
+    let age = |index| lock(&node.log_times).lag(index, clock::now()).as_millis() as u64;
+    let lags = status.replication.iter().map(|(id, index)| (*id, age(*index)));
+    let unreachable = lock(&node.names.unreachable).clone();
     json!(MemberReport {
+        unreachable,
+        uncommitted_ms: status.committed_index.map_or(0, age),
+        lag_ms: lags.filter(|(_, lag)| *lag > 0).collect(),
         commit_index: status.committed_index,
         applied_index: status.applied_index,
         ready: is_ready(node),

@@ -122,9 +122,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             }));
         }
         PeerRequest::HasRoom => {
-            return node
-                .disk_fault()
-                .map_or(Ok(PeerResponse::Index(0)), |why| Err(PeerResponse::Unavailable(why)));
+            return node.disk_fault().map(PeerResponse::Unavailable).map_or(Ok(PeerResponse::Index(0)), Err);
         }
         PeerRequest::Counters => return Ok(PeerResponse::Counters(sampler::counters(node))),
         PeerRequest::Holders { term } => return Ok(PeerResponse::Holders(holders::list(node, term))),

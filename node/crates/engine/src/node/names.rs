@@ -9,7 +9,7 @@ use quire_node_util::files::replace_file;
 use quire_node_util::lock::lock;
 use quire_raft::NodeId;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -74,13 +74,21 @@ pub struct MemberNames {
     others: Mutex<BTreeMap<NodeId, String>>,
     /// The profiles of the nodes that have responded since this one started; `None` for an earlier version.
     pub(crate) profiles: Mutex<BTreeMap<NodeId, Option<Profile>>>,
+    /// The members that didn't respond to their last poll.
+    pub(crate) unreachable: Mutex<BTreeSet<NodeId>>,
 }
 
 impl MemberNames {
     pub(crate) fn load(directory: &Path, own: (NodeId, String)) -> MemberNames {
         let path = directory.join("names");
         let stored = std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        MemberNames { path, own, others: Mutex::new(stored.unwrap_or_default()), profiles: Mutex::default() }
+        MemberNames {
+            path,
+            own,
+            others: Mutex::new(stored.unwrap_or_default()),
+            profiles: Mutex::default(),
+            unreachable: Mutex::default(),
+        }
     }
 
     /// A member's name, if it is known.

@@ -35,7 +35,9 @@ pub async fn serve(
         Err(TransferError::Network(error)) => debug!(peer, "transfer: {error}"),
         Err(error) => {
             debug!(peer, "transfer refused: {error}");
-            let _ = stream.send(vec![encode_refusal(&error.to_string())]).await;
+            // The receiver names this node itself.
+            let why = if let TransferError::Refused { why, .. } = error { why } else { error.to_string() };
+            let _ = stream.send(vec![encode_refusal(&why)]).await;
         }
     }
     stream.finish();
@@ -78,7 +80,8 @@ async fn send_state(
     let (frames, mut ready) = mpsc::channel(MAX_QUEUED_FRAMES);
     let own_database = database.clone();
     let reading = own_database.context.on_thread(move || {
-        if let Some(why) = database.fenced() {
+        // Without the state of the repair, which quotes the receiver's own refusal.
+        if let Some(why) = database.with_health(|health| Some(health.fence()?.why().to_owned())) {
             return Err(refused(why));
         }
         let view = database.wait_view()?;

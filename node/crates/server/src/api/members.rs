@@ -26,9 +26,10 @@ pub(super) async fn leader(State(api): ApiState, params: Params) -> HttpResult {
 }
 
 pub(super) async fn step_down(State(api): ApiState, params: Params, request: Bytes) -> HttpResult {
-    let to = read_id(&request, true)?
-        .map(|to| names::resolve(&api.node, &to).map_err(|error| error.to_string()))
-        .transpose()?;
+    let to = match read_id(&request, true)? {
+        Some(to) => Some(names::resolve(&api.node, &to).await.map_err(|error| error.to_string())?),
+        None => None,
+    };
     let timeout = params.duration("timeout")?.unwrap_or(STEP_DOWN_TIMEOUT);
     let wait = params.flag("wait");
     // The only voter can't transfer leadership. That is an error only for clients that wait for a new leader.
@@ -39,8 +40,8 @@ pub(super) async fn step_down(State(api): ApiState, params: Params, request: Byt
 }
 
 pub(super) async fn remove(State(api): ApiState, params: Params, request: Bytes) -> HttpResult {
-    let id = names::resolve(&api.node, &read_id(&request, false)?.ok_or(EXPECTED_BODY)?)
-        .map_err(|error| error.to_string())?;
+    let member = read_id(&request, false)?.ok_or(EXPECTED_BODY)?;
+    let id = names::resolve(&api.node, &member).await.map_err(|error| error.to_string())?;
     let timeout = params.duration("timeout")?.unwrap_or(REMOVE_TIMEOUT);
     info!(node = id, name = api.node.names.get(id), "removing a member");
     membership::remove(&api.node, id, timeout).await?;

@@ -37,7 +37,7 @@ pub(super) async fn set(State(api): ApiState, params: Params, request: Bytes) ->
     let value = match (key.as_str(), value) {
         ("archive", Some(url)) => Some(without_credentials(&url)),
         ("leader", Some(nodes)) => {
-            Some(names::resolve_leaders(&api.node, &nodes).map_err(|why| why.to_string())?)
+            Some(names::resolve_leaders(&api.node, &nodes).await.map_err(|why| why.to_string())?)
         }
         (_, value) => value,
     };

@@ -29,6 +29,8 @@ use tokio::sync::watch;
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 /// Default timeout for another node to respond: for `/nodes`, and for the leader in `/readyz`.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the members get to learn of a new leader, before `/nodes` asks them again.
+const LEADER_CHANGE_DELAY: Duration = Duration::from_millis(250);
 
 /// Why `/readyz` has no confirmed leader.
 #[derive(Debug, thiserror::Error)]
@@ -306,8 +308,23 @@ pub(super) async fn nodes(State(api): ApiState, params: Params) -> HttpResult {
     let peers = status.peers.iter().filter(|(id, _)| nonvoters || details || status.voters.contains(id));
     let probes = peers.map(|(id, peer)| probe(node, *id, peer, details, timeout));
     let deadline = tokio::time::Instant::now() + timeout;
-    let confirm = async { is_list && details && confirm_leader(node, false, deadline).await.is_ok() };
+    let confirm = async { is_list && details && confirm_leader(node, true, deadline).await.is_ok() };
     let (mut members, is_confirmed) = tokio::join!(futures_util::future::join_all(probes), confirm);
+    // Reports from the middle of a leader change would show it as a fault.
+    let lacks_leader =
+        |it: &Member| it.details.as_ref().is_some_and(|report| report.has_leader == Some(false));
+    if is_confirmed
+        && (members.iter().any(lacks_leader) || members.iter().filter(|it| it.leader).count() != 1)
+    {
+        tokio::time::sleep(LEADER_CHANGE_DELAY).await;
+        let mut probes = Vec::new();
+        for (member, (id, peer)) in members.iter_mut().zip(&status.peers) {
+            if member.reachable {
+                probes.push(async move { *member = probe(node, *id, peer, details, timeout).await });
+            }
+        }
+        futures_util::future::join_all(probes).await;
+    }
     // A name that one probe has learned may make another ambiguous.
     for member in &mut members {
         member.label = member.id.parse().ok().map(|id| node.label(id));
@@ -356,9 +373,12 @@ pub(super) async fn probe(
     };
     let (reached, report) = tokio::join!(reach, fetch);
     let report = report.filter(|_| reached.is_ok());
+    // Never send a client of HTTPS to plain HTTP.
+    let scheme =
+        if node.profile(id).is_some_and(|it| it.https) { "https" } else { node.config().http_scheme() };
     let member = Member {
         id: id.to_string(),
-        api_addr: format!("{}://{}", node.config().http_scheme(), peer.http_addr),
+        api_addr: format!("{scheme}://{}", peer.http_addr),
         addr: peer.raft_addr.clone(),
         version: RQLITE_VERSION.into(),
         voter: node.raft_status().voters.contains(&id),

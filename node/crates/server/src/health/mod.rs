@@ -1,7 +1,8 @@
 //! The cluster's health: a pure function of one node's view of Raft, and of what the members have reported to it over
 //! QUIC. `quire status` and the console only display the result.
 //!
-//! Writes count as working only if a quorum has just confirmed the leader. Silence is never health: a member that
+//! Writes count as working only if a quorum has just confirmed the leader, and the leader reports that no entry waits
+//! long for its commit: heartbeats may pass where entries don't. Silence is never health: a member that
 //! doesn't respond is down, and one that reports too little is a warning.
 
 pub mod responses;
@@ -15,6 +16,9 @@ use responses::{Member, MemberList, VoterChange, label_of};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// An entry that isn't committed, or hasn't reached a member, after this long counts as stalled.
+const STALL_MS: u64 = 5000;
 
 /// What the asked node knows apart from the members' reports.
 #[derive(Debug, Default)]
@@ -109,6 +113,10 @@ fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVer
     let mut findings = Vec::from_iter(quorum(view, members));
     findings.extend(unreachable(members));
     members.iter().filter(|member| member.reachable).for_each(|it| check_member(it, view, &mut findings));
+    let leader = reports(members).find(|(member, _)| member.leader).map(|(_, report)| report);
+    let is_stalled = check_commits(leader, &mut findings);
+    let lagging = check_lags(leader, members, &mut findings);
+    let cut_links = check_links(members, &mut findings);
     check_checksums(members, &mut findings);
     check_apps(apps, members, &mut findings);
     check_archive(members, &mut findings);
@@ -122,17 +130,25 @@ fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVer
         let is_out = |report: &MemberReport| {
             has_disk_fault(report) || report.rolled_back.is_some() || report.has_leader == Some(false)
         };
-        member.reachable && !member.details.as_ref().is_some_and(is_out)
+        member.reachable && !member.details.as_ref().is_some_and(is_out) && !lagging.contains(&member.id)
     });
-    let is_leader_impaired = reports(members).any(|(member, report)| {
-        member.leader && (has_disk_fault(report) || report.databases.iter().any(|db| db.fenced.is_some()))
-    });
+    // Without one end of each cut link, the remaining voters all reach each other.
+    let spare = spare
+        .map(|spare| spare.saturating_sub(cut_links).min(spare_replicas(members)))
+        .filter(|_| !is_stalled);
+    let is_leader_impaired = members.iter().any(|member| member.leader && report_error(member).is_some())
+        || leader.is_some_and(|report| has_disk_fault(report) || fenced(report).next().is_some());
+    let is_fenced_everywhere = |name: &&str| reports(members).all(|(_, it)| fenced(it).any(|db| db == *name));
+    let unwritable = leader.and_then(|report| fenced(report).find(is_fenced_everywhere));
     let (writes, outlook) = match spare {
         _ if level == Severity::Down => ("unavailable", "writes fail".into()),
         Some(0) if !is_leader_impaired => ("available", "writes work; tolerates no failure".into()),
         Some(1) if !is_leader_impaired => ("available", "writes work; tolerates 1 failure".into()),
         Some(n) if !is_leader_impaired => ("available", format!("writes work; tolerates {n} failures")),
-        _ => ("limited", "writes may fail".into()),
+        _ => (
+            "limited",
+            unwritable.map_or("writes may fail".into(), |name| format!("writes to {} fail", printable(name))),
+        ),
     };
     let summary = match findings.first().filter(|worst| worst.level > Severity::Ok) {
         Some(Finding { message, advice: Some(advice), .. }) => format!("{message}; {outlook}. {advice}"),
@@ -146,6 +162,16 @@ fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVer
 
 fn reports(members: &[Member]) -> impl Iterator<Item = (&Member, &MemberReport)> {
     members.iter().filter_map(|member| Some((member, member.details.as_ref()?)))
+}
+
+/// The names of a member's fenced replicas.
+fn fenced(report: &MemberReport) -> impl Iterator<Item = &str> {
+    report.databases.iter().filter(|db| db.fenced.is_some()).map(|db| db.name.as_str())
+}
+
+/// Why a reachable member has sent no report. The first release sends none, and must not stop a rolling upgrade.
+fn report_error(member: &Member) -> Option<&str> {
+    member.details_error.as_deref().filter(|why| *why != RequestError::PeerTooOld.to_string())
 }
 
 fn labels<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
@@ -165,6 +191,19 @@ fn spare_voters(view: &RaftView, members: &[Member], counts: impl Fn(&Member) ->
             &members.iter().filter(|it| it.voter).filter_map(|it| it.id.parse::<NodeId>().ok()).collect(),
         ),
     }
+}
+
+/// How many voters may fail before an impaired database has lost its last usable replica.
+fn spare_replicas(members: &[Member]) -> usize {
+    let mut unusable = BTreeMap::<&str, usize>::new();
+    for (_, report) in reports(members).filter(|(member, _)| member.voter) {
+        let faulty = report.databases.iter().filter(|db| db.fenced.is_some() || db.unreadable.is_some());
+        for name in BTreeSet::from_iter(faulty.map(|db| &db.name).chain(&report.awaited)) {
+            *unusable.entry(name.as_str()).or_default() += 1;
+        }
+    }
+    let voters = members.iter().filter(|member| member.voter && member.reachable).count();
+    voters.saturating_sub(1 + unusable.into_values().max().unwrap_or(0))
 }
 
 /// Why the asked node can't write, if it can't. It can't tell dead members from a partition, in which they go on without
@@ -205,9 +244,7 @@ fn check_member(member: &Member, view: &RaftView, findings: &mut Vec<Finding>) {
     let fault = |kind, what: &str| Finding::on(member, Severity::Degraded, kind, what);
     let warning = |kind, what: &str| Finding::on(member, Severity::Warning, kind, what);
     let Some(report) = &member.details else {
-        // The first release sends no reports, and must not stop a rolling upgrade.
-        let why = member.details_error.as_deref().filter(|why| *why != RequestError::PeerTooOld.to_string());
-        return findings.push(match why {
+        return findings.push(match report_error(member) {
             Some(why) => fault("node", &format!("its state is unknown: {why}")),
             None => warning("version", "its state is unknown, as it runs an earlier version"),
         });
@@ -234,7 +271,9 @@ fn check_member(member: &Member, view: &RaftView, findings: &mut Vec<Finding>) {
         let name = &db.name;
         if let Some(why) = db.fenced.as_ref().or(db.unreadable.as_ref()) {
             let advice = "The node repairs the replica by itself if it can; its log shows the progress";
-            findings.push(fault("replica", &format!("{name}: {why}")).advise(advice));
+            let finding = fault("replica", &format!("{name}: {why}"));
+            // A repair that can't succeed has its own advice.
+            findings.push(if why.contains("quire restore") { finding } else { finding.advise(advice) });
         }
         findings.extend(db.lagging.as_ref().map(|why| warning("replica", &format!("{name} lags: {why}"))));
         for file in &db.kept {
@@ -245,6 +284,51 @@ fn check_member(member: &Member, view: &RaftView, findings: &mut Vec<Finding>) {
         }
     }
     findings.extend(report.ignored_flags.iter().map(|line| warning("node", line)));
+}
+
+/// Returns whether commits are stalled.
+fn check_commits(leader: Option<&MemberReport>, findings: &mut Vec<Finding>) -> bool {
+    let Some(age) = leader.map(|report| report.uncommitted_ms).filter(|age| *age >= STALL_MS) else {
+        return false;
+    };
+    let message = format!("an entry has waited {} s for its commit", age / 1000);
+    let advice = "Check the voters' disks, and that the network passes full-size UDP datagrams";
+    findings.push(Finding::new(Severity::Degraded, "quorum", &message).advise(advice));
+    true
+}
+
+/// Returns the ids of the members that respond, but don't get the leader's entries in time.
+fn check_lags(leader: Option<&MemberReport>, members: &[Member], findings: &mut Vec<Finding>) -> Vec<String> {
+    let mut lagging = Vec::new();
+    for (id, lag) in leader.iter().flat_map(|report| &report.lag_ms).filter(|(_, lag)| **lag >= STALL_MS) {
+        if let Some(member) = members.iter().find(|member| member.reachable && member.id == id.to_string()) {
+            let what = format!("its log is {} s behind the leader's", lag / 1000);
+            let advice = "Unless it is catching up, check its disk and the network (UDP)";
+            findings.push(Finding::on(member, Severity::Warning, "node", &what).advise(advice));
+            lagging.push(member.id.clone());
+        }
+    }
+    lagging
+}
+
+/// Returns how many pairs of voters can't reach each other. Both must say so, as one may only have missed a restart.
+fn check_links(members: &[Member], findings: &mut Vec<Finding>) -> usize {
+    let voters = Vec::from_iter(reports(members).filter(|(member, _)| member.voter));
+    let misses = |report: &MemberReport, other: &Member| {
+        other.id.parse::<NodeId>().is_ok_and(|id| report.unreachable.contains(&id))
+    };
+    let before = findings.len();
+    for (at, &(one, report)) in voters.iter().enumerate() {
+        for &(other, other_report) in &voters[at + 1..] {
+            if misses(report, other) && misses(other_report, one) {
+                let message = format!("nodes {} and {} can't reach each other", one.label(), other.label());
+                findings.push(
+                    Finding::new(Severity::Degraded, "node", &message).advise("Check the network (UDP)"),
+                );
+            }
+        }
+    }
+    findings.len() - before
 }
 
 /// Replicas that are served at the same entry must have the same checksum.

@@ -45,7 +45,7 @@ pub struct Member {
     pub name: Option<String>,
     /// Its name if that is unique, or else its id.
     pub label: Option<String>,
-    /// `leader`, `voter`, `joining`, `read replica`, or `learner` if it isn't known which of the last two.
+    /// `leader`, `voter`, `joining`, `read replica`, or `learner` for any other member without a vote.
     pub role: String,
     /// What it has last said about itself; `None` for earlier versions.
     pub profile: Option<Profile>,
@@ -71,9 +71,10 @@ impl Member {
         match self.profile.as_ref().map(|profile| profile.wants_vote) {
             _ if self.leader => "leader",
             _ if self.voter => "voter",
-            Some(true) => "joining",
+            // A stopped voter of two has lent its vote.
+            Some(true) if self.reachable => "joining",
             Some(false) => "read replica",
-            None => "learner",
+            _ => "learner",
         }
     }
 }

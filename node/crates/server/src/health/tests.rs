@@ -100,6 +100,48 @@ fn a_fenced_replica_limits_writes_only_on_the_leader() {
 }
 
 #[test]
+fn heartbeats_alone_do_not_prove_that_writes_work() {
+    let mut members = cluster(3);
+    members[0]["details"]["lag_ms"] = json!({ "2": 4000, "3": 6000 });
+    check(&members, Severity::Warning, "available", 0, "node c: its log is 6 s behind");
+    members[0]["details"]["uncommitted_ms"] = json!(7000);
+    check(
+        &members,
+        Severity::Degraded,
+        "limited",
+        0,
+        "an entry has waited 7 s for its commit; writes may fail",
+    );
+    (members[0]["details"], members[0]["details_error"]) = (Value::Null, json!("timed out"));
+    check(&members, Severity::Degraded, "limited", 1, "writes may fail");
+}
+
+#[test]
+fn a_cut_link_costs_a_tolerated_failure() {
+    let mut members = cluster(5);
+    members[1]["details"]["unreachable"] = json!([3]);
+    check(&members, Severity::Ok, "available", 2, "healthy");
+    members[2]["details"]["unreachable"] = json!([2]);
+    check(&members, Severity::Degraded, "available", 1, "nodes b and c can't reach each other");
+}
+
+#[test]
+fn a_database_that_is_fenced_everywhere_gets_only_the_advice_to_restore() {
+    let mut members = cluster(3);
+    (0..3).for_each(|n| members[n]["details"]["databases"][0]["fenced"] = json!("corrupt: quire restore"));
+    let summary = judge(&confirmed(), &members).summary;
+    assert_eq!(summary, "node a: app: corrupt: quire restore; writes to app fail");
+}
+
+#[test]
+fn the_last_usable_replica_must_not_fail() {
+    let mut members = cluster(3);
+    members[1]["details"]["databases"][0]["fenced"] = json!("corrupt");
+    members[2]["details"]["awaited"] = json!(["app"]);
+    check(&members, Severity::Degraded, "available", 0, "tolerates no failure");
+}
+
+#[test]
 fn checksums_are_compared_only_at_the_same_entry() {
     let mut members = cluster(3);
     members[1]["details"]["databases"][0]["checksum"] = json!("other");
@@ -188,4 +230,5 @@ fn lags_and_roles_are_derived() {
         found,
         [("leader", Some(0)), ("joining", Some(5)), ("read replica", Some(0)), ("learner", None)]
     );
+    assert_eq!(list(&confirmed(), &without(members, &[1])).nodes[1].role(), "learner");
 }

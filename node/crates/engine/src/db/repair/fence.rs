@@ -14,7 +14,7 @@ pub(crate) struct Fence {
     unrepaired: Option<String>,
 }
 
-/// Bounds the reason of a failed repair. It quotes the peers' reasons, which quote this node's if they are fenced, too.
+/// Bounds the reason of a failed repair. It quotes the peers' reasons, which in earlier versions quote this node's.
 const MAX_UNREPAIRED_CHARS: usize = 1000;
 
 impl<W: Into<String>> From<W> for Fence {
