@@ -114,7 +114,7 @@ fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVer
     findings.extend(unreachable(members));
     members.iter().filter(|member| member.reachable).for_each(|it| check_member(it, view, &mut findings));
     let leader = reports(members).find(|(member, _)| member.leader).map(|(_, report)| report);
-    let is_stalled = check_commits(leader, &mut findings);
+    let is_stalled = check_commits(leader, &mut findings) || has_stalled_writer(leader, members);
     let lagging = check_lags(leader, members, &mut findings);
     let cut_links = check_links(members, &mut findings);
     check_checksums(members, &mut findings);
@@ -295,6 +295,14 @@ fn check_commits(leader: Option<&MemberReport>, findings: &mut Vec<Finding>) -> 
     let advice = "Check the voters' disks, and that the network passes full-size UDP datagrams";
     findings.push(Finding::new(Severity::Degraded, "quorum", &message).advise(advice));
     true
+}
+
+/// Whether a writer on a node with a stalled disk blocks the other nodes' writers.
+fn has_stalled_writer(leader: Option<&MemberReport>, members: &[Member]) -> bool {
+    let mut writers = leader.into_iter().flat_map(|report| &report.databases).filter_map(|db| db.writer);
+    writers.any(|writer| {
+        reports(members).any(|(it, report)| report.disk_stalled.is_some() && it.id == writer.node.to_string())
+    })
 }
 
 /// Returns the ids of the members that respond, but don't get the leader's entries in time.

@@ -142,6 +142,15 @@ fn the_last_usable_replica_must_not_fail() {
 }
 
 #[test]
+fn a_writer_on_a_stalled_disk_limits_writes() {
+    let mut members = cluster(3);
+    members[1]["details"]["disk_stalled"] = json!("for 9 s");
+    check(&members, Severity::Degraded, "available", 0, "node b: the disk is stalled");
+    members[0]["details"]["databases"][0]["writer"] = json!({ "node": 2, "pid": 7, "since": 0 });
+    check(&members, Severity::Degraded, "limited", 0, "writes may fail");
+}
+
+#[test]
 fn checksums_are_compared_only_at_the_same_entry() {
     let mut members = cluster(3);
     members[1]["details"]["databases"][0]["checksum"] = json!("other");
