@@ -137,7 +137,8 @@ impl<'a> Restore<'a> {
             missing.extend(stored.filter(|(name, _)| name.ancestors().skip(1).any(|it| moved.contains(it))));
         }
         for (name, &version) in &missing {
-            // Another process may have written this name meanwhile.
+            // Another process may have written this name meanwhile, or write it after `clear` has decided.
+            let replaced = root.tree.fingerprint(name);
             if !with_write_access(root, name, || self.clear(name, Some(version)))
                 .with_context(|| shown(name))?
             {
@@ -145,7 +146,7 @@ impl<'a> Restore<'a> {
             }
             let write = || {
                 let (modified, content) = self.table.read(&root.label, name)?;
-                Ok(root.tree.write(name, version, modified, content, self.progress)?)
+                Ok(root.tree.write(name, replaced, version, modified, content, self.progress)?)
             };
             match with_write_access(root, name, write) {
                 // The app has replaced a parent by a file.

@@ -6,6 +6,7 @@ use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::libc::{S_IFDIR, S_IFLNK, S_IFMT, S_IFREG};
 use ring::digest::{Context, SHA256};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use std::ffi::OsStr;
 use std::fs::{File, Metadata, Permissions};
 use std::io::{self, Read, Write};
@@ -127,10 +128,17 @@ impl Tree {
         directory.set_permissions(Permissions::from_mode(directory.metadata()?.mode() | 0o700))
     }
 
-    /// Creates or atomically replaces a file, if `content` has the version's hash. `modified` is in seconds since 1970.
+    /// `None` if the name can't be found.
+    pub(super) fn fingerprint(&self, name: &Path) -> Option<Fingerprint> {
+        Some(fingerprint(&self.entry(name).ok()?.path.symlink_metadata().ok()?))
+    }
+
+    /// Creates a file, or atomically replaces the one with the fingerprint `replaced`, if `content` has the version's hash.
+    /// `modified` is in seconds since 1970.
     pub(super) fn write(
         &self,
         name: &Path,
+        replaced: Option<Fingerprint>,
         version: Version,
         modified: u64,
         content: impl Read,
@@ -154,11 +162,17 @@ impl Tree {
         let temporary = path_of(&entry.parent).join(TEMPORARY_NAME);
         let remove_temporary = || quire_node_util::files::remove_if_there(&temporary);
         remove_temporary()?;
-        let local = || entry.path.symlink_metadata().ok().map(|metadata| fingerprint(&metadata));
-        let replaced = local();
-        let rename = |()| match local() == replaced {
-            true => std::fs::rename(&temporary, &entry.path),
-            false => Err(io::Error::other("another process has written it meanwhile")),
+        let rename = |()| {
+            // This fails if the name exists, or the file system lacks the flag.
+            if renameat_with(CWD, &temporary, CWD, &entry.path, RenameFlags::NOREPLACE).is_ok() {
+                return Ok(());
+            }
+            match self.fingerprint(name) {
+                Some(local) if Some(local) != replaced => {
+                    Err(io::Error::other("another process has written it"))
+                }
+                _ => std::fs::rename(&temporary, &entry.path),
+            }
         };
         let write = || match version.kind() {
             S_IFLNK => {
@@ -204,10 +218,13 @@ mod tests {
         let tree = Tree::open(directory.path()).unwrap();
         let version =
             Version { mode: S_IFREG | 0o600, hash: copy(io::empty(), io::sink(), &progress).unwrap() };
-        tree.write(Path::new("existing"), version, 0, io::empty(), &progress).unwrap();
+        tree.write(Path::new("existing"), None, version, 0, io::empty(), &progress).unwrap();
         for name in ["new", "existing"] {
             let path = directory.path().join(name);
-            assert!(tree.write(Path::new(name), version, 0, Racing(path.clone()), &progress).is_err());
+            let replaced = tree.fingerprint(Path::new(name));
+            assert!(
+                tree.write(Path::new(name), replaced, version, 0, Racing(path.clone()), &progress).is_err()
+            );
             assert_eq!(std::fs::read_to_string(path).unwrap(), "local");
         }
     }
