@@ -30,7 +30,7 @@ Cell = tuple[float, float]
 def postgres_program(name: str) -> list[str]:
     """Debian keeps the server's programs off the PATH."""
     found = max(pathlib.Path("/usr/lib/postgresql").glob(f"*/bin/{name}"), default=shutil.which(name) or name)
-    as_user = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups", "--pdeathsig=keep"]
+    as_user = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
     return [*(as_user if os.geteuid() == 0 else []), str(found)]
 
 
@@ -41,13 +41,6 @@ def wait_for(url: str, condition: str) -> None:
         if time.monotonic() > deadline:
             raise TimeoutError(f"PostgreSQL: {condition}")
         time.sleep(0.1)
-
-
-def stop(server: subprocess.Popen[bytes], data: pathlib.Path) -> None:
-    """Signals the server itself, as its syncs need `quire bench exec` until it has exited."""
-    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-        os.kill(int((data / "postmaster.pid").read_text().split()[0]), signal.SIGINT)
-    server.wait()
 
 
 @contextlib.contextmanager
@@ -68,7 +61,7 @@ def postgres(quire: str, root: pathlib.Path, delay: list[str]) -> Iterator[str]:
             flags = ["-D", str(data), "-h", "127.0.0.1", "-p", str(PORT + number - 1), "-k", str(root)]
             flags += ["--synchronous_standby_names=ANY 1 (s2, s3)", "--log_min_messages=fatal"]
             command = [quire, "bench", "exec", *delay, "--", *postgres_program("postgres"), *flags]
-            stack.callback(stop, subprocess.Popen(command, cwd=root), data)
+            stack.callback(stack.enter_context(subprocess.Popen(command, cwd=root)).send_signal, signal.SIGINT)
             wait_for(url, f"count(*) = {number - 1} FROM pg_stat_replication WHERE sync_state = 'quorum'")
         yield url
 

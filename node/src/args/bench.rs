@@ -46,8 +46,8 @@ pub struct BenchArgs {
     #[arg(long, value_name = "URL")]
     pub beside: Option<String>,
     /// Simulate a slower disk: add this delay to each fsync and fdatasync. It doesn't apply to --beside and --url;
-    /// start such a server with `quire bench exec`.
-    #[arg(long, global = true, value_name = "MS", value_parser = clap::value_parser!(u64).range(..=1000))]
+    /// start such a server with `quire bench exec`. Give it after the subcommand.
+    #[arg(long, global = true, value_name = "MS", value_parser = clap::value_parser!(u64).range(..=100))]
     pub sync_delay_ms: Option<u64>,
     #[command(flatten)]
     pub app: BenchAppArgs,

@@ -96,4 +96,11 @@ fn a_simulated_disk_delays_the_syncs_of_nodes_and_baselines() {
     }
     assert_eq!(bench("exec --sync-delay-ms 1 -- sync .").status.code(), Some(0));
     assert_eq!(bench("exec --sync-delay-ms 1 -- false").status.code(), Some(1));
+    // The program can still sync after its parent was told to stop.
+    std::fs::write(
+        dir.path().join("stop"),
+        "trap 'sync . && exit 7' TERM; kill $PPID; while sleep 0.1; do :; done",
+    )
+    .unwrap();
+    assert_eq!(bench("exec --sync-delay-ms 1 -- sh stop").status.code(), Some(7));
 }

@@ -19,20 +19,21 @@ mod workers;
 mod writers;
 
 use super::local::{LocalCluster, find_extension};
+use super::run::exit_code;
 use super::{client, host, print_line};
 use crate::args::{BenchArgs, BenchCommand};
 use anyhow::{Context as _, anyhow};
-use nix::sys::prctl::set_pdeathsig;
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use quire_node_supervisor::delay_syncs;
 use relay::DelayRelay;
 use rusqlite::Connection;
 use std::ffi::OsString;
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
+use tokio::signal::unix::{SignalKind, signal};
 
 /// The table that apps write and read.
 const CREATE: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, body TEXT)";
@@ -76,14 +77,24 @@ pub fn run(args: &BenchArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs a program, and returns its exit code. It is stopped with this process, without which its syncs fail.
+/// Runs a program, and returns its exit code. Its syncs fail without this process, which therefore passes a request to
+/// stop on, and waits.
 fn exec(command: &[OsString]) -> anyhow::Result<ExitCode> {
     let (program, arguments) = command.split_first().context("no program is named")?;
-    let mut command = Command::new(program);
-    // SAFETY: the closure makes one system call, and neither allocates nor takes a lock.
-    unsafe { command.args(arguments).pre_exec(|| Ok(set_pdeathsig(Signal::SIGTERM)?)) };
-    let status = command.status().with_context(|| format!("can't run {}", program.display()))?;
-    Ok(status.code().map_or(ExitCode::FAILURE, |code| ExitCode::from(code as u8)))
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let (mut interrupt, mut terminate) =
+            (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let child = tokio::process::Command::new(program).args(arguments).spawn();
+        let mut child = child.with_context(|| format!("can't run {}", program.display()))?;
+        let pid = Pid::from_raw(child.id().context("it has ended")?.cast_signed());
+        loop {
+            tokio::select! {
+                status = child.wait() => return Ok(exit_code(status?).into()),
+                _ = interrupt.recv() => kill(pid, Signal::SIGINT)?,
+                _ = terminate.recv() => kill(pid, Signal::SIGTERM)?,
+            }
+        }
+    })
 }
 
 /// A temporary cluster, its directory, and the extension that apps load, if one is named.
