@@ -78,7 +78,7 @@ function whyOrdinary(file) {
     const directory = path.dirname(target);
     if (path.extname(target) !== ".db") return `its name doesn't end in .db; ${where}`;
     const marker = fs.statSync(path.join(directory, ".quire"), { throwIfNoEntry: false });
-    return marker ? undefined : `${directory} is not a node's database directory; ${where}`;
+    return marker?.isFile() ? undefined : `${directory} is not a node's database directory; ${where}`;
   } catch (error) {
     const { code, message } = /** @type {NodeJS.ErrnoException} */ (error);
     const who = "run the app as the node's user, or as a member of the group that its --socket-group names";
