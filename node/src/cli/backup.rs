@@ -32,7 +32,7 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     let files: Vec<(String, PathBuf)> = match (&args.file, &args.all) {
         (Some(file), None) => {
             warn_if_misnamed(args, file);
-            vec![(database::choose(&client, args.db.as_deref())?, file.clone())]
+            vec![(database::choose_to_copy(&client, args.db.as_deref(), args.noleader)?, file.clone())]
         }
         (_, Some(dir)) => {
             let names = database::names(&databases(&client)?);

@@ -23,6 +23,40 @@ pub(super) fn choose(client: &Client, given: Option<&str>) -> anyhow::Result<Str
     Ok(name)
 }
 
+/// Like `choose`, for a command that copies the database. A wrong default would go unnoticed until the copy is needed, so
+/// this trusts neither a node that may lag, unless `allows_stale` is set, nor an empty `main` beside other databases.
+pub(super) fn choose_to_copy(
+    client: &Client,
+    given: Option<&str>,
+    allows_stale: bool,
+) -> anyhow::Result<String> {
+    if given.is_some() {
+        return choose(client, given);
+    }
+    let listing = listing(client)?;
+    ensure!(
+        allows_stale || listing["stale"] != true,
+        "the node has no leader or is catching up, so it can't tell the default database. Choose one with --db NAME; \
+         for a backup of its own replica, add --no-leader"
+    );
+    let name = default_of(&listing)?;
+    let is_candidate = |db: &&Value| !text(&db["name"]).ends_with(quire_node_util::name::FILES_SUFFIX);
+    let all = Vec::from_iter(list(&listing["databases"]).filter(is_candidate).cloned());
+    let has_no_table = || {
+        let sql = "SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'";
+        let count = client.post_json(&format!("/db/query?db={MAIN}&level=none"), &json!([sql]));
+        count.is_ok_and(|count| count["results"][0]["values"][0][0] == 0)
+            || all.iter().any(|db| db["name"] == MAIN && db["pages"] == 1)
+    };
+    ensure!(
+        !(listing["default"].is_null() && all.len() > 1 && has_no_table()),
+        "there are several databases, and {MAIN} is empty: {}. Choose one with --db NAME, or with: quire config set \
+         default-db NAME",
+        listed(&names(&all))
+    );
+    choose(client, Some(&name))
+}
+
 /// Like `choose`, for a command that overwrites the database if `force` is set. Without a confirmation prompt, a
 /// database other than `main` must be named: in earlier versions, a script without `--db` overwrote `main`.
 pub(super) fn choose_to_load(
@@ -54,7 +88,7 @@ pub(super) fn on_any_node<T>(
 
 /// The response of `/db/list`; null if the user may not list databases, or the server is rqlite.
 pub(super) fn listing(client: &Client) -> anyhow::Result<Value> {
-    client.get("/db/list").or_else(|error| match error.downcast_ref() {
+    client.get("/db/list?sync").or_else(|error| match error.downcast_ref() {
         Some(StatusError { status: 401 | 403 | 404, .. }) => Ok(Value::Null),
         _ => Err(error),
     })

@@ -106,14 +106,15 @@ pub(super) fn fork(args: &ForkArgs) -> anyhow::Result<ExitCode> {
     quire_node_util::name::check(new)?;
     let at = time::resolve_optional("--at", args.at.as_deref())?;
     let client = Client::with(&args.client)?;
-    let name = &database::choose(&client, source)?;
+    let name = &database::choose_to_copy(&client, source, false)?;
     // With the same name, the node would revert the source.
     ensure!(new != name, "a fork of {name} needs another name: quire db fork NEW --db {name}");
     let listing = database::listing(&client)?;
     // Record the default first, as even a failed fork may leave a database. `main` stays the default anyway while it exists.
-    if listing["databases"].is_array()
-        && listing["default"].is_null()
+    if listing["default"].is_null()
         && let Ok(default) = database::default_of(&listing)
+        && (default != database::MAIN || source.is_none())
+        && list(&listing["databases"]).any(|db| db["name"] == default)
         && let Err(why) = client.post_json("/config", &json!({ "key": "default-db", "value": default }))
         && default != database::MAIN
     {

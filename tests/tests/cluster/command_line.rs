@@ -178,7 +178,7 @@ fn the_only_database_is_the_default() {
     assert_eq!(user.ok(&format!("shell {name} .db")).trim(), name);
 
     user.ok("db create main");
-    assert_contains(&user.ok("backup main.db"), "main: ");
+    assert_eq!(user.ok("shell .db"), "main\n");
     user.ok("db drop other --force");
     assert_contains(&user.ok("restore --archive $ARCHIVE --all all"), "Skipped other: it was dropped.");
 }
@@ -195,6 +195,20 @@ fn a_failed_http_write_does_not_change_the_default() {
     assert_eq!(user.ok("shell .db"), "app\n");
     user.ok("config unset default-db");
     assert_eq!(user.ok("shell .db"), "main\n");
+}
+
+/// Regression: a `main` that a failed request had left under an earlier version was saved in place of the app's database.
+#[test]
+fn an_empty_main_beside_other_databases_is_copied_only_by_name() {
+    let user = User::new();
+    user.fails("db fork staging");
+    assert_eq!(get(user.address(), "/db/list?sync").json()["default"], serde_json::Value::Null);
+    assert!(post(user.address(), "/db/execute", r#"["ANALYZE"]"#).is_done());
+    user.ok("db create app");
+    for line in ["backup night.db", "db fork staging"] {
+        assert_contains(&user.fails(line), "main is empty");
+    }
+    assert_contains(&user.ok("backup night.db --db main"), "main: ");
 }
 
 /// Regression: commands used the fork instead.

@@ -92,7 +92,7 @@ impl ShellSession {
     /// The response of `/db/list`; null if the user may not list databases, or the server is rqlite.
     fn listing(&mut self) -> Result<Value, ShellError> {
         let request =
-            NodeRequest { path: "/db/list", body: None, is_idempotent: true, timeout: RESPONSE_MARGIN };
+            NodeRequest { path: "/db/list?sync", body: None, is_idempotent: true, timeout: RESPONSE_MARGIN };
         let mut response = match self.nodes.send(request) {
             Err(ShellError::Message(why)) if why == unauthorized_message(self.nodes.client().address()) => {
                 return Ok(Value::Null);

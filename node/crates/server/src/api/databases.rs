@@ -1,7 +1,8 @@
 //! `/db/list`, `/db/create` and `/db/drop`: lists, creates and drops databases.
 //!
 //! `GET /db/list` returns `{"databases": [{"name", "id", "page_size", "pages", "bytes", "index", "fenced"}, …],
-//! "default": …}`, sorted by name. `default` is the setting `default-db`.
+//! "default": …}`, sorted by name. `default` is the setting `default-db`. With `sync`, the node first tries to catch up
+//! with the cluster, and `"stale": true` says that it couldn't.
 //! `POST /db/create?db=NAME&page_size=N` creates a database on all nodes, whichever node receives
 //! the request; 409 if the name is taken. `POST /db/drop?db=NAME` drops a database on all nodes; with `id=N`, only if
 //! it has that id; with `ifempty`, only if it has no content. 409 otherwise.
@@ -20,8 +21,11 @@ use std::time::Duration;
 
 /// Timeout for dropping a database.
 const DROP_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a list waits for a leader, and for this node to catch up.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn list(State(api): ApiState, params: Params) -> Response {
+    let is_stale = params.flag("sync") && !catalog::try_catch_up(&api.node, SYNC_TIMEOUT).await;
     let mut databases = api.node.registry().statuses();
     databases.sort_by(|one, other| one.name.cmp(&other.name));
     let default = api.node.settings().get(|settings| settings.default_db.clone());
@@ -35,7 +39,11 @@ pub(super) async fn list(State(api): ApiState, params: Params) -> Response {
             })
         })
         .collect();
-    body(&json!({ "databases": databases, "default": default }), params.flag("pretty"))
+    let mut list = json!({ "databases": databases, "default": default });
+    if is_stale {
+        list["stale"] = true.into();
+    }
+    body(&list, params.flag("pretty"))
 }
 
 pub(super) async fn create(State(api): ApiState, params: Params) -> HttpResult {
