@@ -1,20 +1,17 @@
 //! Creates, drops and verifies the cluster's databases through log entries that the leader appends, and opens this
 //! node's replicas.
 
-use crate::cluster::{LeaderError, PeerRequest, call_leader, leases, read_index, settings};
+use crate::cluster::{LeaderError, PeerRequest, call_leader, leases, read_index};
 use crate::db::apply::applied::Applied;
 use crate::db::database::Database;
 use crate::db::repair::fence::Fence;
 use crate::node::{Node, confirmed};
 use quire_node_core::command::DbId;
-use quire_node_core::settings::SettingChange;
-use quire_node_util::name::FILES_SUFFIX;
 use quire_raft::RequestError;
 use quire_vfs::format::PageSize;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
-use tracing::{info, warn};
 
 /// How long an open may wait for the cluster.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(8);
@@ -69,52 +66,6 @@ pub(crate) async fn open_waiting_for_files(
 pub async fn find(node: &Arc<Node>, name: &str) -> Result<Option<DbId>, OpenError> {
     Box::pin(catch_up(node, name)).await?;
     Ok(node.registry().id_of(name))
-}
-
-/// Called before a write creates `main` implicitly. If that would end the only database's time as the default of
-/// commands, records that database in the setting `default-db`.
-pub async fn keep_default(node: &Arc<Node>, main: &str) -> Result<(), OpenError> {
-    let at_risk = || {
-        if node.registry().id_of(main).is_some() || node.settings().get(|shared| shared.default_db.is_some())
-        {
-            return None;
-        }
-        let mut names = node
-            .registry()
-            .statuses()
-            .into_iter()
-            .map(|db| db.name)
-            .filter(|name| !name.ends_with(FILES_SUFFIX));
-        names.next().filter(|_| names.next().is_none())
-    };
-    if at_risk().is_none() {
-        return Ok(());
-    }
-    Box::pin(catch_up(node, main)).await?;
-    node.settings().refresh();
-    let Some(name) = at_risk() else { return Ok(()) };
-    let change = SettingChange::Set { key: "default-db".into(), value: Some(name.clone()) };
-    match Box::pin(settings::change(node, change)).await {
-        Ok(()) => info!("a write creates {main}; the setting default-db keeps {name} as the default"),
-        // A cluster with earlier versions has no settings, and must still accept the write.
-        Err(LeaderError::Refused(why)) => warn!("{main} replaces {name} as the default database: {why}"),
-        Err(LeaderError::Unavailable(why)) => {
-            return Err(OpenError::Unavailable(format!("can't create {main}: {why}")));
-        }
-    }
-    Ok(())
-}
-
-/// Waits until this node knows the current databases and settings, also across an election. False after the timeout.
-pub async fn try_catch_up(node: &Arc<Node>, limit: Duration) -> bool {
-    const RETRY_DELAY: Duration = Duration::from_millis(100);
-    let caught_up = async {
-        while Box::pin(catch_up(node, "")).await.is_err() {
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-        node.settings().refresh();
-    };
-    tokio::time::timeout(limit, caught_up).await.is_ok()
 }
 
 /// Waits until this node knows all databases that exist now.

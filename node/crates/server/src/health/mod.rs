@@ -193,17 +193,14 @@ fn spare_voters(view: &RaftView, members: &[Member], counts: impl Fn(&Member) ->
     }
 }
 
-/// How many voters may fail before an impaired database has lost its last usable replica.
+/// How many voters may fail before none is left that could lead all databases.
 fn spare_replicas(members: &[Member]) -> usize {
-    let mut unusable = BTreeMap::<&str, usize>::new();
-    for (_, report) in reports(members).filter(|(member, _)| member.voter) {
-        let faulty = report.databases.iter().filter(|db| db.fenced.is_some() || db.unreadable.is_some());
-        for name in BTreeSet::from_iter(faulty.map(|db| &db.name).chain(&report.awaited)) {
-            *unusable.entry(name.as_str()).or_default() += 1;
-        }
-    }
-    let voters = members.iter().filter(|member| member.voter && member.reachable).count();
-    voters.saturating_sub(1 + unusable.into_values().max().unwrap_or(0))
+    let is_impaired = |report: &MemberReport| {
+        !report.awaited.is_empty()
+            || report.databases.iter().any(|db| db.fenced.is_some() || db.unreadable.is_some())
+    };
+    let voters = members.iter().filter(|member| member.voter && member.reachable);
+    voters.filter(|member| !member.details.as_ref().is_some_and(is_impaired)).count().saturating_sub(1)
 }
 
 /// Why the asked node can't write, if it can't. It can't tell dead members from a partition, in which they go on without
@@ -312,7 +309,9 @@ fn check_lags(leader: Option<&MemberReport>, members: &[Member], findings: &mut 
         if let Some(member) = members.iter().find(|member| member.reachable && member.id == id.to_string()) {
             let what = format!("its log is {} s behind the leader's", lag / 1000);
             let advice = "Unless it is catching up, check its disk and the network (UDP)";
-            findings.push(Finding::on(member, Severity::Warning, "node", &what).advise(advice));
+            // A rolling upgrade must wait for a voter.
+            let severity = if member.voter { Severity::Degraded } else { Severity::Warning };
+            findings.push(Finding::on(member, severity, "node", &what).advise(advice));
             lagging.push(member.id.clone());
         }
     }

@@ -103,7 +103,8 @@ fn a_fenced_replica_limits_writes_only_on_the_leader() {
 fn heartbeats_alone_do_not_prove_that_writes_work() {
     let mut members = cluster(3);
     members[0]["details"]["lag_ms"] = json!({ "2": 4000, "3": 6000 });
-    check(&members, Severity::Warning, "available", 0, "node c: its log is 6 s behind");
+    check(&members, Severity::Degraded, "available", 0, "node c: its log is 6 s behind");
+    members[0]["details"]["lag_ms"] = json!({});
     members[0]["details"]["uncommitted_ms"] = json!(7000);
     check(
         &members,
@@ -137,7 +138,7 @@ fn a_database_that_is_fenced_everywhere_gets_only_the_advice_to_restore() {
 fn the_last_usable_replica_must_not_fail() {
     let mut members = cluster(3);
     members[1]["details"]["databases"][0]["fenced"] = json!("corrupt");
-    members[2]["details"]["awaited"] = json!(["app"]);
+    members[2]["details"]["awaited"] = json!(["other"]);
     check(&members, Severity::Degraded, "available", 0, "tolerates no failure");
 }
 

@@ -48,12 +48,7 @@ async fn open_or_create(
     create: bool,
     deadline: Instant,
 ) -> Result<Arc<Database>, Reply> {
-    let opening = tokio::time::timeout_at(deadline.into(), async {
-        if create {
-            catalog::keep_default(node, name).await?;
-        }
-        catalog::open(node, name, create, None).await
-    });
+    let opening = tokio::time::timeout_at(deadline.into(), catalog::open(node, name, create, None));
     let opened = tokio::select! {
         biased;
         opened = opening => opened,
