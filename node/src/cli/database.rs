@@ -1,5 +1,8 @@
 //! Chooses the database for a command without `--db`: that of the setting `default-db`, or else `main`, or else the only
-//! database. A fork, and a write that creates `main`, record the default in that setting so that it stays.
+//! database. A fork records the default in that setting, so that it stays.
+//!
+//! Any HTTP write without `db=` creates `main`, even one that fails. So an empty `main` beside other databases is suspect:
+//! commands that copy a database refuse to assume it, and the others warn.
 
 use super::backup::{databases, escape};
 use super::client::{Client, StatusError, list, text};
@@ -17,7 +20,7 @@ const MAX_LISTED: usize = 20;
 pub(super) fn choose(client: &Client, given: Option<&str>) -> anyhow::Result<String> {
     let name = match given {
         Some(name) => name.to_owned(),
-        None => default_of(&listing(client)?)?,
+        None => default_with_warning(&listing(client)?)?,
     };
     quire_node_util::name::check(&name)?;
     Ok(name)
@@ -40,20 +43,14 @@ pub(super) fn choose_to_copy(
          for a backup of its own replica, add --no-leader"
     );
     let name = default_of(&listing)?;
-    let is_candidate = |db: &&Value| !text(&db["name"]).ends_with(quire_node_util::name::FILES_SUFFIX);
-    let all = Vec::from_iter(list(&listing["databases"]).filter(is_candidate).cloned());
     let has_no_table = || {
         let sql = "SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'";
         let count = client.post_json(&format!("/db/query?db={MAIN}&level=none"), &json!([sql]));
         count.is_ok_and(|count| count["results"][0]["values"][0][0] == 0)
-            || all.iter().any(|db| db["name"] == MAIN && db["pages"] == 1)
     };
-    ensure!(
-        !(listing["default"].is_null() && all.len() > 1 && has_no_table()),
-        "there are several databases, and {MAIN} is empty: {}. Choose one with --db NAME, or with: quire config set \
-         default-db NAME",
-        listed(&names(&all))
-    );
+    if let Some(why) = describe_empty_main(&listing, has_no_table) {
+        bail!(why);
+    }
     choose(client, Some(&name))
 }
 
@@ -105,6 +102,25 @@ pub(super) fn default_of(listing: &Value) -> anyhow::Result<String> {
         Some(name) => Ok(name.to_owned()),
         None => default_among(list(&listing["databases"]).map(|db| text(&db["name"]).to_owned()).collect()),
     }
+}
+
+/// Like `default_of`, and warns of an empty `main` beside other databases.
+pub(super) fn default_with_warning(listing: &Value) -> anyhow::Result<String> {
+    if let Some(why) = describe_empty_main(listing, || false) {
+        eprintln!("quire: warning: {why}");
+    }
+    default_of(listing)
+}
+
+/// Says so if `main` is the default only by its name, and has one page or no table.
+fn describe_empty_main(listing: &Value, has_no_table: impl FnOnce() -> bool) -> Option<String> {
+    let main = list(&listing["databases"]).find(|db| db["name"] == MAIN && listing["default"].is_null())?;
+    let mut others = Vec::from_iter(list(&listing["databases"]).map(|db| text(&db["name"]).to_owned()));
+    others.retain(|name| name != MAIN && !name.ends_with(quire_node_util::name::FILES_SUFFIX));
+    (!others.is_empty() && (main["pages"] == 1 || has_no_table())).then(|| {
+        let remedy = "Choose a database with --db NAME, or with: quire config set default-db NAME";
+        format!("{MAIN} is empty, but the default beside {}. {remedy}", listed(&others))
+    })
 }
 
 /// The default among these databases while `default-db` is unset.

@@ -178,22 +178,26 @@ fn the_only_database_is_the_default() {
     assert_eq!(user.ok(&format!("shell {name} .db")).trim(), name);
 
     user.ok("db create main");
-    assert_eq!(user.ok("shell .db"), "main\n");
+    assert_contains(&user.ok("shell .db"), "main\n");
     user.ok("db drop other --force");
     assert_contains(&user.ok("restore --archive $ARCHIVE --all all"), "Skipped other: it was dropped.");
 }
 
 /// Regression: the request created an empty `main`, which the next backup saved in place of the app's database.
 #[test]
-fn a_failed_http_write_does_not_change_the_default() {
+fn a_failed_http_write_does_not_redirect_backups() {
     let user = User::with_app();
     assert!(!post(user.address(), "/db/execute", r#"["DELETE FROM t"]"#).is_done());
     assert_eq!(user.databases(), ["app", "main"]);
-    assert_contains(&user.ok("backup night.db"), "app: ");
-    assert_eq!(user.ok("shell .db"), "app\n");
+    assert_contains(&user.fails("backup night.db"), "main is empty");
+    assert_contains(&user.ok("shell .db 2>&1"), "warning: main is empty");
+    user.ok("config set default-db app");
     assert!(post(user.address(), "/db/execute", r#"["CREATE TABLE m(n)"]"#).is_done());
-    assert_eq!(user.ok("shell .db"), "app\n");
+    assert_contains(&user.ok("backup night.db"), "app: ");
+    // Regression: a `main` that its client had created again lost the default to the other database.
     user.ok("config unset default-db");
+    user.ok("db drop main --force");
+    assert!(post(user.address(), "/db/execute", r#"["CREATE TABLE m(n)"]"#).is_done());
     assert_eq!(user.ok("shell .db"), "main\n");
 }
 

@@ -82,7 +82,7 @@ impl ShellSession {
     /// The database; if none was named, the cluster's default.
     pub(super) fn database(&mut self) -> Result<String, ShellError> {
         if !self.is_chosen {
-            let chosen = database::default_of(&self.listing()?);
+            let chosen = database::default_with_warning(&self.listing()?);
             self.database = chosen.map_err(|why| ShellError::message(format!("{why} or .db NAME")))?;
             self.is_chosen = true;
         }

@@ -68,6 +68,18 @@ pub async fn find(node: &Arc<Node>, name: &str) -> Result<Option<DbId>, OpenErro
     Ok(node.registry().id_of(name))
 }
 
+/// Waits until this node knows the current databases and settings, also across an election. False after the timeout.
+pub async fn try_catch_up(node: &Arc<Node>, limit: Duration) -> bool {
+    const RETRY_DELAY: Duration = Duration::from_millis(100);
+    let caught_up = async {
+        while Box::pin(catch_up(node, "")).await.is_err() {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        node.settings().refresh();
+    };
+    tokio::time::timeout(limit, caught_up).await.is_ok()
+}
+
 /// Waits until this node knows all databases that exist now.
 async fn catch_up(node: &Arc<Node>, name: &str) -> Result<(), OpenError> {
     let caught_up = timeout_at(Instant::now() + OPEN_TIMEOUT, async {
