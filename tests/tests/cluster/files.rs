@@ -120,11 +120,13 @@ impl Site {
         String::from_utf8(quire(&["status", "--http-addr", &self.test.node(1).http]).stdout).unwrap()
     }
 
-    /// The contents of the files that a node has set aside.
+    /// The contents of the files that a node has set aside, sorted: their paths depend on the time.
     fn set_aside(&self, node: u64) -> Vec<String> {
         let all = listing(&self.data(node).join(".quire-files/aside")).into_values();
-        all.filter_map(|(_, content)| String::from_utf8(content).ok().filter(|text| !text.is_empty()))
-            .collect()
+        let texts = all.filter_map(|(_, content)| String::from_utf8(content).ok());
+        let mut texts = Vec::from_iter(texts.filter(|text| !text.is_empty()));
+        texts.sort();
+        texts
     }
 }
 
@@ -247,7 +249,7 @@ fn local_differences_are_set_aside_unless_their_machine_was_the_last_to_run_the_
     site.start_active(2);
     site.start(1);
     site.wait("the standby", || listing(&site.data(1)).is_empty());
-    assert_eq!(site.set_aside(1), ["late", "kept", "edited"]);
+    assert_eq!(site.set_aside(1), ["edited", "kept", "late"]);
 }
 
 #[test]

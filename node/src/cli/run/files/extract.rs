@@ -56,12 +56,12 @@ pub(in crate::cli) fn run(args: &ExtractArgs) -> anyhow::Result<ExitCode> {
     let mut existing = Vec::new();
     for (target, name, version) in &files {
         let write = || {
-            let replaced = tree.fingerprint(target);
-            if replaced.is_some() && !args.force {
+            if tree.fingerprint(target).is_some() && !args.force {
                 return anyhow::Ok(false);
             }
             let (modified, content) = table.read(&label, name)?;
-            Ok(tree.write(target, replaced, *version, modified, content, &progress).map(|_| true)?)
+            let make_room = |_| args.force.then_some(()).ok_or(std::io::ErrorKind::AlreadyExists.into());
+            Ok(tree.write(target, *version, modified, content, &progress, make_room).map(|_| true)?)
         };
         if !write().with_context(|| parent.join(target).display().to_string())? && !version.is_dir() {
             existing.push(parent.join(target));

@@ -146,7 +146,14 @@ impl<'a> Restore<'a> {
             }
             let write = || {
                 let (modified, content) = self.table.read(&root.label, name)?;
-                Ok(root.tree.write(name, replaced, version, modified, content, self.progress)?)
+                let make_room = |local| {
+                    if Some(local) != replaced {
+                        root.set_aside(name, &self.aside)?;
+                        self.moved.push(name.clone());
+                    }
+                    Ok(())
+                };
+                Ok(root.tree.write(name, version, modified, content, self.progress, make_room)?)
             };
             match with_write_access(root, name, write) {
                 // The app has replaced a parent by a file.

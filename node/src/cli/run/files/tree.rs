@@ -133,16 +133,16 @@ impl Tree {
         Some(fingerprint(&self.entry(name).ok()?.path.symlink_metadata().ok()?))
     }
 
-    /// Creates a file, or atomically replaces the one with the fingerprint `replaced`, if `content` has the version's hash.
-    /// `modified` is in seconds since 1970.
+    /// Creates or atomically replaces a file, if `content` has the version's hash. `modified` is in seconds since 1970.
+    /// `make_room` gets the fingerprint of a file that is about to be replaced.
     pub(super) fn write(
         &self,
         name: &Path,
-        replaced: Option<Fingerprint>,
         version: Version,
         modified: u64,
         content: impl Read,
         progress: &WorkProgress,
+        make_room: impl FnOnce(Fingerprint) -> io::Result<()>,
     ) -> io::Result<Metadata> {
         let entry = self.entry(name)?;
         let permissions = Permissions::from_mode(version.mode & 0o777);
@@ -167,12 +167,8 @@ impl Tree {
             if renameat_with(CWD, &temporary, CWD, &entry.path, RenameFlags::NOREPLACE).is_ok() {
                 return Ok(());
             }
-            match self.fingerprint(name) {
-                Some(local) if Some(local) != replaced => {
-                    Err(io::Error::other("another process has written it"))
-                }
-                _ => std::fs::rename(&temporary, &entry.path),
-            }
+            self.fingerprint(name).map_or(Ok(()), make_room)?;
+            std::fs::rename(&temporary, &entry.path)
         };
         let write = || match version.kind() {
             S_IFLNK => {
@@ -213,19 +209,15 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_written_during_its_replacement_is_kept() {
+    fn a_file_that_is_written_during_a_copy_is_not_silently_replaced() {
         let (directory, progress) = (tempfile::tempdir().unwrap(), WorkProgress::default());
         let tree = Tree::open(directory.path()).unwrap();
         let version =
             Version { mode: S_IFREG | 0o600, hash: copy(io::empty(), io::sink(), &progress).unwrap() };
-        tree.write(Path::new("existing"), None, version, 0, io::empty(), &progress).unwrap();
-        for name in ["new", "existing"] {
-            let path = directory.path().join(name);
-            let replaced = tree.fingerprint(Path::new(name));
-            assert!(
-                tree.write(Path::new(name), replaced, version, 0, Racing(path.clone()), &progress).is_err()
-            );
-            assert_eq!(std::fs::read_to_string(path).unwrap(), "local");
-        }
+        let refuse = |_| Err(io::ErrorKind::AlreadyExists.into());
+        let path = directory.path().join("raced");
+        tree.write(Path::new("new"), version, 0, io::empty(), &progress, refuse).unwrap();
+        assert!(tree.write(Path::new("raced"), version, 0, Racing(path.clone()), &progress, refuse).is_err());
+        assert_eq!(std::fs::read_to_string(path).unwrap(), "local");
     }
 }
