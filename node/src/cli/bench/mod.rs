@@ -84,6 +84,7 @@ fn exec(command: &[OsString]) -> anyhow::Result<ExitCode> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let (mut interrupt, mut terminate) =
             (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let mut hangup = signal(SignalKind::hangup())?;
         let child = tokio::process::Command::new(program).args(arguments).spawn();
         let mut child = child.with_context(|| format!("can't run {}", program.display()))?;
         let pid = Pid::from_raw(child.id().context("it has ended")?.cast_signed());
@@ -91,6 +92,7 @@ fn exec(command: &[OsString]) -> anyhow::Result<ExitCode> {
             tokio::select! {
                 status = child.wait() => return Ok(exit_code(status?).into()),
                 _ = interrupt.recv() => kill(pid, Signal::SIGINT)?,
+                _ = hangup.recv() => kill(pid, Signal::SIGTERM)?,
                 _ = terminate.recv() => kill(pid, Signal::SIGTERM)?,
             }
         }
