@@ -74,6 +74,15 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
         }
     };
     ensure!(!databases.is_empty(), "{url}: this archive has no database at {point}");
+    if args.into && args.force && args.db.is_none() && args.all.is_none() {
+        // The archive's default may be another one than the cluster's.
+        let client = Client::with(&args.client)?;
+        let default = database::choose_to_write(&client, None)?;
+        ensure!(
+            databases.contains(&default) || database::describe_content(&client, &default).is_none(),
+            "name the database to overwrite with --db; nothing was changed"
+        );
+    }
     if args.into {
         return source.restore(args, &databases, &cleanup);
     }

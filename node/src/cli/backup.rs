@@ -35,6 +35,9 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
             vec![(database::choose_to_copy(&client, args.db.as_deref(), args.noleader)?, file.clone())]
         }
         (_, Some(dir)) => {
+            if !args.noleader {
+                database::ensure_current(&database::listing(&client)?)?;
+            }
             let names = database::names(&databases(&client)?);
             // The names come from the node and become local paths, so validate them.
             names.iter().try_for_each(|name| quire_node_util::name::check(name))?;

@@ -26,6 +26,26 @@ pub(super) fn choose(client: &Client, given: Option<&str>) -> anyhow::Result<Str
     Ok(name)
 }
 
+/// Like `choose`, for a command that changes the database.
+pub(super) fn choose_to_write(client: &Client, given: Option<&str>) -> anyhow::Result<String> {
+    if given.is_some() {
+        return choose(client, given);
+    }
+    let listing = listing(client)?;
+    ensure_current(&listing)?;
+    choose(client, Some(&default_with_warning(&listing)?))
+}
+
+/// Fails if the node couldn't catch up, as it may lack databases or the setting `default-db`.
+pub(super) fn ensure_current(listing: &Value) -> anyhow::Result<()> {
+    ensure!(
+        listing["stale"] != true,
+        "the node has no leader or is catching up, so it may not know all databases. For a backup of its own replica, add \
+         --no-leader. Otherwise try again, or choose a database with --db NAME"
+    );
+    Ok(())
+}
+
 /// Like `choose`, for a command that copies the database. A wrong default would go unnoticed until the copy is needed, so
 /// this trusts neither a node that may lag, unless `allows_stale` is set, nor an empty `main` beside other databases.
 pub(super) fn choose_to_copy(
@@ -37,11 +57,9 @@ pub(super) fn choose_to_copy(
         return choose(client, given);
     }
     let listing = listing(client)?;
-    ensure!(
-        allows_stale || listing["stale"] != true,
-        "the node has no leader or is catching up, so it can't tell the default database. Choose one with --db NAME; \
-         for a backup of its own replica, add --no-leader"
-    );
+    if !allows_stale {
+        ensure_current(&listing)?;
+    }
     let name = default_of(&listing)?;
     let has_no_table = || {
         let sql = "SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'";
@@ -62,7 +80,7 @@ pub(super) fn choose_to_load(
     force: bool,
     confirm: ConfirmArgs,
 ) -> anyhow::Result<String> {
-    let name = choose(client, given)?;
+    let name = choose_to_write(client, given)?;
     ensure!(
         !force || given.is_some() || name == MAIN || super::confirm::is_needed(confirm),
         "name the database to overwrite: --db {name}, or --db {MAIN} for a new one; nothing was changed"

@@ -19,7 +19,7 @@ use std::process::ExitCode;
 pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
     let mut at = time::resolve("--at", &args.at)?;
     let client = Client::with(&args.client)?;
-    let name = &database::choose(&client, args.database.given())?;
+    let name = &database::choose_to_write(&client, args.database.given())?;
     let args =
         &RevertArgs { tables: database::tables(&client, name, &args.tables, Some(&at))?, ..args.clone() };
     let selection = tables(&args.tables);
@@ -112,8 +112,9 @@ pub(super) fn fork(args: &ForkArgs) -> anyhow::Result<ExitCode> {
     let listing = database::listing(&client)?;
     // Record the default first, as even a failed fork may leave a database. `main` stays the default anyway while it exists.
     if listing["default"].is_null()
+        && database::ensure_current(&listing).is_ok()
         && let Ok(default) = database::default_of(&listing)
-        && (default != database::MAIN || source.is_none())
+        && (default != database::MAIN || default == *name)
         && list(&listing["databases"]).any(|db| db["name"] == default)
         && let Err(why) = client.post_json("/config", &json!({ "key": "default-db", "value": default }))
         && default != database::MAIN

@@ -34,7 +34,7 @@ const RULES: &[(&str, &str, &[&str])] = &[
     ("GET", "/console/", &["ui"]),
     ("GET", "/console/session", &["ui"]),
     ("GET", "/console/{file}", &["ui"]),
-    ("GET", "/db/list", &["query or leader-ops or backup"]),
+    ("GET", "/db/list", &["query or leader-ops or backup or load"]),
     ("POST", "/db/create", &["execute"]),
     ("POST", "/db/drop", &["execute"]),
     ("POST", "/tx", &["query", "execute"]),

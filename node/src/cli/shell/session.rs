@@ -82,7 +82,9 @@ impl ShellSession {
     /// The database; if none was named, the cluster's default.
     pub(super) fn database(&mut self) -> Result<String, ShellError> {
         if !self.is_chosen {
-            let chosen = database::default_with_warning(&self.listing()?);
+            let listing = self.listing()?;
+            let current = if self.level == "none" { Ok(()) } else { database::ensure_current(&listing) };
+            let chosen = current.and_then(|()| database::default_with_warning(&listing));
             self.database = chosen.map_err(|why| ShellError::message(format!("{why} or .db NAME")))?;
             self.is_chosen = true;
         }

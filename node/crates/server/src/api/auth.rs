@@ -290,8 +290,8 @@ fn route_permissions(method: &Method, path: &str) -> &'static [&'static str] {
         "/readyz" => &["ready"],
         "/status" | "/metrics" | "/metrics/history" | "/debug/vars" => &["status"],
         "/config" if reads => &["status"],
-        // `quire leader` and `quire verify` work with `leader-ops` alone, and `quire backup` with `backup`.
-        "/db/list" => &["query or leader-ops or backup"],
+        // `quire leader` and `quire verify` work with `leader-ops` alone, and backups and restores with theirs.
+        "/db/list" => &["query or leader-ops or backup or load"],
         "/nodes" => &["status or leader-ops"],
         "/leader" | "/verify" if reads => &["status or leader-ops"],
         "/leader" | "/verify" => &["leader-ops"],
