@@ -215,6 +215,36 @@ fn an_empty_main_beside_other_databases_is_copied_only_by_name() {
     assert_contains(&user.ok("backup night.db --db main"), "main: ");
 }
 
+/// Regression: a node that had missed `default-db` sent statements and restores to another database.
+#[test]
+fn a_node_that_cannot_catch_up_names_no_default() {
+    let mut user = User { test: TestCluster::start(3, &[]), archive: tempfile::tempdir().unwrap() };
+    user.ok("db create app");
+    user.write("CREATE TABLE t AS SELECT 7");
+    user.ok("backup night.db");
+    user.test.kill(2);
+    user.test.kill(3);
+    for line in ["shell 'DELETE FROM t'", "restore night.db --force", "backup b.db", "backup --all all"] {
+        assert_contains(&user.fails(line), "may not know all databases");
+    }
+    assert_contains(&user.ok("backup b.db --no-leader"), "app: ");
+}
+
+/// Regression: the archive's default was overwritten, although the cluster had another.
+#[test]
+fn a_restore_from_another_clusters_archive_overwrites_only_the_default() {
+    let (source, user) = (User::with_app(), User::with_app());
+    source.ok("restore --archive $ARCHIVE copy.db");
+    user.write("DELETE FROM t WHERE id > 1");
+    user.ok("db fork live");
+    user.ok("config set default-db live");
+    let restore = format!("restore --archive {} --into --force", source.archive.path().display());
+    assert_contains(&user.fails(&restore), "name the database to overwrite");
+    assert_eq!(user.rows(), "1");
+    user.ok(&format!("{restore} --db app"));
+    assert_eq!(user.rows(), "300");
+}
+
 /// Regression: commands used the fork instead.
 #[test]
 fn a_fork_does_not_replace_an_empty_or_dropped_default() {
