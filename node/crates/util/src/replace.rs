@@ -61,10 +61,13 @@ pub fn replace(file: &Path, new: &File) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
-    for suffix in JOURNAL_SUFFIXES {
-        remove_if_there(&beside(file, suffix))?;
-    }
+    remove_journals(file)?;
     std::fs::rename(partial(file), file)
+}
+
+/// Removes the journal, WAL and wal-index beside a path, which SQLite would apply to the next database file there.
+pub fn remove_journals(file: &Path) -> io::Result<()> {
+    JOURNAL_SUFFIXES.iter().try_for_each(|suffix| remove_if_there(&beside(file, suffix)).map(drop))
 }
 
 /// Lets SQLite copy a database's journals into the file. Fails if another process uses them.

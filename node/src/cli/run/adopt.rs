@@ -37,6 +37,7 @@ use quire_node_server::backup::load::{self, LoadError, Overwrite};
 use quire_node_server::backup::stop::Stop;
 use quire_node_util::files::{beside, remove_if_there, sync_dir};
 use quire_node_util::name;
+use quire_node_util::replace::remove_journals;
 use quire_vfs::format::PageSize;
 use quire_vfs::gate::client::{ClientError, SocketGate, claim};
 use quire_vfs::gate::proto::{Hello, RefusalCode};
@@ -282,6 +283,8 @@ impl Databases {
                     self.guard(&database)?;
                 }
                 let reservation = target.reserve(may_share)?;
+                // SQLite discards the journals of an empty database, too.
+                remove_journals(&file)?;
                 link(&database, &file)?;
                 drop(reservation);
                 if app_creates_it {
@@ -463,6 +466,15 @@ impl Databases {
         }
     }
 
+    /// Whether an ordinary file has the content of a database, as after `--eject`.
+    pub(super) fn is_copy(&self, file: &Path, name: &str) -> bool {
+        let compare = || {
+            let copy = Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+            anyhow::Ok(self.connect_if_exists(name)?.is_some_and(|database| are_same(&copy, &database)))
+        };
+        file.is_file() && !file.is_symlink() && compare().unwrap_or(false)
+    }
+
     /// Replaces the link at an app's path with an ordinary file that has the database's content. With `is_local`, that
     /// is the content of this node's replica, however old.
     pub(super) fn undo(&self, file: &Path, is_local: bool, stop: &Stop) -> anyhow::Result<()> {
@@ -497,8 +509,7 @@ impl Databases {
             .with_context(|| format!("can't write {}", new.display()))?;
         // An app that has opened the database since the last check would keep writing to the replicated one.
         check_unused()?;
-        std::fs::rename(&new, &link)?;
-        sync_dir(&link)?;
+        replace_link(&link, &new)?;
         remove_if_there(&beside(&link, IMPORT_SUFFIX))?;
         if original_path.exists() {
             remove_with_journals(&original_path)?;
@@ -553,7 +564,15 @@ fn export_to_file(from: &Connection, file: &Path, original: &Path) -> anyhow::Re
 
 /// Removes a file with its journal, WAL and wal-index, which must not be applied to the next file at that path.
 pub(super) fn remove_with_journals(file: &Path) -> std::io::Result<()> {
-    ["-journal", "-wal", "-shm", ""].iter().try_for_each(|end| remove_if_there(&beside(file, end)).map(drop))
+    remove_journals(file)?;
+    remove_if_there(file).map(drop)
+}
+
+/// Replaces a link with a database file. A journal beside the link is that of a file that was there before the link.
+fn replace_link(link: &Path, new: &Path) -> std::io::Result<()> {
+    remove_journals(link)?;
+    std::fs::rename(new, link)?;
+    sync_dir(link)
 }
 
 /// Atomically replaces a file with a link.
@@ -575,10 +594,9 @@ fn move_to_link(created: &Path, link: &Path) -> anyhow::Result<()> {
     let journal = ImportSource::open_locked(created)?.journal;
     let new = beside(link, ".quire-link");
     let copy_result = remove_if_there(&new).and_then(|_| std::fs::copy(created, &new));
-    let copy_result =
-        copy_result.and_then(|_| File::open(&new)?.sync_all()).and_then(|()| std::fs::rename(&new, link));
     copy_result
-        .and_then(|()| sync_dir(link))
+        .and_then(|_| File::open(&new)?.sync_all())
+        .and_then(|()| replace_link(link, &new))
         .with_context(|| format!("can't copy {} here", created.display()))?;
     set_journal(link, &journal)?;
     remove_with_journals(created)?;

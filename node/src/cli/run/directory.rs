@@ -30,6 +30,7 @@ use quire_node_util::files::{beside, remove_if_there};
 use quire_node_util::header::has_sqlite_header;
 use quire_node_util::lock::lock;
 use quire_node_util::name;
+use quire_node_util::replace::remove_journals;
 use quire_vfs::shim::vfs::{is_uncreated, reserve};
 use std::io;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
@@ -84,7 +85,7 @@ impl AppDirectory {
         };
         // With `--db`, `--name` applies to that file, not to the directory.
         let given = args.name.clone().filter(|_| args.db.is_empty());
-        let may_share = given.is_some() || args.undo;
+        let may_share = given.is_some();
         let name = given.unwrap_or_else(own);
         name::check(&format!("{name}{}", name::CATALOG_SUFFIX)).context("name the directory with --name")?;
         ensure!(
@@ -96,7 +97,11 @@ impl AppDirectory {
         let links = Mutex::default();
         let directory =
             AppDirectory { root, name, ignored, blocked: Mutex::default(), excluded, databases, links };
-        directory.reserve_name(may_share)?;
+        match args.undo {
+            true if may_share => {}
+            true => directory.check_name()?,
+            false => directory.reserve_name(may_share)?,
+        }
         Ok(directory)
     }
 
@@ -116,6 +121,28 @@ impl AppDirectory {
             Err(_) => drop(remove_if_there(&record).and_then(|_| symlink(&self.root, &record))),
         }
         Ok(())
+    }
+
+    /// Refuses the default name if the directory has been used only under another one, whose catalog lists its databases.
+    fn check_name(&self) -> anyhow::Result<()> {
+        let mut names = Vec::new();
+        for entry in self.databases.directory().read_dir()? {
+            let record = entry?.path();
+            if record.extension().is_some_and(|extension| extension == "dir-of")
+                && record.canonicalize().is_ok_and(|owner| owner == self.root)
+            {
+                let stem = record.file_stem().unwrap_or_default().to_string_lossy();
+                names.push(stem.trim_start_matches('.').to_owned());
+            }
+        }
+        match names.first() {
+            Some(other) if !names.contains(&self.name) => {
+                bail!(
+                    "this directory is replicated under another name: add --name {other}, and leave out --db"
+                )
+            }
+            _ => Ok(()),
+        }
     }
 
     fn catalog_name(&self) -> String {
@@ -282,27 +309,34 @@ impl AppDirectory {
         Ok(())
     }
 
-    /// Converts all databases back to ordinary files.
+    /// Converts all databases back to ordinary files, also those that this machine has no link to yet.
     pub(super) fn undo(&self, is_local: bool, stop: &Stop) -> anyhow::Result<()> {
-        let mut links = self.links_at(&self.root);
-        if links.is_empty() {
-            note!("{} has no replicated databases; nothing to eject", self.root.display());
-            return Ok(());
-        }
-        let catalog = self.open_or_create_catalog()?;
-        while !is_local && !catalog.catch_up() {
-            note!("{}", super::node_process::no_majority_to_eject());
-            if let Some(why) = stop.reason() {
-                bail!(why);
+        let catalog =
+            self.databases.connect_if_exists(&self.catalog_name())?.map(Catalog::new).transpose()?;
+        if let Some(catalog) = &catalog {
+            while !is_local && !catalog.catch_up() {
+                note!("{}", super::node_process::no_majority_to_eject());
+                if let Some(why) = stop.reason() {
+                    bail!(why);
+                }
             }
+            let (mut links, mut layout) = (self.links_at(&self.root), catalog.layout()?);
+            // Links of `--db` aren't in the catalog.
+            links.retain(|_, name| catalog.has(name).unwrap_or_default());
+            layout.retain(|path, name| !self.databases.is_copy(&self.root.join(path), name));
+            self.apply(&mut links, layout);
         }
-        // Links of `--db` aren't in the catalog.
-        links.retain(|_, name| catalog.has(name).unwrap_or_default());
-        self.apply(&mut links, catalog.layout()?);
-        let undo = |path: PathBuf| {
-            self.databases.undo(&path, is_local, stop).with_context(|| path.display().to_string())
-        };
-        self.links_at(&self.root).into_keys().map(|path| self.root.join(path)).try_for_each(undo)
+        let links = self.links_at(&self.root);
+        for path in links.keys().map(|path| self.root.join(path)) {
+            self.databases.undo(&path, is_local, stop).with_context(|| path.display().to_string())?;
+        }
+        if let Some(path) = lock(&self.blocked).first() {
+            bail!("{} was not ejected: move away what is in its place, and try again", path.display());
+        }
+        if links.is_empty() {
+            note!("{} has no databases of the catalog {} to eject", self.root.display(), self.catalog_name());
+        }
+        Ok(())
     }
 
     /// Starts a thread that applies other machines' catalog changes to the links, until the process exits.
@@ -452,7 +486,7 @@ impl AppDirectory {
         *layout = next;
     }
 
-    /// Links a path to a database, or removes its link. Never removes a file with content.
+    /// Links a path to a database, or removes its link. Never replaces a file with content.
     fn set_link(&self, path: &Path, name: Option<&str>) -> anyhow::Result<()> {
         let linked_name = self.databases.linked(path);
         match name {
@@ -473,6 +507,8 @@ impl AppDirectory {
                     "another file occupies the path of the link to the database {name}; move it away, and restart quire run"
                 );
                 create_parents(path)?;
+                // SQLite discards the journals of an empty database, too.
+                remove_journals(path)?;
                 adopt::link(&database, path)?;
                 self.reserve(&database)
             }
@@ -598,8 +634,6 @@ impl AppDirectory {
             self.import(&catalog, &databases, path, false, &Stop::after(super::IMPORT_TIMEOUT))?;
         } else {
             let name = self.publish(&catalog, path, || self.add(&catalog, path))?;
-            // SQLite discards the journal of an empty database, too.
-            remove_if_there(&beside(path, "-journal"))?;
             self.set_link(path, Some(&name))?;
         }
         self.sync(&catalog, &mut links).map(drop)

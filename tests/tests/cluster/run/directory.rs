@@ -484,6 +484,34 @@ fn a_directory_takes_over_the_links_of_db_and_becomes_ordinary_files_again() {
     assert!(dir.join("data/b.db").is_symlink());
 }
 
+/// Regression: `--eject` succeeded although it had omitted databases.
+#[test]
+fn eject_writes_every_database_of_a_directory_or_fails() {
+    let machine = Machine::new();
+    let dir = machine.app_dir("app");
+    let run = |line: &str| machine.quire(&dir, &line.split(' ').collect::<Vec<_>>()).output().unwrap();
+    create(&dir.join("data/a.db"), 1);
+    create(&dir.join("data/b.db"), 2);
+    printed(&run("run --dir data --name shop -- true"));
+    // As on a machine whose app hasn't run since these were created.
+    std::fs::remove_file(dir.join("data/a.db")).unwrap();
+    std::fs::remove_file(dir.join("data/b.db")).unwrap();
+    create(&dir.join("data/b.db"), 3);
+
+    let text = refused(&run("run --eject --dir data"));
+    assert!(text.contains("add --name shop"), "{text}");
+    let eject = || run("run --eject --dir data --name shop");
+    let text = refused(&eject());
+    assert!(text.contains("b.db was not ejected"), "{text}");
+    std::fs::remove_file(dir.join("data/b.db")).unwrap();
+    printed(&eject());
+    printed(&eject());
+    for (file, value) in [("data/a.db", "1"), ("data/b.db", "2")] {
+        assert!(!dir.join(file).is_symlink());
+        assert_eq!(stock(&dir.join(file), "SELECT a FROM t").unwrap(), value);
+    }
+}
+
 /// Regression: one of the connections could never write, or failed to open.
 #[test]
 fn threads_that_create_the_same_database_can_all_write() {

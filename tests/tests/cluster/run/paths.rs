@@ -172,6 +172,30 @@ fn eject_can_use_the_local_replica_without_a_quorum() {
     assert_eq!(quire_tests::hosts::rows(&app, "SELECT * FROM t"), ["7"]);
 }
 
+/// Regression: SQLite applied the WAL of a deleted database to the ejected file.
+#[test]
+fn the_wal_of_an_earlier_file_is_removed() {
+    let machine = Machine::new();
+    let dir = machine.app_dir("app");
+    let run =
+        |line: &str| printed(&machine.quire(&dir, &line.split(' ').collect::<Vec<_>>()).output().unwrap());
+    let old = rusqlite::Connection::open(dir.join("old.db")).unwrap();
+    old.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE t AS SELECT 1").unwrap();
+    let leave_wal = || std::fs::copy(dir.join("old.db-wal"), dir.join("app.db-wal")).unwrap();
+    let app = dir.join("app.db");
+    rusqlite::Connection::open(&app).unwrap().execute_batch("CREATE TABLE t AS SELECT 7").unwrap();
+    run("run --db app.db -- true");
+
+    std::fs::remove_file(&app).unwrap();
+    leave_wal();
+    run("run --db app.db -- true");
+    assert!(!dir.join("app.db-wal").exists());
+
+    leave_wal();
+    run("run --eject --db app.db");
+    assert_eq!(quire_tests::hosts::rows(&app, "SELECT * FROM t"), ["7"]);
+}
+
 /// Regressions: the node of `quire run` had no audit log, and a client's URL in the environment was a usage error.
 #[test]
 fn run_has_an_audit_log_and_ignores_a_url_in_the_environment() {
