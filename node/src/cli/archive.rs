@@ -77,9 +77,12 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
     if args.into && args.force && args.db.is_none() && args.all.is_none() {
         // The archive's default may be another one than the cluster's.
         let client = Client::with(&args.client)?;
-        let default = database::choose_to_write(&client, None)?;
+        let default = database::default_of(&database::current_listing(&client)?).ok();
+        let may_overwrite = |name: &String| {
+            default.as_ref() == Some(name) || database::describe_content(&client, name).is_none()
+        };
         ensure!(
-            databases.contains(&default) || database::describe_content(&client, &default).is_none(),
+            databases.iter().all(may_overwrite),
             "name the database to overwrite with --db; nothing was changed"
         );
     }

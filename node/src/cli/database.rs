@@ -10,11 +10,15 @@ use super::display::line;
 use crate::args::{ClientArgs, ConfirmArgs};
 use anyhow::{anyhow, bail, ensure};
 use serde_json::{Value, json};
+use std::time::{Duration, Instant};
 
 /// The default database of HTTP requests, and of commands on a cluster without databases.
 pub(super) const MAIN: &str = "main";
 /// Maximum number of names in an error message.
 const MAX_LISTED: usize = 20;
+/// How long a command waits for a node that knows the default database: long enough for a restart of the cluster.
+pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const STALE: &str = "the node has no leader or is catching up, so it may not know all databases";
 
 /// The given database, or else the cluster's default.
 pub(super) fn choose(client: &Client, given: Option<&str>) -> anyhow::Result<String> {
@@ -31,19 +35,28 @@ pub(super) fn choose_to_write(client: &Client, given: Option<&str>) -> anyhow::R
     if given.is_some() {
         return choose(client, given);
     }
-    let listing = listing(client)?;
-    ensure_current(&listing)?;
-    choose(client, Some(&default_with_warning(&listing)?))
+    choose(client, Some(&default_with_warning(&current_listing(client)?)?))
 }
 
-/// Fails if the node couldn't catch up, as it may lack databases or the setting `default-db`.
-pub(super) fn ensure_current(listing: &Value) -> anyhow::Result<()> {
-    ensure!(
-        listing["stale"] != true,
-        "the node has no leader or is catching up, so it may not know all databases. For a backup of its own replica, add \
-         --no-leader. Otherwise try again, or choose a database with --db NAME"
-    );
-    Ok(())
+/// Like `listing`, and waits for a node that hasn't caught up.
+pub(super) fn current_listing(client: &Client) -> anyhow::Result<Value> {
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    loop {
+        // The node waits for some seconds before it responds with a stale list.
+        let listing = listing(client)?;
+        if !is_stale(&listing) {
+            return Ok(listing);
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "{STALE}. For a backup of its own replica, add --no-leader. Otherwise try again, or choose a database with --db NAME"
+        );
+    }
+}
+
+/// Whether the node couldn't catch up, so that it may lack databases or the setting `default-db`.
+pub(super) fn is_stale(listing: &Value) -> bool {
+    listing["stale"] == true
 }
 
 /// Like `choose`, for a command that copies the database. A wrong default would go unnoticed until the copy is needed, so
@@ -56,10 +69,7 @@ pub(super) fn choose_to_copy(
     if given.is_some() {
         return choose(client, given);
     }
-    let listing = listing(client)?;
-    if !allows_stale {
-        ensure_current(&listing)?;
-    }
+    let listing = if allows_stale { listing(client)? } else { current_listing(client)? };
     let name = default_of(&listing)?;
     let has_no_table = || {
         let sql = "SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'";

@@ -112,7 +112,7 @@ pub(super) fn fork(args: &ForkArgs) -> anyhow::Result<ExitCode> {
     let listing = database::listing(&client)?;
     // Record the default first, as even a failed fork may leave a database. `main` stays the default anyway while it exists.
     if listing["default"].is_null()
-        && database::ensure_current(&listing).is_ok()
+        && !database::is_stale(&listing)
         && let Ok(default) = database::default_of(&listing)
         && (default != database::MAIN || default == *name)
         && list(&listing["databases"]).any(|db| db["name"] == default)

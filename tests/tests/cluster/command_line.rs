@@ -224,9 +224,21 @@ fn a_node_that_cannot_catch_up_names_no_default() {
     user.ok("backup night.db");
     user.test.kill(2);
     user.test.kill(3);
-    for line in ["shell 'DELETE FROM t'", "restore night.db --force", "backup b.db", "backup --all all"] {
-        assert_contains(&user.fails(line), "may not know all databases");
-    }
+    let user = &user;
+    // Each waits for a leader.
+    std::thread::scope(|scope| {
+        for line in [
+            "shell --level none 'DELETE FROM t'",
+            "restore night.db --force",
+            "backup b.db",
+            "backup --all all",
+        ] {
+            scope.spawn(move || assert_contains(&user.fails(line), "may not know all databases"));
+        }
+        // Regression: the statements after a failed BEGIN were committed alone.
+        assert_contains(&user.fails("shell 'BEGIN; DELETE FROM t; ROLLBACK'"), "not run: the transaction");
+    });
+    assert_eq!(user.ok("shell --level none 'SELECT * FROM t'"), "7\n");
     assert_contains(&user.ok("backup b.db --no-leader"), "app: ");
 }
 

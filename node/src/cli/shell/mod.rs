@@ -260,7 +260,7 @@ impl Shell {
         let version = env!("CARGO_PKG_VERSION");
         self.output.line(&format!("Quire shell {version} at {address}, {server}. Type .help for help."))?;
         self.output.flush()?;
-        if let Err(why) = self.session.database() {
+        if let Err(why) = self.session.choose(true) {
             eprintln!("quire: {}", visible(&why.to_string()));
         }
         Ok(())

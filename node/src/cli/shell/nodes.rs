@@ -145,7 +145,7 @@ impl Nodes {
     }
 
     /// Selects the next node for subsequent requests.
-    fn next_node(&mut self) {
+    pub(super) fn next_node(&mut self) {
         self.current = (self.current + 1) % self.addresses.len();
         self.client = self.client.at(&self.addresses[self.current]);
     }

@@ -16,7 +16,7 @@ use crate::cli::client::{Client, unauthorized_message};
 use crate::cli::database::{self, MAIN};
 use quire_node_server::sql::MAX_BODY;
 use serde_json::{Value, json};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use ureq::{Body, http::Response};
 
 /// Extra time for a response, beyond a statement's own timeout.
@@ -45,6 +45,8 @@ pub(in crate::cli) struct ShellSession {
     database: String,
     /// Whether `database` has been chosen. The default is chosen on first use, as cluster commands need no database.
     is_chosen: bool,
+    /// Whether a node that may lag has named the default. That is good enough only for reads that may be stale.
+    is_stale: bool,
     pub(super) level: String,
     /// The point in time of `--at`.
     pinned: Option<PinnedState>,
@@ -66,6 +68,7 @@ impl ShellSession {
             nodes,
             database: database.unwrap_or(MAIN).to_owned(),
             is_chosen: database.is_some(),
+            is_stale: false,
             level: level.to_owned(),
             pinned,
             timeout: Duration::from_secs(30),
@@ -81,14 +84,32 @@ impl ShellSession {
 
     /// The database; if none was named, the cluster's default.
     pub(super) fn database(&mut self) -> Result<String, ShellError> {
-        if !self.is_chosen {
-            let listing = self.listing()?;
-            let current = if self.level == "none" { Ok(()) } else { database::ensure_current(&listing) };
-            let chosen = current.and_then(|()| database::default_with_warning(&listing));
-            self.database = chosen.map_err(|why| ShellError::message(format!("{why} or .db NAME")))?;
-            self.is_chosen = true;
+        self.choose(false).map(|()| self.database.clone())
+    }
+
+    /// Chooses the default database, unless there is a choice already. Like a statement, this tries the other nodes.
+    pub(super) fn choose(&mut self, allows_stale: bool) -> Result<(), ShellError> {
+        if self.is_chosen && (allows_stale || !self.is_stale) {
+            return Ok(());
         }
-        Ok(self.database.clone())
+        let deadline = Instant::now() + database::CATCH_UP_TIMEOUT;
+        let mut listing = self.listing()?;
+        while database::is_stale(&listing) && !allows_stale {
+            if Instant::now() >= deadline {
+                let remedy = "Try again, or choose a database with --db NAME or .db NAME";
+                return Err(ShellError::message(format!("{}. {remedy}", database::STALE)));
+            }
+            self.nodes.discover_once();
+            self.nodes.next_node();
+            listing = self.listing()?;
+        }
+        let name = database::default_with_warning(&listing);
+        let name = name.map_err(|why| ShellError::message(format!("{why} or .db NAME")))?;
+        if self.is_chosen && name != self.database {
+            eprintln!("quire: the default database is {name} now");
+        }
+        (self.database, self.is_chosen, self.is_stale) = (name, true, database::is_stale(&listing));
+        Ok(())
     }
 
     /// The response of `/db/list`; null if the user may not list databases, or the server is rqlite.
@@ -124,7 +145,7 @@ impl ShellSession {
         quire_node_util::name::check(name).map_err(|why| ShellError::message(why.to_string()))?;
         self.check_no_transaction(".db")?;
         self.check_quire_server(".db")?;
-        (self.database, self.is_chosen) = (name.to_owned(), true);
+        (self.database, self.is_chosen, self.is_stale) = (name.to_owned(), true, false);
         Ok(())
     }
 
@@ -176,13 +197,10 @@ impl ShellSession {
         rows: &mut dyn Rows,
     ) -> Result<ReplySummary, ShellError> {
         let kind = kind(sql);
-        if kind != StatementKind::Empty {
-            self.resolve()?;
-        }
         match (kind, &self.transaction) {
             (StatementKind::Empty, _) => return Ok(ReplySummary::default()),
             (StatementKind::Begin, Transaction::None) => {
-                return self.begin().map(|()| ReplySummary::default());
+                return self.begin_for_user().map(|()| ReplySummary::default());
             }
             (StatementKind::Begin, Transaction::Open { .. }) => {
                 return Err(ShellError::message("cannot start a transaction within a transaction"));
@@ -194,7 +212,7 @@ impl ShellSession {
                     "not run: the transaction that it belongs to is lost; ROLLBACK first",
                 ));
             }
-            _ => {}
+            _ => self.resolve(kind)?,
         }
         let statement: Vec<Value> = std::iter::once(json!(sql)).chain(params.iter().cloned()).collect();
         let body = json!([statement]).to_string();
@@ -242,13 +260,14 @@ impl ShellSession {
 
     /// The parameters that name the database and the point in time, if any.
     pub(super) fn database_parameters(&mut self) -> Result<String, ShellError> {
-        self.resolve()?;
+        self.resolve(StatementKind::Read)?;
         Ok(format!("db={}{}", self.database, self.at_parameter()))
     }
 
     /// Chooses the database, and has a node resolve a relative time to a log index. Later statements reuse both.
-    fn resolve(&mut self) -> Result<(), ShellError> {
-        self.database()?;
+    fn resolve(&mut self, kind: StatementKind) -> Result<(), ShellError> {
+        let reads_locally = kind == StatementKind::Read && matches!(&*self.level, "none" | "auto");
+        self.choose(reads_locally || self.pinned.is_some())?;
         if self.pinned.as_ref().is_none_or(|pinned| !pinned.is_unresolved(&self.database)) {
             return Ok(());
         }
@@ -368,6 +387,17 @@ impl ShellSession {
         let failed =
             results.enumerate().find_map(|(at, result)| Some((at, result["error"].as_str()?.to_owned())));
         Ok(failed.or_else(|| Some((0, body["error"].as_str()?.to_owned()))))
+    }
+
+    /// If the cluster can't begin the transaction, it counts as lost, so that a script's next statements aren't committed
+    /// alone.
+    fn begin_for_user(&mut self) -> Result<(), ShellError> {
+        self.begin().inspect_err(|why| {
+            let is_supported = self.pinned.is_none() && !matches!(self.nodes.server, Server::Other(_));
+            if is_supported && !self.nodes.was_interrupted() {
+                self.transaction = Transaction::Lost(why.to_string());
+            }
+        })
     }
 
     fn begin(&mut self) -> Result<(), ShellError> {
