@@ -102,11 +102,6 @@ impl Listener {
         polled[0].revents().unwrap_or(PollFlags::empty())
     }
 
-    /// Whether a notification arrives within the timeout.
-    pub(super) fn has_notification(&self, timeout: Option<Duration>) -> bool {
-        self.poll(timeout).contains(PollFlags::POLLIN)
-    }
-
     /// The next notification; `None` once no process has the filter any more.
     pub(super) fn next(&self) -> Option<seccomp_notif> {
         loop {

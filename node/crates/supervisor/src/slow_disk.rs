@@ -2,36 +2,31 @@
 
 use crate::filter;
 use crate::kernel::{self, Listener, SyscallReply};
-use std::collections::VecDeque;
 use std::io;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 /// Delays each `fsync` and `fdatasync` of this thread, and of the threads and processes that it starts from now on. Once
 /// this process has exited, those calls fail.
 pub fn delay_syncs(delay: Duration) -> io::Result<()> {
-    let listener = Listener::new(kernel::install(&filter::syncs())?.listener);
-    std::thread::Builder::new().name("slow-disk".into()).spawn(move || serve(&listener, delay)).map(drop)
-}
-
-fn serve(listener: &Listener, delay: Duration) {
-    // By default, a timer may be 50 µs late.
-    let _ = nix::sys::prctl::set_timerslack(1);
-    let mut delayed = VecDeque::<(Instant, u64)>::new();
-    loop {
-        let now = Instant::now();
-        match delayed.front().copied() {
-            Some((due, id)) if due <= now => {
-                listener.reply(id, SyscallReply::Continue);
-                delayed.pop_front();
-            }
-            next => {
-                if listener.has_notification(next.map(|(due, _)| due - now)) {
-                    let Some(notification) = listener.next() else { return };
-                    delayed.push_back((Instant::now() + delay, notification.id));
-                }
-            }
+    let listener = Arc::new(Listener::new(kernel::install(&filter::syncs())?.listener));
+    let (sender, delayed) = mpsc::channel::<(Instant, u64)>();
+    let receiver = listener.clone();
+    // A receive can block even after a poll, if the caller was killed. So another thread replies.
+    std::thread::Builder::new().name("slow-disk".into()).spawn(move || {
+        while let Some(notification) = receiver.next()
+            && sender.send((Instant::now() + delay, notification.id)).is_ok()
+        {}
+    })?;
+    std::thread::Builder::new().name("slow-disk-reply".into()).spawn(move || {
+        // By default, a timer may be 50 µs late.
+        let _ = nix::sys::prctl::set_timerslack(1);
+        for (due, id) in delayed {
+            std::thread::sleep(due.saturating_duration_since(Instant::now()));
+            listener.reply(id, SyscallReply::Continue);
         }
-    }
+    })?;
+    Ok(())
 }
 
 #[cfg(test)]
