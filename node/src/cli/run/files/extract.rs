@@ -61,7 +61,10 @@ pub(in crate::cli) fn run(args: &ExtractArgs) -> anyhow::Result<ExitCode> {
             }
             let (modified, content) = table.read(&label, name)?;
             let make_room = |_| args.force.then_some(()).ok_or(std::io::ErrorKind::AlreadyExists.into());
-            Ok(tree.write(target, *version, modified, content, &progress, make_room).map(|_| true)?)
+            match tree.write(target, *version, modified, content, &progress, make_room) {
+                Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists && !args.force => Ok(false),
+                written => Ok(written.map(|_| true)?),
+            }
         };
         if !write().with_context(|| parent.join(target).display().to_string())? && !version.is_dir() {
             existing.push(parent.join(target));
