@@ -14,7 +14,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
 use quire_node::cli::verify::verify;
-use quire_tests::cluster::TestCluster;
+use quire_tests::cluster::{NO_IDLE_CHECKPOINTS, TestCluster};
 use quire_tests::hosts::skip;
 use quire_tests::testfixture_output::{Differences, Outcomes, compare, outcomes};
 use quire_tests::toolchains::run_step;
@@ -143,7 +143,8 @@ struct Target {
 
 impl Target {
     fn start(count: u64) -> Target {
-        let test = TestCluster::start(count, &[]);
+        // Cases read the size of the file, which must not depend on when the node checkpoints.
+        let test = TestCluster::start(count, &[NO_IDLE_CHECKPOINTS]);
         let leader = test.leader();
         let db = test.node(leader).database("app").parent().unwrap().to_owned();
         Target { test, db }

@@ -7,9 +7,10 @@
 use quire_raft::rng::{self, Rng};
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Host, Load, SqlError, stock, uri};
-use quire_tests::is_long;
 use quire_tests::sqlite::Sqlite;
+use quire_tests::{is_long, scaled_timeout};
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 const PAGE_SIZES: [u32; 4] = [512, 1024, 4096, 65536];
 
@@ -245,7 +246,15 @@ impl Pair {
     fn both(&mut self, sql: &str) -> Result<Vec<String>, SqlError> {
         self.quire.send(sql);
         let expected = self.plain.sql(sql);
-        let found = self.quire.receive();
+        let mut found = self.quire.receive();
+        // Without a busy timeout, a writer waits at most 0.1 s for its lease. A busy machine may take longer.
+        let deadline = Instant::now() + scaled_timeout();
+        while expected.is_ok()
+            && found.as_ref().is_err_and(|why| why.contains("locked"))
+            && Instant::now() < deadline
+        {
+            found = self.quire.sql(sql);
+        }
         assert!(found == expected, "{}: {sql}: {found:?}, not {expected:?}\n{}", self.name, self.quire.log());
         found
     }
