@@ -68,7 +68,7 @@ pub unsafe extern "system" fn Agent_OnLoad(vm: *mut JavaVM, _: *mut c_char, _: *
 unsafe fn enable_bind_events(vm: *mut JavaVM) -> Option<()> {
     type AddCapabilities = unsafe extern "system" fn(JvmtiEnv, *const u32) -> jint;
     type SetCallbacks = unsafe extern "system" fn(JvmtiEnv, *const Option<BindCallback>, jint) -> jint;
-    type SetNotification = unsafe extern "system" fn(JvmtiEnv, jint, jint, jobject, ...) -> jint;
+    type SetNotification = unsafe extern "C" fn(JvmtiEnv, jint, jint, jobject, ...) -> jint;
     let done = |code: jint| (code == JNI_OK).then_some(());
     let mut callbacks: [Option<BindCallback>; BIND_CALLBACK + 1] = [None; _];
     callbacks[BIND_CALLBACK] = Some(on_method_bind);
