@@ -479,6 +479,9 @@ impl Databases {
     /// is the content of this node's replica, however old.
     pub(super) fn undo(&self, file: &Path, is_local: bool, stop: &Stop) -> anyhow::Result<()> {
         let (link, database) = match follow(file)? {
+            AppPath::Ordinary(file) if !file.exists() => {
+                bail!("there is no such link; to write a database to this path, use quire backup")
+            }
             AppPath::Ordinary(file) => {
                 note!("{} is not a replicated database; nothing to eject", file.display());
                 return Ok(());

@@ -97,17 +97,16 @@ impl AppDirectory {
         let links = Mutex::default();
         let directory =
             AppDirectory { root, name, ignored, blocked: Mutex::default(), excluded, databases, links };
-        match args.undo {
-            true if may_share => {}
-            true => directory.check_name()?,
-            false => directory.reserve_name(may_share)?,
+        if args.undo && !may_share {
+            directory.check_name()?;
         }
+        directory.reserve_name(may_share, !args.undo)?;
         Ok(directory)
     }
 
     /// Keeps two apps on one machine, whose directories are both called `data`, from sharing their databases by
     /// accident. `DIR/db/.NAME.dir-of` is a link to the directory that owns the name.
-    fn reserve_name(&self, may_share: bool) -> anyhow::Result<()> {
+    fn reserve_name(&self, may_share: bool, records: bool) -> anyhow::Result<()> {
         let record = self.databases.directory().join(format!(".{}.dir-of", self.name));
         match record.canonicalize() {
             Ok(other) => ensure!(
@@ -117,6 +116,7 @@ impl AppDirectory {
                 self.name,
                 other.display()
             ),
+            Err(_) if !records => {}
             // The app runs even if the record can't be written.
             Err(_) => drop(remove_if_there(&record).and_then(|_| symlink(&self.root, &record))),
         }
@@ -135,14 +135,10 @@ impl AppDirectory {
                 names.push(stem.trim_start_matches('.').to_owned());
             }
         }
-        match names.first() {
-            Some(other) if !names.contains(&self.name) => {
-                bail!(
-                    "this directory is replicated under another name: add --name {other}, and leave out --db"
-                )
-            }
-            _ => Ok(()),
+        if let Some(other) = names.first().filter(|_| !names.contains(&self.name)) {
+            bail!("this directory is replicated under another name: add --name {other}, and leave out --db");
         }
+        Ok(())
     }
 
     fn catalog_name(&self) -> String {
@@ -321,8 +317,17 @@ impl AppDirectory {
                 }
             }
             let (mut links, mut layout) = (self.links_at(&self.root), catalog.layout()?);
-            // Links of `--db` aren't in the catalog.
-            links.retain(|_, name| catalog.has(name).unwrap_or_default());
+            // Links of `--db`, or of a directory with another name, aren't in the catalog.
+            let is_listed = |name: &String| catalog.has(name).unwrap_or_default();
+            if let Some((path, name)) =
+                links.iter().find(|(path, name)| layout.contains_key(*path) && !is_listed(name))
+            {
+                let (path, catalog) = (path.display(), self.catalog_name());
+                bail!(
+                    "{path} links to the database {name}, but {catalog} has another one there; check --name"
+                );
+            }
+            links.retain(|_, name| is_listed(name));
             layout.retain(|path, name| !self.databases.is_copy(&self.root.join(path), name));
             self.apply(&mut links, layout);
         }
@@ -331,10 +336,16 @@ impl AppDirectory {
             self.databases.undo(&path, is_local, stop).with_context(|| path.display().to_string())?;
         }
         if let Some(path) = lock(&self.blocked).first() {
-            bail!("{} was not ejected: move away what is in its place, and try again", path.display());
+            bail!(
+                "{} was not ejected, as another file is in its place. If that was ejected earlier, keep it; otherwise \
+                 move it away, and try again",
+                path.display()
+            );
         }
         if links.is_empty() {
-            note!("{} has no databases of the catalog {} to eject", self.root.display(), self.catalog_name());
+            let name = self.catalog_name();
+            ensure!(catalog.is_some(), "the cluster has no catalog {name}; check --data-dir and --name");
+            note!("{} has no replicated databases; nothing to eject", self.root.display());
         }
         Ok(())
     }

@@ -500,6 +500,14 @@ fn eject_writes_every_database_of_a_directory_or_fails() {
 
     let text = refused(&run("run --eject --dir data"));
     assert!(text.contains("add --name shop"), "{text}");
+    // Regression: these succeeded, and the last one wrote the other app's database.
+    create(&dir.join("blog/a.db"), 4);
+    printed(&run("run --dir blog -- true"));
+    for flags in ["--dir data --name typo", "--dir new/blog", "--db data/a.db", "--dir blog --name shop"] {
+        refused(&run(&format!("run --eject {flags}")));
+    }
+    assert!(dir.join("blog/a.db").is_symlink());
+
     let eject = || run("run --eject --dir data --name shop");
     let text = refused(&eject());
     assert!(text.contains("b.db was not ejected"), "{text}");
