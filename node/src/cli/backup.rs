@@ -29,14 +29,13 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     let cleanup = CleanupGuard::watch()?;
     let client = Client::with(&args.client)?;
     let at = time::resolve_optional("--at", args.at.as_deref())?;
-    let allows_stale = args.noleader || at.is_some();
     let files: Vec<(String, PathBuf)> = match (&args.file, &args.all) {
         (Some(file), None) => {
             warn_if_misnamed(args, file);
-            vec![(database::choose_to_copy(&client, args.db.as_deref(), allows_stale)?, file.clone())]
+            vec![(database::choose_to_copy(&client, args.db.as_deref(), args.noleader)?, file.clone())]
         }
         (_, Some(dir)) => {
-            if !allows_stale {
+            if !args.noleader {
                 database::current_listing(&client)?;
             }
             let names = database::names(&databases(&client)?);

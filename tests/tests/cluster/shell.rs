@@ -136,6 +136,10 @@ fn transactions_span_statements_on_a_follower() {
     assert!(ran.error.contains("the open transaction is rolled back"), "{ran:?}");
     let ran = shell(address, &[], "COMMIT; ROLLBACK; SELECT count(*) FROM x;");
     assert_eq!((ran.status, &*ran.out), (1, "1\n"), "{ran:?}");
+    // Regression: the DELETE was committed.
+    let ran =
+        shell(address, &[], "SAVEPOINT s; DELETE FROM x; ROLLBACK TO s; ROLLBACK; SELECT count(*) FROM x;");
+    assert_eq!((ran.status, &*ran.out), (1, "1\n"), "{ran:?}");
     // After SQLite rolls a transaction back, the script's statements are skipped up to its COMMIT.
     let script = "CREATE TABLE u(a UNIQUE); INSERT INTO u VALUES(1);\nBEGIN; INSERT INTO u VALUES(2);\n\
         INSERT OR ROLLBACK INTO u VALUES(1);\nINSERT INTO u VALUES(3);\nCOMMIT;\nSELECT count(*) FROM u;";

@@ -39,7 +39,7 @@ fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Re
     shell.output.flush()?;
     let state = shell.session.database_parameters()?;
     let client = shell.session.nodes.reachable_client()?;
-    let name = shell.session.chosen_database().unwrap_or_default().to_owned();
+    let name = shell.session.database()?;
     let done = backup::download(&client, &format!("/db/backup?{state}&{parameters}"), &name, true, &target);
     let done = done.map_err(|error| interrupted(shell, error))?;
     if target.is_file() {

@@ -25,6 +25,8 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(20);
 const TRANSACTION_LIMITS: &str = "timeout=1h&idle=60s";
 /// Timeout of the queries for tab completion.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
+const NEEDS_TRANSACTION: &str =
+    "savepoints only work inside a transaction; BEGIN opens a transaction, and COMMIT or ROLLBACK ends it";
 
 pub(super) const LEVELS: [&str; 5] = ["none", "weak", "linearizable", "strong", "auto"];
 
@@ -45,7 +47,7 @@ pub(in crate::cli) struct ShellSession {
     database: String,
     /// Whether `database` has been chosen. The default is chosen on first use, as cluster commands need no database.
     is_chosen: bool,
-    /// Whether a node that may lag has named the default. That is good enough only for reads that may be stale.
+    /// Whether a node that may lag has named the default. That is good enough only for reads at the level `none`.
     is_stale: bool,
     pub(super) level: String,
     /// The point in time of `--at`.
@@ -122,7 +124,9 @@ impl ShellSession {
             }
             response => response?,
         };
-        if matches!(self.nodes.server, Server::Other(_)) || matches!(response.status().as_u16(), 403 | 404) {
+        // A proxy's error lacks a node's headers, too.
+        let is_other = matches!(self.nodes.server, Server::Other(_)) && !response.status().is_server_error();
+        if is_other || matches!(response.status().as_u16(), 403 | 404) {
             return Ok(Value::Null);
         }
         if !response.status().is_success() {
@@ -200,7 +204,10 @@ impl ShellSession {
         match (kind, &self.transaction) {
             (StatementKind::Empty, _) => return Ok(ReplySummary::default()),
             (StatementKind::Begin, Transaction::None) => {
-                return self.begin_for_user().map(|()| ReplySummary::default());
+                return self.begin().map(|()| ReplySummary::default()).map_err(|why| self.fail_to_begin(why));
+            }
+            (StatementKind::Savepoint, Transaction::None) => {
+                return Err(self.fail_to_begin(ShellError::message(NEEDS_TRANSACTION)));
             }
             (StatementKind::Begin, Transaction::Open { .. }) => {
                 return Err(ShellError::message("cannot start a transaction within a transaction"));
@@ -212,7 +219,7 @@ impl ShellSession {
                     "not run: the transaction that it belongs to is lost; ROLLBACK first",
                 ));
             }
-            _ => self.resolve(kind)?,
+            _ => self.resolve(kind == StatementKind::Read && self.level == "none")?,
         }
         let statement: Vec<Value> = std::iter::once(json!(sql)).chain(params.iter().cloned()).collect();
         let body = json!([statement]).to_string();
@@ -260,14 +267,13 @@ impl ShellSession {
 
     /// The parameters that name the database and the point in time, if any.
     pub(super) fn database_parameters(&mut self) -> Result<String, ShellError> {
-        self.resolve(StatementKind::Read)?;
+        self.resolve(false)?;
         Ok(format!("db={}{}", self.database, self.at_parameter()))
     }
 
     /// Chooses the database, and has a node resolve a relative time to a log index. Later statements reuse both.
-    fn resolve(&mut self, kind: StatementKind) -> Result<(), ShellError> {
-        let reads_locally = kind == StatementKind::Read && matches!(&*self.level, "none" | "auto");
-        self.choose(reads_locally || self.pinned.is_some())?;
+    fn resolve(&mut self, allows_stale: bool) -> Result<(), ShellError> {
+        self.choose(allows_stale)?;
         if self.pinned.as_ref().is_none_or(|pinned| !pinned.is_unresolved(&self.database)) {
             return Ok(());
         }
@@ -389,15 +395,12 @@ impl ShellSession {
         Ok(failed.or_else(|| Some((0, body["error"].as_str()?.to_owned()))))
     }
 
-    /// If the cluster can't begin the transaction, it counts as lost, so that a script's next statements aren't committed
-    /// alone.
-    fn begin_for_user(&mut self) -> Result<(), ShellError> {
-        self.begin().inspect_err(|why| {
-            let is_supported = self.pinned.is_none() && !matches!(self.nodes.server, Server::Other(_));
-            if is_supported && !self.nodes.was_interrupted() {
-                self.transaction = Transaction::Lost(why.to_string());
-            }
-        })
+    /// A transaction that can't begin counts as lost, so that a script's next statements aren't committed alone.
+    fn fail_to_begin(&mut self, why: ShellError) -> ShellError {
+        if self.pinned.is_none() {
+            self.transaction = Transaction::Lost(why.to_string());
+        }
+        why
     }
 
     fn begin(&mut self) -> Result<(), ShellError> {
@@ -527,8 +530,7 @@ impl ShellSession {
 /// Rewrites an error's advice about an HTTP parameter to name the equivalent shell command.
 fn adapt_advice(error: String) -> String {
     if error.starts_with("transactions can't be begun or ended by a statement") {
-        return "savepoints only work inside a transaction; BEGIN opens a transaction, and COMMIT or ROLLBACK ends it"
-            .into();
+        return NEEDS_TRANSACTION.into();
     }
     for (http_advice, shell_advice) in [
         ("; name one with the parameter db", "; .db NAME switches to another one"),

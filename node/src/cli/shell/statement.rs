@@ -16,6 +16,8 @@ pub(super) enum StatementKind {
     Commit,
     /// A rollback of the transaction, not to a savepoint.
     Rollback,
+    /// Outside a transaction, SQLite would begin one.
+    Savepoint,
     /// The statement is safe to repeat.
     Read,
     /// The statement changes which tables and columns there are.
@@ -32,6 +34,7 @@ pub(super) fn kind(sql: &str) -> StatementKind {
         _ if is_any(first, &["begin"]) => StatementKind::Begin,
         _ if is_any(first, &["commit", "end"]) => StatementKind::Commit,
         _ if is_any(first, &["rollback"]) && !has(&["to"]) => StatementKind::Rollback,
+        _ if is_any(first, &["savepoint"]) => StatementKind::Savepoint,
         // An assignment may change the database, and must not be retried like a read.
         _ if is_any(first, &["pragma"]) && sql.contains('=') => StatementKind::Write,
         _ if is_any(first, &["select", "values", "explain", "pragma"]) => StatementKind::Read,
