@@ -140,6 +140,14 @@ fn transactions_span_statements_on_a_follower() {
     let ran =
         shell(address, &[], "SAVEPOINT s; DELETE FROM x; ROLLBACK TO s; ROLLBACK; SELECT count(*) FROM x;");
     assert_eq!((ran.status, &*ran.out), (1, "1\n"), "{ran:?}");
+    // Regression: the words after BEGIN and ROLLBACK were ignored.
+    for script in [
+        "BEGIN\nINSERT INTO x VALUES(4); DELETE FROM x; COMMIT;",
+        "BEGIN; ROLLBACK s; DELETE FROM x; ROLLBACK;",
+    ] {
+        let ran = shell(address, &[], &format!("{script} SELECT count(*) FROM x;"));
+        assert!(ran.status == 1 && ran.out == "1\n" && ran.error.contains("syntax error"), "{ran:?}");
+    }
     // After SQLite rolls a transaction back, the script's statements are skipped up to its COMMIT.
     let script = "CREATE TABLE u(a UNIQUE); INSERT INTO u VALUES(1);\nBEGIN; INSERT INTO u VALUES(2);\n\
         INSERT OR ROLLBACK INTO u VALUES(1);\nINSERT INTO u VALUES(3);\nCOMMIT;\nSELECT count(*) FROM u;";

@@ -157,6 +157,16 @@ impl Nodes {
         };
         let at = client.address();
         match sent {
+            // A proxy may have forwarded the request before it failed.
+            Ok(response) if response.status().is_server_error() && version_of(&response).is_none() => {
+                let why = format!("{at}: {}", error_message(response));
+                Err(match request.is_idempotent {
+                    true => AttemptError::Retryable(why),
+                    false => AttemptError::Final(ShellError::message(format!(
+                        "outcome unknown: {why}; the statement may or may not have been executed"
+                    ))),
+                })
+            }
             Ok(response) => {
                 self.identify_server(&response);
                 match response.status().as_u16() {
@@ -204,8 +214,7 @@ impl Nodes {
     }
 
     fn identify_server(&mut self, response: &Response<Body>) {
-        let version = response.headers().get("x-rqlite-version").and_then(|value| value.to_str().ok());
-        self.server = match version {
+        self.server = match version_of(response) {
             Some(version) if version.contains("quire") => Server::Quire,
             Some(version) => Server::Other(format!("rqlite {version}")),
             None => Server::Other("a server without a version".into()),
@@ -236,6 +245,11 @@ enum AttemptError {
     Final(ShellError),
     /// The node accepted the request, and didn't respond in time.
     TimedOut(ShellError),
+}
+
+/// The version that a node, or rqlite, puts into each response.
+fn version_of(response: &Response<Body>) -> Option<&str> {
+    response.headers().get("x-rqlite-version")?.to_str().ok()
 }
 
 /// Whether the request certainly didn't reach the node.
@@ -277,6 +291,30 @@ mod tests {
             assert!(!was_not_sent(&io(ambiguous)), "{ambiguous}");
         }
         assert!(!was_not_sent(&ureq::Error::Timeout(Timeout::RecvResponse)));
+    }
+
+    /// Regression: the write was sent again.
+    #[test]
+    fn a_proxys_error_leaves_the_outcome_of_a_write_unknown() {
+        use std::io::{BufRead as _, BufReader, Write as _};
+        let proxy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut nodes =
+            Nodes::new(Client::new(&proxy.local_addr().unwrap().to_string()), &[], Arc::default());
+        let served = std::thread::spawn(move || {
+            let (mut stream, _) = proxy.accept().unwrap();
+            BufReader::new(&stream).read_until(b']', &mut Vec::new()).unwrap();
+            stream.write_all(b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n").unwrap();
+        });
+        let request = NodeRequest {
+            path: "/db/request",
+            body: Some("[]"),
+            is_idempotent: false,
+            timeout: FAILOVER_TIMEOUT,
+        };
+        let error = nodes.send(request).unwrap_err().to_string();
+        assert!(error.contains("outcome unknown") && error.contains("503"), "{error}");
+        assert_eq!(nodes.server, Server::Unknown);
+        served.join().unwrap();
     }
 
     #[test]

@@ -10,7 +10,7 @@ use super::error::ShellError;
 use super::nodes::{NodeRequest, Nodes, Server, describe_error, error_message, was_not_sent};
 use super::pinned::PinnedState;
 use super::reply::{self, CollectedRows, ReplyError, ReplySummary, Rows};
-use super::statement::{StatementKind, kind};
+use super::statement::{StatementKind, kind, unexpected_word};
 use crate::cli::backup::escape;
 use crate::cli::client::{Client, unauthorized_message};
 use crate::cli::database::{self, MAIN};
@@ -124,9 +124,7 @@ impl ShellSession {
             }
             response => response?,
         };
-        // A proxy's error lacks a node's headers, too.
-        let is_other = matches!(self.nodes.server, Server::Other(_)) && !response.status().is_server_error();
-        if is_other || matches!(response.status().as_u16(), 403 | 404) {
+        if matches!(self.nodes.server, Server::Other(_)) || matches!(response.status().as_u16(), 403 | 404) {
             return Ok(Value::Null);
         }
         if !response.status().is_success() {
@@ -201,6 +199,13 @@ impl ShellSession {
         rows: &mut dyn Rows,
     ) -> Result<ReplySummary, ShellError> {
         let kind = kind(sql);
+        if matches!(kind, StatementKind::Begin | StatementKind::Commit | StatementKind::Rollback)
+            && let Some(word) = unexpected_word(sql)
+        {
+            let why = ShellError::message(format!("near \"{word}\": syntax error"));
+            let begins = kind == StatementKind::Begin && matches!(self.transaction, Transaction::None);
+            return Err(if begins { self.fail_to_begin(why) } else { why });
+        }
         match (kind, &self.transaction) {
             (StatementKind::Empty, _) => return Ok(ReplySummary::default()),
             (StatementKind::Begin, Transaction::None) => {
