@@ -38,8 +38,16 @@ pub struct Count {
     done: u64,
 }
 
+/// The counts of a run.
+#[derive(Debug, Default)]
+pub struct Counts {
+    counts: Vec<Count>,
+    /// The number of inserts with an unknown outcome after the last count.
+    unknown: u64,
+}
+
 /// Inserts rows until the run ends, and counts them.
-pub fn count(shared: &Shared) -> Vec<Count> {
+pub fn count(shared: &Shared) -> Counts {
     const INSERT: &str = r#"["INSERT INTO t(body) VALUES (randomblob(300))", "SELECT count(*) FROM t"]"#;
     let (mut rng, mut counts, mut rows, mut unknown) = (Rng::new(shared.seed), Vec::new(), 0, 0);
     while !shared.should_stop() {
@@ -65,23 +73,23 @@ pub fn count(shared: &Shared) -> Vec<Count> {
         (rows, unknown) = (found, 0);
         counts.push(Count { rows: found, entry, sent, done: now() });
     }
-    counts
+    Counts { counts, unknown }
 }
 
 /// The minimum and maximum row count at a time: every insert acknowledged by then, plus any that were in flight.
-fn row_bounds_at(counts: &[Count], time: u64) -> (u64, u64) {
+fn row_bounds_at(counts: &[Count], unknown: u64, time: u64) -> (u64, u64) {
     let most = |fits: &dyn Fn(&&Count) -> bool| counts.iter().filter(fits).map(|count| count.rows).max();
     let fewest = most(&|count| count.done + CLOCK_TOLERANCE_MS <= time).unwrap_or_default();
     // Inserts with an unknown outcome precede the next count.
     let next = counts.iter().find(|count| count.sent > time + CLOCK_TOLERANCE_MS).map(|count| count.rows - 1);
-    (fewest, next.or(most(&|_| true)).unwrap_or_default())
+    (fewest, next.unwrap_or(most(&|_| true).unwrap_or_default() + unknown))
 }
 
 /// Restores `restores` random points in time, and checks their row counts.
 pub fn verify(
     nodes: &Nodes,
     (store, dir): (&Store, &Path),
-    counts: &[Count],
+    Counts { counts, unknown }: &Counts,
     restores: usize,
     seed: u64,
 ) -> anyhow::Result<()> {
@@ -93,7 +101,7 @@ pub fn verify(
         let time = first.done + CLOCK_TOLERANCE_MS + rng.below((last.done - first.done).max(1));
         let (at, (fewest, most)) = match number % 2 {
             0 => (count.entry.to_string(), (count.rows, count.rows)),
-            _ => (rfc3339(time), row_bounds_at(counts, time)),
+            _ => (rfc3339(time), row_bounds_at(counts, *unknown, time)),
         };
         restore(store, COUNTED, &at, &out)?;
         let found = rows(&out, "SELECT count(*) FROM t");
