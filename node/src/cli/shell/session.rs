@@ -524,7 +524,8 @@ impl ShellSession {
 
     /// Ends the session. Rolls back an open transaction, and returns whether there was one.
     pub(super) fn close(&mut self) -> bool {
-        let was_open = !matches!(self.transaction, Transaction::None);
+        // A lost one was reported as an error.
+        let was_open = matches!(self.transaction, Transaction::Open { .. });
         if was_open {
             let _ = self.rollback();
         }
