@@ -10,13 +10,12 @@
 
 use nix::errno::Errno;
 use nix::libc::{self, seccomp_notif, seccomp_notif_addfd, seccomp_notif_resp, sock_filter};
-use nix::poll::{PollFd, PollFlags, ppoll};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use quire_vfs::fault::is_on_old_kernel;
 use std::ffi::c_void;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
 
 const _: () = assert!(size_of::<seccomp_notif>() == 80 && size_of::<seccomp_notif_addfd>() == 24);
 
@@ -96,16 +95,16 @@ impl Listener {
     }
 
     /// Waits for the program's next call, or for its exit.
-    fn poll(&self, timeout: Option<Duration>) -> PollFlags {
+    fn poll(&self, timeout: PollTimeout) -> PollFlags {
         let mut polled = [PollFd::new(self.fd.as_fd(), PollFlags::POLLIN)];
-        let _ = ppoll(&mut polled, timeout.map(Into::into), None);
+        let _ = poll(&mut polled, timeout);
         polled[0].revents().unwrap_or(PollFlags::empty())
     }
 
     /// The next notification; `None` once no process has the filter any more.
     pub(super) fn next(&self) -> Option<seccomp_notif> {
         loop {
-            if self.needs_poll && self.poll(None).contains(PollFlags::POLLHUP) {
+            if self.needs_poll && self.poll(PollTimeout::NONE).contains(PollFlags::POLLHUP) {
                 return None;
             }
             // SAFETY: the struct consists of integers, and the kernel requires it to be zeroed.
@@ -120,7 +119,7 @@ impl Listener {
                 // ENOENT: the calling thread was interrupted or killed meanwhile, or no process is left.
                 Err(error @ (Errno::EINTR | Errno::ENOENT)) => {
                     self.interrupted.fetch_add(u64::from(error == Errno::ENOENT), Relaxed);
-                    if self.poll(Some(Duration::ZERO)).contains(PollFlags::POLLHUP) {
+                    if self.poll(PollTimeout::ZERO).contains(PollFlags::POLLHUP) {
                         return None;
                     }
                 }
