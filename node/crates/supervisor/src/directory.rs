@@ -126,6 +126,10 @@ impl Supervisor {
         }
         if precedes_journal(thread, address, name) && directory.covers(&path) {
             let found = path.symlink_metadata();
+            // Another thread has just replicated the path. Its link may still dangle, and SQLite's open refuses a link.
+            if found.as_ref().is_ok_and(|found| found.is_symlink()) {
+                return Ok(true);
+            }
             // Leave opens that would fail anyway to the kernel.
             let is_refused = match &found {
                 Ok(found) => found.is_dir() || flags & libc::O_EXCL != 0,

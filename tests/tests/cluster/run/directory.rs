@@ -537,3 +537,16 @@ with concurrent.futures.ThreadPoolExecutor(6) as pool:
     machines.run(1, &format!("/usr/bin/python3 -c \"{app}\""));
     machines.expect(1, "sql 20.db 'SELECT count(*) FROM t'", "6");
 }
+
+/// Regression: an open failed if another thread's link appeared during it.
+#[test]
+fn threads_can_open_a_path_while_it_becomes_a_link() {
+    let app = "
+import concurrent.futures, sqlite3, time
+def connect(tenant, thread):
+    time.sleep(thread * (tenant % 13) / 8000)
+    sqlite3.connect(f'{tenant}.db').close()
+with concurrent.futures.ThreadPoolExecutor(10) as pool:
+    for tenant in range(300): list(pool.map(connect, [tenant] * 10, range(10)))";
+    Machines::start(1).run(1, &format!("/usr/bin/python3 -c \"{app}\""));
+}
