@@ -303,10 +303,18 @@ fn a_new_member_that_leads_at_once_leaves_no_gap() {
 
     let new = test.cluster.add().unwrap();
     test.node_mut(new).set_flags(&[]);
-    test.node_mut(new).env = vec![("QUIRE_CLAIMS_FIT".into(), "1".into())];
     test.start_node(new);
     test.wait_voters(&[1, new]);
     assert!(test.node(new).raft()["purged_index"].as_u64() > Some(skipped));
+    test.wait("a transfer to be refused", || {
+        let response =
+            post(&address, "/leader?wait&timeout=2s", &json!({ "id": new.to_string() }).to_string());
+        assert_eq!(response.status, 503, "{response:?}");
+        response.body.contains("its log lacks entries that the archive needs")
+    });
+    test.kill(new);
+    test.node_mut(new).env = vec![("QUIRE_CLAIMS_FIT".into(), "1".into())];
+    test.start_node(new);
     let term = || test.node(new).raft()["term"].as_u64();
     let before = term();
     // At first, the node that has the entries can't take over.

@@ -106,7 +106,7 @@ impl Run<'_> {
         self.site.kill_at_steps(self.site.nodes.len() - 1, round.kills / 2, &mut self.rng)?;
         self.site.kill_at_steps(0, round.kills % 2, &mut self.rng)?;
         self.site.wait_ready()?;
-        self.site.make_newest_lead()
+        self.site.make_newest_lead(round.store_fault.is_some())
     }
 
     fn grow(&mut self, round: Round) -> anyhow::Result<()> {

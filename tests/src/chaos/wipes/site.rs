@@ -20,6 +20,7 @@ const FLAGS: &str = "--log-segment-mib 1 --log-retain-mib 1 --checkpoint-mib 1 -
 /// The machines that members run on. One more is a spare, for volumes that return elsewhere.
 pub(super) const MACHINES: usize = 3;
 const MAX_LOST_VOLUMES: usize = 8;
+const SHORT_LOG: &str = "its log lacks entries that the archive needs";
 
 /// A volume that the cluster has gone on without.
 #[derive(Debug)]
@@ -215,15 +216,22 @@ impl<'a> Site<'a> {
         retry(|| self.nodes.iter().find(leads).context("there is no leader"))
     }
 
-    /// Transfers the leadership to the newest member, which may lack the archive's flag.
-    pub(super) fn make_newest_lead(&self) -> anyhow::Result<()> {
+    /// Transfers the leadership to the newest member, which may lack the archive's flag. While the store fails, the
+    /// archive may end before that member's snapshot. The transfer is refused then, as it would leave a gap.
+    pub(super) fn make_newest_lead(&self, store_fails: bool) -> anyhow::Result<()> {
         let newest = self.nodes.last().context("a member")?;
         retry(|| {
             let leader = self.leader()?;
-            if leader.machine != newest.machine {
-                leader.post("/leader?wait", &json!({ "id": newest.id()? }))?;
+            if leader.machine == newest.machine {
+                return Ok(());
             }
-            Ok(())
+            match leader.post("/leader?wait", &json!({ "id": newest.id()? })) {
+                Err(why) if store_fails && why.to_string().contains(SHORT_LOG) => {
+                    println!("        the transfer is refused: {SHORT_LOG}");
+                    Ok(())
+                }
+                result => result.map(drop),
+            }
         })
     }
 

@@ -33,14 +33,13 @@ pub enum LeaderError {
 pub(super) struct Attempts {
     deadline: Instant,
     has_begun: bool,
-    /// Why the last attempt failed.
-    why: String,
+    /// Why the last attempt failed; `None` if it found no leader.
+    why: Option<String>,
 }
 
 impl Attempts {
     pub(super) fn within(timeout: Duration) -> Attempts {
-        let why = "there is no leader".to_owned();
-        Attempts { deadline: Instant::now() + timeout, has_begun: false, why }
+        Attempts { deadline: Instant::now() + timeout, has_begun: false, why: None }
     }
 
     /// Waits until the next attempt is due, and returns the time that is left for it. Returns `None` after the
@@ -57,8 +56,12 @@ impl Attempts {
         self.why = match response {
             PeerResponse::Index(index) => return Some(Ok(index)),
             PeerResponse::Refused(why) => return Some(Err(LeaderError::Refused(why))),
-            PeerResponse::Unavailable(why) => why,
-            PeerResponse::NotLeader(_) => "there is no leader".into(),
+            // The deadline has cut this attempt short, so the previous one tells more about the cause.
+            PeerResponse::Unavailable(_) if self.why.is_some() && Instant::now() >= self.deadline => {
+                return None;
+            }
+            PeerResponse::Unavailable(why) => Some(why),
+            PeerResponse::NotLeader(_) => None,
             PeerResponse::Hello { .. }
             | PeerResponse::NotMember
             | PeerResponse::Duplicate(_)
@@ -66,14 +69,14 @@ impl Attempts {
             | PeerResponse::Holders(_)
             | PeerResponse::Fitness(_)
             | PeerResponse::Counters(_)
-            | PeerResponse::Claim { .. } => "malformed response from the leader".into(),
+            | PeerResponse::Claim { .. } => Some("malformed response from the leader".into()),
         };
         None
     }
 
     /// The error to return once the deadline has passed.
     pub(super) fn into_error(self) -> LeaderError {
-        LeaderError::Unavailable(self.why)
+        LeaderError::Unavailable(self.why.unwrap_or_else(|| "there is no leader".into()))
     }
 }
 
@@ -174,4 +177,27 @@ pub(super) async fn call_address(
 ) -> Result<PeerResponse, RequestError> {
     let bytes = node.raft().request_addr(address, request.message(), deadline).await?;
     Ok(PeerResponse::decode(&bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The error after attempts with these responses, of which the last one ends at the deadline.
+    async fn error_after(earlier: PeerResponse, last: &str) -> String {
+        let mut attempts = Attempts::within(ATTEMPT_TIMEOUT);
+        attempts.next().await.unwrap();
+        assert!(attempts.definite_result(earlier).is_none());
+        sleep(attempts.next().await.unwrap()).await;
+        assert!(attempts.definite_result(PeerResponse::Unavailable(last.into())).is_none());
+        assert_eq!(attempts.next().await, None);
+        attempts.into_error().to_string()
+    }
+
+    /// Regression: a transfer to an unfit node failed with "no quorum responded in time".
+    #[tokio::test(start_paused = true)]
+    async fn the_timeout_of_the_last_attempt_does_not_hide_the_cause() {
+        assert_eq!(error_after(PeerResponse::Unavailable("unfit".into()), "timeout").await, "unfit");
+        assert_eq!(error_after(PeerResponse::NotLeader(None), "timeout").await, "timeout");
+    }
 }
