@@ -74,20 +74,20 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
         }
     };
     ensure!(!databases.is_empty(), "{url}: this archive has no database at {point}");
+    let mut replaces = args.force;
     if args.into && args.force && args.db.is_none() && args.all.is_none() {
         // The archive's default may be another one than the cluster's.
         let client = Client::with(&args.client)?;
         let default = database::default_of(&database::current_listing(&client)?).ok();
-        let may_overwrite = |name: &String| {
-            default.as_ref() == Some(name) || database::describe_content(&client, name).is_none()
-        };
+        // Any other database must be empty, which the node checks again in the transaction that loads it.
+        replaces = databases.iter().all(|name| default.as_ref() == Some(name));
         ensure!(
-            databases.iter().all(may_overwrite),
+            replaces || databases.iter().all(|name| database::describe_content(&client, name).is_none()),
             "name the database to overwrite with --db; nothing was changed"
         );
     }
     if args.into {
-        return source.restore(args, &databases, &cleanup);
+        return source.restore(args, &databases, replaces, &cleanup);
     }
     let file_of = |name: &str| match (&args.file, &args.all) {
         (Some(file), _) => Ok(file.clone()),

@@ -31,15 +31,17 @@ impl ArchiveSource {
         &self,
         args: &RestoreArgs,
         names: &[String],
+        replaces: bool,
         cleanup: &CleanupGuard,
     ) -> anyhow::Result<ExitCode> {
         let client = Client::with(&args.client)?;
-        if args.force {
+        if replaces {
             confirm_replace(args.confirm, &client, names.iter())?;
         }
         let directory = private_directory("quire-")?;
         cleanup.track(directory.path());
-        let (done, failed) = restore_each(names, |name| self.load(&client, args, name, directory.path()))?;
+        let (done, failed) =
+            restore_each(names, |name| self.load(&client, name, replaces, directory.path()))?;
         report(&done, args.client.json);
         check_all_restored(&failed)
     }
@@ -48,8 +50,8 @@ impl ArchiveSource {
     fn load(
         &self,
         client: &Client,
-        args: &RestoreArgs,
         name: &str,
+        replaces: bool,
         directory: &Path,
     ) -> anyhow::Result<Option<Value>> {
         let has_content = |database: &Value| database["name"] == name && database["pages"].as_u64() > Some(1);
@@ -58,7 +60,7 @@ impl ArchiveSource {
                 eprintln!("{name} is already in the requested state");
                 return Ok(None);
             }
-            ensure!(args.force, "{name} has other content, and was not restored; overwrite it with --force");
+            ensure!(replaces, "{name} has other content, and was not restored; overwrite it with --force");
         }
         let file = directory.join(format!("{name}.db"));
         self.restore_one(name, &file).map_err(|why| match why.downcast_ref() {
@@ -67,7 +69,7 @@ impl ArchiveSource {
             ),
             _ => why,
         })?;
-        let loaded = load(client, StableFile::open(&file)?, name, args.force);
+        let loaded = load(client, StableFile::open(&file)?, name, replaces);
         std::fs::remove_file(&file)?;
         loaded.map(Some)
     }
