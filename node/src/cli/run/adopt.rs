@@ -283,8 +283,7 @@ impl Databases {
                     self.guard(&database)?;
                 }
                 let reservation = target.reserve(may_share)?;
-                // SQLite discards the journals of an empty database, too.
-                remove_journals(&file)?;
+                set_journals_aside(&file)?;
                 link(&database, &file)?;
                 drop(reservation);
                 if app_creates_it {
@@ -611,13 +610,41 @@ fn move_to_link(created: &Path, link: &Path) -> anyhow::Result<()> {
 fn keep_original(file: &Path) -> anyhow::Result<()> {
     let original_path = beside(file, ORIGINAL_SUFFIX);
     if original_path.exists() {
-        let numbered = (1..).map(|number: u32| beside(&original_path, &format!(".{number}")));
-        let earlier = numbered.into_iter().find(|earlier| !earlier.exists()).unwrap_or_default();
+        let earlier = unused_path(&original_path);
         std::fs::rename(&original_path, &earlier).with_context(|| original_path.display().to_string())?;
         note!("renamed the original of an earlier import to {}", earlier.display());
     }
     std::fs::rename(beside(file, IMPORT_SUFFIX), &original_path)
         .with_context(|| original_path.display().to_string())
+}
+
+/// `path`, with a numeric suffix if it exists.
+fn unused_path(path: &Path) -> PathBuf {
+    let numbered = (1..).map(|number: u32| beside(path, &format!(".{number}")));
+    std::iter::once(path.to_owned()).chain(numbered).find(|path| !path.exists()).unwrap_or_default()
+}
+
+/// Clears the journals from a path that has no database and gets a link. SQLite would apply them to the next file there.
+/// One with content is kept: the database may have been moved without it.
+pub(super) fn set_journals_aside(file: &Path) -> anyhow::Result<()> {
+    for journal in ["-wal", "-journal"].map(|suffix| beside(file, suffix)) {
+        if !journal.symlink_metadata().is_ok_and(|found| found.is_file() && found.len() > 0) {
+            continue;
+        }
+        let kept = unused_path(&beside(&journal, ORIGINAL_SUFFIX));
+        match std::fs::rename(&journal, &kept) {
+            Ok(()) => note!(
+                "ATTENTION: {} had no database, and is kept as {}. If that database was moved, it is incomplete without \
+                 this file",
+                journal.display(),
+                kept.display()
+            ),
+            // Another `quire run` makes the same link.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error).with_context(|| format!("can't rename {}", journal.display())),
+        }
+    }
+    Ok(remove_journals(file)?)
 }
 
 /// Rolls an import back: the app's file returns to its path.

@@ -30,7 +30,6 @@ use quire_node_util::files::{beside, remove_if_there};
 use quire_node_util::header::has_sqlite_header;
 use quire_node_util::lock::lock;
 use quire_node_util::name;
-use quire_node_util::replace::remove_journals;
 use quire_vfs::shim::vfs::{is_uncreated, reserve};
 use std::io;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
@@ -518,8 +517,7 @@ impl AppDirectory {
                     "another file occupies the path of the link to the database {name}; move it away, and restart quire run"
                 );
                 create_parents(path)?;
-                // SQLite discards the journals of an empty database, too.
-                remove_journals(path)?;
+                adopt::set_journals_aside(path)?;
                 adopt::link(&database, path)?;
                 self.reserve(&database)
             }

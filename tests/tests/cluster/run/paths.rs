@@ -172,9 +172,10 @@ fn eject_can_use_the_local_replica_without_a_quorum() {
     assert_eq!(quire_tests::hosts::rows(&app, "SELECT * FROM t"), ["7"]);
 }
 
-/// Regression: SQLite applied the WAL of a deleted database to the ejected file.
+/// Regression: SQLite applied the WAL of a deleted database to the ejected file. The WAL of a moved one has its last
+/// commits.
 #[test]
-fn the_wal_of_an_earlier_file_is_removed() {
+fn the_wal_of_an_earlier_file_is_set_aside() {
     let machine = Machine::new();
     let dir = machine.app_dir("app");
     let run =
@@ -190,6 +191,9 @@ fn the_wal_of_an_earlier_file_is_removed() {
     leave_wal();
     run("run --db app.db -- true");
     assert!(!dir.join("app.db-wal").exists());
+    std::fs::copy(dir.join("old.db"), dir.join("moved.db")).unwrap();
+    std::fs::rename(dir.join("app.db-wal.before-quire"), dir.join("moved.db-wal")).unwrap();
+    assert_eq!(quire_tests::hosts::rows(&dir.join("moved.db"), "SELECT * FROM t"), ["1"]);
 
     leave_wal();
     run("run --eject --db app.db");
