@@ -3,6 +3,7 @@
 
 mod https;
 mod import;
+mod transactions;
 
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
 use quire_tests::programs;

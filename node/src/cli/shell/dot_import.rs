@@ -11,6 +11,7 @@ use std::path::Path;
 
 pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     shell.session.check_not_historical(".import")?;
+    shell.session.check_no_transaction(".import")?;
     let mut separator = None;
     let mut options =
         ImportOptions { null: shell.style.null.clone(), may_be_empty: true, ..ImportOptions::default() };

@@ -8,6 +8,8 @@ pub(in crate::cli) enum ShellError {
     /// The server's error for a statement, or the shell's for a command.
     #[error("{0}")]
     Message(String),
+    #[error("{0}: a transaction is open; COMMIT or ROLLBACK first")]
+    InTransaction(String),
     #[error("interrupted{0}")]
     Interrupted(&'static str),
     #[error("writing the results: {0}")]

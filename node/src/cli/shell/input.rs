@@ -1,5 +1,6 @@
 //! Splits lines into statements and dot commands. A statement may span lines, and ends by the rules of
-//! `sqlite3_complete`. A dot command is a line that begins with a dot while no statement is open.
+//! `sqlite3_complete`. A dot command is a line that begins with a dot while no statement is open, and `#` begins a
+//! comment there.
 
 use quire_node_server::backup::script::MAX_STATEMENT;
 use quire_node_server::sql::splitter::Splitter;
@@ -31,6 +32,9 @@ impl InputBuffer {
         let mut items = Vec::new();
         for line in lines.split('\n') {
             self.lines += 1;
+            if self.text.is_empty() && line.starts_with('#') {
+                continue;
+            }
             if self.text.is_empty() && line.starts_with('.') {
                 items.push(InputItem { is_dot: true, text: line.trim_end().to_owned(), line: self.lines });
                 continue;

@@ -345,6 +345,10 @@ impl Shell {
         };
         eprintln!("Error{location}: {}", visible(&error.to_string()));
         self.has_failed = true;
+        // A script would commit the rest, such as the DELETE before an `.import`.
+        if matches!(error, ShellError::InTransaction(_)) && !self.may_ask() {
+            self.session.abort(&error.to_string());
+        }
         match error {
             _ if self.bails_on_error => Flow::Quit(1),
             ShellError::Interrupted(_) => Flow::Stop,
@@ -395,7 +399,7 @@ impl Shell {
             self.has_failed = true;
         }
         match (flow, self.output.flush()) {
-            (Flow::Quit(status), _) => status,
+            (Flow::Quit(status @ 1..), _) => status,
             (_, Err(error)) if error.kind() == std::io::ErrorKind::BrokenPipe => EXIT_BROKEN_PIPE,
             _ if self.is_interactive => 0,
             _ => u8::from(self.has_failed),

@@ -217,6 +217,8 @@ impl Nodes {
         self.server = match version_of(response) {
             Some(version) if version.contains("quire") => Server::Quire,
             Some(version) => Server::Other(format!("rqlite {version}")),
+            // A proxy may have refused the request.
+            None if !response.status().is_success() => return,
             None => Server::Other("a server without a version".into()),
         };
     }
@@ -248,7 +250,7 @@ enum AttemptError {
 }
 
 /// The version that a node, or rqlite, puts into each response.
-fn version_of(response: &Response<Body>) -> Option<&str> {
+pub(super) fn version_of(response: &Response<Body>) -> Option<&str> {
     response.headers().get("x-rqlite-version")?.to_str().ok()
 }
 

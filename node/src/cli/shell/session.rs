@@ -7,7 +7,7 @@
 
 use super::cell::Cell;
 use super::error::ShellError;
-use super::nodes::{NodeRequest, Nodes, Server, describe_error, error_message, was_not_sent};
+use super::nodes::{NodeRequest, Nodes, Server, describe_error, error_message, version_of, was_not_sent};
 use super::pinned::PinnedState;
 use super::reply::{self, CollectedRows, ReplyError, ReplySummary, Rows};
 use super::statement::{StatementKind, kind, unexpected_word};
@@ -124,7 +124,8 @@ impl ShellSession {
             }
             response => response?,
         };
-        if matches!(self.nodes.server, Server::Other(_)) || matches!(response.status().as_u16(), 403 | 404) {
+        let is_denied = response.status() == 403 && version_of(&response).is_some();
+        if matches!(self.nodes.server, Server::Other(_)) || response.status() == 404 || is_denied {
             return Ok(Value::Null);
         }
         if !response.status().is_success() {
@@ -160,9 +161,7 @@ impl ShellSession {
     pub(super) fn check_no_transaction(&self, command: &str) -> Result<(), ShellError> {
         match self.transaction {
             Transaction::None => Ok(()),
-            _ => Err(ShellError::message(format!(
-                "{command}: a transaction is open; COMMIT or ROLLBACK first"
-            ))),
+            _ => Err(ShellError::InTransaction(command.to_owned())),
         }
     }
 
@@ -231,6 +230,7 @@ impl ShellSession {
         // A node would close the connection while the body is being sent.
         if body.len() > MAX_BODY {
             let why = format!("the statement has more than {} MiB as JSON", MAX_BODY >> 20);
+            self.abort(&why);
             return Err(ShellError::message(why));
         }
         let response = match &self.transaction {
@@ -247,7 +247,13 @@ impl ShellSession {
                 self.request(&parameters, &body, kind == StatementKind::Read)?
             }
         };
-        self.read(response, kind, rows)
+        self.read(response, kind, rows).map_err(|error| match (&error, &self.transaction) {
+            // The node has recognized a statement that `kind` hasn't.
+            (ShellError::Message(why), Transaction::None) if why == NEEDS_TRANSACTION => {
+                self.fail_to_begin(error)
+            }
+            _ => error,
+        })
     }
 
     /// Runs statements outside a transaction, on any reachable node.
@@ -300,7 +306,7 @@ impl ShellSession {
     }
 
     fn read(
-        &self,
+        &mut self,
         response: Response<Body>,
         kind: StatementKind,
         rows: &mut dyn Rows,
@@ -316,7 +322,9 @@ impl ShellSession {
             }
             Err(error) if kind == StatementKind::Read => return Err(ShellError::message(error.to_string())),
             Err(error) => {
-                return Err(ShellError::message(format!("{error}; the statement may have been executed")));
+                let why = format!("{error}; the statement may have been executed");
+                self.abort(&why);
+                return Err(ShellError::Message(why));
             }
         };
         match summary.error {
@@ -387,9 +395,6 @@ impl ShellSession {
         let (path, client) = (format!("/tx/{id}/execute"), self.nodes.client().at(address));
         let mut response =
             self.send_in_transaction(&client, &path, &json!(statements).to_string(), StatementKind::Write)?;
-        if !response.status().is_success() {
-            return Err(ShellError::message(error_message(response)));
-        }
         let body = response.body_mut().read_json::<Value>();
         let body = body.map_err(|error| {
             ShellError::message(format!("{}: {}", client.address(), describe_error(&error)))
@@ -406,6 +411,15 @@ impl ShellSession {
             self.transaction = Transaction::Lost(why.to_string());
         }
         why
+    }
+
+    /// Rolls back an open transaction that lacks a statement for a reason other than SQLite's error, and marks it as lost.
+    pub(super) fn abort(&mut self, why: &str) {
+        if matches!(self.transaction, Transaction::Open { .. }) {
+            // If this fails, the transaction times out.
+            let _ = self.rollback();
+            self.transaction = Transaction::Lost(why.to_owned());
+        }
     }
 
     fn begin(&mut self) -> Result<(), ShellError> {
@@ -436,7 +450,7 @@ impl ShellSession {
         Ok(())
     }
 
-    /// Sends a request within the transaction. Status 404 means that the node has rolled the transaction back.
+    /// Sends a request within the transaction. The transaction is lost unless the request succeeds.
     fn send_in_transaction(
         &mut self,
         client: &Client,
@@ -446,10 +460,13 @@ impl ShellSession {
     ) -> Result<Response<Body>, ShellError> {
         let timeout = self.timeout + RESPONSE_MARGIN;
         let why = match client.send(path, body, timeout) {
-            Ok(response) if !matches!(response.status().as_u16(), 404 | 409) => return Ok(response),
+            Ok(response) if response.status().is_success() => return Ok(response),
             Ok(response) => match error_message(response) {
                 why if is_busy(&why) => return Err(ShellError::Message(why)),
-                why => why,
+                why => {
+                    self.abort(&why);
+                    why
+                }
             },
             Err(_) if self.nodes.was_interrupted() => {
                 return Err(ShellError::Interrupted(match kind {
@@ -512,7 +529,11 @@ impl ShellSession {
     ) -> Result<Result<(u16, String), ureq::Error>, ShellError> {
         let client = self.nodes.client().at(address);
         let response = client.send(&format!("/tx/{id}/{action}"), "", self.timeout + RESPONSE_MARGIN);
-        let response = response.map(|response| (response.status().as_u16(), error_message(response)));
+        let response = response.and_then(|response| match response.status().as_u16() {
+            // A proxy may have forwarded the request before it failed.
+            status @ 500.. if version_of(&response).is_none() => Err(ureq::Error::StatusCode(status)),
+            status => Ok((status, error_message(response))),
+        });
         if let Ok((409, why)) = &response
             && is_busy(why)
         {

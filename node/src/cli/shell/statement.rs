@@ -49,7 +49,9 @@ pub(super) fn kind(sql: &str) -> StatementKind {
 /// The first word of a `BEGIN`, `COMMIT` or `ROLLBACK` that SQLite's syntax doesn't allow. SQLite never sees these statements.
 pub(super) fn unexpected_word(sql: &str) -> Option<String> {
     let mut rest = words(sql.trim_start_matches(BOM)).skip(1).peekable();
-    rest.next_if(|word| is_any(*word, &["deferred", "immediate", "exclusive"]));
+    if kind(sql) == StatementKind::Begin {
+        rest.next_if(|word| is_any(*word, &["deferred", "immediate", "exclusive"]));
+    }
     if rest.next_if(|word| word.is("transaction")).is_some() {
         // Its name.
         rest.next();

@@ -1,0 +1,98 @@
+//! A script's transaction is committed whole or not at all, also through a proxy that fails.
+
+use super::{prints, shell};
+use quire_tests::cluster::TestCluster;
+use quire_tests::http::request;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+
+const COUNT: &str = "SELECT count(*) FROM t";
+
+/// A node whose table `t` has one row.
+fn start() -> (TestCluster, String) {
+    let test = TestCluster::start(1, &[]);
+    let address = test.node(1).http.clone();
+    prints(&address, &[], "CREATE TABLE t(a); CREATE TABLE u(a); INSERT INTO t VALUES(1);");
+    (test, address)
+}
+
+/// Starts a proxy that responds with `status` to requests that contain `trigger`, and returns its address.
+fn start_proxy(node: &str, trigger: &'static str, status: u16) -> String {
+    let (listener, node) = (TcpListener::bind("127.0.0.1:0").unwrap(), node.to_owned());
+    let address = listener.local_addr().unwrap().to_string();
+    let serve = move |mut stream: &TcpStream| {
+        let mut reader = BufReader::new(stream);
+        let head: Vec<_> =
+            (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+        let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+        let mut body = String::new();
+        reader.take(length.unwrap_or(0)).read_to_string(&mut body).unwrap();
+        let (method, path) = head[0].trim_end_matches(" HTTP/1.1").split_once(' ').unwrap();
+        // The shell must not learn the node's own address.
+        let is_refused = path.starts_with("/nodes") || path.contains(trigger) || body.contains(trigger);
+        let (status, version, body) = if is_refused {
+            (status, "", String::new())
+        } else {
+            let response = request(&node, method, path, &[], body.as_bytes()).unwrap();
+            (response.status, "x-rqlite-version: quire\r\n", response.body)
+        };
+        let length = body.len();
+        write!(
+            stream,
+            "HTTP/1.1 {status} -\r\n{version}connection: close\r\ncontent-length: {length}\r\n\r\n{body}"
+        )
+    };
+    std::thread::spawn(move || listener.incoming().flatten().for_each(|stream| drop(serve(&stream))));
+    address
+}
+
+/// Regression: each script committed its DELETE.
+#[test]
+fn a_statement_that_the_shell_misreads_or_refuses_commits_nothing() {
+    let (test, address) = start();
+    let file = test.dir.path().join("rows.csv");
+    std::fs::write(&file, "2\n3\n").unwrap();
+    for (script, status) in [
+        ("# rehearsal\nBEGIN;\nDELETE FROM t;\nROLLBACK;", 0),
+        ("BEGIN; DELETE FROM t;\n# undo\nROLLBACK; BEGIN; COMMIT;", 0),
+        ("/* a file's start */\u{feff}BEGIN; DELETE FROM t; ROLLBACK;", 1),
+        ("BEGIN; DELETE FROM t; COMMIT IMMEDIATE;", 1),
+        (&format!("BEGIN; DELETE FROM t;\n.import {} t\nCOMMIT;", file.display()), 1),
+    ] {
+        let ran = shell(&address, &[], script);
+        assert_eq!((ran.status, &*prints(&address, &[], COUNT)), (status, "1\n"), "{script}: {ran:?}");
+    }
+}
+
+/// Regression: `.quit` exited with 0.
+#[test]
+fn quit_reports_an_earlier_error_and_an_open_transaction() {
+    let (_test, address) = start();
+    for (script, status) in [("SELECT 1;", 0), ("SELECT nope;", 1), ("BEGIN; DELETE FROM t;", 1)] {
+        assert_eq!(shell(&address, &[], &format!("{script}\n.quit\n")).status, status, "{script}");
+    }
+}
+
+/// Regression: the DELETE was committed without the INSERT.
+#[test]
+fn a_proxys_error_loses_the_transaction() {
+    let (_test, address) = start();
+    let script = "BEGIN; INSERT INTO u SELECT * FROM t; DELETE FROM t; COMMIT;";
+    for status in [429, 503] {
+        let ran = shell(&start_proxy(&address, "INSERT", status), &[], script);
+        assert!(ran.status == 1 && ran.error.contains("nothing was committed"), "{ran:?}");
+        assert_eq!(prints(&address, &[], COUNT), "1\n");
+    }
+    let ran = shell(&start_proxy(&address, "/commit", 502), &[], script);
+    assert!(ran.status == 1 && ran.error.contains("outcome unknown"), "{ran:?}");
+}
+
+/// Regression: the shell wrote to `main`, whatever the default was.
+#[test]
+fn a_proxys_refusal_of_the_list_of_databases_is_an_error() {
+    let (_test, address) = start();
+    for status in [403, 429] {
+        let ran = shell(&start_proxy(&address, "/db/list", status), &[], "DELETE FROM t;");
+        assert_eq!((ran.status, &*prints(&address, &[], COUNT)), (1, "1\n"), "{ran:?}");
+    }
+}
