@@ -28,7 +28,7 @@ use super::procfs;
 use super::source::{
     ImportSource, ORIGINAL_SUFFIX, are_same, check_unused, has_content, journal, page_size, set_journal,
 };
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use quire_node_engine::db::repair::offline::IS_COMPARED;
 use quire_node_engine::db::sql;
 use quire_node_engine::db::storage::creation;
@@ -180,7 +180,7 @@ impl Databases {
     }
 
     /// Refuses a database of another node on this machine.
-    fn check_same_node(&self, database: &Path) -> anyhow::Result<()> {
+    pub(super) fn check_same_node(&self, database: &Path) -> anyhow::Result<()> {
         if database.parent() != Some(&*self.directory) {
             let (shown, other) = (database.display(), database.ancestors().nth(2).unwrap_or(database));
             bail!("it links to {shown}, a database of another node: use --data-dir {}", other.display());
@@ -494,6 +494,12 @@ impl Databases {
         self.check_same_node(&database)?;
         if !self.exists_in_cluster(&database)? {
             check_import_not_lost(&link, false)?;
+            ensure!(
+                creation::is_guarded(&database),
+                "the cluster has no database {}: its data directory may be lost, or not mounted. If the database was \
+                 dropped, remove this link",
+                database.file_stem().unwrap_or_default().display()
+            );
             creation::remove_guard(&database)?;
             std::fs::remove_file(&link)?;
             note!("{} linked to a database that was never created; removed the link", link.display());

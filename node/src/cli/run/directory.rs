@@ -194,11 +194,10 @@ impl AppDirectory {
                 }
                 // The node's directory has moved, or was lost.
                 Some(Err(_)) => {
-                    let target = std::fs::read_link(&path)?;
-                    let name = target.file_stem().unwrap_or_default().to_string_lossy();
-                    let is_database = target.ends_with(format!("db/{name}.db"));
-                    if is_database && !catalog.has(&name)? {
-                        self.check_not_lost(&name).with_context(|| path.display().to_string())?;
+                    if let Some(name) = database_name(&std::fs::read_link(&path)?)
+                        && !catalog.has(name)?
+                    {
+                        self.check_not_lost(name).with_context(|| path.display().to_string())?;
                     }
                 }
                 _ => {}
@@ -308,6 +307,7 @@ impl AppDirectory {
     pub(super) fn undo(&self, is_local: bool, stop: &Stop) -> anyhow::Result<()> {
         let catalog =
             self.databases.connect_if_exists(&self.catalog_name())?.map(Catalog::new).transpose()?;
+        let mut listed = Vec::new();
         if let Some(catalog) = &catalog {
             while !is_local && !catalog.catch_up() {
                 note!("{}", super::node_process::no_majority_to_eject());
@@ -328,9 +328,15 @@ impl AppDirectory {
             }
             links.retain(|_, name| is_listed(name));
             layout.retain(|path, name| !self.databases.is_copy(&self.root.join(path), name));
+            listed.extend(layout.keys().cloned());
             self.apply(&mut links, layout);
         }
-        let links = self.links_at(&self.root);
+        self.check_no_foreign_links()?;
+        let mut links = self.links_at(&self.root);
+        // The walk skips ignored paths, and those below a link to a directory.
+        let with_database =
+            |path: PathBuf| self.databases.linked(&self.root.join(&path)).map(|name| (path, name));
+        links.extend(listed.into_iter().filter_map(with_database));
         for path in links.keys().map(|path| self.root.join(path)) {
             self.databases.undo(&path, is_local, stop).with_context(|| path.display().to_string())?;
         }
@@ -345,6 +351,21 @@ impl AppDirectory {
             let name = self.catalog_name();
             ensure!(catalog.is_some(), "the cluster has no catalog {name}; check --data-dir and --name");
             note!("{} has no replicated databases; nothing to eject", self.root.display());
+        }
+        Ok(())
+    }
+
+    /// Refuses links into another data directory, whether or not that still exists.
+    fn check_no_foreign_links(&self) -> anyhow::Result<()> {
+        for entry in self.walk(&self.root).flatten().filter(DirEntry::path_is_symlink) {
+            let path = entry.path();
+            let database = match follow(path) {
+                Ok(AppPath::Replicated { database, .. }) => Some(database),
+                Ok(_) => None,
+                Err(_) => std::fs::read_link(path).ok().filter(|target| database_name(target).is_some()),
+            };
+            let checked = database.map_or(Ok(()), |database| self.databases.check_same_node(&database));
+            checked.with_context(|| path.display().to_string())?;
         }
         Ok(())
     }
@@ -799,6 +820,11 @@ impl ManagedDirectory for AppDirectory {
     fn is_database(&self, path: &Path) -> bool {
         self.databases.linked(path).is_some() || path.parent() == Some(self.databases.directory())
     }
+}
+
+/// The database's name, if a link's target has the form of a replicated database's path.
+fn database_name(target: &Path) -> Option<&str> {
+    target.file_stem()?.to_str().filter(|name| target.ends_with(format!("db/{name}.db")))
 }
 
 /// Creates the missing directories above a path, each with the owner and the mode of its own parent: the app may be

@@ -38,7 +38,7 @@ pub(super) fn page_size(database: &Connection) -> anyhow::Result<PageSize> {
     PageSize::new(size).with_context(|| format!("{size} is not a valid page size"))
 }
 
-/// Whether two databases have the same schema and the same rows in the same order.
+/// Whether two databases have the same schema, user version and application id, and the same rows in the same order.
 pub(super) fn are_same(one: &Connection, other: &Connection) -> bool {
     let compare = || -> rusqlite::Result<bool> {
         let tables = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage > 0";
@@ -47,7 +47,8 @@ pub(super) fn are_same(one: &Connection, other: &Connection) -> bool {
             Ok(format!("SELECT * FROM \"{}\"", row.get::<_, String>(0)?.replace('"', "\"\"")))
         })?;
         let schema = "SELECT type, name, tbl_name, sql FROM sqlite_schema".to_owned();
-        for query in std::iter::once(Ok(schema)).chain(tables) {
+        let header = "SELECT * FROM pragma_user_version, pragma_application_id".to_owned();
+        for query in [Ok(schema), Ok(header)].into_iter().chain(tables) {
             let query = query?;
             let (mut one, mut other) = (one.prepare(&query)?, other.prepare(&query)?);
             let columns = one.column_count();

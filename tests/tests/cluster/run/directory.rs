@@ -520,6 +520,52 @@ fn eject_writes_every_database_of_a_directory_or_fails() {
     }
 }
 
+/// Regression: each of these succeeded, and left a link or removed it.
+#[test]
+fn eject_succeeds_only_if_no_link_is_left() {
+    let (machine, other) = (Machine::new(), Machine::new());
+    let dir = machine.app_dir("app");
+    let run =
+        |on: &Machine, line: &str| on.quire(&dir, &line.split(' ').collect::<Vec<_>>()).output().unwrap();
+    let files = ["data/a.db", "data/users/b.db"];
+    for file in files {
+        create(&dir.join(file), 1);
+    }
+    printed(&run(&machine, "run --dir data -- true"));
+    // As if the app had created them.
+    for file in files {
+        std::fs::remove_file(dir.join(format!("{file}.before-quire"))).unwrap();
+    }
+    let is_refused = |on: &Machine, flags: &str, why: &str| {
+        let text = refused(&run(on, &format!("run --eject {flags}")));
+        assert!(text.contains(why) && files.iter().all(|file| dir.join(file).is_symlink()), "{text}");
+    };
+
+    // This creates a catalog.
+    refused(&run(&other, "run --dir data -- true"));
+    is_refused(&other, "--dir data", "use --data-dir");
+    let unmounted = machine.data().with_extension("unmounted");
+    std::fs::rename(machine.data(), &unmounted).unwrap();
+    is_refused(&other, "--dir data", "use --data-dir");
+    is_refused(&machine, "--dir data", "not mounted");
+    is_refused(&machine, "--db data/a.db", "not mounted");
+    std::fs::remove_dir_all(machine.data()).unwrap();
+    std::fs::rename(&unmounted, machine.data()).unwrap();
+
+    std::fs::rename(dir.join("data/users"), dir.join("users")).unwrap();
+    std::os::unix::fs::symlink("../users", dir.join("data/users")).unwrap();
+    printed(&run(&machine, "run --eject --dir data --ignore a.db"));
+    for file in files {
+        assert!(!dir.join(file).is_symlink());
+        assert_eq!(stock(&dir.join(file), "SELECT a FROM t").unwrap(), "1");
+    }
+
+    // Regression: this file counted as a copy of the database, and was replaced by a link.
+    stock(&dir.join("data/a.db"), "PRAGMA user_version = 8").unwrap();
+    let text = refused(&run(&machine, "run --dir data -- true"));
+    assert!(text.contains("both have content"), "{text}");
+}
+
 /// Regression: one of the connections could never write, or failed to open.
 #[test]
 fn threads_that_create_the_same_database_can_all_write() {
