@@ -76,6 +76,8 @@ struct Shell {
     output: ShellOutput,
     /// Whether the shell reads from a terminal.
     is_interactive: bool,
+    /// Whether the statements are the command's arguments.
+    has_sql_arguments: bool,
     /// Whether the shell exits at the first error.
     bails_on_error: bool,
     prints_changes: bool,
@@ -99,6 +101,7 @@ pub fn run(args: &ShellArgs) -> anyhow::Result<ExitCode> {
     } else if sql.is_empty() {
         shell.run_input(&mut stdin().lock(), Some(""))
     } else {
+        shell.has_sql_arguments = true;
         let mut flow = Flow::Continue;
         for text in sql {
             if flow == Flow::Continue {
@@ -242,6 +245,7 @@ impl Shell {
             },
             output,
             is_interactive,
+            has_sql_arguments: false,
             bails_on_error: args.bail,
             prints_changes: is_interactive,
             has_failed: false,
@@ -345,8 +349,8 @@ impl Shell {
         };
         eprintln!("Error{location}: {}", visible(&error.to_string()));
         self.has_failed = true;
-        // A script would commit the rest, such as the DELETE before an `.import`.
-        if matches!(error, ShellError::InTransaction(_)) && !self.may_ask() {
+        // SQLite's shell would run the command, or stop. Here the rest, such as a DELETE, would be committed alone.
+        if matches!(error, ShellError::InTransaction(_)) && !self.may_ask() || self.has_sql_arguments {
             self.session.abort(&error.to_string());
         }
         match error {

@@ -64,6 +64,14 @@ fn a_statement_that_the_shell_misreads_or_refuses_commits_nothing() {
     }
 }
 
+/// Regression: the rows were in neither table. SQLite's shell stops at the first error in its arguments.
+#[test]
+fn an_error_in_the_arguments_loses_their_transaction() {
+    let (_test, address) = start();
+    let ran = shell(&address, &["BEGIN; INSERT INTO typo SELECT * FROM t; DELETE FROM t; COMMIT"], "");
+    assert_eq!((ran.status, &*prints(&address, &[], COUNT)), (1, "1\n"), "{ran:?}");
+}
+
 /// Regression: `.quit` exited with 0.
 #[test]
 fn quit_reports_an_earlier_error_and_an_open_transaction() {
