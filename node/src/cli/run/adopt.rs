@@ -367,9 +367,8 @@ impl Databases {
         if !are_same(&source.reader, &found) {
             bail!(
                 "this file and the cluster's database {name} both have content. To keep the database, move the file \
-                 away. To keep the file, restore it over the database: quire run -- quire restore {} --db \
-                 {name} --force; or give it a database of its own with --name",
-                quoted(&file.display().to_string())
+                 away. To keep the file, give it a database of its own with --name, or {}",
+                restore_advice(file, &self.path(name))
             );
         }
         Ok(None)
@@ -543,6 +542,17 @@ fn await_checkpoint(database: &Path, page_size: PageSize) -> std::io::Result<()>
         HAS_TIMED_OUT.fetch_or(began.elapsed() >= CHECKPOINT_TIMEOUT, Ordering::Relaxed);
     }
     Ok(())
+}
+
+/// How to overwrite a database with a file. The default directory and address may be those of another cluster.
+pub(super) fn restore_advice(file: &Path, database: &Path) -> String {
+    let data_dir = database.ancestors().nth(2).unwrap_or(database);
+    let [file, data_dir] = [file, data_dir].map(|path| quoted(&path.display().to_string()).to_string());
+    format!(
+        "restore it over the database, with this node's address: quire run --data-dir {data_dir} -- quire restore \
+         {file} --db {} --force --http-addr HOST:PORT",
+        database.file_stem().unwrap_or_default().display()
+    )
 }
 
 /// Whether this is one of the files that an import or `--eject` creates beside the app's database file.

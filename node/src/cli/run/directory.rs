@@ -337,9 +337,15 @@ impl AppDirectory {
         let with_database =
             |path: PathBuf| self.databases.linked(&self.root.join(&path)).map(|name| (path, name));
         links.extend(listed.into_iter().filter_map(with_database));
+        let mut failures = 0;
         for path in links.keys().map(|path| self.root.join(path)) {
-            self.databases.undo(&path, is_local, stop).with_context(|| path.display().to_string())?;
+            if let Err(why) = self.databases.undo(&path, is_local, stop) {
+                ensure!(stop.reason().is_none(), "{}: {why:#}", path.display());
+                note!("{}: {why:#}", path.display());
+                failures += 1;
+            }
         }
+        ensure!(failures == 0, "{failures} of {} databases were not ejected", links.len());
         if let Some(path) = lock(&self.blocked).first() {
             bail!(
                 "{} was not ejected, as another file is in its place. If that was ejected earlier, keep it; otherwise \

@@ -2,7 +2,7 @@
 //! another file there: by a restore that ends in a rename, or to replace a database that seemed corrupt. The
 //! extension and the supervisor refuse to open that file for writing; other programs don't.
 
-use super::super::display::quoted;
+use super::adopt::restore_advice;
 use super::paths::{AppPath, follow};
 use super::procfs::users;
 use quire_node_engine::db::storage::side_file::side_path;
@@ -112,11 +112,10 @@ impl WatchedPath {
             ),
             LinkState::File(file) => format!(
                 "ATTENTION: {shown} no longer links to the database {name}: there is another file{}, \
-                 and what is written to it is NOT REPLICATED. Stop the app. To keep that file, restore it over the \
-                 database: quire run -- quire restore {} --db {name} --force. To keep the database, move the file \
-                 away. Then start the app again",
+                 and what is written to it is NOT REPLICATED. Stop the app. To keep that file, {}. To keep the \
+                 database, move the file away. Then start the app again",
                 opened_by(file),
-                quoted(&shown.to_string())
+                restore_advice(&self.file, &self.database)
             ),
             LinkState::Other(other) => {
                 format!(
