@@ -18,7 +18,11 @@ browser='test(/^console::/)'
 sqlite_suites='test(/^(conformance|testfixture|versions)::/)'
 # Only for its duration.
 wipes='test(lost_disks_are_restored)'
-merge_tests="not ($languages | $browser | $sqlite_suites | $wipes)"
+# Upgrades from all released commits but the newest two. Each commit takes minutes to build.
+older_releases='test(/from_(427364e|67ea524|ed28026)::/)'
+merge_tests="not ($languages | $browser | $sqlite_suites | $wipes | $older_releases)"
+# These tests build the released commits, which other ones then find.
+builders='test(an_app_with_the_released_extension)'
 
 # Installs missing packages. Each line of the input has a package, and a command that shows that it is there.
 install_packages() {

@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        group: [workflows, dependencies, fuzz, packages, production, kubernetes, languages, browser, sqlite, seeds]
+        group: [workflows, dependencies, fuzz, packages, production, kubernetes, languages, browser, sqlite, upgrades, seeds]
     # As in ci.yml.
     container:
       image: rust:1.95-bookworm

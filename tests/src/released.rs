@@ -15,12 +15,39 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The released commits, oldest first.
-const COMMITS: [&str; 4] = [
+const COMMITS: [&str; 5] = [
     "427364ea24b0bc75f35799104527814edddb4779",
     "67ea524c6c53325ac0007b1b812f998dee1c8db5",
     "ed28026b051df948d29977a6ae829f2d6028c389",
     "8ade02ed725e3c5d6437d9427439986e7d925cde",
+    "5fdd0aa717d06bcf7dce8acbd401562ae5eee003",
 ];
+
+/// Runs functions that take [`Programs`] as tests, in a module `from_COMMIT` for each released commit. `.ci/setup.sh`
+/// selects tests by these names.
+#[macro_export]
+macro_rules! for_each_release {
+    ($($test:ident),+) => {
+        $crate::for_each_release!(from_427364e = "427364e": $($test),+);
+        $crate::for_each_release!(but the first: $($test),+);
+    };
+    (but the first: $($test:ident),+) => {
+        $crate::for_each_release!(from_67ea524 = "67ea524": $($test),+);
+        $crate::for_each_release!(from_ed28026 = "ed28026": $($test),+);
+        $crate::for_each_release!(from_8ade02e = "8ade02e": $($test),+);
+        $crate::for_each_release!(from_5fdd0aa = "5fdd0aa": $($test),+);
+    };
+    ($module:ident = $commit:literal: $($test:ident),+) => {
+        mod $module {
+            $(#[test]
+            fn $test() {
+                if let Some(released) = $crate::released::released($commit).filter(|_| $crate::crash::have_app()) {
+                    super::$test(&released);
+                }
+            })+
+        }
+    };
+}
 
 /// Whether a release keeps the version of this crate that it was released with.
 fn is_kept(name: &str) -> bool {
@@ -31,8 +58,14 @@ fn is_kept(name: &str) -> bool {
 /// tests. If the repository lacks that commit, as a source archive or a shallow clone does, prints why and returns
 /// `None`; with `CI=true` that is a failure.
 pub fn released(prefix: &str) -> Option<Programs> {
-    let commit = COMMITS.iter().find(|commit| commit.starts_with(prefix));
-    build(commit.unwrap_or_else(|| panic!("{prefix} is not a released commit"))).unwrap()
+    let at = COMMITS.iter().position(|commit| commit.starts_with(prefix));
+    let at = at.unwrap_or_else(|| panic!("{prefix} is not a released commit"));
+    assert!(
+        at + 2 >= COMMITS.len() || std::env::var_os("QUIRE_NEWEST_RELEASES").is_none(),
+        ".ci/run builds only the newest two releases: define this test with for_each_release!, and check `older_releases` \
+         in .ci/setup.sh"
+    );
+    build(COMMITS[at]).unwrap()
 }
 
 fn build(commit: &str) -> io::Result<Option<Programs>> {

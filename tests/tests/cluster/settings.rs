@@ -5,8 +5,7 @@ use crate::archive_history::{Site, write};
 use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::http::{self, post};
-use quire_tests::released::released;
-use quire_tests::scaled_timeout;
+use quire_tests::{Programs, for_each_release, scaled_timeout};
 use serde_json::{Value, json};
 use std::io::{BufRead as _, BufReader};
 
@@ -144,10 +143,10 @@ fn a_feed_is_turned_on_and_off_while_the_node_runs() {
     }
 }
 
+for_each_release!(from_ed28026 = "ed28026": settings_require_all_members_to_be_upgraded);
+
 /// A released version would stop at a log entry with settings, so it must neither be a member then nor join later.
-#[test]
-fn settings_require_all_members_to_be_upgraded() {
-    let Some(old) = released("ed28026") else { return };
+fn settings_require_all_members_to_be_upgraded(old: &Programs) {
     let mut test = TestCluster::prepare(2, &[]);
     let new = test.node(1).program.clone();
     test.cluster.nodes.iter_mut().for_each(|node| node.program.clone_from(&old.quire));
@@ -167,7 +166,7 @@ fn settings_require_all_members_to_be_upgraded() {
     wait_setting(&test, "changes", Some("*"));
 
     let late = test.cluster.add().unwrap();
-    test.node_mut(late).program = old.quire;
+    test.node_mut(late).program.clone_from(&old.quire);
     test.start_node(late);
     assert!(!test.wait_exit(late).success());
     assert!(test.node(late).log().contains("upgrade the new node"), "{}", test.node(late).log());

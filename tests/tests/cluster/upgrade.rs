@@ -10,7 +10,7 @@ use quire_tests::crash::{App, DATABASE, Fixture, Verdicts, have_app};
 use quire_tests::hosts::rows;
 use quire_tests::http::{get, ok, post, request};
 use quire_tests::released::released;
-use quire_tests::{Programs, StopOnDrop, programs};
+use quire_tests::{Programs, StopOnDrop, for_each_release, programs};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::Command;
@@ -261,26 +261,6 @@ fn upgrade(fixture: &mut Fixture, node: u64) {
     fixture.restart(node);
 }
 
-/// Runs these functions as tests with the programs of each released commit.
-macro_rules! for_each_release {
-    ($($test:ident),+) => {
-        for_each_release!(from_427364e = "427364e": $($test),+);
-        for_each_release!(from_67ea524 = "67ea524": $($test),+);
-        for_each_release!(from_ed28026 = "ed28026": $($test),+);
-        for_each_release!(from_8ade02e = "8ade02e": $($test),+);
-    };
-    ($module:ident = $commit:literal: $($test:ident),+) => {
-        mod $module {
-            $(#[test]
-            fn $test() {
-                if let Some(released) = super::released($commit).filter(|_| super::have_app()) {
-                    super::$test(&released);
-                }
-            })+
-        }
-    };
-}
-
 for_each_release!(
     a_released_cluster_is_upgraded_node_by_node_under_writes,
     an_app_with_the_released_extension_writes_on_a_current_node,
@@ -460,14 +440,20 @@ fn released_and_current_nodes_exchange_snapshots(released: &Programs) {
     fixture.check();
 }
 
+for_each_release!(
+    stale_replica_from_ed28026 = "ed28026":
+    a_stale_replica_that_is_upgraded_first_and_leads_loses_no_commit,
+    a_stale_replica_that_is_upgraded_and_written_at_once_does_not_roll_back_others,
+    a_stale_replica_that_is_upgraded_last_loses_no_commit
+);
+
 /// The follower of [`with_stale_replica`] that lacks a commit.
 const STALE: u64 = 3;
 
 /// A cluster of ed28026 in which a follower has lost its wal-index during a large transaction. That build then silently
 /// skips the commit. Also returns the checksum of the stale replica.
-fn with_stale_replica() -> Option<(Fixture, String)> {
-    let released = released("ed28026").filter(|_| have_app())?;
-    let fixture = start_released(&released, integrity::FLAGS);
+fn with_stale_replica(released: &Programs) -> (Fixture, String) {
+    let fixture = start_released(released, integrity::FLAGS);
     fixture.test.make_leader(1);
     integrity::create_table(&fixture);
     let large = LargeCommit::begin(&fixture, 1);
@@ -475,8 +461,9 @@ fn with_stale_replica() -> Option<(Fixture, String)> {
     large.finish();
     assert_eq!(integrity::large_rows(&fixture, 2), integrity::ROWS);
     assert_eq!(integrity::large_rows(&fixture, STALE), 0, "the released build no longer shows the bug");
-    let checksum = fixture.test.node(STALE).database_status(DATABASE)["checksum"].as_str()?.to_owned();
-    Some((fixture, checksum))
+    let checksum =
+        fixture.test.node(STALE).database_status(DATABASE)["checksum"].as_str().unwrap().to_owned();
+    (fixture, checksum)
 }
 
 /// Asserts that the stale replica was repaired, and that its file was kept aside.
@@ -493,9 +480,8 @@ fn assert_kept(fixture: &Fixture, checksum: &str) {
 }
 
 /// No write exposes the stale replica, and no other node is upgraded yet when it leads.
-#[test]
-fn a_stale_replica_that_is_upgraded_first_and_leads_loses_no_commit() {
-    let Some((mut fixture, checksum)) = with_stale_replica() else { return };
+fn a_stale_replica_that_is_upgraded_first_and_leads_loses_no_commit(released: &Programs) {
+    let (mut fixture, checksum) = with_stale_replica(released);
     upgrade(&mut fixture, STALE);
     fixture.test.make_leader(STALE);
     for node in [1, 2] {
@@ -508,9 +494,8 @@ fn a_stale_replica_that_is_upgraded_first_and_leads_loses_no_commit() {
 }
 
 /// Regression: its first commits as leader made the released nodes accept its replica as the correct one.
-#[test]
-fn a_stale_replica_that_is_upgraded_and_written_at_once_does_not_roll_back_others() {
-    let Some((mut fixture, checksum)) = with_stale_replica() else { return };
+fn a_stale_replica_that_is_upgraded_and_written_at_once_does_not_roll_back_others(released: &Programs) {
+    let (mut fixture, checksum) = with_stale_replica(released);
     upgrade(&mut fixture, STALE);
     integrity::lead_and_write(&fixture, STALE);
     for node in [1, 2] {
@@ -521,9 +506,8 @@ fn a_stale_replica_that_is_upgraded_and_written_at_once_does_not_roll_back_other
 }
 
 /// It leads with the released build while the others are upgraded.
-#[test]
-fn a_stale_replica_that_is_upgraded_last_loses_no_commit() {
-    let Some((mut fixture, checksum)) = with_stale_replica() else { return };
+fn a_stale_replica_that_is_upgraded_last_loses_no_commit(released: &Programs) {
+    let (mut fixture, checksum) = with_stale_replica(released);
     fixture.test.make_leader(STALE);
     for node in [1, 2] {
         upgrade(&mut fixture, node);

@@ -405,6 +405,14 @@ fn golden_request_to_drop_an_empty_database() {
 }
 
 #[test]
+fn golden_request_to_check_an_address() {
+    let request = PeerRequest::CheckAddress { node_id: 2, raft_addr: "node-2:4002".into() };
+    let kept = golden("peers-5-check-address.json", &serde_json::to_vec(&request).unwrap());
+    let read: PeerRequest = serde_json::from_slice(&kept).unwrap();
+    assert_eq!(format!("{read:?}"), format!("{request:?}"));
+}
+
+#[test]
 fn golden_request_for_lease_holders() {
     let holder = crate::cluster::holders::LeaseHolder { database: 4, session: 5, term: 2, token: 9 };
     let dialogue = (PeerRequest::Holders { term: 3 }, PeerResponse::Holders(vec![holder]));

@@ -15,6 +15,8 @@
 //! | `progress` | tells slow work from stalled work |
 
 pub(in crate::cli) mod extract;
+#[cfg(test)]
+mod golden;
 mod index;
 mod progress;
 mod replica;
