@@ -73,9 +73,9 @@ fn execute(connection: &Connection, sql: &str) -> anyhow::Result<()> {
     let mut batch = rusqlite::Batch::new(connection, sql);
     let mut out = std::io::stdout().lock();
     while let Some(mut statement) = batch.next()? {
-        let columns = statement.column_count();
         let mut rows = statement.query([])?;
         while let Some(row) = rows.next()? {
+            let columns = row.as_ref().column_count();
             let values: Result<Vec<_>, _> = (0..columns).map(|n| row.get_ref(n).map(text)).collect();
             writeln!(out, "{}", values?.join("|"))?;
         }

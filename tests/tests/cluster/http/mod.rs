@@ -8,4 +8,5 @@ mod memory;
 mod older_versions;
 mod quorum;
 mod replica;
+mod schema;
 mod users;

@@ -7,7 +7,7 @@ pub(crate) use quire_node_engine::db::own_writer::{GateLog, GateResponses};
 use quire_node_engine::db::{DbError, sql};
 use quire_node_engine::gate::own::WriteTarget;
 use quire_node_engine::node::Node;
-use rusqlite::{Connection, ErrorCode};
+use rusqlite::{Connection, ErrorCode, StatementStatus};
 use std::sync::{Arc, Weak};
 
 #[derive(Debug, thiserror::Error)]
@@ -46,8 +46,20 @@ pub(super) fn shrink_caches(connection: &Connection) {
 
 /// Whether a connection that was opened earlier can still read the database. A load may have changed the database's
 /// text encoding, and an open SQLite connection can't follow that change.
+///
+/// Discards the cached statements if the schema has changed. SQLite notices that only in those that read a table, so
+/// others, such as a query of a view of constants, would keep their old columns.
 pub(crate) fn is_reusable(connection: &Connection) -> bool {
-    let probe = || connection.prepare_cached("SELECT 1 FROM sqlite_schema LIMIT 0")?.exists(());
+    let probe = || {
+        let mut probe = connection.prepare_cached("SELECT 1 FROM sqlite_schema LIMIT 0")?;
+        // A probe that wasn't cached can't tell which schema the other statements have.
+        let is_new = probe.get_status(StatementStatus::Run) == 0;
+        let ran = probe.exists(());
+        if probe.reset_status(StatementStatus::RePrepare) > 0 || is_new {
+            connection.flush_prepared_statement_cache();
+        }
+        ran
+    };
     // Other errors are ignored, as the next statement will report them.
     probe().map_or_else(|error| error.sqlite_error_code() != Some(ErrorCode::Unknown), |_| true)
 }

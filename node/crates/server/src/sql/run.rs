@@ -323,24 +323,30 @@ impl Runner<'_> {
         statement: &mut rusqlite::Statement<'_>,
         out: &mut ResultWriter<'_>,
     ) -> Result<(), Failure> {
-        let mut columns = columns(statement, &self.output);
+        // The first step prepares the statement again if the schema has changed, so only then are its columns known.
         let mut rows = statement.raw_query();
-        let mut row = rows.next().map_err(|error| self.failure(error))?;
-        if let Some(Ok(values)) = row.map(|row| values(row, columns.len())) {
+        let Some(first) = rows.next().map_err(|error| self.failure(error))? else {
+            drop(rows);
+            self.write_header(&columns(statement, &self.output), out.json);
+            if self.output.associative {
+                out.json.key("rows");
+                out.json.begin_array();
+                out.json.end_array();
+            }
+            return self.end_rows(None, out);
+        };
+        let mut columns = columns(first.as_ref(), &self.output);
+        if let Ok(values) = values(first, columns.len()) {
             for (column, value) in
                 columns.iter_mut().zip(values).filter(|(column, _)| column.declared.is_empty())
             {
                 column.declared = type_name(value).into();
             }
         }
-        out.json.begin_object();
         self.write_header(&columns, out.json);
-        let has_rows_array = row.is_some() || self.output.associative;
-        if has_rows_array {
-            out.json.key(if self.output.associative { "rows" } else { "values" });
-            out.json.begin_array();
-        }
-        let mut failure = None;
+        out.json.key(if self.output.associative { "rows" } else { "values" });
+        out.json.begin_array();
+        let (mut row, mut failure) = (Some(first), None);
         while let Some(current) = row {
             let start = out.json.mark();
             if let Err(why) = self.write_row(&columns, current, out) {
@@ -356,10 +362,12 @@ impl Runner<'_> {
                 }
             };
         }
+        out.json.end_array();
+        self.end_rows(failure, out)
+    }
+
+    fn end_rows(&self, failure: Option<Failure>, out: &mut ResultWriter<'_>) -> Result<(), Failure> {
         let ResultWriter { json, began, .. } = out;
-        if has_rows_array {
-            json.end_array();
-        }
         if let Some(failure) = &failure {
             json.error(&failure.message);
         }
@@ -370,7 +378,9 @@ impl Runner<'_> {
         failure.map_or(Ok(()), |failure| Err(Failure { is_reported: true, ..failure }))
     }
 
+    /// Begins the result of a query.
     fn write_header(&self, columns: &[Column], json: &mut Json) {
+        json.begin_object();
         if self.output.associative {
             json.key("types");
             json.begin_object();
