@@ -249,9 +249,23 @@ export class Api {
    * @returns {Promise<Value[][]>}
    */
   async rows(database, sql, params = [], signal = undefined) {
+    return (await this.result(database, sql, params, signal)).rows;
+  }
+
+  /**
+   * The same with the names of their columns.
+   * @param {string} database
+   * @param {string} sql
+   * @param {Value[]} params
+   * @param {AbortSignal} [signal]
+   */
+  async result(database, sql, params, signal = undefined) {
+    /** @type {string[]} */
+    let names = [];
     /** @type {Value[][]} */
     let rows = [];
-    const sink = { columns: () => {}, row: (/** @type {Value[]} */ row) => rows.push(row), end: check };
+    /** @type {ResultSink} */
+    const sink = { columns: (found) => (names = found), row: (row) => rows.push(row), end: check };
     const work = { database, sql, params, timeout: READ_TIMEOUT, signal };
     try {
       check(await this.run(work, sink));
@@ -260,7 +274,7 @@ export class Api {
       rows = [];
       check(await this.run({ ...work, level: 'none' }, sink));
     }
-    return rows;
+    return { names, rows };
   }
 }
 

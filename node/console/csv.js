@@ -90,14 +90,15 @@ const FLAGS = {
  */
 export function exportTable(app, relation, filters, order) {
   const { sql, params } = page({ ...relation, isVirtual: true }, filters, order, 0, MAX_EXPORT_ROWS);
-  const names = relation.columns.map(({ name }) => name);
-  exportRows(relation.name, names, async (signal) => {
+  exportRows(relation.name, async (signal) => {
+    /** @type {string[]} */
+    let names = [];
     /** @type {Value[][]} */
     const rows = [];
     let error = '';
     const work = { database: app.database, sql, params, timeout: EXPORT_TIMEOUT, signal };
     const summary = await app.api.run(work, {
-      columns: () => {},
+      columns: (found) => (names = found),
       row: (row) => rows.push(row),
       end: (one) => {
         error = one.error ?? '';
@@ -105,7 +106,7 @@ export function exportTable(app, relation, filters, order) {
     });
     if (error || summary.error) throw new Error(error || summary.error);
     if (rows.length === MAX_EXPORT_ROWS) notify('Exported only the first million rows. Use quire shell --csv to export all.', 'error');
-    return rows;
+    return { names, rows };
   });
 }
 

@@ -169,7 +169,7 @@ export class ResultView {
     };
     this.grid = new Grid(source);
     this.element.prepend(this.grid.element);
-    const download = () => exportRows('result', columns, async () => this.sorted ?? result.rows);
+    const download = () => exportRows('result', async () => ({ names: columns, rows: this.sorted ?? result.rows }));
     fill(this.tools, button('download', 'Export…', download, { title: 'Download the rows as CSV or JSON' }));
   }
 

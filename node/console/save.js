@@ -94,10 +94,9 @@ export function* written(format, names, rows) {
 /**
  * Asks for a format, and downloads rows in it without blocking the page.
  * @param {string} file its name without an extension
- * @param {string[]} names
- * @param {(signal: AbortSignal) => Promise<Value[][]>} read
+ * @param {(signal: AbortSignal) => Promise<{ names: string[], rows: Value[][] }>} read
  */
-export function exportRows(file, names, read) {
+export function exportRows(file, read) {
   const choices = Object.entries(FORMATS).map(([value, [label, hint]], at) =>
     h(
       'label',
@@ -112,8 +111,9 @@ export function exportRows(file, names, read) {
     run: async (report, signal) => {
       const format = /** @type {Format} */ (group.querySelector(':checked')?.getAttribute('value'));
       report('Exporting…');
+      const { names, rows } = await read(signal);
       const parts = [];
-      for (const piece of written(format, names, await read(signal))) {
+      for (const piece of written(format, names, rows)) {
         parts.push(new Blob([piece]));
         await yieldToBrowser();
         signal.throwIfAborted();

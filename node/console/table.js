@@ -350,8 +350,10 @@ export class TableView {
     try {
       // One row more tells whether there is a next page.
       const { sql, params } = page(relation, this.filters.all, this.order, start, PAGE + 1);
-      const rows = await api.rows(this.database, sql, params, running.signal);
+      const { names, rows } = await api.result(this.database, sql, params, running.signal);
       if (running.signal.aborted) return;
+      if (JSON.stringify(names.slice(this.keys)) !== JSON.stringify(relation.columns.map(({ name }) => name)))
+        throw new Error(`The columns of ${relation.name} have changed. Reload the page.`);
       const hasMore = rows.length > PAGE;
       this.grid.typing.finish();
       this.from = start;
@@ -373,7 +375,16 @@ export class TableView {
       if (isCancelled(why) || running.signal.aborted) return;
       this.message.hidden = false;
       fill(this.message, reason(why));
+      await this.followSchema();
     }
+  }
+
+  /** Opens the table again if another client has changed its definition. */
+  async followSchema() {
+    const { app, relation } = this;
+    await app.readSchema();
+    const now = app.schema?.relations.find(({ name }) => name === relation.name);
+    if (app.view === this && JSON.stringify(now) !== JSON.stringify(relation)) app.route();
   }
 
   /**

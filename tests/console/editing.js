@@ -5,7 +5,7 @@
 const assert = require('node:assert/strict');
 const { readFileSync, writeFileSync } = require('node:fs');
 const { join } = require('node:path');
-const { HUMAN, click, directory, exported, inDatabase, shows, submit, suits } = require('./browser.js');
+const { HUMAN, cells, click, directory, exported, inDatabase, shows, submit, suits } = require('./browser.js');
 
 const cell = (page, row, column) => page.locator('.grid .row').nth(row).locator('[role=gridcell]').nth(column);
 
@@ -187,4 +187,19 @@ function filters({ browser }) {
   });
 }
 
-module.exports = [formulas, cascades, keyEdits, csvTables, filters];
+/** Regression: after another client's migration, values were shown and exported under the old names. */
+function migrations({ browser }) {
+  const setup = ['CREATE TABLE t(nickname, password, city)', "INSERT INTO t VALUES('ann', 'secret', 'Leeds')"];
+  return inDatabase(browser, 'migrations', setup, '#table/migrations/t', async (page, values) => {
+    await shows(page, '.grid .row', /ann/);
+    await values('ALTER TABLE t DROP COLUMN nickname');
+    assert.equal(readFileSync(await exported(page, 'Exact CSV'), 'utf8'), 'password,city\nsecret,Leeds\n');
+    await page.locator('main').getByRole('button', { name: 'Reload' }).click();
+    const header = page.locator('.grid [role=columnheader]');
+    await header.filter({ hasText: 'nickname' }).waitFor({ state: 'detached' });
+    assert.deepEqual(await cells(page), ['secret', 'Leeds']);
+    assert.match((await header.allTextContents()).join(), /password.*city/);
+  });
+}
+
+module.exports = [formulas, cascades, keyEdits, csvTables, filters, migrations];

@@ -10,6 +10,7 @@ import re
 import select
 import stat
 import struct
+import subprocess
 import sys
 import termios
 import time
@@ -100,6 +101,10 @@ shell.type(ENTER, r"terminal.*" + PROMPT)
 # A table that was just made is known.
 shell.type("CREATE TABLE afterwards(x);" + ENTER, r"\n" + PROMPT)
 shell.type("SELECT 7 FROM afterw" + TAB, r"FROM afterwards$")
+shell.type(INTERRUPT, r"\n" + PROMPT)
+# So is one that another client has made.
+subprocess.run([program, "shell", address, "CREATE TABLE elsewhere(migrated)"], check=True)
+shell.type("SELECT elsewhere.migr" + TAB, r"elsewhere\.migrated$")
 # Ctrl-C forgets a line, and a statement over lines.
 shell.type(INTERRUPT, r"\n" + PROMPT)
 shell.type("SELECT 'never" + ENTER, r"\n\s*'\.\.\.> $")

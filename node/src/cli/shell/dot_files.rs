@@ -98,7 +98,6 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellErr
     }
     let source = restore::StableFile::open(Path::new(file))?;
     let loaded = restore::load(&client, source, &name, should_replace);
-    shell.names = None;
     let loaded = loaded.map_err(|error| interrupted(shell, error))?;
     // rqlite reports an error of the script in the results.
     let errors =

@@ -48,7 +48,6 @@ pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
     let table_columns = import::columns(&mut shell.session, table)?;
     let plan = Plan::new(&|| shell.session.should_continue(), &input, &options, &table_columns)?;
     let done = import::run(&plan, ".import", &mut shell.session, &|_| ());
-    shell.names = None;
     let count = done?;
     for warning in &plan.warnings {
         eprintln!("quire: {}", visible(warning));

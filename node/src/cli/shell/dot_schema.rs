@@ -18,15 +18,8 @@ const TERMINAL_WIDTH: usize = 80;
 const MAX_NAMES: usize = 20_000;
 
 impl Shell {
-    /// Names for completion: read at the first use, and again after a change of the schema.
-    pub(super) fn names(&mut self) -> Names {
-        if self.names.is_none() {
-            self.names = self.load_names();
-        }
-        self.names.clone().unwrap_or_default()
-    }
-
-    fn load_names(&mut self) -> Option<Names> {
+    /// Names for completion. They aren't cached, as any client may change the schema.
+    pub(super) fn names(&mut self) -> Option<Names> {
         let tables = format!("FROM sqlite_master AS m WHERE m.type IN ('table','view') AND m.{NOT_INTERNAL}");
         let columns = tables.replace(" WHERE", " LEFT JOIN pragma_table_info(m.name) AS p WHERE");
         let all = self.session.quick_query(&format!("SELECT m.name, p.name {columns} LIMIT {MAX_NAMES}"));
@@ -98,10 +91,7 @@ pub(super) fn schema(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
 pub(super) fn db(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     match args.first() {
         None => shell.output.line(&shell.session.database()?)?,
-        Some(name) => {
-            shell.session.switch(name)?;
-            shell.names = None;
-        }
+        Some(name) => shell.session.switch(name)?,
     }
     Ok(())
 }

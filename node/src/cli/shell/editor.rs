@@ -124,7 +124,7 @@ impl Completer for ShellHelper {
 impl ShellHelper {
     fn names(&self) -> Names {
         // Nothing else borrows the shell while it waits for this line.
-        self.shell.try_borrow_mut().map(|mut shell| shell.names()).unwrap_or_default()
+        self.shell.try_borrow_mut().ok().and_then(|mut shell| shell.names()).unwrap_or_default()
     }
 }
 

@@ -32,7 +32,6 @@ use super::client::{self, Client};
 use super::{passwd, time};
 use crate::args::{ClientArgs, ShellArgs};
 use anyhow::{Context as _, bail, ensure};
-use complete::Names;
 use editor::Editor;
 use error::ShellError;
 use input::{InputBuffer, InputItem, read_line};
@@ -82,8 +81,6 @@ struct Shell {
     bails_on_error: bool,
     prints_changes: bool,
     has_failed: bool,
-    /// Cached names for completion; cleared when the schema may have changed.
-    names: Option<Names>,
     /// The files that nested `.read` commands are reading.
     scripts: Vec<PathBuf>,
 }
@@ -249,7 +246,6 @@ impl Shell {
             bails_on_error: args.bail,
             prints_changes: is_interactive,
             has_failed: false,
-            names: None,
             scripts: Vec::new(),
         })
     }
@@ -366,9 +362,6 @@ impl Shell {
         let ran = self.session.run(sql, &[], &mut printer);
         let ended = printer.end(ran.is_ok());
         let kind = kind(sql);
-        if matches!(kind, StatementKind::Schema | StatementKind::Rollback) {
-            self.names = None;
-        }
         let summary = ran.map_err(|error| match error {
             ShellError::Message(why) if self.is_interactive => {
                 let location = mark::mark(sql, &why).map(|location| format!("\n{location}"));
