@@ -46,6 +46,13 @@ impl Lines {
         Ok(Err((status, body)))
     }
 
+    /// Accepts a feed that is silent for this long.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Lines {
+        self.0.get_ref().set_read_timeout(Some(timeout)).unwrap();
+        self
+    }
+
     /// The next line; `None` when the stream has ended.
     pub fn next_text(&mut self) -> anyhow::Result<Option<String>> {
         let mut line = String::new();

@@ -1,6 +1,7 @@
 //! Requests share a memory budget, and parsing respects their timeout.
 
 use quire_tests::cluster::TestCluster;
+use quire_tests::feed::Lines;
 use quire_tests::http::{get, ok, post};
 use quire_tests::memory::Peak;
 use quire_tests::{http, scaled_timeout};
@@ -130,6 +131,72 @@ fn a_mix_of_requests_gets_results_or_refusals() {
     // All memory has been returned.
     let alone = post(at, "/db/execute?timeout=10m", &write);
     assert!(alone.is_done(), "{alone:?}");
+    assert!(peak.growth() < MAX_MEMORY_KIB / 8 * 7, "the node took {} KiB more", peak.growth());
+}
+
+/// Starts a limited node with a change feed.
+fn start_with_feed(env: &[(&str, &str)]) -> (TestCluster, String) {
+    start_limited(&[env, &[("QUIRE_CHANGES", "main")]].concat())
+}
+
+/// Commits, and returns a query for the changes from that commit on, once the feed has them.
+fn commit_to_feed(at: &str, sql: &[&str]) -> String {
+    let response = post(at, "/db/execute?transaction&raft_index", &json!(sql).to_string()).json();
+    let from = format!("from={}", response["raft_index"].as_u64().unwrap() - 1);
+    let mut lines = subscribe(at, &format!("{from}&tables=t"));
+    while lines.next_line().unwrap()["index"] != response["raft_index"] {}
+    from
+}
+
+fn subscribe(at: &str, query: &str) -> Lines {
+    Lines::open(at, query, &[]).unwrap().unwrap().with_timeout(scaled_timeout())
+}
+
+/// The lengths of the values that the next transaction inserts.
+fn inserted_lengths(lines: &mut Lines) -> Vec<usize> {
+    let mut lengths = Vec::new();
+    loop {
+        let line = lines.next_line().unwrap();
+        assert!(line["error"].is_null(), "{line}");
+        let Some(events) = line["events"].as_array() else { continue };
+        lengths.extend(events.iter().map(|event| event["after"]["x"].as_str().unwrap().len()));
+        if line["more"] != true {
+            return lengths;
+        }
+    }
+}
+
+/// Regression: each subscriber had several copies of a large row, which ended the node.
+#[test]
+fn subscribers_of_the_change_feed_take_turns() {
+    let (test, at) = &start_with_feed(&[("QUIRE_NO_CLIENT_TIMEOUTS", "1")]);
+    ok(at, "/db/execute", r#"["CREATE TABLE u(x)"]"#);
+    let large = "INSERT INTO u VALUES (zeroblob(9000000))";
+    let from = commit_to_feed(at, &["INSERT INTO t VALUES ('small')", large, large]);
+    let peak = peak(test);
+    let subscribers: Vec<_> = (0..24).map(|_| subscribe(at, &from)).collect();
+    std::thread::scope(|scope| {
+        for mut lines in subscribers {
+            scope.spawn(move || assert_eq!(inserted_lengths(&mut lines), [5, 12_000_000, 12_000_000]));
+        }
+    });
+    assert!(peak.growth() < MAX_MEMORY_KIB / 8 * 7, "the node took {} KiB more", peak.growth());
+    // A transaction ends even if a subscriber skips the records that it has waited for.
+    assert_eq!(inserted_lengths(&mut subscribe(at, &format!("{from}&tables=t"))), [5]);
+}
+
+#[test]
+fn stalled_subscribers_give_their_memory_up() {
+    let (test, at) = &start_with_feed(&[]);
+    ok(at, "/db/execute", r#"["CREATE TABLE u(x)"]"#);
+    let from = commit_to_feed(at, &["INSERT INTO u VALUES (zeroblob(9000000))"]);
+    let peak = peak(test);
+    let _stalled: Vec<_> = (0..24).map(|_| subscribe(at, &from)).collect();
+    // On a busy machine, this one may count as slow, too.
+    test.wait("a subscriber that reads to get the row", || {
+        let line = subscribe(at, &from).next_line().unwrap_or_default();
+        line["events"][0]["after"]["x"].as_str().is_some_and(|value| value.len() == 12_000_000)
+    });
     assert!(peak.growth() < MAX_MEMORY_KIB / 8 * 7, "the node took {} KiB more", peak.growth());
 }
 

@@ -17,7 +17,7 @@
 //! ([`crate::feed::select`]).
 //!
 //! Readers don't delay the node, as they read from the feed's files. The connection of a reader that reads
-//! nothing for 30 s is closed.
+//! nothing for 30 s is closed, or sooner if others need its memory ([`crate::feed::memory`]).
 
 use super::Params;
 use super::common::{self, Api};
@@ -25,12 +25,16 @@ use super::missing;
 use super::older::{ArchivedChanges, OlderChanges, OlderChangesError};
 use super::position;
 use super::refused::Refused;
+use crate::backup::stop::{RowBudget, RowUse};
 use crate::feed::event;
+use crate::feed::memory::SubscriberMemory;
 use crate::feed::segment::FeedRecord;
 use crate::feed::select::{FeedFilter, SelectError};
 use crate::feed::store::{EndReason, Feeds};
 use crate::feed::tail::{Tail, TailItem};
 use crate::feed::values::ValueFormat;
+use crate::sql::reader::Truncated;
+use crate::sql::slow_client::{CLIENT_STALL_TIMEOUT, wait_for_client};
 use axum::Json;
 use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
@@ -49,8 +53,6 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// A reader that reads nothing for this long is disconnected.
-const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// An idle stream gets a line with only an index this often.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// The heartbeat interval while the reader's filter is skipping changes.
@@ -60,6 +62,10 @@ const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The approximate size of a chunk, and the approximate maximum size of a line.
 const CHUNK_BYTES: usize = 256 << 10;
 const MAX_LINE_BYTES: usize = 1 << 20;
+/// A connection gets a chunk in copies of this size, as it keeps them while its client stalls.
+const WRITE_BYTES: usize = 32 << 10;
+/// Enough for what ends and frames a line.
+const FRAMING_BYTES: usize = 64;
 
 pub(super) async fn follow(
     api: Arc<Api>,
@@ -94,19 +100,24 @@ pub(super) async fn follow(
                 older = Some(source);
                 tail.skip_to(oldest);
             }
+            Err(OlderChangesError::Memory(why)) => {
+                return Refused::unavailable(why.to_string()).into_response();
+            }
             Err(why) => {
                 let gone = gone_message(oldest, &why);
                 return (StatusCode::GONE, Json(json!({ "oldest": oldest, "error": gone }))).into_response();
             }
         }
     }
-    let (chunks, mut ready) = mpsc::channel(1);
+    let (chunks, ready) = mpsc::channel(1);
     let lines = Lines {
         framing,
         filter,
         missing,
         has_failed: false,
         open: None,
+        index: 0,
+        time: 0,
         out: Vec::new(),
         sent: from,
         has_skipped: false,
@@ -120,12 +131,18 @@ pub(super) async fn follow(
         older,
         tail,
         lines,
+        memory: SubscriberMemory::new(values),
         chunks,
         last_read_index: 0,
         last_sent_at: None,
     };
     tokio::spawn(stream.run());
-    let body = futures_util::stream::poll_fn(move |context| ready.poll_recv(context));
+    // A stream that ends within a line is aborted, so that the client doesn't take that line as complete.
+    let body = futures_util::stream::unfold((ready, false), |(mut ready, is_in_line)| async move {
+        let next = ready.recv().await.or_else(|| is_in_line.then(|| Err(io::Error::other(Truncated))))?;
+        let is_in_line = next.as_ref().is_ok_and(|bytes: &Bytes| !bytes.ends_with(b"\n"));
+        Some((next, (ready, is_in_line)))
+    });
     let kind = match framing {
         Framing::Lines => "application/x-ndjson",
         Framing::Events => "text/event-stream",
@@ -232,6 +249,9 @@ struct Lines {
     has_failed: bool,
     /// The current line.
     open: Option<Vec<u8>>,
+    /// The entry and the commit time of the last record.
+    index: u64,
+    time: u64,
     out: Vec<u8>,
     /// The last entry that the reader knows of.
     sent: u64,
@@ -241,7 +261,24 @@ struct Lines {
     in_transaction: bool,
 }
 
+/// Whether an open line has more than its beginning, which ends with the bracket of the events.
+fn has_events(line: &[u8]) -> bool {
+    !line.ends_with(b"[")
+}
+
 impl Lines {
+    /// The bytes of all lines that aren't sent yet.
+    fn buffered(&self) -> usize {
+        self.out.len() + self.open.as_ref().map_or(0, Vec::len)
+    }
+
+    /// Continues the transaction on a new line, so that the current one can be sent.
+    fn break_line(&mut self) -> io::Result<()> {
+        let Some(line) = self.open.take_if(|line| has_events(line)) else { return Ok(()) };
+        self.open = Some(event::begin_line(self.index, self.time).out);
+        self.close(line, None)
+    }
+
     fn add_record(&mut self, record: &FeedRecord) -> io::Result<()> {
         self.missing.retain(|name| {
             !name.eq_ignore_ascii_case(&record.table) && !name.eq_ignore_ascii_case(&record.other)
@@ -256,6 +293,7 @@ impl Lines {
         };
         if !events.is_empty() {
             match &mut self.open {
+                Some(line) if !has_events(line) => {}
                 Some(line) if line.len() + events.len() <= MAX_LINE_BYTES => line.push(b','),
                 open => {
                     if let Some(line) = open.take() {
@@ -264,8 +302,13 @@ impl Lines {
                     self.open = Some(event::begin_line(record.index, record.time).out);
                 }
             }
-            self.open.get_or_insert_default().extend_from_slice(&events);
+            let line = self.open.get_or_insert_default();
+            line.reserve(events.len() + FRAMING_BYTES);
+            line.extend_from_slice(&events);
         }
+        drop(events);
+        self.time = record.time;
+        self.index = record.index;
         self.in_transaction = record.more;
         if record.more {
             return Ok(());
@@ -297,6 +340,7 @@ impl Lines {
         if self.has_failed {
             return Ok(());
         }
+        self.out.reserve(line.len() + FRAMING_BYTES);
         if self.framing == Framing::Lines {
             self.out.extend_from_slice(line);
             self.out.push(b'\n');
@@ -308,6 +352,13 @@ impl Lines {
         self.out.extend_from_slice(b"data: ");
         self.out.extend_from_slice(line);
         self.out.extend_from_slice(b"\n\n");
+        Ok(())
+    }
+
+    /// Writes a last line with an error that another node, or a later request, may not have.
+    fn give_up(&mut self, why: &str) -> io::Result<()> {
+        self.send(json!({ "error": why }).to_string().as_bytes(), None)?;
+        self.has_failed = true;
         Ok(())
     }
 
@@ -339,6 +390,7 @@ struct FeedStream {
     older: Option<OlderChanges>,
     tail: Tail,
     lines: Lines,
+    memory: SubscriberMemory,
     chunks: mpsc::Sender<io::Result<Bytes>>,
     /// The log index of the last transaction that was read.
     last_read_index: u64,
@@ -367,13 +419,12 @@ impl FeedStream {
             let runtime = Handle::current();
             let gone = || io::Error::new(io::ErrorKind::BrokenPipe, "the client is gone, or doesn't read");
             let send = |out: &mut Vec<u8>| {
-                let chunk = std::mem::take(out).into();
-                let sent = runtime.block_on(timeout(CLIENT_STALL_TIMEOUT, chunks.send(Ok(chunk))));
-                if matches!(sent, Ok(Ok(()))) { Ok(()) } else { Err(gone()) }
+                if runtime.block_on(send_chunk(chunks, std::mem::take(out))) { Ok(()) } else { Err(gone()) }
             };
             let should_continue =
                 || if chunks.is_closed() { Err(Cancelled::new("the client is gone")) } else { Ok(()) };
-            older.read(lines.filter.tables.clone(), &should_continue, &mut |record| {
+            let budget = RowBudget::new(RowUse::Render, should_continue);
+            older.read(lines.filter.tables.clone(), &budget, &mut |record| {
                 lines.add_record(record)?;
                 if lines.out.len() >= CHUNK_BYTES { send(&mut lines.out) } else { Ok(()) }
             })?;
@@ -401,8 +452,9 @@ impl FeedStream {
     async fn poll_once(mut self) -> io::Result<Option<FeedStream>> {
         match self.older.take() {
             Some(OlderChanges::Member(mut member)) => {
-                if let Some(records) = member.next().await? {
-                    records.iter().try_for_each(|record| self.lines.add_record(record))?;
+                if let Some(fetched) = member.next().await? {
+                    fetched.records.iter().try_for_each(|record| self.lines.add_record(record))?;
+                    self.memory.keep(self.lines.buffered());
                     if !self.lines.in_transaction {
                         self.heartbeat_if_due(member.index())?;
                     }
@@ -418,17 +470,28 @@ impl FeedStream {
         let reading = spawn_blocking(move || {
             let mut stream = self;
             let step = stream.read();
+            stream.memory.keep(stream.lines.buffered());
             (stream, step)
         });
         let (mut stream, step) = reading.await.map_err(io::Error::other)?;
-        let step = step?;
-        let (is_last, is_idle) = match &step {
+        let (is_last, is_idle) = match &step? {
             TailItem::Record(_) => (false, false),
+            TailItem::NoRoom(length) => {
+                if !stream.send().await? {
+                    return Ok(None);
+                }
+                let reserved = tokio::select! {
+                    reserved = stream.memory.reserve(*length) => reserved,
+                    () = stream.chunks.closed() => return Ok(None),
+                };
+                if let Err(why) = reserved {
+                    stream.lines.give_up(&why.to_string())?;
+                }
+                (false, false)
+            }
             // A heartbeat would claim that the feed is up to date.
             TailItem::Wait if leader::is_election_overdue(&stream.api.node) => {
-                let line =
-                    json!({ "error": "this node has no leader, and may lack changes: try another node" });
-                stream.lines.send(line.to_string().as_bytes(), None)?;
+                stream.lines.give_up("this node has no leader, and may lack changes: try another node")?;
                 (true, false)
             }
             TailItem::Wait => {
@@ -444,6 +507,10 @@ impl FeedStream {
             }
             TailItem::Gone(oldest) => match stream.fall_back(*oldest).await {
                 Ok(()) => (false, false),
+                Err(OlderChangesError::Memory(why)) => {
+                    stream.lines.give_up(&why.to_string())?;
+                    (true, false)
+                }
                 Err(why) => {
                     let line = json!({ "oldest": oldest, "error": gone_message(*oldest, &why) });
                     stream.lines.send(line.to_string().as_bytes(), None)?;
@@ -481,15 +548,19 @@ impl FeedStream {
         Ok(())
     }
 
-    /// Formats changes up to the size of a chunk. Returns the last item that it read.
+    /// Formats changes up to the size of a chunk. Returns the last item that it read, a record without its events.
     fn read(&mut self) -> io::Result<TailItem> {
         loop {
-            let step = self.tail.step()?;
-            let TailItem::Record(record) = &step else { return Ok(step) };
-            self.lines.add_record(record)?;
+            let record =
+                match self.tail.step(|length| self.memory.try_reserve(length, self.lines.buffered()))? {
+                    TailItem::Record(record) => record,
+                    step @ TailItem::NoRoom(_) => return self.lines.break_line().map(|()| step),
+                    step => return Ok(step),
+                };
+            self.lines.add_record(&record)?;
             self.last_read_index = record.index;
             if self.lines.out.len() >= CHUNK_BYTES || self.lines.has_failed {
-                return Ok(step);
+                return Ok(TailItem::Record(FeedRecord { events: Vec::new(), ..record }));
             }
         }
     }
@@ -505,9 +576,21 @@ impl FeedStream {
             drop(database);
             let _ = timeout(VISIBILITY_TIMEOUT, progress.wait_for(|at| *at >= self.last_read_index)).await;
         }
-        let chunk = std::mem::take(&mut self.lines.out).into();
-        let is_sent = matches!(timeout(CLIENT_STALL_TIMEOUT, self.chunks.send(Ok(chunk))).await, Ok(Ok(())));
+        let is_sent = send_chunk(&self.chunks, std::mem::take(&mut self.lines.out)).await;
+        self.memory.keep(self.lines.buffered());
         self.last_sent_at = Some(Instant::now());
         Ok(is_sent && !self.lines.has_failed)
     }
+}
+
+/// Returns false if the client has disconnected or stalled.
+async fn send_chunk(chunks: &mpsc::Sender<io::Result<Bytes>>, chunk: Vec<u8>) -> bool {
+    let mut waited = Duration::ZERO;
+    for part in chunk.chunks(WRITE_BYTES) {
+        match wait_for_client(chunks.reserve(), &mut waited, CLIENT_STALL_TIMEOUT, true).await {
+            Some(Ok(slot)) => slot.send(Ok(Bytes::copy_from_slice(part))),
+            _ => return false,
+        }
+    }
+    true
 }

@@ -10,6 +10,7 @@ use quire_node_archive::history::changes::{ChangeFilter, Changes, ChangesError, 
 use quire_node_archive::history::diff::CancelCheck;
 use quire_node_archive::history::point_in_time::PointInTime;
 use quire_node_core::command::DbId;
+use quire_node_engine::db::memory::budget::Exhausted;
 use std::io;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
@@ -25,6 +26,9 @@ pub(super) enum OlderChangesError {
     Busy(#[from] Refused),
     #[error(transparent)]
     Archive(#[from] ArchiveError),
+    /// A member has the changes.
+    #[error(transparent)]
+    Memory(#[from] Exhausted),
 }
 
 pub(super) enum OlderChanges {
@@ -39,7 +43,7 @@ impl OlderChanges {
         (name, id): (&str, DbId),
         range: (u64, u64),
     ) -> Result<OlderChanges, OlderChangesError> {
-        match PeerFeed::find(&api.node, id, range).await {
+        match PeerFeed::find(&api.node, id, range).await? {
             Some(member) => Ok(OlderChanges::Member(member)),
             None => Box::pin(ArchivedChanges::new(api, name, range)).await.map(OlderChanges::Archive),
         }

@@ -21,19 +21,23 @@
 //! ([`quire_node_engine::transfer`]).
 
 use super::error::TailError;
+use super::memory::MAX_BYTES_PER_RECORD_BYTE;
 use super::segment::{self, FeedRecord};
 use super::store::{Feeds, read_record};
 use super::tail::{Bookmark, Tail, TailItem};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::select_ok;
 use quire_node_core::command::DbId;
+use quire_node_engine::db::memory::budget::{Exhausted, Reservation};
 use quire_node_engine::node::Node;
 use quire_node_engine::runtime::consensus::Frames;
 use quire_raft::{NodeId, RequestError};
 use quire_vfs::fault;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::debug;
@@ -52,6 +56,10 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a member to read its log up to the requested entry.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Bounds the chunks that this node holds for other members. They wait instead of being refused, which would read as
+/// "these changes are gone".
+static SERVING: Semaphore = Semaphore::const_new(2);
+
 /// Why a chunk can't be fetched from a member.
 #[derive(Debug, thiserror::Error)]
 enum FetchError {
@@ -62,6 +70,8 @@ enum FetchError {
     /// The member's message.
     #[error("{0}")]
     Refused(String),
+    #[error(transparent)]
+    Memory(#[from] Exhausted),
 }
 
 /// Why this node refuses a request for changes. The message is sent to the requesting node.
@@ -100,6 +110,14 @@ struct FetchRequest {
 struct Chunk {
     records: Vec<u8>,
     more: Option<Bookmark>,
+    /// Of a received chunk, includes the room to format the records.
+    memory: Reservation,
+}
+
+/// The records of a chunk, and the room to format them.
+pub(crate) struct FetchedRecords {
+    pub(crate) records: Vec<FeedRecord>,
+    _memory: Reservation,
 }
 
 /// A member that has the requested changes.
@@ -149,11 +167,14 @@ impl FetchRequest {
         let opened = timeout(CONNECT_TIMEOUT, node.raft().open_bulk(to)).await;
         let mut stream = opened.map_err(|_| RequestError::TimedOut(CONNECT_TIMEOUT))??;
         stream.send(vec![self.encode()]).await?;
-        let mut records = Vec::new();
+        let (mut records, mut memory) = (Vec::new(), Reservation::default());
         loop {
             let frame = stream.recv().await?.ok_or(FetchError::Malformed("end frame"))?;
             match frame.first() {
-                Some(&RECORDS) => records.extend_from_slice(&frame[1..]),
+                Some(&RECORDS) => {
+                    memory.resize((records.len() + frame.len()) * MAX_BYTES_PER_RECORD_BYTE)?;
+                    records.extend_from_slice(&frame[1..]);
+                }
                 Some(&REFUSED) => {
                     return Err(FetchError::Refused(String::from_utf8_lossy(&frame[1..]).into_owned()));
                 }
@@ -161,7 +182,7 @@ impl FetchRequest {
                     let bookmark = read_u64(&frame, 8).zip(read_u64(&frame, 16));
                     let (file, offset) = bookmark.ok_or(FetchError::Malformed("end frame"))?;
                     let more = (frame[1] != 0).then_some(Bookmark { file, offset });
-                    return Ok((to, Chunk { records, more }));
+                    return Ok((to, Chunk { records, more, memory }));
                 }
                 _ => return Err(FetchError::Malformed("frame")),
             }
@@ -176,27 +197,31 @@ impl PeerFeed {
         node: &Arc<Node>,
         database: DbId,
         (after, upto): (u64, u64),
-    ) -> Option<PeerFeed> {
+    ) -> Result<Option<PeerFeed>, Exhausted> {
         let request =
             FetchRequest { database, after, upto, bookmark: Bookmark::default(), records: segment::VERSION };
         let others = node.raft_status().peers.into_keys().filter(|id| *id != node.id());
+        let lacks_memory = &AtomicBool::new(false);
         let requests: Vec<_> = others
             .map(|id| {
                 Box::pin(async move {
                     let response = request.send(node, id).await;
+                    lacks_memory.fetch_or(matches!(response, Err(FetchError::Memory(_))), Relaxed);
                     response.inspect_err(|why| debug!(peer = id, after, upto, "can't fetch changes: {why}"))
                 })
             })
             .collect();
         if requests.is_empty() {
-            return None;
+            return Ok(None);
         }
-        let ((id, first), _) = timeout(LOOKUP_TIMEOUT, select_ok(requests)).await.ok()?.ok()?;
-        Some(PeerFeed { node: node.clone(), id, request, first: Some(first), has_ended: false })
+        let Ok(Ok(((id, first), _))) = timeout(LOOKUP_TIMEOUT, select_ok(requests)).await else {
+            return if lacks_memory.load(Relaxed) { Err(Exhausted) } else { Ok(None) };
+        };
+        Ok(Some(PeerFeed { node: node.clone(), id, request, first: Some(first), has_ended: false }))
     }
 
     /// The next records; `None` after the last ones.
-    pub(crate) async fn next(&mut self) -> io::Result<Option<Vec<FeedRecord>>> {
+    pub(crate) async fn next(&mut self) -> io::Result<Option<FetchedRecords>> {
         if self.has_ended {
             return Ok(None);
         }
@@ -219,7 +244,7 @@ impl PeerFeed {
             Some(bookmark) => self.request.bookmark = bookmark,
             None => self.has_ended = true,
         }
-        Ok(Some(records))
+        Ok(Some(FetchedRecords { records, _memory: chunk.memory }))
     }
 
     /// The last entry whose changes have all arrived.
@@ -237,7 +262,7 @@ pub(crate) async fn serve(
     stream: &mut dyn Frames,
 ) {
     let sent = match handle_request(node, feeds, from, request).await {
-        Ok(chunk) => send(chunk, stream).await,
+        Ok((chunk, _permit)) => send(chunk, stream).await,
         Err(why) => {
             debug!(peer = from, "changes refused: {why}");
             let message = why.to_string();
@@ -269,7 +294,7 @@ async fn handle_request(
     feeds: Option<Arc<Feeds>>,
     from: NodeId,
     request: &[u8],
-) -> Result<Chunk, ServeError> {
+) -> Result<(Chunk, SemaphorePermit<'static>), ServeError> {
     if !node.raft_status().peers.contains_key(&from) {
         return Err(ServeError::NotMember(from));
     }
@@ -285,30 +310,33 @@ async fn handle_request(
     timeout(CATCH_UP_TIMEOUT, caught_up).await.map_err(behind)?.map_err(|_| ServeError::Stopping)?;
     let tail = Tail::open(node, &feeds, request.database, request.after).await?;
     let mut tail = tail.ok_or(ServeError::NoDatabase)?;
+    let permit = SERVING.acquire().await.map_err(|_| ServeError::Stopping)?;
     let read = spawn_blocking(move || {
         tail.seek(request.bookmark)?;
         read_chunk(&mut tail, request)
     });
-    Ok(read.await.map_err(|_| ServeError::Stopping)??)
+    Ok((read.await.map_err(|_| ServeError::Stopping)??, permit))
 }
 
 /// Reads a chunk of the stored changes up to an entry.
 fn read_chunk(tail: &mut Tail, request: FetchRequest) -> io::Result<Chunk> {
+    let chunk =
+        |records: Vec<u8>, more| Chunk { memory: Reservation::existing(records.len()), records, more };
     let mut records = Vec::new();
     while records.len() < CHUNK_BYTES {
-        match tail.step()? {
+        match tail.step(|_| true)? {
             TailItem::Record(record) if record.index <= request.upto => {
                 let record =
                     if request.records < segment::VERSION { record.into_version_1()? } else { record };
                 record.encode(&mut records)?;
             }
-            TailItem::Record(_) | TailItem::Wait => return Ok(Chunk { records, more: None }),
-            TailItem::Ended(_) | TailItem::Gone(_) => {
+            TailItem::Record(_) | TailItem::Wait => return Ok(chunk(records, None)),
+            TailItem::Ended(_) | TailItem::Gone(_) | TailItem::NoRoom(_) => {
                 return Err(io::Error::other("the changes are no longer stored"));
             }
         }
     }
-    Ok(Chunk { records, more: Some(tail.bookmark()) })
+    Ok(chunk(records, Some(tail.bookmark())))
 }
 
 #[cfg(test)]

@@ -22,12 +22,14 @@
 //! | `select` | filters the stored events for a client |
 //! | `store`, `segment` | the files of all databases, and their format |
 //! | `tail` | reads the files, and follows them as they grow |
+//! | `memory` | the subscribers' share of the memory budget |
 //! | `member` | fetches changes that this node lacks from another member |
 //! | `error` | the errors of writing and opening a feed |
 
 mod error;
 pub mod event;
 pub(crate) mod member;
+pub(crate) mod memory;
 mod producer;
 pub(crate) mod reader;
 pub(crate) mod records;

@@ -2,12 +2,13 @@
 //! never holds back trimming: if changes are removed before it reaches them, it reports them as gone.
 
 use super::error::TailError;
-use super::segment::{FeedRecord, HEADER};
+use super::segment::{FeedRecord, HEADER, PREFIX};
 use super::store::{EndReason, FeedEnd, FeedLog, FeedLookup, Feeds, Segment, read_record};
 use quire_node_core::command::DbId;
 use quire_node_engine::node::Node;
 use std::fs::File;
 use std::io::{self, BufReader, Read as _, Seek as _, SeekFrom, Take};
+use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::watch;
@@ -39,6 +40,8 @@ pub(super) struct Bookmark {
 pub(crate) enum TailItem {
     /// A part of a transaction.
     Record(FeedRecord),
+    /// The next record has this many bytes, for which the caller has no room.
+    NoRoom(usize),
     /// No more changes are stored yet.
     Wait,
     /// The feed has ended.
@@ -51,6 +54,16 @@ fn open(log: &FeedLog, segment: Segment, at: u64) -> io::Result<BufReader<Take<F
     let mut file = log.open_file(segment)?;
     file.seek(SeekFrom::Start(at))?;
     Ok(BufReader::new(file.take(0)))
+}
+
+/// The length of the next record, which is at the offset `at`. Consumes nothing.
+fn peek_length(from: &BufReader<Take<File>>, at: u64) -> io::Result<usize> {
+    let mut prefix = [0; PREFIX];
+    match from.buffer().first_chunk() {
+        Some(buffered) => prefix = *buffered,
+        None => from.get_ref().get_ref().read_exact_at(&mut prefix, at)?,
+    }
+    Ok(FeedRecord::prefix(prefix).0)
 }
 
 impl Tail {
@@ -97,8 +110,8 @@ impl Tail {
         self.index = index;
     }
 
-    /// Reads the next record. Blocks on disk I/O, but doesn't wait for new changes.
-    pub(crate) fn step(&mut self) -> io::Result<TailItem> {
+    /// Reads the next record, if `has_room` accepts its length. Blocks on disk I/O, but doesn't wait for new changes.
+    pub(crate) fn step(&mut self, mut has_room: impl FnMut(usize) -> bool) -> io::Result<TailItem> {
         loop {
             if let Some(reason) = self.end.borrow_and_update().reason {
                 return Ok(TailItem::Ended(reason));
@@ -133,7 +146,16 @@ impl Tail {
                 self.log.discard_through(segment.first, &"the next file was removed");
                 continue;
             }
-            let (record, length) = match read_record(from, segment.bytes - self.at) {
+            let left = segment.bytes - self.at;
+            let read = match peek_length(from, self.at) {
+                // A length beyond the file is corrupt, and allocates nothing.
+                Ok(length) if (length as u64) < left && !has_room(length) => {
+                    return Ok(TailItem::NoRoom(length));
+                }
+                Ok(_) => read_record(from, left),
+                Err(error) => Err(error),
+            };
+            let (record, length) = match read {
                 Ok(Some(next)) => next,
                 Ok(None) => {
                     self.log.discard_through(segment.first, &"it is corrupt");

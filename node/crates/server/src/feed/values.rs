@@ -52,6 +52,9 @@ impl ValueFormat {
             || io::Error::new(io::ErrorKind::InvalidData, "the change feed has a malformed value");
         let (mut out, mut rest) = (Vec::new(), tagged);
         while let Some(at) = rest.iter().position(|byte| *byte <= INVALID_TEXT) {
+            if out.is_empty() {
+                out.reserve(tagged.len());
+            }
             out.extend_from_slice(&rest[..at]);
             let string = rest[at + 1..].strip_prefix(b"\"").ok_or_else(malformed)?;
             let content = &string[..string.iter().position(|byte| *byte == b'"').ok_or_else(malformed)?];
