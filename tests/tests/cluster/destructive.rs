@@ -5,7 +5,7 @@ use quire_tests::admin::{quire_fails, quire_json};
 use quire_tests::cluster::TestCluster;
 use quire_tests::crash::{DATABASE, Fixture, have_app};
 use quire_tests::hosts::stock;
-use quire_tests::http::{ok, post};
+use quire_tests::http::{ok, post, snapshot};
 use quire_tests::released::released;
 use quire_tests::retry;
 use rusqlite::Connection;
@@ -52,6 +52,32 @@ fn a_restore_or_fork_overwrites_no_commit_that_it_has_waited_for() {
         test.wait_applied(name);
         assert_eq!(content(&app), "acknowledged");
     }
+}
+
+/// Regression: without `--db`, only the command checked that the archive's default database was empty here.
+#[test]
+fn a_forced_restore_overwrites_no_commit_to_a_database_that_it_did_not_name() {
+    let archive = tempfile::tempdir().unwrap();
+    let url = archive.path().to_str().unwrap();
+    let mut source = TestCluster::start(1, &["--archive", url]);
+    source.open(1, "app").execute_batch("CREATE TABLE t AS SELECT 'restored' AS a").unwrap();
+    source.stop(1);
+
+    let test = TestCluster::start(1, &[]);
+    let node = test.node(1);
+    ok(&node.http, "/db/execute?db=main", r#"["CREATE TABLE t(a)"]"#);
+    let app = test.open(1, "app");
+    app.execute_batch(WRITE).unwrap();
+    let why = std::thread::scope(|scope| {
+        let restore = ["restore", "--from", url, "--into", "--force", "--http-addr", &node.http];
+        let command = scope.spawn(move || quire_fails(&restore));
+        let is_waiting = || node.database_status("app")["waiting"] == 1;
+        test.wait("the command to wait for the write lock", || is_waiting() || command.is_finished());
+        app.execute_batch("COMMIT").unwrap();
+        command.join().unwrap()
+    });
+    assert!(why.contains("app exists and is not empty"), "{why}");
+    assert_eq!(content(&app), "acknowledged");
 }
 
 fn assert_drops_only_if_empty(test: &TestCluster, node: u64) {
@@ -125,4 +151,25 @@ fn a_restore_through_a_fenced_replica_does_not_drop_the_database() {
     quire_json(&restore(leader));
     assert_eq!(content(&app), "restored");
     stalled.kill();
+}
+
+/// Regression: the checkpoint after a load found no files, and logged an alert.
+#[test]
+fn a_drop_during_background_work_logs_no_warning() {
+    let archive = tempfile::tempdir().unwrap();
+    let test = TestCluster::start(
+        1,
+        &["--checkpoint-mib 1 --changes * --archive", archive.path().to_str().unwrap()],
+    );
+    let node = test.node(1);
+    for _ in 0..20 {
+        test.open(1, "staging").execute_batch("CREATE TABLE t AS SELECT randomblob(3000000) AS a").unwrap();
+        ok(&node.http, "/db/drop?db=staging", "");
+    }
+    test.open(1, "last").execute_batch("CREATE TABLE t(a)").unwrap();
+    snapshot(&node.http, "");
+    let log = node.log();
+    let is_alert =
+        |line: &&str| line.contains("staging") && (line.contains("WARN") || line.contains("ERROR"));
+    assert_eq!(Vec::from_iter(log.lines().filter(is_alert)), [""; 0]);
 }

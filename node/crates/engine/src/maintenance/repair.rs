@@ -158,7 +158,7 @@ async fn repair_one(node: &Arc<Node>, id: DbId) {
             Err(error) => {
                 let why = error.to_string();
                 if logged != why {
-                    warn!(database = database.name, "not repaired yet: {why}");
+                    database.warn(format_args!("not repaired yet: {why}"));
                     logged = why;
                 }
                 let remedy = error.remedy(
@@ -253,7 +253,7 @@ pub async fn scrub(node: Arc<Node>) {
                 Ok(true) => {}
                 Ok(false) => _ = postponed.insert(id, Instant::now() + SCRUB_POLL_INTERVAL),
                 Err(why) => {
-                    warn!(database = database.name, "scrub: {why}; the scrub resumes later");
+                    database.warn(format_args!("scrub: {why}; the scrub resumes later"));
                     postponed.insert(id, Instant::now() + SCRUB_POLL_INTERVAL);
                 }
             }

@@ -266,8 +266,10 @@ impl Reader {
 
     /// Ends a feed after a gap; it restarts after a backoff.
     fn end_with_gap(&mut self, id: DbId, why: &str) {
-        let name = self.node.registry().name_of(id);
-        warn!(database = name, "the change feed has a gap, and will restart: {why}");
+        // The gap of a database that was dropped meanwhile concerns only its subscribers.
+        if let Some(name) = self.node.registry().name_of(id) {
+            warn!(database = name, "the change feed has a gap, and will restart: {why}");
+        }
         self.producers.remove(&id);
         self.disabled.insert(id);
         self.feeds.end_with_gap(id, why);

@@ -90,7 +90,7 @@ impl Uploader<'_> {
 
     fn defer(&mut self, id: DbId, name: &str, why: String) {
         let previous = self.delayed.remove(&id);
-        if previous.as_ref().is_none_or(|previous| previous.why != why) {
+        if self.node.registry().contains(id) && previous.as_ref().is_none_or(|previous| previous.why != why) {
             warn!(database = name, "can't read the database for a snapshot: {why}");
         }
         let backoff = previous.map_or(MIN_BACKOFF, |previous| (2 * previous.backoff).min(MAX_BACKOFF));
@@ -162,7 +162,9 @@ impl Uploader<'_> {
                 }
                 // A database that has an earlier snapshot continues without this one.
                 Err(ArchiveError::Node(why)) if state.has_base => {
-                    warn!(database = state.name, "failed to upload a new snapshot; will retry: {why}");
+                    if self.node.registry().contains(id) {
+                        warn!(database = state.name, "failed to upload a new snapshot; will retry: {why}");
+                    }
                     (state.is_uploading_snapshot, state.snapshot_not_before) =
                         (false, Instant::now() + OPTIONAL_SNAPSHOT_RETRY_DELAY);
                 }

@@ -88,7 +88,9 @@ impl Database {
         if !self.log_requirement().needs_later_entries {
             return Ok(true);
         }
-        self.checkpoint_now(feed_timeout)
+        let done = self.checkpoint_now(feed_timeout);
+        // A database that was dropped meanwhile has nothing left to make durable.
+        if self.is_dropped() { Ok(true) } else { done }
     }
 
     /// Runs a checkpoint unconditionally, even for a database that is behind and so doesn't hold back log purging.
@@ -292,7 +294,7 @@ impl<'a> Checkpoint<'a> {
         let installed =
             self.database.state().applied.installed().is_some_and(|i| i.target.position == position);
         if !installed && !self.database.context.wait_flushed(index, CHECKPOINT_TIMEOUT) {
-            warn!(database = self.database.name, index, "checkpoint: the log is not on disk yet");
+            self.database.warn(format_args!("checkpoint: the log is not on disk yet, up to entry {index}"));
             return Ok(false);
         }
         // After a restart, the WAL may contain entries beyond the snapshot's entry.
@@ -342,10 +344,8 @@ impl<'a> Checkpoint<'a> {
         }
         let has_read = self.database.context.wait_for_feed(&self.database.name, index, feed_timeout);
         if !has_read && feed_timeout == CHECKPOINT_TIMEOUT {
-            warn!(
-                database = self.database.name,
-                index, "checkpoint: the change feed has not read this entry yet"
-            );
+            self.database
+                .warn(format_args!("checkpoint: the change feed has not read this entry yet: {index}"));
         }
         fault::point("checkpoint.feed_read");
         has_read
@@ -383,6 +383,29 @@ mod tests {
     use super::*;
     use crate::db::database::regressions::{created, dispatch_at, install_with, pages};
     use crate::db::storage::incoming::incoming_path;
+
+    /// Regression: the checkpoint failed, which raised an alert.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn work_that_a_drop_overtakes_logs_no_warning() {
+        let dir = tempfile::tempdir().unwrap();
+        let (registry, database) = created(dir.path()).await;
+        dispatch_at(&database, 10, 1, &pages(database.path(), 10));
+        database.wait_until_applied().await;
+        let log = dir.path().join("log");
+        let logger = tracing_subscriber::fmt().with_writer(std::fs::File::create(&log).unwrap());
+        let work = move || {
+            let _logging =
+                tracing::subscriber::set_default(logger.with_max_level(tracing::Level::WARN).finish());
+            database.warn("before the drop");
+            registry.drop_database(database.id).unwrap();
+            assert!(database.checkpoint().unwrap());
+            database.warn("after the drop");
+            database.fence_now("its files are gone");
+        };
+        tokio::task::spawn_blocking(work).await.unwrap();
+        let log = std::fs::read_to_string(log).unwrap();
+        assert!(log.contains("before the drop") && log.lines().count() == 1, "{log}");
+    }
 
     /// SQLite skips the pages that the repair has written again, so the file has neither image of them.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -18,7 +18,7 @@ use crate::runtime::{blocking, clock};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tracing::{info, warn};
+use tracing::info;
 
 /// How long a rebuild waits for dispatched entries to be applied to the old files, as an app may hold the gate lock.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -107,7 +107,7 @@ impl Database {
             return self.storage.request_repair();
         }
         if let Err(error) = remove_journal(self.path()) {
-            warn!(database = self.name, "{error}");
+            self.warn(error);
         }
         let mut state = self.state();
         if !state.apply.is_idle() || state.health.is_fenced() {
@@ -134,7 +134,7 @@ impl Database {
         let Some(_no_checkpoint) = self.storage.try_lock_checkpoints() else { return };
         self.external.check_stamp(state.applied.durable().stamp, self.path());
         if self.external.claim_scan() {
-            warn!(database = self.name, "its file was modified by another process; verifying all pages");
+            self.warn("its file was modified by another process; verifying all pages");
             self.context.spawn(scrub::after_external_write(self.clone()));
         }
     }

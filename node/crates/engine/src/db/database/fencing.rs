@@ -15,9 +15,12 @@ impl Database {
     /// As [`Database::fence_now`], for a caller that holds the state lock.
     pub(super) fn fence(self: &Arc<Self>, state: &mut State, why: impl Into<Fence>) {
         let fence = why.into();
-        error!(database = self.name, "fenced: {fence}");
-        if !state.health.is_fenced() {
-            self.context.repair_stats.record_fence(self.id, fence.why());
+        // Work that a drop has overtaken finds no files, which is no fault of the replica.
+        if !self.is_dropped() {
+            error!(database = self.name, "fenced: {fence}");
+            if !state.health.is_fenced() {
+                self.context.repair_stats.record_fence(self.id, fence.why());
+            }
         }
         state.health.set_fence(fence);
         self.step(state, |path| path.report_unpublishable());

@@ -7,7 +7,9 @@ use crate::db::repair::verification::Verification;
 use crate::db::storage::side_file::{Durable, ScrubMark};
 use quire_node_core::command::DbDescriptor;
 use std::collections::VecDeque;
+use std::fmt::Display;
 use std::sync::Arc;
+use tracing::{debug, warn};
 
 /// The state kept in memory while a database is closed, or its files are rebuilt.
 #[derive(Clone, Debug)]
@@ -55,6 +57,15 @@ impl Database {
         let mut state = self.state();
         state.health.restore_verifications(verifications);
         state.apply.restore_run(run);
+    }
+
+    /// Logs a failure of background work. A drop removes the files without waiting for such work, so its failures
+    /// are expected then, and raise no alert.
+    pub(crate) fn warn(&self, message: impl Display) {
+        match self.is_dropped() {
+            true => debug!(database = self.name, "dropped; {message}"),
+            false => warn!(database = self.name, "{message}"),
+        }
     }
 
     /// Marks the database as dropped. Its writers are notified once all earlier work is done.

@@ -9,7 +9,6 @@ use crate::db::storage::side_file::{Durable, ScrubMark};
 use quire_vfs::format::PageNo;
 use std::io;
 use std::sync::Arc;
-use tracing::warn;
 
 /// Bytes that a scrub reads at once.
 pub(crate) const PIECE_BYTES: u64 = 1 << 20;
@@ -38,7 +37,7 @@ impl Database {
         for number in (from.0..=last).map(PageNo) {
             // An unreadable page counts as corrupt.
             let is_valid = view.read_verified(number, &mut page).unwrap_or_else(|error| {
-                warn!(database = self.name, page = number.0, "{error}");
+                self.warn(format_args!("page {number}: {error}"));
                 false
             });
             if !is_valid {
@@ -77,7 +76,7 @@ impl Database {
         // page for an offline change.
         let durable = Durable { stamp: self.storage.stamp().unwrap_or_default().corrupt(), ..durable };
         if let Err(error) = files.set_durable(&durable) {
-            warn!(database = self.name, "{error}");
+            self.warn(error);
         }
         let mut state = self.state();
         state.applied.set_durable(durable);
@@ -114,11 +113,11 @@ pub(super) async fn after_external_write(database: Arc<Database>) {
         database.context.on_thread(move || shared.begin_scan()).await??;
         all(&database).await
     };
-    let is_complete = read.await.inspect_err(|why| warn!(database = database.name, "{why}")).is_ok();
+    let is_complete = read.await.inspect_err(|why| database.warn(why)).is_ok();
     let shared = database.clone();
     let ended = database.context.on_thread(move || shared.end_scan(is_complete)).await;
     if let Err(why) = ended.unwrap_or_else(|error| Err(error.into())) {
-        warn!(database = database.name, "{why}");
+        database.warn(why);
     }
 }
 

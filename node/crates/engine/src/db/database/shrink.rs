@@ -10,7 +10,6 @@ use crate::db::DbError;
 use crate::db::apply::queue::Work;
 use crate::runtime::clock;
 use std::sync::Arc;
-use tracing::warn;
 
 impl Database {
     /// Has the worker truncate the WAL file if it is too long. Call it periodically.
@@ -30,7 +29,7 @@ impl Database {
 impl Worker {
     /// Truncates a part of the WAL file if that is due, unless an app is writing.
     pub(super) fn shrink_wal(&self) {
-        let Database { storage, name, .. } = &*self.database;
+        let Database { storage, .. } = &*self.database;
         let length = storage.wal_file_bytes();
         let target = {
             let state = self.database.state();
@@ -44,7 +43,7 @@ impl Worker {
             let result = self.truncate_wal(target);
             storage.unlock_gate();
             if let Err(error) = result {
-                warn!(database = name, "the WAL keeps its size: {error}");
+                self.database.warn(format_args!("the WAL keeps its size: {error}"));
             }
         }
     }

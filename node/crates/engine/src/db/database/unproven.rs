@@ -14,7 +14,7 @@ use crate::db::storage::stamp::{FileHistory, Stamp};
 use crate::runtime::boot::Boot;
 use std::sync::Arc;
 use std::time::Duration;
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 /// How often the verification is retried while the log is replayed.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
@@ -79,7 +79,7 @@ impl Database {
         }
         // If recording the stamp fails, the next start merely verifies the file again.
         if let Err(error) = self.update_durable(|durable| Durable { stamp, ..durable }) {
-            warn!(database = self.name, "{error}");
+            self.warn(error);
         }
     }
 

@@ -21,7 +21,7 @@ use std::io::{self, Write};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
-use tracing::{debug, warn};
+use tracing::debug;
 
 /// How long to wait for the worker to pause.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -243,7 +243,7 @@ impl View {
             let hash = match self.read(number, &mut page) {
                 Ok(()) => page_hash(number, &page),
                 Err(error) => {
-                    warn!(database = self.database.name, page = number.0, "can't be read: {error}");
+                    self.database.warn(format_args!("page {number}: can't be read: {error}"));
                     0
                 }
             };

@@ -8,7 +8,6 @@ use crate::db::apply::WorkerStep;
 use crate::db::apply::queue::Work;
 use crate::runtime::blocking;
 use std::sync::Arc;
-use tracing::warn;
 
 /// The one running worker of a database. Nothing is applied or published while one of its methods runs.
 pub(super) struct Worker {
@@ -65,7 +64,7 @@ impl Worker {
             }
             Work::Checkpoint => {
                 if let Err(error) = self.checkpoint_all() {
-                    warn!(database = self.database.name, "checkpoint: {error}");
+                    self.database.warn(format_args!("checkpoint: {error}"));
                 }
                 // Under continuous writes, this is the only time at which no app holds the gate lock.
                 self.shrink_wal();
