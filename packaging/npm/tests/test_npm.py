@@ -26,6 +26,12 @@ class Package(Scenarios):
 class BetterSqlite3(Package, unittest.TestCase):
     app = ["node", APP / "app.js"]
 
+    def test_a_directory_named_like_the_marker_is_no_node(self):
+        file = Path(self.root.name) / "home" / "app.db"
+        (file.parent / ".quire").mkdir(parents=True)
+        self.assert_fails(self.start("write", file), "is not a node's database directory")
+        self.assertFalse(file.exists())
+
 
 @unittest.skipUnless(NEWER.exists(), "there is no Node with node:sqlite for this processor")
 class Builtin(Package, unittest.TestCase):

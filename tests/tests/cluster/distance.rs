@@ -8,11 +8,12 @@ use anyhow::ensure;
 use nix::sys::signal::Signal;
 use quire_node::cli::local::LocalNode;
 use quire_raft::rng::{Rng, seed};
+use quire_tests::admin::quire_json;
 use quire_tests::chaos::disk;
 use quire_tests::chaos::disk::Disk;
-use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS};
+use quire_tests::cluster::{Members as _, NodeState as _, QUICK_ELECTIONS};
 use quire_tests::crash::{App, Fixture, have_app};
-use quire_tests::{MAX_SCALED_TIMEOUT, http, retry, scaled_timeout, step};
+use quire_tests::{MAX_SCALED_TIMEOUT, breakpoint, http, retry, scaled_timeout, step};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
@@ -286,4 +287,42 @@ fn leadership_is_stable_under_load_on_slow_disks() {
         app.wait_for(&["done"]);
     }
     fixture.check();
+}
+
+/// Regression: the node expected smaller parts than it had announced, and closed the connection when they were resent.
+#[test]
+fn a_pipelined_transaction_resumes_with_the_part_size_of_its_connection() {
+    if !have_app() {
+        return;
+    }
+    let flags = ["--pipeline on --leader manual --commit-timeout-ms 120000"];
+    let mut fixture = Fixture::start_with_latency(&flags, Duration::from_millis(10));
+    if !fixture.can_cut() {
+        return;
+    }
+    fixture.test.wait_setting("pipeline", "on");
+    let (leader, followers) = fixture.test.roles();
+    let (node, other) = (followers[0], followers[1]);
+    quire_json(&["remove", &other.to_string(), "--http-addr", &fixture.test.node(leader).http]);
+    fixture.test.cluster.forget(other).unwrap();
+    fixture.test.wait_voters(&[leader.min(node), leader.max(node)]);
+    let is_far = |fixture: &Fixture| {
+        let trips = fixture.test.node(node).store()["round_trips_ms"].take();
+        trips.as_object().is_some_and(|trips| trips.values().any(|ms| ms.as_f64() >= Some(5.0)))
+    };
+    fixture.test.wait("the node to measure the distance", || is_far(&fixture));
+    let env = breakpoint::environment("part.taken").unwrap();
+    let env: Vec<_> = env.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
+    let mut app = fixture.app_with(node, &env, scaled_timeout().as_secs());
+    assert_eq!(app.rows("PRAGMA quire_pipeline").unwrap(), ["on"]);
+    app.rows("CREATE TABLE big(body)").unwrap();
+
+    app.send("sql INSERT INTO big VALUES (randomblob(9000000))");
+    fixture.test.wait("the app to send its first part", || breakpoint::is_stopped(app.pid()));
+    // As the second of two voters, the leader gives up its vote. A sole voter is far from none, so its parts are small.
+    fixture.test.stop(leader);
+    fixture.test.wait("the node to be alone", || fixture.test.node(node).is_leader() && !is_far(&fixture));
+    app.signal(Signal::SIGCONT);
+    assert_eq!(app.wait_for(&["done", "failed"]), "done", "{}", fixture.test.cluster.logs(15));
+    assert_eq!(app.rows("SELECT length(body) FROM big").unwrap(), ["9000000"]);
 }

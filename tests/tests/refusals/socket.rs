@@ -4,7 +4,7 @@ use crate::assert_locked;
 use quire_tests::admin::quire_json;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::{Host, Program};
-use quire_tests::http::{get, ok};
+use quire_tests::http::{get, ok, snapshot};
 use quire_tests::scaled_timeout;
 use quire_vfs::format::transaction::{PartTotals, Piece, TxnId, encode_head, encode_piece};
 use quire_vfs::format::wal::Salts;
@@ -377,6 +377,37 @@ fn invalid_part_sequences_are_refused() {
     test.wait("unfinished parts to be gone", || test.node(1).database_status("app")["unfinished_parts"] == 0);
     drop(host);
     test.assert_identical("app", &["SELECT count(*) FROM t"]);
+}
+
+/// Regression: the pages that the part had omitted were subtracted from the number of the transaction's first page.
+#[test]
+fn a_whole_transaction_with_the_id_of_an_unfinished_one_keeps_its_page_numbers() {
+    let test = TestCluster::start(1, &[]);
+    let (node, page_bytes) = (test.node(1), PageSize::DEFAULT.bytes());
+    let tables = r#"["CREATE TABLE t(a)", "CREATE TABLE u(a)", "INSERT INTO t VALUES ('in page 2')"]"#;
+    ok(&node.http, "/db/create?db=app", "");
+    ok(&node.http, "/db/execute?db=app", tables);
+    // Only checkpointed pages are omitted.
+    snapshot(&node.http, "");
+    let path = node.database("app");
+    let second_page = std::fs::read(&path).unwrap()[page_bytes..2 * page_bytes].to_vec();
+    let with_second_page = |piece, pages: &[PageNo]| {
+        let mut message = commit_buffer(0);
+        encode_piece(&mut message, piece, TxnId([8; 16]), PageSize::DEFAULT, 3, pages, 0);
+        [message, second_page.repeat(pages.len())].concat()
+    };
+
+    let mut raw = Raw::greeted(path.parent().unwrap());
+    let token = raw.acquire();
+    raw.send(&finish_part(with_second_page(Piece::Part { sequence: 0 }, &[PageNo(2), PageNo(3)]), token));
+    assert_eq!(raw.receive(), Some(Response::PartAccepted { sequence: 0 }));
+    let target = WalTarget { salts: Salts([1; 8]), frame: FrameNo(1) };
+    raw.send(&finish_commit(with_second_page(Piece::Complete, &[PageNo(3)]), token, &target));
+    let outcome = raw.receive();
+    assert!(matches!(outcome, Some(Response::Outcome(Outcome::Committed(_)))), "{outcome:?}");
+    drop(raw);
+    let found = get(&node.http, "/db/query?db=app&level=strong&q=SELECT+a+FROM+u").json();
+    assert_eq!(found["results"][0]["values"][0][0], "in page 2", "{found}");
 }
 
 /// A cleanup job for old files may remove the socket.
