@@ -10,7 +10,6 @@ use quire_tests::hosts::{Host, Load, SqlError, stock, uri};
 use quire_tests::sqlite::Sqlite;
 use quire_tests::{is_long, scaled_timeout};
 use std::path::{Path, PathBuf};
-use std::time::Instant;
 
 const PAGE_SIZES: [u32; 4] = [512, 1024, 4096, 65536];
 
@@ -96,9 +95,9 @@ fn run_conflicts(test: &TestCluster, node: u64, sqlite: &Sqlite, steps: u64, rng
         let (quire, plain) = (open(Load::Vfs, &files), open(Load::Nothing, &plain));
         Pair { quire, plain, name: names[own].clone() }
     });
-    for (pair, setup) in pairs.iter_mut().zip([SCHEMA, "", SCHEMA]) {
-        pair.plain.sql("PRAGMA journal_mode = WAL").unwrap();
-        pair.same(&format!("{setup}; PRAGMA busy_timeout = 0"));
+    for (pair, setup) in pairs.iter_mut().zip([SCHEMA, STATE, SCHEMA]) {
+        pair.plain.sql("PRAGMA journal_mode = WAL; PRAGMA busy_timeout = 0").unwrap();
+        pair.same(setup);
     }
     for (pair, other) in pairs.iter_mut().zip([1, 1, 0]) {
         pair.quire.sql(&format!("ATTACH '{}&mode=ro' AS other", files[other])).unwrap();
@@ -244,17 +243,13 @@ impl Pair {
 
     /// Runs a statement on both, and asserts that the results match.
     fn both(&mut self, sql: &str) -> Result<Vec<String>, SqlError> {
-        self.quire.send(sql);
         let expected = self.plain.sql(sql);
-        let mut found = self.quire.receive();
-        // Without a busy timeout, a writer waits at most 0.1 s for its lease. A busy machine may take longer.
-        let deadline = Instant::now() + scaled_timeout();
-        while expected.is_ok()
-            && found.as_ref().is_err_and(|why| why.contains("locked"))
-            && Instant::now() < deadline
-        {
-            found = self.quire.sql(sql);
-        }
+        // Without a busy timeout, a writer waits at most 0.1 s for its lease, and a busy machine may take longer. But a
+        // lock that another connection of the test holds is never released meanwhile.
+        let is_locked = expected.as_ref().is_err_and(|why| why.contains("locked"));
+        let timeout = if is_locked { 0 } else { scaled_timeout().as_millis() };
+        self.quire.sql(&format!("PRAGMA busy_timeout = {timeout}")).unwrap();
+        let found = self.quire.sql(sql);
         assert!(found == expected, "{}: {sql}: {found:?}, not {expected:?}\n{}", self.name, self.quire.log());
         found
     }
