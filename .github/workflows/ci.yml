@@ -35,6 +35,17 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
 
+  aarch64:
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 30
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: apt-get update -qq && apt-get install -y -qq --no-install-recommends sqlite3
+      - run: cargo run --locked -- demo
+
   msrv:
     name: minimum Rust version
     runs-on: ubuntu-24.04

@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        group: [workflows, dependencies, fuzz, packages, production, kubernetes, languages, browser, sqlite, upgrades, seeds]
+        group: [workflows, dependencies, fuzz, targets, packages, production, kubernetes, languages, browser, sqlite, upgrades, seeds]
     # As in ci.yml.
     container:
       image: rust:1.95-bookworm
@@ -26,7 +26,7 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
-      # Debian's Node.js and Go are too old.
+      # Debian's Node.js and Go are too old. For node:sqlite, .ci/full fetches a second Node.js with micromamba.
       - uses: actions/setup-node@v5
         with:
           node-version: 20
@@ -34,7 +34,7 @@ jobs:
         with:
           go-version: "1.26"
           cache: false
-      - if: matrix.group == 'workflows' || matrix.group == 'kubernetes'
+      - if: matrix.group == 'workflows' || matrix.group == 'kubernetes' || matrix.group == 'languages'
         uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

@@ -80,6 +80,17 @@ impl ProgramGroup {
     }
 }
 
+/// A Node.js that has `node:sqlite`: `QUIRE_NEW_NODE`, or else the machine's.
+pub fn node_with_sqlite() -> anyhow::Result<String> {
+    let node = std::env::var("QUIRE_NEW_NODE").unwrap_or_else(|_| "node".into());
+    match require(&node, "--eval=require('node:sqlite')") {
+        Ok(()) => Ok(node),
+        Err(why) => {
+            Err(anyhow!("node:sqlite needs Node.js 22.16 or later; QUIRE_NEW_NODE may name one: {why}"))
+        }
+    }
+}
+
 /// Litestream, which restores an archive without Quire: from its own sources, once.
 pub fn litestream() -> anyhow::Result<PathBuf> {
     const VERSION: &str = "v0.5.17";

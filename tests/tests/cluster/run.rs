@@ -7,7 +7,7 @@ use nix::unistd::Pid;
 use quire_tests::cluster::unique_loopback_address;
 use quire_tests::hosts::{Program, skip, stock};
 use quire_tests::matrix::{better_sqlite3, with_sqlite_jdbc};
-use quire_tests::toolchains::{ProgramGroup, require, require_with_args};
+use quire_tests::toolchains::{ProgramGroup, node_with_sqlite, require, require_with_args};
 use quire_tests::{KillOnDrop, programs, retry, wait};
 use std::fs::File;
 use std::io::{BufRead, BufReader, Lines};
@@ -173,13 +173,14 @@ fn apps() -> Vec<(&'static str, Command)> {
         Ok(app)
     };
     let apsw = Program::Apsw.path().display().to_string();
-    let mut built = vec![
+    let built = [
         ("python", require("/usr/bin/python3", "-V").map(|()| program("/usr/bin/python3", "python/main.py"))),
         (
             "apsw",
             require_with_args(&apsw, &["-c", "import apsw"]).map(|()| program(&apsw, "python/with_apsw.py")),
         ),
         ("node", node()),
+        ("node-sqlite", node_with_sqlite().map(|node| program(&node, "node/builtin.mjs"))),
         ("ruby", require("ruby", "-rsqlite3").map(|()| program("ruby", "ruby/main.rb"))),
         ("perl", require("perl", "-MDBD::SQLite").map(|()| program("perl", "perl/main.pl"))),
         ("php", require("php", "--rc=PDO").map(|()| program("php", "php/main.php"))),
@@ -190,10 +191,6 @@ fn apps() -> Vec<(&'static str, Command)> {
                 .map(|()| program("Rscript", "r/main.R")),
         ),
     ];
-    // Debian's Node is older than this module.
-    if require("node", "--eval=require('node:sqlite')").is_ok() {
-        built.push(("node-sqlite", Ok(program("node", "node/builtin.mjs"))));
-    }
     let found = built.into_iter().filter_map(|(name, app)| {
         app.map_err(|why| skip(&format!("{name}: {why}"))).ok().map(|app| (name, app))
     });

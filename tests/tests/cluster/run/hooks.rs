@@ -5,7 +5,7 @@ use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Program, skip, stock, uri};
 use quire_tests::matrix::better_sqlite3;
 use quire_tests::programs;
-use quire_tests::toolchains::require;
+use quire_tests::toolchains::{node_with_sqlite, require};
 use std::process::Command;
 
 /// PHP-FPM workers may have no access to the hook's files or environment. The hook finishes before PHP runs a page.
@@ -140,20 +140,23 @@ fn a_failed_commit_of_a_statement_with_returning_is_raised() {
     let script = |runtime, file: &str, needed| {
         require(runtime, needed).map(|()| program(runtime, &format!("returning/{file}")))
     };
-    let node = |driver: &str, needed| {
-        let mut app = script("node", "main.js", needed)?;
-        app.arg(driver).env("NODE_PATH", better_sqlite3()?);
-        anyhow::Ok(app)
+    let node = |runtime: &str, driver: &str| {
+        let mut app = program(runtime, "returning/main.js");
+        app.arg(driver);
+        app
     };
     let machine = Machine::new();
     let apps = [
         script("/usr/bin/python3", "main.py", "-V"),
         script("ruby", "main.rb", "-rsqlite3"),
-        node("better-sqlite3", "--version"),
+        better_sqlite3().map(|modules| {
+            let mut app = node("node", "better-sqlite3");
+            app.env("NODE_PATH", modules);
+            app
+        }),
+        node_with_sqlite().map(|runtime| node(&runtime, "node:sqlite")),
     ];
-    // Debian's Node is older than this module.
-    let built_in = node("node:sqlite", "--eval=require('node:sqlite')").ok().map(Ok);
-    for app in apps.into_iter().chain(built_in) {
+    for app in apps {
         let Ok(app) = app.map_err(|why| skip(&why.to_string())) else { continue };
         let arguments = ["--db", "app.db", "--max-transaction-mib", "1"];
         assert_eq!(machine.run(&machine.app_dir("app"), &arguments, &app), "done", "{app:?}");
