@@ -500,7 +500,7 @@ impl Raft {
         self.inner.status.clone()
     }
 
-    /// The last measured round-trip time to each voter.
+    /// The last measured round-trip time to each other member.
     pub fn round_trips(&self) -> BTreeMap<NodeId, Duration> {
         self.inner.timing.round_trips()
     }

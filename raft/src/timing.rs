@@ -46,7 +46,10 @@ pub(crate) struct Timing {
 
 #[derive(Debug, Default)]
 struct Measured {
-    round_trips: BTreeMap<NodeId, Duration>,
+    /// The round trip to each other member.
+    members: BTreeMap<NodeId, Duration>,
+    /// The same for the voters alone, as only they matter for elections and commits.
+    voters: BTreeMap<NodeId, Duration>,
     longest: Duration,
 }
 
@@ -65,23 +68,29 @@ impl Timing {
         self.measured.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records the round trips to the connected voters. Disconnected voters keep their last value.
-    pub(crate) fn record_round_trips(&self, voters: impl Iterator<Item = (NodeId, Option<Duration>)>) {
-        let mut measured = self.measured();
-        let before = std::mem::take(&mut measured.round_trips);
-        let updated = voters.filter_map(|(id, now)| Some((id, now.or(before.get(&id).copied())?)));
-        measured.round_trips = updated.collect();
-        measured.longest = measured.round_trips.values().max().copied().unwrap_or_default();
+    /// Records the round trips to the connected members. Disconnected members keep their last value.
+    pub(crate) fn record_round_trips(
+        &self,
+        members: impl Iterator<Item = (NodeId, Option<Duration>)>,
+        is_voter: impl Fn(NodeId) -> bool,
+    ) {
+        let measured = &mut *self.measured();
+        let before = std::mem::take(&mut measured.members);
+        measured.members =
+            members.filter_map(|(id, now)| Some((id, now.or(before.get(&id).copied())?))).collect();
+        measured.voters = measured.members.clone();
+        measured.voters.retain(|id, _| is_voter(*id));
+        measured.longest = measured.voters.values().max().copied().unwrap_or_default();
     }
 
-    /// The last known round trip to each voter.
+    /// The last known round trip to each other member.
     pub(crate) fn round_trips(&self) -> BTreeMap<NodeId, Duration> {
-        self.measured().round_trips.clone()
+        self.measured().members.clone()
     }
 
     /// Whether a round trip to any voter selected by `filter` takes [`NEAR_RTT`] or longer.
     pub(crate) fn is_far(&self, filter: impl Fn(NodeId) -> bool) -> bool {
-        self.measured().round_trips.iter().any(|(id, round_trip)| filter(*id) && *round_trip >= NEAR_RTT)
+        self.measured().voters.iter().any(|(id, round_trip)| filter(*id) && *round_trip >= NEAR_RTT)
     }
 
     /// The longest round trip to a voter.
@@ -122,7 +131,7 @@ impl Timing {
     /// A warning with the remedy, if the round trip to a voter is too long for this node's timeouts.
     pub(crate) fn distance_warning(&self) -> Option<String> {
         let measured = self.measured();
-        let (id, longest) = measured.round_trips.iter().max_by_key(|(_, round_trip)| **round_trip)?;
+        let (id, longest) = measured.voters.iter().max_by_key(|(_, round_trip)| **round_trip)?;
         let (ms, min_election_ms) = (longest.as_millis(), (*longest * ELECTION_ROUND_TRIPS).as_millis());
         if *longest > self.max_rtt() {
             let max_rtt = self.max_rtt().as_millis();
@@ -166,7 +175,7 @@ mod tests {
     fn timeouts_grow_with_the_round_trip() {
         let timing = timing(|_| {});
         for (round_trip, election) in [(0, 500), (20, 500), (140, 500), (300, 900), (500, 1500)] {
-            timing.record_round_trips([(2, Some(ms(1))), (3, Some(ms(round_trip)))].into_iter());
+            timing.record_round_trips([(2, Some(ms(1))), (3, Some(ms(round_trip)))].into_iter(), |_| true);
             assert_eq!(
                 (timing.election_timeout(), timing.liveness_timeout()),
                 (ms(election), ms(2 * election))
@@ -179,7 +188,7 @@ mod tests {
                     && core.election_max >= timing.liveness_timeout()
             );
         }
-        timing.record_round_trips([(2, Some(ms(1))), (3, Some(ms(800)))].into_iter());
+        timing.record_round_trips([(2, Some(ms(1))), (3, Some(ms(800)))].into_iter(), |_| true);
         let why = timing.distance_warning().unwrap();
         assert!(why.contains("node 3 takes 800 ms") && why.contains("--heartbeat-ms 800"), "{why}");
     }
@@ -187,14 +196,14 @@ mod tests {
     #[test]
     fn explicit_timeouts_do_not_adapt() {
         let explicit = timing(|config| config.adapts = false);
-        explicit.record_round_trips([(2, Some(ms(300)))].into_iter());
+        explicit.record_round_trips([(2, Some(ms(300)))].into_iter(), |_| true);
         assert_eq!((explicit.election_timeout(), explicit.liveness_timeout()), (ms(500), ms(1000)));
         assert!(explicit.distance_warning().unwrap().contains("at least 900"));
         let far = timing(|config| {
             (config.adapts, config.heartbeat) = (false, ms(1000));
             (config.election_min, config.election_max) = (ms(5000), ms(10_000));
         });
-        far.record_round_trips([(2, Some(ms(900)))].into_iter());
+        far.record_round_trips([(2, Some(ms(900)))].into_iter(), |_| true);
         assert_eq!(far.distance_warning(), None);
         assert_eq!(
             far.core_timeouts(),
@@ -203,12 +212,21 @@ mod tests {
     }
 
     #[test]
+    fn a_distant_read_replica_is_measured_but_changes_no_timeout() {
+        let timing = timing(|_| {});
+        timing.record_round_trips([(2, Some(ms(1))), (3, Some(ms(800)))].into_iter(), |id| id == 2);
+        assert_eq!(timing.round_trips()[&3], ms(800));
+        assert_eq!((timing.longest_round_trip(), timing.distance_warning()), (ms(1), None));
+        assert!(!timing.is_far(|_| true));
+    }
+
+    #[test]
     fn disconnected_voters_keep_their_rtt_and_removed_ones_are_forgotten() {
         let timing = timing(|_| {});
-        timing.record_round_trips([(2, Some(ms(5))), (3, Some(ms(300)))].into_iter());
-        timing.record_round_trips([(2, Some(ms(6))), (3, None)].into_iter());
+        timing.record_round_trips([(2, Some(ms(5))), (3, Some(ms(300)))].into_iter(), |_| true);
+        timing.record_round_trips([(2, Some(ms(6))), (3, None)].into_iter(), |_| true);
         assert_eq!(timing.round_trips(), [(2, ms(6)), (3, ms(300))].into());
-        timing.record_round_trips([(2, None)].into_iter());
+        timing.record_round_trips([(2, None)].into_iter(), |_| true);
         assert_eq!(timing.longest_round_trip(), ms(6));
     }
 }

@@ -283,7 +283,7 @@ pub struct Fixture {
     /// The cluster.
     pub test: TestCluster,
     /// The virtual network, if the nodes can be partitioned ([`crate::partition`]).
-    pub(crate) network: Option<Network>,
+    pub network: Option<Network>,
     journal: Arc<Mutex<Verdicts>>,
 }
 

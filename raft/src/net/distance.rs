@@ -1,4 +1,4 @@
-//! Keeps a connection to each voter, and samples its round-trip time.
+//! Keeps a connection to each member, and samples its round-trip time.
 //!
 //! QUIC measures the round trip of each connection itself. Keeping the connections open also saves the handshakes
 //! during an election.
@@ -15,7 +15,7 @@ use crate::timing::Timing;
 
 /// The interval between samples.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
-/// How long to wait for a connection to a voter.
+/// How long to wait for a connection to a member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// This many consecutive samples must agree before a change is logged: a busy machine occasionally responds late.
 const SAMPLES_BEFORE_REPORT: u32 = 3;
@@ -28,13 +28,13 @@ pub(crate) async fn measure(links: Arc<Links>, timing: Arc<Timing>, mut status: 
         if now.running.is_err() {
             return;
         }
-        let other_voters = now.peers.iter().filter(|(id, _)| **id != now.node_id && now.voters.contains(id));
-        let measured = join_all(other_voters.map(async |(id, peer)| {
+        let others = now.peers.iter().filter(|(id, _)| **id != now.node_id);
+        let measured = join_all(others.map(async |(id, peer)| {
             let link = links.to(Some(*id), &peer.raft_addr, Lane::Control);
             let connection = tokio::time::timeout(CONNECT_TIMEOUT, link.connection()).await;
             (*id, connection.ok().and_then(Result::ok).map(|connection| connection.rtt()))
         }));
-        timing.record_round_trips(measured.await.into_iter());
+        timing.record_round_trips(measured.await.into_iter(), |id| now.voters.contains(&id));
         let too_far = timing.distance_warning();
         differing_samples = if too_far.is_some() == is_reported { 0 } else { differing_samples + 1 };
         if differing_samples == SAMPLES_BEFORE_REPORT {
@@ -44,7 +44,8 @@ pub(crate) async fn measure(links: Arc<Links>, timing: Arc<Timing>, mut status: 
             }
             (is_reported, differing_samples) = (!is_reported, 0);
         }
-        let changed = status.wait_for(|s| s.voters != now.voters || s.running.is_err());
+        let changed =
+            status.wait_for(|s| s.voters != now.voters || s.peers != now.peers || s.running.is_err());
         if let Ok(Err(_)) =
             tokio::time::timeout(MEASURE_INTERVAL, changed).await.map(|changed| changed.map(drop))
         {

@@ -6,6 +6,8 @@
 
 use nix::sys::signal::Signal;
 use quire_tests::admin::quire_json;
+use quire_tests::chaos::links::Link;
+use quire_tests::chaos::net::Network;
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{App, DATABASE, Fixture, have_app};
 use quire_tests::hosts::rows;
@@ -13,6 +15,7 @@ use quire_tests::http::{connect, get, ok, send};
 use quire_tests::released::released;
 use quire_tests::{breakpoint, scaled_timeout};
 use serde_json::Value;
+use std::time::Duration;
 
 /// The election timeout keeps the leader on a busy machine, but allows a quick failover.
 const FLAGS: &[&str] = &[
@@ -112,7 +115,9 @@ impl Round<'_> {
             Change::Kill => test.kill(self.leader),
             Change::Freeze => leader.signal(Signal::SIGSTOP).unwrap(),
         }
-        test.wait("another leader", || [self.holder, self.other].iter().any(|id| test.node(*id).is_leader()));
+        let mut others = test.cluster.ids();
+        others.retain(|id| *id != self.leader);
+        test.wait("another leader", || others.iter().any(|id| test.node(*id).is_leader()));
     }
 
     fn assert_acknowledged(&self, app: &mut App) {
@@ -206,6 +211,38 @@ fn an_open_transaction_outlasts_consecutive_changes() {
     round.assert_acknowledged(&mut app);
     round.assert_acknowledged(&mut waiter);
     round.finish();
+}
+
+/// Regression: only the round trips to voters were measured, so a new leader didn't wait for a distant read replica.
+#[test]
+fn an_open_transaction_on_a_distant_read_replica_commits() {
+    const REPLICA: u64 = 4;
+    const ONE_WAY_DELAY: Duration = Duration::from_millis(200);
+    if !have_app() {
+        return;
+    }
+    let mut fixture = Fixture::start_partitionable(FLAGS);
+    let Some(network) = &mut fixture.network else { return };
+    let cluster = &mut fixture.test.cluster;
+    assert_eq!(cluster.add().unwrap(), REPLICA);
+    let replica = cluster.node_mut(REPLICA).unwrap();
+    replica.set_flags(&[FLAGS, &["--non-voter"]].concat());
+    network.attach(replica).unwrap();
+    for (from, to) in (1..=3).flat_map(|voter| [(voter, REPLICA as u8), (REPLICA as u8, voter)]) {
+        network.links().set(from, to, Link { delay: ONE_WAY_DELAY, ..Link::default() });
+    }
+    Network::start_node(Some(network), cluster, REPLICA).unwrap();
+    fixture.wait_ready(REPLICA);
+    for change in [Change::Transfer, Change::Freeze] {
+        let mut round = Round::new(&mut fixture, change);
+        (round.holder, round.other) = (REPLICA, round.holder);
+        let test = &round.fixture.test;
+        let is_measured = |id| test.node(id).store()["round_trips_ms"][REPLICA.to_string()].is_number();
+        test.wait("all voters to measure the distance", || (1..=3).all(is_measured));
+        let app = round.app(REPLICA);
+        commit_after_the_change(&mut round, app);
+        round.finish();
+    }
 }
 
 #[test]

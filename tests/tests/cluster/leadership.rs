@@ -3,6 +3,7 @@
 
 use quire_node::cli::host;
 use quire_tests::admin::{quire_fails, quire_json};
+use quire_tests::chaos::disk::{self, Disk};
 use quire_tests::cluster::{NodeState as _, TestCluster, create};
 use quire_tests::crash::{DATABASE, Fixture, have_app};
 use quire_tests::hosts::{stock, uri};
@@ -155,6 +156,31 @@ fn the_operator_cannot_choose_an_excluded_node() {
     let why =
         quire_fails(&["leader", "--to", &followers[0].to_string(), "--http-addr", &test.node(leader).http]);
     assert!(why.contains("the setting `leader` excludes it"), "{why}");
+}
+
+/// Regression: the leader handed over to a node that lacked its log, and so did the winner of each following election.
+#[test]
+fn the_leadership_moves_to_a_pinned_node_only_once_that_has_the_log() {
+    const PINNED: u64 = 3;
+    // With this timeout, the node doesn't notice that its disk stalls, and so reports itself as fit.
+    let mut test = TestCluster::prepare(3, &["--commit-timeout-ms 600000"]);
+    let disk = Disk::create(test.dir.path().join("control")).unwrap();
+    let shim = disk::build(test.dir.path()).unwrap();
+    test.node_mut(PINNED).env = disk.environment(&shim, &test.node(PINNED).dir);
+    test.cluster.start().unwrap();
+    test.make_leader(1);
+    create(&test.cluster, NAME, &json!(["CREATE TABLE t(n)"])).unwrap();
+    let term = test.node(1).raft()["term"].as_u64().unwrap();
+
+    disk.hang(false).unwrap();
+    ok(&test.node(1).http, "/config", &json!({ "key": "leader", "value": PINNED.to_string() }).to_string());
+    assert_leader_stays(&test, &[&test.open(1, NAME)]);
+    let why = refusal(&test, PINNED);
+    assert!(why.contains("its log is behind") || why.contains("catching up"), "{why}");
+
+    disk.heal().unwrap();
+    test.wait("the pinned node to lead", || test.node(PINNED).is_leader());
+    assert_eq!(test.node(PINNED).raft()["term"], term + 1);
 }
 
 /// Regression: the leadership followed the writes, and HTTP writes to the blocked database then failed on all nodes.

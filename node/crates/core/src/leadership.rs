@@ -5,7 +5,8 @@
 //! return while the ranks stay the same.
 //!
 //! Ranks may oscillate. So a node that has given up the leadership because of a fault is *held down* for a while: it
-//! gets the leadership back only from a faulty leader or on request, and keeps it despite the faults that come and go.
+//! gets the leadership back only from a faulty leader or on request, and keeps it despite the faults that come and go. So is
+//! a successor that has lost its election.
 
 use quire_raft::NodeId;
 use serde::{Deserialize, Serialize};
@@ -29,7 +30,7 @@ pub enum Rank {
     Leaving,
     /// A disk is full or stalled.
     DiskFault,
-    /// It is replaying its log.
+    /// It is replaying or applying its log.
     Starting,
     /// A database is unreadable, or is blocked by a stalled app.
     DatabaseFault,
@@ -50,7 +51,7 @@ pub struct Fitness {
     pub rank: Rank,
     /// The cause of the rank, such as "its disk is full".
     pub why: String,
-    /// Whether the node has recently given up the leadership because of a fault.
+    /// Whether the node has recently given up the leadership because of a fault, or has failed to take it over.
     pub is_held_down: bool,
 }
 

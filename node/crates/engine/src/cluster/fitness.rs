@@ -7,16 +7,36 @@ use quire_node_core::leadership::{Fitness, Rank};
 use quire_raft::NodeId;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::timeout;
 
 /// Timeout for a voter to report its fitness, apart from a probe of the archive.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a successor may take to apply the entries that it knows to be committed.
+const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a node is held down, in windows of the search for a dominant writer: a minute by default.
 const HOLD_DOWN_WINDOWS: u32 = 2;
 
 /// This node's fitness, with the given cause.
 pub(super) fn with_rank(node: &Node, rank: Rank, why: impl Into<String>) -> Fitness {
-    let is_held_down = node.leadership().has_resigned_within(HOLD_DOWN_WINDOWS * node.config().leader_window);
-    Fitness { rank, why: why.into(), is_held_down }
+    Fitness { rank, why: why.into(), is_held_down: is_held_down(node, node.id()) }
+}
+
+/// Whether this node knows that a voter has recently resigned for a fault, or has failed to take over.
+fn is_held_down(node: &Node, id: NodeId) -> bool {
+    node.leadership().is_held_down(id, HOLD_DOWN_WINDOWS * node.config().leader_window)
+}
+
+/// This node's response to a leader that looks for a successor. A new leader grants no lease until it has applied its log.
+pub(super) async fn as_successor(node: &Node, probe: bool) -> Fitness {
+    let committed = node.raft_status().committed_index.unwrap_or_default();
+    // After a rollback, the leader may still count on entries that this node has lost.
+    let is_applied = timeout(APPLY_TIMEOUT, node.wait_dispatched(committed)).await.is_ok()
+        && node.raft().rollback_reason().is_none();
+    let fitness = if probe && is_applied { probed(node).await } else { local(node) };
+    match is_applied || fitness.rank <= Rank::Starting {
+        true => fitness,
+        false => with_rank(node, Rank::Starting, "it is still catching up"),
+    }
 }
 
 /// This node's fitness, apart from the archive and the setting `leader`.
@@ -94,7 +114,8 @@ pub(super) async fn reads_archive(node: &Arc<Node>, id: NodeId) -> Option<bool> 
 /// Requests another voter's fitness; `None` if it doesn't respond. An earlier version reports only some faults, and gets
 /// the rank `older` if it has none of them.
 pub(super) async fn of_voter(node: &Arc<Node>, id: NodeId, probe: bool, older: Rank) -> Option<Fitness> {
-    let timeout = if probe { REQUEST_TIMEOUT + PROBE_TIMEOUT } else { REQUEST_TIMEOUT };
+    let probing = if probe { PROBE_TIMEOUT } else { Duration::ZERO };
+    let timeout = REQUEST_TIMEOUT + probing + 2 * node.round_trip(Some(id));
     let fitness = match call(node, id, &PeerRequest::Fitness { probe }, timeout).await {
         PeerResponse::Fitness(fitness) => fitness,
         PeerResponse::Refused(_) => {
@@ -109,5 +130,6 @@ pub(super) async fn of_voter(node: &Arc<Node>, id: NodeId, probe: bool, older: R
         }
         _ => return None,
     };
-    Some(apply_setting(node, id, fitness))
+    let is_held_down = fitness.is_held_down || is_held_down(node, id);
+    Some(apply_setting(node, id, Fitness { is_held_down, ..fitness }))
 }

@@ -1,10 +1,13 @@
 //! Transfers the leadership between transactions, so that no app sees an error. Every transfer goes through here.
 //!
-//! 1. The leader requests the voters' fitness, and chooses its successor ([`quire_node_core::leadership`]).
+//! 1. The leader requests the voters' fitness, and chooses its successor ([`quire_node_core::leadership`]) among those
+//!    that have its log. Any other would lose the election.
 //! 2. It notifies all members. For the next seconds, their writers wait longer for a lease, even without a busy timeout.
 //! 3. It stops granting leases, and waits briefly for the open transactions. Writers are paused from here on.
-//! 4. It checks the successor again, as Raft can't cancel a transfer, and hands over. Waiting writers request their
-//!    leases from the new leader.
+//! 4. It checks the successor's fitness and log again, as Raft can't cancel a transfer, and hands over. Waiting writers
+//!    request their leases from the new leader.
+//!
+//! Each timeout below is in addition to two round trips.
 
 use super::{PeerRequest, call, fitness};
 use crate::node::Node;
@@ -23,7 +26,9 @@ const NOTIFY_TIMEOUT: Duration = Duration::from_millis(500);
 const NOTICE_PERIOD: Duration = Duration::from_millis(120);
 /// How long writers are delayed while open transactions end.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(400);
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// How long a successor may take to acknowledge the entries that the leader has already appended.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Why the leadership was not transferred.
 #[derive(Debug, thiserror::Error)]
@@ -34,6 +39,8 @@ pub(crate) enum HandoverError {
     Unfit { id: NodeId, fitness: Fitness },
     #[error("node {0} has not reported whether it is fit to lead")]
     Silent(NodeId),
+    #[error("node {0} can't take over yet, as its log is behind the leader's")]
+    Lagging(NodeId),
     #[error("a transaction is still open")]
     Busy,
     #[error(transparent)]
@@ -91,11 +98,18 @@ pub(crate) async fn transfer(
     if !pause.drain().await && matches!(motive, Motive::Writes(_)) {
         return Err(HandoverError::Busy);
     }
-    let fitness = fitness::of_voter(node, to, false, Rank::Fit).await.ok_or(HandoverError::Silent(to))?;
+    let (fitness, has_log) = tokio::join!(fitness::of_voter(node, to, false, Rank::Fit), await_log(node, to));
+    let fitness = fitness.ok_or(HandoverError::Silent(to))?;
     if !motive.accepts(own.rank, to, &fitness) {
         return Err(HandoverError::Unfit { id: to, fitness });
     }
-    node.raft().hand_over(to).await?;
+    has_log?;
+    let result = node.raft().hand_over(to).await;
+    // Whatever has kept the successor from winning may last, and each further attempt would cost an election.
+    if matches!(result, Ok(()) | Err(RaftError::TimedOut(_))) && node.raft_status().leader != Some(to) {
+        node.leadership().hold_down(to);
+    }
+    result?;
     let why = match motive {
         Motive::Unfit { .. } => &own.why,
         Motive::Writes(_) => "that node makes nearly all commits",
@@ -103,7 +117,7 @@ pub(crate) async fn transfer(
     };
     match motive {
         Motive::Unfit { .. } if own.rank > Rank::Leaving && own.rank < Rank::Excluded => {
-            node.leadership().record_resignation();
+            node.leadership().hold_down(node.id());
             warn!(to, name = node.names.get(to), "this node has transferred its leadership: {why}");
         }
         _ => info!(to, name = node.names.get(to), "this node has transferred its leadership: {why}"),
@@ -115,7 +129,7 @@ pub(crate) async fn transfer(
 async fn choose(node: &Arc<Node>, own: &mut Fitness, motive: Motive) -> Result<NodeId, HandoverError> {
     let status = node.raft_status();
     if status.state != ServerState::Leader {
-        return Err(RaftError::NotLeader { leader: None }.into());
+        return Err(not_leader());
     }
     let (older, named) = match motive {
         Motive::Operator(to) => (Rank::Fit, to),
@@ -124,7 +138,6 @@ async fn choose(node: &Arc<Node>, own: &mut Fitness, motive: Motive) -> Result<N
     };
     let mut others: Vec<_> = status.voters.iter().copied().collect();
     others.retain(|&id| id != node.id() && named.is_none_or(|to| to == id) && node.raft().is_responsive(id));
-    let first = *others.first().ok_or(HandoverError::Alone)?;
     let rank = own.rank;
     let responses = others.into_iter().map(|id| {
         let matched = status.replication.get(&id).copied().unwrap_or_default();
@@ -133,17 +146,30 @@ async fn choose(node: &Arc<Node>, own: &mut Fitness, motive: Motive) -> Result<N
         let probe = motive.accepts(rank, id, &fitness::apply_setting(node, id, at_best));
         async move {
             // An earlier version can't probe, but a gap in the archive would be permanent.
-            let has_log = rank == Rank::ShortLog && fitness::reads_archive(node, id).await == Some(true);
-            let older = if has_log { Rank::Fit } else { older };
-            Some(Successor { id, fitness: fitness::of_voter(node, id, probe, older).await?, matched })
+            let can_archive = rank == Rank::ShortLog && fitness::reads_archive(node, id).await == Some(true);
+            let older = if can_archive { Rank::Fit } else { older };
+            let (fitness, has_log) =
+                tokio::join!(fitness::of_voter(node, id, probe, older), await_log(node, id));
+            let fitness = fitness.ok_or(HandoverError::Silent(id))?;
+            // A fault that rules the voter out anyway says more than the lag that it causes.
+            if motive.accepts(rank, id, &fitness) {
+                has_log?;
+            }
+            Ok(Successor { id, fitness, matched })
         }
     });
-    let voters: Vec<_> = join_all(responses).await.into_iter().flatten().collect();
+    let (mut voters, mut error) = (Vec::new(), HandoverError::Alone);
+    for response in join_all(responses).await {
+        match response {
+            Ok(successor) => voters.push(successor),
+            Err(why) => error = why,
+        }
+    }
     // This node probes last, so that the end of an outage of the store doesn't make the others look better.
     // The operator may transfer during an outage that this node hasn't noticed yet.
     let may_be_outage = matches!(motive, Motive::Operator(_))
         && voters.iter().any(|it| it.fitness.rank == Rank::ArchiveFault);
-    if own.rank == Rank::ArchiveFault || may_be_outage {
+    if own.rank == Rank::ArchiveFault && !voters.is_empty() || may_be_outage {
         *own = fitness::apply_setting(node, node.id(), fitness::probed(node).await);
     }
     if let Some(successor) = motive.choose(own.rank, &voters) {
@@ -151,15 +177,38 @@ async fn choose(node: &Arc<Node>, own: &mut Fitness, motive: Motive) -> Result<N
     }
     Err(match voters.into_iter().max_by_key(|it| it.fitness.rank) {
         Some(Successor { id, fitness, .. }) => HandoverError::Unfit { id, fitness },
-        None => HandoverError::Silent(first),
+        None => error,
     })
+}
+
+/// Waits until a voter has every entry that the leader's log has now.
+async fn await_log(node: &Node, id: NodeId) -> Result<(), HandoverError> {
+    let last = node.raft_status().last_log_index;
+    node.raft().notify_eagerly(id);
+    let acknowledged = async {
+        loop {
+            let status = node.raft_status();
+            match status.replication.get(&id) {
+                Some(matched) if Some(*matched) >= last => return Ok(()),
+                None if status.state != ServerState::Leader => return Err(not_leader()),
+                _ => sleep(POLL_INTERVAL).await,
+            }
+        }
+    };
+    let limit = CATCH_UP_TIMEOUT + 2 * node.round_trip(Some(id));
+    timeout(limit, acknowledged).await.unwrap_or(Err(HandoverError::Lagging(id)))
+}
+
+fn not_leader() -> HandoverError {
+    RaftError::NotLeader { leader: None }.into()
 }
 
 /// Notifies the responsive members.
 async fn announce(node: &Arc<Node>) {
     let members = node.raft_status().peers.into_keys();
     let members = members.filter(|&id| id != node.id() && node.raft().is_responsive(id));
-    join_all(members.map(|id| call(node, id, &PeerRequest::ExpectTransfer, NOTIFY_TIMEOUT))).await;
+    let limit = |id| NOTIFY_TIMEOUT + 2 * node.round_trip(Some(id));
+    join_all(members.map(|id| call(node, id, &PeerRequest::ExpectTransfer, limit(id)))).await;
 }
 
 /// Keeps this leader from granting leases, until it is dropped.
@@ -178,10 +227,10 @@ impl GrantPause<'_> {
         let databases = || self.0.registry().open_databases().into_iter();
         let drained = async {
             while databases().any(|database| database.write_path(|path| path.is_lease_held())) {
-                sleep(DRAIN_POLL_INTERVAL).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(DRAIN_TIMEOUT, drained).await.is_ok()
+        timeout(DRAIN_TIMEOUT + 2 * self.0.round_trip(None), drained).await.is_ok()
     }
 }
 

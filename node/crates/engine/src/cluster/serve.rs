@@ -115,11 +115,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             return Ok(PeerResponse::Fitness(fitness::with_rank(node, Rank::Fit, "")));
         }
         PeerRequest::Fitness { probe } => {
-            return Ok(PeerResponse::Fitness(if probe {
-                fitness::probed(node).await
-            } else {
-                fitness::local(node)
-            }));
+            return Ok(PeerResponse::Fitness(fitness::as_successor(node, probe).await));
         }
         PeerRequest::HasRoom => {
             return node.disk_fault().map(PeerResponse::Unavailable).map_or(Ok(PeerResponse::Index(0)), Err);

@@ -44,8 +44,8 @@ pub struct Leadership {
     /// The last term whose leader was found to refuse all proposals, and when.
     ending_term: Mutex<Option<(u64, Instant)>>,
     has_paused_grants: AtomicBool,
-    /// When this node last gave up the leadership because of a fault.
-    resigned_at: Mutex<Option<Instant>>,
+    /// When this node last gave up the leadership because of a fault, and when others last failed to take it over.
+    held_down: Mutex<BTreeMap<NodeId, Instant>>,
     /// Whether the lifecycle forbids leases.
     withholds_leases: AtomicBool,
 }
@@ -115,13 +115,13 @@ impl Leadership {
             .is_some_and(|(term, at)| term >= self.applied_term() && clock::since(at) < TERM_END_PERIOD)
     }
 
-    /// Records that this node has given up the leadership because of a fault.
-    pub(crate) fn record_resignation(&self) {
-        *lock(&self.resigned_at) = Some(clock::now());
+    /// Records that a voter has given up the leadership because of a fault, or has failed to take it over.
+    pub(crate) fn hold_down(&self, id: NodeId) {
+        lock(&self.held_down).insert(id, clock::now());
     }
 
-    pub(crate) fn has_resigned_within(&self, period: Duration) -> bool {
-        lock(&self.resigned_at).is_some_and(|at| clock::since(at) < period)
+    pub(crate) fn is_held_down(&self, id: NodeId, period: Duration) -> bool {
+        lock(&self.held_down).get(&id).is_some_and(|at| clock::since(*at) < period)
     }
 
     /// Stops or resumes granting leases, for all databases.
