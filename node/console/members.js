@@ -15,6 +15,7 @@ import { count, size } from './value.js';
  * @property {number} queued
  * @property {number} waiting
  * @property {string | null} lagging
+ * @property {string | null} [blocked]
  * @property {string | null} fenced
  * @property {string | null} unreadable
  * @property {Progress | null} transfer
@@ -159,6 +160,7 @@ function checkReplica(member, replica, name, newest, usual) {
   if (replica.fenced) return { severity: 'bad', text: 'being repaired', why: replica.fenced };
   if (replica.unreadable) return { severity: 'bad', text: 'unreadable', why: replica.unreadable };
   if (replica.lagging) return { severity: 'bad', text: 'stalled', why: replica.lagging };
+  if (replica.blocked) return { severity: 'bad', text: 'blocked', why: replica.blocked };
   const { checksum, index } = replica;
   if (checksum !== usual(index))
     return { severity: 'bad', text: 'checksum mismatch', why: `checksum ${checksum} at entry ${index}` };

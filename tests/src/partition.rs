@@ -55,6 +55,12 @@ impl Fixture {
         }
     }
 
+    /// Lets a node receive heartbeats and small responses, but no large entry, until [`Fixture::heal`].
+    pub fn drop_large_packets_to(&self, node: u64) {
+        let network = self.network.as_ref().expect("Fixture::can_cut");
+        network.links().drop_large_packets(&node_ids(&self.test), node as u8);
+    }
+
     /// Heals all partitions.
     pub fn heal(&self) {
         if let Some(network) = &self.network {

@@ -45,6 +45,8 @@ pub struct Model(Mutex<Transactions>);
 #[derive(Debug, Default)]
 struct Transactions {
     last: u64,
+    /// The node on which the last large transaction began.
+    writer: Option<u64>,
     /// Acknowledged, or seen by a read.
     committed: BTreeSet<u64>,
     refused: BTreeSet<u64>,
@@ -69,6 +71,11 @@ impl Model {
             Outcome::Refused(_) => transactions.refused.insert(number),
             Outcome::Unknown(_) => false,
         };
+    }
+
+    /// The node whose app has last written a large transaction.
+    pub fn last_writer(&self) -> Option<u64> {
+        self.0.lock().unwrap().writer
     }
 
     /// What a read that begins now must find.
@@ -140,20 +147,20 @@ pub fn has_commit(endpoint: &Endpoint, number: u64) -> bool {
 
 /// An app that is killed on drop, so that it keeps no files open between faults.
 #[derive(Debug)]
-struct ShortLivedApp {
+pub(super) struct ShortLivedApp {
     app: Option<App>,
     pid: Pid,
 }
 
 impl ShortLivedApp {
-    fn start(shared: &Shared, env: &[(String, String)]) -> anyhow::Result<ShortLivedApp> {
+    pub(super) fn start(shared: &Shared, env: &[(String, String)]) -> anyhow::Result<ShortLivedApp> {
         let process = Process::default();
         let app = App::start(&shared.dir.join("app-idle.log"), &process, env)?;
         let pid = process.lock().unwrap().as_ref().context("no process")?.id();
         Ok(ShortLivedApp { app: Some(app), pid: Pid::from_raw(pid as i32) })
     }
 
-    fn send(&mut self, endpoint: &Endpoint, request: &Request) -> anyhow::Result<()> {
+    pub(super) fn send(&mut self, endpoint: &Endpoint, request: &Request) -> anyhow::Result<()> {
         let app = self.app.as_mut().context("the app has ended")?;
         Ok(writeln!(app.stdin, "{}", clients::encode_request(endpoint, request, false, 0))?)
     }
@@ -170,7 +177,7 @@ impl ShortLivedApp {
         }
     }
 
-    fn outcome(&mut self) -> anyhow::Result<Outcome> {
+    pub(super) fn outcome(&mut self) -> anyhow::Result<Outcome> {
         self.poll(HANG_TIMEOUT)?.with_context(|| format!("hang: an app of {IDLE} doesn't respond"))
     }
 }
@@ -194,6 +201,7 @@ impl LargeCommit {
         let env = breakpoint::environment(&format!("part.taken:{}", pick % 3 + 1))?;
         let mut app = ShortLivedApp::start(shared, &env)?;
         let (number, request) = shared.idle.transaction(5 * nodes.part_bytes());
+        shared.idle.0.lock().unwrap().writer = Some(id);
         app.send(&nodes.endpoint(id)?, &request)?;
         let stopped = poll(HANG_TIMEOUT, || {
             if let Some(outcome) = app.poll(Duration::ZERO)? {

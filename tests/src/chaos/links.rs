@@ -54,6 +54,13 @@ impl Links {
         self.rules.get(&(from, to)).copied().unwrap_or_default()
     }
 
+    /// Drops the large packets from the other `nodes` to one: it gets heartbeats and small responses, but no large entry.
+    pub fn drop_large_packets(&mut self, nodes: &[u8], to: u8) {
+        for &from in nodes.iter().filter(|from| **from != to) {
+            self.set(from, to, Link { max_bytes: Some(1100), ..self.get(from, to) });
+        }
+    }
+
     /// Sets the baseline one-way latency between these nodes, and clears all faults.
     pub fn set_latency(&mut self, nodes: &[u8], delay: Duration) {
         let pairs = nodes.iter().flat_map(|from| nodes.iter().map(move |to| (*from, *to)));

@@ -8,6 +8,7 @@
 //! Further clients, the [`pollers`], mostly run write transactions that change nothing.
 //!
 //! The nemesis also corrupts a node's [`files`]. The [`idle`] database, which no client writes, shows what that leaves behind.
+//! After a recovery, every node must commit to every database ([`liveness`]).
 //!
 //! [`archive`] tests point-in-time recovery from a [`store`] that fails intermittently. [`feed`] replicates a
 //! database through its change feed. [`resumed`] counts the transactions that survived a leader change.
@@ -26,6 +27,7 @@ pub mod history;
 pub mod http_client;
 pub mod idle;
 pub mod links;
+pub mod liveness;
 pub mod nemesis;
 pub mod net;
 pub mod nodes;

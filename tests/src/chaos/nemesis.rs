@@ -5,6 +5,7 @@ use super::files::{self, OfflineChange};
 use super::history::Outcome;
 use super::idle::LargeCommit;
 use super::links::Link;
+use super::liveness;
 use super::nodes::Nodes;
 use super::plan::{Fault, Step, Target};
 use super::pollers::Poller;
@@ -200,6 +201,9 @@ impl<'a> Nemesis<'a> {
             Fault::Large(target, pick) => return self.large(target, pick).map(Injected::Large),
             Fault::AbandonedLarge(target, pick) => {
                 return self.large(target, pick).map(Injected::AbandonedLarge);
+            }
+            Fault::StalledLog(pick) => {
+                liveness::stall_log(self.shared, &self.nodes, self.resolve(Target::Follower(pick))?)?;
             }
             Fault::Transfer => self.nodes.transfer()?,
             Fault::Replace(target) => return self.remove(target),

@@ -407,6 +407,12 @@ impl Nodes {
         }
     }
 
+    /// Lets a node receive heartbeats and small responses, but no large entry.
+    pub fn drop_large_packets_to(&self, id: u64) {
+        let ids: Vec<_> = self.cluster.ids().into_iter().map(|id| id as u8).collect();
+        self.network.iter().for_each(|network| network.links().drop_large_packets(&ids, id as u8));
+    }
+
     /// Sends SIGSTOP to a node. [`Nodes::heal`] resumes it.
     pub fn pause(&mut self, id: u64) -> anyhow::Result<()> {
         self.cluster.node(id)?.signal(Signal::SIGSTOP)?;

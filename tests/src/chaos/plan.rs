@@ -73,6 +73,8 @@ pub enum Fault {
     Large(Target, u64),
     /// The same, but its app is killed.
     AbandonedLarge(Target, u64),
+    /// A follower receives no entries during its large transaction, and later needs a snapshot.
+    StalledLog(u64),
     /// A leadership transfer.
     Transfer,
     /// A member is removed, and a new one joins.
@@ -121,6 +123,7 @@ impl Fault {
             Fault::RollBack(..) => "directory restored from an older copy",
             Fault::Large(..) => "large transaction",
             Fault::AbandonedLarge(..) => "abandoned large transaction",
+            Fault::StalledLog(_) => "follower without entries in a large transaction",
             Fault::Transfer => "leader transfer",
             Fault::Replace(_) => "member replaced",
             Fault::Replica => "read replica added and removed",
@@ -150,7 +153,7 @@ impl Fault {
             Fault::Transfer | Fault::Replace(_) | Fault::Replica | Fault::RotateKey => 5,
             Fault::KillApp(_) | Fault::PauseApp(_) => 6,
             Fault::Store(_) => 7,
-            Fault::Large(..) | Fault::AbandonedLarge(..) => 8,
+            Fault::Large(..) | Fault::AbandonedLarge(..) | Fault::StalledLog(_) => 8,
         }
     }
 
@@ -158,7 +161,7 @@ impl Fault {
     fn rank(&self) -> u8 {
         match self {
             Fault::OfflineChange(..) | Fault::RollBack(..) | Fault::Wipe(_) => 0,
-            Fault::Large(..) | Fault::AbandonedLarge(..) => 1,
+            Fault::Large(..) | Fault::AbandonedLarge(..) | Fault::StalledLog(_) => 1,
             Fault::PauseWithLease(_) | Fault::Reject(_) => 2,
             _ => 3,
         }
@@ -180,7 +183,7 @@ impl Fault {
 
     /// Whether it needs the virtual network.
     pub fn needs_network(&self) -> bool {
-        matches!(self.lane(), 1 | 2)
+        matches!(self.lane(), 1 | 2) || matches!(self, Fault::StalledLog(_))
     }
 }
 
@@ -267,6 +270,7 @@ fn all_kinds(rng: &mut Rng) -> Vec<Fault> {
         Fault::RollBack(pick(), pick() % 2 == 0),
         Fault::AbandonedLarge(Target::Any(pick()), pick()),
         Fault::Replace(Target::Any(pick())),
+        Fault::StalledLog(pick()),
         Fault::Replica,
         Fault::FrozenDisk(if pick() % 2 == 0 { Target::Leader } else { Target::Any(pick()) }),
         Fault::Wipe(Target::Any(pick())),
@@ -324,7 +328,7 @@ mod tests {
     fn every_kind_occurs_early_and_steps_combine_lanes() {
         let steps: Vec<Step> = plan(3).take(50).collect();
         let kinds: BTreeSet<_> = steps.iter().flat_map(|step| &step.faults).map(Fault::kind).collect();
-        assert_eq!(kinds.len(), 36, "{kinds:#?}");
+        assert_eq!(kinds.len(), 37, "{kinds:#?}");
         for step in &steps {
             let lanes: BTreeSet<u8> = step.faults.iter().map(Fault::lane).collect();
             assert_eq!(lanes.len(), step.faults.len(), "{step:?}");

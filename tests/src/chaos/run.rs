@@ -6,6 +6,7 @@ use super::clients::{self, Endpoint, Process, Via};
 use super::feed;
 use super::history::History;
 use super::idle::{self, IDLE, Model};
+use super::liveness::{self, BALLAST};
 use super::nemesis::Nemesis;
 use super::nodes::Nodes;
 use super::plan::{Fault, Step, plan};
@@ -17,7 +18,7 @@ use super::workload::{BANK, DATABASES, MAIN, POLLED, SELECT_VERSION, schema};
 use crate::cluster::create;
 use crate::feed::Replica;
 use crate::hosts::rows;
-use crate::http::snapshot;
+use crate::http::{ok, snapshot};
 use anyhow::{Context as _, ensure};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -135,6 +136,8 @@ pub struct Report {
     pub config: Config,
     /// The faults.
     pub faults: Tally,
+    /// Whether faults of the network were possible.
+    pub has_network: bool,
     /// Operations of disks that failed.
     pub failed_operations: u64,
     /// Transactions that were resumed after a leader change; a lower bound.
@@ -241,6 +244,11 @@ fn run_on_this_thread(config: &Config, steps: impl Iterator<Item = Step>) -> any
     }
     create(&nodes.cluster, IDLE, &idle::schema().into())?;
     create(&nodes.cluster, COUNTED, &json!([archive::TABLE]))?;
+    create(&nodes.cluster, BALLAST, &json!([liveness::TABLE]))?;
+    for database in liveness::DATABASES.into_iter().filter(|database| *database != BALLAST) {
+        let path = format!("/db/execute?db={database}");
+        ok(&nodes.cluster.nodes[0].http, &path, &json!([liveness::TABLE]).to_string());
+    }
     // Only pages that are in a database file can be corrupted there.
     for node in &nodes.cluster.nodes {
         snapshot(&node.http, "");
@@ -306,6 +314,7 @@ fn run_on_this_thread(config: &Config, steps: impl Iterator<Item = Step>) -> any
     let mut report = Report {
         config: config.clone(),
         faults: std::mem::take(&mut nemesis.tally),
+        has_network: nemesis.nodes.network.is_some(),
         failed_operations: nemesis.nodes.failed_operations(),
         resumed,
         operations: BTreeMap::new(),
@@ -363,14 +372,16 @@ fn inject_faults(
 /// Checks the effects of a step. If it needs no check, the next step starts without waiting for recovery.
 fn check_step(shared: &Shared, nemesis: &mut Nemesis<'_>, step: &Step) -> anyhow::Result<()> {
     let changes_files = step.faults.iter().any(Fault::changes_files);
-    if step.awaits_recovery || changes_files || step.faults.iter().any(Fault::is_large) {
-        idle::check(shared, &mut nemesis.nodes)?;
+    if !step.awaits_recovery && !changes_files && !step.faults.iter().any(Fault::is_large) {
+        return Ok(());
     }
+    idle::check(shared, &mut nemesis.nodes)?;
     if changes_files {
         // Repair now, before the next fault hits another replica: a repair needs an intact source.
         nemesis.nodes.scrub()?;
         idle::check_filler(&mut nemesis.nodes)?;
     }
+    liveness::check(shared, &mut nemesis.nodes)?;
     if step.awaits_recovery {
         let goal = shared.history.done_writes() + 5;
         nemesis.nodes.wait_until("writes to get through", |_| shared.history.done_writes() >= goal)?;
@@ -381,6 +392,7 @@ fn check_step(shared: &Shared, nemesis: &mut Nemesis<'_>, step: &Step) -> anyhow
 /// Verifies that all replicas are intact and identical, and returns their contents.
 fn verify_final_state(shared: &Shared, nemesis: &mut Nemesis<'_>) -> anyhow::Result<FinalState> {
     let verified = idle::check(shared, &mut nemesis.nodes)
+        .and_then(|()| liveness::check(shared, &mut nemesis.nodes))
         .and_then(|()| nemesis.nodes.verify(&[MAIN, BANK, POLLED, IDLE]))
         .and_then(|()| idle::check_filler(&mut nemesis.nodes));
     nemesis.nodes.violations.drain(..).for_each(|why| shared.report_violation(why));

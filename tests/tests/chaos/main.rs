@@ -54,6 +54,21 @@ fn histories_are_consistent_with_outdated_leases() {
     }
 }
 
+/// Regression: a node never wrote a database again after a snapshot had skipped a part of its transaction.
+#[test]
+fn a_follower_writes_after_a_snapshot_has_skipped_its_part() {
+    if !have_app() {
+        return;
+    }
+    let (duration, cooldown) = (Duration::ZERO, Duration::ZERO);
+    let step = Step { faults: vec![Fault::StalledLog(0)], duration, cooldown, awaits_recovery: true };
+    let config = Config { seed: PIPELINED_SEED - 1, duration, nodes: 3 };
+    let report = run_steps(&config, [step].into_iter()).unwrap();
+    println!("{report}");
+    assert!(report.violations.is_empty());
+    assert_eq!(report.faults.total(), u64::from(report.has_network));
+}
+
 #[test]
 fn an_app_that_runs_on_one_node_at_a_time_has_one_writer() {
     if !have_app() {

@@ -5,8 +5,9 @@ use nix::sys::signal::Signal;
 use quire_tests::StopOnDrop;
 use quire_tests::admin::quire;
 use quire_tests::cluster::TestCluster;
-use quire_tests::crash::{App, Fixture, have_app};
+use quire_tests::crash::{App, DATABASE, Fixture, have_app};
 use quire_tests::hosts::{Host, Load, Program, uri};
+use quire_tests::http::get;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 /// If both the VFS and SQLite's busy handler waited, an app would wait longer than its busy timeout.
@@ -196,4 +197,47 @@ fn per_request_connections_work_through_node_restarts() {
         });
         println!("{} requests", served.load(Ordering::SeqCst));
     }
+}
+
+#[test]
+fn a_node_reports_its_transaction_that_is_overdue() {
+    if !have_app() {
+        return;
+    }
+    let fixture = Fixture::start_partitionable(&["--commit-timeout-ms 2000 --leader manual"]);
+    if !fixture.can_cut() {
+        return;
+    }
+    let (test, follower) = (&fixture.test, fixture.followers()[0]);
+    let blocked = || test.node(follower).database_status(DATABASE)["blocked"].take();
+    let mut app = fixture.app(follower);
+    test.wait("the lease", || app.rows("BEGIN IMMEDIATE").is_ok());
+    app.rows("CREATE TABLE unseen AS SELECT randomblob(100000)").unwrap();
+    fixture.drop_large_packets_to(follower);
+    assert!(app.rows("COMMIT").is_err());
+    test.wait("the report", || blocked().as_str().is_some_and(|why| why.contains("has been unknown for")));
+
+    fixture.heal();
+    fixture.must_write_with_retries(&mut app);
+    test.wait("the report to end", || blocked().is_null());
+}
+
+/// Regression: the verdict said that writes work.
+#[test]
+fn the_verdict_names_a_node_that_cannot_write_a_database() {
+    if !have_app() {
+        return;
+    }
+    let fixture = Fixture::start(&["--commit-timeout-ms 8000 --leader manual"]);
+    let (test, follower) = (&fixture.test, fixture.followers()[0]);
+    let verdict = || get(&test.node(1).http, "/nodes?ver=2&details").json()["verdict"].take();
+    let stopped = fixture.app_stopped_at(follower, "commit.decided", "CREATE TABLE unpublished(n)");
+    test.wait("the verdict to name the node", || {
+        let verdict = verdict();
+        let is_named =
+            verdict["summary"].as_str().is_some_and(|it| it.contains("writes to main fail on node"));
+        is_named && verdict["level"] == "degraded" && verdict["writes"] == "limited"
+    });
+    stopped.kill();
+    test.wait("writes to be available", || verdict()["writes"] == "available");
 }

@@ -203,7 +203,8 @@ impl LeaseTable {
     /// The holder and its token, if a liveness probe is due: the holder is slow while others wait, or was probed
     /// before.
     pub fn holder_to_probe(&mut self, now: Instant) -> Option<(Who, u64)> {
-        let is_waited_for = !self.waiters.is_empty();
+        // A writer with a short timeout may never be queued at this instant, but its reservation outlasts its attempt.
+        let is_waited_for = !self.waiters.is_empty() || self.reservations.iter().any(|it| it.until > now);
         let holder = self.holder.as_mut().filter(|holder| {
             let is_slow = now.saturating_duration_since(holder.progress) >= SLOW_WRITER_THRESHOLD;
             holder.alive_at.is_some() || is_waited_for && is_slow
@@ -689,6 +690,18 @@ mod tests {
         // The new holder has just begun, so it isn't probed.
         t.request(who(1, 1), (2, 0), 0, now + 100 * silence, now + silence).unwrap();
         assert_eq!(t.holder_to_probe(now + silence), None);
+    }
+
+    /// Regression: a lease whose release was lost stayed for good, if no writer happened to wait at the time of a probe.
+    #[test]
+    fn a_holder_is_probed_after_a_short_attempt_has_failed() {
+        let (mut t, now) = table();
+        t.request(who(1, 1), (1, 0), 0, now + MS, now).unwrap();
+        let (_, lease) = granted(&t.poll(now, open(1, 0), up)).unwrap();
+        t.request(who(2, 1), (1, 0), 0, now + MS, now).unwrap();
+        assert_eq!(t.poll(now + MS, open(1, 0), up), [Action::Expire(who(2, 1))]);
+        assert_eq!(t.holder_to_probe(now + 2 * RESERVATION_TIMEOUT), None, "that writer has given up");
+        assert_eq!(t.holder_to_probe(now + SLOW_WRITER_THRESHOLD), Some((who(1, 1), lease.token)));
     }
 
     #[test]

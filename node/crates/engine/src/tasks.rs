@@ -6,6 +6,7 @@ use crate::db::context::MaintenanceRequests;
 use crate::gate::takeover;
 use crate::maintenance::{checkpointer, disk, leadership, members, repair, runs, seeds};
 use crate::node::Node;
+use crate::runtime::holds;
 use quire_node_core::lifecycle::Lifecycle;
 use quire_raft::ServerState;
 use std::sync::Arc;
@@ -18,6 +19,8 @@ use tracing::{error, info, warn};
 pub const REPLAY_TIMEOUT: Duration = Duration::from_secs(8);
 /// How often startup checks whether an app blocks the replay of a database.
 const STUCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between checks of the writers' deadlines, and so between two probes of a lease's holder.
+const DEADLINE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks for unused databases.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -33,6 +36,7 @@ impl RunningNode {
         let mut running = RunningNode { node: node.clone(), tasks: JoinSet::new() };
         running.spawn(lifecycle::run(node.clone(), restorer));
         running.spawn(follow_leadership(node.clone()));
+        running.spawn(enforce_deadlines(node.clone()));
         running.spawn(become_ready(node.clone()));
         running.spawn(seeds::verify(node.clone()));
         running.spawn(runs::void_abandoned(node.clone()));
@@ -89,6 +93,16 @@ async fn close_idle(node: Arc<Node>) {
         let registry = node.registry().clone();
         if let Err(error) = node.context().on_thread(move || registry.close_idle()).await {
             error!("closing databases failed: {error}");
+        }
+    }
+}
+
+/// Settles what has outlived its deadline in the write path of any database (`writers/src/deadlines.rs`).
+async fn enforce_deadlines(node: Arc<Node>) {
+    while holds!(Deadlines) {
+        tokio::time::sleep(DEADLINE_INTERVAL).await;
+        for database in node.registry().open_databases() {
+            database.write_path(|path| path.enforce_deadlines());
         }
     }
 }

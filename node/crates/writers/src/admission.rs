@@ -101,7 +101,7 @@ pub(crate) struct Admitted {
     /// A lease of a later term, which the transaction doesn't use yet.
     pub next: Option<Route>,
     /// Whether the lease has ended while the app's transaction is open.
-    is_revoked: bool,
+    pub is_revoked: bool,
     pub since: Instant,
 }
 
@@ -500,8 +500,7 @@ impl Transition<'_> {
         }
         if let Some(why) = self.replica.divergence.take() {
             self.report_unpublishable();
-            self.replica.fenced = Some(why.clone().into());
-            self.actions.push(WriteAction::Fence(why));
+            self.fence(why);
         }
         // After a repair, the leader's replica may be ahead of its head. A new lease would have the same head.
         let would_repeat =

@@ -5,6 +5,7 @@
 //! isn't refused while the shared lease can be reacquired (`resume`). A lease of a later term on the chain's base proves
 //! that no earlier proposal has taken effect or ever will, so all undecided transactions are then proposed again.
 
+use super::deadlines::Undecided;
 use super::{Route, Transition, WriteAction, WritePath};
 use quire_node_core::command::TransactionHead;
 use quire_node_core::head::Rejection;
@@ -14,6 +15,7 @@ use quire_vfs::format::checksum::{DbChecksum, HashDelta};
 use quire_vfs::format::transaction::{Transaction, TxnId};
 use quire_vfs::gate::proto::{Decided, MAX_UNDECIDED_BYTES, Outcome, UndecidedPages};
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Instant;
 use tokio::sync::oneshot;
 
 /// The maximum number of transactions in a chain. Each uses a stream to the leader.
@@ -58,8 +60,9 @@ pub(crate) struct UnpublishedChain {
 #[derive(Debug)]
 struct Link {
     id: TxnId,
-    /// The term of the latest proposal.
-    term: u64,
+    /// The lease of the latest proposal.
+    lease: Lease,
+    undecided: Undecided,
     /// The database's checksum after the transaction.
     checksum: DbChecksum,
     /// Receives the next proposal.
@@ -126,9 +129,11 @@ impl UnpublishedChain {
         &mut self,
         txn: &Transaction<'_>,
         (delta, checksum): (HashDelta, DbChecksum),
-        Lease { term, head: base, .. }: Lease,
+        lease: Lease,
         drains: bool,
+        now: Instant,
     ) -> oneshot::Receiver<Decided> {
+        let base = lease.head;
         if self.links.is_empty() {
             self.base = base;
         }
@@ -145,7 +150,8 @@ impl UnpublishedChain {
         let (delta, watchers) = (Some(delta), vec![watcher]);
         self.links.push_back(Link {
             id,
-            term,
+            lease,
+            undecided: Undecided::since(now),
             checksum,
             retry: None,
             base,
@@ -167,7 +173,24 @@ impl UnpublishedChain {
 
     /// The term of an undecided transaction's latest proposal.
     pub(crate) fn term_of(&self, id: TxnId) -> Option<u64> {
-        self.undecided(id).map(|at| self.links[at].term)
+        self.undecided(id).map(|at| self.links[at].lease.term)
+    }
+
+    /// An undecided transaction, with the lease of its latest proposal.
+    pub(crate) fn undecided_mut(&mut self, id: TxnId) -> Option<(&mut Undecided, Lease)> {
+        let at = self.undecided(id)?;
+        let link = &mut self.links[at];
+        Some((&mut link.undecided, link.lease))
+    }
+
+    /// Whether `id` is an undecided transaction that must not commit on `base`: it isn't the next, or has another base.
+    pub(crate) fn is_out_of_order(&self, id: TxnId, base: u64) -> bool {
+        self.undecided(id).is_some_and(|at| Some(at) != self.first_undecided() || base != self.base)
+    }
+
+    /// The first transaction that hasn't committed.
+    pub(crate) fn oldest_undecided(&self) -> Option<(TxnId, Undecided)> {
+        self.first_undecided().map(|at| (self.links[at].id, self.links[at].undecided))
     }
 
     /// Resolves with a transaction's outcome. `None` if it isn't in the chain.
@@ -245,7 +268,7 @@ impl Transition<'_> {
     ) -> LinkProposal {
         let Lease { term, head: base, .. } = route.lease;
         let ((sender, retry), proposed) = (oneshot::channel(), &mut self.pipeline.chain.links[at]);
-        (proposed.term, proposed.retry) = (term, Some(sender));
+        (proposed.lease, proposed.retry) = (route.lease, Some(sender));
         let (database, origin, checksum) = (self.database.id, self.node, proposed.checksum);
         let head = TransactionHead { database, base, lease_term: term, checksum, origin, is_chained: false };
         LinkProposal { head, route, link, is_resumed, retry }
@@ -276,8 +299,9 @@ impl Transition<'_> {
 
     /// Ends the transactions of earlier terms that aren't in the log.
     pub(crate) fn conclude_links_before(&mut self, term: u64) {
-        let is_lost =
-            |link: &Link| link.term < term && link.index.is_none() && self.commit_index(link.id).is_none();
+        let is_lost = |link: &Link| {
+            link.lease.term < term && link.index.is_none() && self.commit_index(link.id).is_none()
+        };
         if let Some(at) = self.pipeline.chain.links.iter().position(is_lost) {
             self.conclude_links(at, "the leader changed before it committed");
         }

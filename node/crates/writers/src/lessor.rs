@@ -9,6 +9,7 @@
 //! A lease that isn't shared ends when its transaction is decided, so the next writer can start while the previous
 //! writer is still publishing its commit.
 
+use super::deadlines::Undecided;
 use super::liveness::ProbedHolder;
 use super::sequencer::{BaseReply, SharedProposal};
 use super::{ProposalError, Transition, WriteAction, WritePath};
@@ -39,8 +40,6 @@ pub(crate) struct Lessor {
     term: u64,
     /// The lease holder, as its node reported it in the last probe.
     pub probed: Option<ProbedHolder>,
-    /// Whether the caller is probing the holder.
-    pub is_probing: bool,
     /// Sessions of other nodes that wait for the lease.
     remote_waiters: HashMap<Who, oneshot::Sender<Result<Lease, Refusal>>>,
     /// When the timer for a lingering writer ends.
@@ -61,7 +60,7 @@ pub(crate) struct Lessor {
 #[derive(Debug)]
 pub(crate) struct Proposal {
     /// Identifies the proposal. `id` can't, because each part of a large transaction is a proposal.
-    number: u64,
+    pub number: u64,
     pub id: TxnId,
     term: u64,
     pub token: u64,
@@ -70,7 +69,8 @@ pub(crate) struct Proposal {
     /// The log index at which Raft has appended the proposal; tracked only for a shared lease.
     pub index: Option<u64>,
     /// Whether the proposal has reached Raft, so that later proposals are ordered after it.
-    is_sent: bool,
+    pub is_sent: bool,
+    pub undecided: Undecided,
     /// Dropped, to wake the receivers, when the proposal reaches Raft or ends.
     watchers: Vec<oneshot::Sender<()>>,
 }
@@ -335,6 +335,7 @@ impl Transition<'_> {
             is_shared,
             index,
             is_sent,
+            undecided: Undecided::since(self.now),
             watchers,
         });
     }
@@ -355,12 +356,7 @@ impl Transition<'_> {
         self.lessor.in_flight.iter().find(|proposal| proposal.id == id).map(|proposal| proposal.number)
     }
 
-    /// Whether the proposal with this number is still in flight.
-    pub fn is_in_flight(&self, number: u64) -> bool {
-        self.lessor.in_flight.iter().any(|proposal| proposal.number == number)
-    }
-
-    /// Records that a proposal has reached Raft, and its outcome is unknown.
+    /// Records that a proposal has reached Raft.
     pub fn mark_sent(&mut self, number: u64) {
         if let Some(proposal) = self.lessor.in_flight.iter_mut().find(|proposal| proposal.number == number) {
             proposal.is_sent = true;
@@ -494,7 +490,6 @@ impl Transition<'_> {
                 break;
             }
         }
-        self.start_probing();
         // Set a timer, so that other writers get the lease if the previous holder doesn't request it again in time.
         let until = self.lessor.leases.lingers_until().filter(|_| self.lessor.leases.waiting() > 0);
         if let Some(until) = until.filter(|_| until != self.lessor.linger_timer) {

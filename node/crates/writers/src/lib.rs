@@ -14,6 +14,7 @@
 //! | `pipeline`, `chain` | pipelined sessions, unpublished transactions | turns under a shared lease; outcomes |
 //! | `batch` | pipelined transactions that are not proposed yet | when they go to Raft together |
 //! | `sequencer` | on the leader: proposals of a shared lease | their order and bases |
+//! | `deadlines` | | what is overdue, and how it is settled |
 //! | `liveness` | | when to probe the lease holder, and how to describe it to waiting apps |
 //!
 //! The caller begins a `Transition` with the current `ReplicaPosition`, applies events to it, and performs the
@@ -28,6 +29,7 @@
 mod admission;
 mod batch;
 mod chain;
+mod deadlines;
 mod error;
 mod lessor;
 mod liveness;
@@ -41,6 +43,7 @@ mod tests;
 
 pub use admission::{LocalRequest, Route};
 pub use chain::{LinkProposal, LinkTo};
+pub use deadlines::Unsettled;
 pub use error::ProposalError;
 pub use lessor::{AcceptedDrop, LargeTxnWriterState, NO_TOKEN, ProposalHeader};
 pub use liveness::{AppProcess, LongWriter};
@@ -63,6 +66,9 @@ use std::borrow::Cow;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
+
+/// Begins the reason of a fence that only a bug can cause.
+pub const VIOLATED: &str = "an invariant is violated, which is a bug in Quire";
 
 /// The writers of one database, as this node knows them.
 #[derive(Debug)]
@@ -122,6 +128,8 @@ pub trait ClusterView {
     fn is_reachable(&self, node: u64, since: Instant) -> bool;
     /// How long a holder of the lease may keep others waiting.
     fn lease_timeouts(&self) -> LeaseTimeouts;
+    /// How long a proposal may stay undecided.
+    fn commit_timeout(&self) -> Duration;
     /// Whether all members can read chained entries.
     fn may_chain(&self) -> bool;
     /// Whether the leader has announced a transfer of its leadership, or has just been lost.
@@ -179,15 +187,15 @@ pub enum WriteAction {
     ReleaseProposal(oneshot::Sender<()>),
     /// Hands a pipelined session the next proposal of its transaction.
     RetryProposal(oneshot::Sender<LinkProposal>, LinkProposal),
-    /// Call [`Transition::expire_prefetch`] after this time.
-    ExpirePrefetch {
-        /// The ticket to pass to `expire_prefetch`.
-        ticket: u64,
-        /// The lease's time to live.
-        after: Duration,
+    /// Have a barrier appended after this proposal, and end the proposal once the log has reached that barrier.
+    Settle(Unsettled),
+    /// Ask the node of the lease's holder whether the holder is alive.
+    Probe {
+        /// The holder.
+        who: Who,
+        /// The token of its lease.
+        token: u64,
     },
-    /// Call [`Transition::next_probe`] regularly, until it returns `Break`.
-    StartProbing,
     /// Fence the replica for this reason.
     Fence(String),
 }
@@ -263,6 +271,7 @@ impl Transition<'_> {
         }
         // Do this first, because admission waits for an empty chain.
         self.complete_links();
+        self.expire_prefetch();
         loop {
             self.poll_sequencer();
             self.reacquire();
@@ -271,6 +280,11 @@ impl Transition<'_> {
                 return self.poll_batch();
             }
         }
+    }
+
+    fn fence(&mut self, why: String) {
+        self.replica.fenced = Some(why.clone().into());
+        self.actions.push(WriteAction::Fence(why));
     }
 
     fn elapsed(&self, since: Instant) -> Duration {

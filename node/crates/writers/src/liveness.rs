@@ -17,7 +17,6 @@ use chrono::{DateTime, SecondsFormat};
 use quire_node_core::lease::{ProbeReply, SLOW_WRITER_THRESHOLD, SessionId, Who};
 use quire_vfs::gate::proto::{Refusal, RefusalCode, SINCE};
 use std::fmt;
-use std::ops::ControlFlow;
 use std::time::Instant;
 
 /// The app at the other end of a session.
@@ -62,23 +61,14 @@ impl fmt::Display for LongWriter {
 
 /// Probing, on the leader.
 impl Transition<'_> {
-    /// Starts probing the holder of the lease, for as long as it has the lease and others wait.
-    pub(crate) fn start_probing(&mut self) {
-        let lessor = &mut *self.lessor;
-        if !lessor.is_probing && lessor.leases.waiting() > 0 && lessor.leases.holder().is_some() {
-            lessor.is_probing = true;
-            self.actions.push(WriteAction::StartProbing);
+    /// Probes the holder of the lease, if it is slow and has kept another writer waiting.
+    pub(crate) fn probe_holder(&mut self) {
+        let Some((_, lease)) = self.lessor.leases.holder() else { return };
+        if self.grant_condition().is_ok_and(|condition| condition.term == lease.term)
+            && let Some((who, token)) = self.lessor.leases.holder_to_probe(self.now)
+        {
+            self.actions.push(WriteAction::Probe { who, token });
         }
-    }
-
-    /// The holder and its token, if a probe is due. Returns `Break` once no writer is left to probe.
-    pub fn next_probe(&mut self) -> ControlFlow<(), Option<(Who, u64)>> {
-        let term = self.grant_condition().ok().map(|condition| condition.term);
-        let lessor = &mut *self.lessor;
-        let holder = lessor.leases.holder().filter(|(_, lease)| Some(lease.term) == term);
-        let suspect = holder.and_then(|_| lessor.leases.holder_to_probe(self.now));
-        lessor.is_probing = suspect.is_some() || holder.is_some() && lessor.leases.waiting() > 0;
-        if lessor.is_probing { ControlFlow::Continue(suspect) } else { ControlFlow::Break(()) }
     }
 
     /// Records the reply of the holder's node; `None` if it doesn't know the holder, or didn't reply.

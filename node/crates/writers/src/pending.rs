@@ -5,8 +5,9 @@
 //! that is fenced, or was restarted or repaired, misses commits. "Refused" lets the app repeat the transaction, so it
 //! requires proof; without proof, the outcome is unknown.
 
+use super::deadlines::Undecided;
 use super::lessor::LoggedAs;
-use super::{ProposalError, ProposalHeader, Route, Transition, WriteAction, WritePath};
+use super::{ProposalError, ProposalHeader, Route, Transition, VIOLATED, WriteAction, WritePath};
 use quire_node_core::command::TransactionHead;
 use quire_node_core::head::{Decision, Rejection};
 use quire_node_core::heads::Fate;
@@ -25,10 +26,13 @@ pub const NOT_REMEMBERED: &str =
 /// A proposal whose outcome is unknown.
 #[derive(Debug)]
 pub(crate) struct Pending {
-    id: TxnId,
+    pub id: TxnId,
     piece: PendingPiece,
     /// The term of the proposal; only an upper bound, if known, for a proposal from before this node's restart.
     term: Option<u64>,
+    /// The lease of the proposal; `None` if it is from before this node's restart.
+    pub lease: Option<Lease>,
+    pub undecided: Undecided,
     base: u64,
     pub session: SessionId,
     /// The app's connection; `None` once the app has stopped waiting.
@@ -78,10 +82,8 @@ pub struct Committer {
 pub enum Resolution {
     /// The outcome is known.
     Known(Outcome),
-    /// The transaction is pending in this process.
+    /// The transaction is pending. If this process didn't know it, it is being settled.
     Pending(oneshot::Receiver<Outcome>),
-    /// This process doesn't know the transaction, and has to wait for a barrier to be certain.
-    Unproven(oneshot::Receiver<Outcome>),
 }
 
 impl Pending {
@@ -153,7 +155,9 @@ impl Transition<'_> {
             is_chained: false,
         };
         let (waiter, outcome) = oneshot::channel();
-        *self.pending = Some(Pending { id, piece, term: Some(term), base, session, waiter: Some(waiter) });
+        let (term, lease, undecided) = (Some(term), Some(route.lease), Undecided::since(self.now));
+        *self.pending =
+            Some(Pending { id, piece, term, lease, undecided, base, session, waiter: Some(waiter) });
         Ok(PreparedProposal { head, route, outcome, known })
     }
 
@@ -216,8 +220,11 @@ impl Transition<'_> {
                 // The proposal's term is unknown, but can't be later than the current term.
                 let term = self.cluster.current_term();
                 let piece = PendingPiece::Commit { target, delta: None };
-                *self.pending = Some(Pending { id, piece, term, base, session, waiter: Some(waiter) });
-                Resolution::Unproven(outcome)
+                let (undecided, waiter) = (Undecided::since(self.now), Some(waiter));
+                *self.pending =
+                    Some(Pending { id, piece, term, lease: None, undecided, base, session, waiter });
+                self.settle(id);
+                Resolution::Pending(outcome)
             }
         }
     }
@@ -228,6 +235,14 @@ impl Transition<'_> {
     /// Handles the entry that commits a transaction on `base`. If that transaction is pending, it stays pending until
     /// the replica has applied it ([`WritePath::take_committer`]).
     pub fn on_commit(&mut self, index: u64, id: TxnId, base: u64) {
+        let is_misplaced = self.pipeline.chain.is_out_of_order(id, base)
+            || self.pending.as_ref().is_some_and(|pending| pending.id == id && pending.base != base);
+        // A fenced replica may have missed the entries before this one.
+        if is_misplaced && self.replica.fenced.is_none() {
+            self.fence(format!(
+                "{VIOLATED}: entry {index} commits a transaction on a state that it has not read"
+            ));
+        }
         self.complete_proposal(id, LoggedAs::Commit(index));
         self.commit_link(index, id, base);
         if self.pending.as_ref().is_some_and(|pending| pending.id != id && pending.base == base) {

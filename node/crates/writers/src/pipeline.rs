@@ -262,7 +262,7 @@ impl Transition<'_> {
             lease.large_turn = turn;
         }
         let released = self.pipeline.batch.push(self.now, turn_time);
-        let decided = self.pipeline.chain.push(txn, changes, route.lease, drains);
+        let decided = self.pipeline.chain.push(txn, changes, route.lease, drains, self.now);
         let proposal = self.link_proposal(self.pipeline.chain.len() - 1, route, link, is_resumed);
         self.poll();
         Submitted { proposal, released, decided }
@@ -295,9 +295,14 @@ impl Transition<'_> {
         reacquired.map(|lease| lease.claim).or(requested)
     }
 
-    /// The term of the shared lease; `None` if there is none.
-    pub fn shared_term(&self) -> Option<u64> {
-        self.shared_route().map(|route| route.lease.term)
+    /// What has become of the shared lease of `term`. Unlike a session's lease, it resumes by itself.
+    pub fn shared_lease_state(&self, term: u64) -> LeaseState {
+        match self.shared_route() {
+            None => LeaseState::Lost,
+            Some(route) if route.lease.term > term => LeaseState::Reacquired(route),
+            Some(_) if self.cluster.newest_term() > term => LeaseState::Reacquiring,
+            Some(_) => LeaseState::Current,
+        }
     }
 
     /// Makes a transaction's proposal of `term` its last. False if it is decided, or has a later proposal.
@@ -331,6 +336,13 @@ impl Transition<'_> {
         let is_current = self.shared_route().is_some_and(|route| route.lease.token == token);
         if let Some(lease) = self.pipeline.lease.as_mut().filter(|_| is_current) {
             lease.is_closing = true;
+        }
+    }
+
+    /// Hands out no further turn under the shared lease, and doesn't continue it in a later term.
+    pub(crate) fn retire_shared_lease(&mut self) {
+        if let Some(lease) = &mut self.pipeline.lease {
+            (lease.is_closing, lease.is_resumable) = (true, false);
         }
     }
 

@@ -16,7 +16,7 @@
 use super::admission::{ReceivedLease, Route, Writers};
 use super::{Transition, WriteAction};
 use quire_node_core::lease::{Lease, SessionId};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How long a prefetched lease is kept. An app that requests the lease within this time after a commit counts as
 /// writing back to back.
@@ -39,6 +39,8 @@ pub(crate) struct Prefetch {
     ticket: u64,
     /// The term of the leader that the lease was requested from.
     term: u64,
+    /// When the lease arrived; until then, when it was requested.
+    pub since: Instant,
     ttl: Duration,
     /// The lease, once it has arrived.
     pub route: Option<Route>,
@@ -74,9 +76,8 @@ impl Transition<'_> {
         let term = self.cluster.applied_term();
         self.cancel_prefetch(|_| true);
         self.writers.last_ticket += 1;
-        let ticket = self.writers.last_ticket;
-        self.writers.prefetch =
-            Some(Prefetch { session, ticket, term, ttl, route: None, purpose: Purpose::NextTransaction });
+        let (ticket, since, purpose) = (self.writers.last_ticket, self.now, Purpose::NextTransaction);
+        self.writers.prefetch = Some(Prefetch { session, ticket, term, since, ttl, route: None, purpose });
         ticket
     }
 
@@ -89,7 +90,7 @@ impl Transition<'_> {
             (Some(route), Some(session), _) => self.take_lease(ReceivedLease { session, ticket, route }),
             (None, Some(session), _) => self.request_lease(session),
             (Some(route), None, Some(prefetch)) if self.writers.waiters.is_empty() => {
-                self.keep_prefetch(Prefetch { route: Some(route), ..prefetch });
+                self.keep_prefetch(Prefetch { route: Some(route), since: self.now, ..prefetch });
             }
             (Some(route), None, _) => self.return_lease(route, false),
             (None, None, _) => {}
@@ -98,20 +99,21 @@ impl Transition<'_> {
     }
 
     /// Returns a prefetched or reserved lease that is still unused after its time to live.
-    pub fn expire_prefetch(&mut self, ticket: u64) {
-        self.cancel_prefetch(|prefetch| prefetch.ticket == ticket);
-        self.poll();
+    pub(crate) fn expire_prefetch(&mut self) {
+        let now = self.now;
+        self.cancel_prefetch(|prefetch| prefetch.route.is_some() && prefetch.since + prefetch.ttl <= now);
     }
 
     fn keep_prefetch(&mut self, prefetch: Prefetch) {
-        self.actions.push(WriteAction::ExpirePrefetch { ticket: prefetch.ticket, after: prefetch.ttl });
+        self.actions.push(WriteAction::PollAt(prefetch.since + prefetch.ttl));
         self.writers.prefetch = Some(prefetch);
     }
 
     /// Reserves the turn of a session that reads first.
     pub(crate) fn reserve(&mut self, ReceivedLease { session, ticket, route }: ReceivedLease) {
         let (term, route, ttl) = (self.cluster.applied_term(), Some(route), RESERVATION_TTL);
-        self.keep_prefetch(Prefetch { session, ticket, term, ttl, route, purpose: Purpose::Reserved });
+        let (since, purpose) = (self.now, Purpose::Reserved);
+        self.keep_prefetch(Prefetch { session, ticket, term, since, ttl, route, purpose });
     }
 
     /// Keeps the lease of a session whose snapshot was stale.
@@ -123,6 +125,7 @@ impl Transition<'_> {
             session,
             ticket,
             term,
+            since: self.now,
             ttl: RETRY_TTL,
             route,
             purpose: Purpose::Retry,
@@ -150,10 +153,14 @@ impl Transition<'_> {
 
     /// Gives up a prefetch from the leader of an earlier term, which may never respond.
     pub(crate) fn end_prefetch_before(&mut self, term: u64) {
-        let Some(Prefetch { session, ticket, .. }) = self.writers.prefetch.take_if(|it| it.term < term)
-        else {
-            return;
-        };
+        if self.writers.prefetch.as_ref().is_some_and(|prefetch| prefetch.term < term) {
+            self.abandon_prefetch();
+        }
+    }
+
+    /// Forgets the prefetch. A session that waits for it requests the lease itself.
+    pub(crate) fn abandon_prefetch(&mut self) {
+        let Some(Prefetch { session, ticket, .. }) = self.writers.prefetch.take() else { return };
         if self.writers.waiters.get(&session).is_some_and(|waiter| waiter.ticket == ticket) {
             self.request_lease(session);
         }

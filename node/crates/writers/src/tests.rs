@@ -1,5 +1,6 @@
 //! The write path alone, without files, tasks or a clock.
 
+mod deadlines;
 mod pipelined;
 mod resume;
 
@@ -14,6 +15,7 @@ use std::mem::take;
 use tokio::sync::oneshot::error::TryRecvError;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 const ID: TxnId = TxnId([1; 16]);
 /// The node that leads, unless the one under test does.
 const LEADER: u64 = 9;
@@ -65,6 +67,10 @@ impl ClusterView for Cluster {
         LeaseTimeouts { progress: self.lease_timeout, ..LeaseTimeouts::default() }
     }
 
+    fn commit_timeout(&self) -> Duration {
+        COMMIT_TIMEOUT
+    }
+
     fn may_chain(&self) -> bool {
         !self.has_old_member
     }
@@ -111,7 +117,8 @@ struct Fixture {
     fenced: Option<String>,
     requested: Vec<SessionId>,
     returned: Vec<u64>,
-    timers: Vec<(Instant, u64)>,
+    settling: Vec<Unsettled>,
+    probed: Vec<Who>,
 }
 
 impl Fixture {
@@ -130,7 +137,8 @@ impl Fixture {
             fenced: None,
             requested: Vec::new(),
             returned: Vec::new(),
-            timers: Vec::new(),
+            settling: Vec::new(),
+            probed: Vec::new(),
         }
     }
 
@@ -158,11 +166,12 @@ impl Fixture {
                 WriteAction::SendBase(reply, base) => _ = reply.send(base),
                 WriteAction::RequestLease { session, .. } => self.requested.push(session),
                 WriteAction::ReturnLease { token, .. } => self.returned.push(token),
-                WriteAction::ExpirePrefetch { ticket, after } => self.timers.push((self.now + after, ticket)),
+                WriteAction::Settle(what) => self.settling.push(what),
+                WriteAction::Probe { who, .. } => self.probed.push(who),
                 WriteAction::Fence(why) => self.fenced = Some(why),
                 WriteAction::ReleaseProposal(release) => _ = release.send(()),
                 WriteAction::RetryProposal(retry, proposal) => _ = retry.send(proposal),
-                WriteAction::PollAt(_) | WriteAction::StartProbing => {}
+                WriteAction::PollAt(_) => {}
             }
         }
         result
@@ -170,11 +179,6 @@ impl Fixture {
 
     fn elapse(&mut self, time: Duration) {
         self.now += time;
-        let (due, later) = take(&mut self.timers).into_iter().partition(|(at, _)| *at <= self.now);
-        self.timers = later;
-        for (_, ticket) in due {
-            self.step(|path| path.expire_prefetch(ticket));
-        }
         self.step(|path| path.poll());
     }
 

@@ -4,9 +4,9 @@
 //! - **Acquire** gets its response when the lease is granted, or the wait is over. The node retries across elections
 //!   for as long as the session waits, and releases a lease that arrives too late.
 //! - **Propose** is sent once, to the node that granted the lease, and never again: the lease ends with its
-//!   term. A refusal is definite, and so is an error before the request was sent. If the outcome is unknown, **Settle**
-//!   makes the leader reject the transaction and all others under that lease, and then append a barrier: what isn't in
-//!   the log before the barrier never will be.
+//!   term. A refusal is definite, and so is an error before the request was sent. If the outcome is unknown or
+//!   overdue, **Settle** makes the leader reject the transaction and all others under that lease, and then append a
+//!   barrier (`settle.rs`).
 //! - **Release** may be lost: the lease then ends with the session's next attempt, or by timeout. After a commit the
 //!   node sends no Release, as the lessor sees the commit itself.
 //! - The next lease may come with the response to a Propose (`writers/src/prefetch.rs`). If that response is lost, the
@@ -20,12 +20,11 @@
 mod drop;
 pub(crate) mod message;
 mod proposal;
+mod settle;
 
 use crate::cluster::claims;
-use crate::cluster::serve::nonce;
 use crate::db::context::Leases;
 use crate::db::database::Database;
-use crate::db::registry::OpenFailed;
 use crate::node::Node;
 use crate::runtime::clock;
 use bytes::Bytes;
@@ -33,16 +32,16 @@ pub(crate) use drop::{drop_if_empty, not_empty};
 pub use message::is_lease_request;
 use message::{LeaseRequest, LeaseResponse, SHARED_LEASES};
 pub(crate) use proposal::{ProposalFate, follow_up, propose, propose_link, regains_quorum};
-use quire_node_core::command::{Command, DbId};
-use quire_node_core::lease::{Lease, ProbeReply, SessionId, Who};
-use quire_node_writers::{LocalRequest, NO_TOKEN};
-use quire_raft::{Message, NodeId, ProposeError, RequestError};
-use quire_vfs::format::transaction::TxnId;
+use quire_node_core::command::DbId;
+use quire_node_core::lease::{ProbeReply, SessionId, Who};
+use quire_node_writers::{LocalRequest, Unsettled};
+use quire_raft::{Message, NodeId, RequestError};
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
+pub(crate) use settle::{SettleError, settle};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
-use tracing::{debug, warn};
+use tracing::debug;
 
 /// The longest wait for a lease in one request.
 const MAX_WAIT: Duration = Duration::from_secs(10);
@@ -52,13 +51,10 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(2);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a request that the peer can serve at once.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a barrier, and for the proposals before it to reach Raft.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// For this long after the last contact with a leader, writers wait for the next one beyond their timeouts.
 const ELECTION_PERIOD: Duration = Duration::from_secs(3);
 /// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(25);
-const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The response to a probe of an unknown lease. It is part of the protocol.
 const NO_SUCH_LEASE: &str = "it has no such lease";
 
@@ -148,18 +144,8 @@ async fn handle(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseR
             None => LeaseResponse::refused(NO_SUCH_LEASE),
         },
         LeaseRequest::Settle { token, incarnation, id, .. } => {
-            settle_locally(node, &database, (from, incarnation, token), id).await
+            settle::settle_locally(node, &database, (from, incarnation, token), id).await
         }
-    }
-}
-
-/// Appends a barrier entry, which is ordered after all proposals that have reached Raft.
-async fn barrier(node: &Node) -> LeaseResponse {
-    match timeout(SETTLE_TIMEOUT, node.raft().propose(Command::Barrier { nonce: nonce() }.encode())).await {
-        Ok(Ok(position)) => LeaseResponse::Done(position.index),
-        Ok(Err(ProposeError::NotLeader { .. })) => LeaseResponse::NotLeader,
-        Ok(Err(error)) => LeaseResponse::refused(error.to_string()),
-        Err(_) => LeaseResponse::refused("no quorum responded in time"),
     }
 }
 
@@ -190,12 +176,19 @@ impl Leases for Node {
 
     fn probe(self: Arc<Self>, database: Arc<Database>, who: Who, token: u64) {
         self.clone().spawn(async move {
-            let reply = probe(&self, database.id, who, token).await;
+            let reply = match who.node == self.id() {
+                true => database.probe_writer(who.session, token).ok_or(ProbeFailure::Denied),
+                false => probe(&self, database.id, who, token).await,
+            };
             database.write_path(|path| match reply {
                 Err(ProbeFailure::Denied) => path.record_denial(token),
                 reply => path.record_probe(token, reply.ok()),
             });
         });
+    }
+
+    fn settle(self: Arc<Self>, database: Arc<Database>, what: Unsettled) {
+        self.clone().spawn(settle::run(self, database, what));
     }
 
     fn new_session(&self) -> SessionId {
@@ -330,93 +323,4 @@ async fn acquire(
 
 fn no_leader(why: &str) -> Refusal {
     Refusal::new(RefusalCode::Unavailable, why)
-}
-
-async fn settle_locally(
-    node: &Arc<Node>,
-    database: &Arc<Database>,
-    (from, incarnation, token): (NodeId, u64, u64),
-    id: TxnId,
-) -> LeaseResponse {
-    if let Some(sent) = database.write_path(|path| path.bar(from, incarnation, token, id))
-        && timeout(SETTLE_TIMEOUT, sent).await.is_err()
-    {
-        return LeaseResponse::refused("the proposal has not reached Raft yet");
-    }
-    barrier(node).await
-}
-
-/// An attempt to settle a transaction failed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum SettleError {
-    #[error("{0}")]
-    Open(OpenFailed),
-    #[error("it was dropped")]
-    Dropped,
-    #[error("there is no leader")]
-    NoLeader,
-    #[error("the leader is changing")]
-    LeaderChanging,
-    #[error("leader (node {leader}): {error}")]
-    Request { leader: NodeId, error: RequestError },
-    /// The leader's reason.
-    #[error("{0}")]
-    Refused(String),
-    #[error("malformed response from the leader")]
-    Malformed,
-}
-
-/// Requests, in one attempt, that the leader settle a transaction and end its lease, if that is known. Returns
-/// the index of a barrier: the transaction is in the log before that index, or never will be.
-pub(crate) async fn settle(
-    node: &Arc<Node>,
-    database: &Arc<Database>,
-    lease: Option<Lease>,
-    id: TxnId,
-) -> Result<u64, SettleError> {
-    let (status, incarnation) = (node.raft_status(), node.incarnation);
-    // In a later term, the same token may be that of the reacquired lease.
-    let token = lease.filter(|lease| lease.term == status.term).map_or(NO_TOKEN, |lease| lease.token);
-    let response = match status.leader {
-        None => return Err(SettleError::NoLeader),
-        Some(leader) if leader == node.id() => {
-            settle_locally(node, database, (leader, incarnation, token), id).await
-        }
-        Some(leader) => {
-            let request = LeaseRequest::Settle { database: database.id, token, incarnation, id }.message();
-            let response = node.raft().request(leader, request, 2 * SETTLE_TIMEOUT + RESPONSE_MARGIN).await;
-            let bytes = response.map_err(|error| SettleError::Request { leader, error })?;
-            LeaseResponse::decode(&bytes).ok_or(SettleError::Malformed)?
-        }
-    };
-    match response {
-        LeaseResponse::Done(index) => Ok(index),
-        LeaseResponse::Refused(refusal) => Err(SettleError::Refused(refusal.message)),
-        LeaseResponse::NotLeader => Err(SettleError::LeaderChanging),
-        _ => Err(SettleError::Malformed),
-    }
-}
-
-/// Resolves an app's transaction whose outcome is unknown. Waits until every entry that could contain it has been
-/// dispatched, and ends the app's wait if none contained it. Also ends its lease, if known.
-pub(crate) async fn conclude(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, lease: Option<Lease>) {
-    let mut logged_at = None::<Instant>;
-    // The loop ends early if the log reveals the outcome.
-    while database.write_path(|path| path.is_pending(id)) {
-        match settle(node, database, lease, id).await {
-            Ok(index) => {
-                node.wait_dispatched(index).await;
-
-                return database.conclude(id).await;
-            }
-            // This continues even if the app is gone, as the database grants no lease while the transaction is
-            // pending.
-            Err(why) if logged_at.is_none_or(|at| clock::since(at) > Duration::from_secs(5)) => {
-                logged_at = Some(clock::now());
-                warn!(database = database.name, transaction = %id, "can't determine the transaction's outcome yet: {why}");
-            }
-            Err(_) => {}
-        }
-        tokio::time::sleep(SETTLE_RETRY_DELAY).await;
-    }
 }

@@ -70,6 +70,7 @@ pub struct ReplicaReport {
     pub waiting: usize,
     pub writer: Option<LongWriter>,
     pub lagging: Option<String>,
+    pub blocked: Option<String>,
     pub fenced: Option<String>,
     pub unreadable: Option<String>,
     pub transfer: Option<Progress>,
@@ -96,6 +97,7 @@ pub(crate) fn progress(node: &Node) -> Value {
         waiting: db.waiting,
         writer: db.writer,
         lagging: db.lagging,
+        blocked: db.blocked,
         fenced: db.fenced,
         unreadable: db.unreadable,
         transfer: db.transfer,
@@ -146,7 +148,7 @@ pub fn awaited(node: &Node) -> (Vec<String>, Vec<Value>) {
 
 fn needs_attention(db: &DatabaseStatus) -> bool {
     let has_fault = db.fenced.is_some() || db.unreadable.is_some() || db.lagging.is_some();
-    let is_blocked = db.waiting > 0 && db.writer.is_some();
+    let is_blocked = db.blocked.is_some() || db.waiting > 0 && db.writer.is_some();
     has_fault || is_blocked || db.transfer.is_some() || db.scrub_page > 0 || !db.kept.is_empty()
 }
 

@@ -271,6 +271,7 @@ impl Config {
                 .map(Duration::from_secs),
                 queue_bytes: args.queue_mib.unwrap_or(64).clamp(1, 4096) << 20,
                 lease_timeout,
+                commit_timeout: commit_deadline,
             },
             open_limits: OpenLimits { max_open, idle_timeout: Duration::from_millis(idle) },
             log_retain_bytes: mib("--log-retain-mib", 0..=1 << 20, args.log_retain_mib, 64)?,

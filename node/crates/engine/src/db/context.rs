@@ -12,7 +12,7 @@ use quire_node_core::command::DbId;
 use quire_node_core::heads::{Fate, Heads};
 use quire_node_core::lease::{LeaseTimeouts, SessionId, Who};
 use quire_node_util::lock::lock;
-use quire_node_writers::ClusterView;
+use quire_node_writers::{ClusterView, Unsettled};
 use quire_raft::{Commands, NodeId};
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::Refusal;
@@ -38,6 +38,8 @@ pub(crate) trait Leases: Debug + Send + Sync {
     fn release(self: Arc<Self>, lessor: NodeId, database: DbId, token: u64, linger: bool);
     /// Sends a liveness probe to the node of a lease's holder, and passes the reply to the write path.
     fn probe(self: Arc<Self>, database: Arc<Database>, who: Who, token: u64);
+    /// Settles a proposal by a barrier, however long that takes.
+    fn settle(self: Arc<Self>, database: Arc<Database>, what: Unsettled);
     /// A session number that this node has never used.
     fn new_session(&self) -> SessionId;
 }
@@ -95,6 +97,8 @@ pub struct Settings {
     pub(crate) queue_bytes: usize,
     /// How long a writer may block others.
     pub(crate) lease_timeout: LeaseTimeouts,
+    /// How long an app waits for the outcome of a proposal.
+    pub(crate) commit_timeout: Duration,
 }
 
 /// The receivers of requests from databases.
@@ -120,6 +124,7 @@ impl Context {
                 checkpoint_idle: None,
                 queue_bytes: 1 << 20,
                 lease_timeout,
+                commit_timeout: Duration::from_secs(10),
             },
         )
         .0
@@ -275,6 +280,10 @@ impl ClusterView for Context {
 
     fn lease_timeouts(&self) -> LeaseTimeouts {
         *lock(&self.lease_timeouts)
+    }
+
+    fn commit_timeout(&self) -> Duration {
+        self.settings.commit_timeout
     }
 
     fn may_chain(&self) -> bool {

@@ -2,7 +2,7 @@
 //! turn, and the applier publishes its transaction.
 
 use super::parts::omit_known_pages;
-use super::retry::await_later_term;
+use super::resume::await_later_term;
 use super::session::{MAX_WAIT, RETRY_WINDOW, Session, SessionError};
 use crate::cluster::{claims, leases};
 use crate::db::database::Database;

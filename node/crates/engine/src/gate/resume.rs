@@ -15,7 +15,7 @@ use crate::db::database::Database;
 use crate::node::Node;
 use futures_util::FutureExt as _;
 use quire_node_core::lease::SessionId;
-use quire_node_writers::{LeaseState, PreparedProposal, ProposalError};
+use quire_node_writers::{LeaseState, PreparedProposal, ProposalError, Route, Transition};
 use quire_vfs::format::transaction::{Piece, Transaction};
 use quire_vfs::gate::Grant;
 use quire_vfs::gate::proto::{Refusal, RefusalCode, Response};
@@ -80,42 +80,67 @@ impl Session {
     }
 }
 
-/// Waits until a session has a lease of a later term on its base. A refusal with the code `Invalid` means that there
-/// is nothing to wait for.
+/// Waits until a session has a lease of a later term on its base, and continues under it. A refusal with the code
+/// `Invalid` means that there is nothing to wait for.
 pub(super) async fn await_new_lease(
     node: &Arc<Node>,
     database: &Arc<Database>,
     session: SessionId,
     deadline: Instant,
 ) -> Result<(), Refusal> {
+    loop {
+        let route = await_reacquired(node, database, deadline, |path| path.lease_state(session)).await?;
+        // Another leader has checked the claim itself.
+        let claim = node.claims.of(session).filter(|_| route.lessor == node.id());
+        if !claims::wait_until_allowed(node, claim).await {
+            return Err(Refusal::new(RefusalCode::Unavailable, claims::NO_VALID_CLAIM));
+        }
+        if database.write_path(|path| path.resume(session, route)) {
+            debug!(database = database.name, session, term = route.lease.term, "resumed");
+            node.resumed_transactions.fetch_add(1, Relaxed);
+            return Ok(());
+        }
+    }
+}
+
+/// Waits until the shared lease of `term` continues in a later term. False if it has ended, or its leader still leads.
+pub(super) async fn await_later_term(
+    node: &Arc<Node>,
+    database: &Arc<Database>,
+    term: u64,
+    deadline: Instant,
+) -> bool {
+    await_reacquired(node, database, deadline, |path| path.shared_lease_state(term)).await.is_ok()
+}
+
+/// Waits until the lease whose state is `state_of` has been reacquired.
+async fn await_reacquired(
+    node: &Arc<Node>,
+    database: &Arc<Database>,
+    deadline: Instant,
+    state_of: impl Fn(&mut Transition<'_>) -> LeaseState,
+) -> Result<Route, Refusal> {
     // A proposal may fail before this node knows of an election. The log up to a read index shows whether there was one.
     let since = Instant::now();
     let confirmation =
         async { wait_for_log(node, confirmed_index(node, since, deadline).await?, deadline).await };
     let mut confirmation = std::pin::pin!(confirmation);
     let mut is_confirmed = false;
+    let is_stable = || {
+        node.raft_status().term <= node.leadership().newest_term()
+            && !node.leadership().expects_leader_change()
+    };
     loop {
-        let state = database.write_path(|path| path.lease_state(session));
+        let state = database.write_path(&state_of);
         match state {
             LeaseState::Lost => {
                 return Err(Refusal::new(RefusalCode::Invalid, "another writer has taken its turn"));
             }
-            LeaseState::Current if is_confirmed && !node.leadership().expects_leader_change() => {
+            LeaseState::Current if is_confirmed && is_stable() => {
                 return Err(Refusal::new(RefusalCode::Invalid, "the leader has not changed"));
             }
             LeaseState::Current | LeaseState::Reacquiring => {}
-            LeaseState::Reacquired(route) => {
-                // Another leader has checked the claim itself.
-                let claim = node.claims.of(session).filter(|_| route.lessor == node.id());
-                if !claims::wait_until_allowed(node, claim).await {
-                    return Err(Refusal::new(RefusalCode::Unavailable, claims::NO_VALID_CLAIM));
-                }
-                if database.write_path(|path| path.resume(session, route)) {
-                    debug!(database = database.name, session, term = route.lease.term, "resumed");
-                    node.resumed_transactions.fetch_add(1, Relaxed);
-                    return Ok(());
-                }
-            }
+            LeaseState::Reacquired(route) => return Ok(route),
         }
         if Instant::now() >= deadline {
             return Err(Refusal::new(

@@ -12,7 +12,7 @@
 //!
 //! Attempts come from this process's memory, so there are none after a restart.
 
-use super::confirm::confirmed_index;
+use super::resume::await_later_term;
 use super::session::Session;
 use crate::cluster::claims;
 use crate::cluster::leases::{self, ProposalFate};
@@ -24,13 +24,10 @@ use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::Decided;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
-/// How often a failed proposal checks what has become of its lease. The next attempt doesn't wait for that.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const TOO_LATE: &str = "the leader changed before it committed, and its app could not wait for the next one";
 
 impl Session {
@@ -125,28 +122,7 @@ impl Attempt {
         debug!(database = database.name, term, "a pipelined proposal has failed: {fate:?}");
         Box::pin(await_later_term(&node, &database, term, retry_until)).await;
         if database.write_path(|path| path.stop_retrying(id, term)) {
-            leases::follow_up(&node, &database, route, id, fate).await;
+            leases::follow_up(&database, id, fate);
         }
-    }
-}
-
-/// Waits until the shared lease of `term` continues in a later term. False if it has ended, or its leader still leads.
-pub(super) async fn await_later_term(
-    node: &Arc<Node>,
-    database: &Arc<Database>,
-    term: u64,
-    deadline: Instant,
-) -> bool {
-    let is_stable = || node.raft_status().term == term && !node.leadership().expects_leader_change();
-    loop {
-        match database.write_path(|path| path.shared_term()) {
-            Some(now) if now == term && Instant::now() < deadline => {}
-            now => return now > Some(term),
-        }
-        // A proposal may fail before this node knows of an election.
-        if is_stable() && confirmed_index(node, Instant::now(), deadline).await.is_ok() && is_stable() {
-            return false;
-        }
-        sleep(POLL_INTERVAL).await;
     }
 }

@@ -596,7 +596,7 @@ impl Session {
         let by_name = self.by_name;
         let proposal = async move {
             let fate = leases::propose(&node, &task_database, route, id, by_name, command, writer).await;
-            leases::follow_up(&node, &task_database, route, id, fate).await;
+            leases::follow_up(&task_database, id, fate);
         };
         self.outcome(database, id, outcome, deadline, proposal).await
     }
@@ -640,12 +640,7 @@ impl Session {
         match database.resolve(self.id, base, target, id) {
             Resolution::Known(outcome) => outcome,
             Resolution::Pending(outcome) => {
-                self.outcome(database, id, outcome, deadline, std::future::pending()).await
-            }
-            Resolution::Unproven(outcome) => {
-                let (node, task_database) = (self.node.clone(), database.clone());
-                let conclude = async move { leases::conclude(&node, &task_database, id, None).await };
-                self.outcome(database, id, outcome, deadline, conclude).await
+                self.outcome(database, id, outcome, deadline, std::future::ready(())).await
             }
         }
     }

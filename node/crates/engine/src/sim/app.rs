@@ -94,6 +94,10 @@ impl App {
     /// Runs, crashes and restarts until the checker ends the run.
     pub(crate) async fn run(self) {
         while !self.world.checker.is_over() {
+            if !self.has_turn() {
+                sleep(Duration::from_millis(50)).await;
+                continue;
+            }
             let lived = tokio::select! {
                 biased;
                 () = self.world.apps_end(self.node) => Err(End::Died),
@@ -120,7 +124,7 @@ impl App {
         let Some((stream, files)) = self.open().await? else { return Ok(()) };
         let mut stream = Some(stream);
         let mut attempts = 0;
-        while !self.world.checker.is_over() {
+        while !self.world.checker.is_over() && self.has_turn() {
             if self.world.is_lull() {
                 sleep(self.world.rng(|rng| rng.millis(20, 100))).await;
                 continue;
@@ -175,6 +179,12 @@ impl App {
 
     fn is_pipelined(&self) -> bool {
         super::PIPELINED_SLOTS.contains(&self.slot)
+            || self.slot == super::SOLO_SLOT && self.world.profile.has_pipelines && self.node != 3
+    }
+
+    /// False while another node owns the app's database.
+    fn has_turn(&self) -> bool {
+        self.name != super::SOLO || self.world.inner().solo_owner == self.node
     }
 
     /// Every third app is like a supervised program, or has an earlier extension.

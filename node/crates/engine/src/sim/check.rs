@@ -70,7 +70,7 @@ pub(super) fn step(world: &World, node: u64) {
             ));
         }
     }
-    let combinations = [super::MAIN, super::OTHER].map(|name| states(world, node, name));
+    let combinations = [super::MAIN, super::OTHER, super::SOLO].map(|name| states(world, node, name));
     world.combinations.lock().unwrap().extend(combinations);
 }
 

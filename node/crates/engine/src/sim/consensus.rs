@@ -143,6 +143,7 @@ impl RaftLeadership for RaftHandle {
     fn hand_over(&self, to: NodeId) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
             self.check_successor(to)?;
+            self.world.inner().transfers += 1;
             self.world.rush(to);
             let databases = self.world.live(self.id).map(|live| live.node.registry().open_databases());
             if databases.iter().flatten().any(|database| database.fenced().is_some()) {

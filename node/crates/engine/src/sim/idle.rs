@@ -3,7 +3,7 @@
 
 use super::nemesis::{self, End};
 use super::world::{World, note};
-use super::{MAIN, OTHER, Visit, disk, rest};
+use super::{MAIN, OTHER, SOLO, Visit, disk, rest};
 use crate::runtime::clock;
 use quire_raft::rng::Rng;
 use std::sync::Arc;
@@ -104,7 +104,7 @@ async fn demand_reads(world: &Arc<World>) {
         for id in world.live_nodes() {
             let Some(live) = world.live(id) else { return world.fail(format!("node {id} has ended")) };
             let has_database = |name: &str| live.node.registry().id_of(name).is_some();
-            for name in [MAIN, OTHER].into_iter().filter(|name| *name == MAIN || has_database(name)) {
+            for name in [MAIN, OTHER, SOLO].into_iter().filter(|name| *name != OTHER || has_database(name)) {
                 let opening = crate::cluster::catalog::open(&live.node, name, false, None);
                 match timeout(Duration::from_secs(10), opening).await {
                     Ok(Ok(_)) => {}

@@ -29,14 +29,15 @@
 //! | [`uploader`] | the leader's uploads to the archive |
 //! | [`feed`] | a change feed, which checkpoints wait for |
 //! | [`transfer`] | snapshots, and the streams that carry databases' states |
+//! | [`liveness`] | whether every node can write again after a fault |
 //! | [`idle`] | nodes that recover while no app writes |
 //! | [`rest`] | whether the nodes have settled |
 //! | [`random`] | random numbers of the system |
 //! | [`threads`] | threads that block, one at a time |
 //!
-//! Each run draws which faults happen, and how often. At its end all faults are healed and the cluster has to settle. Then
-//! one node misses the last writes, the others purge them, and nodes stop and start while no app writes. Besides the invariants
-//! of [`checker`], this must hold:
+//! Each run draws which faults happen, and how often. Some runs heal each fault before the next; in the others, faults
+//! overlap. At its end all faults are healed and the cluster has to settle. Then one node misses the last writes, the
+//! others purge them, and nodes stop and start while no app writes. Besides the invariants of [`checker`], this must hold:
 //!
 //! - Every request of an app gets a response within its deadline. After healing, each app can write again within a minute, and all
 //!   nodes reach the same state.
@@ -59,6 +60,7 @@ mod follower;
 mod idle;
 mod ledger;
 mod lifecycle;
+mod liveness;
 mod logs;
 mod model;
 mod nemesis;
@@ -80,6 +82,7 @@ mod world;
 use crate::runtime::clock;
 use app::App;
 use checker::Sum;
+use liveness::HEAL_TIMEOUT;
 use nemesis::{Fault, Nemesis};
 use quire_node_core::rule::{RuleChecks, SIMULATED_CHECKS};
 use quire_raft::rng::Rng;
@@ -96,8 +99,12 @@ pub(crate) use world::note;
 const MAIN: &str = "main";
 /// The database that is dropped and created again.
 const OTHER: &str = "other";
+/// The database that only one node at a time writes.
+const SOLO: &str = "solo";
 /// The slots of the apps that pipeline their commits. The last of them writes to [`OTHER`].
 const PIPELINED_SLOTS: std::ops::Range<u64> = 4..8;
+/// The slot of the app that writes to [`SOLO`].
+const SOLO_SLOT: u64 = 8;
 
 /// The simulation's hooks in a node's context.
 #[derive(Debug, Default)]
@@ -226,10 +233,12 @@ pub(crate) enum Rule {
     Confirm,
     /// An app sends a refused transaction again under a new id.
     NewId,
+    /// What has outlived its deadline is settled.
+    Deadlines,
 }
 
 impl Rule {
-    const ALL: [Rule; 15] = [
+    const ALL: [Rule; 16] = [
         Rule::Lease,
         Rule::Base,
         Rule::Term,
@@ -245,6 +254,7 @@ impl Rule {
         Rule::Proof,
         Rule::Confirm,
         Rule::NewId,
+        Rule::Deadlines,
     ];
 
     /// Parses a comma-separated list of rule names.
@@ -315,6 +325,8 @@ pub(crate) enum Visit {
     FencedLeader,
     /// The leadership has moved once to a fitter node, and has stayed there.
     SettledLeader,
+    /// A successor that had failed to take over got no second transfer.
+    HeldDown,
 }
 
 impl Visit {
@@ -454,6 +466,7 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
         has_archive: options.broken.is_empty() && rng.chance(500),
         has_pipelines: matches!(options.broken[..], [] | [Rule::Confirm]) && seed.is_multiple_of(3),
         is_limited,
+        heals_each_fault: options.broken.is_empty() && !has_only_failovers && seed % 5 == 2,
         large: rng.pick(&[0, 100, 400, 900]),
         flags: rng.pick(&[0, 0, 300, 700]),
         conditional: rng.pick(&[0, 200, 500, 800]),
@@ -508,13 +521,12 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
 
 /// A run: a cluster starts, runs apps under faults, and must settle.
 async fn play(world: &Arc<World>, nemesis: Nemesis, rates: FaultRates, steps: &mut u64) {
-    const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
     let (ids, checker) = (world.nodes(), &world.checker);
     ids.iter().for_each(|id| world.start(*id));
     tokio::spawn(world.clone().tick());
     tokio::spawn(check::audit(world.clone()));
     until(world, HEAL_TIMEOUT, "there is no leader", || world.leader().is_some()).await;
-    for name in [MAIN, OTHER] {
+    for name in [MAIN, OTHER, SOLO] {
         nemesis::create(world, name);
     }
     let mut apps = Vec::new();
@@ -524,13 +536,15 @@ async fn play(world: &Arc<World>, nemesis: Nemesis, rates: FaultRates, steps: &m
                 apps.push(App { world: world.clone(), node: *node, slot: slot as u64, name });
             }
         }
+        apps.push(App { world: world.clone(), node: *node, slot: SOLO_SLOT, name: SOLO });
         // On two nodes, so that their shared leases compete.
         for slot in PIPELINED_SLOTS.filter(|_| world.profile.has_pipelines && *node <= 2) {
             let name = if slot + 1 == PIPELINED_SLOTS.end { OTHER } else { MAIN };
             apps.push(App { world: world.clone(), node: *node, slot, name });
         }
     }
-    let names: Vec<_> = apps.iter().map(|app| (app.node, app.slot, app.name)).collect();
+    world.inner().apps = apps.iter().map(|app| (app.node, app.slot, app.name)).collect();
+    world.inner().solo_owner = world.rng(|rng| rng.pick(&ids));
     tokio::spawn(readers::query_outcomes(world.clone()));
     for node in &ids {
         tokio::spawn(readers::read(world.clone(), *node));
@@ -543,22 +557,15 @@ async fn play(world: &Arc<World>, nemesis: Nemesis, rates: FaultRates, steps: &m
     world.inner().must_commit = world.profile.has_only_failovers;
     nemesis.inject_all(world, steps).await;
 
-    note!(world, "all is well again");
-    *world.rates.lock().unwrap() = FaultRates::default();
-    world.cut([]);
-    ids.iter().for_each(|id| world.start(*id));
+    liveness::end_faults(world);
     if world.rng(|rng| rng.chance(500)) {
         world.lull(10 * HEAL_TIMEOUT);
         // Check while no app writes, as a later write would void the abandoned transaction.
         let is_void = || !world.model().histories().any(|(_, history)| history.has_open_run());
         until(world, HEAL_TIMEOUT, "an abandoned large transaction is not voided", is_void).await;
     }
-    heal(world, HEAL_TIMEOUT).await;
-    world.end_lull();
-    // Every app must be able to write again, without intervention.
-    let before: Vec<_> = names.iter().map(|app| checker.commits(*app)).collect();
-    let moved = |n: usize| names[n].2 != MAIN || checker.commits(names[n]) > before[n];
-    until(world, HEAL_TIMEOUT, "an app can't write", || (0..names.len()).all(moved)).await;
+    liveness::repair(world).await;
+    liveness::check(world).await;
     world.inner().must_commit = false;
     idle::miss_last_writes(world).await;
     checker.finish();
@@ -570,28 +577,6 @@ async fn play(world: &Arc<World>, nemesis: Nemesis, rates: FaultRates, steps: &m
     idle::recover(world).await;
     rest::open_all(world).await;
     until(world, HEAL_TIMEOUT, "nodes do not converge", || rest::is_at_rest(world)).await;
-}
-
-/// Scrubs the faulty replicas until all are repaired, and restored nodes have caught up.
-async fn heal(world: &Arc<World>, timeout: Duration) {
-    let deadline = clock::now() + timeout;
-    loop {
-        let file_faults = world.file_faults().open();
-        let is_restored = world.inner().members.values().any(|member| member.replica.restored.is_some());
-        if file_faults.is_empty() && !is_restored || world.failure().is_some() {
-            return;
-        }
-        if clock::now() >= deadline {
-            rest::describe(world);
-            return world.fail(format!(
-                "not repaired {timeout:?} after all is well: {file_faults:?}, restored: {is_restored}"
-            ));
-        }
-        for (node, id, _) in file_faults {
-            file_faults::scrub(world, node, id).await;
-        }
-        tokio::time::sleep(Duration::from_millis(250)).await;
-    }
 }
 
 /// Waits for a condition. A timeout is a violation.

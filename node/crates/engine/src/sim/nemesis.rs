@@ -5,7 +5,7 @@
 
 use super::pairs::State;
 use super::world::{World, note};
-use super::{MAIN, OTHER, Options, Rule, check, disk, failover, file_faults, is_broken, ledger};
+use super::{MAIN, OTHER, Options, Rule, check, disk, failover, file_faults, is_broken, ledger, liveness};
 use crate::maintenance::checkpointer::checkpoint_and_purge;
 use crate::runtime::clock;
 use quire_node_core::command::Command;
@@ -35,6 +35,8 @@ pub(crate) enum Fault {
     Lull,
     /// A node is down while the others purge their logs.
     FallBehind,
+    /// See [`liveness::stall_log`].
+    StalledLog,
     Corrupt,
     Remove,
     Edit,
@@ -47,6 +49,8 @@ pub(crate) enum Fault {
     FencedLeader,
     /// See [`exclude_leader`]. Seeds don't choose this fault by themselves.
     ExcludedLeader,
+    /// See [`prefer_unelectable`]. Seeds don't choose this fault by themselves.
+    Unelectable,
     /// See [`failover`]. Seeds don't choose this fault by themselves.
     Failover,
 }
@@ -65,9 +69,10 @@ impl Fault {
         Fault::Checkpoint,
         Fault::DropOrCreate,
     ];
-    const RARE: [Fault; 9] = [
+    const RARE: [Fault; 10] = [
         Fault::Lull,
         Fault::FallBehind,
+        Fault::StalledLog,
         Fault::Corrupt,
         Fault::Remove,
         Fault::Edit,
@@ -82,6 +87,7 @@ impl Fault {
             Fault::PLAIN.into_iter().chain(Fault::RARE).chain([
                 Fault::FencedLeader,
                 Fault::ExcludedLeader,
+                Fault::Unelectable,
                 Fault::Failover,
             ])
         };
@@ -98,7 +104,7 @@ impl Fault {
     /// The rare states that this fault leads to.
     fn states(self) -> &'static [State] {
         match self {
-            Fault::FallBehind => &[State::Snapshot],
+            Fault::FallBehind | Fault::StalledLog => &[State::Snapshot],
             Fault::Corrupt => &[State::Corrupt, State::Fenced],
             Fault::Remove => &[State::Removed],
             Fault::Edit => &[State::Edited, State::Transfer],
@@ -183,6 +189,14 @@ impl Nemesis {
             let rng = Rng::new(self.rng.number());
             *steps += 1;
             self.strike(world, rng).await;
+            if world.profile.heals_each_fault {
+                let rates = world.rates();
+                sleep(self.rng.millis(0, 1000)).await;
+                liveness::end_faults(world);
+                liveness::repair(world).await;
+                liveness::check(world).await;
+                *world.rates.lock().unwrap() = rates;
+            }
         }
         sleep(self.rng.millis(0, 500)).await;
     }
@@ -265,6 +279,7 @@ impl Nemesis {
             }
             Fault::FencedLeader => fence_upgraded_leader(world, node).await,
             Fault::ExcludedLeader => exclude_leader(world).await,
+            Fault::Unelectable => prefer_unelectable(world).await,
             Fault::Failover => failover::change_leader(world, &mut rng).await,
             Fault::Lull => world.lull(down * 2),
             Fault::FallBehind => {
@@ -273,6 +288,7 @@ impl Nemesis {
                 purge_all(world).await;
                 world.start(node);
             }
+            Fault::StalledLog => liveness::stall_log(world, &mut rng).await,
             Fault::Corrupt | Fault::Remove => {
                 // Sometimes pause the apps, as their next write would expose the fault's effects.
                 let is_quiet = rng.chance(300);
@@ -415,6 +431,26 @@ async fn exclude_leader(world: &Arc<World>) {
     match leaders.len() {
         2 => world.saw(super::Visit::SettledLeader),
         _ => world.fail(format!("with constant ranks, the leaders were {leaders:?}")),
+    }
+}
+
+/// Lets the setting `leader` name a voter that looks fit, but can't win. Each transfer to it would cost an election.
+async fn prefer_unelectable(world: &Arc<World>) {
+    *world.rates.lock().unwrap() = super::world::FaultRates::default();
+    sleep(Duration::from_secs(5)).await;
+    // Other runs hold a node down for only two seconds.
+    let Some(leader) = world.leader().filter(|_| world.profile.has_defaults) else { return };
+    let preferred = leader % world.nodes().len() as u64 + 1;
+    let allow = |may| world.inner().members.get_mut(&preferred).expect("a member").replica.may_campaign = may;
+    allow(false);
+    let (key, value) = ("leader".into(), Some(preferred.to_string()));
+    world.command(&Command::Configure(quire_node_core::settings::SettingChange::Set { key, value }));
+    sleep(Duration::from_secs(20)).await;
+    allow(true);
+    let transfers = world.inner().transfers;
+    match transfers {
+        1 => world.saw(super::Visit::HeldDown),
+        _ => world.fail(format!("{transfers} transfers went to a node that can't win")),
     }
 }
 

@@ -61,6 +61,12 @@ impl World {
             if inner.cut.contains(&(from, to)) {
                 return;
             }
+            let message = match message {
+                Message::Append { term, sent, .. } if inner.stalled_log == Some(to) => {
+                    Message::Append { term, before: 0, before_term: 0, entries: Vec::new(), commit: 0, sent }
+                }
+                message => message,
+            };
             let Some(member) = inner.members.get_mut(&to).filter(|member| member.live.is_some()) else {
                 return;
             };

@@ -440,7 +440,12 @@ impl Replica {
             purged_index: last(self.first),
             voters: self.members.iter().copied().collect(),
             peers: self.members.iter().map(peer).collect(),
-            replication: if leads { self.matched.clone() } else { BTreeMap::new() },
+            replication: self
+                .matched
+                .iter()
+                .filter(|_| leads)
+                .map(|(id, len)| (*id, len.saturating_sub(1)))
+                .collect(),
             heard: if leads { self.heard.clone() } else { BTreeMap::new() },
             quorum_acked: acked
                 .len()

@@ -1,7 +1,7 @@
 //! Detects whether the nodes have settled, and describes their state if not.
 
 use super::world::{World, note};
-use super::{MAIN, Visit};
+use super::{OTHER, Visit};
 use std::time::Duration;
 
 /// Opens all databases on all running nodes.
@@ -82,7 +82,7 @@ pub(crate) fn describe(world: &World) {
             note!(world, "node {id}: {name}: {why}");
         }
         for database in live.node.registry().open_databases() {
-            if database.name == MAIN {
+            if database.name != OTHER {
                 note!(world, "node {id}: {}", database.debug());
             }
         }

@@ -302,6 +302,12 @@ fn constant_ranks_cause_one_transfer_under_a_steady_load() {
     }
 }
 
+#[test]
+#[ignore = "slow"]
+fn a_failed_transfer_is_not_repeated_at_once() {
+    reaches_with(1, (&[Fault::Unelectable], Some(1)), Visit::HeldDown);
+}
+
 /// A database that was opened again after the wall clock had stepped back began with lower tokens than before.
 #[tokio::test(start_paused = true)]
 async fn tokens_rise_although_the_clock_steps_back() {
@@ -408,6 +414,13 @@ fn the_simulation_notices_replicas_that_are_not_compared_with_their_head() {
 #[ignore = "slow"]
 fn the_simulation_notices_abandoned_large_transactions() {
     notices_with(23, &[Rule::Abandoned], (&[Fault::Kill], Some(2)), &["is not voided"]);
+}
+
+/// A snapshot skipped the entry of a pending part, and its node never wrote that database again.
+#[test]
+#[ignore = "slow"]
+fn the_simulation_notices_proposals_that_are_never_settled() {
+    notices_with(14, &[Rule::Deadlines], (&[Fault::StalledLog], Some(1)), &["can't write solo"]);
 }
 
 #[test]

@@ -89,6 +89,12 @@ pub(super) struct Inner {
     pub(super) cut: BTreeSet<(u64, u64)>,
     /// Whether a firewall rejects those packets, so that their senders needn't wait for a timeout.
     pub(super) rejects: bool,
+    /// The node that receives heartbeats, but no entries.
+    pub(super) stalled_log: Option<u64>,
+    /// The node, slot and database of each app that writes.
+    pub(super) apps: Vec<(u64, u64, &'static str)>,
+    /// The node whose app writes [`super::SOLO`].
+    pub(super) solo_owner: u64,
     /// What was applied first at each index, with a hash of its payload.
     pub(super) committed: Vec<(LogPosition, u64)>,
     pub(super) commands: Vec<Payload>,
@@ -102,6 +108,8 @@ pub(super) struct Inner {
     polling: Option<(u64, Instant)>,
     /// The nodes that have failed in a run of leader changes.
     pub(super) outages: Vec<Outage>,
+    /// The number of leadership transfers that have begun.
+    pub(super) transfers: u64,
     /// Whether transactions may fail only with their node.
     pub(super) must_commit: bool,
     /// Stalled apps.
@@ -145,6 +153,8 @@ pub(crate) struct Profile {
     pub(crate) has_old_member: bool,
     /// Members list their lease holders wrongly, or not at all, like an earlier version.
     pub(crate) has_wrong_holders: bool,
+    /// Each fault is healed before the next one, and all nodes must then be able to write.
+    pub(crate) heals_each_fault: bool,
     /// The only faults are leader changes.
     pub(crate) has_only_failovers: bool,
     /// Nodes have a change feed.

@@ -140,11 +140,16 @@ fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVer
         || leader.is_some_and(|report| has_disk_fault(report) || fenced(report).next().is_some());
     let is_fenced_everywhere = |name: &&str| reports(members).all(|(_, it)| fenced(it).any(|db| db == *name));
     let unwritable = leader.and_then(|report| fenced(report).find(is_fenced_everywhere));
-    let (writes, outlook) = match spare {
+    let blocked = reports(members).find_map(|(member, report)| {
+        let db = report.databases.iter().find(|db| db.blocked.is_some())?;
+        Some(format!("writes to {} fail on node {}", printable(&db.name), member.label()))
+    });
+    let (writes, outlook) = match (spare, blocked) {
         _ if level == Severity::Down => ("unavailable", "writes fail".into()),
-        Some(0) if !is_leader_impaired => ("available", "writes work; tolerates no failure".into()),
-        Some(1) if !is_leader_impaired => ("available", "writes work; tolerates 1 failure".into()),
-        Some(n) if !is_leader_impaired => ("available", format!("writes work; tolerates {n} failures")),
+        (Some(_), Some(outlook)) if !is_leader_impaired => ("limited", outlook),
+        (Some(0), _) if !is_leader_impaired => ("available", "writes work; tolerates no failure".into()),
+        (Some(1), _) if !is_leader_impaired => ("available", "writes work; tolerates 1 failure".into()),
+        (Some(n), _) if !is_leader_impaired => ("available", format!("writes work; tolerates {n} failures")),
         _ => (
             "limited",
             unwritable.map_or("writes may fail".into(), |name| format!("writes to {} fail", printable(name))),
@@ -272,6 +277,8 @@ fn check_member(member: &Member, view: &RaftView, findings: &mut Vec<Finding>) {
             // A repair that can't succeed has its own advice.
             findings.push(if why.contains("quire restore") { finding } else { finding.advise(advice) });
         }
+        findings
+            .extend(db.blocked.as_ref().map(|why| fault("replica", &format!("{name} is blocked: {why}"))));
         findings.extend(db.lagging.as_ref().map(|why| warning("replica", &format!("{name} lags: {why}"))));
         for file in &db.kept {
             let advice =

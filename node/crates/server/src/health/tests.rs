@@ -63,6 +63,19 @@ fn only_able_voters_count_towards_the_tolerated_failures() {
 }
 
 #[test]
+fn a_database_that_one_node_cannot_write_limits_the_writes() {
+    let mut members = cluster(3);
+    members[2]["details"]["databases"][0]["blocked"] = json!("why");
+    check(
+        &members,
+        Severity::Degraded,
+        "limited",
+        1,
+        "node c: app is blocked: why; writes to app fail on node c",
+    );
+}
+
+#[test]
 fn a_joint_configuration_needs_both_majorities() {
     let change = Some(VoterChange { from: [1, 2, 3].into(), to: [1, 2].into() });
     let verdict = judge(&RaftView { change, ..confirmed() }, &cluster(3));

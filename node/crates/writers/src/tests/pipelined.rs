@@ -334,11 +334,33 @@ fn a_stopped_app_loses_its_turn_to_a_writer_of_the_same_node() {
     let mut node = Fixture::new(true);
     let stopped = turn(node.begin(1)).token;
     let next = node.begin_with(2, |request| request.timeout = Duration::from_secs(60));
-    node.elapse(Duration::from_secs(1));
-    assert!(matches!(node.step(|path| path.next_probe()), std::ops::ControlFlow::Continue(Some(_))));
+    node.enforce_after(Duration::from_secs(1));
+    assert_eq!(node.probed, [Who { node: 1, session: PIPELINE }]);
     node.elapse(LeaseTimeouts::default().silence);
     turn(next);
     assert!(node.try_submit(1, stopped, 2, false).is_err());
+}
+
+#[test]
+fn a_chain_whose_entries_never_arrive_is_settled_and_not_proposed_again() {
+    let (mut node, mut chain) = Fixture::with_chain(2);
+    let overdue = Unsettled::Transaction { id: id(1), lease: Some(lease(7)) };
+    assert_eq!(node.enforce_after(COMMIT_TIMEOUT), [overdue]);
+    assert!(node.begin(3).try_recv().is_err(), "no turn begins on it");
+    node.cluster.elections = (1, 1);
+    node.elapse(Duration::ZERO);
+    assert_eq!(node.step(|path| path.shared_lease_state(1)), LeaseState::Lost);
+    for link in &mut chain {
+        assert!(link.proposal.retry.try_recv().is_err());
+        assert!(matches!(outcome(link), Some(Outcome::Unknown(_))));
+    }
+}
+
+#[test]
+fn a_link_that_commits_without_its_predecessor_fences_the_replica() {
+    let (mut node, _chain) = Fixture::with_chain(2);
+    node.commit(2);
+    assert!(node.fenced.is_some_and(|why| why.contains("invariant")));
 }
 
 #[test]

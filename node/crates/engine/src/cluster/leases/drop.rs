@@ -4,9 +4,9 @@
 //! drop in flight in one step, which holds back all transactions, and Raft appends the drop in that term or not at all.
 //! The entry itself is an unconditional drop, which every version can read.
 
-use super::barrier;
 use super::message::LeaseResponse;
 use super::proposal::record_result;
+use super::settle::barrier;
 use crate::cluster::PeerResponse;
 use crate::node::Node;
 use quire_node_core::command::{Command, DbId};

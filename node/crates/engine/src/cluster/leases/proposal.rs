@@ -1,7 +1,6 @@
 //! Takes a transaction, or a part of one, from its node through the lessor to Raft.
 
 use super::message::{LeaseRequest, LeaseResponse};
-use super::{SETTLE_RETRY_DELAY, barrier, conclude};
 use crate::db::database::Database;
 use crate::node::{Node, deletions};
 use crate::runtime::clock;
@@ -30,7 +29,7 @@ const OLD_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 /// What is known of a proposal when its request ends.
 #[derive(Debug)]
 pub(crate) enum ProposalFate {
-    /// The proposal is in the log, which also shows its outcome.
+    /// The proposal is in the log. Its entry shows the outcome, or else its deadline settles it.
     Decided,
     /// The proposal is not in the log and never will be.
     NotProposed(String),
@@ -191,17 +190,16 @@ pub(super) fn record_result(
 ) -> ProposalFate {
     match result {
         Ok(_) => {
-            // Applying the entry ends the proposal. A file rebuild delays the entry, so end the proposal here.
-            if let Some(proposal) = proposal.filter(|_| database.storage.retired().is_some()) {
-                database.write_path(|path| path.end_proposal(proposal));
-            }
+            // Dispatching the entry has ended the proposal, unless a rebuild of the files delays that.
+            proposal.into_iter().for_each(|proposal| database.write_path(|path| path.mark_sent(proposal)));
             ProposalFate::Decided
         }
         Err(ProposeError::Unknown { reason, .. }) => {
             if let Some(proposal) = proposal {
-                database.write_path(|path| path.mark_sent(proposal));
-                // No lease is granted until the proposal's fate is certain.
-                node.spawn(end_when_decided(node.clone(), database.clone(), proposal));
+                database.write_path(|path| {
+                    path.mark_sent(proposal);
+                    path.settle_proposal(proposal);
+                });
             }
             ProposalFate::Unknown(reason)
         }
@@ -214,24 +212,6 @@ pub(super) fn record_result(
             proposal.into_iter().for_each(|proposal| database.write_path(|path| path.end_proposal(proposal)));
             fate
         }
-    }
-}
-
-/// Ends the lessor's wait for a proposal that has reached Raft, once the proposal is in the log or never will be.
-/// Leaves the lease unchanged, as the writer may have sent a later part of the transaction by then.
-async fn end_when_decided(node: Arc<Node>, database: Arc<Database>, proposal: u64) {
-    // A later term ends the wait as well.
-    while database.write_path(|path| path.is_in_flight(proposal)) {
-        match barrier(&node).await {
-            LeaseResponse::Done(index) => {
-                node.wait_dispatched(index).await;
-                return database.write_path(|path| path.end_proposal(proposal));
-            }
-            response => {
-                debug!(database = database.name, "a proposal's outcome is still unknown: {response:?}")
-            }
-        }
-        tokio::time::sleep(SETTLE_RETRY_DELAY).await;
     }
 }
 
@@ -299,20 +279,12 @@ pub(crate) async fn propose_link(
 }
 
 /// Resolves a transaction whose proposal failed or has an unknown outcome, as the log may never show its result.
-pub(crate) async fn follow_up(
-    node: &Arc<Node>,
-    database: &Arc<Database>,
-    route: Route,
-    id: TxnId,
-    fate: ProposalFate,
-) {
+pub(crate) fn follow_up(database: &Arc<Database>, id: TxnId, fate: ProposalFate) {
     match fate {
         ProposalFate::Decided => {}
         ProposalFate::Unknown(reason) => {
             warn!(database = database.name, transaction = %id, "a proposal's outcome is unknown: {reason}");
-            // Settling the transaction ends the lease.
-            database.write_path(|path| path.close_shared_lease(route.lease.token));
-            conclude(node, database, id, Some(route.lease)).await;
+            database.write_path(|path| path.settle(id));
         }
         ProposalFate::NotLeader => {
             database.write_path(|path| path.abort(id, &ProposalError::LeaderChanged.to_string()));

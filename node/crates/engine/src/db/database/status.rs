@@ -43,6 +43,8 @@ pub struct DatabaseStatus {
     pub queued: usize,
     /// Describes the stalled app that keeps this node from applying entries, if any.
     pub lagging: Option<String>,
+    /// Why apps on this node can't write it, apart from the causes in `fenced` and `unreadable`.
+    pub blocked: Option<String>,
     /// The number of waiting writers: cluster-wide on the leader, otherwise only on this node.
     pub waiting: usize,
     /// The writer that has held the lease for a second or more. The leader reports writers on any node; other nodes
@@ -74,7 +76,7 @@ impl Database {
         let wal_bytes = header.map_or(0, |header| self.storage.wal_bytes(header.max_frame));
         let unreadable = self.unreadable();
         let state = &mut *self.state();
-        let writer = self.step(state, |path| path.long_writer());
+        let (writer, blocked) = self.step(state, |path| (path.long_writer(), path.blocked_reason()));
         DatabaseStatus {
             id: self.id.0,
             name: self.name.clone(),
@@ -94,6 +96,7 @@ impl Database {
                 let seconds = stalled.as_secs();
                 format!("an app on this node stopped in the middle of a transaction {seconds} s ago")
             }),
+            blocked,
             waiting: state.write.waiting(),
             writer,
             fenced: state.health.fence().map(Fence::to_string),

@@ -12,19 +12,14 @@ use quire_node_core::run::LastPart;
 use quire_node_util::process;
 use quire_node_writers::{
     ClusterView, CoveredCommits, PendingPiece, PreparedProposal, ProposalError, ReplicaPosition, Resolution,
-    Route, Submitted, Transition, WriteAction,
+    Route, Submitted, Transition, Unsettled, WriteAction,
 };
 use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::{DbChecksum, HashDelta, PageHashes};
 use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
 use quire_vfs::gate::lock::HELD;
 use quire_vfs::gate::proto::{Decided, Outcome, Refusal, RefusalCode, Turn, WalTarget};
-use std::ops::ControlFlow;
-use std::sync::{Arc, Weak};
-use std::time::Duration;
-
-/// The time between two liveness probes of a lease's holder.
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+use std::sync::Arc;
 
 impl Database {
     /// Applies events to the write path, with the database's lock held.
@@ -97,14 +92,16 @@ impl Database {
                     database.poll_writers();
                 });
             }
-            WriteAction::ExpirePrefetch { ticket, after } => {
-                let database = self.clone();
-                self.context.spawn(async move {
-                    tokio::time::sleep(after).await;
-                    database.write_path(|path| path.expire_prefetch(ticket));
-                });
+            WriteAction::Settle(what) => {
+                if let Some(leases) = self.context.leases() {
+                    leases.settle(self.clone(), what);
+                }
             }
-            WriteAction::StartProbing => drop(self.context.spawn(probe_holder(Arc::downgrade(self)))),
+            WriteAction::Probe { who, token } => {
+                if let Some(leases) = self.context.leases() {
+                    leases.probe(self.clone(), who, token);
+                }
+            }
             WriteAction::Fence(why) => self.fence(state, why),
         }
     }
@@ -256,8 +253,12 @@ impl Database {
         }
     }
 
-    /// Ends the wait for a transaction, once every entry that could contain it has been dispatched.
-    pub(crate) async fn conclude(self: &Arc<Self>, id: TxnId) {
+    /// Ends the wait for a proposal, once every entry that could contain it has been dispatched or skipped.
+    pub(crate) async fn conclude(self: &Arc<Self>, what: Unsettled) {
+        let id = match what {
+            Unsettled::Transaction { id, .. } => id,
+            Unsettled::Proposal(number) => return self.write_path(|path| path.end_proposal(number)),
+        };
         self.write_path(|path| path.end_proposal_of(id));
         if self.context.commit_index(self.id, id).is_some() {
             // The worker notifies the app.
@@ -327,22 +328,6 @@ fn complete_delta(
     Ok(delta.unwrap_or_else(|| parts::delta(&before, txn)))
 }
 
-/// Probes the holder of the lease until the write path ends the probing.
-async fn probe_holder(database: Weak<Database>) {
-    loop {
-        tokio::time::sleep(PROBE_INTERVAL).await;
-        let Some(database) = database.upgrade() else { return };
-        let ControlFlow::Continue(suspect) = database.write_path(|path| path.next_probe()) else { return };
-        let Some((who, token)) = suspect else { continue };
-        if who.node == database.context.node_id {
-            let reply = database.probe_writer(who.session, token);
-            database.write_path(|path| path.record_probe(token, reply));
-        } else if let Some(leases) = database.context.leases() {
-            leases.probe(database, who, token);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -353,7 +338,7 @@ mod tests {
     use quire_raft::{LogPosition, NodeId};
     use quire_vfs::format::PageSize;
     use std::sync::Mutex;
-    use std::time::Instant;
+    use std::time::{Duration, Instant};
 
     /// Records the sessions that request a lease, and the tokens that are returned.
     #[derive(Debug, Default)]
@@ -369,6 +354,8 @@ mod tests {
         }
 
         fn probe(self: Arc<Self>, _: Arc<Database>, _: Who, _: u64) {}
+
+        fn settle(self: Arc<Self>, _: Arc<Database>, _: Unsettled) {}
 
         fn new_session(&self) -> SessionId {
             unreachable!("no session is pipelined")
