@@ -1,7 +1,8 @@
 //! The commit rule. Every transaction names its *base*, the last entry that was applied to its database when
-//! it was written, and the term of the lease under which it was written. The transaction changes the database if and
-//! only if that base is still the last entry, and the leader of that term appended the transaction. Every node
-//! validates the same entries in the same order, and reaches the same result.
+//! it was written, and the term of the lease under which it was written. The transaction changes the database if that
+//! base is still the last entry, and the leader of that term appended the transaction. Every node validates the same
+//! entries in the same order, and reaches the same result. A base after the last entry shows a stale head
+//! ([`super::head`]).
 //!
 //! The term makes outcomes definite: once an entry of a later term has committed, a transaction that is not yet in the
 //! log can't take effect, even if a node still sends it.

@@ -1,5 +1,6 @@
 //! Errors of a database's files.
 
+use quire_node_writers::VIOLATED;
 use quire_vfs::format::wal_index::IndexError;
 use quire_vfs::format::{FormatError, VersionError};
 use quire_vfs::holder::HoldError;
@@ -91,9 +92,17 @@ pub enum DbError {
         /// The checksum in the log entry.
         expected: quire_vfs::format::checksum::DbChecksum,
     },
+    /// The node's own state contradicts an invariant of `docs/design.md`.
+    #[error("{VIOLATED}: {0}")]
+    Invariant(&'static str),
 }
 
 impl DbError {
+    /// Fails with `violation` unless an invariant holds. The caller fences the database.
+    pub(crate) fn check(holds: bool, violation: &'static str) -> Result<(), DbError> {
+        holds.then_some(()).ok_or(DbError::Invariant(violation))
+    }
+
     /// Returns a function that adds the path and the attempted operation to an I/O error.
     pub(crate) fn io(path: &std::path::Path, what: &'static str) -> impl FnOnce(io::Error) -> DbError {
         let path = path.to_owned();

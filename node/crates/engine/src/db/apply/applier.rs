@@ -58,6 +58,7 @@ impl<'a> Applier<'a> {
         mut files: LockedFiles<'_>,
         entry: &Unpublished,
     ) -> Result<AppliedPublication, DbError> {
+        self.storage.check_gate_lock()?;
         let txn = self.storage.decode(&entry.body)?;
         let prepared = match entry.before.is_empty() {
             true => files.prepare(txn.pages(), txn.db_size())?,
@@ -83,6 +84,7 @@ impl<'a> Applier<'a> {
 
     /// Writes the pages of a merged batch into the WAL, and publishes them.
     pub(crate) fn apply_merged(&self, batch: &MergedBatch<'_>) -> Result<AppliedPublication, DbError> {
+        self.storage.check_gate_lock()?;
         let mut files = self.storage.files();
         let prepared = files.prepare(batch.pages.iter().map(|(page, data)| (*page, *data)), batch.db_size)?;
         publish(files, batch.newest, prepared)
@@ -97,6 +99,7 @@ impl<'a> Applier<'a> {
 
     /// Completes an app's publication by writing its fills. Returns false if the app hasn't published.
     pub(crate) fn complete(&self, record: &Record, entry: &Unpublished) -> Result<bool, DbError> {
+        self.storage.check_gate_lock()?;
         let txn = self.storage.decode(&entry.body)?;
         let mut files = self.storage.files();
         if !files.confirm_published(record)? {

@@ -49,6 +49,7 @@ mod writing;
 
 pub use status::DatabaseStatus;
 
+use crate::db::DbError;
 use crate::db::apply::ApplyState;
 use crate::db::apply::applied::Applied;
 use crate::db::apply::commit::{Advanced, Commit};
@@ -93,6 +94,7 @@ impl State {
         if self.health.is_fenced() {
             return Ok(None);
         }
+        DbError::check(self.apply.publisher().is_none(), "a second publication would be in doubt")?;
         commit.apply_to(&mut self.applied, storage, |id| self.write.take_delta(id))
     }
 }

@@ -161,7 +161,9 @@ impl Database {
 
     /// Records the result of publishing an entry.
     fn record_publish_result(self: &Arc<Self>, state: &mut State, index: u64, result: Result<(), DbError>) {
-        match result {
+        let is_in_order = !state.applied.is_published(index) && index <= state.applied.last();
+        match result.and_then(|()| DbError::check(is_in_order, "an entry was published twice, or unverified"))
+        {
             Ok(()) => {
                 state.applied.mark_published(index);
                 self.finish_entry(state, index);
@@ -277,5 +279,24 @@ impl Worker {
             }
         }
         Ok(published.record)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::db::database::regressions::{created, dispatch_at, pages};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_violated_invariant_fences_the_database() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_registry, database) = created(dir.path()).await;
+        dispatch_at(&database, 10, 1, &pages(database.path(), 10));
+        database.wait_until_applied().await;
+        assert_eq!(database.fenced(), None);
+        assert!(database.storage.check_gate_lock().is_err(), "the applier has released the lock");
+
+        database.record_publish_result(&mut database.state(), 11, Ok(()));
+        assert!(database.fenced().is_some_and(|why| why.contains("invariant")));
+        assert_eq!(database.state().applied.published(), 10);
     }
 }

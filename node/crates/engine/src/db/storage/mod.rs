@@ -23,7 +23,7 @@ pub mod stamp;
 pub(crate) mod wal;
 
 use crate::db::DbError;
-use crate::runtime::blocking;
+use crate::runtime::{blocking, holds};
 use bytes::Bytes;
 use files::WritableFiles;
 use identity::Identities;
@@ -53,6 +53,8 @@ pub struct Storage {
     page_size: PageSize,
     holder: Holder,
     gate_lock: GateLock,
+    /// Whether this node holds `gate_lock`.
+    has_gate_lock: AtomicBool,
     files: Mutex<WritableFiles>,
     /// Held while a thread changes the database file, or needs it unchanged.
     checkpointing: Mutex<()>,
@@ -90,6 +92,7 @@ impl Storage {
             preallocated_bytes: AtomicU64::new(0),
             holder,
             gate_lock,
+            has_gate_lock: AtomicBool::new(false),
             files: Mutex::new(WritableFiles { wal, side }),
             checkpointing: Mutex::new(()),
             is_dropped: AtomicBool::new(false),
@@ -134,10 +137,19 @@ impl Storage {
 
     /// Takes the gate lock if no app has it.
     pub(in crate::db) fn try_lock_gate(&self) -> io::Result<bool> {
-        self.gate_lock.try_lock()
+        let is_locked = self.gate_lock.try_lock()?;
+        self.has_gate_lock.store(is_locked, Ordering::SeqCst);
+        Ok(is_locked)
+    }
+
+    /// Fails unless the node holds the gate lock, without which it must not write the WAL.
+    pub(in crate::db) fn check_gate_lock(&self) -> Result<(), DbError> {
+        let is_held = self.has_gate_lock.load(Ordering::SeqCst) || !holds!(GateLock);
+        DbError::check(is_held, "the WAL would be written without the gate lock")
     }
 
     pub(in crate::db) fn unlock_gate(&self) {
+        self.has_gate_lock.store(false, Ordering::SeqCst);
         if let Err(error) = self.gate_lock.unlock() {
             warn!(database = self.name, "gate lock: {error}");
         }
