@@ -321,7 +321,9 @@ fn a_pipelined_transaction_resumes_with_the_part_size_of_its_connection() {
     fixture.test.wait("the app to send its first part", || breakpoint::is_stopped(app.pid()));
     // As the second of two voters, the leader gives up its vote. A sole voter is far from none, so its parts are small.
     fixture.test.stop(leader);
-    fixture.test.wait("the node to be alone", || fixture.test.node(node).is_leader() && !is_far(&fixture));
+    fixture.test.wait("the node to lead", || fixture.test.node(node).is_leader());
+    quire_json(&["remove", &leader.to_string(), "--http-addr", &fixture.test.node(node).http]);
+    fixture.test.wait("the node to be alone", || !is_far(&fixture));
     app.signal(Signal::SIGCONT);
     assert_eq!(app.wait_for(&["done", "failed"]), "done", "{}", fixture.test.cluster.logs(15));
     assert_eq!(app.rows("SELECT length(body) FROM big").unwrap(), ["9000000"]);
