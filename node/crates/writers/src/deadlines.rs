@@ -24,13 +24,30 @@ use quire_vfs::format::transaction::TxnId;
 use std::fmt;
 use std::time::Instant;
 
+/// Identifies a proposal of this node. The pieces of a large transaction share its id, and the log may decide one
+/// before the request that carried it has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProposalId {
+    /// The transaction's id.
+    pub transaction: TxnId,
+    /// The sequence number of a part; `None` for the entry that commits the transaction.
+    pub part: Option<u32>,
+}
+
+impl ProposalId {
+    /// The proposal that commits a transaction.
+    pub fn commit(transaction: TxnId) -> ProposalId {
+        ProposalId { transaction, part: None }
+    }
+}
+
 /// A proposal that only a barrier can settle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unsettled {
     /// A transaction of this node, or a part of one. [`Transition::conclude`] ends it.
     Transaction {
-        /// The transaction's id.
-        id: TxnId,
+        /// The proposal.
+        id: ProposalId,
         /// The lease of its latest proposal; unknown if that was made before this node's restart.
         lease: Option<Lease>,
     },
@@ -41,7 +58,7 @@ pub enum Unsettled {
 impl fmt::Display for Unsettled {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Unsettled::Transaction { id, .. } => write!(f, "transaction {id}"),
+            Unsettled::Transaction { id, .. } => write!(f, "transaction {}", id.transaction),
             Unsettled::Proposal(_) => f.write_str("a proposal"),
         }
     }
@@ -83,17 +100,19 @@ impl Transition<'_> {
         self.probe_holder();
     }
 
-    /// Settles a transaction of this node, if it is pending or undecided in the chain.
-    pub fn settle(&mut self, id: TxnId) {
-        let (undecided, lease) = match (self.pipeline.chain.undecided_mut(id), self.pending.as_mut()) {
+    /// Settles a proposal of this node, if it is pending or undecided in the chain.
+    pub fn settle(&mut self, id: ProposalId) {
+        let link = self.pipeline.chain.undecided_mut(id.transaction).filter(|_| id.part.is_none());
+        let is_link = link.is_some();
+        let (undecided, lease) = match (link, self.pending.as_mut()) {
             (Some((undecided, lease)), _) => (undecided, Some(lease)),
-            (None, Some(pending)) if pending.id == id => (&mut pending.undecided, pending.lease),
+            (None, Some(pending)) if pending.proposal_id() == id => (&mut pending.undecided, pending.lease),
             (None, _) => return,
         };
         if undecided.begin_settling() {
             self.actions.push(WriteAction::Settle(Unsettled::Transaction { id, lease }));
             // A link keeps its id when it is proposed again, and the barrier covers only earlier proposals.
-            if self.pipeline.chain.contains(id) {
+            if is_link {
                 self.retire_shared_lease();
             }
         }
@@ -110,7 +129,10 @@ impl Transition<'_> {
     /// Whether a proposal still waits to be settled.
     pub fn is_unsettled(&self, what: Unsettled) -> bool {
         match what {
-            Unsettled::Transaction { id, .. } => self.is_pending(id),
+            Unsettled::Transaction { id, .. } => {
+                self.pending.as_ref().is_some_and(|pending| pending.proposal_id() == id)
+                    || id.part.is_none() && self.pipeline.chain.undecided(id.transaction).is_some()
+            }
             Unsettled::Proposal(number) => self.lessor.in_flight.iter().any(|it| it.number == number),
         }
     }
@@ -120,7 +142,7 @@ impl Transition<'_> {
     pub fn blocked_reason(&self) -> Option<String> {
         let age = |since: Instant| self.is_overdue(since).then(|| self.elapsed(since).as_secs());
         // A committed transaction only waits to be published, which may take long if it is large.
-        let own = self.oldest_undecided().filter(|(id, _)| self.commit_index(*id).is_none());
+        let own = self.oldest_undecided().filter(|(id, _)| self.commit_index(id.transaction).is_none());
         let in_flight = self.lessor.in_flight.front().map(|proposal| proposal.undecided.since);
         if let Some(seconds) = own.map(|(_, since)| since).into_iter().chain(in_flight).find_map(age) {
             return Some(format!("the outcome of a transaction has been unknown for {seconds} s"));
@@ -132,9 +154,10 @@ impl Transition<'_> {
     }
 
     /// The oldest transaction of this node that waits for the log, and since when. All later ones depend on it.
-    fn oldest_undecided(&self) -> Option<(TxnId, Instant)> {
-        let pending = self.pending.as_ref().map(|pending| (pending.id, pending.undecided));
-        self.pipeline.chain.oldest_undecided().or(pending).map(|(id, undecided)| (id, undecided.since))
+    fn oldest_undecided(&self) -> Option<(ProposalId, Instant)> {
+        let pending = self.pending.as_ref().map(|pending| (pending.proposal_id(), pending.undecided));
+        let link = self.pipeline.chain.oldest_undecided().map(|(id, it)| (ProposalId::commit(id), it));
+        link.or(pending).map(|(id, undecided)| (id, undecided.since))
     }
 
     fn is_overdue(&self, since: Instant) -> bool {

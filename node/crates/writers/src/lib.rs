@@ -43,7 +43,7 @@ mod tests;
 
 pub use admission::{LocalRequest, Route};
 pub use chain::{LinkProposal, LinkTo};
-pub use deadlines::Unsettled;
+pub use deadlines::{ProposalId, Unsettled};
 pub use error::ProposalError;
 pub use lessor::{AcceptedDrop, LargeTxnWriterState, NO_TOKEN, ProposalHeader};
 pub use liveness::{AppProcess, LongWriter};

@@ -5,7 +5,7 @@
 //! that is fenced, or was restarted or repaired, misses commits. "Refused" lets the app repeat the transaction, so it
 //! requires proof; without proof, the outcome is unknown.
 
-use super::deadlines::Undecided;
+use super::deadlines::{ProposalId, Undecided};
 use super::lessor::LoggedAs;
 use super::{ProposalError, ProposalHeader, Route, Transition, VIOLATED, WriteAction, WritePath};
 use quire_node_core::command::TransactionHead;
@@ -26,7 +26,7 @@ pub const NOT_REMEMBERED: &str =
 /// A proposal whose outcome is unknown.
 #[derive(Debug)]
 pub(crate) struct Pending {
-    pub id: TxnId,
+    id: TxnId,
     piece: PendingPiece,
     /// The term of the proposal; only an upper bound, if known, for a proposal from before this node's restart.
     term: Option<u64>,
@@ -56,6 +56,8 @@ pub enum PendingPiece {
 /// An app's transaction, or a part of one, that is ready to be proposed.
 #[derive(Debug)]
 pub struct PreparedProposal {
+    /// Identifies the proposal.
+    pub id: ProposalId,
     /// The header of the log entry.
     pub head: TransactionHead,
     /// The lessor that the proposal is sent to.
@@ -87,6 +89,11 @@ pub enum Resolution {
 }
 
 impl Pending {
+    pub(crate) fn proposal_id(&self) -> ProposalId {
+        let part = if let PendingPiece::Part(sequence) = self.piece { Some(sequence) } else { None };
+        ProposalId { transaction: self.id, part }
+    }
+
     /// Whether the proposal commits a transaction, rather than adding a part.
     pub(crate) fn is_commit(&self) -> bool {
         matches!(self.piece, PendingPiece::Commit { .. })
@@ -156,9 +163,9 @@ impl Transition<'_> {
         };
         let (waiter, outcome) = oneshot::channel();
         let (term, lease, undecided) = (Some(term), Some(route.lease), Undecided::since(self.now));
-        *self.pending =
-            Some(Pending { id, piece, term, lease, undecided, base, session, waiter: Some(waiter) });
-        Ok(PreparedProposal { head, route, outcome, known })
+        let pending = Pending { id, piece, term, lease, undecided, base, session, waiter: Some(waiter) };
+        let id = self.pending.insert(pending).proposal_id();
+        Ok(PreparedProposal { id, head, route, outcome, known })
     }
 
     /// Whether this transaction, or a part of it, is pending, or undecided in the chain.
@@ -223,7 +230,7 @@ impl Transition<'_> {
                 let (undecided, waiter) = (Undecided::since(self.now), Some(waiter));
                 *self.pending =
                     Some(Pending { id, piece, term, lease: None, undecided, base, session, waiter });
-                self.settle(id);
+                self.settle(ProposalId::commit(id));
                 Resolution::Pending(outcome)
             }
         }

@@ -70,7 +70,7 @@ impl Session {
         let omitted = omit_known_pages(&mut message, &begun.known)?;
         let before = self.unfinished.filter(|it| it.id == id).map_or(0, |it| it.omitted);
         self.unfinished = Some(Unfinished { id, omitted: before + omitted });
-        match self.propose(database, id, begun, message, None, deadline).await {
+        match self.propose(database, begun, message, None, deadline).await {
             Outcome::Committed(_) => Ok(Response::PartAccepted { sequence }),
             Outcome::Refused(why) | Outcome::Unknown(why) => refused(why),
         }

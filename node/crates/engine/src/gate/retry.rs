@@ -19,7 +19,7 @@ use crate::cluster::leases::{self, ProposalFate};
 use crate::db::database::Database;
 use crate::node::Node;
 use bytes::{Bytes, BytesMut};
-use quire_node_writers::{ClusterView, LinkProposal, LinkTo, ProposalError, Route, Submitted};
+use quire_node_writers::{ClusterView, LinkProposal, LinkTo, ProposalError, ProposalId, Route, Submitted};
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::Decided;
 use std::sync::Arc;
@@ -122,7 +122,7 @@ impl Attempt {
         debug!(database = database.name, term, "a pipelined proposal has failed: {fate:?}");
         Box::pin(await_later_term(&node, &database, term, retry_until)).await;
         if database.write_path(|path| path.stop_retrying(id, term)) {
-            leases::follow_up(&database, id, fate);
+            leases::follow_up(&database, ProposalId::commit(id), fate);
         }
     }
 }

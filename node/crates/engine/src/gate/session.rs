@@ -565,7 +565,7 @@ impl Session {
         omit_known_pages(&mut message, &begun.known)?;
         let writer = self.idle_time.map(|idle_time| (self.id, idle_time));
         let began = Instant::now();
-        let outcome = self.propose(database, id, begun, message, writer, deadline).await;
+        let outcome = self.propose(database, begun, message, writer, deadline).await;
         self.node.commit_latencies.record(began.elapsed());
         if let Outcome::Committed(index) = outcome {
             self.attempts.0 = 0;
@@ -585,18 +585,17 @@ impl Session {
     pub(super) async fn propose(
         &self,
         database: &Arc<Database>,
-        id: TxnId,
-        PreparedProposal { head, route, outcome, .. }: PreparedProposal,
+        PreparedProposal { id: proposal_id, head, route, outcome, .. }: PreparedProposal,
         mut message: BytesMut,
         writer: Option<(SessionId, Duration)>,
         deadline: Instant,
     ) -> Outcome {
         head.write_over(&mut message);
         let (task_database, node, command) = (database.clone(), self.node.clone(), message.freeze());
-        let by_name = self.by_name;
+        let (id, by_name) = (proposal_id.transaction, self.by_name);
         let proposal = async move {
             let fate = leases::propose(&node, &task_database, route, id, by_name, command, writer).await;
-            leases::follow_up(&task_database, id, fate);
+            leases::follow_up(&task_database, proposal_id, fate);
         };
         self.outcome(database, id, outcome, deadline, proposal).await
     }

@@ -22,13 +22,14 @@ impl Fixture {
 /// Regression: a snapshot skipped the entry, and the node never admitted a writer again.
 #[test]
 fn a_proposal_whose_entry_never_arrives_is_settled_once_and_reported_until_then() {
-    for piece in [PendingPiece::Part(0), commit()] {
+    for (piece, part) in [(PendingPiece::Part(0), Some(0)), (commit(), None)] {
         let mut node = Fixture::new(false);
         let mut outcome = node.propose(piece);
         node.release(5, 1);
         assert_eq!((node.enforce_after(COMMIT_TIMEOUT / 2), node.blocked_reason()), (vec![], None));
 
-        let overdue = Unsettled::Transaction { id: ID, lease: Some(lease(1)) };
+        let overdue =
+            Unsettled::Transaction { id: ProposalId { transaction: ID, part }, lease: Some(lease(1)) };
         assert_eq!(node.enforce_after(COMMIT_TIMEOUT / 2), [overdue]);
         assert_eq!(node.enforce_after(COMMIT_TIMEOUT), []);
         assert!(node.blocked_reason().is_some_and(|why| why.contains("unknown for 20 s")));
@@ -41,6 +42,17 @@ fn a_proposal_whose_entry_never_arrives_is_settled_once_and_reported_until_then(
         assert!(matches!(outcome.try_recv(), Ok(Outcome::Refused(_))));
         assert_eq!((granted(next), node.blocked_reason()), (2, None));
     }
+}
+
+/// Regression: the request of a part failed after the log had accepted that part, which ended the next piece.
+#[test]
+fn a_late_failure_of_one_piece_does_not_settle_the_next() {
+    let mut node = Fixture::new(false);
+    let _outcome = node.propose(PendingPiece::Part(1));
+    let id = ProposalId { transaction: ID, part: Some(0) };
+    node.step(|path| path.settle(id));
+    assert_eq!(node.settling, []);
+    assert!(!node.step(|path| path.is_unsettled(Unsettled::Transaction { id, lease: None })));
 }
 
 #[test]

@@ -344,7 +344,7 @@ fn a_stopped_app_loses_its_turn_to_a_writer_of_the_same_node() {
 #[test]
 fn a_chain_whose_entries_never_arrive_is_settled_and_not_proposed_again() {
     let (mut node, mut chain) = Fixture::with_chain(2);
-    let overdue = Unsettled::Transaction { id: id(1), lease: Some(lease(7)) };
+    let overdue = Unsettled::Transaction { id: ProposalId::commit(id(1)), lease: Some(lease(7)) };
     assert_eq!(node.enforce_after(COMMIT_TIMEOUT), [overdue]);
     assert!(node.begin(3).try_recv().is_err(), "no turn begins on it");
     node.cluster.elections = (1, 1);

@@ -8,7 +8,9 @@ use crate::runtime::consensus::replaced;
 use bytes::Bytes;
 use quire_node_core::command::{set_base, set_timestamp};
 use quire_node_core::lease::{SessionId, Who};
-use quire_node_writers::{Base, LinkTo, ProposalError, ProposalHeader, Route, SharedProposal, prefetch};
+use quire_node_writers::{
+    Base, LinkTo, ProposalError, ProposalHeader, ProposalId, Route, SharedProposal, prefetch,
+};
 use quire_raft::{LogPosition, Message, NodeId, ProposeError, RequestError};
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::RefusalCode;
@@ -279,12 +281,13 @@ pub(crate) async fn propose_link(
 }
 
 /// Resolves a transaction whose proposal failed or has an unknown outcome, as the log may never show its result.
-pub(crate) fn follow_up(database: &Arc<Database>, id: TxnId, fate: ProposalFate) {
+pub(crate) fn follow_up(database: &Arc<Database>, proposal: ProposalId, fate: ProposalFate) {
+    let id = proposal.transaction;
     match fate {
         ProposalFate::Decided => {}
         ProposalFate::Unknown(reason) => {
             warn!(database = database.name, transaction = %id, "a proposal's outcome is unknown: {reason}");
-            database.write_path(|path| path.settle(id));
+            database.write_path(|path| path.settle(proposal));
         }
         ProposalFate::NotLeader => {
             database.write_path(|path| path.abort(id, &ProposalError::LeaderChanged.to_string()));

@@ -32,7 +32,7 @@ pub(super) async fn run(node: Arc<Node>, database: Arc<Database>, what: Unsettle
     let mut warned_at = None::<Instant>;
     while database.write_path(|path| path.is_unsettled(what)) {
         let settled = match what {
-            Unsettled::Transaction { id, lease } => settle(&node, &database, lease, id).await,
+            Unsettled::Transaction { id, lease } => settle(&node, &database, lease, id.transaction).await,
             // The lease stays, as its writer may have sent a later part of the transaction by now.
             Unsettled::Proposal(_) => barrier_index(barrier(&node).await),
         };

@@ -256,7 +256,8 @@ impl Database {
     /// Ends the wait for a proposal, once every entry that could contain it has been dispatched or skipped.
     pub(crate) async fn conclude(self: &Arc<Self>, what: Unsettled) {
         let id = match what {
-            Unsettled::Transaction { id, .. } => id,
+            _ if !self.write_path(|path| path.is_unsettled(what)) => return,
+            Unsettled::Transaction { id, .. } => id.transaction,
             Unsettled::Proposal(number) => return self.write_path(|path| path.end_proposal(number)),
         };
         self.write_path(|path| path.end_proposal_of(id));
