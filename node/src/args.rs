@@ -34,7 +34,7 @@ pub use data::{
 pub use history::{ChangeKind, CommitFilterArgs, HistoryArgs, UndoArgs};
 pub use quire_node_engine::config::args::NodeArgs;
 pub use recover::RecoverArgs;
-pub use run::{ClientAddress, ExtensionArgs, InviteArgs, Libc, RunArgs};
+pub use run::{ClientAddressArg, ExtensionArgs, InviteArgs, LibcArg, RunArgs};
 
 /// Quire makes SQLite apps highly available: it replicates each committed transaction's pages by Raft.
 #[derive(Debug, Parser)]

@@ -77,7 +77,7 @@ pub struct RunArgs {
     pub app_addr: Option<String>,
     /// How the app learns the addresses of the clients of --listen.
     #[arg(long, value_enum, default_value_t, value_name = "MODE", requires = "listen", help_heading = SINGLE)]
-    pub client_address: ClientAddress,
+    pub client_address: ClientAddressArg,
     /// The loadable extension [default: the extension embedded in this program].
     #[arg(long, env = "QUIRE_EXTENSION", value_name = "FILE")]
     pub extension: Option<PathBuf>,
@@ -120,7 +120,7 @@ impl RawNodeArgs {
 
 /// How `--listen` passes a client's address to the app.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum ClientAddress {
+pub enum ClientAddressArg {
     /// Pass the client's bytes on unchanged, as from a proxy that sets the headers.
     #[default]
     None,
@@ -160,12 +160,12 @@ pub struct ExtensionArgs {
     pub install: Option<PathBuf>,
     /// The C library of the apps [default: that of this machine's shell].
     #[arg(long, value_enum)]
-    pub libc: Option<Libc>,
+    pub libc: Option<LibcArg>,
 }
 
 /// A C library. An extension must be built for the same C library as the program that loads it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Libc {
+pub enum LibcArg {
     /// glibc, as on Debian, Ubuntu and Fedora.
     Gnu,
     /// musl, as on Alpine.

@@ -3,7 +3,6 @@
 use super::backup::{BackupTarget, confirm_overwrite};
 use super::cleanup::{CleanupGuard, private_directory};
 use super::client::{Client, list, text};
-use super::run::paths::replicated;
 use super::{database, progress, time};
 use crate::args::{ClientArgs, RestoreArgs};
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -16,6 +15,7 @@ use quire_node_archive::history::summary::{existed, summary, wait_timeout};
 use quire_node_archive::history::view::HistoricalView;
 use quire_node_archive::store::Archive;
 use quire_node_archive::url::archive_url;
+use quire_node_run::paths::replicated;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

@@ -3,11 +3,11 @@
 
 use super::cleanup::CleanupGuard;
 use super::client::{Client, text};
-use super::run::paths::{AppPath, follow};
 use super::{confirm, database, progress, time};
 use crate::args::{BackupArgs, BackupFormat, ConfirmArgs};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use flate2::read::GzDecoder;
+use quire_node_run::paths::{AppPath, follow};
 use quire_node_util::files::{remove_if_there, sync_dir};
 use quire_node_util::replace::{open_partial, partial, replace};
 use serde_json::{Value, json};

@@ -57,7 +57,7 @@ pub fn run(what: &Db) -> anyhow::Result<ExitCode> {
         Db::Import(args) => return import::run(args),
         Db::Export(args) => return backup::run(args),
         Db::Diff(args) => return diff::run(args),
-        Db::Extract(args) => return super::run::files::extract::run(args),
+        Db::Extract(args) => return super::extract::run(args),
         Db::Fork(args) => return revert::fork(args),
         Db::Revert(args) => return revert::revert(args),
     }

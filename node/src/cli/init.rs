@@ -3,10 +3,11 @@
 //! The kernel gives process 1 no default signal actions, and makes it the parent of all orphans. So process 1 forks: the
 //! child runs the command as anywhere else, and the parent only forwards signals and reaps processes.
 
-use super::run::{exit_code, systemd};
 use nix::libc;
 use nix::sys::signal::{SigSet, SigmaskHow};
 use nix::unistd::{ForkResult, Pid, fork};
+use quire_node_run::exit_code;
+use quire_node_run::system::systemd;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
 

@@ -2,12 +2,12 @@
 //! nodes.
 
 use super::client::Client;
-use super::extension::{self, NAME};
-use super::libc;
 use anyhow::Context as _;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quire_node_engine::db::repair::offline::IS_COMPARED;
+use quire_node_run::system::extension::{self, NAME};
+use quire_node_run::system::libc;
 use quire_raft::ClusterKey;
 use serde_json::Value;
 use std::fs::File;

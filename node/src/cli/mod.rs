@@ -15,6 +15,7 @@ pub(crate) mod demo;
 mod diff;
 mod display;
 pub(crate) mod extension;
+mod extract;
 mod history;
 pub mod host;
 mod import;
@@ -23,7 +24,6 @@ mod init;
 pub(crate) mod inspect;
 mod into;
 pub(crate) mod invite;
-mod libc;
 pub mod local;
 mod log;
 mod manual;
@@ -45,13 +45,8 @@ mod undo;
 pub mod verify;
 
 use crate::args::{ChangesArgs, Cli, CliCommand};
-use std::path::PathBuf;
+use quire_node_util::files::directory_from_env;
 use std::process::ExitCode;
-
-/// The directory that an environment variable names, if the path is absolute.
-fn directory_from_env(variable: &str) -> Option<PathBuf> {
-    std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute())
-}
 
 /// Like `println!`, for a command that has child processes. If standard output is closed, as by `head`, the macro
 /// returns the error from the calling function, so that the command stops its children before it exits.
@@ -143,8 +138,8 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
             logging()?;
             node::node(*args)
         }
-        CliCommand::Run(args) => run::run(&args),
-        CliCommand::App { app } => run::exec_app(&app),
+        CliCommand::Run(args) => run::run(*args),
+        CliCommand::App { app } => quire_node_run::exec_app(&app),
         CliCommand::Invite(args) => invite::run(&args),
         CliCommand::Extension(args) => extension::run(&args),
         CliCommand::Demo(args) => handle_broken_pipe(demo::run(&args)),

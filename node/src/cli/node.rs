@@ -1,13 +1,11 @@
 //! `quire node`: runs a node until a signal or a fatal error ends it.
 
 use super::configure::{configure, save_address};
-use super::run::systemd;
-use nix::sys::prctl::set_pdeathsig;
-use nix::sys::signal::Signal;
-use nix::unistd::getppid;
 use quire_node_core::lifecycle::Lifecycle;
 use quire_node_engine::config::args::NodeArgs;
 use quire_node_engine::node::Node;
+use quire_node_run::system::parent::{PARENT_PID_VARIABLE, STOP_SIGNAL, end_with_parent};
+use quire_node_run::system::systemd;
 use quire_node_server::api::auth::Auth;
 use quire_node_server::api::server::Tls;
 use quire_node_server::sql::THREAD as HTTP_THREAD;
@@ -19,12 +17,6 @@ use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{error, info, warn};
 
-/// Environment variable with the process id of the `quire run` that started this node. The node exits when that process
-/// does.
-pub(super) const PARENT_PID_VARIABLE: &str = "QUIRE_RUN_PID";
-/// The signal by which `quire run` stops its node. A service manager sends SIGTERM to all processes of a
-/// service at once, but the app needs the node until the app has ended.
-pub(super) const STOP_SIGNAL: Signal = Signal::SIGINT;
 /// Minimum interval between two status lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -57,18 +49,6 @@ async fn report_restore(node: Arc<Node>) {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         reported = Some(progress);
     }
-}
-
-/// Makes the kernel signal this process when its parent exits.
-pub(super) fn end_with_parent(signal: Signal) -> anyhow::Result<()> {
-    let Some(parent) = std::env::var(PARENT_PID_VARIABLE).ok().and_then(|pid| pid.parse::<i32>().ok()) else {
-        return Ok(());
-    };
-    set_pdeathsig(signal)?;
-    if getppid().as_raw() != parent {
-        anyhow::bail!("the quire run that started this process has exited");
-    }
-    Ok(())
 }
 
 /// Aborts the node on a panic, which is safe at any time. Otherwise a task, such as replication to one member

@@ -64,6 +64,11 @@ pub fn beside(file: &Path, suffix: &str) -> PathBuf {
     path.into()
 }
 
+/// The directory that an environment variable names, if the path is absolute.
+pub fn directory_from_env(variable: &str) -> Option<PathBuf> {
+    std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute())
+}
+
 /// Encodes a path for SQLite's URIs.
 pub fn uri_path(path: &Path) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-_.~".contains(&byte);

@@ -19,12 +19,12 @@ mod workers;
 mod writers;
 
 use super::local::{LocalCluster, find_extension};
-use super::run::exit_code;
 use super::{client, host, print_line};
 use crate::args::{BenchArgs, BenchCommand};
 use anyhow::{Context as _, anyhow};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use quire_node_run::exit_code;
 use quire_node_supervisor::delay_syncs;
 use relay::DelayRelay;
 use rusqlite::Connection;

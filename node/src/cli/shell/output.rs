@@ -7,6 +7,8 @@ use std::borrow::Cow;
 use std::io::{self, BufWriter, IsTerminal, Write, stdout};
 use std::path::Path;
 
+pub(in crate::cli) use quire_node_util::escape::visible;
+
 pub(super) struct ShellOutput {
     to: BufWriter<Box<dyn Write>>,
     is_terminal: bool,
@@ -50,41 +52,5 @@ impl ShellOutput {
 
     pub(super) fn flush(&mut self) -> io::Result<()> {
         self.to.flush()
-    }
-}
-
-/// Whether a character controls a terminal or reorders text. Tab and newline don't count.
-fn is_unsafe_control(c: char) -> bool {
-    c.is_control() && c != '\n' && c != '\t'
-        || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-}
-
-/// Replaces control characters with escapes such as `^[`, `^?` or `\u{9b}`.
-pub(in crate::cli) fn visible(text: &str) -> Cow<'_, str> {
-    if !text.contains(is_unsafe_control) {
-        return Cow::Borrowed(text);
-    }
-    let mut out = String::with_capacity(text.len() + 8);
-    for c in text.chars() {
-        match c {
-            _ if !is_unsafe_control(c) => out.push(c),
-            '\0'..='\x1f' => out.extend(['^', char::from(c as u8 + b'@')]),
-            '\x7f' => out.push_str("^?"),
-            _ => out.extend(c.escape_unicode()),
-        }
-    }
-    Cow::Owned(out)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn control_characters_are_escaped() {
-        assert_eq!(visible("a\tb\n\u{e9} \u{1f600}"), "a\tb\n\u{e9} \u{1f600}");
-        let bad = "\x1b[2J\0\r\x7f\u{9b}31m\u{202e}";
-        assert_eq!(visible(bad), "^[[2J^@^M^?\\u{9b}31m\\u{202e}");
-        assert!(!visible(bad).contains(is_unsafe_control));
     }
 }

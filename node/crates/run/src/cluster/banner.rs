@@ -1,0 +1,120 @@
+//! The three lines that `quire run` prints at its start, and the warning about two voters.
+
+use crate::config::RunConfig;
+use crate::databases::paths;
+use quire_node_core::apps::{NodeSummary, printable};
+use std::path::Path;
+
+const TWO_VOTERS_WARNING: &str = "warning: two nodes tolerate no failure: if either dies, writes stop, and so does an app under \
+                          --single. Add a third on any small machine; it needs about 55 MB of memory and no app. Run \
+                          `quire invite` here, then run its output on that machine, with --raft-addr ITS_ADDRESS:4002";
+
+pub(crate) struct Banner {
+    is_quiet: bool,
+    /// The list of databases for the first line; `None` once it has been printed.
+    databases: Option<String>,
+    /// The number of voters in the last summary.
+    voters: usize,
+}
+
+impl Banner {
+    pub(crate) fn new(args: &RunConfig, data_dir: &Path) -> Banner {
+        let files = args.db.iter().map(|file| match paths::replicated(file) {
+            Some(name) => format!("{name} ({})", file.display()),
+            None => file.display().to_string(),
+        });
+        let directory = args.dir.iter().map(|dir| format!("all below {}", dir.display()));
+        let mut databases = files.chain(directory).collect::<Vec<_>>().join(", ");
+        if databases.is_empty() {
+            databases = format!("those in {} (no --db or --dir)", data_dir.join("db").display());
+        }
+        if !args.files.is_empty() {
+            let directories: Vec<_> =
+                args.files.iter().map(|directory| directory.to_string_lossy()).collect();
+            databases += &format!("; files: all below {}", directories.join(", "));
+        }
+        Banner { is_quiet: args.quiet, databases: Some(printable(&databases)), voters: 0 }
+    }
+
+    /// The lines to print for a node's summary. `summary` is `None` if the node is too old to send one.
+    pub(crate) fn update(&mut self, summary: Option<&NodeSummary>) -> Vec<String> {
+        let mut lines = Vec::new();
+        if self.is_quiet {
+            return lines;
+        }
+        if let Some(databases) = self.databases.take() {
+            lines.push(format!("databases: {databases}"));
+            match summary {
+                Some(summary) => {
+                    let login = if summary.auth { " (login required)" } else { "" };
+                    lines.push(format!("console: {}{login}", summary.console));
+                    lines.push(format!("data: {}", durability(summary)));
+                }
+                None => {
+                    lines.push("the node runs an earlier version; `quire status` shows its cluster".into())
+                }
+            }
+        }
+        if let Some(&NodeSummary { voters, .. }) = summary
+            && std::mem::replace(&mut self.voters, voters) != 2
+            && voters == 2
+        {
+            lines.push(TWO_VOTERS_WARNING.into());
+        }
+        lines
+    }
+}
+
+fn durability(summary: &NodeSummary) -> String {
+    let nodes = match summary.voters {
+        0 => "no cluster yet".into(),
+        1 => "1 node".into(),
+        2 => "2 nodes (both needed)".into(),
+        voters => format!("{voters} nodes ({} needed)", voters / 2 + 1),
+    };
+    let replicas = match summary.replicas {
+        0 => String::new(),
+        1 => ", 1 read replica".into(),
+        replicas => format!(", {replicas} read replicas"),
+    };
+    let archive = match (summary.archive, summary.archive_fails) {
+        (false, _) => "no archive",
+        (true, false) => "with an archive",
+        (true, true) => "the archive is failing",
+    };
+    format!("{nodes}{replicas}, {archive}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn banner() -> Banner {
+        Banner { is_quiet: false, databases: Some("app (app.db)".into()), voters: 0 }
+    }
+
+    fn voters(voters: usize) -> NodeSummary {
+        NodeSummary { voters, console: "https://a:4001/console/".into(), ..NodeSummary::default() }
+    }
+
+    #[test]
+    fn the_banner_is_printed_once_and_two_voters_are_warned_of_each_time() {
+        let mut banner = banner();
+        let summary = NodeSummary { auth: true, archive: true, replicas: 1, ..voters(3) };
+        let expected = [
+            "databases: app (app.db)",
+            "console: https://a:4001/console/ (login required)",
+            "data: 3 nodes (2 needed), 1 read replica, with an archive",
+        ];
+        assert_eq!(banner.update(Some(&summary)), expected);
+        let warnings = [3, 2, 2, 3, 2].map(|count| banner.update(Some(&voters(count))).len());
+        assert_eq!(warnings, [0, 1, 0, 0, 1]);
+    }
+
+    #[test]
+    fn nothing_is_guessed_about_an_older_node() {
+        let mut banner = banner();
+        assert!(banner.update(None)[1].contains("earlier version"));
+        assert!(banner.update(None).is_empty());
+    }
+}

@@ -1,0 +1,301 @@
+//! `--listen`: a proxy on every node that forwards to the app, wherever the app runs. The active `quire run` connects
+//! clients to the app, and passes the clients' addresses to it. A standby forwards connections to the active `quire
+//! run` ([`hop`]), which never forwards them again, so no connection can loop while the app moves.
+
+mod hop;
+mod http;
+
+use super::report::SummaryReceiver;
+use crate::config::ClientAddress;
+use crate::files::Files;
+use anyhow::{Context as _, bail};
+use hop::{Endpoints, Nonce, PREAMBLE_1, PREAMBLE_2};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream, lookup_host};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{sleep, timeout};
+
+const MAX_CONNECTIONS: usize = 4096;
+/// How long to wait for a client's first bytes.
+const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a connection waits while the app moves or starts.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for connecting to the app or another node, and for sending a 503 response.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_BACKOFF: Duration = Duration::from_millis(50);
+/// The most bytes of a response that are read before the app's files are flushed.
+const BUFFER_BYTES: usize = 64 << 10;
+const UNAVAILABLE_RESPONSE: &[u8] =
+    b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain\r\nRetry-After: 1\r\n\
+                         Connection: close\r\nContent-Length: 34\r\n\r\nthe app runs on no node at present";
+
+/// Where the app runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum AppLocation {
+    Nowhere,
+    Here,
+    /// On another node, whose `quire run` listens at this address.
+    There(String),
+}
+
+/// Listens for connections to the app.
+pub(crate) struct Forwarder {
+    listener: TcpListener,
+    target: Arc<Target>,
+}
+
+struct Target {
+    app: String,
+    mode: ClientAddress,
+    location: watch::Receiver<AppLocation>,
+    summaries: SummaryReceiver,
+    files: Option<Arc<Files>>,
+    /// The address that the app sees its connections come from, for messages.
+    seen_as: &'static str,
+}
+
+/// The kind of peer that has connected.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Caller {
+    Client,
+    /// A standby with version 1 of the handshake.
+    OldStandby,
+    Standby,
+}
+
+impl Forwarder {
+    pub(crate) async fn bind(
+        listen: SocketAddr,
+        (app, mode): (String, ClientAddress),
+        location: watch::Receiver<AppLocation>,
+        summaries: SummaryReceiver,
+        files: Option<Arc<Files>>,
+    ) -> anyhow::Result<Forwarder> {
+        let listener = TcpListener::bind(listen).await.with_context(|| format!("--listen {listen}"))?;
+        let bound = listener.local_addr()?;
+        let is_listen_address = |address: &SocketAddr| {
+            address.port() == bound.port() && (bound.ip().is_unspecified() || address.ip() == bound.ip())
+        };
+        let resolved: Vec<_> =
+            lookup_host(&app).await.with_context(|| format!("--app-addr {app}"))?.collect();
+        if resolved.iter().any(is_listen_address) {
+            bail!("--listen and --app-addr are the same address: have the app listen on another port");
+        }
+        let is_loopback =
+            resolved.iter().any(|resolved| resolved.ip().is_loopback() || resolved.ip().is_unspecified());
+        let seen_as = if is_loopback { "loopback" } else { "this machine" };
+        let target = Target { app, mode, location, summaries, files, seen_as };
+        Ok(Forwarder { listener, target: Arc::new(target) })
+    }
+
+    pub(crate) fn address(&self) -> io::Result<SocketAddr> {
+        self.listener.local_addr()
+    }
+
+    /// A warning for the user if the app doesn't see its clients' real addresses.
+    pub(crate) fn warning(&self) -> Option<String> {
+        let remedy = match self.target.mode {
+            ClientAddress::ProxyProtocol => return None,
+            ClientAddress::None => "add --client-address headers or proxy-protocol",
+            ClientAddress::Headers => "have it read X-Forwarded-For",
+        };
+        let seen_as = self.target.seen_as;
+        Some(format!(
+            "warning: the app sees every client as {seen_as}, which defeats rules by address; {remedy}"
+        ))
+    }
+
+    /// Accepts and forwards connections.
+    pub(crate) async fn serve(self) {
+        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        loop {
+            let Ok(permit) = permits.clone().acquire_owned().await else { return };
+            match self.listener.accept().await {
+                Ok((client, _)) => {
+                    let target = self.target.clone();
+                    tokio::spawn(async move {
+                        // Either end may disconnect at any time.
+                        let _ = target.forward(client).await;
+                        drop(permit);
+                    });
+                }
+                // For example, too many files are open.
+                Err(_) => sleep(RETRY_BACKOFF).await,
+            }
+        }
+    }
+}
+
+impl Target {
+    async fn forward(&self, mut client: TcpStream) -> io::Result<()> {
+        client.set_nodelay(true)?;
+        let mut endpoints = Endpoints::of(&client)?;
+        let caller = timeout(FIRST_BYTES_TIMEOUT, identify(&mut client)).await??;
+        let Ok((mut next, location)) = timeout(MOVE_TIMEOUT, self.connect(caller, endpoints)).await else {
+            // A standby that gets no nonce sends the 503 response to its client itself.
+            return if caller == Caller::Standby { Ok(()) } else { refuse(client).await };
+        };
+        if caller == Caller::Standby {
+            let signed = timeout(FIRST_BYTES_TIMEOUT, hop::challenge(&mut client, &self.keys())).await??;
+            endpoints = signed.unwrap_or(endpoints);
+        }
+        let relay = async {
+            match location {
+                AppLocation::Here => Box::pin(self.deliver(client, endpoints, next)).await,
+                _ => copy_bidirectional(&mut client, &mut next).await.map(drop),
+            }
+        };
+        tokio::select! {
+            relayed = relay => relayed,
+            // A machine that loses power doesn't close its connections. So close this side when the app moves, which
+            // lets the client reconnect.
+            () = self.wait_moved(&location) => Ok(()),
+        }
+    }
+
+    /// Connects a client to the app on this machine.
+    async fn deliver(&self, client: TcpStream, endpoints: Endpoints, app: TcpStream) -> io::Result<()> {
+        let Some(files) = &self.files else { return self.proxy(client, endpoints, app).await };
+        let (outer, inner) = tokio::io::duplex(BUFFER_BYTES);
+        let ((mut from_client, mut to_client), (mut from_app, mut to_app)) =
+            (tokio::io::split(inner), app.into_split());
+        let requests = async {
+            // An app may respond before it has read all of a request.
+            let _ = tokio::io::copy(&mut from_client, &mut to_app).await;
+            let _ = to_app.shutdown().await;
+            let _ = tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await;
+            std::future::pending().await
+        };
+        // A response may acknowledge any earlier change of a file, and so may its end.
+        let responses = async {
+            let mut buffer = vec![0; BUFFER_BYTES];
+            loop {
+                let read = from_app.read(&mut buffer).await;
+                files.flush().await.map_err(io::Error::other)?;
+                match read {
+                    Ok(0) | Err(_) => break,
+                    Ok(n) => to_client.write_all(&buffer[..n]).await?,
+                }
+            }
+            to_client.shutdown().await?;
+            std::future::pending().await
+        };
+        tokio::select! {
+            result = self.proxy(client, endpoints, outer) => result,
+            result = requests => result,
+            result = responses => result,
+        }
+    }
+
+    async fn proxy(
+        &self,
+        mut client: TcpStream,
+        endpoints: Endpoints,
+        mut app: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    ) -> io::Result<()> {
+        match self.mode {
+            ClientAddress::None => {}
+            ClientAddress::ProxyProtocol => app.write_all(endpoints.proxy_header().as_bytes()).await?,
+            ClientAddress::Headers => return Box::pin(http::proxy(client, endpoints.source.ip(), app)).await,
+        }
+        copy_bidirectional(&mut client, &mut app).await.map(drop)
+    }
+
+    fn keys(&self) -> Vec<String> {
+        self.summaries.borrow().as_ref().map(|summary| summary.forwarding_keys.clone()).unwrap_or_default()
+    }
+
+    /// Returns once the app runs elsewhere.
+    async fn wait_moved(&self, last: &AppLocation) {
+        let mut location = self.location.clone();
+        if location.wait_for(|now| now != last && *now != AppLocation::Nowhere).await.is_err() {
+            std::future::pending().await
+        }
+    }
+
+    /// Connects to the app, or to the active `quire run`. Retries until it succeeds.
+    async fn connect(&self, caller: Caller, endpoints: Endpoints) -> (TcpStream, AppLocation) {
+        loop {
+            let location = self.location.borrow().clone();
+            let attempt = async {
+                let stream = match &location {
+                    AppLocation::Here => dial(&self.app).await,
+                    AppLocation::There(address) if caller == Caller::Client => {
+                        self.hop(address, endpoints).await
+                    }
+                    AppLocation::There(_) | AppLocation::Nowhere => std::future::pending().await,
+                };
+                if stream.is_err() {
+                    sleep(RETRY_BACKOFF).await;
+                }
+                stream
+            };
+            tokio::select! {
+                stream = attempt => if let Ok(stream) = stream {
+                    return (stream, location);
+                },
+                () = self.wait_moved(&location) => {}
+            }
+        }
+    }
+
+    /// Connects to the active `quire run`. No client data is sent before that process has reached the app.
+    async fn hop(&self, address: &str, endpoints: Endpoints) -> io::Result<TcpStream> {
+        let mut stream = dial(address).await?;
+        stream.write_all(PREAMBLE_2).await?;
+        let mut nonce = Nonce::default();
+        if stream.read_exact(&mut nonce).await.is_ok() {
+            stream.write_all(&endpoints.sign(&nonce, &self.keys())).await?;
+        } else {
+            stream = dial(address).await?;
+            stream.write_all(PREAMBLE_1).await?;
+        }
+        Ok(stream)
+    }
+}
+
+async fn dial(address: &str) -> io::Result<TcpStream> {
+    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+/// Waits for a connection's first byte, and consumes its preamble if it has one.
+async fn identify(stream: &mut TcpStream) -> io::Result<Caller> {
+    if peek(stream).await? != PREAMBLE_1[0] {
+        return Ok(Caller::Client);
+    }
+    let mut preamble = [0; PREAMBLE_1.len()];
+    stream.read_exact(&mut preamble).await?;
+    match &preamble {
+        PREAMBLE_1 => Ok(Caller::OldStandby),
+        PREAMBLE_2 => Ok(Caller::Standby),
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    }
+}
+
+async fn peek(stream: &TcpStream) -> io::Result<u8> {
+    let mut first = [0];
+    match stream.peek(&mut first).await? {
+        0 => Err(io::ErrorKind::UnexpectedEof.into()),
+        _ => Ok(first[0]),
+    }
+}
+
+/// Responds to an HTTP client with 503, as the app runs nowhere; other clients can only be disconnected. The client's
+/// data is drained for a short time, as closing a socket with unread bytes would discard the response.
+async fn refuse(mut client: TcpStream) -> io::Result<()> {
+    if !timeout(CONNECT_TIMEOUT, peek(&client)).await??.is_ascii_uppercase() {
+        return Ok(());
+    }
+    client.write_all(UNAVAILABLE_RESPONSE).await?;
+    client.shutdown().await?;
+    timeout(CONNECT_TIMEOUT, tokio::io::copy(&mut client, &mut tokio::io::sink())).await?.map(drop)
+}
+
+#[cfg(test)]
+mod tests;

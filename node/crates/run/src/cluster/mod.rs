@@ -1,0 +1,16 @@
+//! The app's place in the cluster.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | `node_process` | keeps a node running on the data directory |
+//! | `catch_up` | waits for that node before each start of the app |
+//! | `claim` | the right to run a `--single` app |
+//! | `forward` | a proxy on every node that forwards to that app |
+//! | `report`, `banner` | what this command and its node report to each other |
+
+pub(crate) mod banner;
+pub(crate) mod catch_up;
+pub(crate) mod claim;
+pub(crate) mod forward;
+pub(crate) mod node_process;
+pub(crate) mod report;

@@ -1,0 +1,253 @@
+//! Resolves apps' database paths, and detects paths that link to the same database.
+//!
+//! Two apps' files may have the same name: each Django project has a `db.sqlite3`. To keep the second app from using
+//! the first app's database by accident, `quire run` records each path that it links to a database:
+//! `DIR/db/.NAME.used-by-HASH` is a link to that path. A record is valid for as long as the path links to the database.
+//! So an app keeps its database if its directory is moved or replaced. Each machine has its own records, as the same
+//! app may have another path there.
+//!
+//! Records are symlinks because a node refuses to start if its directory has another user's files, but ignores
+//! symlinks.
+
+use anyhow::{Context as _, bail};
+use nix::errno::Errno;
+use nix::fcntl::{Flock, FlockArg};
+use quire_node_util::files::beside;
+use quire_node_util::name;
+use quire_node_util::text::hex;
+use quire_vfs::gate::MARKER;
+use ring::digest::{SHA256, digest};
+use std::fs::File;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+/// The suffix of the app's file while it is imported.
+pub(crate) const IMPORT_SUFFIX: &str = ".quire-import";
+/// Maximum number of links to follow, as links can form a cycle.
+const MAX_LINKS: usize = 40;
+/// How long to wait for another process that records a path.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay between attempts to get that lock.
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Separates the database's name from the path's hash in a record's file name.
+const RECORD_INFIX: &str = ".used-by-";
+
+/// What is at an app's database path.
+#[allow(missing_docs, reason = "the variants describe their fields")]
+pub enum AppPath {
+    /// An ordinary file, or a missing one.
+    Ordinary(PathBuf),
+    /// A dangling link, left by an interrupted import into the database of this name.
+    Interrupted { link: PathBuf, name: String },
+    /// A replicated database, reached through this link unless the path is the database file itself.
+    Replicated { link: Option<PathBuf>, database: PathBuf },
+}
+
+/// Follows the links at a path.
+pub fn follow(file: &Path) -> anyhow::Result<AppPath> {
+    let (mut path, mut link) = (std::path::absolute(file)?, None);
+    for _ in 0..MAX_LINKS {
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+            bail!("this is not a file")
+        };
+        let parent = parent.canonicalize().with_context(|| parent.display().to_string())?;
+        let resolved = parent.join(name);
+        if parent.join(MARKER).is_file() {
+            return Ok(AppPath::Replicated { link, database: resolved });
+        }
+        let Ok(target) = std::fs::read_link(&resolved) else { return Ok(AppPath::Ordinary(resolved)) };
+        if target.parent() == Some(&beside(Path::new(name), IMPORT_SUFFIX)) {
+            let name = target.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            return Ok(AppPath::Interrupted { link: resolved, name });
+        }
+        path = parent.join(target);
+        link = Some(resolved);
+    }
+    bail!("too many levels of symbolic links")
+}
+
+/// A file's absolute path, with all links resolved except the last component.
+pub(crate) fn locate(file: &Path) -> Option<PathBuf> {
+    let file = std::path::absolute(file).ok()?;
+    Some(file.parent()?.canonicalize().ok()?.join(file.file_name()?))
+}
+
+/// The replicated database that a path links to. Replacing that file would cut its app off from the cluster.
+pub fn replicated(file: &Path) -> Option<String> {
+    match follow(file).ok()? {
+        AppPath::Replicated { database, .. } => Some(database.file_stem()?.to_string_lossy().into_owned()),
+        _ => None,
+    }
+}
+
+/// Replaces the characters that a database name can't have.
+pub(crate) fn sanitize(text: &str) -> String {
+    let plain = |c: char| if c.is_ascii_alphanumeric() || "_-.".contains(c) { c } else { '-' };
+    text.chars().map(plain).collect()
+}
+
+/// The default database name: the file's name without its extension.
+pub(crate) fn name_of(file: &Path) -> anyhow::Result<String> {
+    let name = sanitize(&file.file_stem().unwrap_or_default().to_string_lossy());
+    name::check(&name).context("name the database with --name")?;
+    Ok(name)
+}
+
+/// A replicated database that an app's file will link to.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LinkTarget<'a> {
+    /// The directory of the node's databases.
+    pub directory: &'a Path,
+    pub name: &'a str,
+    /// The app's file. The path of its parent directory is canonical.
+    pub file: &'a Path,
+}
+
+impl LinkTarget<'_> {
+    /// Another path on this machine that links to the database.
+    pub(crate) fn other_linked_path(&self) -> Option<PathBuf> {
+        let mut recorded = self.recorded();
+        if recorded.is_empty() {
+            recorded = self.sibling_files();
+        }
+        recorded.into_iter().find_map(|path| self.other_link(&path))
+    }
+
+    fn recorded(&self) -> Vec<PathBuf> {
+        let prefix = format!(".{}{RECORD_INFIX}", self.name);
+        let is_record = |name: &str| {
+            name.strip_prefix(&prefix).is_some_and(|hash| hash.bytes().all(|byte| byte.is_ascii_hexdigit()))
+        };
+        let entries = std::fs::read_dir(self.directory).into_iter().flatten().flatten();
+        let records = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_record));
+        records.filter_map(|record| std::fs::read_link(record.path()).ok()).collect()
+    }
+
+    /// Files of the same name in the siblings of the app's directory, which versions without records may have linked to
+    /// this database. Mount points are skipped, as their server may be down.
+    fn sibling_files(&self) -> Vec<PathBuf> {
+        let (Some(name), Some(own)) = (self.file.file_name(), self.file.parent()) else { return Vec::new() };
+        let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+        let is_mounted = |path: &Path| mounts.split(' ').any(|word| Path::new(word) == path);
+        let entries =
+            own.parent().and_then(|all| std::fs::read_dir(all).ok()).into_iter().flatten().flatten();
+        let directories = entries.filter(|entry| entry.file_type().is_ok_and(|found| found.is_dir()));
+        directories
+            .map(|entry| entry.path())
+            .filter(|path| !is_mounted(path))
+            .map(|path| path.join(name))
+            .collect()
+    }
+
+    /// The link through which a path reaches the database, unless that is the app's own file.
+    fn other_link(&self, path: &Path) -> Option<PathBuf> {
+        let link = match follow(path).ok()? {
+            AppPath::Replicated { link, database } if database == self.database() => link?,
+            AppPath::Interrupted { link, name } if name == self.name => link,
+            _ => return None,
+        };
+        (link != self.file).then_some(link)
+    }
+
+    pub(crate) fn database(&self) -> PathBuf {
+        self.directory.join(format!("{}.db", self.name))
+    }
+
+    /// Fails if another app on this machine uses the database.
+    pub(crate) fn check_not_shared(&self) -> anyhow::Result<()> {
+        let Some(other) = self.other_linked_path() else { return Ok(()) };
+        let app = self.file.parent().and_then(Path::file_name).unwrap_or_default().to_string_lossy();
+        let own = Some(sanitize(&app)).filter(|own| own != self.name && name::check(own).is_ok());
+        let (name, own) = (self.name, own.unwrap_or_else(|| "NAME".to_owned()));
+        bail!(
+            "the database {name} is already used by {}. Give this file its own database with --name {own}, on all \
+             machines. To share the database instead, add --name {name}",
+            other.display()
+        )
+    }
+
+    /// Records that the file links to the database. The returned lock keeps other `quire run` processes from doing the
+    /// same, so that two apps that start at the same time don't both find the name free.
+    pub(crate) fn reserve(&self, may_share: bool) -> anyhow::Result<Option<Flock<File>>> {
+        let lock = self.lock();
+        if !may_share {
+            self.check_not_shared()?;
+        }
+        self.record();
+        Ok(lock)
+    }
+
+    /// Locks the directory. If the file system has no locks or the lock times out, the app runs anyway.
+    fn lock(&self) -> Option<Flock<File>> {
+        let began = Instant::now();
+        let mut directory = File::open(self.directory).ok()?;
+        loop {
+            match Flock::lock(directory, FlockArg::LockExclusiveNonblock) {
+                Ok(lock) => return Some(lock),
+                Err((file_handle, Errno::EWOULDBLOCK)) if began.elapsed() < LOCK_TIMEOUT => {
+                    directory = file_handle
+                }
+                Err(_) => return None,
+            }
+            sleep(LOCK_RETRY_DELAY);
+        }
+    }
+
+    /// Records that the file links to the database, and returns whether the record is new. If the record can't be
+    /// written, the app runs anyway.
+    pub(crate) fn record(&self) -> bool {
+        let hash = hex(&digest(&SHA256, self.file.as_os_str().as_bytes()).as_ref()[..8]);
+        symlink(self.file, self.directory.join(format!(".{}{RECORD_INFIX}{hash}", self.name))).is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_database_belongs_to_the_file_that_leads_to_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().canonicalize().unwrap();
+        let directory = root.join("node/db");
+        for path_to_create in [&directory, &root.join("apps/shop"), &root.join("apps/blog")] {
+            std::fs::create_dir_all(path_to_create).unwrap();
+        }
+        std::fs::write(directory.join(MARKER), "").unwrap();
+        let (shop, blog) = (root.join("apps/shop/db.sqlite3"), root.join("apps/blog/db.sqlite3"));
+        let target = |file| LinkTarget { directory: &directory, name: "db", file };
+        assert_eq!(target(&blog).other_linked_path(), None);
+
+        // A link made by a version without records.
+        symlink(directory.join("db.db"), &shop).unwrap();
+        assert_eq!(target(&blog).other_linked_path(), Some(shop.clone()));
+        assert_eq!(target(&shop).other_linked_path(), None);
+        assert_eq!(LinkTarget { name: "d", ..target(&blog) }.other_linked_path(), None);
+        assert!(target(&shop).record() && !target(&shop).record());
+        assert_eq!(target(&blog).other_linked_path(), Some(shop.clone()));
+        let message = target(&blog).check_not_shared().unwrap_err().to_string();
+        assert!(message.contains("--name blog,") && message.contains("--name db"), "{message}");
+        assert!(target(&blog).reserve(false).is_err());
+
+        // The shop's file is being imported.
+        std::fs::remove_file(&shop).unwrap();
+        symlink("db.sqlite3.quire-import/db", &shop).unwrap();
+        assert_eq!(target(&blog).other_linked_path(), Some(shop.clone()));
+        // The shop's file is an ordinary file again.
+        std::fs::remove_file(&shop).unwrap();
+        std::fs::write(&shop, "").unwrap();
+        assert_eq!(target(&blog).other_linked_path(), None);
+        drop(target(&blog).reserve(false).unwrap());
+    }
+
+    /// Regression: with `--data-dir .quire`, the app's own directory counted as another node's.
+    #[test]
+    fn a_directory_with_the_markers_name_is_no_marker() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join(MARKER)).unwrap();
+        assert!(matches!(follow(&dir.path().join("app.db")).unwrap(), AppPath::Ordinary(_)));
+    }
+}

@@ -1,0 +1,314 @@
+//! `--files`: replicates an app's files through the database `APP.files`.
+//!
+//! The active machine stores each change that inotify reports. Before the app's commit is proposed, the node asks for a
+//! flush; so does `--listen` before it forwards a response. So a quorum has a file before anything refers to it. Standbys
+//! follow the database, and the app starts only on directories that equal it.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | `replica` | a machine's role: follows, takes over, flushes |
+//! | `watcher`, `store` | from the directory to the database |
+//! | `restore` | from the database to the directory |
+//! | `extract` | `quire db extract`: from a point in time to any path |
+//! | `table`, `index` | the database, and what this machine knows to be in it |
+//! | `root`, `tree`, `rules` | a directory, safe access to it, and what is skipped |
+//! | `progress` | tells slow work from stalled work |
+//! | `unreplicated` | reports the files that the app changes on this machine only |
+
+pub mod extract;
+#[cfg(test)]
+mod golden;
+mod index;
+mod progress;
+mod replica;
+mod restore;
+mod root;
+mod rules;
+mod store;
+mod table;
+mod tree;
+pub(crate) mod unreplicated;
+mod watcher;
+
+use crate::channel::GateChannel;
+use crate::config::RunConfig;
+use crate::databases::adopt::Databases;
+use anyhow::{Context as _, anyhow, bail, ensure};
+use progress::WorkProgress;
+use quire_node_core::apps::{FilesReport, RunReport, printable};
+use quire_node_util::name::{self, FILES_SUFFIX};
+use quire_vfs::gate::proto::{FlushState, Request, Response};
+use quire_vfs::shim::vfs::SOCKET;
+use replica::Replica;
+use root::Root;
+use rules::Rules;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+use store::Diverged;
+use tokio::sync::{Mutex, OwnedMutexGuard, watch};
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{sleep, timeout};
+
+/// How often a standby looks for changes, and the active machine stores those that nothing waits for.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The delay after a failure. An attempt may write 100 MiB.
+pub(crate) const RETRY_BACKOFF: Duration = Duration::from_secs(3);
+/// How often the node hears of a flush that makes progress.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// A standby that writes for longer than this isn't ready to take over.
+const MAX_READY_DELAY: Duration = Duration::from_secs(2);
+const COPYING: &str = "it is still copying files";
+const MAX_PROBLEM_CHARS: usize = 500;
+
+/// The files of an app.
+pub(crate) struct Files {
+    /// The database's name.
+    name: String,
+    replica: Arc<Mutex<Replica>>,
+    rules: Arc<Rules>,
+    progress: Arc<WorkProgress>,
+    socket: PathBuf,
+    report: watch::Sender<RunReport>,
+    /// Why the app has to stop.
+    divergence: watch::Sender<Option<String>>,
+    /// Whether a takeover has begun since this machine last stood by.
+    has_taken_over: AtomicBool,
+    /// Whether the app has ended, and all its changes are committed.
+    has_ended_cleanly: AtomicBool,
+}
+
+/// Serves the node's requests for a flush, until this is dropped.
+pub(crate) type FlushServer = JoinSet<anyhow::Result<()>>;
+
+/// Creates the directories of `--files`, and those of the `--db` paths in them, which a new machine lacks.
+pub(crate) fn create_directories(args: &RunConfig) -> anyhow::Result<()> {
+    for directory in &args.files {
+        let top = std::path::absolute(directory)?;
+        let databases = args.db.iter().filter_map(|file| std::path::absolute(file.parent()?).ok());
+        for path in databases.filter(|parent| parent.starts_with(&top)).chain([top.clone()]) {
+            std::fs::create_dir_all(&path).with_context(|| format!("--files: {}", path.display()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails if the cluster has files of an app that runs without `--files` here.
+pub(crate) fn check_none(app: &str, data_dir: &Path) -> anyhow::Result<()> {
+    let name = format!("{app}{FILES_SUFFIX}");
+    ensure!(
+        !data_dir.join("db").join(format!("{name}.db")).exists(),
+        "the cluster has this app's files; add --files, or stop replicating them with: quire db drop {name} --force"
+    );
+    Ok(())
+}
+
+/// An error's text, short enough for a report.
+pub(crate) fn describe(error: &anyhow::Error) -> String {
+    format!("{error:#}").chars().take(MAX_PROBLEM_CHARS).collect()
+}
+
+/// The name of a directory in the database, which must be the same on all machines.
+fn label(directory: &Path, app: &str) -> String {
+    directory.file_name().map_or_else(|| app.to_owned(), |name| name.to_string_lossy().into_owned())
+}
+
+/// Cancels the current work on the blocking thread, if it is dropped before it is cleared.
+struct CancelGuard<'a>(Option<&'a WorkProgress>);
+
+impl Drop for CancelGuard<'_> {
+    fn drop(&mut self) {
+        self.0.inspect(|progress| progress.set_cancelled(true));
+    }
+}
+
+impl Files {
+    /// Opens the directories, and keeps them current in the background. `None` without `--files`.
+    pub(crate) fn start(
+        args: &RunConfig,
+        app: &str,
+        data_dir: &Path,
+        report: watch::Sender<RunReport>,
+    ) -> anyhow::Result<Option<Arc<Files>>> {
+        let name = format!("{app}{FILES_SUFFIX}");
+        if args.files.is_empty() {
+            return Ok(None);
+        }
+        name::check(&name).context("name the app with --single=NAME")?;
+        let databases = Databases::new(data_dir)?;
+        let rules = Arc::new(Rules::new(args, data_dir.canonicalize()?, databases.directory().to_owned())?);
+        let mut roots: Vec<Root> = Vec::new();
+        for directory in &args.files {
+            let root = Root::create(label(directory, app), directory, rules.clone());
+            let root = root.with_context(|| format!("--files {}", directory.display()))?;
+            for other in &roots {
+                let both = format!("--files {} and {}", other.path.display(), root.path.display());
+                ensure!(
+                    other.label != root.label,
+                    "{both} have the same name; give one through a link of another name"
+                );
+                let is_reachable = |outer: &Root, inner: &Root| {
+                    let name = inner.path.strip_prefix(&outer.path);
+                    name.is_ok_and(|name| outer.tree.resolve(name, nix::fcntl::OFlag::O_PATH).is_ok())
+                };
+                ensure!(
+                    !is_reachable(other, &root) && !is_reachable(&root, other),
+                    "{both} overlap; give only the outer one"
+                );
+            }
+            roots.push(root);
+        }
+        let (progress, socket) = (Arc::<WorkProgress>::default(), databases.directory().join(SOCKET));
+        let replica = Arc::new(Mutex::new(Replica::new(name.clone(), databases, roots, progress.clone())));
+        let (divergence, has_taken_over, has_ended_cleanly) = Default::default();
+        let files = Arc::new(Files {
+            name,
+            replica,
+            rules,
+            progress,
+            socket,
+            report,
+            divergence,
+            has_taken_over,
+            has_ended_cleanly,
+        });
+        files.set_problem(Some(COPYING.into()));
+        tokio::spawn(files.clone().run_in_background());
+        Ok(Some(files))
+    }
+
+    async fn run_in_background(self: Arc<Self>) {
+        // This task is dropped when the command ends.
+        let _cancel = CancelGuard(Some(&self.progress));
+        loop {
+            let replica = self.replica.clone().lock_owned().await;
+            let is_active = replica.is_active();
+            let step = self
+                .run(replica, move |replica| if is_active { replica.flush(false) } else { replica.follow() });
+            let mut step = std::pin::pin!(step);
+            let result = match timeout(MAX_READY_DELAY, &mut step).await {
+                Ok(result) => result,
+                Err(_) => {
+                    if !is_active
+                        && self.report.borrow().files.as_ref().is_some_and(|it| it.problem.is_none())
+                    {
+                        self.set_problem(Some(COPYING.into()));
+                    }
+                    step.await
+                }
+            };
+            sleep(if result.is_ok() { POLL_INTERVAL } else { RETRY_BACKOFF }).await;
+        }
+    }
+
+    /// Runs `work` on a blocking thread, and reports its result.
+    async fn run(
+        &self,
+        mut replica: OwnedMutexGuard<Replica>,
+        work: impl FnOnce(&mut Replica) -> anyhow::Result<()> + Send + 'static,
+    ) -> anyhow::Result<()> {
+        self.progress.set_cancelled(false);
+        let done = spawn_blocking(move || (work(&mut replica), replica)).await;
+        let (result, replica) = done?;
+        if let Some(Diverged(why)) = result.as_ref().err().and_then(anyhow::Error::downcast_ref) {
+            self.divergence.send_replace(Some(why.clone()));
+        }
+        let problem = result.as_ref().err().map(describe);
+        let is_new = self.report.borrow().files.as_ref().is_none_or(|files| files.problem != problem);
+        if let Some(problem) = problem.as_ref().filter(|_| is_new) {
+            note!("warning: --files: {}", printable(problem));
+        }
+        let (skipped, more_skipped) =
+            if replica.is_active() { self.rules.skipped() } else { Default::default() };
+        let aside = replica.roots.iter().map(Root::aside).filter(|aside| aside.exists());
+        let set_aside = aside.map(|aside| aside.to_string_lossy().into_owned()).collect();
+        let files = Some(FilesReport { problem, skipped, more_skipped, set_aside });
+        self.report.send_if_modified(|report| std::mem::replace(&mut report.files, files.clone()) != files);
+        result
+    }
+
+    fn set_problem(&self, problem: Option<String>) {
+        self.report.send_modify(|report| report.files.get_or_insert_default().problem = problem);
+    }
+
+    /// Waits until this standby has written the changes that it is busy with.
+    pub(crate) async fn wait_idle(&self) {
+        drop(self.replica.lock().await);
+    }
+
+    /// Prepares the directories for the app, and makes its commits wait for them.
+    pub(crate) async fn take_over(self: &Arc<Self>, claim: u64) -> anyhow::Result<FlushServer> {
+        let mut channel =
+            GateChannel::open(&self.socket, &Request::Files { claim, database: self.name.clone() }).await?;
+        let Response::Flush = channel.receive().await? else {
+            bail!("the node runs an earlier version of Quire, which has no --files; upgrade it")
+        };
+        let replica = self.replica.clone().lock_owned().await;
+        self.divergence.send_replace(None);
+        self.has_ended_cleanly.store(false, Relaxed);
+        self.has_taken_over.store(true, Relaxed);
+        let mut cancel = CancelGuard(Some(&self.progress));
+        let taken = self.run(replica, move |replica| replica.take_over(claim)).await;
+        cancel.0 = None;
+        taken?;
+        let (files, mut server) = (self.clone(), JoinSet::new());
+        server.spawn(async move {
+            loop {
+                let state = files.flush_with_heartbeats(&mut channel).await?;
+                channel.send(&Request::Flushed(state)).await?;
+                channel.receive().await?;
+            }
+        });
+        Ok(server)
+    }
+
+    async fn flush_with_heartbeats(&self, channel: &mut GateChannel) -> std::io::Result<FlushState> {
+        let (mut flush, mut seen) = (std::pin::pin!(self.flush()), 0);
+        loop {
+            match timeout(HEARTBEAT_INTERVAL, &mut flush).await {
+                Ok(Ok(())) => return Ok(FlushState::Done),
+                Ok(Err(error)) => {
+                    return Ok(FlushState::Failed(describe(&error)));
+                }
+                Err(_) if self.progress.has_advanced(&mut seen) => {
+                    channel.send(&Request::Flushed(FlushState::Running)).await?
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Waits until a quorum has all earlier changes of the app's files.
+    pub(crate) async fn flush(&self) -> anyhow::Result<()> {
+        let mut replica = self.replica.clone().lock_owned().await;
+        if replica.is_flushed() || self.has_ended_cleanly.load(Relaxed) {
+            return Ok(());
+        }
+        self.run(replica, |replica| replica.flush(true)).await
+    }
+
+    /// Waits until the app has to stop, and returns the reason.
+    pub(crate) async fn wait_diverged(&self) -> String {
+        let mut divergence = self.divergence.subscribe();
+        divergence.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()).unwrap_or_default()
+    }
+
+    /// Stands by again, after the app has ended. With a valid claim, commits its last changes first.
+    pub(crate) async fn stand_by(&self, has_claim: bool) -> anyhow::Result<()> {
+        if !self.has_taken_over.swap(false, Relaxed) {
+            return Ok(());
+        }
+        let replica = self.replica.clone().lock_owned().await;
+        let flushes = has_claim && self.divergence.borrow().is_none();
+        let ended = self.run(replica, move |replica| {
+            replica.rescan();
+            let flushed = if flushes { replica.flush(true) } else { Ok(()) };
+            replica.stand_by();
+            flushed
+        });
+        ended.await.map_err(|_| anyhow!("the app's last changes of files are only on this machine"))?;
+        self.has_ended_cleanly.store(flushes, Relaxed);
+        Ok(())
+    }
+}

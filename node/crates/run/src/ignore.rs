@@ -1,0 +1,80 @@
+//! The patterns of `--ignore`: paths that belong to one machine.
+//!
+//! As in `.gitignore`, a pattern that matches a directory covers everything below it, and `*` doesn't cross a `/`. A
+//! pattern that begins with `/` or `./` is anchored at the root or the working directory; any other pattern matches at
+//! any depth.
+
+use anyhow::Context as _;
+use glob::{MatchOptions, Pattern};
+use std::path::{Component, Path, PathBuf};
+
+/// Where `--files` keeps a machine's index, and what it has set aside. It is always ignored.
+pub(crate) const STATE_DIRECTORY: &str = ".quire-files";
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Ignored(Vec<(Pattern, bool)>);
+
+impl Ignored {
+    pub(crate) fn new(patterns: &[String]) -> anyhow::Result<Ignored> {
+        let parse = |text: &String| {
+            let path = Path::new(text);
+            let names: PathBuf = path.components().filter(|part| *part != Component::CurDir).collect();
+            let pattern = match path.components().next().context("the pattern is empty")? {
+                Component::CurDir => {
+                    let here = Pattern::escape(&std::env::current_dir()?.to_string_lossy());
+                    Path::new(&here).join(names)
+                }
+                Component::RootDir => names,
+                _ => Path::new("**").join(names),
+            };
+            anyhow::Ok((Pattern::new(&pattern.to_string_lossy())?, pattern.is_absolute()))
+        };
+        let parsed = patterns.iter().map(|text| parse(text).with_context(|| format!("--ignore {text:?}")));
+        parsed.collect::<anyhow::Result<_>>().map(Ignored)
+    }
+
+    /// Whether an absolute path is ignored. Unanchored patterns apply to the part below `root` only, so that
+    /// `--ignore tmp` doesn't cover an app in `/tmp`.
+    pub(crate) fn matches(&self, root: &Path, path: &Path) -> bool {
+        let options = MatchOptions { require_literal_separator: true, ..MatchOptions::new() };
+        let relative = path.strip_prefix(root).unwrap_or(path);
+        relative.iter().any(|name| name == STATE_DIRECTORY)
+            || self.0.iter().any(|(pattern, is_anchored)| {
+                let named = (if *is_anchored { path } else { relative }).ancestors();
+                let mut named = named.filter(|path| !path.as_os_str().is_empty());
+                named.any(|path| pattern.matches_with(&path.to_string_lossy(), options))
+            })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_cover_names_at_any_depth_unless_they_are_anchored() {
+        let root = Path::new("/tmp/app");
+        let matches = |pattern: &str, path: &str| {
+            Ignored::new(&[pattern.to_owned()]).unwrap().matches(root, &root.join(path))
+        };
+        for (pattern, path, expected) in [
+            ("*.log", "app.log", true),
+            ("*.log", "logs/2026/app.log", true),
+            ("*.log", "app.log.db", false),
+            ("cache/", "users/cache/index.db", true),
+            ("cache", "cache.db", false),
+            ("backups/*.db", "backups/a.db", true),
+            ("backups/*.db", "backups/old/a.db", false),
+            ("/tmp/app/cache", "cache/a.db", true),
+            ("/tmp/app/cache", "users/cache/a.db", false),
+            ("tmp", "a.db", false),
+            ("*", "a.db", true),
+        ] {
+            assert_eq!(matches(pattern, path), expected, "{pattern} {path}");
+        }
+        let here = std::env::current_dir().unwrap();
+        let ignored = Ignored::new(&["./cache".to_owned()]).unwrap();
+        assert!(ignored.matches(root, &here.join("cache/a")) && !ignored.matches(root, &root.join("cache")));
+        assert!(format!("{:#}", Ignored::new(&["[a".to_owned()]).unwrap_err()).contains("--ignore \"[a\""));
+    }
+}

@@ -1,0 +1,225 @@
+//! `quire run`: runs an app, and keeps a node running for as long as the app runs.
+//!
+//! Each module imports only those below it.
+//!
+//! | module | what it holds |
+//! |---|---|
+//! | `process` | the app's process: its start, restarts and end |
+//! | `cluster` | its place in the cluster: the node, the claim, reports and the proxy |
+//! | `files` | its files |
+//! | `databases` | its databases: import, eject and `--dir` |
+//! | `channel`, `ignore`, `config` | a connection to the node's gate, the patterns of `--ignore`, and the settings |
+//! | `system` | the extension's file, the C library, processes and systemd |
+
+/// Prints a line to standard error. Write errors are ignored, so a closed terminal stops neither this command nor the
+/// node.
+macro_rules! note {
+    ($($text:tt)*) => {{
+        let line = format!("quire: {}\n", format_args!($($text)*));
+        let _ = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());
+    }};
+}
+
+mod channel;
+mod cluster;
+mod config;
+mod databases;
+mod files;
+mod ignore;
+mod process;
+pub mod system;
+
+pub use config::{ClientAddress, RunConfig};
+pub use databases::paths;
+pub use files::extract;
+pub use process::state::exit_code;
+
+use anyhow::{Context as _, bail, ensure};
+use cluster::catch_up::CatchUpWaiter;
+use cluster::node_process::NodeProcess;
+use databases::IMPORT_TIMEOUT;
+use databases::adopt::Databases;
+use databases::directory::AppDirectory;
+use databases::link_monitor::LinkMonitor;
+use nix::sys::signal::Signal;
+use process::app::{App, AppExit, Restarts};
+use process::hooks::{self, WriteMode};
+use process::launcher::Launcher;
+use process::signals::Signals;
+use process::single;
+use quire_node_engine::config::Config;
+use quire_node_server::backup::stop::Stop;
+use quire_node_supervisor as supervisor;
+use quire_vfs::gate::client::CLAIM_VARIABLE;
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::process::{Command, ExitCode};
+use std::sync::Arc;
+use std::time::Duration;
+use system::parent::{PARENT_PID_VARIABLE, end_with_parent};
+use system::procfs;
+use system::systemd::{self, Relay};
+use tokio::runtime::Builder;
+use tokio::task::spawn_blocking;
+
+/// Timeout for an interrupted import to roll back.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Runs the app, or ejects its databases. `config` is that of its node.
+pub fn run(args: &RunConfig, config: &Config) -> anyhow::Result<ExitCode> {
+    // Checked before a node is started.
+    let program = args.app.first().map(|program| hooks::find(program)).transpose()?;
+    ensure!(args.name.is_none() || args.db.len() <= 1, "--name can't be used with more than one --db");
+    ignore::Ignored::new(&args.ignore)?;
+    files::create_directories(args)?;
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let code = runtime.block_on(Box::pin(run_with_node(args, config, program)));
+    runtime.shutdown_timeout(ROLLBACK_TIMEOUT);
+    code.map(ExitCode::from)
+}
+
+/// Executes the app so that it dies with `quire run`, however `quire run` exits. So the app never runs beside the next
+/// instance that a service manager starts.
+pub fn exec_app(app: &[OsString]) -> anyhow::Result<ExitCode> {
+    // An app with a claim must not outlive `quire run`, even if it ignores SIGTERM.
+    let is_single = std::env::var_os(CLAIM_VARIABLE).is_some();
+    // A supervised app can't run without its supervisor.
+    let is_supervised = supervisor::attach()?;
+    end_with_parent(if is_single || is_supervised { Signal::SIGKILL } else { Signal::SIGTERM })?;
+    let (program, arguments) = app.split_first().context("no command to run was given")?;
+    let mut app = Command::new(program);
+    systemd::redirect_pid_variables(&mut app);
+    if is_supervised {
+        app.env(supervisor::SUPERVISED, "1");
+    }
+    let error = app.args(arguments).env_remove(PARENT_PID_VARIABLE).env_remove(supervisor::VARIABLE).exec();
+    Err(error).with_context(|| program.display().to_string())
+}
+
+async fn run_with_node(args: &RunConfig, config: &Config, program: Option<PathBuf>) -> anyhow::Result<u8> {
+    let mut signals = Signals::new()?;
+    let mut node = NodeProcess::new(config, args.restart, args.node_env.clone());
+    // An app that can't load the extension must find a database that it can't write, rather than create a file.
+    let write_mode = |program| match (&args.dir, args.supervise) {
+        (Some(_), _) => hooks::supervised("--dir", true),
+        (None, true) => hooks::supervised("--supervise", args.single.is_some()),
+        (None, false) => Ok(hooks::write_mode(program, args.single.is_some())),
+    };
+    let write_mode = program.as_deref().map(write_mode).transpose()?;
+    let has_extension = match (&write_mode, &program) {
+        (Some(WriteMode::Extension(_)), Some(program)) => !hooks::has_unhooked_sqlite(program),
+        (write_mode, _) => write_mode.is_some(),
+    };
+    let waiter = CatchUpWaiter::new(args, &config.data_dir);
+    let prepared = tokio::select! {
+        signal = signals.next_stop() => Ok(Err(128 + signal as u8)),
+        prepared = prepare(args, config, has_extension, &mut node, &waiter) => prepared.map(Ok),
+    };
+    let code = match (prepared, program.zip(write_mode)) {
+        (Err(why), _) => Err(why),
+        (Ok(Err(code)), _) => Ok(code),
+        (Ok(Ok(_)), None) => Ok(0),
+        (Ok(Ok(directory)), Some((program, write_mode))) => {
+            match app(args, config, (program, write_mode), directory, waiter) {
+                Ok(app) => run_app(args, config, &app, &mut node, &mut signals).await,
+                Err(why) => Err(why),
+            }
+        }
+    };
+    if node.pid().is_some()
+        && let Ok(databases) = config.data_dir.join("db").canonicalize()
+        && let Some((process, database)) = procfs::foreign_process(&databases)
+    {
+        note!(
+            "stopping the node, but {process} still has {} open. That process can keep reading, but can't write until \
+             a node runs here. Start it with quire run, or keep a node running: quire node",
+            database.display()
+        );
+    }
+    node.stop().await;
+    code
+}
+
+async fn run_app(
+    args: &RunConfig,
+    config: &Config,
+    app: &App<'_>,
+    node: &mut NodeProcess,
+    signals: &mut Signals,
+) -> anyhow::Result<u8> {
+    tokio::spawn(LinkMonitor::new(&args.db).run());
+    let summaries = app.start_reporting(args, config).await;
+    if args.single.is_some() {
+        return single::run(args, config, app, summaries, node, signals).await;
+    }
+    match app.run(node, signals, None, &mut Restarts::default()).await? {
+        AppExit::Ended(code) => Ok(code),
+        AppExit::Moved(why) => bail!(why),
+        AppExit::Failed { .. } => bail!("the app has failed"),
+    }
+}
+
+/// Starts or finds the node, and links the databases' paths.
+async fn prepare(
+    args: &RunConfig,
+    config: &Config,
+    has_extension: bool,
+    node: &mut NodeProcess,
+    waiter: &CatchUpWaiter<'_>,
+) -> anyhow::Result<Option<Arc<AppDirectory>>> {
+    node.start().await?;
+    let flags = &args.node_flags;
+    if node.pid().is_none() && !flags.is_empty() {
+        note!(
+            "a node already runs in {}, so these flags have no effect: {}. `quire config` shows and changes the \
+             cluster's settings",
+            config.data_dir.display(),
+            flags.join(", ")
+        );
+    }
+    // What is imported or linked depends on what the cluster has.
+    if !args.no_leader {
+        waiter.wait(node).await?;
+    }
+    node.set_served();
+    let stop = Stop::after(IMPORT_TIMEOUT);
+    // A signal drops this future, and with it the import.
+    let _cancel = stop.cancel_on_drop();
+    let (args, data_dir) = (args.clone(), config.data_dir.clone());
+    spawn_blocking(move || {
+        let databases = Databases::new(&data_dir)?;
+        for file in &args.db {
+            let done = match args.eject {
+                true => databases.undo(file, args.no_leader, &stop),
+                false => databases.adopt(file, args.name.as_deref(), has_extension, &stop),
+            };
+            done.with_context(|| file.display().to_string())?;
+        }
+        let prepare = |root: &PathBuf| {
+            let directory = Arc::new(AppDirectory::new(root, &args, &data_dir)?);
+            match args.eject {
+                true => directory.undo(args.no_leader, &stop)?,
+                false => directory.prepare(&stop).map(|()| directory.clone().follow_catalog())?,
+            }
+            anyhow::Ok(directory)
+        };
+        args.dir.as_ref().map(|root| prepare(root).with_context(|| root.display().to_string())).transpose()
+    })
+    .await?
+}
+
+fn app<'a>(
+    args: &'a RunConfig,
+    config: &Config,
+    (program, write_mode): (PathBuf, WriteMode),
+    directory: Option<Arc<AppDirectory>>,
+    waiter: CatchUpWaiter<'a>,
+) -> anyhow::Result<App<'a>> {
+    let mut launcher = Launcher::new(args, config, program, write_mode, directory)?;
+    if let Some(relay) = Relay::new()? {
+        launcher.set_variable(relay.variable());
+        tokio::spawn(relay.run());
+    }
+    App::new(args, config, launcher, waiter)
+}

@@ -1,0 +1,163 @@
+//! Starts the app's process, with the extension's hooks or a supervisor.
+
+use super::diagnosis::{Diagnosis, ExpectedSetup};
+use super::hooks::{self, WriteMode};
+use crate::config::RunConfig;
+use crate::databases::directory::{AppDirectory, POLL_INTERVAL};
+use crate::databases::paths::{AppPath, follow};
+use crate::system::parent::PARENT_PID_VARIABLE;
+use anyhow::Context as _;
+use quire_node_engine::config::Config;
+use quire_node_engine::db::sql;
+use quire_node_supervisor::{self as supervisor, Launch, ManagedDirectory, SupervisorSettings};
+use quire_vfs::gate::client::CLAIM_VARIABLE;
+use quire_vfs::shim::report;
+use quire_vfs::shim::vfs::LINKS_VARIABLE;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio::process::{Child, Command};
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+const SUPERVISE_ADVICE: &str =
+    "Add --supervise to quire run: it replicates what any SQLite writes, except for encrypted databases";
+
+pub(crate) struct Launcher<'a> {
+    args: &'a RunConfig,
+    program: PathBuf,
+    /// How the app's writes reach the node.
+    write_mode: WriteMode,
+    /// The links to the app's databases.
+    links: Vec<PathBuf>,
+    environment: Vec<(&'static str, OsString)>,
+    directory: Option<Arc<AppDirectory>>,
+    expectation: ExpectedSetup,
+}
+
+impl<'a> Launcher<'a> {
+    /// Unpacks the extension and the hooks.
+    pub(crate) fn new(
+        args: &'a RunConfig,
+        config: &Config,
+        program: PathBuf,
+        write_mode: WriteMode,
+        directory: Option<Arc<AppDirectory>>,
+    ) -> anyhow::Result<Launcher<'a>> {
+        let unpacked = hooks::unpack(&config.data_dir, hooks::libc(&program))
+            .with_context(|| program.display().to_string())?;
+        let extension = match &args.extension {
+            Some(given) => given.canonicalize().with_context(|| given.display().to_string())?,
+            None => unpacked.clone(),
+        };
+        if write_mode != WriteMode::Supervisor && hooks::is_noexec(&extension) {
+            note!(
+                "the app can't load {}, which is on a noexec mount. Put it elsewhere with XDG_CACHE_HOME or --extension, \
+                 or add --supervise",
+                extension.display()
+            );
+        }
+        let replicated = args.db.iter().filter_map(|file| match follow(file) {
+            Ok(AppPath::Replicated { link, database }) => Some((link?, database)),
+            _ => None,
+        });
+        let (links, own): (Vec<_>, _) = replicated.unzip();
+        let mut environment = hooks::variables(&extension);
+        if !args.supervise {
+            environment.extend(hooks::install(unpacked.parent().context("the extension has no directory")?)?);
+        }
+        // The list is colon-separated, so paths with a colon are omitted.
+        let listed = links.iter().filter(|link| std::env::join_paths([link]).is_ok());
+        environment.push((LINKS_VARIABLE, std::env::join_paths(listed)?));
+        let shown = program.display();
+        let remedy = match write_mode {
+            WriteMode::Direct => SUPERVISE_ADVICE.to_owned(),
+            WriteMode::Supervisor | WriteMode::Extension(_) => how_to_load(&extension),
+        };
+        match &write_mode {
+            WriteMode::Extension(why) if hooks::has_unhooked_sqlite(&program) => {
+                note!(
+                    "{shown} bundles its own SQLite, so the app must load the extension itself: {why}. {remedy}"
+                );
+            }
+            WriteMode::Supervisor if supervisor::loses_privileges(&program) => note!(
+                "{shown} has file capabilities or setuid, which the kernel ignores under quire run. To listen on a port \
+                 below 1024, give quire run the capability: AmbientCapabilities=CAP_NET_BIND_SERVICE in its systemd unit"
+            ),
+            _ => {}
+        }
+        let databases = config.data_dir.join("db").canonicalize()?;
+        let expectation = ExpectedSetup { databases, own, extension: unpacked.canonicalize()?, remedy };
+        Ok(Launcher { args, program, write_mode, links, environment, directory, expectation })
+    }
+
+    /// The directory of the extension and the hooks.
+    pub(crate) fn unpacked(&self) -> &Path {
+        self.expectation.extension.parent().unwrap_or(&self.expectation.extension)
+    }
+
+    /// Adds a variable to the app's environment.
+    pub(crate) fn set_variable(&mut self, variable: (&'static str, OsString)) {
+        self.environment.push(variable);
+    }
+
+    /// Waits until the links of `--dir` match the catalog: another machine may have changed it just before the app moved
+    /// here. An error doesn't end this command, as its node would end with it.
+    pub(crate) async fn refresh_links(&self) {
+        let mut is_reported = false;
+        while let Some(directory) = self.directory.clone() {
+            let refreshed = spawn_blocking(move || directory.refresh()).await;
+            let Err(why) = refreshed.unwrap_or_else(|panic| Err(panic.into())) else { return };
+            if !std::mem::replace(&mut is_reported, true) {
+                note!("the app waits, as the links of --dir may be outdated: {why:#}");
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Starts the app, through [`crate::exec_app`].
+    pub(crate) fn spawn(&self, claim: Option<u64>) -> anyhow::Result<Child> {
+        let mut command = Command::new("/proc/self/exe");
+        command.args(["app", "--"]).args(&self.args.app).envs(self.environment.iter().cloned());
+        // Only the node may see the invitation.
+        command.env_remove("QUIRE_JOIN").env(PARENT_PID_VARIABLE, std::process::id().to_string());
+        // The claim of an outer `quire run` isn't this app's.
+        command.env_remove(CLAIM_VARIABLE).envs(claim.map(|claim| (CLAIM_VARIABLE, claim.to_string())));
+        if self.write_mode != WriteMode::Supervisor {
+            command.env_remove(supervisor::VARIABLE);
+            return command.spawn().context("can't start the app");
+        }
+        // Database drivers often hide the reason of an error, so the extension prints it.
+        report::begin_with(Some(std::env::var_os(report::VARIABLE).unwrap_or_else(|| "stderr".into())));
+        let settings = SupervisorSettings {
+            api: sql::api(),
+            claim,
+            links: self.links.clone(),
+            databases: self.expectation.databases.clone(),
+            directory: self.directory.clone().map(|directory| directory as Arc<dyn ManagedDirectory>),
+            restarts_syscalls: self.args.restart_syscalls,
+            warn: |text| note!("{text}"),
+        };
+        let offer = Launch::new(command.as_std_mut(), settings).context("can't start the app")?;
+        let child = command.spawn().context("can't start the app")?;
+        let (program, remedy) = (self.program.display().to_string(), self.expectation.remedy.clone());
+        offer.supervise(move |why| note!("{program} can read databases but not write them: {why}. {remedy}"));
+        Ok(child)
+    }
+
+    /// Watches one run of the app for databases that it opens without the extension, and so can't write.
+    pub(crate) fn diagnosis(&self) -> Diagnosis {
+        let is_supervised = self.write_mode == WriteMode::Supervisor
+            || self.write_mode == WriteMode::Direct && std::env::var_os(supervisor::SUPERVISED).is_some();
+        let is_quire = self.program.canonicalize().ok() == std::env::current_exe().ok();
+        Diagnosis::new((!is_supervised && !is_quire).then(|| self.expectation.clone()))
+    }
+}
+
+fn how_to_load(extension: &Path) -> String {
+    format!(
+        "Before the app opens a database, have it load {}, as docs/hosts.md shows for each language; QUIRE_EXTENSION in its \
+         environment has that path",
+        extension.display()
+    )
+}

@@ -1,0 +1,94 @@
+//! The app's orphans: a daemon that `pm2 start` has put into the background, or the children of a script that
+//! didn't forward a signal. As a subreaper, this command adopts and reaps them in place of process 1.
+
+use crate::system::procfs::{children, process};
+use nix::sys::prctl::set_child_subreaper;
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::unistd::{Pid, getpgid, getpgrp};
+use std::collections::BTreeSet;
+use tokio::signal::unix::{self, SignalKind, signal};
+
+/// Maximum number of processes that a message names.
+const MAX_NAMED: usize = 3;
+
+/// The running orphans.
+pub(crate) struct Orphans {
+    sigchld: unix::Signal,
+    all: BTreeSet<u32>,
+    /// Processes that were sent a signal.
+    signalled: BTreeSet<u32>,
+}
+
+fn pid(id: u32) -> Pid {
+    Pid::from_raw(id as i32)
+}
+
+fn is_running(child: u32) -> bool {
+    matches!(waitpid(pid(child), Some(WaitPidFlag::WNOHANG)), Ok(WaitStatus::StillAlive))
+}
+
+/// Sends a signal, unless the terminal has already sent it to the foreground group. The process may have just exited.
+fn send_signal(process: u32, signal: Signal, is_from_terminal: bool) {
+    if !is_from_terminal || getpgid(Some(pid(process))) != Ok(getpgrp()) {
+        let _ = kill(pid(process), signal);
+    }
+}
+
+impl Orphans {
+    pub(crate) fn new() -> anyhow::Result<Orphans> {
+        set_child_subreaper(true)?;
+        Ok(Orphans {
+            sigchld: signal(SignalKind::child())?,
+            all: BTreeSet::new(),
+            signalled: BTreeSet::new(),
+        })
+    }
+
+    /// Returns after a child has exited.
+    pub(crate) async fn changed(&mut self) {
+        self.sigchld.recv().await;
+    }
+
+    /// Reaps orphans, and updates the list. `own` lists the children that this command started itself; those are reaped
+    /// elsewhere.
+    pub(crate) fn update(&mut self, own: &[Option<u32>]) {
+        let children = children(std::process::id()).into_iter();
+        self.all = children.filter(|&child| !own.contains(&Some(child)) && is_running(child)).collect();
+        self.signalled.retain(|process| self.all.contains(process));
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    pub(crate) fn pids(&self) -> impl Iterator<Item = u32> {
+        self.all.iter().copied()
+    }
+
+    pub(crate) fn signal_all(&self, signal: Signal) {
+        self.all.iter().for_each(|&process| send_signal(process, signal, false));
+    }
+
+    /// Lets `signal_new` signal every orphan again.
+    pub(crate) fn forget_signals(&mut self) {
+        self.signalled.clear();
+    }
+
+    /// Signals the orphans that this method hasn't signalled yet.
+    pub(crate) fn signal_new(&mut self, signal: Signal, is_from_terminal: bool) {
+        self.all
+            .difference(&self.signalled)
+            .for_each(|&process| send_signal(process, signal, is_from_terminal));
+        self.signalled.clone_from(&self.all);
+    }
+
+    /// The orphans' names, formatted for a message.
+    pub(crate) fn names(&self) -> String {
+        let names: Vec<String> = self.pids().take(MAX_NAMED).map(|pid| process(pid).to_string()).collect();
+        match self.all.len() - names.len() {
+            0 => names.join(", "),
+            more => format!("{} and {more} more", names.join(", ")),
+        }
+    }
+}

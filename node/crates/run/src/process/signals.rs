@@ -1,0 +1,84 @@
+//! Signals that a service manager, a terminal or another process sends to `quire run`.
+
+use nix::libc;
+use nix::sys::signal::Signal;
+use nix::unistd::{getpgrp, getsid};
+use std::fs::File;
+use std::future::poll_fn;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::task::Poll;
+use tokio::signal::unix::{self, SignalKind, signal};
+
+/// Signals that ask a program to stop.
+const STOP: [Signal; 4] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT];
+/// Signals whose meaning only the app knows, as with the real-time signals.
+const APP_DEFINED: [Signal; 4] = [Signal::SIGUSR1, Signal::SIGUSR2, Signal::SIGALRM, Signal::SIGPWR];
+/// Signals that a terminal sends to a whole job, and that must suspend this command with its app. Elsewhere they are
+/// forwarded: Apache stops on SIGWINCH, and Gunicorn scales on SIGTTIN and SIGTTOU.
+const JOB_CONTROL: [Signal; 5] =
+    [Signal::SIGWINCH, Signal::SIGTSTP, Signal::SIGTTIN, Signal::SIGTTOU, Signal::SIGCONT];
+
+/// Signals that a key sends, with whether the last one came from a terminal rather than from a process.
+static KEYS: [(Signal, AtomicBool); 2] =
+    [(Signal::SIGINT, AtomicBool::new(false)), (Signal::SIGQUIT, AtomicBool::new(false))];
+
+/// The signals that are forwarded to the app, by number.
+pub(crate) struct Signals(Vec<(i32, unix::Signal)>);
+
+impl Signals {
+    pub(crate) fn new() -> std::io::Result<Signals> {
+        for (signal, is_from_terminal) in &KEYS {
+            let record = move |info: &libc::siginfo_t| {
+                is_from_terminal.store(info.si_code == libc::SI_KERNEL, Relaxed)
+            };
+            // SAFETY: the handler only stores to an atomic.
+            unsafe { signal_hook_registry::register_sigaction(*signal as i32, record) }?;
+        }
+        // A shell gives each job a process group of its own.
+        let is_job = File::open("/dev/tty").is_ok() && getsid(None) != Ok(getpgrp());
+        let named = STOP.iter().chain(&APP_DEFINED).chain(JOB_CONTROL.iter().filter(|_| !is_job));
+        let numbers = named.map(|&kind| kind as i32).chain(libc::SIGRTMIN()..=libc::SIGRTMAX());
+        // An emulator may reserve real-time signals.
+        let streams = numbers.filter_map(|number| match signal(SignalKind::from_raw(number)) {
+            Err(_) if number >= libc::SIGRTMIN() => None,
+            stream => Some(stream.map(|stream| (number, stream))),
+        });
+        Ok(Signals(streams.collect::<std::io::Result<_>>()?))
+    }
+
+    pub(crate) async fn next(&mut self) -> i32 {
+        poll_fn(|context| {
+            let received = self
+                .0
+                .iter_mut()
+                .find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
+            received.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+
+    /// The next signal that asks a program to stop.
+    pub(crate) async fn next_stop(&mut self) -> Signal {
+        loop {
+            if let Some(signal) = as_stop_signal(self.next().await) {
+                return signal;
+            }
+        }
+    }
+}
+
+/// The signal with this number, if it asks a program to stop.
+pub(crate) fn as_stop_signal(number: i32) -> Option<Signal> {
+    STOP.into_iter().find(|signal| *signal as i32 == number)
+}
+
+/// Sends a signal by its number. The process may have just exited.
+pub(crate) fn forward(number: i32, pid: u32) {
+    // SAFETY: takes only integers.
+    unsafe { libc::kill(pid.cast_signed(), number) };
+}
+
+/// Whether the terminal has sent the signal to the app as well, as to all programs in the foreground.
+pub(crate) fn is_from_terminal(signal: Signal) -> bool {
+    KEYS.iter().any(|(key, is_from_terminal)| *key == signal && is_from_terminal.load(Relaxed))
+}

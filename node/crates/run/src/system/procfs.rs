@@ -1,0 +1,119 @@
+//! Processes and their open files, from `/proc`.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// A process that has a file open.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct FileUser {
+    pub pid: u32,
+    name: String,
+}
+
+impl fmt::Display for FileUser {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} (process {})", self.name, self.pid)
+    }
+}
+
+pub(crate) fn process(pid: u32) -> FileUser {
+    let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    FileUser { pid, name: name.trim().to_owned() }
+}
+
+/// The descriptors of a process, as links to its files.
+pub(crate) fn descriptors(pid: u32) -> impl Iterator<Item = PathBuf> {
+    let entries = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten();
+    entries.filter_map(|entry| Some(entry.ok()?.path()))
+}
+
+/// Whether two paths are the same file.
+pub(crate) fn is_same(one: &Metadata, other: &Metadata) -> bool {
+    (one.dev(), one.ino()) == (other.dev(), other.ino())
+}
+
+fn has_open(pid: u32, file: &Metadata) -> bool {
+    descriptors(pid).any(|found| std::fs::metadata(found).is_ok_and(|found| is_same(&found, file)))
+}
+
+pub(crate) fn all() -> impl Iterator<Item = u32> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten();
+    entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok())
+}
+
+/// The processes that have a file open, except this process and any that also have `except` open.
+pub(crate) fn users(file: &Metadata, except: Option<&Metadata>) -> Vec<FileUser> {
+    all()
+        .filter(|&pid| pid != std::process::id() && has_open(pid, file))
+        .filter(|&pid| except.is_none_or(|except| !has_open(pid, except)))
+        .map(process)
+        .collect()
+}
+
+pub(crate) fn children(pid: u32) -> Vec<u32> {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let children = threads.map(|thread| std::fs::read_to_string(thread.path().join("children")));
+    let children = children.map(Result::unwrap_or_default).collect::<Vec<_>>();
+    children.iter().flat_map(|all| all.split_whitespace()).filter_map(|pid| pid.parse().ok()).collect()
+}
+
+/// Processes and their descendants.
+pub(crate) fn with_descendants(of: &[u32]) -> Vec<u32> {
+    let mut all = of.to_vec();
+    let mut next = 0;
+    while let Some(&parent) = all.get(next) {
+        next += 1;
+        all.extend(children(parent));
+    }
+    all
+}
+
+/// The database files in `directory` that a process has open with at least the access in `mode`, such as `0o400` to read.
+pub(crate) fn databases(pid: u32, directory: &Path, mode: u32) -> BTreeSet<PathBuf> {
+    let has_access = |link: &PathBuf| link.symlink_metadata().is_ok_and(|found| found.mode() & mode == mode);
+    let files =
+        descriptors(pid).filter(has_access).filter_map(|descriptor| std::fs::read_link(descriptor).ok());
+    let is_database = |file: &PathBuf| {
+        file.parent() == Some(directory) && file.extension().is_some_and(|extension| extension == "db")
+    };
+    files.filter(is_database).collect()
+}
+
+/// Finds a process that has a database in `directory` open, and doesn't descend from any `quire run`.
+pub(crate) fn foreign_process(directory: &Path) -> Option<(FileUser, PathBuf)> {
+    let own = process(std::process::id()).name;
+    let managed = with_descendants(&all().filter(|&pid| process(pid).name == own).collect::<Vec<_>>());
+    let mut others = all().filter(|pid| !managed.contains(pid));
+    others.find_map(|pid| Some((process(pid), databases(pid, directory, 0).pop_first()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs::File;
+    use std::process::{Command, Stdio};
+
+    #[test]
+    fn users_of_a_file_are_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().canonicalize().unwrap().join("a.db");
+        let file = File::create(&path).unwrap();
+        let metadata = file.metadata().unwrap();
+        assert_eq!(users(&metadata, None), []);
+        let mut cat = Command::new("cat").stdin(Stdio::piped()).stdout(file).spawn().unwrap();
+        let expected = FileUser { pid: cat.id(), name: "cat".into() };
+        // The child may not have executed `cat` yet.
+        while process(cat.id()) != expected {
+            std::thread::yield_now();
+        }
+        assert_eq!(users(&metadata, None), std::slice::from_ref(&expected));
+        assert_eq!(users(&metadata, Some(&metadata)), []);
+        assert_eq!(databases(cat.id(), path.parent().unwrap(), 0o600), BTreeSet::new());
+        assert_eq!(databases(cat.id(), path.parent().unwrap(), 0o200), BTreeSet::from([path]));
+        drop(cat.stdin.take());
+        cat.wait().unwrap();
+    }
+}

@@ -1,0 +1,29 @@
+//! `quire db extract`: writes a file or directory of an app as of a point in time.
+
+use super::{configure, confirm, display, time};
+use crate::args::ExtractArgs;
+use anyhow::bail;
+use quire_node_core::apps::printable;
+use quire_node_run::extract::{Extracted, Extraction};
+use std::process::ExitCode;
+
+pub(super) fn run(args: &ExtractArgs) -> anyhow::Result<ExitCode> {
+    let at = time::resolve("--at", &args.at)?;
+    let data_dir = args.data_dir.clone().map_or_else(configure::default_app_data_dir, Ok)?;
+    let extraction = Extraction::new(&data_dir, &args.app, &at, &args.path)?;
+    let to = std::path::absolute(args.output.as_ref().unwrap_or(&args.path))?;
+    confirm::ask_if_destructive(args.confirm, || {
+        (args.force && to.exists()).then(|| format!("This replaces existing files at {}.", to.display()))
+    })?;
+    let Extracted { written, existing } = extraction.write(&to, args.force)?;
+    println!("Wrote {} to {}.", display::count(written, "file"), printable(&to.to_string_lossy()));
+    if let Some(first) = existing.first() {
+        let others =
+            if existing.len() > 1 { format!(" and {} more", existing.len() - 1) } else { String::new() };
+        bail!(
+            "kept the existing {}{others}; replace with --force, or choose another path with --output",
+            first.display()
+        );
+    }
+    Ok(ExitCode::SUCCESS)
+}
