@@ -37,8 +37,8 @@ pub use process::state::exit_code;
 use anyhow::{Context as _, bail, ensure};
 use cluster::catch_up::CatchUpWaiter;
 use cluster::node_process::NodeProcess;
+use databases::Databases;
 use databases::IMPORT_TIMEOUT;
-use databases::adopt::Databases;
 use databases::directory::AppDirectory;
 use databases::link_monitor::LinkMonitor;
 use nix::sys::signal::Signal;
@@ -191,7 +191,7 @@ async fn prepare(
         let databases = Databases::new(&data_dir)?;
         for file in &args.db {
             let done = match args.eject {
-                true => databases.undo(file, args.no_leader, &stop),
+                true => databases.eject(file, args.no_leader, &stop),
                 false => databases.adopt(file, args.name.as_deref(), has_extension, &stop),
             };
             done.with_context(|| file.display().to_string())?;
@@ -199,7 +199,7 @@ async fn prepare(
         let prepare = |root: &PathBuf| {
             let directory = Arc::new(AppDirectory::new(root, &args, &data_dir)?);
             match args.eject {
-                true => directory.undo(args.no_leader, &stop)?,
+                true => directory.eject(args.no_leader, &stop)?,
                 false => directory.prepare(&stop).map(|()| directory.clone().follow_catalog())?,
             }
             anyhow::Ok(directory)

@@ -1,7 +1,7 @@
 //! Refuses apps' writes to a database that was deleted from its directory (`quire run --dir`). Such a database is kept,
 //! and an app may still reach it: through an open connection, or through a link that a lagging machine hasn't removed.
 //!
-//! The directory's catalog, itself a database (`run/src/databases/catalog.rs`), lists the deletions. The leader checks it before it
+//! The directory's catalog, itself a database (`run/src/databases/directory/catalog.rs`), lists the deletions. The leader checks it before it
 //! proposes an entry, so neither the kind of lease nor the state of the app's node matters. A transaction can follow
 //! the deletion in the log only if the deletion was undecided at its `COMMIT`: the two are concurrent then.
 //!

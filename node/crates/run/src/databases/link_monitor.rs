@@ -2,7 +2,7 @@
 //! another file there: by a restore that ends in a rename, or to replace a database that seemed corrupt. The
 //! extension and the supervisor refuse to open that file for writing; other programs don't.
 
-use super::adopt::restore_advice;
+use super::import::restore_advice;
 use super::paths::{AppPath, follow};
 use crate::system::procfs::users;
 use quire_node_engine::db::storage::side_file::side_path;

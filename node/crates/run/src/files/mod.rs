@@ -32,7 +32,7 @@ mod watcher;
 
 use crate::channel::GateChannel;
 use crate::config::RunConfig;
-use crate::databases::adopt::Databases;
+use crate::databases::Databases;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use progress::WorkProgress;
 use quire_node_core::apps::{FilesReport, RunReport, printable};

@@ -7,7 +7,7 @@ use super::root::Root;
 use super::store::{Diverged, FileBatch, OwnerState};
 use super::table::{FileTable, MAX_LAG, Owner};
 use super::watcher::Watcher;
-use crate::databases::adopt::Databases;
+use crate::databases::Databases;
 use anyhow::{Context as _, bail, ensure};
 use std::collections::HashMap;
 use std::sync::Arc;

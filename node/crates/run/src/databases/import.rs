@@ -22,13 +22,14 @@
 //! ([`creation::guard`]) keeps a SQLite without the extension from using an ordinary file there. If a program copies a
 //! database file there, the next start imports that file.
 
+use super::links::{link, remove_with_journals, replace_link, set_journals_aside, unused_path};
 use super::paths::{AppPath, IMPORT_SUFFIX, LinkTarget, follow, name_of};
 use super::source::{
-    ImportSource, ORIGINAL_SUFFIX, are_same, check_unused, has_content, journal, page_size, set_journal,
+    ImportSource, ORIGINAL_SUFFIX, are_same, check_unused, has_content, page_size, set_journal,
 };
+use super::{Databases, POLL_INTERVAL};
 use crate::system::procfs;
-use anyhow::{Context as _, bail, ensure};
-use quire_node_engine::db::repair::offline::IS_COMPARED;
+use anyhow::{Context as _, bail};
 use quire_node_engine::db::sql;
 use quire_node_engine::db::storage::creation;
 use quire_node_engine::db::storage::side_file::side_path;
@@ -37,157 +38,20 @@ use quire_node_server::backup::stop::Stop;
 use quire_node_util::escape::quoted;
 use quire_node_util::files::{beside, remove_if_there, sync_dir};
 use quire_node_util::name;
-use quire_node_util::replace::remove_journals;
 use quire_vfs::format::PageSize;
-use quire_vfs::gate::client::{ClientError, SocketGate, claim};
-use quire_vfs::gate::proto::{Hello, RefusalCode};
 use quire_vfs::shim::reads::ReadLevel;
-use quire_vfs::shim::vfs::{OpenRequest, SOCKET, open_gate, reserve};
-use rusqlite::backup::Backup;
-use rusqlite::{Connection, OpenFlags};
+use quire_vfs::shim::vfs::reserve;
+use rusqlite::Connection;
 use std::ffi::OsStr;
 use std::fs::File;
-use std::os::unix::fs::{MetadataExt, chown, symlink};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// How long an import waits for the checkpoint that puts its content into the database file.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
-/// SQLite's error code if the node can't currently guarantee a read's consistency level (`SQLITE_IOERR_SHMLOCK`).
-const READ_UNCONFIRMED: i32 = 5130;
-/// How often a locked database, or a pending checkpoint, is polled.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// The database directory of this machine's node.
-#[derive(Clone, Debug)]
-pub(crate) struct Databases {
-    directory: PathBuf,
-    /// The node's lock file.
-    lock: PathBuf,
-    /// The number of the app's `--single` claim, under which these connections write.
-    claim: Option<u64>,
-}
 
 impl Databases {
-    pub(crate) fn new(data_dir: &Path) -> anyhow::Result<Databases> {
-        sql::register()?;
-        let directory = data_dir.join("db").canonicalize().with_context(|| data_dir.display().to_string())?;
-        Ok(Databases { directory, lock: data_dir.join("lock"), claim: claim() })
-    }
-
-    /// A clone that writes under the app's claim, if it has one.
-    pub(crate) fn with_claim(&self, claim: Option<u64>) -> Databases {
-        Databases { claim: claim.or(self.claim), ..self.clone() }
-    }
-
-    pub(crate) fn directory(&self) -> &Path {
-        &self.directory
-    }
-
-    /// The file of a database.
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.directory.join(format!("{name}.db"))
-    }
-
-    /// The name of the database that `file` links to, if any.
-    pub(crate) fn linked(&self, file: &Path) -> Option<String> {
-        let target = std::fs::read_link(file).ok()?;
-        let name = target.file_stem()?.to_str()?;
-        (target == self.path(name)).then(|| name.to_owned())
-    }
-
-    /// Opens a database, and creates it if necessary.
-    pub(crate) fn connect(&self, name: &str) -> anyhow::Result<Connection> {
-        self.open_or_create(&self.path(name), PageSize::DEFAULT)
-    }
-
-    /// Opens a database, if the cluster has it.
-    pub(crate) fn connect_if_exists(&self, name: &str) -> anyhow::Result<Option<Connection>> {
-        let path = self.path(name);
-        match self.open(&path, None, ReadLevel::Local) {
-            Err(_) if !self.exists_in_cluster(&path)? => Ok(None),
-            opened => opened.map(Some),
-        }
-    }
-
-    /// Opens a database as an app does; creates it if a page size is given.
-    fn open(&self, database: &Path, new: Option<PageSize>, reads: ReadLevel) -> anyhow::Result<Connection> {
-        let request = OpenRequest {
-            path: database.to_owned(),
-            node: Some(self.directory.join(SOCKET)),
-            page_size: new,
-            create: new.is_some(),
-            reads,
-            ..OpenRequest::default()
-        };
-        let gate = open_gate(&request, std::process::id(), self.claim)?;
-        let uri = format!("file:{}?reads={reads}", quire_node_util::files::uri_path(database));
-        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_URI;
-        Ok(sql::open(Path::new(&uri), flags, gate)?)
-    }
-
-    /// Waits while the node replicates offline changes to a database file, which takes as long as a transaction of that
-    /// size.
-    fn await_offline_changes(&self, database: &Path, stop: &Stop) -> anyhow::Result<()> {
-        let mut is_reported = false;
-        while let Err(ClientError::Refused(refusal)) = self.gate(database, true)
-            && refusal.message.contains(IS_COMPARED)
-        {
-            if let Some(why) = stop.reason() {
-                bail!("{refusal}; stopped waiting: {why}");
-            }
-            if !std::mem::replace(&mut is_reported, true) {
-                note!(
-                    "{} was changed while no node ran; the app starts once all nodes have the change",
-                    database.display()
-                );
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether the cluster has a database.
-    pub(crate) fn exists_in_cluster(&self, database: &Path) -> anyhow::Result<bool> {
-        match self.gate(database, true) {
-            Ok(_) => Ok(true),
-            Err(ClientError::Refused(refusal)) if refusal.code == RefusalCode::NotFound => Ok(false),
-            Err(error) => Err(error.into()),
-        }
-    }
-
-    /// Connects to the gate of an existing database.
-    fn gate(&self, database: &Path, read_only: bool) -> Result<SocketGate, ClientError> {
-        let socket = self.directory.join(SOCKET);
-        let directory = self.directory.metadata();
-        let directory = directory.map_err(|error| ClientError::Connect { path: socket.clone(), error })?;
-        let hello = Hello {
-            create: false,
-            read_only,
-            pid: std::process::id(),
-            page_size: None,
-            directory: (directory.dev(), directory.ino()),
-            name: database.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
-            can_pipeline: false,
-            can_confirm: false,
-        };
-        SocketGate::open_with_retry(socket, database.to_owned(), hello, self.claim)
-    }
-
-    fn open_or_create(&self, database: &Path, new: PageSize) -> anyhow::Result<Connection> {
-        let existing = self.open(database, None, ReadLevel::Local);
-        existing.or_else(|_| self.open(database, Some(new), ReadLevel::Local))
-    }
-
-    /// Refuses a database of another node on this machine.
-    pub(crate) fn check_same_node(&self, database: &Path) -> anyhow::Result<()> {
-        if database.parent() != Some(&*self.directory) {
-            let (shown, other) = (database.display(), database.ancestors().nth(2).unwrap_or(database));
-            bail!("it links to {shown}, a database of another node: use --data-dir {}", other.display());
-        }
-        Ok(())
-    }
-
     /// Warns if `file` links to a database other than `name`. Without `name`, warns once if another file links to the
     /// same database.
     fn warn_if_shared(&self, file: &Path, database: &Path, name: Option<&str>) {
@@ -443,93 +307,6 @@ impl Databases {
         }
         Ok(())
     }
-
-    /// Opens a database for a linearizable read, waiting until a majority of nodes is up.
-    fn open_linearizable(&self, database: &Path, stop: &Stop) -> anyhow::Result<Connection> {
-        let mut is_reported = false;
-        loop {
-            let found = self.open(database, None, ReadLevel::Linearizable)?;
-            match has_content(&found) {
-                Ok(_) => return Ok(found),
-                Err(error) if error.sqlite_extended_error_code() == Some(READ_UNCONFIRMED) => {
-                    if !std::mem::replace(&mut is_reported, true) {
-                        note!("{}", super::no_majority_to_eject());
-                    }
-                }
-                Err(error) => return Err(error.into()),
-            }
-            if let Some(why) = stop.reason() {
-                bail!("{}; {why}", super::NO_MAJORITY);
-            }
-        }
-    }
-
-    /// Whether an ordinary file has the content of a database, as after `--eject`.
-    pub(crate) fn is_copy(&self, file: &Path, name: &str) -> bool {
-        let compare = || {
-            let copy = Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
-            anyhow::Ok(self.connect_if_exists(name)?.is_some_and(|database| are_same(&copy, &database)))
-        };
-        file.is_file() && !file.is_symlink() && compare().unwrap_or(false)
-    }
-
-    /// Replaces the link at an app's path with an ordinary file that has the database's content. With `is_local`, that
-    /// is the content of this node's replica, however old.
-    pub(crate) fn undo(&self, file: &Path, is_local: bool, stop: &Stop) -> anyhow::Result<()> {
-        let (link, database) = match follow(file)? {
-            AppPath::Ordinary(file) if !file.exists() => {
-                bail!("there is no such link; to write a database to this path, use quire backup")
-            }
-            AppPath::Ordinary(file) => {
-                note!("{} is not a replicated database; nothing to eject", file.display());
-                return Ok(());
-            }
-            AppPath::Interrupted { link, .. } => return roll_back(&link),
-            AppPath::Replicated { link: Some(link), database } => (link, database),
-            AppPath::Replicated { .. } => {
-                bail!("this is the replicated database itself; copy it with quire backup")
-            }
-        };
-        self.check_same_node(&database)?;
-        if !self.exists_in_cluster(&database)? {
-            check_import_not_lost(&link, false)?;
-            ensure!(
-                creation::is_guarded(&database),
-                "the cluster has no database {}: its data directory may be lost, or not mounted. If the database was \
-                 dropped, remove this link",
-                database.file_stem().unwrap_or_default().display()
-            );
-            creation::remove_guard(&database)?;
-            std::fs::remove_file(&link)?;
-            note!("{} linked to a database that was never created; removed the link", link.display());
-            return Ok(());
-        }
-        let from = match is_local {
-            true => self.open(&database, None, ReadLevel::Local)?,
-            false => self.open_linearizable(&database, stop)?,
-        };
-        check_import_not_lost(&link, has_content(&from)?)?;
-        let check_unused = || check_unused(&database.metadata()?, Some(&self.lock.metadata()?));
-        check_unused()?;
-        let (new, original_path) = (beside(&link, ".quire-undo"), beside(&link, ORIGINAL_SUFFIX));
-        export_to_file(&from, &new, &original_path)
-            .with_context(|| format!("can't write {}", new.display()))?;
-        // An app that has opened the database since the last check would keep writing to the replicated one.
-        check_unused()?;
-        replace_link(&link, &new)?;
-        remove_if_there(&beside(&link, IMPORT_SUFFIX))?;
-        if original_path.exists() {
-            remove_with_journals(&original_path)?;
-            note!("removed {}, the file as it was before its import", original_path.display());
-        }
-        let name = database.file_stem().unwrap_or_default().display();
-        note!(
-            "{} is an ordinary file with the content of {name} now. The cluster still has that database; \
-             quire db drop {name} --force removes it",
-            link.display()
-        );
-        Ok(())
-    }
 }
 
 /// Waits until the file of an imported database has more than its first page, as some programs check its size. Nodes of
@@ -553,58 +330,6 @@ pub(crate) fn restore_advice(file: &Path, database: &Path) -> String {
          {file} --db {} --force --http-addr HOST:PORT",
         database.file_stem().unwrap_or_default().display()
     )
-}
-
-/// Whether this is one of the files that an import or `--eject` creates beside the app's database file.
-pub(crate) fn is_own_file(file: &Path) -> bool {
-    let name = file.file_name().unwrap_or_default().to_string_lossy();
-    let name = ["-journal", "-wal", "-shm"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);
-    let name = name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
-    [ORIGINAL_SUFFIX, IMPORT_SUFFIX, ".quire-link", ".quire-undo"].iter().any(|end| name.ends_with(end))
-}
-
-/// Writes the content of a database to a new file, with the permissions and the journal mode of the original.
-fn export_to_file(from: &Connection, file: &Path, original: &Path) -> anyhow::Result<()> {
-    // A killed attempt may have left this file.
-    remove_with_journals(file)?;
-    let mut to = Connection::open(file)?;
-    Backup::new(from, &mut to)?.run_to_completion(i32::MAX, POLL_INTERVAL, None)?;
-    to.pragma_update(None, "journal_mode", "DELETE")?;
-    drop(to);
-    if let Ok(found) = original.metadata() {
-        set_journal(file, &journal(&Connection::open(original)?)?)?;
-        std::fs::set_permissions(file, found.permissions())?;
-        // Only root may change the owner; other users keep the file as their own.
-        let _ = chown(file, Some(found.uid()), Some(found.gid()));
-    }
-    Ok(File::open(file)?.sync_all()?)
-}
-
-/// Removes a file with its journal, WAL and wal-index, which must not be applied to the next file at that path.
-pub(crate) fn remove_with_journals(file: &Path) -> std::io::Result<()> {
-    remove_journals(file)?;
-    remove_if_there(file).map(drop)
-}
-
-/// Replaces a link with a database file. A journal beside the link is that of a file that was there before the link.
-fn replace_link(link: &Path, new: &Path) -> std::io::Result<()> {
-    remove_journals(link)?;
-    std::fs::rename(new, link)?;
-    sync_dir(link)
-}
-
-/// Atomically replaces a file with a link.
-pub(crate) fn link(target: &Path, file: &Path) -> anyhow::Result<()> {
-    link_via(target, file, file)
-}
-
-/// The same with the temporary link beside `neighbor`, which must be on the same file system.
-pub(crate) fn link_via(target: &Path, file: &Path, neighbor: &Path) -> anyhow::Result<()> {
-    // Another `quire run` may make the same link.
-    let new = beside(neighbor, &format!(".quire-link{}", std::process::id()));
-    let linked = remove_if_there(&new).and_then(|_| symlink(target, &new));
-    let linked = linked.and_then(|()| std::fs::rename(&new, file)).and_then(|()| sync_dir(file));
-    linked.with_context(|| format!("can't create a link to the database at {}", file.display()))
 }
 
 /// Replaces `link` with its target `created`: an ordinary file that a program has created in the node's directory.
@@ -634,35 +359,6 @@ fn keep_original(file: &Path) -> anyhow::Result<()> {
         .with_context(|| original_path.display().to_string())
 }
 
-/// `path`, with a numeric suffix if it exists.
-fn unused_path(path: &Path) -> PathBuf {
-    let numbered = (1..).map(|number: u32| beside(path, &format!(".{number}")));
-    std::iter::once(path.to_owned()).chain(numbered).find(|path| !path.exists()).unwrap_or_default()
-}
-
-/// Clears the journals from a path that has no database and gets a link. SQLite would apply them to the next file there.
-/// One with content is kept: the database may have been moved without it.
-pub(crate) fn set_journals_aside(file: &Path) -> anyhow::Result<()> {
-    for journal in ["-wal", "-journal"].map(|suffix| beside(file, suffix)) {
-        if !journal.symlink_metadata().is_ok_and(|found| found.is_file() && found.len() > 0) {
-            continue;
-        }
-        let kept = unused_path(&beside(&journal, ORIGINAL_SUFFIX));
-        match std::fs::rename(&journal, &kept) {
-            Ok(()) => note!(
-                "ATTENTION: {} had no database, and is kept as {}. If that database was moved, it is incomplete without \
-                 this file",
-                journal.display(),
-                kept.display()
-            ),
-            // Another `quire run` makes the same link.
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error).with_context(|| format!("can't rename {}", journal.display())),
-        }
-    }
-    Ok(remove_journals(file)?)
-}
-
 /// Rolls an import back: the app's file returns to its path.
 pub(crate) fn roll_back(file: &Path) -> anyhow::Result<()> {
     let importing = beside(file, IMPORT_SUFFIX);
@@ -675,7 +371,7 @@ pub(crate) fn roll_back(file: &Path) -> anyhow::Result<()> {
 
 /// Fails if the database is empty although a file was imported earlier: the imported data was lost with its node, or
 /// dropped.
-fn check_import_not_lost(file: &Path, has_content: bool) -> anyhow::Result<()> {
+pub(super) fn check_import_not_lost(file: &Path, has_content: bool) -> anyhow::Result<()> {
     let original_path = beside(file, ORIGINAL_SUFFIX);
     if original_path.exists() && !has_content {
         let (original_path, file) = (original_path.display(), file.display());

@@ -1,0 +1,151 @@
+//! The app's own changes: it creates, renames and deletes databases.
+
+use super::catalog::{Catalog, Layout};
+use super::{AppDirectory, Links};
+use crate::databases::IMPORT_TIMEOUT;
+use crate::databases::links::link_via;
+use crate::databases::paths::IMPORT_SUFFIX;
+use crate::databases::source::{ImportSource, NOT_A_DATABASE};
+use anyhow::{Context as _, ensure};
+use quire_node_server::backup::stop::Stop;
+use quire_node_supervisor::ManagedDirectory;
+use quire_node_util::files::{beside, remove_if_there};
+use quire_node_util::header::has_sqlite_header;
+use quire_node_util::lock::lock;
+use std::io;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+impl AppDirectory {
+    pub(super) fn replicate_file(&self, path: &Path, claim: Option<u64>) -> anyhow::Result<()> {
+        let mut links = lock(&self.links);
+        // Another thread or machine may have replicated the file already.
+        if self.databases.linked(path).is_some() {
+            return Ok(());
+        }
+        let has_content = path.metadata().is_ok_and(|found| found.len() > 0);
+        ensure!(!has_content || has_sqlite_header(path), "{}; use --ignore to skip it", NOT_A_DATABASE);
+        let (catalog, databases) = (self.catalog(claim)?, self.databases.with_claim(claim));
+        if has_content {
+            self.import(&catalog, &databases, path, false, &Stop::after(IMPORT_TIMEOUT))?;
+        } else {
+            let name = self.publish(&catalog, path, || self.add(&catalog, path))?;
+            self.set_link(path, Some(&name))?;
+        }
+        self.sync(&catalog, &mut links).map(drop)
+    }
+
+    /// Runs an operation at these paths. If it renames an ordinary database over a replicated one, the content is
+    /// imported first, so that all machines have either the old or the new database at any time.
+    ///
+    /// What is renamed is a link to the import, so the target is never an ordinary file. Until the catalog has
+    /// committed, the file is kept beside the target, where the next start finds it as the original of an import.
+    pub(super) fn run_change(
+        &self,
+        paths: &[PathBuf],
+        claim: Option<u64>,
+        operation: &mut dyn FnMut() -> io::Result<()>,
+    ) -> anyhow::Result<io::Result<()>> {
+        let (catalog, links) = (self.catalog(claim)?, &mut *lock(&self.links));
+        let (from, to) = match paths {
+            [from, to] if has_sqlite_header(from) && self.covers(to) => (from, to),
+            _ => return self.run_and_record(&catalog, links, paths, operation),
+        };
+        ImportSource::with(from, |source| {
+            let (databases, name) =
+                (self.databases.with_claim(claim), catalog.write(|| self.add(&catalog, to))?);
+            databases.copy_into(source, from, &name, &Stop::after(IMPORT_TIMEOUT))?;
+            let (mut kept, mut is_kept) = (beside(to, IMPORT_SUFFIX), false);
+            if kept == *from {
+                kept = beside(&kept, ".1");
+            }
+            let record = self.rename_record();
+            let result = self.run_and_record(&catalog, links, paths, &mut || {
+                if !is_kept {
+                    remove_if_there(&kept)?;
+                    std::fs::hard_link(from, &kept)?;
+                    is_kept = true;
+                    // The rename runs even if the record can't be written.
+                    let _ = remove_if_there(&record).and_then(|_| symlink(from.join(&name), &record));
+                    // The source's name may be too long for a suffix.
+                    link_via(&databases.path(&name), from, to).map_err(io::Error::other)?;
+                }
+                operation()
+            });
+            if is_kept {
+                if !matches!(result, Ok(Ok(()))) {
+                    std::fs::rename(&kept, from).with_context(|| kept.display().to_string())?;
+                }
+                remove_if_there(&kept)?;
+                if std::fs::read_link(&record).is_ok_and(|recorded| recorded.ends_with(&name)) {
+                    let _ = remove_if_there(&record);
+                }
+            }
+            result
+        })
+    }
+
+    /// Runs an operation, and records what it has done to the links at these paths.
+    fn run_and_record(
+        &self,
+        catalog: &Catalog,
+        links: &mut Links,
+        paths: &[PathBuf],
+        operation: &mut dyn FnMut() -> io::Result<()>,
+    ) -> anyhow::Result<io::Result<()>> {
+        let (mut deleted, mut has_run, mut has_exchanged) = (Layout::new(), false, false);
+        let is_affected = |path: &Path| paths.iter().any(|changed| self.root.join(path).starts_with(changed));
+        let recorded = catalog.write(|| {
+            self.sync(catalog, links)?;
+            if let Err(error) = operation() {
+                return Ok(Err(error));
+            }
+            (has_run, has_exchanged) = (true, paths.iter().all(|path| path.symlink_metadata().is_ok()));
+            for changed in paths {
+                // The paths below a directory follow it in the map.
+                let first =
+                    if self.root.starts_with(changed) { Path::new("") } else { self.relative(changed) };
+                let below = links.layout.range(first.to_owned()..).take_while(|(path, _)| is_affected(path));
+                deleted.extend(below.map(|(path, name)| (path.clone(), name.clone())));
+            }
+            for (path, name) in &deleted {
+                links.layout.remove(path);
+                catalog.set(name, None)?;
+            }
+            for (path, name) in paths.iter().flat_map(|path| self.links_at(path)) {
+                // Copying a link doesn't change the database's path in the catalog.
+                if !catalog.has_path(&name)? {
+                    catalog.set(&name, Some(&path))?;
+                    links.layout.insert(path, name);
+                }
+            }
+            for (path, name) in std::mem::take(&mut deleted) {
+                if !catalog.has_path(&name)? && self.mark_deleted(catalog, &name)? {
+                    deleted.insert(path, name);
+                }
+            }
+            Ok(Ok(()))
+        });
+        // The change isn't known to be committed. Undo the rename, which also moves a directory's other files back.
+        if let (Err(_), [from, to], true) = (&recorded, paths, has_run) {
+            if has_exchanged {
+                let _ = operation();
+            } else if from.symlink_metadata().is_err() {
+                let _ = std::fs::rename(to, from);
+            }
+            links.layout.retain(|path, _| !is_affected(path));
+            links.layout.extend(paths.iter().flat_map(|path| self.links_at(path)));
+        }
+        // The log lacks what a failed change has done to the links.
+        links.seen = links.seen.filter(|_| recorded.is_ok());
+        self.sync(catalog, links)?;
+        for (path, name) in deleted.iter().filter(|_| recorded.is_ok()) {
+            note!(
+                "{} was deleted, replaced or moved out. Its content is kept as the database {name}, which apps can only read; if you don't need it, run: \
+                 quire db drop {name} --force",
+                path.display()
+            );
+        }
+        recorded
+    }
+}

@@ -1,0 +1,146 @@
+//! Before the app starts: imports the databases that the directory has, and adopts its links.
+
+use super::catalog::{Catalog, Layout};
+use super::{AppDirectory, database_name};
+use crate::databases::import::roll_back;
+use crate::databases::paths::{AppPath, follow};
+use crate::databases::source::ORIGINAL_SUFFIX;
+use anyhow::{Context as _, ensure};
+use quire_node_engine::db::storage::creation::is_guarded;
+use quire_node_engine::db::storage::side_file::side_path;
+use quire_node_server::backup::stop::Stop;
+use quire_node_util::files::remove_if_there;
+use quire_node_util::header::has_sqlite_header;
+use quire_node_util::lock::lock;
+use std::path::Path;
+
+impl AppDirectory {
+    /// Imports the existing databases, and creates the links that the catalog lists.
+    pub(crate) fn prepare(&self, stop: &Stop) -> anyhow::Result<()> {
+        let catalog = self.open_or_create_catalog()?;
+        if !catalog.catch_up() {
+            note!(
+                "no leader: {} may lack the newest databases until a majority of nodes is up",
+                self.root.display()
+            );
+        }
+        let mut links = lock(&self.links);
+        if let Err(why) = self.remove_interrupted_source(&catalog) {
+            note!("ATTENTION: can't remove the link that an interrupted rename may have left: {why:#}");
+        }
+        let mut files = Vec::new();
+        for entry in self.walk(&self.root) {
+            let (path, is_link) = entry.map(|entry| (entry.path().to_owned(), entry.path_is_symlink()))?;
+            match is_link.then(|| follow(&path)) {
+                None if has_sqlite_header(&path) => files.push(path),
+                Some(Ok(AppPath::Interrupted { link, .. })) if link == path => {
+                    roll_back(&path)?;
+                    files.push(path);
+                }
+                Some(Ok(AppPath::Replicated { link: Some(link), database })) if link == path => {
+                    let name = self.adopt_link(&catalog, &path, &database, stop);
+                    let name = name.with_context(|| path.display().to_string())?;
+                    self.reserve(&database)?;
+                    links.layout.extend(name.map(|name| (self.relative(&path).to_owned(), name)));
+                }
+                // The node's directory has moved, or was lost.
+                Some(Err(_)) => {
+                    if let Some(name) = database_name(&std::fs::read_link(&path)?)
+                        && !catalog.has(name)?
+                    {
+                        self.check_not_lost(name).with_context(|| path.display().to_string())?;
+                    }
+                }
+                _ => {}
+            }
+        }
+        files.retain(|file| file.exists());
+        for file in &files {
+            let imported = self.import(&catalog, &self.databases, file, true, stop);
+            imported.with_context(|| format!("{} (use --ignore to skip it)", file.display()))?;
+        }
+        match files.len() {
+            0 => {}
+            1 => note!("imported {0}; the original is kept as {0}{1}", files[0].display(), ORIGINAL_SUFFIX),
+            count => note!(
+                "imported {count} databases below {}; the originals are kept as *{}",
+                self.root.display(),
+                ORIGINAL_SUFFIX
+            ),
+        }
+        let next = catalog.layout()?;
+        let mut stale = links.layout.iter().filter(|(path, _)| !next.contains_key(*path));
+        if let Some((path, name)) = stale.next() {
+            let more =
+                Some(stale.count()).filter(|more| *more > 0).map(|more| format!(", and {more} more links"));
+            note!(
+                "removed the link {} to the database {name}{}: the cluster has no database at that path",
+                path.display(),
+                more.unwrap_or_default()
+            );
+        }
+        self.apply(&mut links.layout, next);
+        links.reader = Some((catalog, None));
+        Ok(())
+    }
+
+    /// Removes the link that a killed rename has left at its source, which may be outside the directory.
+    fn remove_interrupted_source(&self, catalog: &Catalog) -> anyhow::Result<()> {
+        let record = self.rename_record();
+        if !record.is_symlink() {
+            return Ok(());
+        }
+        // The write lock waits for a rename that another process is still running.
+        catalog.write(|| {
+            if let Ok(recorded) = std::fs::read_link(&record)
+                && let Some(source) = recorded.parent()
+                && self.databases.linked(source).is_some_and(|name| recorded.ends_with(name))
+            {
+                remove_if_there(source).with_context(|| source.display().to_string())?;
+            }
+            Ok(remove_if_there(&record).map(drop)?)
+        })
+    }
+
+    /// Adopts a link found at startup, and returns its database's name; `None` if the link isn't this directory's.
+    fn adopt_link(
+        &self,
+        catalog: &Catalog,
+        link: &Path,
+        database: &Path,
+        stop: &Stop,
+    ) -> anyhow::Result<Option<String>> {
+        let name = self.databases.resume(link, database, stop)?;
+        if catalog.has(&name)? {
+            // If the database was dropped, the app will create it again.
+            if !side_path(database).exists()
+                && !is_guarded(database)
+                && !self.databases.exists_in_cluster(database)?
+            {
+                self.databases.guard(database)?;
+            }
+            return Ok(Some(name));
+        }
+        if self.databases.exists_in_cluster(database)? {
+            let path = self.relative(link);
+            if self.has_prefix(&name) {
+                self.record_unknown(catalog, &Layout::from([(path.to_owned(), name.clone())]))?;
+                return Ok(Some(name));
+            }
+            // An earlier run with `--db` has created the link.
+            let added = catalog.write(|| Ok(catalog.set(&name, Some(path))?));
+            return added.map(|()| Some(name)).context("the cluster has another database at this path");
+        }
+        self.check_not_lost(&name).map(|()| None)
+    }
+
+    /// Refuses a link to a database that the cluster doesn't have, if the database's name has this directory's prefix.
+    fn check_not_lost(&self, name: &str) -> anyhow::Result<()> {
+        ensure!(
+            !self.has_prefix(name),
+            "the cluster has no database {name}: its data directory may have been lost. Restore it from the archive, or \
+             join this node to its cluster. To begin with an empty database, remove this link"
+        );
+        Ok(())
+    }
+}
