@@ -3,6 +3,7 @@
 //!
 //! `QUIRE_FAULT=name` kills the process the first time that it reaches the point, and `QUIRE_FAULT=name:n` the n-th
 //! time. The signal is SIGKILL, so the process cleans nothing up.
+//! With `QUIRE_FAULT_EIO=1`, an [`io_point`] returns an I/O error instead.
 //!
 //! | process | operation | points |
 //! |---|---|---|
@@ -20,6 +21,7 @@
 //! | node | rebuilding deleted or replaced files | `rebuild.written`, `rebuild.begun` |
 //! | node | serving the change feed | `feed.read`, `feed.synced`, `feed.sent` |
 //! | node | restoring a cluster from its archive | `restore.claimed`, `restore.appended`, `restore.recorded` |
+//! | command | each step of changing a user's files, or the catalog of `--dir` | `file.change` |
 //!
 //! The same feature enables these test switches:
 //!
@@ -45,12 +47,24 @@ const ENABLED: bool = cfg!(feature = "fault-points");
 /// Kills the process if the environment names this point.
 #[inline]
 pub fn point(name: &str) {
-    if ENABLED {
-        die_at(name);
+    if ENABLED && is_due(name) {
+        let _ = kill(Pid::this(), Signal::SIGKILL);
     }
 }
 
-fn die_at(name: &str) {
+/// A point that can also fail. It prints the step, so that a test knows that it was reached.
+pub fn io_point(name: &str, step: &str) -> std::io::Result<()> {
+    if !ENABLED || !is_due(name) {
+        return Ok(());
+    }
+    eprintln!("fault point {name}: {step}");
+    if env::var_os("QUIRE_FAULT_EIO").is_none() {
+        let _ = kill(Pid::this(), Signal::SIGKILL);
+    }
+    Err(nix::errno::Errno::EIO.into())
+}
+
+fn is_due(name: &str) -> bool {
     static WANTED: OnceLock<Option<(String, AtomicU64)>> = OnceLock::new();
     let wanted = WANTED.get_or_init(|| {
         let spec = env::var("QUIRE_FAULT").ok()?;
@@ -60,12 +74,9 @@ fn die_at(name: &str) {
         };
         Some((name, AtomicU64::new(pass)))
     });
-    if let Some((wanted, remaining)) = wanted
-        && wanted == name
-        && remaining.fetch_sub(1, Ordering::Relaxed) == 1
-    {
-        let _ = kill(Pid::this(), Signal::SIGKILL);
-    }
+    wanted
+        .as_ref()
+        .is_some_and(|(wanted, remaining)| wanted == name && remaining.fetch_sub(1, Ordering::Relaxed) == 1)
 }
 
 /// Whether this process speaks only the first version of the peer protocol.
