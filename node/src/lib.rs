@@ -1,7 +1,7 @@
 //! The `quire` program: its commands and flags. The node that they run is in the crates under `crates/`.
 //!
 //! Only the items that `main.rs` and the end-to-end tests use are public, so that the compiler can detect dead code.
-
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 #![allow(unreachable_pub, reason = "in a private module, `pub` is short for `pub(crate)`")]
 
 #[allow(missing_docs, reason = "clap shows the documentation of each flag; the types only group them")]

@@ -8,8 +8,7 @@ use crate::args::{BackupArgs, BackupFormat, ConfirmArgs};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use flate2::read::GzDecoder;
 use quire_node_run::paths::{AppPath, follow};
-use quire_node_util::files::{remove_if_there, sync_dir};
-use quire_node_util::replace::{open_partial, partial, replace};
+use quire_node_util::user_files::{self, open_partial, partial};
 use serde_json::{Value, json};
 use std::fs::{File, Metadata};
 use std::io::{self, Read};
@@ -177,6 +176,9 @@ impl BackupTarget {
             bail!("{shown}: there is no directory {}", parent.display());
         }
         match follow(file).with_context(|| shown.to_string())? {
+            AppPath::Ordinary(file) if user_files::is_journal(&file) => {
+                bail!("{shown} is part of a database; name another file")
+            }
             // For a symlink, write its target and keep the link.
             AppPath::Ordinary(file) => Ok(BackupTarget::File(file)),
             AppPath::Interrupted { .. } => bail!("{shown} is being imported by quire run; name another file"),
@@ -288,11 +290,8 @@ pub(super) fn escape(text: &str) -> String {
 /// Creates or truncates a text file. Refuses to overwrite a SQLite database or a file of a replicated database.
 pub(super) fn create(file: &Path) -> anyhow::Result<File> {
     let is_replicated = matches!(follow(file), Ok(AppPath::Replicated { .. } | AppPath::Interrupted { .. }));
-    let is_sqlite =
-        || File::open(file).and_then(|mut file| super::restore::is_sqlite(&mut file)).unwrap_or(false);
-    let is_database = is_replicated || file.is_file() && is_sqlite();
-    ensure!(!is_database, "this is a database; name another file");
-    File::create(file).map_err(|error| match file.parent() {
+    ensure!(!is_replicated, "this is a database; name another file");
+    user_files::truncate(file).map_err(|error| match file.parent() {
         Some(directory) if error.kind() == io::ErrorKind::NotFound => {
             anyhow!("there is no directory {}", directory.display())
         }
@@ -315,13 +314,11 @@ fn write(
             !(keeps_content && file.exists() && !is_empty(file) && is_empty(&partial(file))),
             EmptyBackup
         );
-        new.sync_all()?;
-        replace(file, &new)?;
-        sync_dir(file)?;
+        user_files::replace(file, &new)?;
         Ok(bytes)
     })();
     if written.is_err() {
-        let _ = remove_if_there(&partial(file));
+        let _ = user_files::remove(&partial(file));
     }
     written
 }

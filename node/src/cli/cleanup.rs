@@ -1,4 +1,5 @@
 //! Removes incomplete files when Ctrl-C or another signal ends a command.
+#![expect(clippy::disallowed_methods, reason = "it removes only the command's unfinished files")]
 
 use nix::sys::signal::{SigSet, Signal};
 use quire_node_util::lock::lock;

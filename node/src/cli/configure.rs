@@ -153,6 +153,7 @@ pub(super) fn save_address(config: &Config) -> anyhow::Result<()> {
         && !address.ip().is_unspecified()
         && !std::fs::read(&path).is_ok_and(|saved| saved == text.as_bytes())
     {
+        #[expect(clippy::disallowed_methods, reason = "the node's own file")]
         replace_file(&path, text.as_bytes()).with_context(|| path.display().to_string())?;
     }
     Ok(())

@@ -70,7 +70,7 @@ impl ArchiveSource {
             _ => why,
         })?;
         let loaded = load(client, StableFile::open(&file)?, name, replaces);
-        std::fs::remove_file(&file)?;
+        quire_node_util::user_files::remove(&file)?;
         loaded.map(Some)
     }
 

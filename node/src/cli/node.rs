@@ -85,6 +85,7 @@ pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
     systemd::close_sockets();
     // `quire run` starts the node as /proc/self/exe, so `ps` and `top` would show it as `exe`. Nothing depends on the
     // name.
+    #[expect(clippy::disallowed_methods, reason = "not a file")]
     let _ = std::fs::write("/proc/self/comm", "quire");
     #[cfg(target_env = "gnu")]
     return_large_blocks();

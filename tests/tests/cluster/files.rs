@@ -334,7 +334,11 @@ fn skipped_files_are_reported_and_old_ones_can_be_extracted() {
     let extract =
         ["db", "extract", "data/d", "--app", "counter", "--at", &at, "--data-dir", data_dir, "--output", to];
     assert!(quire_fails(&extract).contains("--force"));
+    // Regression: a private file got the stored mode.
+    let file = site.data(1).join("d/f");
+    std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     assert!(quire(&[&extract[..], &["--force"]].concat()).status.success());
+    assert_eq!(std::os::unix::fs::MetadataExt::mode(&file.metadata().unwrap()) & 0o777, 0o600);
     site.wait("the old content", || site.stored("d/f") == "old");
 
     assert_eq!(quire(&["shell", "SELECT count(*) FROM t", "--http-addr", &node.http]).stdout, b"2\n");

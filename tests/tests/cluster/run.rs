@@ -20,6 +20,7 @@ use tempfile::TempDir;
 mod catch_up;
 mod directory;
 mod drivers;
+mod eject;
 mod hooks;
 mod idioms;
 mod namespaces;

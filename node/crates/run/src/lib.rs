@@ -10,6 +10,7 @@
 //! | `databases` | its databases: import, eject and `--dir` |
 //! | `channel`, `ignore`, `config` | a connection to the node's gate, the patterns of `--ignore`, and the settings |
 //! | `system` | the extension's file, the C library, processes and systemd |
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 /// Prints a line to standard error. Write errors are ignored, so a closed terminal stops neither this command nor the
 /// node.
@@ -40,6 +41,7 @@ use cluster::node_process::NodeProcess;
 use databases::Databases;
 use databases::IMPORT_TIMEOUT;
 use databases::directory::AppDirectory;
+use databases::eject::Eject;
 use databases::link_monitor::LinkMonitor;
 use nix::sys::signal::Signal;
 use process::app::{App, AppExit, Restarts};
@@ -189,9 +191,11 @@ async fn prepare(
     let (args, data_dir) = (args.clone(), config.data_dir.clone());
     spawn_blocking(move || {
         let databases = Databases::new(&data_dir)?;
+        let how =
+            Eject { name: args.name.as_deref(), is_local: args.no_leader, is_listed: false, stop: &stop };
         for file in &args.db {
             let done = match args.eject {
-                true => databases.eject(file, args.no_leader, &stop),
+                true => databases.eject(file, how),
                 false => databases.adopt(file, args.name.as_deref(), has_extension, &stop),
             };
             done.with_context(|| file.display().to_string())?;
@@ -199,7 +203,7 @@ async fn prepare(
         let prepare = |root: &PathBuf| {
             let directory = Arc::new(AppDirectory::new(root, &args, &data_dir)?);
             match args.eject {
-                true => directory.eject(args.no_leader, &stop)?,
+                true => directory.eject(Eject { name: None, ..how })?,
                 false => directory.prepare(&stop).map(|()| directory.clone().follow_catalog())?,
             }
             anyhow::Ok(directory)

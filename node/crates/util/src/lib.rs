@@ -10,5 +10,5 @@ pub mod list;
 pub mod lock;
 pub mod name;
 pub mod process;
-pub mod replace;
 pub mod text;
+pub mod user_files;

@@ -1,4 +1,5 @@
 //! PostgreSQL as a baseline: one-row inserts and reads, measured by its own `pgbench`.
+#![expect(clippy::disallowed_methods, reason = "it writes only temporary files")]
 
 use anyhow::{Context as _, ensure};
 use std::process::{Command, Stdio};

@@ -413,7 +413,8 @@ fn a_kill_during_a_rename_over_a_database_loses_neither_database() {
     drop(running);
     assert!(target.is_symlink());
     machines.expect(1, "sql a.db 'SELECT a FROM t'", "1");
-    assert_eq!(stock(&target.with_extension("db.before-quire"), "SELECT a FROM t").unwrap(), "2");
+    assert!(!source.is_symlink());
+    assert_eq!(stock(&source, "SELECT a FROM t").unwrap(), "2");
 }
 
 /// Regression: `cp -r` copied the links, so two tenants shared one database.

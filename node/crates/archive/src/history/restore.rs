@@ -3,6 +3,7 @@
 //!
 //! The file is built in `FILE.partial`, with its progress in `FILE.partial-at`. So an interrupted restore resumes,
 //! even if the archive was compacted meanwhile.
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 use super::locate::History;
 use super::point_in_time::{PointInTime, now};
@@ -11,9 +12,9 @@ use crate::format::chain::{Chain, File};
 use crate::format::{journal, ltx};
 use crate::store::Folder;
 use crate::store::reader::{Journal, LtxPages};
-use quire_node_util::files::{beside, remove_if_there, replace_file, sync_dir};
+use quire_node_util::files::beside;
 use quire_node_util::journal_mode::{JournalMode, set_journal};
-use quire_node_util::replace;
+use quire_node_util::user_files;
 use quire_vfs::format::checksum::{DbChecksum, page_hash};
 use quire_vfs::format::transaction::Piece;
 use quire_vfs::format::{PageNo, PageSize};
@@ -78,10 +79,10 @@ fn failed(path: &Path) -> impl Fn(io::Error) -> ArchiveError + use<> {
 impl Target {
     /// Resumes a partial file, or starts a new one.
     fn open(folder: &Folder, path: &Path, through: u64) -> Result<Target, ArchiveError> {
-        let partial = replace::partial(path);
+        let partial = user_files::partial(path);
         let progress_path = beside(&partial, "-at");
         let existed = partial.exists();
-        let file = replace::open_partial(path).map_err(failed(&partial))?;
+        let file = user_files::open_partial(path).map_err(failed(&partial))?;
         let (folder, path) = (folder.clone(), path.to_owned());
         let mut target =
             Target { folder, through, path, partial, progress_path, file, state: None, durable: None };
@@ -96,7 +97,7 @@ impl Target {
     }
 
     fn reset(&mut self) -> Result<(), ArchiveError> {
-        remove_if_there(&self.progress_path).map_err(failed(&self.progress_path))?;
+        user_files::remove(&self.progress_path).map_err(failed(&self.progress_path))?;
         (self.state, self.durable) = (None, None);
         self.file.set_len(0).map_err(failed(&self.partial))
     }
@@ -123,7 +124,7 @@ impl Target {
         let Restored { index, time, page_size, pages, checksum } = state;
         let numbers = format!("{} {index} {time} {} {pages} {}", self.through, page_size.get(), checksum.0);
         let text = format!("{numbers}/{}", self.folder.database);
-        replace_file(&self.progress_path, text.as_bytes()).map_err(failed(&self.progress_path))?;
+        user_files::write(&self.progress_path, text.as_bytes()).map_err(failed(&self.progress_path))?;
         self.durable = Some(state);
         Ok(())
     }
@@ -155,12 +156,12 @@ impl Target {
             replay(archive_file, self, progress).await?;
         }
         let Some(state) = self.state else {
-            let _ = remove_if_there(&self.partial);
+            let _ = user_files::remove(&self.partial);
             return Err(ArchiveError::Empty(self.folder.database.clone()));
         };
         let actual_checksum = self.checksum(&state)?;
         if actual_checksum != state.checksum {
-            let _ = remove_if_there(&self.progress_path);
+            let _ = user_files::remove(&self.progress_path);
             return Err(ArchiveError::Corrupt {
                 path: format!("the archive of {}", self.folder.database),
                 reason: format!(
@@ -175,10 +176,8 @@ impl Target {
         self.file.read_exact_at(&mut head, 0).map_err(&failed)?;
         set_journal(&mut head, JournalMode::Delete);
         self.file.write_all_at(&head, 0).map_err(&failed)?;
-        self.file.sync_all().map_err(&failed)?;
-        replace::replace(&self.path, &self.file).map_err(self::failed(&self.path))?;
-        let _ = remove_if_there(&self.progress_path);
-        sync_dir(&self.path).map_err(self::failed(&self.path))?;
+        user_files::replace(&self.path, &self.file).map_err(self::failed(&self.path))?;
+        let _ = user_files::remove(&self.progress_path);
         Ok(state)
     }
 

@@ -1,27 +1,48 @@
-//! Replaces the link at an app's path with an ordinary file.
+//! Replaces the link at an app's path with an ordinary file. It succeeds only if the path then has the database's
+//! current content, whoever has written the file.
 
-use super::import::{check_import_not_lost, roll_back};
-use super::links::{remove_with_journals, replace_link};
-use super::paths::{AppPath, IMPORT_SUFFIX, follow};
-use super::source::{ORIGINAL_SUFFIX, are_same, check_unused, has_content, journal, set_journal};
+use super::import::{check_import_not_lost, keep_original, move_to_link, roll_back};
+use super::paths::{AppPath, EJECT_SUFFIX, follow, name_of, recorded_names};
+use super::source::{are_same, check_unused, has_content, journal, set_journal};
 use super::{Databases, POLL_INTERVAL};
 use anyhow::{Context as _, bail, ensure};
 use quire_node_engine::db::storage::creation;
+use quire_node_engine::db::storage::side_file::side_path;
 use quire_node_server::backup::stop::Stop;
-use quire_node_util::files::{beside, remove_if_there};
+use quire_node_util::escape::quoted;
+use quire_node_util::files::beside;
+use quire_node_util::header::has_sqlite_header;
+use quire_node_util::user_files::{self, ORIGINAL_SUFFIX};
 use quire_vfs::shim::reads::ReadLevel;
 use rusqlite::backup::Backup;
 use rusqlite::{Connection, OpenFlags};
-use std::fs::File;
-use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 
 /// SQLite's error code if the node can't currently guarantee a read's consistency level (`SQLITE_IOERR_SHMLOCK`).
 const READ_UNCONFIRMED: i32 = 5130;
 
+/// How to eject.
+#[derive(Clone, Copy)]
+pub(crate) struct Eject<'a> {
+    /// The database's name, if the user has given it.
+    pub name: Option<&'a str>,
+    /// Whether to use this node's replica, however old.
+    pub is_local: bool,
+    /// Whether a catalog of this cluster lists the link.
+    pub is_listed: bool,
+    pub stop: &'a Stop,
+}
+
 impl Databases {
-    /// Opens a database for a linearizable read, waiting until a majority of nodes is up.
-    fn open_linearizable(&self, database: &Path, stop: &Stop) -> anyhow::Result<Connection> {
+    /// Opens a database for a linearizable read, waiting until a majority of nodes is up, unless the replica will do.
+    fn open_current(
+        &self,
+        database: &Path,
+        Eject { is_local, stop, .. }: Eject<'_>,
+    ) -> anyhow::Result<Connection> {
+        if is_local {
+            return self.open(database, None, ReadLevel::Local);
+        }
         let mut is_reported = false;
         loop {
             let found = self.open(database, None, ReadLevel::Linearizable)?;
@@ -40,62 +61,76 @@ impl Databases {
         }
     }
 
-    /// Whether an ordinary file has the content of a database, as after `--eject`.
-    pub(crate) fn is_copy(&self, file: &Path, name: &str) -> bool {
-        let compare = || {
-            let copy = Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
-            anyhow::Ok(self.connect_if_exists(name)?.is_some_and(|database| are_same(&copy, &database)))
-        };
-        file.is_file() && !file.is_symlink() && compare().unwrap_or(false)
+    /// Whether a path is an ordinary file with the content of a database, as after `--eject`.
+    pub(super) fn is_copy(&self, file: &Path, name: &str, how: Eject<'_>) -> anyhow::Result<bool> {
+        // SQLite would delete a WAL beside an empty file.
+        if !has_sqlite_header(file) {
+            return Ok(false);
+        }
+        let database = self.open_current(&self.path(name), how)?;
+        Ok(are_same(&Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_WRITE)?, &database))
     }
 
-    /// Replaces the link at an app's path with an ordinary file that has the database's content. With `is_local`, that
-    /// is the content of this node's replica, however old.
-    pub(crate) fn eject(&self, file: &Path, is_local: bool, stop: &Stop) -> anyhow::Result<()> {
+    /// Fails if an ordinary file differs from a database that it was, or would be, linked to.
+    fn check_current(&self, file: &Path, how: Eject<'_>) -> anyhow::Result<()> {
+        let mut names = match how.name {
+            Some(name) => vec![name.to_owned()],
+            None => recorded_names(&self.directory, file)?,
+        };
+        if names.is_empty() {
+            names.extend(name_of(file));
+        }
+        for name in names {
+            let database = self.path(&name);
+            ensure!(
+                !self.exists_in_cluster(&database)?
+                    || !has_content(&self.open_current(&database, how)?)?
+                    || self.is_copy(file, &name, how)?,
+                "this is an ordinary file, and differs from the cluster's database {name}. If the app has used the file \
+                 since an eject, keep it. To compare them, get the database with: quire backup {} --db {name}",
+                quoted(&format!("{}.cluster", file.display()))
+            );
+        }
+        Ok(())
+    }
+
+    /// Replaces the link at an app's path with an ordinary file that has the database's content.
+    pub(crate) fn eject(&self, file: &Path, how: Eject<'_>) -> anyhow::Result<()> {
         let (link, database) = match follow(file)? {
             AppPath::Ordinary(file) if !file.exists() => {
                 bail!("there is no such link; to write a database to this path, use quire backup")
             }
             AppPath::Ordinary(file) => {
+                self.check_current(&file, how)?;
                 note!("{} is not a replicated database; nothing to eject", file.display());
                 return Ok(());
             }
-            AppPath::Interrupted { link, .. } => return roll_back(&link),
+            AppPath::Interrupted { link, name } => {
+                roll_back(&link)?;
+                return self.check_current(&link, Eject { name: Some(&name), ..how });
+            }
             AppPath::Replicated { link: Some(link), database } => (link, database),
             AppPath::Replicated { .. } => {
                 bail!("this is the replicated database itself; copy it with quire backup")
             }
         };
         self.check_same_node(&database)?;
+        keep_original(&link)?;
         if !self.exists_in_cluster(&database)? {
-            check_import_not_lost(&link, false)?;
-            ensure!(
-                creation::is_guarded(&database),
-                "the cluster has no database {}: its data directory may be lost, or not mounted. If the database was \
-                 dropped, remove this link",
-                database.file_stem().unwrap_or_default().display()
-            );
-            creation::remove_guard(&database)?;
-            std::fs::remove_file(&link)?;
-            note!("{} linked to a database that was never created; removed the link", link.display());
-            return Ok(());
+            return self.eject_missing(&link, &database, how);
         }
-        let from = match is_local {
-            true => self.open(&database, None, ReadLevel::Local)?,
-            false => self.open_linearizable(&database, stop)?,
-        };
+        let from = self.open_current(&database, how)?;
         check_import_not_lost(&link, has_content(&from)?)?;
         let check_unused = || check_unused(&database.metadata()?, Some(&self.lock.metadata()?));
         check_unused()?;
-        let (new, original_path) = (beside(&link, ".quire-undo"), beside(&link, ORIGINAL_SUFFIX));
+        let (new, original_path) = (beside(&link, EJECT_SUFFIX), beside(&link, ORIGINAL_SUFFIX));
         export_to_file(&from, &new, &original_path)
             .with_context(|| format!("can't write {}", new.display()))?;
         // An app that has opened the database since the last check would keep writing to the replicated one.
         check_unused()?;
-        replace_link(&link, &new)?;
-        remove_if_there(&beside(&link, IMPORT_SUFFIX))?;
+        user_files::install(&new, &link)?;
         if original_path.exists() {
-            remove_with_journals(&original_path)?;
+            user_files::remove_database(&original_path)?;
             note!("removed {}, the file as it was before its import", original_path.display());
         }
         let name = database.file_stem().unwrap_or_default().display();
@@ -106,21 +141,45 @@ impl Databases {
         );
         Ok(())
     }
+
+    /// Ejects a link to a database that the cluster doesn't have.
+    fn eject_missing(&self, link: &Path, database: &Path, how: Eject<'_>) -> anyhow::Result<()> {
+        let name = database.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+        if user_files::find(database)?.is_some_and(|found| found.len() > 0)
+            && !side_path(database).try_exists()?
+        {
+            move_to_link(database, link)?;
+            note!("{} was never replicated, and is an ordinary file now", link.display());
+            return Ok(());
+        }
+        check_import_not_lost(link, false)?;
+        // A guard proves little: each start puts one into a data directory that has replaced a lost one.
+        ensure!(
+            creation::is_guarded(database)
+                && (how.is_listed || recorded_names(&self.directory, link)?.contains(&name)),
+            "the cluster has no database {name}: its data directory may be lost, or not mounted. If the database was \
+             dropped or never created, remove this link"
+        );
+        user_files::remove(link)?;
+        creation::remove_guard(database)?;
+        note!(
+            "{} linked to a database that was never created, or was dropped; removed the link",
+            link.display()
+        );
+        Ok(())
+    }
 }
 
-/// Writes the content of a database to a new file, with the permissions and the journal mode of the original.
+/// Writes the content of a database to a new file, with the permissions and the journal mode of the original. Without
+/// an original, it is private, like the node's directory.
 fn export_to_file(from: &Connection, file: &Path, original: &Path) -> anyhow::Result<()> {
-    // A killed attempt may have left this file.
-    remove_with_journals(file)?;
+    let new = user_files::create_temporary(file)?;
     let mut to = Connection::open(file)?;
     Backup::new(from, &mut to)?.run_to_completion(i32::MAX, POLL_INTERVAL, None)?;
     to.pragma_update(None, "journal_mode", "DELETE")?;
     drop(to);
-    if let Ok(found) = original.metadata() {
+    if original.exists() {
         set_journal(file, &journal(&Connection::open(original)?)?)?;
-        std::fs::set_permissions(file, found.permissions())?;
-        // Only root may change the owner; other users keep the file as their own.
-        let _ = chown(file, Some(found.uid()), Some(found.gid()));
     }
-    Ok(File::open(file)?.sync_all()?)
+    Ok(user_files::seal(&new, original)?)
 }

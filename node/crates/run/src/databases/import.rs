@@ -22,13 +22,9 @@
 //! ([`creation::guard`]) keeps a SQLite without the extension from using an ordinary file there. If a program copies a
 //! database file there, the next start imports that file.
 
-use super::links::{link, remove_with_journals, replace_link, set_journals_aside, unused_path};
 use super::paths::{AppPath, IMPORT_SUFFIX, LinkTarget, follow, name_of};
-use super::source::{
-    ImportSource, ORIGINAL_SUFFIX, are_same, check_unused, has_content, page_size, set_journal,
-};
+use super::source::{ImportSource, are_same, check_unused, has_content, page_size, set_journal};
 use super::{Databases, POLL_INTERVAL};
-use crate::system::procfs;
 use anyhow::{Context as _, bail};
 use quire_node_engine::db::sql;
 use quire_node_engine::db::storage::creation;
@@ -36,8 +32,9 @@ use quire_node_engine::db::storage::side_file::side_path;
 use quire_node_server::backup::load::{self, LoadError, Overwrite};
 use quire_node_server::backup::stop::Stop;
 use quire_node_util::escape::quoted;
-use quire_node_util::files::{beside, remove_if_there, sync_dir};
+use quire_node_util::files::beside;
 use quire_node_util::name;
+use quire_node_util::user_files::{self, LINK_SUFFIX, ORIGINAL_SUFFIX};
 use quire_vfs::format::PageSize;
 use quire_vfs::shim::reads::ReadLevel;
 use quire_vfs::shim::vfs::reserve;
@@ -93,14 +90,17 @@ impl Databases {
             AppPath::Replicated { link, database } => {
                 let Some(link) = link else { return self.check_same_node(&database) };
                 self.resume(&link, &database, stop)?;
-                self.warn_if_shared(&link, &database, name);
                 // Stat the file before asking the node: if another app creates the database in between, the node knows
                 // of it.
                 let found = database.metadata();
-                let is_new = has_extension && !self.exists_in_cluster(&database)?;
+                let exists = self.exists_in_cluster(&database)?;
+                // For a missing database, a record tells `--eject` that the link was made in this data directory.
+                if exists {
+                    self.warn_if_shared(&link, &database, name);
+                }
+                let is_new = has_extension && !exists;
                 match found {
                     Ok(found) if is_new && found.len() > 0 && !side_path(&database).exists() => {
-                        creation::remove_guard(&database)?;
                         move_to_link(&database, &link)?;
                         (link, Some(name_of(&database)?))
                     }
@@ -147,7 +147,7 @@ impl Databases {
                     self.guard(&database)?;
                 }
                 let reservation = target.reserve(may_share)?;
-                set_journals_aside(&file)?;
+                user_files::clear_journals(&file)?;
                 link(&database, &file)?;
                 drop(reservation);
                 if app_creates_it {
@@ -167,9 +167,7 @@ impl Databases {
     /// Prepares the database of an existing link for the app, and returns its name.
     pub(crate) fn resume(&self, link: &Path, database: &Path, stop: &Stop) -> anyhow::Result<String> {
         self.check_same_node(database)?;
-        if beside(link, IMPORT_SUFFIX).exists() {
-            keep_original(link)?;
-        }
+        keep_original(link)?;
         self.await_offline_changes(database, stop)?;
         Ok(database.file_stem().unwrap_or_default().to_string_lossy().into_owned())
     }
@@ -206,8 +204,7 @@ impl Databases {
     ) -> anyhow::Result<()> {
         check_unused(&source.file, None)?;
         if keeps_original {
-            remove_if_there(&beside(file, IMPORT_SUFFIX))?;
-            std::fs::hard_link(file, beside(file, IMPORT_SUFFIX))?;
+            user_files::hard_link(file, &beside(file, IMPORT_SUFFIX))?;
         }
         link(&self.path(name), file)?;
         if keeps_original { keep_original(file) } else { Ok(()) }
@@ -249,12 +246,8 @@ impl Databases {
         let (file, name, database) = (target.file, target.name, &target.database());
         let importing = beside(file, IMPORT_SUFFIX);
         let empty = self.open_import_target(source, file, name, stop)?;
-        // An attempt that was killed after step 1 has left a hard link to the same file.
-        if importing.metadata().is_ok_and(|found| procfs::is_same(&found, &source.file)) {
-            remove_if_there(&importing)?;
-        }
         let reservation = target.reserve(may_share)?;
-        std::fs::hard_link(file, &importing)
+        user_files::hard_link(file, &importing)
             .with_context(|| format!("can't create {}", importing.display()))?;
         let dangling = Path::new(importing.file_name().unwrap_or_default()).join(name);
         let moved = link(&dangling, file).and_then(|()| {
@@ -332,41 +325,51 @@ pub(crate) fn restore_advice(file: &Path, database: &Path) -> String {
     )
 }
 
-/// Replaces `link` with its target `created`: an ordinary file that a program has created in the node's directory.
-fn move_to_link(created: &Path, link: &Path) -> anyhow::Result<()> {
-    let journal = ImportSource::open_locked(created)?.journal;
-    let new = beside(link, ".quire-link");
-    let copy_result = remove_if_there(&new).and_then(|_| std::fs::copy(created, &new));
-    copy_result
-        .and_then(|_| File::open(&new)?.sync_all())
-        .and_then(|()| replace_link(link, &new))
-        .with_context(|| format!("can't copy {} here", created.display()))?;
-    set_journal(link, &journal)?;
-    remove_with_journals(created)?;
-    Ok(())
+/// Atomically replaces a file with a link.
+pub(super) fn link(target: &Path, file: &Path) -> anyhow::Result<()> {
+    user_files::link(target, file)
+        .with_context(|| format!("can't create a link to the database at {}", file.display()))
 }
 
-/// Completes an import by keeping the original beside the link. The original from an earlier import gets a numeric
-/// suffix.
-fn keep_original(file: &Path) -> anyhow::Result<()> {
-    let original_path = beside(file, ORIGINAL_SUFFIX);
-    if original_path.exists() {
-        let earlier = unused_path(&original_path);
-        std::fs::rename(&original_path, &earlier).with_context(|| original_path.display().to_string())?;
-        note!("renamed the original of an earlier import to {}", earlier.display());
-    }
-    std::fs::rename(beside(file, IMPORT_SUFFIX), &original_path)
-        .with_context(|| original_path.display().to_string())
+/// Replaces `link` with its target `created`: an ordinary file that a program has created in the node's directory.
+pub(super) fn move_to_link(created: &Path, link: &Path) -> anyhow::Result<()> {
+    creation::remove_guard(created)?;
+    let journal = ImportSource::open_locked(created)?.journal;
+    let path = beside(link, LINK_SUFFIX);
+    let copy = || {
+        let mut new = user_files::create_temporary(&path)?;
+        std::io::copy(&mut File::open(created)?, &mut new)?;
+        set_journal(&path, &journal)?;
+        user_files::seal(&new, created)?;
+        anyhow::Ok(user_files::install(&path, link)?)
+    };
+    copy().with_context(|| format!("can't copy {} here", created.display()))?;
+    Ok(user_files::remove_database(created)?)
+}
+
+/// Completes an import, if one has got to step 4, by keeping the original beside the link. The original from an earlier
+/// import gets a numeric suffix.
+pub(super) fn keep_original(file: &Path) -> anyhow::Result<()> {
+    let (importing, original) = (beside(file, IMPORT_SUFFIX), beside(file, ORIGINAL_SUFFIX));
+    let keep = || {
+        if user_files::find(&importing)?.is_none() {
+            return Ok(());
+        }
+        if user_files::find(&original)?.is_some() {
+            let earlier = user_files::set_aside(&original, &original)?;
+            note!("renamed the original of an earlier import to {}", earlier.display());
+        }
+        user_files::rename_new(&importing, &original)?;
+        user_files::sync_parent(file)
+    };
+    keep().with_context(|| original.display().to_string())
 }
 
 /// Rolls an import back: the app's file returns to its path.
-pub(crate) fn roll_back(file: &Path) -> anyhow::Result<()> {
+pub(super) fn roll_back(file: &Path) -> anyhow::Result<()> {
     let importing = beside(file, IMPORT_SUFFIX);
-    let renamed = std::fs::rename(&importing, file).and_then(|()| sync_dir(file));
-    renamed.with_context(|| format!("can't rename {} back to {}", importing.display(), file.display()))?;
-    // If both paths were hard links to one file, the rename was a no-op.
-    remove_if_there(&importing)?;
-    Ok(())
+    user_files::move_back(&importing, file)
+        .with_context(|| format!("can't rename {} back to {}", importing.display(), file.display()))
 }
 
 /// Fails if the database is empty although a file was imported earlier: the imported data was lost with its node, or

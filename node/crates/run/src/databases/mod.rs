@@ -5,14 +5,12 @@
 //! | `import`, `source` | link a path to a replicated database with the file's content |
 //! | `eject` | makes the path an ordinary file again |
 //! | `directory` | both for all databases below a directory |
-//! | `links` | changes the files at and beside a path |
 //! | `paths`, `link_monitor` | which paths link to which database, and whether they still do |
 
 pub(crate) mod directory;
-mod eject;
+pub(crate) mod eject;
 mod import;
 pub(crate) mod link_monitor;
-pub(crate) mod links;
 pub mod paths;
 mod source;
 

@@ -15,6 +15,7 @@ use nix::fcntl::{Flock, FlockArg};
 use quire_node_util::files::beside;
 use quire_node_util::name;
 use quire_node_util::text::hex;
+use quire_node_util::user_files::{JOURNAL_SUFFIXES, LINK_SUFFIX, ORIGINAL_SUFFIX};
 use quire_vfs::gate::MARKER;
 use ring::digest::{SHA256, digest};
 use std::fs::File;
@@ -26,6 +27,8 @@ use std::time::{Duration, Instant};
 
 /// The suffix of the app's file while it is imported.
 pub(crate) const IMPORT_SUFFIX: &str = ".quire-import";
+/// The suffix of an ejected file until it is complete.
+pub(super) const EJECT_SUFFIX: &str = ".quire-undo";
 /// Maximum number of links to follow, as links can form a cycle.
 const MAX_LINKS: usize = 40;
 /// How long to wait for another process that records a path.
@@ -81,6 +84,30 @@ pub fn replicated(file: &Path) -> Option<String> {
         AppPath::Replicated { database, .. } => Some(database.file_stem()?.to_string_lossy().into_owned()),
         _ => None,
     }
+}
+
+/// Whether this is one of the files that an import or `--eject` creates beside the app's database file.
+pub(crate) fn is_own_file(file: &Path) -> bool {
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    let name = JOURNAL_SUFFIXES.iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);
+    let name = name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
+    [ORIGINAL_SUFFIX, IMPORT_SUFFIX, LINK_SUFFIX, EJECT_SUFFIX].iter().any(|end| name.ends_with(end))
+}
+
+/// The databases in `directory` that this machine has ever linked a file to.
+pub(super) fn recorded_names(directory: &Path, file: &Path) -> std::io::Result<Vec<String>> {
+    let (suffix, mut names) = (record_suffix(file), Vec::new());
+    for entry in directory.read_dir()? {
+        let record = entry?.file_name();
+        names.extend(
+            record.to_str().and_then(|it| it.strip_prefix('.')?.strip_suffix(&suffix)).map(String::from),
+        );
+    }
+    Ok(names)
+}
+
+fn record_suffix(file: &Path) -> String {
+    format!("{RECORD_INFIX}{}", hex(&digest(&SHA256, file.as_os_str().as_bytes()).as_ref()[..8]))
 }
 
 /// Replaces the characters that a database name can't have.
@@ -198,9 +225,9 @@ impl LinkTarget<'_> {
 
     /// Records that the file links to the database, and returns whether the record is new. If the record can't be
     /// written, the app runs anyway.
+    #[expect(clippy::disallowed_methods, reason = "Quire's own file")]
     pub(crate) fn record(&self) -> bool {
-        let hash = hex(&digest(&SHA256, self.file.as_os_str().as_bytes()).as_ref()[..8]);
-        symlink(self.file, self.directory.join(format!(".{}{RECORD_INFIX}{hash}", self.name))).is_ok()
+        symlink(self.file, self.directory.join(format!(".{}{}", self.name, record_suffix(self.file)))).is_ok()
     }
 }
 

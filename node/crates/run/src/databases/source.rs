@@ -4,14 +4,13 @@ use crate::system::procfs;
 use anyhow::{Context as _, anyhow, bail};
 use quire_node_util::files::beside;
 use quire_node_util::header::Locked;
+use quire_node_util::user_files::ORIGINAL_SUFFIX;
 use quire_vfs::format::PageSize;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 use std::fs::Metadata;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The suffix of the original file after its import.
-pub(crate) const ORIGINAL_SUFFIX: &str = ".before-quire";
 pub(crate) const NOT_A_DATABASE: &str =
     "this is not a SQLite database, or is an encrypted one, which can't be replicated";
 /// How long to wait for another process that has the app's file locked.

@@ -63,7 +63,7 @@ impl Extraction {
             _ => (to, Path::new("")),
         };
         std::fs::create_dir_all(parent).with_context(|| parent.display().to_string())?;
-        let (tree, progress) = (Tree::open(parent)?, WorkProgress::default());
+        let (tree, progress) = (Tree::open_durable(parent)?, WorkProgress::default());
         let mut extracted = Extracted::default();
         for (name, version) in &self.files {
             let target: PathBuf =

@@ -6,7 +6,7 @@
 
 use super::table::range_below;
 use super::tree::{Fingerprint, NO_FINGERPRINT, Version};
-use quire_node_util::files::beside;
+use quire_node_util::user_files;
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -63,9 +63,7 @@ fn open(path: &Path) -> rusqlite::Result<(Connection, i64)> {
 
 /// Removes a saved index, if that is possible.
 fn remove(path: &Path) {
-    for suffix in ["", "-wal", "-shm"] {
-        let _ = std::fs::remove_file(beside(path, suffix));
-    }
+    let _ = user_files::remove_database(path);
 }
 
 impl State {

@@ -16,6 +16,7 @@ use super::tree::{self, Version, is_missing};
 use anyhow::{Context as _, bail};
 use quire_node_core::apps::printable;
 use quire_node_engine::runtime::clock::{rfc3339, unix_millis};
+use quire_node_util::user_files;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::OsString;
 use std::fs::File;
@@ -73,7 +74,7 @@ impl<'a> Restore<'a> {
         wanted.retain(|_, version| version.is_some());
         let mut enter = |directory: &File, name: &Path| {
             // A killed command may have left it. It does no harm in a directory that can't be written.
-            let _ = std::fs::remove_file(tree::path_of(directory).join(tree::TEMPORARY_NAME));
+            let _ = user_files::remove(&tree::path_of(directory).join(tree::TEMPORARY_NAME));
             watch(directory, name)
         };
         for (name, fingerprint) in root.scan(Path::new(""), &mut enter, progress)? {
@@ -204,9 +205,9 @@ impl<'a> Restore<'a> {
         }
         let entry = tree.entry(name)?;
         match version.is_dir() {
-            false if was_replicated => std::fs::remove_file(&entry.path)?,
+            false if was_replicated => user_files::remove(&entry.path)?,
             false => return self.set_aside(name),
-            true => match std::fs::remove_dir(&entry.path) {
+            true => match user_files::remove_directory(&entry.path) {
                 // It holds files that aren't replicated.
                 Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {
                     return if wanted.is_none() { Ok(self.keep(name)) } else { self.set_aside(name) };

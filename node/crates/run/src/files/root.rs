@@ -20,8 +20,6 @@ use std::sync::Arc;
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 const ASIDE: &str = "aside";
-/// The longest name of a file on Linux, in bytes.
-const NAME_MAX: usize = 255;
 /// Below `PATH_MAX`, with room for a suffix.
 const MAX_ASIDE_PATH_BYTES: usize = 4000;
 
@@ -219,37 +217,6 @@ impl Root {
         if target.as_os_str().len() > MAX_ASIDE_PATH_BYTES {
             target = to.join(name.file_name().unwrap_or_default());
         }
-        // Its children, or an earlier version, may be there already.
-        let target = unused_path(target);
-        target.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-        std::fs::rename(&self.tree.entry(name)?.path, target)
-    }
-}
-
-/// A path like `path` that doesn't exist: with `~` after its name, or in a directory `~` if the name can't grow.
-fn unused_path(mut path: PathBuf) -> PathBuf {
-    while path.symlink_metadata().is_ok() {
-        let name = path.file_name().unwrap_or_default().to_owned();
-        match name.len() < NAME_MAX {
-            true => path.as_mut_os_string().push("~"),
-            false => path = path.with_file_name("~").join(name),
-        }
-    }
-    path
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Regression: the name grew too long, which blocked the takeover.
-    #[test]
-    fn the_longest_name_can_be_set_aside_repeatedly() {
-        let dir = tempfile::tempdir().unwrap();
-        for _ in 0..4 {
-            let path = unused_path(dir.path().join("n".repeat(NAME_MAX - 1)));
-            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::File::create_new(path).unwrap();
-        }
+        quire_node_util::user_files::set_aside(&self.tree.entry(name)?.path, &target).map(drop)
     }
 }

@@ -2,7 +2,7 @@
 
 use super::tree::TEMPORARY_NAME;
 use crate::config::RunConfig;
-use crate::databases::links::is_own_file;
+use crate::databases::paths::is_own_file;
 use crate::ignore::Ignored;
 use quire_node_core::apps::{SkippedFile, printable};
 use quire_node_util::lock::lock;

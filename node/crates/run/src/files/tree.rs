@@ -5,8 +5,8 @@ use super::progress::WorkProgress;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::libc::{S_IFDIR, S_IFLNK, S_IFMT, S_IFREG};
+use quire_node_util::user_files;
 use ring::digest::{Context, SHA256};
-use rustix::fs::{CWD, RenameFlags, renameat_with};
 use std::ffi::OsStr;
 use std::fs::{File, Metadata, Permissions};
 use std::io::{self, Read, Write};
@@ -87,7 +87,11 @@ pub(super) fn is_missing(error: &io::Error) -> bool {
 }
 
 #[derive(Debug)]
-pub(super) struct Tree(File);
+pub(super) struct Tree {
+    directory: File,
+    /// Whether what is written is synced, and keeps the mode and owner of what it replaces. A replica needs neither.
+    is_durable: bool,
+}
 
 /// A name in an open directory.
 pub(super) struct TreeEntry {
@@ -98,7 +102,13 @@ pub(super) struct TreeEntry {
 
 impl Tree {
     pub(super) fn open(path: &Path) -> io::Result<Tree> {
-        File::options().read(true).custom_flags(OFlag::O_DIRECTORY.bits()).open(path).map(Tree)
+        let directory = File::options().read(true).custom_flags(OFlag::O_DIRECTORY.bits()).open(path)?;
+        Ok(Tree { directory, is_durable: false })
+    }
+
+    /// Opens a directory that isn't a replica.
+    pub(super) fn open_durable(path: &Path) -> io::Result<Tree> {
+        Ok(Tree { is_durable: true, ..Tree::open(path)? })
     }
 
     /// Opens a name; the empty one is the directory itself.
@@ -107,7 +117,7 @@ impl Tree {
             ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS | ResolveFlag::RESOLVE_NO_XDEV;
         let how = OpenHow::new().flags(flags | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC).resolve(limits);
         let name = if name.as_os_str().is_empty() { Path::new(".") } else { name };
-        Ok(openat2(&self.0, name, how)?.into())
+        Ok(openat2(&self.directory, name, how)?.into())
     }
 
     pub(super) fn entry(&self, name: &Path) -> io::Result<TreeEntry> {
@@ -160,20 +170,19 @@ impl Tree {
             }
         };
         let temporary = path_of(&entry.parent).join(TEMPORARY_NAME);
-        let remove_temporary = || quire_node_util::files::remove_if_there(&temporary);
-        remove_temporary()?;
-        let rename = |()| {
-            // This fails if the name exists, or the file system lacks the flag.
-            if renameat_with(CWD, &temporary, CWD, &entry.path, RenameFlags::NOREPLACE).is_ok() {
-                return Ok(());
+        user_files::remove(&temporary)?;
+        let rename = |()| match user_files::rename_new(&temporary, &entry.path) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                self.fingerprint(name).map_or(Ok(()), make_room)?;
+                user_files::rename(&temporary, &entry.path)
             }
-            self.fingerprint(name).map_or(Ok(()), make_room)?;
-            std::fs::rename(&temporary, &entry.path)
+            renamed => renamed,
         };
         let write = || match version.kind() {
             S_IFLNK => {
                 let mut target = Vec::new();
                 verify(copy(content.take(MAX_LINK_BYTES), &mut target, progress)?)?;
+                #[expect(clippy::disallowed_methods, reason = "a temporary name")]
                 symlink(OsStr::from_bytes(&target), &temporary)
             }
             S_IFREG => {
@@ -182,14 +191,18 @@ impl Tree {
                 file.set_modified(
                     UNIX_EPOCH.checked_add(Duration::from_secs(modified)).unwrap_or(UNIX_EPOCH),
                 )?;
-                file.set_permissions(permissions)
+                file.set_permissions(permissions)?;
+                if self.is_durable { user_files::seal(&file, &entry.path) } else { Ok(()) }
             }
             _ => Err(io::Error::new(io::ErrorKind::InvalidData, "its stored mode is invalid")),
         };
         if let Err(error) = write().and_then(rename) {
             // The first error is the cause.
-            let _ = remove_temporary();
+            let _ = user_files::remove(&temporary);
             return Err(error);
+        }
+        if self.is_durable {
+            user_files::sync_parent(&entry.path)?;
         }
         entry.path.symlink_metadata()
     }

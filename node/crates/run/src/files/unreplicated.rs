@@ -9,7 +9,7 @@
 //! has open for writing while the app hasn't.
 
 use crate::config::RunConfig;
-use crate::databases::links::is_own_file;
+use crate::databases::paths::is_own_file;
 use crate::databases::paths::locate;
 use crate::ignore::Ignored;
 use crate::system::procfs::{self, children, with_descendants};

@@ -167,7 +167,7 @@ impl Diagnosis {
                 .own
                 .iter()
                 .filter(|it| is_empty_file(it))
-                .for_each(|it| drop(std::fs::remove_file(it)));
+                .for_each(|it| drop(quire_node_util::user_files::remove(it)));
         } else if status.code().is_some_and(|code| (1..128).contains(&code))
             && self.began.elapsed() < STARTUP_TIME
         {

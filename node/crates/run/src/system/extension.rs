@@ -3,6 +3,7 @@
 //!
 //! Files are unpacked into a directory named after their content. So a newer `quire` doesn't replace what running apps
 //! have loaded, and a corrupt or truncated file is detected and rewritten.
+#![expect(clippy::disallowed_methods, reason = "it writes only Quire's own files")]
 
 use super::libc::Libc;
 use anyhow::{Context as _, bail};

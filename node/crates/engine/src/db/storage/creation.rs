@@ -195,8 +195,7 @@ pub fn remove_guard(database: &Path) -> io::Result<()> {
 pub(crate) fn move_aside(file: &Path) -> Result<PathBuf, DbError> {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let aside = beside(file, &format!(".aside-{seconds}"));
-    std::fs::rename(file, &aside).map_err(DbError::io(file, "moving it aside"))?;
-    Ok(aside)
+    quire_node_util::user_files::set_aside(file, &aside).map_err(DbError::io(file, "moving it aside"))
 }
 
 /// Moves aside any files at the database's paths, as they don't belong to the cluster. Empty files and empty databases,

@@ -27,6 +27,7 @@
 
 use anyhow::{Context as _, ensure};
 use quire_node_core::command::DbId;
+use quire_node_util::user_files::step;
 use rusqlite::Connection;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -92,7 +93,9 @@ impl Catalog {
         let transaction = rusqlite::Transaction::new_unchecked(&self.0, behavior);
         let transaction = transaction.context("the cluster is not accepting writes")?;
         let result = change()?;
+        step("commit to the catalog")?;
         transaction.commit().context("the cluster hasn't confirmed the change")?;
+        step("learn that the catalog has committed")?;
         Ok(result)
     }
 

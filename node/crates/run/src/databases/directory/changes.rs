@@ -3,17 +3,15 @@
 use super::catalog::{Catalog, Layout};
 use super::{AppDirectory, Links};
 use crate::databases::IMPORT_TIMEOUT;
-use crate::databases::links::link_via;
 use crate::databases::paths::IMPORT_SUFFIX;
 use crate::databases::source::{ImportSource, NOT_A_DATABASE};
 use anyhow::{Context as _, ensure};
 use quire_node_server::backup::stop::Stop;
 use quire_node_supervisor::ManagedDirectory;
-use quire_node_util::files::{beside, remove_if_there};
 use quire_node_util::header::has_sqlite_header;
 use quire_node_util::lock::lock;
+use quire_node_util::user_files;
 use std::io;
-use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 impl AppDirectory {
@@ -39,7 +37,7 @@ impl AppDirectory {
     /// imported first, so that all machines have either the old or the new database at any time.
     ///
     /// What is renamed is a link to the import, so the target is never an ordinary file. Until the catalog has
-    /// committed, the file is kept beside the target, where the next start finds it as the original of an import.
+    /// committed, the file has a second name, from which a failure or the next start moves it back.
     pub(super) fn run_change(
         &self,
         paths: &[PathBuf],
@@ -55,34 +53,69 @@ impl AppDirectory {
             let (databases, name) =
                 (self.databases.with_claim(claim), catalog.write(|| self.add(&catalog, to))?);
             databases.copy_into(source, from, &name, &Stop::after(IMPORT_TIMEOUT))?;
-            let (mut kept, mut is_kept) = (beside(to, IMPORT_SUFFIX), false);
-            if kept == *from {
-                kept = beside(&kept, ".1");
-            }
-            let record = self.rename_record();
+            let (kept, mut is_kept) = (kept_source(from, &name), false);
             let result = self.run_and_record(&catalog, links, paths, &mut || {
-                if !is_kept {
-                    remove_if_there(&kept)?;
-                    std::fs::hard_link(from, &kept)?;
-                    is_kept = true;
+                if !std::mem::replace(&mut is_kept, true) {
                     // The rename runs even if the record can't be written.
-                    let _ = remove_if_there(&record).and_then(|_| symlink(from.join(&name), &record));
+                    let _ = user_files::link(&from.join(&name), &self.rename_record());
+                    user_files::hard_link(from, &kept)?;
                     // The source's name may be too long for a suffix.
-                    link_via(&databases.path(&name), from, to).map_err(io::Error::other)?;
+                    user_files::link_via(&databases.path(&name), from, &kept)?;
                 }
                 operation()
             });
-            if is_kept {
-                if !matches!(result, Ok(Ok(()))) {
-                    std::fs::rename(&kept, from).with_context(|| kept.display().to_string())?;
-                }
-                remove_if_there(&kept)?;
-                if std::fs::read_link(&record).is_ok_and(|recorded| recorded.ends_with(&name)) {
-                    let _ = remove_if_there(&record);
-                }
-            }
+            self.settle_rename(from, &name, matches!(result, Ok(Ok(()))))?;
             result
         })
+    }
+
+    /// A link to `SOURCE/NAME`, while the source of a rename may be a link to its import, the database `NAME`.
+    fn rename_record(&self) -> PathBuf {
+        self.databases.directory().join(format!(".{}.renaming", self.name))
+    }
+
+    /// Ends the rename of a file that was imported as `name`. Unless it has committed, the file returns to its source.
+    fn settle_rename(&self, source: &Path, name: &str, is_committed: bool) -> anyhow::Result<()> {
+        let (kept, linked) = (kept_source(source, name), self.databases.linked(source));
+        let settle = || {
+            if is_committed || user_files::find(&kept)?.is_none() {
+                if linked.as_deref() == Some(name) {
+                    user_files::remove(source)?;
+                }
+                user_files::remove(&kept)
+            } else if linked.is_some()
+                || user_files::find(source)?.is_none()
+                || user_files::is_same_file(&kept, source)?
+            {
+                user_files::move_back(&kept, source)
+            } else {
+                user_files::set_aside_and_warn(&kept, source, "its rename has failed, and its path is taken")
+            }
+        };
+        settle().with_context(|| kept.display().to_string())?;
+        if std::fs::read_link(self.rename_record()).is_ok_and(|recorded| recorded.ends_with(name)) {
+            // The next start tries again.
+            let _ = user_files::remove(&self.rename_record());
+        }
+        Ok(())
+    }
+
+    /// Ends the rename of a killed command. Its source may be outside the directory.
+    pub(super) fn settle_interrupted_rename(&self, catalog: &Catalog) {
+        if !self.rename_record().is_symlink() {
+            return;
+        }
+        // The write lock waits for a rename that another process is still running.
+        let settled = catalog.write(|| {
+            let recorded = std::fs::read_link(self.rename_record()).unwrap_or_default();
+            match recorded.parent().zip(recorded.file_name().and_then(|name| name.to_str())) {
+                Some((source, name)) => self.settle_rename(source, name, catalog.has_path(name)?),
+                None => Ok(()),
+            }
+        });
+        if let Err(why) = settled {
+            note!("ATTENTION: can't clean up after an interrupted rename: {why:#}");
+        }
     }
 
     /// Runs an operation, and records what it has done to the links at these paths.
@@ -131,7 +164,7 @@ impl AppDirectory {
             if has_exchanged {
                 let _ = operation();
             } else if from.symlink_metadata().is_err() {
-                let _ = std::fs::rename(to, from);
+                let _ = user_files::rename(to, from);
             }
             links.layout.retain(|path, _| !is_affected(path));
             links.layout.extend(paths.iter().flat_map(|path| self.links_at(path)));
@@ -148,4 +181,9 @@ impl AppDirectory {
         }
         recorded
     }
+}
+
+/// The second name of a file that is renamed over a database, and was imported as `name`.
+fn kept_source(source: &Path, name: &str) -> PathBuf {
+    source.with_file_name(format!("{name}{IMPORT_SUFFIX}"))
 }

@@ -1,21 +1,23 @@
 //! Replaces all links below the directory with ordinary files.
 
-use super::catalog::Catalog;
+use super::catalog::{Catalog, Layout};
 use super::{AppDirectory, database_name};
+use crate::databases::eject::Eject;
 use crate::databases::no_majority_to_eject;
 use crate::databases::paths::{AppPath, follow};
 use anyhow::{Context as _, bail, ensure};
-use quire_node_server::backup::stop::Stop;
 use quire_node_util::lock::lock;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use walkdir::DirEntry;
 
 impl AppDirectory {
     /// Converts all databases back to ordinary files, also those that this machine has no link to yet.
-    pub(crate) fn eject(&self, is_local: bool, stop: &Stop) -> anyhow::Result<()> {
+    pub(crate) fn eject(&self, how: Eject<'_>) -> anyhow::Result<()> {
+        let Eject { is_local, stop, .. } = how;
         let catalog =
             self.databases.connect_if_exists(&self.catalog_name())?.map(Catalog::new).transpose()?;
-        let mut listed = Vec::new();
+        let mut listed = BTreeSet::new();
         if let Some(catalog) = &catalog {
             while !is_local && !catalog.catch_up() {
                 note!("{}", no_majority_to_eject());
@@ -23,7 +25,9 @@ impl AppDirectory {
                     bail!(why);
                 }
             }
+            self.settle_interrupted_rename(catalog);
             let (mut links, mut layout) = (self.links_at(&self.root), catalog.layout()?);
+            self.check_not_nested(&links, &layout)?;
             // Links of `--db`, or of a directory with another name, aren't in the catalog.
             let is_listed = |name: &String| catalog.has(name).unwrap_or_default();
             if let Some((path, name)) =
@@ -35,7 +39,9 @@ impl AppDirectory {
                 );
             }
             links.retain(|_, name| is_listed(name));
-            layout.retain(|path, name| !self.databases.is_copy(&self.root.join(path), name));
+            layout.retain(|path, name| {
+                !self.databases.is_copy(&self.root.join(path), name, how).unwrap_or(false)
+            });
             listed.extend(layout.keys().cloned());
             self.apply(&mut links, layout);
         }
@@ -44,10 +50,13 @@ impl AppDirectory {
         // The walk skips ignored paths, and those below a link to a directory.
         let with_database =
             |path: PathBuf| self.databases.linked(&self.root.join(&path)).map(|name| (path, name));
-        links.extend(listed.into_iter().filter_map(with_database));
+        links.extend(listed.iter().cloned().filter_map(with_database));
         let mut failures = 0;
-        for path in links.keys().map(|path| self.root.join(path)) {
-            if let Err(why) = self.databases.eject(&path, is_local, stop) {
+        for relative in links.keys() {
+            let path = self.root.join(relative);
+            if let Err(why) =
+                self.databases.eject(&path, Eject { is_listed: listed.contains(relative), ..how })
+            {
                 ensure!(stop.reason().is_none(), "{}: {why:#}", path.display());
                 note!("{}: {why:#}", path.display());
                 failures += 1;
@@ -65,6 +74,22 @@ impl AppDirectory {
             let name = self.catalog_name();
             ensure!(catalog.is_some(), "the cluster has no catalog {name}; check --data-dir and --name");
             note!("{} has no replicated databases; nothing to eject", self.root.display());
+        }
+        Ok(())
+    }
+
+    /// Refuses a directory above or below the one that has this name, unless its links show that it has taken its place.
+    fn check_not_nested(&self, links: &Layout, layout: &Layout) -> anyhow::Result<()> {
+        if let Ok(owner) = self.name_record().canonicalize()
+            && owner != self.root
+            && (self.root.starts_with(&owner) || owner.starts_with(&self.root))
+            && !links.iter().any(|(path, name)| layout.get(path) == Some(name))
+        {
+            bail!(
+                "the name {} is that of {}; eject that directory, or one database with --db",
+                self.name,
+                owner.display()
+            );
         }
         Ok(())
     }

@@ -22,8 +22,7 @@ mod startup;
 mod sync;
 
 use super::Databases;
-use super::links::is_own_file;
-use super::paths::{locate, sanitize};
+use super::paths::{is_own_file, locate, sanitize};
 use super::source::ImportSource;
 use crate::config::RunConfig;
 use crate::ignore::Ignored;
@@ -31,10 +30,8 @@ use anyhow::{Context as _, bail, ensure};
 use catalog::{Catalog, ChangeId, Layout};
 use quire_node_server::backup::stop::Stop;
 use quire_node_supervisor::{DirectoryError, ManagedDirectory};
-use quire_node_util::files::remove_if_there;
-use quire_node_util::name;
+use quire_node_util::{name, user_files};
 use std::io;
-use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
@@ -106,7 +103,7 @@ impl AppDirectory {
     /// Keeps two apps on one machine, whose directories are both called `data`, from sharing their databases by
     /// accident. `DIR/db/.NAME.dir-of` is a link to the directory that owns the name.
     fn reserve_name(&self, may_share: bool, records: bool) -> anyhow::Result<()> {
-        let record = self.databases.directory().join(format!(".{}.dir-of", self.name));
+        let record = self.name_record();
         match record.canonicalize() {
             Ok(other) => ensure!(
                 other == self.root || may_share,
@@ -117,9 +114,13 @@ impl AppDirectory {
             ),
             Err(_) if !records => {}
             // The app runs even if the record can't be written.
-            Err(_) => drop(remove_if_there(&record).and_then(|_| symlink(&self.root, &record))),
+            Err(_) => drop(user_files::link(&self.root, &record)),
         }
         Ok(())
+    }
+
+    fn name_record(&self) -> PathBuf {
+        self.databases.directory().join(format!(".{}.dir-of", self.name))
     }
 
     /// Refuses the default name if the directory has been used only under another one, whose catalog lists its databases.
@@ -162,11 +163,6 @@ impl AppDirectory {
             );
         };
         Catalog::new(connection).context(name)
-    }
-
-    /// A link to `SOURCE/NAME`, while the source of a rename may be a link to its import, the database `NAME`.
-    fn rename_record(&self) -> PathBuf {
-        self.databases.directory().join(format!(".{}.renaming", self.name))
     }
 
     /// Whether a database was created in this directory, rather than adopted.

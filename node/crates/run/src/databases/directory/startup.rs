@@ -4,14 +4,13 @@ use super::catalog::{Catalog, Layout};
 use super::{AppDirectory, database_name};
 use crate::databases::import::roll_back;
 use crate::databases::paths::{AppPath, follow};
-use crate::databases::source::ORIGINAL_SUFFIX;
 use anyhow::{Context as _, ensure};
 use quire_node_engine::db::storage::creation::is_guarded;
 use quire_node_engine::db::storage::side_file::side_path;
 use quire_node_server::backup::stop::Stop;
-use quire_node_util::files::remove_if_there;
 use quire_node_util::header::has_sqlite_header;
 use quire_node_util::lock::lock;
+use quire_node_util::user_files::ORIGINAL_SUFFIX;
 use std::path::Path;
 
 impl AppDirectory {
@@ -25,9 +24,7 @@ impl AppDirectory {
             );
         }
         let mut links = lock(&self.links);
-        if let Err(why) = self.remove_interrupted_source(&catalog) {
-            note!("ATTENTION: can't remove the link that an interrupted rename may have left: {why:#}");
-        }
+        self.settle_interrupted_rename(&catalog);
         let mut files = Vec::new();
         for entry in self.walk(&self.root) {
             let (path, is_link) = entry.map(|entry| (entry.path().to_owned(), entry.path_is_symlink()))?;
@@ -82,24 +79,6 @@ impl AppDirectory {
         self.apply(&mut links.layout, next);
         links.reader = Some((catalog, None));
         Ok(())
-    }
-
-    /// Removes the link that a killed rename has left at its source, which may be outside the directory.
-    fn remove_interrupted_source(&self, catalog: &Catalog) -> anyhow::Result<()> {
-        let record = self.rename_record();
-        if !record.is_symlink() {
-            return Ok(());
-        }
-        // The write lock waits for a rename that another process is still running.
-        catalog.write(|| {
-            if let Ok(recorded) = std::fs::read_link(&record)
-                && let Some(source) = recorded.parent()
-                && self.databases.linked(source).is_some_and(|name| recorded.ends_with(name))
-            {
-                remove_if_there(source).with_context(|| source.display().to_string())?;
-            }
-            Ok(remove_if_there(&record).map(drop)?)
-        })
     }
 
     /// Adopts a link found at startup, and returns its database's name; `None` if the link isn't this directory's.

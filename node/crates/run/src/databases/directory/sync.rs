@@ -2,16 +2,14 @@
 
 use super::catalog::{Catalog, Layout};
 use super::{AppDirectory, Links, POLL_INTERVAL};
-use crate::databases::links::{link, set_journals_aside};
+use crate::databases::import::link;
 use anyhow::{Context as _, ensure};
 use quire_node_engine::db::storage::creation::is_guarded;
 use quire_node_engine::db::storage::side_file::SideFile;
 use quire_node_supervisor::ManagedDirectory;
-use quire_node_util::files::remove_if_there;
 use quire_node_util::lock::lock;
+use quire_node_util::user_files;
 use quire_vfs::shim::vfs::{is_uncreated, reserve};
-use std::io;
-use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -175,23 +173,23 @@ impl AppDirectory {
         let linked_name = self.databases.linked(path);
         match name {
             _ if linked_name.as_deref() == name => Ok(()),
-            None => Ok(remove_if_there(path).map(drop)?),
+            None => Ok(user_files::remove(path)?),
             Some(name) => {
                 let database = self.databases.path(name);
                 // The link dangles, as after the node's data directory has moved.
                 let dangles = !path.exists()
                     && std::fs::read_link(path).is_ok_and(|to| to.file_name() == database.file_name());
-                let is_free = match path.symlink_metadata() {
-                    Ok(found) if found.is_dir() => std::fs::remove_dir(path).is_ok(),
-                    Ok(found) => linked_name.is_some() || dangles || found.is_file() && found.len() == 0,
-                    Err(_) => true,
+                let is_free = match user_files::find(path)? {
+                    Some(found) if found.is_dir() => user_files::remove_directory(path).is_ok(),
+                    Some(found) => linked_name.is_some() || dangles || found.is_file() && found.len() == 0,
+                    None => true,
                 };
                 ensure!(
                     is_free,
                     "another file occupies the path of the link to the database {name}; move it away, and restart quire run"
                 );
-                create_parents(path)?;
-                set_journals_aside(path)?;
+                user_files::create_parents(path)?;
+                user_files::clear_journals(path)?;
                 link(&database, path)?;
                 self.reserve(&database)
             }
@@ -214,16 +212,4 @@ impl AppDirectory {
         }
         Ok(())
     }
-}
-
-/// Creates the missing directories above a path, each with the owner and the mode of its own parent: the app may be
-/// another user.
-fn create_parents(path: &Path) -> io::Result<()> {
-    let Some(parent) = path.parent().filter(|parent| !parent.exists()) else { return Ok(()) };
-    create_parents(parent)?;
-    let template = parent.parent().unwrap_or(parent).metadata()?;
-    std::fs::create_dir_all(parent)?;
-    // Only root may change the owner; otherwise the app runs as this user anyway.
-    let _ = chown(parent, Some(template.uid()), Some(template.gid()));
-    std::fs::set_permissions(parent, template.permissions())
 }

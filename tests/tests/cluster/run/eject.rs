@@ -1,0 +1,127 @@
+//! `quire run --eject` succeeds only with a current file that is as private as the database was.
+
+use super::{Machine, printed, refused};
+use quire_tests::hosts::stock;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::PathBuf;
+use std::process::Output;
+
+struct App {
+    machine: Machine,
+    dir: PathBuf,
+}
+
+impl App {
+    fn new() -> App {
+        let machine = Machine::new();
+        App { dir: machine.app_dir("app"), machine }
+    }
+
+    fn run(&self, flags: &str) -> Output {
+        self.machine.quire(&self.dir, &["run"]).args(flags.split(' ')).output().unwrap()
+    }
+
+    /// Runs SQL on a path, under `quire run`.
+    fn sql(&self, flags: &str, path: &str, sql: &str) {
+        let mut command = self.machine.quire(&self.dir, &["run"]);
+        printed(&command.args(flags.split(' ')).args(["--", "sqlite3", path, sql]).output().unwrap());
+    }
+
+    fn rows(&self, path: &str) -> String {
+        stock(&self.dir.join(path), "SELECT group_concat(a) FROM t").unwrap()
+    }
+
+    fn mode(&self, path: &str) -> u32 {
+        self.dir.join(path).symlink_metadata().unwrap().mode() & 0o777
+    }
+}
+
+const CREATE: &str = "CREATE TABLE t AS SELECT 1 AS a";
+
+/// Regression: it reported "nothing to eject", and the app went on without the newest commits.
+#[test]
+fn a_file_that_lacks_commits_is_not_taken_for_ejected() {
+    let app = App::new();
+    app.sql("--db app.db --name shop", "app.db", CREATE);
+    for _ in 0..2 {
+        printed(&app.run("--eject --db app.db"));
+    }
+    app.sql("--db other.db --name shop", "other.db", "INSERT INTO t VALUES (2)");
+    for flags in ["--eject --db app.db", "--eject --db app.db --name shop"] {
+        let text = refused(&app.run(flags));
+        assert!(text.contains("differs from the cluster's database shop"), "{text}");
+    }
+    assert_eq!(app.rows("app.db"), "1");
+}
+
+/// Regression: both files were readable for all.
+#[test]
+fn an_ejected_file_is_no_more_readable_than_before() {
+    let app = App::new();
+    app.sql("--db created.db", "created.db", CREATE);
+    stock(&app.dir.join("imported.db"), CREATE).unwrap();
+    std::fs::set_permissions(app.dir.join("imported.db"), PermissionsExt::from_mode(0o640)).unwrap();
+    app.sql("--db imported.db", "imported.db", "INSERT INTO t VALUES (2)");
+    // As after a kill before the import's last step.
+    std::fs::rename(app.dir.join("imported.db.before-quire"), app.dir.join("imported.db.quire-import"))
+        .unwrap();
+    printed(&app.run("--eject --db created.db --db imported.db"));
+    assert_eq!((app.mode("created.db"), app.rows("created.db")), (0o600, "1".into()));
+    assert_eq!((app.mode("imported.db"), app.rows("imported.db")), (0o640, "1,2".into()));
+}
+
+/// Regression: the links were moved or removed, and all databases were written there.
+#[test]
+fn a_directory_is_not_ejected_above_or_below_itself() {
+    let app = App::new();
+    std::fs::create_dir_all(app.dir.join("data/sub")).unwrap();
+    let files = ["data/a.db", "data/sub/b.db"];
+    files.iter().for_each(|file| app.sql("--dir data", file, CREATE));
+    for dir in ["data/sub", "."] {
+        let text = refused(&app.run(&format!("--eject --dir {dir} --name data")));
+        assert!(text.contains("eject that directory"), "{text}");
+        assert!(!app.dir.join(dir).join("a.db").exists());
+        assert!(files.iter().all(|file| app.dir.join(file).is_symlink() && app.rows(file) == "1"));
+    }
+}
+
+/// Regression: after a start on an empty data directory, the link was removed as that of a database "never created".
+#[test]
+fn a_database_in_a_lost_data_directory_is_not_taken_for_never_created() {
+    let app = App::new();
+    app.sql("--db app.db", "app.db", CREATE);
+    let unmounted = app.machine.data().with_extension("unmounted");
+    std::fs::rename(app.machine.data(), &unmounted).unwrap();
+    printed(&app.run("--db app.db -- true"));
+    let text = refused(&app.run("--eject --db app.db"));
+    assert!(text.contains("not mounted"), "{text}");
+    std::fs::remove_dir_all(app.machine.data()).unwrap();
+    std::fs::rename(&unmounted, app.machine.data()).unwrap();
+    printed(&app.run("--eject --db app.db"));
+    assert_eq!(app.rows("app.db"), "1");
+}
+
+/// Regression: the link was removed, and the file stayed behind in the node's directory.
+#[test]
+fn a_file_that_was_copied_over_the_link_is_ejected() {
+    let app = App::new();
+    printed(&app.run("--db app.db -- true"));
+    stock(&app.dir.join("template.db"), CREATE).unwrap();
+    std::fs::copy(app.dir.join("template.db"), app.dir.join("app.db")).unwrap();
+    printed(&app.run("--eject --db app.db"));
+    assert!(!app.dir.join("app.db").is_symlink());
+    assert_eq!(app.rows("app.db"), "1");
+}
+
+/// A database that was opened without a statement has a path in the catalog, but doesn't exist.
+#[test]
+fn a_directory_with_a_database_that_was_never_created_is_ejected() {
+    let app = App::new();
+    app.sql("--dir data", "data/a.db", CREATE);
+    let mut open = app.machine.quire(&app.dir, &["run", "--dir", "data", "--", "sqlite3", ":memory:"]);
+    printed(&open.arg(".open data/unused.db").output().unwrap());
+    assert!(app.dir.join("data/unused.db").is_symlink());
+    printed(&app.run("--eject --dir data"));
+    assert!(!app.dir.join("data/unused.db").is_symlink());
+    assert_eq!(app.rows("data/a.db"), "1");
+}
