@@ -43,6 +43,20 @@ fn a_cluster_is_recovered_from_one_survivor() {
     let why = quire_fails(&["recover", "--data-dir", &dir, "--node-id", "1", YES]);
     assert!(why.contains("belongs to node 3, not to node 1"), "{why}");
 
+    // Regression: root's new files locked the node's user out.
+    if nix::unistd::geteuid().is_root() {
+        let give_to = |user| {
+            for path in [dir.clone(), format!("{dir}/identity")] {
+                std::os::unix::fs::chown(path, Some(user), None).unwrap();
+            }
+        };
+        give_to(65534);
+        let why = quire_fails(&["recover", "--data-dir", &dir, YES]);
+        assert!(why.contains("setpriv --reuid 65534"), "{why}");
+        assert!(!std::path::Path::new(&dir).join("raft/recovered").exists());
+        give_to(0);
+    }
+
     // Dry runs.
     let dry = quire(&["recover", "--data-dir", &dir, "--node-id", "3"]);
     let text = String::from_utf8(dry.stdout).unwrap();

@@ -3,6 +3,7 @@
 //! manifest.
 
 use nix::fcntl::Flock;
+use quire_node_engine::node::access::{Access, AccessError};
 use quire_node_engine::node::directory::{DataDirError, lock};
 use quire_node_engine::node::identity::Identity;
 use quire_node_engine::node::manifest::Manifest;
@@ -56,6 +57,13 @@ impl Survivor {
         if let Some(expected) = node_id.filter(|&id| id != node) {
             return Err(RecoveryError::Directory(format!(
                 "{} belongs to node {node}, not to node {expected}",
+                dir.display()
+            )));
+        }
+        if let Err(AccessError::Root { owner, group, .. }) = Access::check_user(dir) {
+            return Err(RecoveryError::Directory(format!(
+                "{} belongs to user {owner}, whose node could not open the files that root creates. Run this as that \
+                 user: setpriv --reuid {owner} --regid {group} --init-groups quire recover …",
                 dir.display()
             )));
         }
