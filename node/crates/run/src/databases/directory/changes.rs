@@ -47,6 +47,16 @@ impl AppDirectory {
         let (catalog, links) = (self.catalog(claim)?, &mut *lock(&self.links));
         let (from, to) = match paths {
             [from, to] if has_sqlite_header(from) && self.covers(to) => (from, to),
+            [from, to] if from.is_dir() => {
+                let [source, target] = self.directory_records();
+                let result = self.run_and_record(&catalog, links, paths, &mut || {
+                    // The rename runs even if it can't be recorded.
+                    let _ = user_files::link(to, &target).and_then(|()| user_files::link(from, &source));
+                    operation()
+                });
+                let _ = user_files::remove(&source).and_then(|()| user_files::remove(&target));
+                return result;
+            }
             _ => return self.run_and_record(&catalog, links, paths, operation),
         };
         ImportSource::with(from, |source| {
@@ -72,6 +82,28 @@ impl AppDirectory {
     /// A link to `SOURCE/NAME`, while the source of a rename may be a link to its import, the database `NAME`.
     fn rename_record(&self) -> PathBuf {
         self.databases.directory().join(format!(".{}.renaming", self.name))
+    }
+
+    /// Links to the source and the target of a directory that is being renamed.
+    fn directory_records(&self) -> [PathBuf; 2] {
+        ["from", "to"].map(|end| self.databases.directory().join(format!(".{}.renaming-{end}", self.name)))
+    }
+
+    /// Moves a directory back if its rename hasn't committed. Otherwise its links would return without its other files.
+    fn settle_directory_rename(&self, catalog: &Catalog) -> anyhow::Result<()> {
+        let records = self.directory_records();
+        if let [Ok(from), Ok(to)] = records.each_ref().map(std::fs::read_link)
+            && user_files::find(&from)?.is_none()
+            && catalog.layout()?.into_iter().any(|(path, name)| {
+                let path = self.root.join(path);
+                path.strip_prefix(&from).is_ok_and(|rest| self.databases.linked(&to.join(rest)) == Some(name))
+            })
+        {
+            user_files::rename_new(&to, &from)?;
+            user_files::sync_parent(&from)?;
+            note!("moved {} back to {}, as that rename was interrupted", to.display(), from.display());
+        }
+        Ok(records.iter().try_for_each(|record| user_files::remove(record))?)
     }
 
     /// Ends the rename of a file that was imported as `name`. Unless it has committed, the file returns to its source.
@@ -102,11 +134,12 @@ impl AppDirectory {
 
     /// Ends the rename of a killed command. Its source may be outside the directory.
     pub(super) fn settle_interrupted_rename(&self, catalog: &Catalog) {
-        if !self.rename_record().is_symlink() {
+        if !self.rename_record().is_symlink() && !self.directory_records()[0].is_symlink() {
             return;
         }
         // The write lock waits for a rename that another process is still running.
         let settled = catalog.write(|| {
+            self.settle_directory_rename(catalog)?;
             let recorded = std::fs::read_link(self.rename_record()).unwrap_or_default();
             match recorded.parent().zip(recorded.file_name().and_then(|name| name.to_str())) {
                 Some((source, name)) => self.settle_rename(source, name, catalog.has_path(name)?),
