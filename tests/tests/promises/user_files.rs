@@ -7,7 +7,7 @@
 //! - a path that can be opened has all rows of one database;
 //! - if the command has succeeded, or else after it has run again, the paths are as without a fault.
 //!
-//! The short form tries one of the two faults at each point, in turns. `QUIRE_USER_FILES=long` tries both.
+//! `QUIRE_USER_FILES=long` tries both faults at each point, and the short form a sample, which the seed chooses.
 
 use quire_tests::cluster::TestCluster;
 use quire_tests::http::ok;
@@ -21,6 +21,8 @@ use std::process::{Command, Output, Stdio};
 
 /// The mode of the app's files.
 const MODE: u32 = 0o640;
+/// The short form runs one in so many cases. The number is odd, so that both faults occur.
+const SHORT_STRIDE: usize = 7;
 /// What stands for the WAL of a database that was moved away.
 const STRAY_WAL: &str = "the last commits of another database";
 
@@ -184,33 +186,31 @@ fn errors(output: &Output) -> String {
 
 fn walk(scenario: &Scenario) {
     let test = TestCluster::start(1, &[]);
-    for point in 1.. {
-        let both = [Fault::Kill, Fault::Error];
-        let faults = if is_long("QUIRE_USER_FILES") { &both[..] } else { &both[point as usize % 2..][..1] };
-        for &fault in faults {
-            let name = format!("{fault:?}{point}");
-            let app = App { test: &test, dir: test.dir.path().join(&name), name };
-            fs::create_dir(&app.dir).unwrap();
-            (scenario.prepare)(&app);
-            let mut command = app.command(scenario.flags, scenario.script);
-            command.env("QUIRE_FAULT", format!("file.change:{point}"));
-            command.envs((fault == Fault::Error).then_some(("QUIRE_FAULT_EIO", "1")));
-            let output = command.output().unwrap();
-            let mut case = format!("{fault:?} at point {point}:\n{}", errors(&output));
-            let is_reached = case.contains("fault point");
-            assert_eq!(was_killed(output.status), is_reached && fault == Fault::Kill, "{case}");
-            if !output.status.success() {
-                assert!(is_reached, "{case}");
-                app.check_nothing_is_lost(scenario, &case);
-                let again = app.command(scenario.flags, scenario.script).output().unwrap();
-                case += &format!("and again:\n{}", errors(&again));
-                assert!(again.status.success(), "{case}");
-            }
-            app.check_completed(scenario, &case);
-            if !is_reached {
-                println!("{} fault points", point - 1);
-                return assert!(point > scenario.points, "only {} fault points", point - 1);
-            }
+    let stride = if is_long("QUIRE_USER_FILES") { 1 } else { SHORT_STRIDE };
+    let first = (quire_raft::rng::seed() % stride as u64) as usize;
+    let cases = (1..).flat_map(|point: u32| [(point, Fault::Kill), (point, Fault::Error)]);
+    for (point, fault) in cases.skip(first).step_by(stride) {
+        let name = format!("{fault:?}{point}");
+        let app = App { test: &test, dir: test.dir.path().join(&name), name };
+        fs::create_dir(&app.dir).unwrap();
+        (scenario.prepare)(&app);
+        let mut command = app.command(scenario.flags, scenario.script);
+        command.env("QUIRE_FAULT", format!("file.change:{point}"));
+        command.envs((fault == Fault::Error).then_some(("QUIRE_FAULT_EIO", "1")));
+        let output = command.output().unwrap();
+        let mut case = format!("{fault:?} at point {point}:\n{}", errors(&output));
+        let is_reached = case.contains("fault point");
+        assert_eq!(was_killed(output.status), is_reached && fault == Fault::Kill, "{case}");
+        if !output.status.success() {
+            assert!(is_reached, "{case}");
+            app.check_nothing_is_lost(scenario, &case);
+            let again = app.command(scenario.flags, scenario.script).output().unwrap();
+            case += &format!("and again:\n{}", errors(&again));
+            assert!(again.status.success(), "{case}");
+        }
+        app.check_completed(scenario, &case);
+        if !is_reached {
+            return assert!(point > scenario.points, "there is no fault point {point}");
         }
     }
 }
@@ -331,11 +331,11 @@ fn renames_and_deletions_in_a_directory_lose_nothing() {
             app.insert("b.db", 'd');
         },
         flags: "--dir .",
-        script: Some("[ ! -e old/a.db ] || mv -T old new; rm -f b.db"),
+        script: Some("[ -e new ] || mv old new; rm -f b.db"),
         committed: &["ac", "bd"],
         ends: &[("new/a.db", End::Link("ac")), ("old/a.db", End::Missing), ("b.db", End::Missing)],
         has_stray_wal: false,
-        points: 4,
+        points: 10,
     });
 }
 
