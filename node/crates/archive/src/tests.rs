@@ -143,7 +143,11 @@ impl Fixture {
 
     pub(super) async fn restored(&self, point: PointInTime) -> Result<(u64, DbChecksum), String> {
         let dir = tempfile::tempdir().unwrap();
+        // Regression: a restore saved its progress through a file of this name.
+        let neighbor = dir.path().join("a.db.new");
+        std::fs::write(&neighbor, "the user's").unwrap();
         let done = restore(&self.archive.of("app"), point, &dir.path().join("a.db"), &NoProgress).await;
+        assert_eq!(std::fs::read_to_string(neighbor).unwrap(), "the user's");
         done.map(|done| (done.index, done.checksum)).map_err(|error| error.to_string())
     }
 
