@@ -131,31 +131,32 @@ fn transactions_span_statements_on_a_follower() {
     let script = "CREATE TABLE x(a); BEGIN; INSERT INTO x VALUES(1); SELECT count(*) FROM x; ROLLBACK;\n\
         SELECT count(*) FROM x; BEGIN IMMEDIATE; INSERT INTO x VALUES(2); END; SELECT a FROM x;";
     assert_eq!(prints(address, &[], script), "1\n0\n2\n");
-    let ran = shell(address, &[], "BEGIN;\nBEGIN;\nINSERT INTO x VALUES(3);\n");
+    let ran = shell(address, &[], "BEGIN;\nBEGIN;\n");
+    assert!(ran.status == 1 && ran.error.contains("cannot start a transaction within a transaction"), "{ran:?}");
+    let ran = shell(address, &[], "BEGIN;\nINSERT INTO x VALUES(3);\n");
     assert_eq!(ran.status, 1);
-    assert!(ran.error.contains("cannot start a transaction within a transaction"), "{ran:?}");
     assert!(ran.error.contains("the open transaction is rolled back"), "{ran:?}");
-    let ran = shell(address, &[], "COMMIT; ROLLBACK; SELECT count(*) FROM x;");
+    let ran = shell(address, &[], "COMMIT;\nROLLBACK; SELECT 'skipped';\nSELECT count(*) FROM x;");
     assert_eq!((ran.status, &*ran.out), (1, "1\n"), "{ran:?}");
-    // Regression: the DELETE was committed.
-    let ran =
-        shell(address, &[], "SAVEPOINT s; DELETE FROM x; ROLLBACK TO s; ROLLBACK; SELECT count(*) FROM x;");
-    assert_eq!((ran.status, &*ran.out), (1, "1\n"), "{ran:?}");
-    // Regression: the words after BEGIN and ROLLBACK were ignored.
-    for script in [
-        "BEGIN\nINSERT INTO x VALUES(4); DELETE FROM x; COMMIT;",
-        "BEGIN; ROLLBACK s; DELETE FROM x; ROLLBACK;",
+    assert!(ran.error.contains("the rest of the line is skipped"), "{ran:?}");
+    // Regression: the DELETE was committed, and the words after BEGIN and ROLLBACK were ignored.
+    for (script, why) in [
+        ("SAVEPOINT s;\nDELETE FROM x;\nROLLBACK TO s;", "savepoints only work inside a transaction"),
+        ("BEGIN\nINSERT INTO x VALUES(4);\nDELETE FROM x;\nCOMMIT;", "syntax error"),
+        ("BEGIN; ROLLBACK s;\nDELETE FROM x;\nROLLBACK;", "syntax error"),
     ] {
-        let ran = shell(address, &[], &format!("{script} SELECT count(*) FROM x;"));
-        assert!(ran.status == 1 && ran.out == "1\n" && ran.error.contains("syntax error"), "{ran:?}");
+        let ran = shell(address, &[], script);
+        assert!(ran.status == 1 && ran.error.contains(why), "{ran:?}");
+        assert_eq!(prints(address, &[], "SELECT count(*) FROM x;"), "1\n");
     }
-    // After SQLite rolls a transaction back, the script's statements are skipped up to its COMMIT.
+    // After SQLite rolls a transaction back, the script ends at its next write.
     let script = "CREATE TABLE u(a UNIQUE); INSERT INTO u VALUES(1);\nBEGIN; INSERT INTO u VALUES(2);\n\
-        INSERT OR ROLLBACK INTO u VALUES(1);\nINSERT INTO u VALUES(3);\nCOMMIT;\nSELECT count(*) FROM u;";
+        INSERT OR ROLLBACK INTO u VALUES(1);\nINSERT INTO u VALUES(3);\nCOMMIT;\nSELECT 'not reached';";
     let ran = shell(address, &[], script);
-    assert_eq!((ran.status, &*ran.out), (1, "1\n"), "{ran:?}");
+    assert_eq!((ran.status, &*ran.out), (1, ""), "{ran:?}");
     assert!(ran.error.contains("line 3: the transaction is lost"), "{ran:?}");
-    assert!(ran.error.contains("line 4: not run") && ran.error.contains("line 5: nothing was"), "{ran:?}");
+    assert!(ran.error.contains("line 4: not run") && ran.error.contains("after the error near line 3"), "{ran:?}");
+    assert_eq!(prints(address, &[], "SELECT count(*) FROM u;"), "1\n");
 }
 
 #[test]
@@ -296,8 +297,8 @@ fn a_shell_fails_over_when_the_leader_dies() {
     // Starts with a read: a write on the broken connection would have an unknown outcome.
     plain.send("SELECT 'second';\nINSERT INTO x VALUES('kept');\nSELECT count(*) FROM x WHERE a='kept';\n");
     assert_eq!((plain.read_line(), plain.read_line()), ("second".into(), "1".into()));
-    open.send("INSERT INTO x VALUES('lost');\nINSERT INTO x VALUES('not run');\nROLLBACK;\n");
-    open.send("SELECT count(*) FROM x WHERE a IN ('lost', 'not run');\n");
+    open.send("INSERT INTO x VALUES('lost');\nSELECT 'not run';\nROLLBACK;\n");
+    open.send("SELECT count(*) FROM x WHERE a = 'lost';\n");
     assert_eq!(open.read_line(), "0");
     for (session, status, expected) in
         [(plain, 0, vec!["now at"]), (open, 1, vec!["line 4: the transaction is lost", "line 5: not run"])]

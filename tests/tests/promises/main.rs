@@ -4,6 +4,7 @@
 //! These tests need no other program than `sqlite3`. The programs beside this one go further, and take longer.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+mod shell;
 mod user_files;
 
 use quire_tests::admin::quire_json;

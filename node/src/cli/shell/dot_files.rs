@@ -79,6 +79,7 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellErr
     let (has_former_flag, operands) = extract_flag(&operands, "--replace");
     let should_replace = is_forced || has_former_flag;
     let [file] = operands.as_slice() else { return usage_error() };
+    shell.check_not_diverged()?;
     shell.session.check_not_historical(".restore")?;
     shell.session.check_no_transaction(".restore")?;
     if let Server::Other(server) = shell.session.nodes.detect_server()?

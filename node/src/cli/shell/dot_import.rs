@@ -10,6 +10,7 @@ use quire_node_server::backup::input::Input;
 use std::path::Path;
 
 pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
+    shell.check_not_diverged()?;
     shell.session.check_not_historical(".import")?;
     shell.session.check_no_transaction(".import")?;
     let mut separator = None;

@@ -5,11 +5,14 @@ use std::io;
 
 #[derive(Debug, thiserror::Error)]
 pub(in crate::cli) enum ShellError {
-    /// The server's error for a statement, or the shell's for a command.
+    /// An error that SQLite reports for this statement on any copy of the database.
+    #[error("{0}")]
+    Sql(String),
+    /// Any other error of the server, or of the shell.
     #[error("{0}")]
     Message(String),
-    #[error("{0}: a transaction is open; COMMIT or ROLLBACK first")]
-    InTransaction(String),
+    #[error("not run, nor is the rest: a script doesn't write after {0}")]
+    Diverged(String),
     #[error("interrupted{0}")]
     Interrupted(&'static str),
     #[error("writing the results: {0}")]

@@ -24,6 +24,8 @@ pub(super) struct InputBuffer {
     pub(super) lines: u64,
     /// The line on which the open statement begins.
     pub(super) start_line: u64,
+    /// Whether statements are discarded until a line ends between two of them.
+    is_skipping: bool,
 }
 
 impl InputBuffer {
@@ -51,13 +53,15 @@ impl InputBuffer {
                 self.add(&line[from..=at]);
                 from = at + 1;
                 let text = std::mem::take(&mut self.text);
-                items.push(InputItem { is_dot: false, text, line: self.start_line });
+                if !self.is_skipping {
+                    items.push(InputItem { is_dot: false, text, line: self.start_line });
+                }
             }
         }
         self.splitter.feed(b'\n');
         self.add(&line[from..]);
         if self.splitter.is_between_statements() {
-            self.text.clear();
+            self.clear();
         } else if !self.text.is_empty() {
             self.text.push('\n');
         }
@@ -77,6 +81,13 @@ impl InputBuffer {
         !self.text.is_empty()
     }
 
+    /// Discards the open statement once it is complete, and those that follow it on its last line. `sqlite3` would run them
+    /// together with the current line. Returns whether one is open.
+    pub(super) fn skip_open_statement(&mut self) -> bool {
+        self.is_skipping = self.is_open();
+        self.is_skipping
+    }
+
     /// The delimiter that must be closed before a semicolon can end the statement: a quote, or the end of a
     /// comment.
     pub(super) fn pending_delimiter(&self) -> &'static str {
@@ -86,13 +97,15 @@ impl InputBuffer {
     /// Takes the unterminated statement at the end of the input.
     pub(super) fn rest(&mut self) -> Option<InputItem> {
         let (text, line) = (std::mem::take(&mut self.text), self.start_line);
-        self.splitter = Splitter::default();
-        (!text.trim().is_empty()).then_some(InputItem { is_dot: false, text, line })
+        let is_wanted = !self.is_skipping && !text.trim().is_empty();
+        self.clear();
+        is_wanted.then_some(InputItem { is_dot: false, text, line })
     }
 
     pub(super) fn clear(&mut self) {
         self.text.clear();
         self.splitter = Splitter::default();
+        self.is_skipping = false;
     }
 }
 

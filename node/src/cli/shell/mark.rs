@@ -6,8 +6,13 @@ use unicode_width::UnicodeWidthStr;
 /// Characters of a line that are shown before and after the error.
 const CONTEXT_CHARS: usize = 36;
 
+/// The error, followed by its position in `sql` if that is known.
+pub(super) fn append(sql: &str, error: String) -> String {
+    mark(sql, &error).map(|position| format!("{error}\n{position}")).unwrap_or(error)
+}
+
 /// The line of `sql` with the error, and a caret below it; `None` if the position is unknown.
-pub(super) fn mark(sql: &str, error: &str) -> Option<String> {
+fn mark(sql: &str, error: &str) -> Option<String> {
     let at = syntax_error_offset(sql, error).or_else(|| name_offset(sql, error))?;
     let (before, after) = sql.split_at_checked(at)?;
     let before = before.rsplit('\n').next().unwrap_or_default();

@@ -3,6 +3,11 @@
 //! `input` splits lines into statements and dot commands. `session` sends each statement to a reachable node
 //! (`nodes`), and streams the rows of the response (`reply`) to a printer (`mode`, `table`), which writes to
 //! `output`. At a terminal, `editor` reads the lines, with history and completion.
+//!
+//! An error skips the rest of its line, as in `sqlite3`. A script, whether from a pipe, `.read` or the arguments, then
+//! continues to write only if the database is certain to be as `sqlite3` would have left it: SQLite itself refused the
+//! statement, outside a transaction. Otherwise the script has *diverged*. Its open transaction is rolled back, and its
+//! next write ends it, as that may be a `DELETE` that relies on what has failed.
 
 mod aliases;
 mod cell;
@@ -57,6 +62,8 @@ use std::time::Instant;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Flow {
     Continue,
+    /// Skips the rest of the line, up to the first line that ends between two statements.
+    SkipLine,
     /// Stops reading the current input.
     Stop,
     /// Ends the shell with this exit status.
@@ -75,8 +82,10 @@ struct Shell {
     output: ShellOutput,
     /// Whether the shell reads from a terminal.
     is_interactive: bool,
-    /// Whether the statements are the command's arguments.
+    /// Whether the statements are the command's arguments, where `sqlite3` stops at any error.
     has_sql_arguments: bool,
+    /// Why the running script may not write any more.
+    divergence: Option<String>,
     /// Whether the shell exits at the first error.
     bails_on_error: bool,
     prints_changes: bool,
@@ -101,7 +110,7 @@ pub fn run(args: &ShellArgs) -> anyhow::Result<ExitCode> {
         shell.has_sql_arguments = true;
         let mut flow = Flow::Continue;
         for text in sql {
-            if flow == Flow::Continue {
+            if matches!(flow, Flow::Continue | Flow::SkipLine) {
                 flow = shell.run_input(&mut text.as_bytes(), None);
             }
         }
@@ -183,12 +192,9 @@ fn at_prompt(shell: &Rc<RefCell<Shell>>) -> anyhow::Result<Flow> {
                 }
                 let mut shell = shell.borrow_mut();
                 shell.session.nodes.reset_after_interrupt();
-                for item in items {
-                    match shell.run_item(&item, None) {
-                        Flow::Continue => {}
-                        Flow::Stop => break,
-                        quit => return Ok(quit),
-                    }
+                shell.divergence = None;
+                if let quit @ Flow::Quit(_) = shell.run_line(&items, &mut buffer, None) {
+                    return Ok(quit);
                 }
                 shell.session.nodes.reset_after_interrupt();
             }
@@ -243,6 +249,7 @@ impl Shell {
             output,
             is_interactive,
             has_sql_arguments: false,
+            divergence: None,
             bails_on_error: args.bail,
             prints_changes: is_interactive,
             has_failed: false,
@@ -307,18 +314,33 @@ impl Shell {
                     );
                 }
             };
-            for item in items {
-                let flow = self.run_item(&item, name);
-                if flow != Flow::Continue {
-                    return flow;
-                }
+            let flow = self.run_line(&items, &mut buffer, name);
+            if flow != Flow::Continue {
+                return flow;
             }
             // Discover the other nodes while the current node is reachable. SQL given as arguments skips this step.
             if name.is_some() {
                 self.session.nodes.discover_once();
             }
         }
-        buffer.rest().map_or(Flow::Continue, |item| self.run_item(&item, name))
+        self.run_line(buffer.rest().as_slice(), &mut buffer, name)
+    }
+
+    /// Runs the items that a line of `buffer` has completed.
+    fn run_line(&mut self, items: &[InputItem], buffer: &mut InputBuffer, input: Option<&str>) -> Flow {
+        for (at, item) in items.iter().enumerate() {
+            match self.run_item(item, input) {
+                Flow::Continue => {}
+                Flow::SkipLine => {
+                    if buffer.skip_open_statement() || at + 1 < items.len() {
+                        eprintln!("quire: the rest of the line is skipped");
+                    }
+                    break;
+                }
+                flow => return flow,
+            }
+        }
+        Flow::Continue
     }
 
     fn run_item(&mut self, item: &InputItem, input: Option<&str>) -> Flow {
@@ -345,37 +367,63 @@ impl Shell {
         };
         eprintln!("Error{location}: {}", visible(&error.to_string()));
         self.has_failed = true;
-        // SQLite's shell would run the command, or stop. Here the rest, such as a DELETE, would be committed alone.
-        if matches!(error, ShellError::InTransaction(_)) && !self.may_ask() || self.has_sql_arguments {
+        let is_like_sqlite3 =
+            matches!(error, ShellError::Sql(_)) && !self.session.is_in_transaction() && !self.has_sql_arguments;
+        if !is_like_sqlite3 && !self.may_ask() {
             self.session.abort(&error.to_string());
+            self.diverge(format!("the error{location}"));
         }
         match error {
             _ if self.bails_on_error => Flow::Quit(1),
-            ShellError::Interrupted(_) => Flow::Stop,
-            _ => Flow::Continue,
+            ShellError::Interrupted(_) | ShellError::Diverged(_) => Flow::Stop,
+            _ => Flow::SkipLine,
         }
     }
 
+    /// Refuses the later writes of the running script, if there is one.
+    fn diverge(&mut self, after: String) {
+        if !self.may_ask() {
+            self.divergence.get_or_insert(after);
+        }
+    }
+
+    fn check_not_diverged(&self) -> Result<(), ShellError> {
+        self.divergence.clone().map_or(Ok(()), |after| Err(ShellError::Diverged(after)))
+    }
+
     fn run_statement(&mut self, sql: &str) -> Result<(), ShellError> {
+        let kind = kind(sql);
+        if kind.may_write() {
+            self.check_not_diverged()?;
+        }
+        let loses_objects =
+            kind == StatementKind::Commit && !self.may_ask() && self.session.has_temporary_objects()?;
         let began = Instant::now();
         let mut printer = Printer::new(&self.style, &mut self.output);
         let ran = self.session.run(sql, &[], &mut printer);
         let ended = printer.end(ran.is_ok());
-        let kind = kind(sql);
         let summary = ran.map_err(|error| match error {
-            ShellError::Message(why) if self.is_interactive => {
-                let location = mark::mark(sql, &why).map(|location| format!("\n{location}"));
-                ShellError::Message(why + &location.unwrap_or_default())
+            ShellError::Message(why) if sql.contains("writable_schema") => {
+                ShellError::Message(why + "; load a dump with .restore FILE")
             }
+            ShellError::Message(why) if self.is_interactive => ShellError::Message(mark::append(sql, why)),
+            ShellError::Sql(why) if self.is_interactive => ShellError::Sql(mark::append(sql, why)),
             error => error,
         })?;
         ended?;
-        if let Some(what) = statement::connection_scoped(sql)
+        if let Some(state) = statement::connection_scoped(sql)
             && self.session.uses_connection_per_statement()
         {
+            let what = state.what;
             eprintln!(
                 "quire: {what} lasts as long as its statement, because each statement uses a new connection"
             );
+            if state.affects_writes {
+                self.diverge(format!("it has lost {what}; put that into a transaction with its uses"));
+            }
+        }
+        if loses_objects {
+            self.diverge("it has lost a temporary object at a COMMIT; drop that before".into());
         }
         if self.prints_changes && kind == StatementKind::Write && summary.rows == 0 {
             let (changes, id) = (summary.rows_affected, summary.last_insert_id);

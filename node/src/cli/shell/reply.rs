@@ -31,6 +31,8 @@ pub(super) struct ReplySummary {
     pub(super) time: Option<f64>,
     /// Error of the statement or the request.
     pub(super) error: Option<String>,
+    /// The code of the statement's error.
+    pub(super) code: Option<String>,
 }
 
 /// Error while reading a response.
@@ -129,7 +131,8 @@ seed! { Document, "a response",
         while let Some(key) = map.next_key::<String>()? {
             match key.as_str() {
                 "results" => map.next_value_seed(Results(self.0))?,
-                "error" => self.0.summary.error = map.next_value()?,
+                // The request's own error overrides the statement's.
+                "error" => (self.0.summary.error, self.0.summary.code) = (map.next_value()?, None),
                 _ => drop(map.next_value::<IgnoredAny>()?),
             }
         }
@@ -160,6 +163,7 @@ seed! { StatementResult, "a result",
                 "rows_affected" => state.summary.rows_affected = map.next_value()?,
                 "time" => state.summary.time = Some(map.next_value()?),
                 "error" => state.summary.error = map.next_value()?,
+                "code" => state.summary.code = map.next_value()?,
                 _ => drop(map.next_value::<IgnoredAny>()?),
             }
         }

@@ -10,11 +10,11 @@ use super::error::ShellError;
 use super::nodes::{NodeRequest, Nodes, Server, describe_error, error_message, version_of, was_not_sent};
 use super::pinned::PinnedState;
 use super::reply::{self, CollectedRows, ReplyError, ReplySummary, Rows};
-use super::statement::{StatementKind, kind, unexpected_word};
+use super::statement::{StatementKind, history_function, kind, unexpected_word};
 use crate::cli::backup::escape;
 use crate::cli::client::{Client, unauthorized_message};
 use crate::cli::database::{self, MAIN};
-use quire_node_server::sql::MAX_BODY;
+use quire_node_server::sql::{MAX_BODY, SQL_ERROR_CODE};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use ureq::{Body, http::Response};
@@ -154,14 +154,25 @@ impl ShellSession {
 
     /// Whether each statement runs on its own connection.
     pub(super) fn uses_connection_per_statement(&self) -> bool {
-        matches!(self.transaction, Transaction::None) && self.nodes.server == Server::Quire
+        !self.is_in_transaction() && self.nodes.server == Server::Quire
+    }
+
+    /// Whether a transaction is open or lost.
+    pub(super) fn is_in_transaction(&self) -> bool {
+        !matches!(self.transaction, Transaction::None)
+    }
+
+    /// Whether an open transaction has temporary objects, which end with it.
+    pub(super) fn has_temporary_objects(&mut self) -> Result<bool, ShellError> {
+        Ok(matches!(self.transaction, Transaction::Open { .. })
+            && !self.rows("SELECT 1 FROM temp.sqlite_schema LIMIT 1", &[])?.0.is_empty())
     }
 
     /// Refuses a command while a transaction is open, as the command could deadlock with the transaction.
     pub(super) fn check_no_transaction(&self, command: &str) -> Result<(), ShellError> {
         match self.transaction {
             Transaction::None => Ok(()),
-            _ => Err(ShellError::InTransaction(command.to_owned())),
+            _ => Err(ShellError::Message(format!("{command}: a transaction is open; COMMIT or ROLLBACK first"))),
         }
     }
 
@@ -225,6 +236,15 @@ impl ShellSession {
             }
             _ => self.resolve(kind == StatementKind::Read && self.level == "none")?,
         }
+        if kind == StatementKind::Write
+            && !self.is_in_transaction()
+            && let Some(function) = history_function(sql)
+            && *self.nodes.detect_server()? == Server::Quire
+        {
+            return Err(ShellError::Message(format!(
+                "{function}() would be 0, as each statement uses a new connection; put both statements into a transaction"
+            )));
+        }
         let statement: Vec<Value> = std::iter::once(json!(sql)).chain(params.iter().cloned()).collect();
         let body = json!([statement]).to_string();
         // A node would close the connection while the body is being sent.
@@ -247,13 +267,7 @@ impl ShellSession {
                 self.request(&parameters, &body, kind == StatementKind::Read)?
             }
         };
-        self.read(response, kind, rows).map_err(|error| match (&error, &self.transaction) {
-            // The node has recognized a statement that `kind` hasn't.
-            (ShellError::Message(why), Transaction::None) if why == NEEDS_TRANSACTION => {
-                self.fail_to_begin(error)
-            }
-            _ => error,
-        })
+        self.read(response, kind, rows)
     }
 
     /// Runs statements outside a transaction, on any reachable node.
@@ -312,7 +326,7 @@ impl ShellSession {
         rows: &mut dyn Rows,
     ) -> Result<ReplySummary, ShellError> {
         if !response.status().is_success() {
-            return Err(ShellError::Message(adapt_advice(error_message(response))));
+            return Err(ShellError::Message(error_message(response)));
         }
         let summary = match reply::read(response.into_body().into_reader(), rows) {
             Ok(summary) => summary,
@@ -328,7 +342,8 @@ impl ShellSession {
             }
         };
         match summary.error {
-            Some(error) => Err(ShellError::Message(adapt_advice(error))),
+            Some(error) if summary.code.as_deref() == Some(SQL_ERROR_CODE) => Err(ShellError::Sql(error)),
+            Some(error) => Err(ShellError::Message(error)),
             None => Ok(summary),
         }
     }
@@ -413,7 +428,7 @@ impl ShellSession {
         why
     }
 
-    /// Rolls back an open transaction that lacks a statement for a reason other than SQLite's error, and marks it as lost.
+    /// Rolls back an open transaction that lacks a statement, and marks it as lost.
     pub(super) fn abort(&mut self, why: &str) {
         if matches!(self.transaction, Transaction::Open { .. }) {
             // If this fails, the transaction times out.
@@ -486,7 +501,7 @@ impl ShellSession {
 
     fn commit(&mut self) -> Result<(), ShellError> {
         let (id, address) = match std::mem::replace(&mut self.transaction, Transaction::None) {
-            Transaction::None => return Err(ShellError::message("cannot commit - no transaction is active")),
+            Transaction::None => return Err(ShellError::Sql("cannot commit - no transaction is active".into())),
             Transaction::Lost(why) => {
                 return Err(ShellError::Message(format!(
                     "nothing was committed: the transaction was lost: {why}"
@@ -512,7 +527,7 @@ impl ShellSession {
 
     fn rollback(&mut self) -> Result<(), ShellError> {
         match std::mem::replace(&mut self.transaction, Transaction::None) {
-            Transaction::None => Err(ShellError::message("cannot rollback - no transaction is active")),
+            Transaction::None => Err(ShellError::Sql("cannot rollback - no transaction is active".into())),
             Transaction::Lost(_) => Ok(()),
             // If the transaction or its node is gone, it is rolled back in any case.
             Transaction::Open { id, address } => self.end(id, &address, "rollback").map(drop),
@@ -552,22 +567,6 @@ impl ShellSession {
         }
         was_open
     }
-}
-
-/// Rewrites an error's advice about an HTTP parameter to name the equivalent shell command.
-fn adapt_advice(error: String) -> String {
-    if error.starts_with("transactions can't be begun or ended by a statement") {
-        return NEEDS_TRANSACTION.into();
-    }
-    for (http_advice, shell_advice) in [
-        ("; name one with the parameter db", "; .db NAME switches to another one"),
-        ("; to write, leave out at=", "; to write, start a shell without --at"),
-    ] {
-        if let Some(why) = error.strip_suffix(http_advice) {
-            return format!("{why}{shell_advice}");
-        }
-    }
-    error
 }
 
 /// Whether the error means that the transaction is still running a statement, and remains usable.

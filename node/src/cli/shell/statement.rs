@@ -25,6 +25,12 @@ pub(super) enum StatementKind {
     Write,
 }
 
+impl StatementKind {
+    pub(super) fn may_write(self) -> bool {
+        matches!(self, Self::Begin | Self::Savepoint | Self::Schema | Self::Write)
+    }
+}
+
 /// What a statement does, by its first words.
 pub(super) fn kind(sql: &str) -> StatementKind {
     let mut words = words(sql.trim_start_matches(BOM));
@@ -59,20 +65,38 @@ pub(super) fn unexpected_word(sql: &str) -> Option<String> {
     rest.next().map(Word::name)
 }
 
-/// If a statement creates connection-scoped state, returns a description of that state. Outside a transaction, each
-/// statement has its own connection.
-pub(super) fn connection_scoped(sql: &str) -> Option<&'static str> {
-    let words: Vec<Word<'_>> = words(sql).take(6).collect();
+/// State that ends with its connection. Outside a transaction, each statement has its own.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct ConnectionState {
+    pub(super) what: &'static str,
+    /// Whether later statements may write something else without it.
+    pub(super) affects_writes: bool,
+}
+
+/// The function by which a statement asks its connection about earlier statements, if any.
+pub(super) fn history_function(sql: &str) -> Option<String> {
+    let calls = words(sql).zip(words(sql).skip(1)).zip(words(sql).skip(2));
+    let mut names = calls.filter(|((_, open), close)| (*open, *close) == (Word::Symbol(b'('), Word::Symbol(b')')));
+    let ((name, _), _) = names.find(|((name, _), _)| is_any(*name, &["last_insert_rowid", "changes"]))?;
+    Some(name.name())
+}
+
+/// The state that a statement creates in its connection, if any.
+pub(super) fn connection_scoped(sql: &str) -> Option<ConnectionState> {
+    let words: Vec<Word<'_>> = words(sql).take(9).collect();
     let is = |at: usize, keywords: &[&str]| words.get(at).is_some_and(|word| is_any(*word, keywords));
-    if is(0, &["create"]) && is(1, &["temp", "temporary"]) {
-        return Some("a temporary object");
+    let is_in_temp = |pair: &[Word<'_>]| pair[0].name().eq_ignore_ascii_case("temp") && pair[1] == Word::Symbol(b'.');
+    if is(0, &["create"]) && (is(1, &["temp", "temporary"]) || words.windows(2).any(is_in_temp)) {
+        return Some(ConnectionState { what: "a temporary object", affects_writes: true });
     }
     let at = if words.get(2) == Some(&Word::Symbol(b'.')) { 3 } else { 1 };
     // Turning a setting off needs no warning, as off is the default.
     let sets = is(0, &["pragma"])
         && matches!(words.get(at + 1), Some(Word::Symbol(b'=' | b'(')))
         && !is(at + 2, &["off", "no", "false", "0"]);
-    (sets && words.get(at).is_some_and(|name| is_setting_pragma(&name.name()))).then_some("a setting")
+    // The node refuses the other settings that affect writes.
+    let state = ConnectionState { what: "a setting", affects_writes: is(at, &["legacy_alter_table"]) };
+    (sets && words.get(at).is_some_and(|name| is_setting_pragma(&name.name()))).then_some(state)
 }
 
 fn is_any(word: Word<'_>, keywords: &[&str]) -> bool {
@@ -117,9 +141,11 @@ mod tests {
     fn connection_scoped_statements_are_recognized() {
         for sql in ["PRAGMA foreign_keys=ON;", "pragma main.foreign_keys ( 1 )", "PRAGMA busy_timeout = 100"]
         {
-            assert_eq!(connection_scoped(sql), Some("a setting"), "{sql}");
+            assert_eq!(connection_scoped(sql).unwrap().what, "a setting", "{sql}");
         }
-        assert_eq!(connection_scoped("CREATE /**/ TEMP TABLE t(a);"), Some("a temporary object"));
+        for sql in ["CREATE /**/ TEMP TABLE t(a);", "CREATE TABLE IF NOT EXISTS \"temp\".t(a)", "PRAGMA legacy_alter_table=1"] {
+            assert!(connection_scoped(sql).unwrap().affects_writes, "{sql}");
+        }
         for sql in [
             "PRAGMA foreign_keys;",
             "PRAGMA foreign_keys=OFF;",

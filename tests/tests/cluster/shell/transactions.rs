@@ -64,14 +64,6 @@ fn a_statement_that_the_shell_misreads_or_refuses_commits_nothing() {
     }
 }
 
-/// Regression: the rows were in neither table. SQLite's shell stops at the first error in its arguments.
-#[test]
-fn an_error_in_the_arguments_loses_their_transaction() {
-    let (_test, address) = start();
-    let ran = shell(&address, &["BEGIN; INSERT INTO typo SELECT * FROM t; DELETE FROM t; COMMIT"], "");
-    assert_eq!((ran.status, &*prints(&address, &[], COUNT)), (1, "1\n"), "{ran:?}");
-}
-
 /// Regression: `.quit` exited with 0.
 #[test]
 fn quit_reports_an_earlier_error_and_an_open_transaction() {
@@ -85,10 +77,10 @@ fn quit_reports_an_earlier_error_and_an_open_transaction() {
 #[test]
 fn a_proxys_error_loses_the_transaction() {
     let (_test, address) = start();
-    let script = "BEGIN; INSERT INTO u SELECT * FROM t; DELETE FROM t; COMMIT;";
+    let script = "BEGIN;\nINSERT INTO u SELECT * FROM t;\nDELETE FROM t;\nCOMMIT;";
     for status in [429, 503] {
         let ran = shell(&start_proxy(&address, "INSERT", status), &[], script);
-        assert!(ran.status == 1 && ran.error.contains("nothing was committed"), "{ran:?}");
+        assert!(ran.status == 1 && ran.error.contains("the transaction is lost"), "{ran:?}");
         assert_eq!(prints(&address, &[], COUNT), "1\n");
     }
     let ran = shell(&start_proxy(&address, "/commit", 502), &[], script);

@@ -4,7 +4,6 @@
 
 use super::batch::{BeginError, CommitResult, WriteConnection};
 use super::connect::shrink_caches;
-use super::ffi;
 use super::guard::{Cancellation, SqlOrigin};
 use super::request::Request;
 use super::run;
@@ -238,7 +237,6 @@ fn run_statements(
     let began = Instant::now();
     let limit = request.db_timeout.map_or(until, |timeout| until.min(began + timeout));
     let mut json = run::begin(&request.output);
-    ffi::reset_last_rowid(&open.connection);
     for statement in &request.statements {
         let ran =
             open.run_statement(request, statement, SqlOrigin::Exclusive, (limit, cancellation), &mut json);

@@ -4,7 +4,7 @@
 //! `columns`, `types`, `values`, or with `associative` `types` as a map and `rows` as objects. An error
 //! replaces the result; after the first row, it follows the rows.
 
-use super::MAX_RESULT_BYTES;
+use super::{MAX_RESULT_BYTES, SQL_ERROR_CODE};
 use super::bindings::{Bindings, Param};
 use super::ffi;
 use super::guard::Guard;
@@ -71,6 +71,8 @@ pub(crate) struct Failure {
     pub message: String,
     /// SQLite's error code.
     pub code: Option<ErrorCode>,
+    /// SQLite would report the error on any copy of the database: it doesn't come from a limit or a fault of the node.
+    is_in_sql: bool,
     /// The error is already in the results, after the statement's rows.
     pub(super) is_reported: bool,
     /// The statement's changes couldn't be rolled back, so its transaction must not commit.
@@ -166,7 +168,13 @@ impl Runner<'_> {
         if let Err(failure) = &ran
             && !failure.is_reported
         {
-            write_error(json, &failure.message);
+            json.begin_object();
+            json.error(&failure.message);
+            if failure.is_in_sql && self.output.exact {
+                json.key("code");
+                json.string(SQL_ERROR_CODE);
+            }
+            json.end_object();
         }
         ran
     }
@@ -453,6 +461,10 @@ impl Runner<'_> {
     fn failure(&self, error: Error) -> Failure {
         let code = error.sqlite_error_code();
         let denial = self.guard.take_denial();
+        let is_in_sql = denial.is_none()
+            && (matches!(error, Error::SqlInputError { error, .. } if error.code == ErrorCode::Unknown)
+                // rusqlite's name for SQLITE_ERROR is `Unknown`.
+                || matches!(code, Some(ErrorCode::Unknown | ErrorCode::ConstraintViolation | ErrorCode::TypeMismatch)));
         let message = match (denial, code, error) {
             (Some(why), _, _) => why,
             (
@@ -471,7 +483,7 @@ impl Runner<'_> {
             (_, _, Error::SqlInputError { msg, .. }) => msg,
             (_, _, error) => error.to_string(),
         };
-        Failure { code, ..Failure::new(message) }
+        Failure { code, is_in_sql, ..Failure::new(message) }
     }
 
     fn timeout_failure(&self) -> Failure {
@@ -491,7 +503,7 @@ impl Failure {
     }
 
     pub(super) fn new(message: impl Into<String>) -> Failure {
-        Failure { message: message.into(), code: None, is_reported: false, aborts_transaction: false }
+        Failure { message: message.into(), code: None, is_in_sql: false, is_reported: false, aborts_transaction: false }
     }
 
     /// Records the result of rolling back the failed statement's changes.

@@ -698,7 +698,7 @@ impl Service {
     }
 
     async fn read_historical(&self, context: RequestContext<'_>, point: PointInTime) -> Reply {
-        const READ_ONLY: &str = "a historical state can't be changed; to write, leave out at=";
+        const READ_ONLY: &str = "a historical state can't be changed; to write, leave out at= or --at";
         let RequestContext { node, request, options, .. } = context;
         if request.kind == Kind::Execute {
             return Reply::bad_request(READ_ONLY);

@@ -1,0 +1,277 @@
+//! `quire shell` against `sqlite3`, with random scripts that are given by a pipe, by `.read` and as arguments.
+//!
+//! The shell never deletes a row that `sqlite3` keeps, and if it exits 0, both databases are equal. A piped dump is
+//! restored completely, or changes nothing. `QUIRE_SHELL=long` runs more scripts.
+
+use quire_raft::rng::{Rng, seed};
+use quire_tests::cluster::TestCluster;
+use quire_tests::hosts::{Program, stock};
+use quire_tests::http::post;
+use quire_tests::{is_long, programs};
+use serde_json::json;
+use std::path::PathBuf;
+use std::process::{Command, Output, Stdio};
+
+/// The rows whose tag is `old1` to `old4` are the user's. Scripts move them between tables, and never recreate them.
+const SETUP: &str = "DROP TABLE IF EXISTS t; DROP TABLE IF EXISTS archive; DROP TABLE IF EXISTS keep; DROP TABLE IF EXISTS extra;
+    CREATE TABLE t(id INTEGER PRIMARY KEY, tag TEXT UNIQUE); CREATE TABLE archive(id, tag UNIQUE); CREATE TABLE keep(id);
+    INSERT INTO t VALUES (1, 'old1'), (2, 'old2'), (3, 'old3'), (4, 'old4'); INSERT INTO keep VALUES (1), (2);";
+
+/// Runs of statements. `$` is a random id.
+const VALID: &[&[&str]] = &[
+    &["DELETE FROM t WHERE id = $"],
+    &["DELETE FROM t WHERE id NOT IN keep"],
+    &["INSERT INTO keep VALUES (3), (4)"],
+    &["INSERT OR IGNORE INTO archive SELECT * FROM t WHERE id <= $", "DELETE FROM t WHERE id <= $"],
+    &["INSERT OR REPLACE INTO t(tag) VALUES ('new; --\n.quit\n$')"],
+    &["UPDATE keep SET id = id + 1 WHERE id = $ RETURNING id"],
+    &["SELECT count(*) FROM t"],
+    &["CREATE TABLE IF NOT EXISTS extra(a)"],
+    &[
+        "CREATE TRIGGER IF NOT EXISTS saved BEFORE DELETE ON t BEGIN\nINSERT OR IGNORE INTO archive VALUES (old.id, old.tag);\nEND",
+    ],
+    &["INSERT OR REPLACE INTO t(tag) VALUES ('parent')", "INSERT INTO keep VALUES (last_insert_rowid())"],
+];
+/// Statements that SQLite refuses, at least in some states.
+const INVALID: &[&[&str]] = &[
+    &["INSERT INTO archiv SELECT * FROM t", "DELETE FROM t"],
+    &["INSERT INTO archive SELECT * FORM t", "DELETE FROM t WHERE id = $"],
+    &["INSERT INTO t VALUES ($, 'twice')"],
+    &["INSERT OR FAIL INTO archive VALUES (8, 'a$'), (9, 'a$')"],
+    &["INSERT OR ROLLBACK INTO t VALUES ($, 'twice')"],
+    &["SELECT nope"],
+    &["CREATE TABLE keep(id)"],
+    &["BEGIN"],
+    &["BEGIN WORK"],
+    &["COMMIT"],
+    &["ROLLBACK"],
+    &["RELEASE s"],
+    &["ROLLBACK TO s"],
+];
+/// Statements that `sqlite3` runs, and that need one connection or are refused over HTTP.
+const LOCAL: &[&[&str]] = &[
+    &["CREATE TEMP TABLE c$ AS SELECT * FROM t", "DELETE FROM t", "INSERT INTO t SELECT * FROM c$"],
+    &["CREATE TABLE IF NOT EXISTS temp.t(id, tag)", "DELETE FROM t", "DROP TABLE temp.t"],
+    &["CREATE TEMP TABLE IF NOT EXISTS t(id INTEGER PRIMARY KEY, tag)"],
+    &[
+        "ATTACH '' AS o$",
+        "CREATE TABLE o$.c AS SELECT * FROM t",
+        "DELETE FROM t",
+        "INSERT INTO t SELECT * FROM o$.c",
+    ],
+    &["PRAGMA case_sensitive_like = ON", "DELETE FROM t WHERE tag LIKE 'OLD%'"],
+];
+/// What follows a statement's semicolon.
+const SEPARATORS: &[&str] = &[
+    " ",
+    " ",
+    " ",
+    "\n",
+    "\n",
+    "\n",
+    "\r\n",
+    " -- DELETE FROM t;\n",
+    " /* ;\nDELETE FROM t; */ ",
+    "\n# note\n",
+    ";\n\n",
+];
+
+#[derive(Clone, Copy, Debug)]
+enum Input {
+    Pipe,
+    Read,
+    Arguments,
+}
+
+const INPUTS: [Input; 3] = [Input::Pipe, Input::Read, Input::Arguments];
+
+/// Appends a run of statements, or a transaction or savepoint around several.
+fn add_statements(rng: &mut Rng, errors_per_mille: u64, depth: u32, statements: &mut Vec<String>) {
+    if depth < 2 && rng.chance(400) {
+        let (begin, ends): (_, &[_]) = match depth == 0 && rng.chance(900) {
+            true => (rng.pick(&["BEGIN", "begin immediate transaction"]), &["COMMIT", "END", "ROLLBACK"]),
+            false => ("SAVEPOINT s", &["RELEASE s", "ROLLBACK TO s; RELEASE s"]),
+        };
+        statements.push(begin.into());
+        for _ in 0..=rng.below(3) {
+            add_statements(rng, errors_per_mille, depth + 1, statements);
+        }
+        return statements.push(rng.pick(ends).into());
+    }
+    let runs = if rng.chance(errors_per_mille) { rng.pick(&[INVALID, INVALID, LOCAL]) } else { VALID };
+    let id = (1 + rng.below(4)).to_string();
+    statements.extend(rng.pick(runs).iter().map(|sql| sql.replace('$', &id)));
+}
+
+/// A script, in pieces that each end with a line.
+fn random_script(rng: &mut Rng) -> Vec<String> {
+    let (mut statements, errors_per_mille) = (Vec::new(), rng.pick(&[0, 200, 400]));
+    for _ in 0..2 + rng.below(3) {
+        add_statements(rng, errors_per_mille, 0, &mut statements);
+    }
+    let mut pieces = vec![String::new()];
+    for statement in statements {
+        let statement = if rng.chance(200) { statement.replacen(' ', "\n", 1) } else { statement };
+        let piece = pieces.last_mut().unwrap();
+        *piece += &format!("{statement};{}", rng.pick(SEPARATORS));
+        if piece.ends_with('\n') && rng.chance(500) {
+            pieces.push(String::new());
+        }
+    }
+    pieces.retain(|piece| !piece.is_empty());
+    pieces
+}
+
+/// A node, and a plain file for `sqlite3`.
+struct Pair {
+    test: TestCluster,
+    plain: PathBuf,
+}
+
+/// The dumps of both databases after a script.
+#[derive(Debug)]
+struct Outcome {
+    shell: Output,
+    actual: String,
+    expected: String,
+}
+
+impl Pair {
+    fn start() -> Pair {
+        let test = TestCluster::start(1, &[]);
+        let plain = test.dir.path().join("plain.db");
+        Pair { test, plain }
+    }
+
+    fn execute(&self, database: &str, sql: &str) {
+        let path = format!("/db/execute?db={database}");
+        let response = post(&self.test.node(1).http, &path, &json!([sql]).to_string());
+        assert!(response.is_done(), "{response:?}");
+    }
+
+    fn dump(&self, database: &str) -> String {
+        stock(&self.test.node(1).database(database), ".dump").unwrap()
+    }
+
+    fn shell(&self, database: &str) -> Command {
+        let mut command = Command::new(&programs().quire);
+        command.args(["shell", &self.test.node(1).http, "--db", database]);
+        command
+    }
+
+    fn run(&self, mut command: Command, pieces: &[String], input: Input) -> Output {
+        let file = self.test.dir.path().join("script.sql");
+        std::fs::write(&file, pieces.concat()).unwrap();
+        match input {
+            Input::Pipe => command.stdin(std::fs::File::open(&file).unwrap()),
+            Input::Read => command.stdin(Stdio::null()).arg(format!(".read {}", file.display())),
+            Input::Arguments => command.stdin(Stdio::null()).args(pieces),
+        };
+        command.output().unwrap()
+    }
+
+    /// Runs a script in both shells, and checks the guarantees.
+    fn compare(&self, pieces: &[String], input: Input) -> Outcome {
+        self.execute("main", SETUP);
+        stock(&self.plain, &format!("PRAGMA synchronous = OFF; {SETUP}")).unwrap();
+        let mut sqlite3 = Command::new(Program::Cli.path());
+        sqlite3.args(["-batch", "-init", "/dev/null", "-cmd", "PRAGMA synchronous = OFF"]).arg(&self.plain);
+        self.run(sqlite3, pieces, input);
+        let shell = self.run(self.shell("main"), pieces, input);
+        let outcome =
+            Outcome { shell, actual: self.dump("main"), expected: stock(&self.plain, ".dump").unwrap() };
+        for tag in (1..=4).map(|id| format!("'old{id}'")) {
+            let is_lost = outcome.expected.contains(&tag) && !outcome.actual.contains(&tag);
+            assert!(!is_lost, "{tag} is lost by {input:?}: {pieces:#?}\n{outcome:#?}");
+        }
+        match outcome.shell.status.code() {
+            Some(0) => assert_eq!(outcome.actual, outcome.expected, "{input:?}: {pieces:#?}"),
+            status => assert_eq!(status, Some(1), "{outcome:#?}"),
+        }
+        outcome
+    }
+}
+
+#[test]
+fn random_scripts_keep_the_rows_that_sqlite3_keeps() {
+    let (pair, mut rng) = (Pair::start(), Rng::new(seed()));
+    let count = if is_long("QUIRE_SHELL") { 1500 } else { 36 };
+    for input in INPUTS.into_iter().cycle().take(count) {
+        pair.compare(&random_script(&mut rng), input);
+    }
+}
+
+/// Regressions, which random scripts found.
+#[test]
+fn a_script_writes_nothing_that_relies_on_a_failed_statement() {
+    let pair = Pair::start();
+    for (script, input) in [
+        ("BEGIN; INSERT INTO archiv SELECT * FROM t; DELETE FROM t; COMMIT;", Input::Pipe),
+        ("INSERT INTO archiv SELECT * FROM t; DELETE\nFROM t; DELETE FROM t;", Input::Pipe),
+        ("INSERT INTO archiv SELECT * FROM t; DELETE FROM t", Input::Read),
+        ("INSERT INTO archiv SELECT * FROM t;\nDELETE FROM t;", Input::Arguments),
+        (
+            "BEGIN;\nINSERT INTO keep VALUES (3);\nSELECT nope;\nCOMMIT;\nDELETE FROM t WHERE id NOT IN keep;",
+            Input::Pipe,
+        ),
+        (
+            "CREATE TEMP TABLE c AS SELECT * FROM t;\nDELETE FROM t;\nINSERT INTO t SELECT * FROM c;",
+            Input::Pipe,
+        ),
+        ("BEGIN; CREATE TEMP TABLE t(a); COMMIT;\nDELETE FROM t;", Input::Pipe),
+        ("PRAGMA case_sensitive_like = ON;\nDELETE FROM t WHERE tag LIKE 'OLD%';", Input::Pipe),
+        ("UPDATE t SET id = id;\nDELETE FROM t WHERE changes() = 0;", Input::Pipe),
+    ] {
+        let outcome = pair.compare(&[script.into()], input);
+        assert_eq!(outcome.shell.status.code(), Some(1), "{script}: {outcome:#?}");
+    }
+}
+
+#[test]
+fn a_script_continues_where_it_can_do_what_sqlite3_does() {
+    let pair = Pair::start();
+    for (script, status) in [
+        (
+            "CREATE TABLE t(a);\nINSERT INTO t VALUES (1, 'twice'); DELETE FROM t;\nSELEC;\nCOMMIT;\nDELETE FROM keep;",
+            1,
+        ),
+        ("BEGIN; CREATE TEMP TABLE c(a); DROP TABLE c; COMMIT;\nDELETE FROM keep;", 0),
+        (
+            "BEGIN; INSERT INTO t(tag) VALUES ('new'); INSERT INTO keep VALUES (last_insert_rowid()); COMMIT;",
+            0,
+        ),
+    ] {
+        let Outcome { shell, actual, expected } = pair.compare(&[script.into()], Input::Pipe);
+        assert_eq!((shell.status.code(), actual), (Some(status), expected), "{script}: {shell:?}");
+    }
+}
+
+#[test]
+fn a_piped_dump_is_restored_completely_or_changes_nothing() {
+    const TABLE: &str = "CREATE TABLE posts(id INTEGER PRIMARY KEY AUTOINCREMENT, body);
+        INSERT INTO posts(body) VALUES ('a;' || char(10, 13) || '.quit'), (x'00ff'), (0.1), (NULL);";
+    const OBJECTS: &str = "CREATE VIEW bodies AS SELECT body FROM posts; CREATE INDEX by_body ON posts(body);
+        CREATE TABLE log(id PRIMARY KEY) WITHOUT ROWID; INSERT INTO log VALUES (0);
+        CREATE TRIGGER logged AFTER INSERT ON posts BEGIN INSERT INTO log VALUES (new.id); END;";
+    const SEARCH: &str = "CREATE VIRTUAL TABLE search USING fts5(body); INSERT INTO search VALUES ('hello');";
+    let (pair, mut rng) = (Pair::start(), Rng::new(seed()));
+    for (name, more, existing, is_restored) in [
+        ("objects", OBJECTS, "", true),
+        ("search", SEARCH, "", false),
+        ("conflict", OBJECTS, "CREATE TABLE log(id PRIMARY KEY)", false),
+        ("truncated", OBJECTS, "", false),
+    ] {
+        let source = pair.test.dir.path().join(name);
+        stock(&source, &format!("{TABLE}{more}")).unwrap();
+        let mut dump = stock(&source, ".dump").unwrap();
+        if name == "truncated" {
+            let first_row = dump.find("INSERT").unwrap();
+            dump.truncate(first_row + rng.index(dump.len() - first_row - "COMMIT;".len()));
+        }
+        assert!(post(&pair.test.node(1).http, &format!("/db/create?db={name}"), "").is_done());
+        pair.execute(name, &format!("CREATE TABLE first(a); DROP TABLE first; {existing}"));
+        let expected = if is_restored { dump.clone() } else { pair.dump(name) };
+        let shell = pair.run(pair.shell(name), &[dump], Input::Pipe);
+        assert_eq!((shell.status.success(), pair.dump(name)), (is_restored, expected), "{name}: {shell:?}");
+    }
+}
