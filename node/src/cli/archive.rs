@@ -3,6 +3,7 @@
 use super::backup::{BackupTarget, confirm_overwrite};
 use super::cleanup::{CleanupGuard, private_directory};
 use super::client::{Client, list, text};
+use super::database::{ListedDatabase, Listing};
 use super::{database, progress, time};
 use crate::args::{ClientArgs, RestoreArgs};
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -78,9 +79,9 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
     if args.into && args.force && args.db.is_none() && args.all.is_none() {
         // The archive's default may be another one than the cluster's.
         let client = Client::with(&args.client)?;
-        let default = database::default_of(&database::current_listing(&client)?).ok();
+        let listing = Listing::fetch(&client, false)?;
         // Any other database must be empty, which the node checks again in the transaction that loads it.
-        replaces = databases.iter().all(|name| default.as_ref() == Some(name));
+        replaces = databases.iter().all(|name| listing.choice().is_ok_and(|default| default == name));
         ensure!(
             replaces || databases.iter().all(|name| database::describe_content(&client, name).is_none()),
             "name the database to overwrite with --db; nothing was changed"
@@ -132,20 +133,21 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
 
 /// Restores each database in `states` as of its last entry, and returns a message for each checksum mismatch or
 /// failure.
-pub(super) fn verify(flags: &ClientArgs, states: &[(&str, u64, &str)]) -> anyhow::Result<Vec<String>> {
+pub(super) fn verify(flags: &ClientArgs, states: &[(&str, u64, &str)]) -> anyhow::Result<ArchiveFaults> {
     let status = || Client::with(flags)?.get("/status?key=store.archive");
     let url = status()?["url"].as_str().context("--archive: the cluster has no archive")?.to_owned();
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let mut source =
         ArchiveSource { runtime, archive: Archive::open(&url, false)?, point: PointInTime::Newest };
     states.first().into_iter().for_each(|(name, ..)| request_upload(flags, &url, name, PointInTime::Newest));
-    let mut problems = Vec::new();
+    let (mut problems, mut differs) = (Vec::new(), false);
     for &(name, last, checksum) in states {
         let directory = private_directory("quire-verify-")?;
         source.point = PointInTime::Entry(last);
         match source.restore_one(name, &directory.path().join("restored.db")) {
             Ok(restored) if restored.checksum.to_string() == checksum => {}
             Ok(Restored { checksum: actual, .. }) => {
+                differs = true;
                 problems.push(format!(
                     "{name} in the archive: its checksum at entry {last} is {actual}, not {checksum}"
                 ));
@@ -155,7 +157,14 @@ pub(super) fn verify(flags: &ClientArgs, states: &[(&str, u64, &str)]) -> anyhow
     }
     // Only the uploader knows whether the archive's later states belong to this cluster.
     problems.extend(status()?["error"].as_str().map(|why| format!("the archive: {why}")));
-    Ok(problems)
+    Ok(ArchiveFaults { faults: problems, differs })
+}
+
+/// The result of [`verify`].
+pub(super) struct ArchiveFaults {
+    pub(super) faults: Vec<String>,
+    /// Whether a database was restored, and has another checksum.
+    pub(super) differs: bool,
 }
 
 /// Refuses to overwrite a file of the archive that is being read.
@@ -253,16 +262,12 @@ impl ArchiveSource {
                 all.retain(existed);
             }
         }
-        // Any failed HTTP write creates an empty `main`.
+        let databases = all.into_iter().map(|name| ListedDatabase { name, pages: None }).collect();
+        let listing = Listing { databases, ..Listing::default() };
         let main =
             || self.runtime.block_on(HistoricalView::find(&self.archive.of(database::MAIN), self.point));
-        if all.len() > 1
-            && all.iter().any(|name| name == database::MAIN)
-            && main().is_ok_and(|view| view.pages() == 1)
-        {
-            all.retain(|name| name != database::MAIN);
-        }
-        database::default_among(all)
+        listing.check_main(|| main().is_ok_and(|view| view.pages() == 1))?;
+        listing.choice().map(str::to_owned)
     }
 
     /// The databases that existed at the point in time.

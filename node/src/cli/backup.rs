@@ -31,11 +31,12 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     let files: Vec<(String, PathBuf)> = match (&args.file, &args.all) {
         (Some(file), None) => {
             warn_if_misnamed(args, file);
-            vec![(database::choose_to_copy(&client, args.db.as_deref(), args.noleader)?, file.clone())]
+            let purpose = database::Purpose::Copy { allows_stale: args.noleader };
+            vec![(database::choose(&client, args.db.as_deref(), purpose)?, file.clone())]
         }
         (_, Some(dir)) => {
             if !args.noleader {
-                database::current_listing(&client)?;
+                database::Listing::fetch(&client, false)?;
             }
             let names = database::names(&databases(&client)?);
             // The names come from the node and become local paths, so validate them.
@@ -62,9 +63,6 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
                 super::print_error(&why.context(format!("{name} was not backed up")));
                 code = ExitCode::FAILURE;
                 continue;
-            }
-            Err(why) if why.to_string().contains("add noleader") => {
-                bail!(why.to_string().replace("add noleader", "add --no-leader"))
             }
             Err(why) => return Err(why),
         };

@@ -40,6 +40,8 @@ pub(super) struct StatusError {
     pub(super) status: u16,
     /// The response body, if it is JSON.
     pub(super) body: Value,
+    /// Whether a node has sent it, and not a proxy.
+    pub(super) is_from_node: bool,
     message: String,
 }
 
@@ -206,24 +208,26 @@ impl Client {
         Some(addresses.filter(|address| scheme(address) == scheme(&self.base)).take(MAX_NODES).collect())
     }
 
-    fn read(&self, response: Result<Response, ureq::Error>) -> anyhow::Result<Value> {
+    pub(super) fn read(&self, response: Result<Response, ureq::Error>) -> anyhow::Result<Value> {
         let mut response = response.map_err(|error| self.unreachable(&error))?;
         let status = response.status();
         if !status.is_success() {
             // Earlier versions don't say why they reject a user.
             let denied = response.headers().get("x-quire-denied").and_then(|why| why.to_str().ok());
             let denied = denied.unwrap_or("wrong password, or the user lacks a permission").to_owned();
+            let is_from_node = version_of(&response).is_some();
             let (base, (why, body)) = (&self.base, error_and_body(response));
             let message = match status.as_u16() {
                 401 if self.authorization.is_some() => format!("{base}: {denied}; check --user"),
                 401 => unauthorized_message(base),
                 429 => format!("{base} has received too many wrong passwords; try again in a few seconds"),
-                _ if why == "there is no such path" => {
+                // Only a released node can lack a path.
+                404 if why == "there is no such path" => {
                     format!("{base}: {why}; the node runs an earlier version than this command: upgrade it")
                 }
                 _ => format!("{base}: {why}"),
             };
-            bail!(StatusError { status: status.as_u16(), body, message });
+            bail!(StatusError { status: status.as_u16(), body, is_from_node, message });
         }
         // A preview has entire rows.
         let text = response
@@ -294,6 +298,19 @@ pub fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
+/// The version that a node, or rqlite, puts into each response.
+pub(super) fn version_of(response: &Response) -> Option<&str> {
+    response.headers().get("x-rqlite-version")?.to_str().ok()
+}
+
+/// Adds advice to an error if its status is 409.
+pub(super) fn advise_on_conflict(error: anyhow::Error, advice: &str) -> anyhow::Error {
+    match error.downcast_ref() {
+        Some(StatusError { status: 409, .. }) => anyhow!("{error}; {advice}"),
+        _ => error,
+    }
+}
+
 /// The error for status 401.
 pub(super) fn unauthorized_message(node: &str) -> String {
     format!("{node} requires a user with that permission; give one with --user NAME:PASSWORD")
@@ -304,7 +321,7 @@ pub(super) fn error_message(response: Response) -> String {
     error_and_body(response).0
 }
 
-fn error_and_body(response: Response) -> (String, Value) {
+pub(super) fn error_and_body(response: Response) -> (String, Value) {
     let status = response.status();
     let mut bytes = Vec::new();
     let _ = response.into_body().into_reader().take(MAX_ERROR_BYTES).read_to_end(&mut bytes);

@@ -1,5 +1,5 @@
-//! Chooses the database for a command without `--db`: that of the setting `default-db`, or else `main`, or else the only
-//! database. A fork records the default in that setting, so that it stays.
+//! Asks the node for the database of a command without `--db`. A fork records that default in the setting `default-db`,
+//! so that it stays.
 //!
 //! Any HTTP write without `db=` creates `main`, even one that fails. So an empty `main` beside other databases is suspect:
 //! commands that copy a database refuse to assume it, and the others warn.
@@ -7,79 +7,146 @@
 use super::backup::{databases, escape};
 use super::client::{Client, StatusError, list, text};
 use super::display::line;
-use crate::args::{ClientArgs, ConfirmArgs};
-use anyhow::{anyhow, bail, ensure};
+use crate::args::ConfirmArgs;
+use anyhow::{Context as _, bail, ensure};
+pub(super) use quire_node_util::name::MAIN;
+use quire_node_util::name::{FILES_SUFFIX, default_database};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
-/// The default database of HTTP requests, and of commands on a cluster without databases.
-pub(super) const MAIN: &str = "main";
+pub(super) const LIST_PATH: &str = "/db/list?sync";
 /// Maximum number of names in an error message.
 const MAX_LISTED: usize = 20;
 /// How long a command waits for a node that knows the default database: long enough for a restart of the cluster.
 pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const STALE: &str = "the node has no leader or is catching up, so it may not know all databases";
 
-/// The given database, or else the cluster's default.
-pub(super) fn choose(client: &Client, given: Option<&str>) -> anyhow::Result<String> {
-    let name = match given {
-        Some(name) => name.to_owned(),
-        None => default_with_warning(&listing(client)?)?,
-    };
-    quire_node_util::name::check(&name)?;
-    Ok(name)
+/// The databases of a node or an archive.
+#[derive(Debug, Default, Deserialize)]
+pub(super) struct Listing {
+    pub(super) databases: Vec<ListedDatabase>,
+    /// The setting `default-db`.
+    #[serde(rename = "default")]
+    pub(super) setting: Option<String>,
+    /// The node's choice. Nodes up to 0.3.0 and archives make none, so their rule is applied here.
+    pub(super) chosen: Option<String>,
+    /// Whether the node couldn't catch up, so that it may lack databases or the setting.
+    #[serde(default, rename = "stale")]
+    pub(super) is_stale: bool,
 }
 
-/// Like `choose`, for a command that changes the database.
-pub(super) fn choose_to_write(client: &Client, given: Option<&str>) -> anyhow::Result<String> {
-    if given.is_some() {
-        return choose(client, given);
-    }
-    choose(client, Some(&default_with_warning(&current_listing(client)?)?))
+#[derive(Debug, Deserialize)]
+pub(super) struct ListedDatabase {
+    pub(super) name: String,
+    pub(super) pages: Option<u64>,
 }
 
-/// Like `listing`, and waits for a node that hasn't caught up.
-pub(super) fn current_listing(client: &Client) -> anyhow::Result<Value> {
-    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-    loop {
-        // The node waits for some seconds before it responds with a stale list.
-        let listing = listing(client)?;
-        if !is_stale(&listing) {
-            return Ok(listing);
+impl Listing {
+    /// Parses the response to [`LIST_PATH`]. The list is empty if the server is rqlite, or the node refuses the user.
+    pub(super) fn parse(response: anyhow::Result<Value>) -> anyhow::Result<Listing> {
+        const UNKNOWN: &str = "can't ask the node for its default database, so choose one with --db NAME";
+        match response {
+            Ok(listing) => Listing::deserialize(listing).context(UNKNOWN),
+            Err(error) => match error.downcast_ref() {
+                Some(StatusError { is_from_node: true, status: 401 | 403 | 404, .. }) => {
+                    Ok(Listing::default())
+                }
+                Some(StatusError { is_from_node: false, .. }) => Err(error.context(UNKNOWN)),
+                _ => Err(error),
+            },
         }
-        ensure!(
-            Instant::now() < deadline,
-            "{STALE}. For a backup of its own replica, add --no-leader. Otherwise try again, or choose a database with --db NAME"
-        );
+    }
+
+    /// Fetches the list. Unless `allows_stale` is set, waits for a node that hasn't caught up.
+    pub(super) fn fetch(client: &Client, allows_stale: bool) -> anyhow::Result<Listing> {
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        loop {
+            // The node waits for some seconds before it responds with a stale list.
+            let listing = Listing::parse(client.get(LIST_PATH))?;
+            if allows_stale || !listing.is_stale {
+                return Ok(listing);
+            }
+            ensure!(
+                Instant::now() < deadline,
+                "{STALE}. For a backup of its own replica, add --no-leader. Otherwise try again, or choose a database with --db NAME"
+            );
+        }
+    }
+
+    pub(super) fn find(&self, name: &str) -> Option<&ListedDatabase> {
+        self.databases.iter().find(|database| database.name == name)
+    }
+
+    fn names(&self) -> impl Iterator<Item = &str> {
+        self.databases.iter().map(|database| database.name.as_str())
+    }
+
+    /// The names that may be the default, except for `main`, for a message.
+    fn others(&self) -> Vec<String> {
+        self.names()
+            .filter(|name| *name != MAIN && !name.ends_with(FILES_SUFFIX))
+            .map(str::to_owned)
+            .collect()
+    }
+
+    /// The default database.
+    pub(super) fn choice(&self) -> anyhow::Result<&str> {
+        let name = self.chosen.as_deref().or_else(|| default_database(self.setting.as_deref(), self.names()));
+        let several =
+            || format!("there are several databases: {}. Choose one with --db NAME", listed(&self.others()));
+        let name = name.with_context(several)?;
+        quire_node_util::name::check(name)?;
+        Ok(name)
+    }
+
+    /// Like `choice`, and warns of an empty `main` beside other databases.
+    pub(super) fn choice_with_warning(&self) -> anyhow::Result<String> {
+        if let Err(why) = self.check_main(|| false) {
+            eprintln!("quire: warning: {why}");
+        }
+        self.choice().map(str::to_owned)
+    }
+
+    /// Fails if `main` is the default only by its name, and has one page or no table.
+    pub(super) fn check_main(&self, has_no_table: impl FnOnce() -> bool) -> anyhow::Result<()> {
+        let (main, others) = (self.find(MAIN).filter(|_| self.setting.is_none()), self.others());
+        if main.is_some_and(|main| !others.is_empty() && (main.pages == Some(1) || has_no_table())) {
+            let remedy = "Choose a database with --db NAME, or with: quire config set default-db NAME";
+            bail!("{MAIN} is empty, but the default beside {}. {remedy}", listed(&others));
+        }
+        Ok(())
     }
 }
 
-/// Whether the node couldn't catch up, so that it may lack databases or the setting `default-db`.
-pub(super) fn is_stale(listing: &Value) -> bool {
-    listing["stale"] == true
+/// What a command does with its database, which decides how certain the default must be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Read,
+    /// Needs a node that has caught up.
+    Write,
+    /// A wrong default would go unnoticed until the copy is needed, so this also refuses an empty `main`.
+    Copy {
+        allows_stale: bool,
+    },
 }
 
-/// Like `choose`, for a command that copies the database. A wrong default would go unnoticed until the copy is needed, so
-/// this trusts neither a node that may lag, unless `allows_stale` is set, nor an empty `main` beside other databases.
-pub(super) fn choose_to_copy(
-    client: &Client,
-    given: Option<&str>,
-    allows_stale: bool,
-) -> anyhow::Result<String> {
-    if given.is_some() {
-        return choose(client, given);
+/// The given database, or else the node's default.
+pub(super) fn choose(client: &Client, given: Option<&str>, purpose: Purpose) -> anyhow::Result<String> {
+    if let Some(name) = given {
+        quire_node_util::name::check(name)?;
+        return Ok(name.to_owned());
     }
-    let listing = if allows_stale { listing(client)? } else { current_listing(client)? };
-    let name = default_of(&listing)?;
-    let has_no_table = || {
+    let Purpose::Copy { allows_stale } = purpose else {
+        return Listing::fetch(client, purpose == Purpose::Read)?.choice_with_warning();
+    };
+    let listing = Listing::fetch(client, allows_stale)?;
+    listing.check_main(|| {
         let sql = "SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'";
         let count = client.post_json(&format!("/db/query?db={MAIN}&level=none"), &json!([sql]));
         count.is_ok_and(|count| count["results"][0]["values"][0][0] == 0)
-    };
-    if let Some(why) = describe_empty_main(&listing, has_no_table) {
-        bail!(why);
-    }
-    choose(client, Some(&name))
+    })?;
+    listing.choice().map(str::to_owned)
 }
 
 /// Like `choose`, for a command that overwrites the database if `force` is set. Without a confirmation prompt, a
@@ -90,7 +157,7 @@ pub(super) fn choose_to_load(
     force: bool,
     confirm: ConfirmArgs,
 ) -> anyhow::Result<String> {
-    let name = choose_to_write(client, given)?;
+    let name = choose(client, given, Purpose::Write)?;
     ensure!(
         !force || given.is_some() || name == MAIN || super::confirm::is_needed(confirm),
         "name the database to overwrite: --db {name}, or --db {MAIN} for a new one; nothing was changed"
@@ -98,68 +165,9 @@ pub(super) fn choose_to_load(
     Ok(name)
 }
 
-/// For a command that takes several addresses: runs `request` on the first node that responds.
-pub(super) fn on_any_node<T>(
-    args: &ClientArgs,
-    request: impl Fn(&Client) -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    let mut result = Err(anyhow!("no address is given"));
-    for address in args.http_addr.split(',') {
-        let args = ClientArgs { http_addr: address.trim().to_owned(), ..args.clone() };
-        result = result.or_else(|_| request(&Client::with(&args)?));
-    }
-    result
-}
-
-/// The response of `/db/list`; null if the user may not list databases, or the server is rqlite.
-pub(super) fn listing(client: &Client) -> anyhow::Result<Value> {
-    client.get("/db/list?sync").or_else(|error| match error.downcast_ref() {
-        Some(StatusError { status: 401 | 403 | 404, .. }) => Ok(Value::Null),
-        _ => Err(error),
-    })
-}
-
 /// The names in a response of `/db/list`.
 pub(super) fn names(databases: &[Value]) -> Vec<String> {
     databases.iter().map(|database| text(&database["name"]).to_owned()).collect()
-}
-
-/// The default database, given a response of `/db/list`. The setting applies even if its database doesn't exist.
-pub(super) fn default_of(listing: &Value) -> anyhow::Result<String> {
-    match listing["default"].as_str() {
-        Some(name) => Ok(name.to_owned()),
-        None => default_among(list(&listing["databases"]).map(|db| text(&db["name"]).to_owned()).collect()),
-    }
-}
-
-/// Like `default_of`, and warns of an empty `main` beside other databases.
-pub(super) fn default_with_warning(listing: &Value) -> anyhow::Result<String> {
-    if let Some(why) = describe_empty_main(listing, || false) {
-        eprintln!("quire: warning: {why}");
-    }
-    default_of(listing)
-}
-
-/// Says so if `main` is the default only by its name, and has one page or no table.
-fn describe_empty_main(listing: &Value, has_no_table: impl FnOnce() -> bool) -> Option<String> {
-    let main = list(&listing["databases"]).find(|db| db["name"] == MAIN && listing["default"].is_null())?;
-    let mut others = Vec::from_iter(list(&listing["databases"]).map(|db| text(&db["name"]).to_owned()));
-    others.retain(|name| name != MAIN && !name.ends_with(quire_node_util::name::FILES_SUFFIX));
-    (!others.is_empty() && (main["pages"] == 1 || has_no_table())).then(|| {
-        let remedy = "Choose a database with --db NAME, or with: quire config set default-db NAME";
-        format!("{MAIN} is empty, but the default beside {}. {remedy}", listed(&others))
-    })
-}
-
-/// The default among these databases while `default-db` is unset.
-pub(super) fn default_among(mut names: Vec<String>) -> anyhow::Result<String> {
-    // An app's files are never the default.
-    names.retain(|name| !name.ends_with(quire_node_util::name::FILES_SUFFIX));
-    match &names[..] {
-        [only] => Ok(only.clone()),
-        _ if names.is_empty() || names.iter().any(|name| name == MAIN) => Ok(MAIN.into()),
-        _ => bail!("there are several databases: {}. Choose one with --db NAME", listed(&names)),
-    }
 }
 
 /// Joins names for a message, up to `MAX_LISTED` of them.
@@ -210,4 +218,27 @@ pub(super) fn describe_content(client: &Client, name: &str) -> Option<String> {
     let tables: Vec<_> = list(&tables["results"][0]["values"]).map(|row| line(text(&row[0]))).collect();
     let tables = if tables.is_empty() { String::new() } else { format!("; tables: {}", listed(&tables)) };
     Some(format!("the content of database {name} ({size}{tables})"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_node_chooses_unless_it_is_too_old() {
+        let choice = |listing| Some(Listing::parse(Ok(listing)).ok()?.choice().ok()?.to_owned());
+        let named = |names: &[&str]| Vec::from_iter(names.iter().map(|name| json!({ "name": name })));
+        for (listing, expected) in [
+            (json!({ "databases": named(&["a", "main"]), "chosen": "a" }), Some("a")),
+            (json!({ "databases": named(&["a", "main"]), "default": "b" }), Some("b")),
+            (json!({ "databases": named(&["a", "main"]), "default": null }), Some("main")),
+            (json!({ "databases": named(&["a", "a.files"]) }), Some("a")),
+            (json!({ "databases": [] }), Some("main")),
+            (json!({ "databases": named(&["a", "b"]), "chosen": null }), None),
+            (json!({ "databases": [], "chosen": "../a" }), None),
+            (json!({ "status": "a proxy's maintenance page" }), None),
+        ] {
+            assert_eq!(choice(listing.clone()).as_deref(), expected, "{listing}");
+        }
+    }
 }

@@ -3,7 +3,7 @@
 use super::client::{Client, print, text};
 use super::{backup, confirm, database, diff, import, revert};
 use crate::args::Db;
-use anyhow::{anyhow, bail};
+use anyhow::bail;
 use serde_json::json;
 use std::process::ExitCode;
 
@@ -35,9 +35,9 @@ pub fn run(what: &Db) -> anyhow::Result<ExitCode> {
             // The list may be stale, so the leader checks again.
             let condition = if *force { "" } else { "&ifempty" };
             let path = format!("/db/drop?db={name}&id={}{condition}", entry["id"]);
-            let dropped = client.post_json(&path, &json!({})).map_err(|why| match why.to_string() {
-                message if message.ends_with("is not empty") => anyhow!("{message}; drop it with --force"),
-                _ => why,
+            let dropped = client.post_json(&path, &json!({}));
+            let dropped = dropped.map_err(|why| {
+                if *force { why } else { super::client::advise_on_conflict(why, "drop it with --force") }
             })?;
             print(args.json, &dropped, format_args!("Dropped {name}."));
         }

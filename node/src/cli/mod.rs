@@ -16,6 +16,7 @@ mod diff;
 mod display;
 pub(crate) mod extension;
 mod extract;
+mod failover;
 mod history;
 pub mod host;
 mod import;
@@ -87,11 +88,13 @@ fn resolve_changes(mut args: ChangesArgs) -> anyhow::Result<ChangesArgs> {
     if let Some(to) = args.to.as_mut().filter(|to| !to.contains("://")) {
         *to = time::resolve("--to", to)?;
     }
+    let mut nodes = failover::Failover::new(&args.client)?;
     args.name =
-        database::on_any_node(&args.client, |client| database::choose(client, args.database.given()))?;
+        nodes.on_any(|client| database::choose(client, args.database.given(), database::Purpose::Read))?;
     let tables = |client: &_| database::tables(client, &args.name, &args.tables, args.from.as_deref());
     // A feed may start while all nodes are down. It checks its tables later.
-    args.tables = database::on_any_node(&args.client, tables)
+    args.tables = nodes
+        .on_any(tables)
         .unwrap_or_else(|_| args.tables.iter().flat_map(|list| quire_node_util::list::split(list)).collect());
     Ok(args)
 }

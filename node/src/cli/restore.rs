@@ -148,12 +148,7 @@ pub(super) fn load(
     let path = format!("/db/load?db={name}&timeout={timeout}s&{query}");
     let loaded = client.upload(&path, &mut body, size);
     bar.finish_and_clear();
-    loaded.map_err(|why| match why.to_string() {
-        message if message.ends_with("is not empty") => {
-            anyhow::anyhow!("{message}; overwrite it with --force")
-        }
-        _ => why,
-    })
+    loaded.map_err(|why| super::client::advise_on_conflict(why, "overwrite it with --force"))
 }
 
 /// Shows the bytes sent, and then a spinner while the node commits them.

@@ -11,7 +11,7 @@ use super::restore::{StableFile, load};
 use super::undo::explain_refusal;
 use super::{confirm, database, time};
 use crate::args::{ForkArgs, RevertArgs};
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
@@ -19,7 +19,7 @@ use std::process::ExitCode;
 pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
     let mut at = time::resolve("--at", &args.at)?;
     let client = Client::with(&args.client)?;
-    let name = &database::choose_to_write(&client, args.database.given())?;
+    let name = &database::choose(&client, args.database.given(), database::Purpose::Write)?;
     let args =
         &RevertArgs { tables: database::tables(&client, name, &args.tables, Some(&at))?, ..args.clone() };
     let selection = tables(&args.tables);
@@ -106,16 +106,16 @@ pub(super) fn fork(args: &ForkArgs) -> anyhow::Result<ExitCode> {
     quire_node_util::name::check(new)?;
     let at = time::resolve_optional("--at", args.at.as_deref())?;
     let client = Client::with(&args.client)?;
-    let name = &database::choose_to_copy(&client, source, false)?;
+    let name = &database::choose(&client, source, database::Purpose::Copy { allows_stale: false })?;
     // With the same name, the node would revert the source.
     ensure!(new != name, "a fork of {name} needs another name: quire db fork NEW --db {name}");
-    let listing = database::listing(&client)?;
+    let listing = database::Listing::fetch(&client, true)?;
     // Record the default first, as even a failed fork may leave a database. `main` stays the default anyway while it exists.
-    if listing["default"].is_null()
-        && !database::is_stale(&listing)
-        && let Ok(default) = database::default_of(&listing)
-        && (default != database::MAIN || default == *name)
-        && list(&listing["databases"]).any(|db| db["name"] == default)
+    if listing.setting.is_none()
+        && !listing.is_stale
+        && let Ok(default) = listing.choice()
+        && (default != database::MAIN || default == name)
+        && listing.find(default).is_some()
         && let Err(why) = client.post_json("/config", &json!({ "key": "default-db", "value": default }))
         && default != database::MAIN
     {
@@ -136,9 +136,8 @@ pub(super) fn fork(args: &ForkArgs) -> anyhow::Result<ExitCode> {
 /// Copies a database through a temporary file, which needs no archive.
 fn copy(client: &Client, name: &str, new: &str) -> anyhow::Result<Value> {
     // The load checks this again.
-    let exists = |db: &Value| db["name"] == new && db["pages"] != 1;
     ensure!(
-        !list(&database::listing(client)?["databases"]).any(exists),
+        database::Listing::fetch(client, true)?.find(new).is_none_or(|db| db.pages == Some(1)),
         "{new} is not empty; name a new database"
     );
     let cleanup = CleanupGuard::watch()?;
@@ -151,12 +150,7 @@ fn copy(client: &Client, name: &str, new: &str) -> anyhow::Result<Value> {
         name,
         true,
         &BackupTarget::new(&file, false)?,
-    )
-    // That advice is for `quire backup`.
-    .map_err(|why| match why.to_string().split_once("; add noleader") {
-        Some((cause, _)) => anyhow!("{cause}"),
-        None => why,
-    })?;
+    )?;
     load(client, StableFile::open(&file)?, new, false)
 }
 

@@ -1,5 +1,6 @@
 //! `quire verify`: requests every node's checksums at one entry of the log, and compares them.
 
+use super::archive::ArchiveFaults;
 use super::client::{Client, list, text};
 use crate::args::VerifyArgs;
 use anyhow::{Context as _, bail};
@@ -34,9 +35,9 @@ pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
     let client = Client::with(&args.client)?;
     let mut report = verify_with(&client, args.files, args.scrub, Duration::from_secs(args.timeout))?;
     if args.archive {
-        let faults = super::archive::verify(&args.client, &states(&report))?;
+        let ArchiveFaults { faults, differs } = super::archive::verify(&args.client, &states(&report))?;
         report.identical &= faults.is_empty();
-        report.differs |= faults.iter().any(|fault| fault.contains("its checksum at entry"));
+        report.differs |= differs;
         report.faults.extend(faults);
     }
     if args.client.json {

@@ -189,9 +189,12 @@ fn a_failed_http_write_does_not_redirect_backups() {
     let user = User::with_app();
     assert!(!post(user.address(), "/db/execute", r#"["DELETE FROM t"]"#).is_done());
     assert_eq!(user.databases(), ["app", "main"]);
+    assert_eq!(get(user.address(), "/db/list").json()["chosen"], "main");
     assert_contains(&user.fails("backup night.db"), "main is empty");
+    assert_contains(&user.fails("restore --archive $ARCHIVE night.db"), "main is empty");
     assert_contains(&user.ok("shell .db 2>&1"), "warning: main is empty");
     user.ok("config set default-db app");
+    assert_eq!(get(user.address(), "/db/list").json()["chosen"], "app");
     assert!(post(user.address(), "/db/execute", r#"["CREATE TABLE m(n)"]"#).is_done());
     assert_contains(&user.ok("backup night.db"), "app: ");
     // Regression: a `main` that its client had created again lost the default to the other database.

@@ -132,7 +132,10 @@ fn transactions_span_statements_on_a_follower() {
         SELECT count(*) FROM x; BEGIN IMMEDIATE; INSERT INTO x VALUES(2); END; SELECT a FROM x;";
     assert_eq!(prints(address, &[], script), "1\n0\n2\n");
     let ran = shell(address, &[], "BEGIN;\nBEGIN;\n");
-    assert!(ran.status == 1 && ran.error.contains("cannot start a transaction within a transaction"), "{ran:?}");
+    assert!(
+        ran.status == 1 && ran.error.contains("cannot start a transaction within a transaction"),
+        "{ran:?}"
+    );
     let ran = shell(address, &[], "BEGIN;\nINSERT INTO x VALUES(3);\n");
     assert_eq!(ran.status, 1);
     assert!(ran.error.contains("the open transaction is rolled back"), "{ran:?}");
@@ -155,7 +158,10 @@ fn transactions_span_statements_on_a_follower() {
     let ran = shell(address, &[], script);
     assert_eq!((ran.status, &*ran.out), (1, ""), "{ran:?}");
     assert!(ran.error.contains("line 3: the transaction is lost"), "{ran:?}");
-    assert!(ran.error.contains("line 4: not run") && ran.error.contains("after the error near line 3"), "{ran:?}");
+    assert!(
+        ran.error.contains("line 4: not run") && ran.error.contains("after the error near line 3"),
+        "{ran:?}"
+    );
     assert_eq!(prints(address, &[], "SELECT count(*) FROM u;"), "1\n");
 }
 

@@ -1,4 +1,4 @@
-//! Checks database names. A name becomes a file name on every node, so it must be valid on every file system.
+//! Checks database names, and chooses the default. A name becomes a file name on every node, so it must be valid on every file system.
 
 /// The maximum length of a name, in bytes.
 pub const MAX_LEN: usize = 64;
@@ -6,6 +6,22 @@ pub const MAX_LEN: usize = 64;
 pub const CATALOG_SUFFIX: &str = ".dir";
 /// The files of `quire run --files` are in the database with the app's name and this suffix.
 pub const FILES_SUFFIX: &str = ".files";
+
+/// The database of an HTTP request that names none.
+pub const MAIN: &str = "main";
+
+/// The database of a command that names none: that of the setting `default-db` even if it doesn't exist, or else `main`,
+/// or else the only one. `None` if there are several others. An app's files are never the default.
+pub fn default_database<'a>(
+    setting: Option<&'a str>,
+    names: impl Iterator<Item = &'a str>,
+) -> Option<&'a str> {
+    let names: Vec<_> = names.filter(|name| !name.ends_with(FILES_SUFFIX)).collect();
+    setting.or(match names[..] {
+        [only] => Some(only),
+        _ => (names.is_empty() || names.contains(&MAIN)).then_some(MAIN),
+    })
+}
 
 /// The name isn't valid for a database.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

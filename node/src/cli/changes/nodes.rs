@@ -4,7 +4,8 @@
 //! the first node, so that it never sends a password for HTTPS in the clear.
 
 use crate::args::ClientArgs;
-use crate::cli::client::{Client, check, describe_error, error_message, unauthorized_message};
+use crate::cli::client::{Client, describe_error, error_message, unauthorized_message};
+use crate::cli::failover::Failover;
 use crate::cli::shell::visible;
 use serde_json::Value;
 use std::thread::sleep;
@@ -39,11 +40,7 @@ impl FollowError {
 /// The known nodes. Each request goes to one of them.
 #[derive(Clone, Debug)]
 pub(super) struct FeedNodes {
-    client: Client,
-    addresses: Vec<String>,
-    /// How many addresses at the start of `addresses` were given by the user.
-    named: usize,
-    current: usize,
+    nodes: Failover,
     discovered_at: Option<Instant>,
     checked_at: Option<Instant>,
     /// Whether the warning about waiting was printed.
@@ -53,20 +50,8 @@ pub(super) struct FeedNodes {
 impl FeedNodes {
     /// Parses the comma-separated node addresses of `--http-addr`.
     pub(super) fn from_args(args: &ClientArgs) -> anyhow::Result<FeedNodes> {
-        let mut named = args.http_addr.split(',');
-        let first = named.next().unwrap_or_default().to_owned();
-        let client = Client::with(&ClientArgs { http_addr: first, ..args.clone() })?;
-        let mut addresses = vec![client.address().to_owned()];
-        for address in named {
-            check(address)?;
-            addresses.push(client.at(address).address().to_owned());
-        }
-        let named = addresses.len();
         Ok(FeedNodes {
-            client,
-            addresses,
-            named,
-            current: 0,
+            nodes: Failover::new(args)?,
             discovered_at: None,
             checked_at: None,
             has_warned: false,
@@ -79,37 +64,33 @@ impl FeedNodes {
         &mut self,
         send: impl Fn(&Client) -> Result<T, FollowError>,
     ) -> Result<T, FollowError> {
-        let (mut tries, mut final_error) = (0, None);
         loop {
-            let refused = match send(&self.client) {
-                Ok(done) => {
+            let mut final_error = None;
+            let sent = self.nodes.on_any(|client| {
+                send(client).map_err(|refused| {
+                    let why = refused.why.clone();
+                    final_error = final_error.take().or(Some(refused).filter(FollowError::is_final));
+                    why
+                })
+            });
+            match (sent, final_error) {
+                (Ok(done), _) => {
                     self.discover();
                     return Ok(done);
                 }
-                Err(refused) => refused,
-            };
-            self.next_node();
-            tries += 1;
-            let is_round_complete = tries % self.addresses.len() == 0;
-            let why = refused.why.clone();
-            final_error = final_error.or(Some(refused).filter(FollowError::is_final));
-            if is_round_complete {
-                match final_error {
-                    Some(refused) => return Err(refused),
-                    None => self.wait(&why),
-                }
+                (Err(_), Some(refused)) => return Err(refused),
+                (Err(why), None) => self.wait(&why),
             }
         }
     }
 
     /// Switches to the next node.
     pub(super) fn next_node(&mut self) {
-        self.current = (self.current + 1) % self.addresses.len();
-        self.client = self.client.at(&self.addresses[self.current]);
+        self.nodes.next_node();
     }
 
     pub(super) fn address(&self) -> &str {
-        self.client.address()
+        self.nodes.client.address()
     }
 
     /// Records that the wait is over, so that the next wait prints a warning again.
@@ -131,20 +112,12 @@ impl FeedNodes {
             return;
         }
         self.discovered_at = Some(Instant::now());
-        let Some(members) = self.client.members() else { return };
-        let current = self.client.address();
-        self.addresses.truncate(self.named);
-        for address in members {
-            if !self.addresses.contains(&address) {
-                self.addresses.push(address);
-            }
-        }
-        self.current = self.addresses.iter().position(|address| address == current).unwrap_or(0);
+        self.nodes.discover();
     }
 
     /// The id of the node that gets the next request; empty if the user may not read it.
     pub(super) fn id(&self) -> String {
-        let status = self.client.get("/status?key=store.node_id");
+        let status = self.nodes.client.get("/status?key=store.node_id");
         status.ok().and_then(|id| Some(id.as_str()?.to_owned())).unwrap_or_default()
     }
 
@@ -154,7 +127,7 @@ impl FeedNodes {
             return false;
         }
         self.checked_at = Some(Instant::now());
-        let response = self.client.fetch("/readyz", REQUEST_TIMEOUT);
+        let response = self.nodes.client.fetch("/readyz", REQUEST_TIMEOUT);
         response
             .is_ok_and(|response| response.status() == 503 && error_message(response).contains("[-]leader"))
     }

@@ -33,7 +33,7 @@ mod statement;
 mod table;
 
 use super::EXIT_BROKEN_PIPE;
-use super::client::{self, Client};
+use super::failover::Failover;
 use super::{passwd, time};
 use crate::args::{ClientArgs, ShellArgs};
 use anyhow::{Context as _, bail, ensure};
@@ -139,7 +139,7 @@ fn targets(args: &ShellArgs) -> (&str, Option<&str>, Vec<&String>) {
 
 /// A session for a command other than the shell. Ctrl-C interrupts it. Call this before other threads start.
 pub(super) fn session(args: &ClientArgs, database: &str) -> anyhow::Result<ShellSession> {
-    let nodes = Nodes::new(Client::with(args)?, &[], Interrupt::catch()?);
+    let nodes = Nodes::new(Failover::new(args)?, Interrupt::catch()?);
     Ok(ShellSession::new(nodes, Some(database), "weak", None))
 }
 
@@ -211,17 +211,13 @@ impl Shell {
         interrupt: std::sync::Arc<Interrupt>,
     ) -> anyhow::Result<Shell> {
         database.map(quire_node_util::name::check).transpose()?;
-        let mut addresses = address.split(',').map(str::trim).filter(|address| !address.is_empty());
-        let first = addresses.next().context("no address is given")?;
         let client_args = ClientArgs {
-            http_addr: first.to_owned(),
+            http_addr: address.to_owned(),
             user: user(args.user.as_ref())?,
             cacert: args.cacert.clone(),
             json: false,
         };
-        let others: Vec<&str> = addresses.collect();
-        others.iter().try_for_each(|other| client::check(other))?;
-        let nodes = Nodes::new(Client::with(&client_args)?, &others, interrupt);
+        let nodes = Nodes::new(Failover::new(&client_args)?, interrupt);
         let output = ShellOutput::stdout();
         let mode = match &args.mode {
             Some(name) => Mode::find(name).map_err(|why| anyhow::anyhow!("--mode {name}: {why}"))?,
@@ -367,8 +363,9 @@ impl Shell {
         };
         eprintln!("Error{location}: {}", visible(&error.to_string()));
         self.has_failed = true;
-        let is_like_sqlite3 =
-            matches!(error, ShellError::Sql(_)) && !self.session.is_in_transaction() && !self.has_sql_arguments;
+        let is_like_sqlite3 = matches!(error, ShellError::Sql(_))
+            && !self.session.is_in_transaction()
+            && !self.has_sql_arguments;
         if !is_like_sqlite3 && !self.may_ask() {
             self.session.abort(&error.to_string());
             self.diverge(format!("the error{location}"));

@@ -8,8 +8,11 @@
 use super::error::ShellError;
 use super::interrupt::Interrupt;
 use crate::cli::client::{Client, unauthorized_message};
-pub(super) use crate::cli::client::{describe_error, error_message};
+pub(super) use crate::cli::client::{describe_error, error_message, version_of};
+use crate::cli::database::LIST_PATH;
+use crate::cli::failover::Failover;
 use std::io::ErrorKind;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use ureq::{Body, Timeout, http::Response};
@@ -32,10 +35,8 @@ pub(super) enum Server {
 
 #[derive(Debug)]
 pub(super) struct Nodes {
-    /// The client of the node that responded last. It owns the connection pool.
-    client: Client,
-    addresses: Vec<String>,
-    current: usize,
+    /// Its current node is the one that responded last.
+    failover: Failover,
     pub(super) server: Server,
     has_discovered: bool,
     interrupt: Arc<Interrupt>,
@@ -53,18 +54,14 @@ pub(super) struct NodeRequest<'a> {
 }
 
 impl Nodes {
-    /// Starts with the node of `client`. `others` are the addresses to fail over to.
-    pub(super) fn new(client: Client, others: &[&str], interrupt: Arc<Interrupt>) -> Nodes {
-        let addresses = std::iter::once(client.address().to_owned());
-        let addresses =
-            addresses.chain(others.iter().map(|other| client.at(other).address().to_owned())).collect();
-        Nodes { client, addresses, current: 0, server: Server::Unknown, has_discovered: false, interrupt }
+    pub(super) fn new(failover: Failover, interrupt: Arc<Interrupt>) -> Nodes {
+        Nodes { failover, server: Server::Unknown, has_discovered: false, interrupt }
     }
 
     /// A client of the node that responded last. Ctrl-C aborts its requests.
     pub(super) fn client(&self) -> Client {
-        self.interrupt.arm(&self.client);
-        self.client.clone()
+        self.interrupt.arm(&self.failover.client);
+        self.failover.client.clone()
     }
 
     /// Like `client`, but fails over first if that node is unreachable.
@@ -85,7 +82,7 @@ impl Nodes {
     /// Clears a Ctrl-C, and replaces the connection pool that it has shut down.
     pub(super) fn reset_after_interrupt(&mut self) {
         if self.interrupt.was_pressed() {
-            self.client = self.client.with_new_pool();
+            self.failover.client = self.failover.client.with_new_pool();
             self.interrupt.clear();
         }
     }
@@ -100,57 +97,60 @@ impl Nodes {
     /// Sends a request, failing over to other nodes.
     pub(super) fn send(&mut self, request: NodeRequest<'_>) -> Result<Response<Body>, ShellError> {
         let deadline = Instant::now() + FAILOVER_TIMEOUT;
-        let (first, mut tries) = (self.current, 0);
-        loop {
-            if self.was_interrupted() {
-                return Err(ShellError::Interrupted(""));
-            }
-            let client = self.client();
-            let why = match self.attempt(&client, request) {
-                Ok(response) => {
-                    if self.current != first {
-                        eprintln!("quire: now at {}", client.address());
-                        self.discover();
+        let (first, mut has_warned) = (self.failover.client.address().to_owned(), false);
+        let sent = loop {
+            let mut failover = self.failover.clone();
+            let round = failover.try_each(|client| match self.attempt(client, request) {
+                Err(AttemptError::Retryable(why)) if Instant::now() + RETRY_DELAY < deadline => {
+                    if self.server != Server::Unknown && !std::mem::replace(&mut has_warned, true) {
+                        eprintln!(
+                            "quire: {why}; trying other nodes for up to {} s",
+                            FAILOVER_TIMEOUT.as_secs()
+                        );
                     }
-                    return Ok(response);
+                    ControlFlow::Continue(why)
                 }
-                Err(AttemptError::Final(error)) => return Err(error),
-                Err(AttemptError::TimedOut(error)) => {
-                    // The node may stay stalled, so the next request goes to another one.
-                    self.next_node();
-                    return Err(error);
+                sent => ControlFlow::Break(sent),
+            });
+            self.failover = failover;
+            match round {
+                ControlFlow::Break(sent) => break sent,
+                // If no node has ever responded, the address is probably wrong.
+                ControlFlow::Continue(why) if self.server == Server::Unknown => {
+                    let remedy = "start the node, or name another: quire shell HOST:PORT";
+                    return Err(ShellError::message(format!("{why}; {remedy}")));
                 }
-                Err(AttemptError::Retryable(why)) => why,
-            };
-            tries += 1;
-            let is_end_of_round = tries % self.addresses.len() == 0;
-            // If no node has ever responded, the address is probably wrong.
-            let is_unreachable = is_end_of_round && self.server == Server::Unknown;
-            if is_unreachable {
-                return Err(ShellError::message(format!(
-                    "{why}; start the node, or name another: quire shell HOST:PORT"
-                )));
+                ControlFlow::Continue(_) => std::thread::sleep(RETRY_DELAY),
             }
-            if Instant::now() + RETRY_DELAY >= deadline {
-                return Err(ShellError::message(why));
+        };
+        match sent {
+            Ok(response) => {
+                if self.failover.client.address() != first {
+                    eprintln!("quire: now at {}", self.failover.client.address());
+                    self.discover();
+                }
+                Ok(response)
             }
-            if tries == 1 {
-                eprintln!("quire: {why}; trying other nodes for up to {} s", FAILOVER_TIMEOUT.as_secs());
+            Err(AttemptError::Retryable(why)) => Err(ShellError::Message(why)),
+            Err(AttemptError::Final(error)) => Err(error),
+            Err(AttemptError::TimedOut(error)) => {
+                // The node may stay stalled, so the next request goes to another one.
+                self.next_node();
+                Err(error)
             }
-            if is_end_of_round {
-                std::thread::sleep(RETRY_DELAY);
-            }
-            self.next_node();
         }
     }
 
     /// Selects the next node for subsequent requests.
     pub(super) fn next_node(&mut self) {
-        self.current = (self.current + 1) % self.addresses.len();
-        self.client = self.client.at(&self.addresses[self.current]);
+        self.failover.next_node();
     }
 
     fn attempt(&mut self, client: &Client, request: NodeRequest<'_>) -> Result<Response<Body>, AttemptError> {
+        if self.was_interrupted() {
+            return Err(AttemptError::Final(ShellError::Interrupted("")));
+        }
+        self.interrupt.arm(client);
         let sent = match request.body {
             Some(body) => client.send(request.path, body, request.timeout),
             None => client.fetch(request.path, request.timeout),
@@ -171,13 +171,16 @@ impl Nodes {
                 self.identify_server(&response);
                 match response.status().as_u16() {
                     503 => Err(AttemptError::Retryable(format!("{at}: {}", error_message(response)))),
-                    401 => match request.path.strip_prefix("/db/request").filter(|_| request.is_idempotent) {
-                        // A read-only user may not use `/db/request`, so retry the read with `/db/query`.
-                        Some(rest) => {
-                            self.attempt(client, NodeRequest { path: &format!("/db/query{rest}"), ..request })
+                    401 if request.path != LIST_PATH => {
+                        match request.path.strip_prefix("/db/request").filter(|_| request.is_idempotent) {
+                            // A read-only user may not use `/db/request`, so retry the read with `/db/query`.
+                            Some(rest) => self.attempt(
+                                client,
+                                NodeRequest { path: &format!("/db/query{rest}"), ..request },
+                            ),
+                            None => Err(AttemptError::Final(ShellError::message(unauthorized_message(at)))),
                         }
-                        None => Err(AttemptError::Final(ShellError::message(unauthorized_message(at)))),
-                    },
+                    }
                     _ => Ok(response),
                 }
             }
@@ -230,14 +233,11 @@ impl Nodes {
         }
     }
 
-    /// Adds the addresses from `/nodes` to the list. Errors are ignored.
+    /// Reads the addresses from `/nodes`. Errors are ignored.
     fn discover(&mut self) {
         self.has_discovered = true;
-        for address in self.client().members().unwrap_or_default() {
-            if !self.addresses.contains(&address) {
-                self.addresses.push(address);
-            }
-        }
+        self.interrupt.arm(&self.failover.client);
+        self.failover.discover();
     }
 }
 
@@ -247,11 +247,6 @@ enum AttemptError {
     Final(ShellError),
     /// The node accepted the request, and didn't respond in time.
     TimedOut(ShellError),
-}
-
-/// The version that a node, or rqlite, puts into each response.
-pub(super) fn version_of(response: &Response<Body>) -> Option<&str> {
-    response.headers().get("x-rqlite-version")?.to_str().ok()
 }
 
 /// Whether the request certainly didn't reach the node.
@@ -283,6 +278,12 @@ fn is_tls_error(error: &ureq::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::args::ClientArgs;
+
+    fn nodes_at(http_addr: String) -> Nodes {
+        let args = ClientArgs { http_addr, user: None, cacert: None, json: false };
+        Nodes::new(Failover::new(&args).unwrap(), Arc::default())
+    }
 
     #[test]
     fn only_connect_errors_count_as_not_sent() {
@@ -300,8 +301,7 @@ mod tests {
     fn a_proxys_error_leaves_the_outcome_of_a_write_unknown() {
         use std::io::{BufRead as _, BufReader, Write as _};
         let proxy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut nodes =
-            Nodes::new(Client::new(&proxy.local_addr().unwrap().to_string()), &[], Arc::default());
+        let mut nodes = nodes_at(proxy.local_addr().unwrap().to_string());
         let served = std::thread::spawn(move || {
             let (mut stream, _) = proxy.accept().unwrap();
             BufReader::new(&stream).read_until(b']', &mut Vec::new()).unwrap();
@@ -325,7 +325,7 @@ mod tests {
         let stalled = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let [first, second] = [&stalled, &other].map(|listener| listener.local_addr().unwrap().to_string());
-        let mut nodes = Nodes::new(Client::new(&first), &[&second], Arc::default());
+        let mut nodes = nodes_at(format!("{first},{second}"));
         let timeout = Duration::from_millis(500);
         for (is_idempotent, why) in [(true, "took longer"), (false, "outcome unknown")] {
             let request = NodeRequest { path: "/db/request", body: Some("[]"), is_idempotent, timeout };

@@ -12,8 +12,9 @@ use super::pinned::PinnedState;
 use super::reply::{self, CollectedRows, ReplyError, ReplySummary, Rows};
 use super::statement::{StatementKind, history_function, kind, unexpected_word};
 use crate::cli::backup::escape;
-use crate::cli::client::{Client, unauthorized_message};
-use crate::cli::database::{self, MAIN};
+use crate::cli::client::{Client, error_and_body};
+use crate::cli::database::{self, LIST_PATH, Listing, MAIN};
+use quire_node_server::sql::interactive::TransactionError;
 use quire_node_server::sql::{MAX_BODY, SQL_ERROR_CODE};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
@@ -96,7 +97,7 @@ impl ShellSession {
         }
         let deadline = Instant::now() + database::CATCH_UP_TIMEOUT;
         let mut listing = self.listing()?;
-        while database::is_stale(&listing) && !allows_stale {
+        while listing.is_stale && !allows_stale {
             if Instant::now() >= deadline {
                 let remedy = "Try again, or choose a database with --db NAME or .db NAME";
                 return Err(ShellError::message(format!("{}. {remedy}", database::STALE)));
@@ -105,33 +106,20 @@ impl ShellSession {
             self.nodes.next_node();
             listing = self.listing()?;
         }
-        let name = database::default_with_warning(&listing);
+        let name = listing.choice_with_warning();
         let name = name.map_err(|why| ShellError::message(format!("{why} or .db NAME")))?;
         if self.is_chosen && name != self.database {
             eprintln!("quire: the default database is {name} now");
         }
-        (self.database, self.is_chosen, self.is_stale) = (name, true, database::is_stale(&listing));
+        (self.database, self.is_chosen, self.is_stale) = (name, true, listing.is_stale);
         Ok(())
     }
 
-    /// The response of `/db/list`; null if the user may not list databases, or the server is rqlite.
-    fn listing(&mut self) -> Result<Value, ShellError> {
+    fn listing(&mut self) -> Result<Listing, ShellError> {
         let request =
-            NodeRequest { path: "/db/list?sync", body: None, is_idempotent: true, timeout: RESPONSE_MARGIN };
-        let mut response = match self.nodes.send(request) {
-            Err(ShellError::Message(why)) if why == unauthorized_message(self.nodes.client().address()) => {
-                return Ok(Value::Null);
-            }
-            response => response?,
-        };
-        let is_denied = response.status() == 403 && version_of(&response).is_some();
-        if matches!(self.nodes.server, Server::Other(_)) || response.status() == 404 || is_denied {
-            return Ok(Value::Null);
-        }
-        if !response.status().is_success() {
-            return Err(ShellError::Message(error_message(response)));
-        }
-        response.body_mut().read_json().map_err(|error| ShellError::Message(describe_error(&error)))
+            NodeRequest { path: LIST_PATH, body: None, is_idempotent: true, timeout: RESPONSE_MARGIN };
+        let response = self.nodes.send(request)?;
+        Ok(Listing::parse(self.nodes.client().read(Ok(response)))?)
     }
 
     /// The transaction's mark in the prompt.
@@ -172,7 +160,9 @@ impl ShellSession {
     pub(super) fn check_no_transaction(&self, command: &str) -> Result<(), ShellError> {
         match self.transaction {
             Transaction::None => Ok(()),
-            _ => Err(ShellError::Message(format!("{command}: a transaction is open; COMMIT or ROLLBACK first"))),
+            _ => Err(ShellError::Message(format!(
+                "{command}: a transaction is open; COMMIT or ROLLBACK first"
+            ))),
         }
     }
 
@@ -476,13 +466,11 @@ impl ShellSession {
         let timeout = self.timeout + RESPONSE_MARGIN;
         let why = match client.send(path, body, timeout) {
             Ok(response) if response.status().is_success() => return Ok(response),
-            Ok(response) => match error_message(response) {
-                why if is_busy(&why) => return Err(ShellError::Message(why)),
-                why => {
-                    self.abort(&why);
-                    why
-                }
-            },
+            Ok(response) => {
+                let why = check_not_busy(response)?;
+                self.abort(&why);
+                why
+            }
             Err(_) if self.nodes.was_interrupted() => {
                 return Err(ShellError::Interrupted(match kind {
                     StatementKind::Read => "; the transaction is still open",
@@ -501,7 +489,9 @@ impl ShellSession {
 
     fn commit(&mut self) -> Result<(), ShellError> {
         let (id, address) = match std::mem::replace(&mut self.transaction, Transaction::None) {
-            Transaction::None => return Err(ShellError::Sql("cannot commit - no transaction is active".into())),
+            Transaction::None => {
+                return Err(ShellError::Sql("cannot commit - no transaction is active".into()));
+            }
             Transaction::Lost(why) => {
                 return Err(ShellError::Message(format!(
                     "nothing was committed: the transaction was lost: {why}"
@@ -544,18 +534,18 @@ impl ShellSession {
     ) -> Result<Result<(u16, String), ureq::Error>, ShellError> {
         let client = self.nodes.client().at(address);
         let response = client.send(&format!("/tx/{id}/{action}"), "", self.timeout + RESPONSE_MARGIN);
-        let response = response.and_then(|response| match response.status().as_u16() {
-            // A proxy may have forwarded the request before it failed.
-            status @ 500.. if version_of(&response).is_none() => Err(ureq::Error::StatusCode(status)),
-            status => Ok((status, error_message(response))),
-        });
-        if let Ok((409, why)) = &response
-            && is_busy(why)
-        {
-            self.transaction = Transaction::Open { id, address: address.to_owned() };
-            return Err(ShellError::message(why.as_str()));
+        let response = match response {
+            Ok(response) => response,
+            Err(error) => return Ok(Err(error)),
+        };
+        let status = response.status().as_u16();
+        // A proxy may have forwarded the request before it failed.
+        if status >= 500 && version_of(&response).is_none() {
+            return Ok(Err(ureq::Error::StatusCode(status)));
         }
-        Ok(response)
+        let why = check_not_busy(response)
+            .inspect_err(|_| self.transaction = Transaction::Open { id, address: address.to_owned() })?;
+        Ok(Ok((status, why)))
     }
 
     /// Ends the session. Rolls back an open transaction, and returns whether there was one.
@@ -569,7 +559,10 @@ impl ShellSession {
     }
 }
 
-/// Whether the error means that the transaction is still running a statement, and remains usable.
-fn is_busy(why: &str) -> bool {
-    why == quire_node_server::sql::interactive::TransactionError::Busy.to_string()
+/// The message of a response. Fails if the transaction is still running a statement, and so remains usable.
+fn check_not_busy(response: Response<Body>) -> Result<String, ShellError> {
+    let (why, body) = error_and_body(response);
+    // Nodes up to 0.3.0 send only the text.
+    let is_busy = body["code"] == TransactionError::Busy.code() || why == "the transaction is at work";
+    if is_busy { Err(ShellError::Message(why)) } else { Ok(why) }
 }

@@ -76,7 +76,8 @@ pub(super) struct ConnectionState {
 /// The function by which a statement asks its connection about earlier statements, if any.
 pub(super) fn history_function(sql: &str) -> Option<String> {
     let calls = words(sql).zip(words(sql).skip(1)).zip(words(sql).skip(2));
-    let mut names = calls.filter(|((_, open), close)| (*open, *close) == (Word::Symbol(b'('), Word::Symbol(b')')));
+    let mut names =
+        calls.filter(|((_, open), close)| (*open, *close) == (Word::Symbol(b'('), Word::Symbol(b')')));
     let ((name, _), _) = names.find(|((name, _), _)| is_any(*name, &["last_insert_rowid", "changes"]))?;
     Some(name.name())
 }
@@ -85,7 +86,8 @@ pub(super) fn history_function(sql: &str) -> Option<String> {
 pub(super) fn connection_scoped(sql: &str) -> Option<ConnectionState> {
     let words: Vec<Word<'_>> = words(sql).take(9).collect();
     let is = |at: usize, keywords: &[&str]| words.get(at).is_some_and(|word| is_any(*word, keywords));
-    let is_in_temp = |pair: &[Word<'_>]| pair[0].name().eq_ignore_ascii_case("temp") && pair[1] == Word::Symbol(b'.');
+    let is_in_temp =
+        |pair: &[Word<'_>]| pair[0].name().eq_ignore_ascii_case("temp") && pair[1] == Word::Symbol(b'.');
     if is(0, &["create"]) && (is(1, &["temp", "temporary"]) || words.windows(2).any(is_in_temp)) {
         return Some(ConnectionState { what: "a temporary object", affects_writes: true });
     }
@@ -143,7 +145,11 @@ mod tests {
         {
             assert_eq!(connection_scoped(sql).unwrap().what, "a setting", "{sql}");
         }
-        for sql in ["CREATE /**/ TEMP TABLE t(a);", "CREATE TABLE IF NOT EXISTS \"temp\".t(a)", "PRAGMA legacy_alter_table=1"] {
+        for sql in [
+            "CREATE /**/ TEMP TABLE t(a);",
+            "CREATE TABLE IF NOT EXISTS \"temp\".t(a)",
+            "PRAGMA legacy_alter_table=1",
+        ] {
             assert!(connection_scoped(sql).unwrap().affects_writes, "{sql}");
         }
         for sql in [

@@ -1,6 +1,7 @@
 //! A script's transaction is committed whole or not at all, also through a proxy that fails.
 
 use super::{prints, shell};
+use quire_tests::admin::quire_fails;
 use quire_tests::cluster::TestCluster;
 use quire_tests::http::request;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -87,12 +88,16 @@ fn a_proxys_error_loses_the_transaction() {
     assert!(ran.status == 1 && ran.error.contains("outcome unknown"), "{ran:?}");
 }
 
-/// Regression: the shell wrote to `main`, whatever the default was.
+/// Regression: the shell wrote to `main` and a backup saved it, whatever the default was.
 #[test]
-fn a_proxys_refusal_of_the_list_of_databases_is_an_error() {
-    let (_test, address) = start();
-    for status in [403, 429] {
-        let ran = shell(&start_proxy(&address, "/db/list", status), &[], "DELETE FROM t;");
-        assert_eq!((ran.status, &*prints(&address, &[], COUNT)), (1, "1\n"), "{ran:?}");
+fn a_proxys_response_never_chooses_the_database() {
+    let (test, address) = start();
+    let file = test.dir.path().join("night.db");
+    for status in [200, 401, 403, 404, 429] {
+        let proxy = start_proxy(&address, "/db/list", status);
+        let ran = shell(&proxy, &[], "DELETE FROM t;");
+        assert_eq!((ran.status, &*prints(&address, &[], COUNT)), (1, "1\n"), "{status}: {ran:?}");
+        let why = quire_fails(&["backup", "--format", "sql", file.to_str().unwrap(), "--http-addr", &proxy]);
+        assert!(!file.exists() && (why.contains("--db NAME") || status == 200), "{status}: {why}");
     }
 }

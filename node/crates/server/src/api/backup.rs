@@ -239,7 +239,7 @@ async fn open_current(api: &Arc<Api>, name: &str, skip_catch_up: bool) -> Result
         let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, up_to_date).await;
         if !matches!(caught_up, Ok(Some(()))) && is_known {
             let why = "this node can't confirm that its replica is up to date (leader not found, or the \
-                       replica lags); add noleader to back up the replica as it is";
+                       replica lags); `quire backup --no-leader`, or the parameter noleader, saves the replica as it is";
             return Err(Refused::unavailable(why));
         }
     }

@@ -109,7 +109,7 @@ pub(super) fn change_filter(params: &Params) -> ChangeFilter {
 }
 
 pub(super) fn database_name(params: &Params) -> Result<String, Refused> {
-    let name = params.get("db").unwrap_or("main");
+    let name = params.get("db").unwrap_or(quire_node_util::name::MAIN);
     quire_node_util::name::check(name).map_err(|why| why.to_string())?;
     Ok(name.to_owned())
 }

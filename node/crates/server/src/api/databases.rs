@@ -1,7 +1,9 @@
 //! `/db/list`, `/db/create` and `/db/drop`: lists, creates and drops databases.
 //!
 //! `GET /db/list` returns `{"databases": [{"name", "id", "page_size", "pages", "bytes", "index", "fenced"}, …],
-//! "default": …}`, sorted by name. `default` is the setting `default-db`. With `sync`, the node first tries to catch up
+//! "default": …, "chosen": …}`, sorted by name. `default` is the setting `default-db`, and `chosen` the database of
+//! commands that name none, or null if there are several.
+//! With `sync`, the node first tries to catch up
 //! with the cluster, and `"stale": true` says that it couldn't.
 //! `POST /db/create?db=NAME&page_size=N` creates a database on all nodes, whichever node receives
 //! the request; 409 if the name is taken. `POST /db/drop?db=NAME` drops a database on all nodes; with `id=N`, only if
@@ -15,6 +17,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use quire_node_engine::cluster::LeaderError;
 use quire_node_engine::cluster::catalog::{self, OpenError};
+use quire_node_util::name::default_database;
 use quire_vfs::format::PageSize;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -29,6 +32,7 @@ pub(super) async fn list(State(api): ApiState, params: Params) -> Response {
     let mut databases = api.node.registry().statuses();
     databases.sort_by(|one, other| one.name.cmp(&other.name));
     let default = api.node.settings().get(|settings| settings.default_db.clone());
+    let chosen = default_database(default.as_deref(), databases.iter().map(|db| db.name.as_str()));
     let databases: Vec<Value> = databases
         .iter()
         .map(|db| {
@@ -39,7 +43,7 @@ pub(super) async fn list(State(api): ApiState, params: Params) -> Response {
             })
         })
         .collect();
-    let mut list = json!({ "databases": databases, "default": default });
+    let mut list = json!({ "databases": databases, "default": default, "chosen": chosen });
     if is_stale {
         list["stale"] = true.into();
     }

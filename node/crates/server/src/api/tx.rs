@@ -15,8 +15,10 @@ use crate::sql::interactive::TransactionError;
 use crate::sql::request::Kind;
 use crate::sql::service::{Call, Reply};
 use crate::sql::writer::WriteError;
+use axum::Json;
 use axum::extract::{Path, RawQuery, Request, State};
 use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use quire_node_engine::db::memory::budget::Reservation;
 use serde_json::json;
 use std::time::Duration;
@@ -49,12 +51,13 @@ pub(super) async fn step(
     RawQuery(query): RawQuery,
     request: Request,
 ) -> HttpResult {
-    let ended = |index: Option<u64>| {
-        Ok(body(&index.map_or(json!({}), |index| json!({ "raft_index": index })), false))
+    let ended = |index: Result<Option<u64>, TransactionError>| {
+        let index = index.map(|index| index.map_or(json!({}), |index| json!({ "raft_index": index })));
+        Ok(index.map(|index| body(&index, false)).into_response())
     };
     let kind = match action.as_str() {
-        "commit" => return ended(api.sql.transactions.commit(&id).await?),
-        "rollback" => return ended(api.sql.transactions.rollback(&id).await?),
+        "commit" => return ended(api.sql.transactions.commit(&id).await),
+        "rollback" => return ended(api.sql.transactions.rollback(&id).await),
         "execute" => Kind::Execute,
         "query" => Kind::Query,
         "request" => Kind::Request,
@@ -68,17 +71,17 @@ pub(super) async fn step(
     };
     let text = super::sql::is_text(&parts.headers);
     let call = Call { kind, query: query.unwrap_or_default(), text, body: request };
-    let results = api.sql.run_in_transaction(&id, &call).await??;
-    Ok(super::sql::respond(Reply::Results(results.into()), "", "", ""))
+    let results = api.sql.run_in_transaction(&id, &call).await?;
+    Ok(results.map(|results| super::sql::respond(Reply::Results(results.into()), "", "", "")).into_response())
 }
 
-impl From<TransactionError> for Refused {
-    fn from(error: TransactionError) -> Refused {
-        let status = match error {
+impl IntoResponse for TransactionError {
+    fn into_response(self) -> Response {
+        let status = match self {
             TransactionError::NotFound => StatusCode::NOT_FOUND,
             TransactionError::Busy | TransactionError::RolledBack(_) => StatusCode::CONFLICT,
             TransactionError::Unknown(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Refused(status, error.to_string())
+        (status, Json(json!({ "error": self.to_string(), "code": self.code() }))).into_response()
     }
 }

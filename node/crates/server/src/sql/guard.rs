@@ -293,7 +293,9 @@ enum Denial {
          backup with `quire backup FILE`, GET /db/backup, or .backup FILE in the shell"
     )]
     VacuumInto,
-    #[error("databases can't be attached over HTTP; name one with the parameter db. In the shell, .db NAME switches to another one")]
+    #[error(
+        "databases can't be attached over HTTP; name one with the parameter db. In the shell, .db NAME switches to another one"
+    )]
     Attach,
     #[error("extensions can't be loaded over HTTP")]
     LoadExtension,

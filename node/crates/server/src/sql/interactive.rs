@@ -42,7 +42,7 @@ pub enum TransactionError {
         "there is no such transaction on this node: it has ended, timed out, or was begun on another node"
     )]
     NotFound,
-    /// The transaction's request queue is full. The shell of version 0.1.0 compares this exact text.
+    /// The transaction's request queue is full. The shell of versions up to 0.3.0 compares this exact text.
     #[error("the transaction is at work")]
     Busy,
     /// The transaction was rolled back, for this reason.
@@ -51,6 +51,18 @@ pub enum TransactionError {
     /// The transaction may or may not have been committed.
     #[error("outcome unknown: {0}; check before you retry")]
     Unknown(String),
+}
+
+impl TransactionError {
+    /// The `code` of the HTTP response.
+    pub fn code(&self) -> &'static str {
+        match self {
+            TransactionError::NotFound => "not_found",
+            TransactionError::Busy => "busy",
+            TransactionError::RolledBack(_) => "rolled_back",
+            TransactionError::Unknown(_) => super::UNKNOWN_OUTCOME_CODE,
+        }
+    }
 }
 
 #[derive(Debug, Default)]

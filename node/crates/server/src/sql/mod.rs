@@ -70,5 +70,7 @@ pub(crate) const MAX_RESULT_BYTES: usize = 32 << 20;
 pub const MAX_BODY: usize = 64 << 20;
 /// With `exact`, the `code` of a statement's error that is SQLite's own, such as a syntax error or a violated constraint.
 pub const SQL_ERROR_CODE: &str = "sql";
+/// The `code` of a request that may or may not have committed.
+const UNKNOWN_OUTCOME_CODE: &str = "unknown";
 /// The name of threads that serve requests. A panic in such a thread doesn't terminate the node.
 pub const THREAD: &str = "quire-http";

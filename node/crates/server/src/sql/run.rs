@@ -4,7 +4,6 @@
 //! `columns`, `types`, `values`, or with `associative` `types` as a map and `rows` as objects. An error
 //! replaces the result; after the first row, it follows the rows.
 
-use super::{MAX_RESULT_BYTES, SQL_ERROR_CODE};
 use super::bindings::{Bindings, Param};
 use super::ffi;
 use super::guard::Guard;
@@ -13,6 +12,7 @@ use super::nesting::{Nesting, NestingError, TxnEffect};
 use super::request::{Kind, Output, Statement};
 use super::time;
 use super::words::queries_journal_mode;
+use super::{MAX_RESULT_BYTES, SQL_ERROR_CODE};
 use crate::sql::splitter;
 use quire_node_engine::db::memory::budget::Exhausted;
 use quire_node_engine::db::memory::{self, StatementScope};
@@ -503,7 +503,13 @@ impl Failure {
     }
 
     pub(super) fn new(message: impl Into<String>) -> Failure {
-        Failure { message: message.into(), code: None, is_in_sql: false, is_reported: false, aborts_transaction: false }
+        Failure {
+            message: message.into(),
+            code: None,
+            is_in_sql: false,
+            is_reported: false,
+            aborts_transaction: false,
+        }
     }
 
     /// Records the result of rolling back the failed statement's changes.
