@@ -142,6 +142,16 @@ fn column_type_inference_is_lossless() {
     assert_eq!(importer.rows("SELECT b FROM integers"), json!([[1234]]));
     for (name, text, why) in [
         ("grouped.csv", "a,b\nx,\"1,234\"\n", "text values in b may be numbers: --decimal-comma"),
+        (
+            "emails.csv",
+            "a@example.org\n1@example.org\nb@example.org\n",
+            "taken as headings; if that is wrong, use --no-header",
+        ),
+        (
+            "lists.csv",
+            "Full Name,Town\nAnn,Leeds\n",
+            "(\"Full Name\") was taken as values; if that is wrong, use --header",
+        ),
         ("stray.csv", "a,b\nx,1.5\ny,n/a\nz,2\n", "line 3 has the text \"n/a\" among the numbers of b"),
     ] {
         let path = importer.write(name, text.as_bytes());

@@ -256,14 +256,21 @@ impl<'a> Plan<'a> {
         let (mut count, mut skipped) = (0, 0);
         let mut style = FieldStyle::UNKNOWN;
         style.observe(&first);
+        let first_value = first.fields.first().map(abbreviated).unwrap_or_default();
+        // The choice is only a guess unless the table's names or a number support it.
+        let is_certain = options.has_header.is_some()
+            || has_header && !table_columns.is_empty()
+            || first.fields.iter().any(is_numeric);
+        let mut has_text = vec![false; max];
         let header = has_header.then(|| first.clone());
         let mut row = if has_header { next_row(input, &mut rows)? } else { Some(first) };
         while let Some(this) = row {
             if !width.skips(&this) {
                 width.check(&this).map_err(|why| line_error(input, this.line, &why))?;
                 style.observe(&this);
-                for (stats, field) in values.iter_mut().zip(&this.fields) {
+                for ((stats, has_text), field) in values.iter_mut().zip(&mut has_text).zip(&this.fields) {
                     stats.observe(this.line, &field.text);
+                    *has_text |= !is_numeric(field) && !field.text.trim().is_empty();
                 }
                 count += 1;
             } else if !this.is_blank() {
@@ -291,6 +298,14 @@ impl<'a> Plan<'a> {
         };
         let mut warnings =
             Vec::from_iter((skipped > 0).then(|| format!("rows without any value were skipped: {skipped}")));
+        let has_numbers =
+            values.iter().zip(has_text).any(|(stats, has_text)| stats.values.has_values && !has_text);
+        if !(is_certain || has_header && has_numbers) {
+            let (taken, flag) = if has_header { ("headings", "--no-header") } else { ("values", "--header") };
+            warnings.push(format!(
+                "the first row ({first_value:?}) was taken as {taken}; if that is wrong, use {flag}"
+            ));
+        }
         for (at, column) in &mut columns {
             let Some(stats) = values.get(*at) else { continue };
             if let Some(numbers) = stats.with_commas(options, separator) {
@@ -359,6 +374,15 @@ fn detect_separator(input: &Input, sample: &TextSample, options: &ImportOptions)
     }
 }
 
+/// Whether a field begins like a number or a date, and so hardly is a heading.
+fn is_numeric(field: &Field) -> bool {
+    field.text.trim().trim_start_matches(['+', '-', '.']).starts_with(|c: char| c.is_ascii_digit())
+}
+
+fn abbreviated(field: &Field) -> String {
+    field.text.trim().chars().take(40).collect()
+}
+
 /// Whether the first row has headings rather than values.
 fn has_header(
     first: &TextRow,
@@ -366,16 +390,8 @@ fn has_header(
     table_columns: &[ImportColumn],
 ) -> Result<bool, RowError> {
     if table_columns.is_empty() {
-        let is_value =
-            |text: &str| text.trim_start_matches(['+', '-', '.']).starts_with(|c: char| c.is_ascii_digit());
-        let value = first.fields.iter().find(|field| is_value(field.text.trim()));
-        return match value {
-            Some(field) => {
-                let text: String = field.text.trim().chars().take(40).collect();
-                Err(RowError::AmbiguousHeader(text))
-            }
-            None => Ok(true),
-        };
+        let value = first.fields.iter().find(|field| is_numeric(field));
+        return value.map_or(Ok(true), |field| Err(RowError::AmbiguousHeader(abbreviated(field))));
     }
     let mut unknown =
         first.fields.iter().filter(|field| position_of(table_columns, &heading(&field.text)).is_none());
