@@ -93,8 +93,9 @@ fn assess_for_earlier_version(
 
 fn print_verdict(verdict: &HealthVerdict) {
     println!("{}", printable(&verdict.summary));
-    // The summary has the worst finding, unless that is only a hint.
-    for Finding { message, advice, .. } in verdict.findings.iter().skip((verdict.level > Severity::Ok).into())
+    // The summary has the worst finding, unless that is only a hint, or too long.
+    for Finding { message, advice, .. } in
+        verdict.findings.iter().filter(|it| !verdict.summary.contains(&it.message))
     {
         let advice = advice.as_ref().map(|advice| format!(". {advice}")).unwrap_or_default();
         println!("- {}", printable(&format!("{message}{advice}")));

@@ -19,6 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// An entry that isn't committed, or hasn't reached a member, after this long counts as stalled.
 const STALL_MS: u64 = 5000;
+/// How much of a finding precedes the state of writes in the summary.
+const MAX_SUMMARY_CHARS: usize = 160;
 
 /// What the asked node knows apart from the members' reports.
 #[derive(Debug, Default)]
@@ -111,8 +113,11 @@ pub fn assess(view: &RaftView, mut nodes: Vec<Member>) -> MemberList {
 
 fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVerdict {
     let mut findings = Vec::from_iter(quorum(view, members));
-    findings.extend(unreachable(members));
-    members.iter().filter(|member| member.reachable).for_each(|it| check_member(it, view, &mut findings));
+    findings.extend(unreachable(view, members));
+    members
+        .iter()
+        .filter(|member| member.reachable)
+        .for_each(|it| check_member(it, members, view, &mut findings));
     let leader = reports(members).find(|(member, _)| member.leader).map(|(_, report)| report);
     let is_stalled = check_commits(leader, &mut findings) || has_stalled_writer(leader, members);
     let lagging = check_lags(leader, members, &mut findings);
@@ -156,13 +161,25 @@ fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVer
         ),
     };
     let summary = match findings.first().filter(|worst| worst.level > Severity::Ok) {
-        Some(Finding { message, advice: Some(advice), .. }) => format!("{message}; {outlook}. {advice}"),
-        Some(Finding { message, .. }) => format!("{message}; {outlook}"),
+        Some(Finding { message, advice: Some(advice), .. }) => {
+            format!("{}; {outlook}. {advice}", abridge(message))
+        }
+        Some(Finding { message, .. }) => format!("{}; {outlook}", abridge(message)),
         None if members.len() == 1 => format!("the only node is healthy; {outlook}"),
         None => format!("all {} nodes are healthy; {outlook}", members.len()),
     };
     let failures_tolerated = spare.filter(|_| level < Severity::Down).unwrap_or(0);
     HealthVerdict { level, summary, writes: writes.into(), failures_tolerated, findings }
+}
+
+/// Omits the middle of a long message: it begins with the subject, and a library's error ends with its cause.
+fn abridge(message: &str) -> String {
+    let chars = Vec::from_iter(message.chars());
+    if chars.len() <= MAX_SUMMARY_CHARS {
+        return message.into();
+    }
+    let half = MAX_SUMMARY_CHARS / 2;
+    chars[..half].iter().chain(&['…']).chain(&chars[chars.len() - half..]).collect()
 }
 
 fn reports(members: &[Member]) -> impl Iterator<Item = (&Member, &MemberReport)> {
@@ -233,16 +250,17 @@ fn quorum(view: &RaftView, members: &[Member]) -> Option<Finding> {
     )))
 }
 
-fn unreachable(members: &[Member]) -> Option<Finding> {
+fn unreachable(view: &RaftView, members: &[Member]) -> Option<Finding> {
     let down: Vec<_> = members.iter().filter(|member| !member.reachable).collect();
     let (verb, them) = if down.len() == 1 { ("is", "it") } else { ("are", "them") };
     let message = format!("{} of {} nodes {verb} down ({})", down.len(), members.len(), labels(down.clone()));
     let finding = Finding::new(Severity::Degraded, "node", &message);
-    (!down.is_empty())
-        .then(|| finding.advise(&format!("Start or replace {them}, or check the network (UDP)")))
+    // A replacement can't join without a quorum.
+    let action = if view.is_confirmed { "Start or replace" } else { "Start" };
+    (!down.is_empty()).then(|| finding.advise(&format!("{action} {them}, or check the network (UDP)")))
 }
 
-fn check_member(member: &Member, view: &RaftView, findings: &mut Vec<Finding>) {
+fn check_member(member: &Member, members: &[Member], view: &RaftView, findings: &mut Vec<Finding>) {
     let fault = |kind, what: &str| Finding::on(member, Severity::Degraded, kind, what);
     let warning = |kind, what: &str| Finding::on(member, Severity::Warning, kind, what);
     let Some(report) = &member.details else {
@@ -274,8 +292,9 @@ fn check_member(member: &Member, view: &RaftView, findings: &mut Vec<Finding>) {
         if let Some(why) = db.fenced.as_ref().or(db.unreadable.as_ref()) {
             let advice = "The node repairs the replica by itself if it can; its log shows the progress";
             let finding = fault("replica", &format!("{name}: {why}"));
-            // A repair that can't succeed has its own advice.
-            findings.push(if why.contains("quire restore") { finding } else { finding.advise(advice) });
+            // A repair that has no source gives its own advice.
+            let has_source = reports(members).any(|(_, other)| fenced(other).all(|db| db != name));
+            findings.push(if has_source { finding.advise(advice) } else { finding });
         }
         findings
             .extend(db.blocked.as_ref().map(|why| fault("replica", &format!("{name} is blocked: {why}"))));

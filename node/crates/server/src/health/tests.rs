@@ -255,3 +255,25 @@ fn lags_and_roles_are_derived() {
     );
     assert_eq!(list(&confirmed(), &without(members, &[1])).nodes[1].role(), "learner");
 }
+
+/// Regression: the status advised a replacement, which waits for a quorum for ever.
+#[test]
+fn nodes_are_replaced_only_with_a_quorum() {
+    let advises_replacing = |view: &RaftView, down: &[usize]| {
+        let findings = judge(view, &without(cluster(3), down)).findings;
+        findings.iter().flat_map(|finding| &finding.advice).any(|advice| advice.contains("replace"))
+    };
+    assert!(advises_replacing(&confirmed(), &[2]));
+    assert!(!advises_replacing(&RaftView::default(), &[1, 2]));
+}
+
+#[test]
+fn a_long_error_leaves_room_for_the_state_of_writes() {
+    let mut members = cluster(3);
+    let error = format!("{}: no space left", "é".repeat(500));
+    members[1]["details"]["disk_full"] = json!(error);
+    let verdict = judge(&confirmed(), &members);
+    let (finding, _) = verdict.summary.split_once("no space left; writes work").unwrap();
+    assert!(finding.starts_with("node b: the disk is full") && finding.chars().count() < 160, "{finding}");
+    assert!(verdict.findings[0].message.ends_with(&error));
+}
