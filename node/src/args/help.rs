@@ -79,6 +79,9 @@ pub(super) fn with_tip(error: Error) -> Error {
         ErrorKind::UnknownArgument if has_word("run") && !has_word("--") && !argument.starts_with('-') => {
             format!("put `--` before the app: quire run [FLAGS] -- {argument} ...")
         }
+        ErrorKind::MissingRequiredArgument if has_word("undo") && argument.contains("INDEX") => {
+            "name the commit: `quire history` lists them, and `quire undo INDEX` reverses one".into()
+        }
         _ => return error,
     };
     Error::raw(error.kind(), tip + "\n")

@@ -2,8 +2,11 @@
 
 use anyhow::{Context as _, ensure};
 use quire_node_server::api::auth;
-use std::io::{BufRead, IsTerminal, stdin};
+use std::io::{BufRead, IsTerminal, Read as _, stdin};
 use std::process::ExitCode;
+
+/// More than a password that fits into an HTTP header.
+const MAX_LINE_BYTES: u64 = 64 << 10;
 
 /// Reads a password, and prints its hash.
 pub fn run() -> anyhow::Result<ExitCode> {
@@ -19,7 +22,12 @@ pub(super) fn ask(prompt: &str) -> anyhow::Result<String> {
     if input.is_terminal() {
         line = super::confirm::read_line(prompt, false)?.context("cancelled")?;
     } else {
-        input.lock().read_line(&mut line).context("can't read a password from standard input")?;
+        let mut limited = input.lock().take(MAX_LINE_BYTES);
+        limited.read_line(&mut line).context("can't read a password from standard input")?;
+        ensure!(
+            limited.limit() > 0,
+            "the password is too long: give one line of under {MAX_LINE_BYTES} bytes"
+        );
     }
     let password = line.trim_end_matches(['\n', '\r']);
     ensure!(!password.is_empty(), "the password must not be empty");

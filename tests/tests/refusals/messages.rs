@@ -17,6 +17,18 @@ fn output_of(args: &[&str]) -> String {
     printed
 }
 
+/// Regression: the command read all of it, and aborted.
+#[test]
+fn an_endless_password_is_refused() {
+    let zeros = std::fs::File::open("/dev/zero").unwrap();
+    // The limit keeps a regression from exhausting the machine's memory.
+    let mut command = Command::new("sh");
+    command.args(["-c", "ulimit -v 2000000; exec \"$0\" passwd"]).arg(&programs().quire);
+    let output = command.stdin(zeros).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("the password is too long"), "{output:?}");
+    assert_eq!((output.status.code(), &*output.stdout), (Some(1), &b""[..]));
+}
+
 #[test]
 fn command_errors_suggest_a_fix() {
     let test = TestCluster::start(1, &[]);
@@ -50,6 +62,7 @@ fn command_errors_suggest_a_fix() {
             &["db", "drop", "mian", "--http-addr", address],
             "there is no database mian: `quire db list` lists them",
         ),
+        (&["undo"], "`quire history` lists them"),
         (&["remove", "9", "--http-addr", address], "`quire status` lists them"),
         (&["inspect", "wal", &plain], "plain.db is a database, not a WAL: that is"),
         (&["inspect", "log", &data], "is a data directory: give its log"),
