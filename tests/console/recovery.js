@@ -40,6 +40,11 @@ function search({ browser }) {
     await shows(page, '.large-deletion', 'orders 200 deleted');
     assert.equal(await page.getByLabel('Minimum rows').inputValue(), '100');
     await suits(page, 'a search of the history');
+    const wide = page.viewportSize();
+    await page.setViewportSize({ width: 375, height: 760 });
+    const { width } = await page.locator('[list=history-tables]').boundingBox();
+    assert.ok(width > 300, `a phone clips the table's name at ${width} pixels`);
+    await page.setViewportSize(wide);
 
     await page.getByLabel('Minimum rows').fill('');
     await finds(2);
