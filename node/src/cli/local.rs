@@ -5,7 +5,6 @@ use super::client::Client;
 use anyhow::Context as _;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use quire_node_engine::db::repair::offline::IS_COMPARED;
 use quire_node_run::system::extension::{self, NAME};
 use quire_node_run::system::libc;
 use quire_raft::ClusterKey;
@@ -314,11 +313,10 @@ impl LocalCluster {
         self.wait("all nodes to catch up", scaled_timeout(), |cluster| {
             let running = cluster.nodes.iter().filter(|node| node.is_running());
             let states: Vec<_> = running.map(|node| node.database_status(name)).collect();
-            let is_recovering = |why: &str| why.starts_with("is incomplete") || why.starts_with(IS_COMPARED);
             states.iter().all(|state| {
                 state["queued"] == 0
                     && state["index"] == states[0]["index"]
-                    && !state["unreadable"].as_str().is_some_and(is_recovering)
+                    && (state["unreadable"].is_null() || !state["fenced"].is_null())
             })
         })
     }

@@ -4,8 +4,8 @@ use super::archive::ArchiveFaults;
 use super::client::{Client, list, text};
 use crate::args::VerifyArgs;
 use anyhow::{Context as _, bail};
-use quire_node_engine::db::repair::offline::IS_COMPARED;
 use quire_node_server::health::responses::{Member, MemberList, label_of};
+use quire_vfs::gate::proto::IS_COMPARED;
 use serde::{Deserialize as _, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -72,7 +72,13 @@ fn verify_with(client: &Client, files: bool, scrub: bool, timeout: Duration) -> 
     let deadline = Instant::now() + timeout;
     loop {
         let report = verify_once(client, files, scrub, timeout)?;
-        if !report.faults.iter().any(|fault| fault.contains(IS_COMPARED)) || Instant::now() >= deadline {
+        let is_compared = |result: &Value| {
+            // Nodes up to 0.3.0 send only the text.
+            result["error"]
+                .as_str()
+                .is_some_and(|why| result["comparing"].as_bool().unwrap_or_else(|| why.contains(IS_COMPARED)))
+        };
+        if !report.databases.values().flatten().any(is_compared) || Instant::now() >= deadline {
             return Ok(report);
         }
         sleep(RETRY_BACKOFF);

@@ -76,6 +76,7 @@ fn hello(directory: &Path, name: &str) -> Hello {
         name: name.into(),
         can_pipeline: false,
         can_confirm: false,
+        knows_causes: false,
     }
 }
 

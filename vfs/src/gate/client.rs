@@ -480,7 +480,7 @@ pub(super) fn exchange(
         io::ErrorKind::InvalidData => protocol(error.to_string()),
         _ => io(error),
     })?;
-    Response::decode(&body).map_err(|e| protocol(e.to_string()))
+    Response::decode(&body).map(Response::with_inferred_cause).map_err(|e| protocol(e.to_string()))
 }
 
 /// This process's claim, which `quire run --single` passes in the environment.
@@ -657,7 +657,7 @@ impl Gate for SocketGate {
     }
 
     fn is_restarting(&self, refusal: &Refusal) -> bool {
-        (self.is_node_down || refusal.message == proto::STOPPING) && record_outage(&self.socket)
+        (self.is_node_down || refusal.cause == proto::Cause::Stopping) && record_outage(&self.socket)
     }
 
     fn reconnect(&mut self) -> Result<(), Refusal> {

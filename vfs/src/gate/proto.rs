@@ -5,8 +5,8 @@
 //! ```text
 //! app → node
 //!   1 Hello    u8 kind, u8 flags (1 create, 2 read-only, 4 can pipeline, 8 can confirm, 16 reserve the file,
-//!              32 checkpoint), u16 version, u32 pid, u32 page size or 0, u64 device and u64 inode of the database's
-//!              directory, string name
+//!              32 checkpoint, 64 knows causes), u16 version, u32 pid, u32 page size or 0, u64 device and u64 inode of
+//!              the database's directory, string name
 //!   2 Acquire  u8 kind, 3 × 0, u32 wait in ms
 //!   3 Commit   u8 kind, 7 × 0, u64 token, [u8;8] salts, u32 frame, 20 × 0, transaction
 //!   4 Release  u8 kind, u8 flags (1 linger), 6 × 0, u64 token
@@ -32,7 +32,7 @@
 //!   1 Welcome  u8 kind, u8 pipelining (0 unsupported, 1 off, 2 on) + 4 if it can confirm, u16 version, u32 page size,
 //!              u64 node id, u32 commit deadline in ms, u64 max transaction in bytes, u64 WAL limit in bytes,
 //!              u32 bytes of pages in one message
-//!   2 Refused  u8 kind, u8 code, string message
+//!   2 Refused  u8 kind, u8 code + 16 × cause, string message
 //!   3 Granted  u8 kind, 3 × 0, u32 pages, u64 token, u64 base
 //!   4 Outcome  u8 kind, u8 (0 committed, 1 refused, 2 unknown), 6 × 0, u64 index, string message
 //!   5 PartAccepted u8 kind, 3 × 0, u32 sequence
@@ -48,12 +48,13 @@
 //!  14 Confirmed u8 kind
 //!  15 Flush    u8 kind
 //!  16 Waiting  u8 kind
+//!  17 Publishing u8 kind
 //! ```
 //!
 //! In this table, "header" is the wal-index header, as 12 × `u32`.
 //!
-//! The code in Refused is a [`RefusalCode`], numbered from 0. Nodes of earlier versions refuse Claim, Historical,
-//! Report, CatchUp and Files.
+//! Refused has a [`RefusalCode`] and a [`Cause`], both numbered from 0. A node sends a cause or Publishing only if Hello has
+//! flag 64, which earlier nodes ignore. They refuse Claim, Historical, Report, CatchUp and Files.
 //!
 //! Hello comes first and gets Welcome or Refused. Acquire gets Granted or Refused; Commit and Resolve get Outcome. Part
 //! gets PartAccepted, or a refusing Outcome. Read gets Reached or Refused, and Status gets Status. Release has no
@@ -90,7 +91,7 @@
 //!
 //! A connection with pipelined commits sends Begin instead of Acquire and Reserve, and gets Turn or Refused. It sends
 //! Submit instead of Commit. Await waits for any submitted transaction, even after a reconnect. Submit and Await get
-//! Published, or an Outcome that is not "committed". After the unknown outcome [`PUBLISHING`], the app sends Await again.
+//! Published, or an Outcome that is not "committed". After Publishing, the app sends Await again.
 //! Submit gets Refused if the node's disk is full. Part and Release name the turn's token. A node offers pipelining only
 //! if Hello has flag 4, which earlier nodes ignore.
 //!
@@ -110,12 +111,12 @@
 //! closes a connection that violates this protocol. The fixed part of Commit and Part has the same length as a log
 //! entry's header, so that the node can replace it with that header in place.
 
+mod cause;
 mod codec;
 mod pipeline;
 
-pub use pipeline::{
-    Decided, MAX_TURN, MAX_UNDECIDED_BYTES, Overlap, PUBLISHING, Pipelining, Turn, UndecidedPages,
-};
+pub use cause::{Cause, IS_COMPARED, PUBLISHING, SINCE, STOPPING};
+pub use pipeline::{Decided, MAX_TURN, MAX_UNDECIDED_BYTES, Overlap, Pipelining, Turn, UndecidedPages};
 
 use crate::format::transaction::{LAST_HEADER_SIZE, Transaction, TxnId};
 use crate::format::wal::Salts;
@@ -130,8 +131,6 @@ pub const COMMIT_PREFIX: usize = 48;
 pub const PART_BYTES: u32 = 4 << 20;
 /// The longest message that is neither a Commit nor a Part, in bytes.
 pub const MAX_SMALL: usize = 4096;
-/// The message with which a node that is shutting down refuses a new transaction.
-pub const STOPPING: &str = "the node is stopping; try again once it is back";
 /// The longest message that a node sends, except for a Summary or a page of a historical state.
 pub const MAX_RESPONSE: usize = MAX_SMALL;
 /// The longest Summary, and the longest Report after the first one.
@@ -141,9 +140,6 @@ pub const MAX_PAGE: usize = 8 + 65_536;
 
 /// [`Response::Waiting`] with its length prefix.
 pub(super) const WAITING: [u8; 5] = [1, 0, 0, 0, 16];
-
-/// The separator in a [`RefusalCode::Busy`] message between the lease's holder and the time when it got the lease.
-pub const SINCE: &str = ", since ";
 
 /// The position of a transaction's commit frame in the originating node's WAL. After a crash, this position shows
 /// whether the transaction was published there.
@@ -161,6 +157,8 @@ pub struct WalTarget {
 pub struct Refusal {
     /// The category of the refusal.
     pub code: RefusalCode,
+    /// What programs need to know beyond that.
+    pub cause: Cause,
     /// The cause and the remedy, for the log.
     pub message: String,
 }
@@ -168,12 +166,12 @@ pub struct Refusal {
 impl Refusal {
     /// A refusal with its reason.
     pub fn new(code: RefusalCode, message: impl Into<String>) -> Refusal {
-        Refusal { code, message: message.into() }
+        Refusal { code, cause: Cause::Other, message: message.into() }
     }
 
     /// Whether this is ordinary contention: another writer holds the lease, but not for unusually long.
     pub fn is_ordinary(&self) -> bool {
-        self.code == RefusalCode::Busy && !self.message.contains(SINCE)
+        self.code == RefusalCode::Busy && self.cause != Cause::LongWriter
     }
 }
 
@@ -235,6 +233,8 @@ pub struct Hello {
     pub can_pipeline: bool,
     /// The connection can send [`Request::Confirm`], and fail a `COMMIT` that has written nothing.
     pub can_confirm: bool,
+    /// The app can read a [`Cause`] and [`Response::Publishing`].
+    pub knows_causes: bool,
     /// The app's process id, for log lines.
     pub pid: u32,
     /// Page size for a database that has to be created.
@@ -501,6 +501,8 @@ pub enum Response {
     Flush,
     /// The response is delayed by work that makes progress.
     Waiting,
+    /// The commit deadline has passed, but the transaction is committed, and the node is still publishing it.
+    Publishing,
 }
 
 /// A database at a point in time.

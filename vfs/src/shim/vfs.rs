@@ -268,6 +268,7 @@ fn address(request: &OpenRequest, pid: u32) -> Result<(PathBuf, PathBuf, Hello),
         name,
         can_pipeline: !request.read_only,
         can_confirm: !request.is_supervised,
+        knows_causes: true,
     };
     Ok((directory, socket, hello))
 }

@@ -78,6 +78,7 @@ fn golden_gate_messages() {
             name,
             can_pipeline: false,
             can_confirm: false,
+            knows_causes: false,
         })
     };
     let requests = [
@@ -189,6 +190,7 @@ fn golden_file_operations() {
         name: "app".into(),
         can_pipeline: false,
         can_confirm: false,
+        knows_causes: false,
     };
     let requests =
         [FileOperation::Reserve, FileOperation::Checkpoint].map(|it| Request::File(it, hello.clone()));
@@ -220,6 +222,7 @@ fn golden_confirm_messages() {
         read_only: false,
         can_pipeline: true,
         can_confirm: true,
+        knows_causes: false,
         pid: 77,
         page_size: None,
         directory: (3, 4),
@@ -271,6 +274,7 @@ fn golden_pipeline_messages() {
             read_only: false,
             can_pipeline: true,
             can_confirm: false,
+            knows_causes: false,
             pid: 77,
             page_size: None,
             directory,
@@ -328,4 +332,33 @@ fn golden_pipeline_messages() {
     let read: Vec<_> =
         messages(&bytes).into_iter().map(|message| Response::decode(message).unwrap()).collect();
     assert_eq!(read, responses);
+}
+
+/// The texts are those that released apps and nodes compare.
+#[test]
+fn golden_causes_and_their_earlier_form() {
+    use quire_vfs::gate::proto::{Cause, IS_COMPARED, SINCE, STOPPING};
+    let hello = Hello {
+        create: false,
+        read_only: false,
+        can_pipeline: false,
+        can_confirm: false,
+        knows_causes: true,
+        pid: 7,
+        page_size: None,
+        directory: (1, 2),
+        name: "app".into(),
+    };
+    let refused =
+        |code, cause, message: &str| Response::Refused(Refusal { code, cause, message: message.into() });
+    let responses = [
+        refused(RefusalCode::Unavailable, Cause::Stopping, STOPPING),
+        refused(RefusalCode::Busy, Cause::LongWriter, &format!("an app{SINCE}noon")),
+        refused(RefusalCode::Unavailable, Cause::Comparing, &format!("app {IS_COMPARED}")),
+        Response::Publishing,
+    ];
+    golden_dialogue("gate-3-causes", &[Request::Hello(hello)], &responses);
+    let earlier = responses.each_ref().map(|response| response.without_cause().unwrap());
+    golden_dialogue("gate-3-causes-as-text", &[], &earlier);
+    assert_eq!(earlier.map(Response::with_inferred_cause), responses);
 }

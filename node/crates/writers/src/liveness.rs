@@ -15,7 +15,7 @@
 use super::{Transition, WriteAction};
 use chrono::{DateTime, SecondsFormat};
 use quire_node_core::lease::{ProbeReply, SLOW_WRITER_THRESHOLD, SessionId, Who};
-use quire_vfs::gate::proto::{Refusal, RefusalCode, SINCE};
+use quire_vfs::gate::proto::{Cause, Refusal, RefusalCode, SINCE};
 use std::fmt;
 use std::time::Instant;
 
@@ -154,7 +154,11 @@ impl Transition<'_> {
         let token = self.lessor.leases.holder().map(|(_, lease)| lease.token);
         let probed = self.lessor.probed.filter(|probed| Some(probed.token) == token);
         let who = probed.map_or_else(String::new, |probed| format!(": {}", probed.writer));
-        Refusal::new(RefusalCode::Busy, format!("waiting for another writer to finish{who}"))
+        let cause = if probed.is_some() { Cause::LongWriter } else { Cause::Other };
+        Refusal {
+            cause,
+            ..Refusal::new(RefusalCode::Busy, format!("waiting for another writer to finish{who}"))
+        }
     }
 
     fn pid(&self, session: SessionId) -> u32 {

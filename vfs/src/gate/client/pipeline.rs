@@ -3,7 +3,7 @@
 use super::{ClientError, RESPONSE_GRACE_PERIOD, SocketGate, handshake};
 use crate::format::transaction::TxnId;
 use crate::gate::proto::{
-    self, Decided, Outcome, Overlap, PUBLISHING, Pipelining, Refusal, RefusalCode, Request, Response, Turn,
+    self, Decided, Outcome, Overlap, Pipelining, Refusal, RefusalCode, Request, Response, Turn,
 };
 use crate::gate::{Grant, PipelineGate};
 use std::time::{Duration, Instant};
@@ -60,7 +60,7 @@ impl SocketGate {
     /// Like `await_outcome`, but waits beyond the commit deadline for as long as the node publishes the transaction.
     fn await_published(&mut self, message: Vec<u8>, query: &Request) -> Result<Decided, Refusal> {
         let mut decided = self.await_outcome(message, query)?;
-        while matches!(&decided.outcome, Outcome::Unknown(why) if why == PUBLISHING) {
+        while decided.is_publishing {
             let Ok(next) = self.await_outcome(query.encode(), query) else { break };
             decided = next;
         }
@@ -106,9 +106,9 @@ mod tests {
             pipelining: Pipelining::On,
             can_confirm: true,
         });
-        let publishing = Response::Outcome(Outcome::Unknown(PUBLISHING.into()));
+        let released = Response::Publishing.without_cause().unwrap();
         let responses =
-            [welcome, publishing.clone(), publishing, Response::Published { index: 7, header: None }];
+            [welcome, released, Response::Publishing, Response::Published { index: 7, header: None }];
         std::thread::spawn(move || {
             let (mut app, _) = listener.accept().unwrap();
             for response in responses {
@@ -123,6 +123,7 @@ mod tests {
             read_only: false,
             can_pipeline: true,
             can_confirm: true,
+            knows_causes: true,
             pid: 1,
             page_size: None,
             directory: (0, 0),

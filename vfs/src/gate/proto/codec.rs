@@ -1,7 +1,7 @@
 //! Encodes and decodes each message; the layouts are in the module documentation of [`super`].
 
 use super::{
-    COMMIT_PREFIX, ClaimState, FileOperation, FlushState, Hello, HistoricalState, NodeStatus, Outcome,
+    COMMIT_PREFIX, Cause, ClaimState, FileOperation, FlushState, Hello, HistoricalState, NodeStatus, Outcome,
     Overlap, Pipelining, ReadGoal, Refusal, RefusalCode, Request, Response, Turn, UndecidedPages, VERSION,
     WalTarget, Welcome, commit_buffer, finish_commit, finish_part, finish_submit, frame,
 };
@@ -162,6 +162,7 @@ impl Request {
                     | u8::from(hello.read_only) << 1
                     | u8::from(hello.can_pipeline) << 2
                     | u8::from(hello.can_confirm) << 3
+                    | u8::from(hello.knows_causes) << 6
                     | if let Request::File(operation, _) = self { *operation as u8 } else { 0 };
                 out.extend_from_slice(&[1, flags]);
                 out.extend_from_slice(&VERSION.to_le_bytes());
@@ -288,9 +289,19 @@ impl Request {
                 };
                 let directory = (r.u64()?, r.u64()?);
                 let name = r.string()?;
-                let [create, read_only, can_pipeline, can_confirm] = [1, 2, 4, 8].map(|bit| flags & bit != 0);
-                let hello =
-                    Hello { create, read_only, can_pipeline, can_confirm, pid, page_size, directory, name };
+                let [create, read_only, can_pipeline, can_confirm, knows_causes] =
+                    [1, 2, 4, 8, 64].map(|bit| flags & bit != 0);
+                let hello = Hello {
+                    create,
+                    read_only,
+                    can_pipeline,
+                    can_confirm,
+                    knows_causes,
+                    pid,
+                    page_size,
+                    directory,
+                    name,
+                };
                 match [FileOperation::Reserve, FileOperation::Checkpoint]
                     .into_iter()
                     .find(|it| flags & *it as u8 != 0)
@@ -420,7 +431,7 @@ impl Response {
                 out.extend_from_slice(&welcome.part_bytes.to_le_bytes());
             }
             Response::Refused(refusal) => {
-                out.extend_from_slice(&[2, refusal.code as u8]);
+                out.extend_from_slice(&[2, refusal.code as u8 | (refusal.cause as u8) << 4]);
                 put_string(&mut out, &refusal.message);
             }
             Response::Granted { token, base, pages } => {
@@ -489,6 +500,7 @@ impl Response {
             Response::Confirmed => out.push(14),
             Response::Flush => out.push(15),
             Response::Waiting => out.push(16),
+            Response::Publishing => out.push(17),
         }
         frame(out)
     }
@@ -528,10 +540,10 @@ impl Response {
                 })
             }
             2 => {
-                let code = r.u8()?;
-                let code = RefusalCode::ALL.into_iter().find(|c| *c as u8 == code);
-                let code = code.ok_or_else(|| r.err("unknown refusal code".into()))?;
-                Response::Refused(Refusal { code, message: r.string()? })
+                let byte = r.u8()?;
+                let known = RefusalCode::from_byte(byte & 15).zip(Cause::ALL.get(usize::from(byte >> 4)));
+                let (code, &cause) = known.ok_or_else(|| r.err("unknown refusal code".into()))?;
+                Response::Refused(Refusal { code, cause, message: r.string()? })
             }
             3 => {
                 r.zeros(3)?;
@@ -603,6 +615,7 @@ impl Response {
             14 => Response::Confirmed,
             15 => Response::Flush,
             16 => Response::Waiting,
+            17 => Response::Publishing,
             kind => return Err(r.err(format!("unknown kind {kind}"))),
         };
         r.end()?;

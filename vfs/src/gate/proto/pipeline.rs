@@ -112,9 +112,6 @@ impl std::fmt::Debug for UndecidedPages {
     }
 }
 
-/// The reason of an unknown outcome that isn't final, as the node needs more time. It is part of the protocol.
-pub const PUBLISHING: &str = "it is committed, and its node is still publishing it";
-
 /// The outcome of a pipelined transaction. "Committed" means that it is also visible on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decided {
@@ -122,11 +119,20 @@ pub struct Decided {
     pub outcome: Outcome,
     /// The wal-index header, if this transaction is the last one that it includes.
     pub header: Option<IndexHeader>,
+    /// Whether an unknown outcome isn't final, as the node needs more time.
+    pub is_publishing: bool,
+}
+
+impl Decided {
+    /// The transaction is committed, but not visible yet.
+    pub fn publishing() -> Decided {
+        Decided { is_publishing: true, ..Outcome::Unknown(super::PUBLISHING.into()).into() }
+    }
 }
 
 impl From<Outcome> for Decided {
     fn from(outcome: Outcome) -> Decided {
-        Decided { outcome, header: None }
+        Decided { outcome, header: None, is_publishing: false }
     }
 }
 
@@ -137,17 +143,19 @@ impl TryFrom<Response> for Decided {
     fn try_from(response: Response) -> Result<Decided, Response> {
         match response {
             Response::Published { index, header } => {
-                Ok(Decided { outcome: Outcome::Committed(index), header })
+                Ok(Decided { header, ..Outcome::Committed(index).into() })
             }
             Response::Outcome(outcome) => Ok(outcome.into()),
+            Response::Publishing => Ok(Decided::publishing()),
             other => Err(other),
         }
     }
 }
 
 impl From<Decided> for Response {
-    fn from(Decided { outcome, header }: Decided) -> Response {
+    fn from(Decided { outcome, header, is_publishing }: Decided) -> Response {
         match outcome {
+            _ if is_publishing => Response::Publishing,
             Outcome::Committed(index) => Response::Published { index, header },
             other => Response::Outcome(other),
         }

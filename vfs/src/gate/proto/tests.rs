@@ -27,6 +27,7 @@ fn request() -> impl Strategy<Value = Request> {
                     name,
                     can_pipeline: false,
                     can_confirm: false,
+                    knows_causes: false,
                 })
             }
         ),
@@ -102,6 +103,7 @@ fn response() -> impl Strategy<Value = Response> {
         Just(Response::Confirmed),
         Just(Response::Flush),
         Just(Response::Waiting),
+        Just(Response::Publishing),
     ]
 }
 
@@ -144,6 +146,7 @@ fn another_version_is_refused_by_both_sides_and_says_what_to_do() {
         name: "app".into(),
         can_pipeline: false,
         can_confirm: false,
+        knows_causes: false,
     };
     let welcome = Response::Welcome(Welcome {
         page_size: PageSize::DEFAULT,

@@ -579,7 +579,7 @@ impl Connection {
                     pipelined.end_snapshot();
                 }
                 let gate = pipeline(&mut *connection.gate).map_err(|_| SQLITE_IOERR_WRITE)?;
-                gate.submit(&grant, id, drains, message).or_else(|Refusal { code, message }| match code {
+                gate.submit(&grant, id, drains, message).or_else(|Refusal { code, message, .. }| match code {
                     RefusalCode::Full => Err(connection.log_not_proposed(&(SQLITE_FULL, message))),
                     _ => Ok(Outcome::Refused(message).into()),
                 })

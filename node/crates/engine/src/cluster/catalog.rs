@@ -31,6 +31,9 @@ pub enum OpenError {
     /// The cluster or this node's replica isn't available now. A retry may succeed.
     #[error("{0}")]
     Unavailable(String),
+    /// This node is still comparing its replica with the log.
+    #[error("{0}")]
+    Comparing(String),
 }
 
 /// Opens a database. With `create`, creates it on all nodes if it doesn't exist. Its files are complete when this
@@ -131,8 +134,12 @@ async fn open_when_ready(
         // Don't wait for a replay that an app blocks: that app must be able to reconnect to learn its commit's outcome.
         } else if database.has_offline_change() || database.is_unproven() && !database.is_blocked_by_app() {
             if now >= check_deadline {
-                let why = database.unreadable().unwrap_or_default();
-                return Err(OpenError::Unavailable(format!("{name} {why}; try again")));
+                let error =
+                    if database.is_compared() { OpenError::Comparing } else { OpenError::Unavailable };
+                return Err(error(format!(
+                    "{name} {}; try again",
+                    database.unreadable().unwrap_or_default()
+                )));
             }
             // A repair may follow once the replica has been checked.
             (deadline, repair_deadline) = (now + OPEN_TIMEOUT, now + REPAIR_TIMEOUT);
@@ -210,6 +217,7 @@ pub async fn drop_database(node: &Arc<Node>, id: DbId, timeout: Duration) -> Res
 /// Like [`drop_database`], but is refused if the database has content.
 pub async fn drop_if_empty(node: &Arc<Node>, id: DbId, timeout: Duration) -> Result<(), LeaderError> {
     match request_drop(node, PeerRequest::DropEmptyDatabase { id: id.0 }, timeout).await {
+        // The leader is of a released version.
         Err(LeaderError::Refused(why)) if why == RequestError::PeerTooOld.to_string() => {}
         result => return result,
     }

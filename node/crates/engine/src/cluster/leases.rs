@@ -141,7 +141,7 @@ async fn handle(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseR
         }
         LeaseRequest::Probe { token, session, .. } => match database.probe_writer(session, token) {
             Some(reply) => LeaseResponse::Probed(reply),
-            None => LeaseResponse::refused(NO_SUCH_LEASE),
+            None => LeaseResponse::Refused(Refusal::new(RefusalCode::NotFound, NO_SUCH_LEASE)),
         },
         LeaseRequest::Settle { token, incarnation, id, .. } => {
             settle::settle_locally(node, &database, (from, incarnation, token), id).await
@@ -217,7 +217,9 @@ pub(crate) async fn probe(
         Ok(Some(LeaseResponse::Probed(reply))) => Ok(reply),
         response => {
             debug!(%database, node = who.node, "the writer's liveness probe failed: {response:?}");
-            let is_denied = matches!(response, Ok(Some(LeaseResponse::Refused(refusal))) if refusal.message == NO_SUCH_LEASE);
+            // Nodes up to 0.3.0 send and compare only the text.
+            let is_denied = matches!(response, Ok(Some(LeaseResponse::Refused(refusal)))
+                if refusal.code == RefusalCode::NotFound || refusal.message == NO_SUCH_LEASE);
             Err(if is_denied { ProbeFailure::Denied } else { ProbeFailure::NoResponse })
         }
     }

@@ -156,7 +156,7 @@ fn needs_attention(db: &DatabaseStatus) -> bool {
 pub fn verification(node: &Node, index: u64) -> Value {
     let mut complete = node.raft_status().applied_index.is_some_and(|at| at >= index);
     // Databases that aren't served may take long to reach the entry.
-    let faults = node.registry().faults();
+    let (compared, faults) = (node.registry().compared(), node.registry().faults());
     let databases: Vec<Value> = node
         .registry()
         .verifications(index)
@@ -165,7 +165,7 @@ pub fn verification(node: &Node, index: u64) -> Value {
             None => {
                 let fault = faults.iter().find(|(faulty, _)| *faulty == name).map(|(_, why)| why);
                 complete &= fault.is_some();
-                json!({ "name": name, "id": id.0, "error": fault })
+                json!({ "name": name, "id": id.0, "error": fault, "comparing": compared.contains(&name) })
             }
             Some(result) => {
                 complete &= result.scrubbed != Scrubbed::InProgress && result.file != Hashed::InProgress;
@@ -185,6 +185,7 @@ pub fn verification(node: &Node, index: u64) -> Value {
                     "pages": result.pages,
                     "sha256": sha256,
                     "error": fault,
+                    "comparing": result.was_compared,
                 })
             }
         })

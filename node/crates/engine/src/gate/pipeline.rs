@@ -12,9 +12,7 @@ use quire_node_core::heads::Fate;
 use quire_node_core::lease::SessionId;
 use quire_node_writers::{ClusterView, ProposalError, TurnRequest, prefetch};
 use quire_vfs::format::transaction::{Piece, TxnId};
-use quire_vfs::gate::proto::{
-    self, Decided, Outcome, Overlap, PUBLISHING, Pipelining, Refusal, RefusalCode, Response,
-};
+use quire_vfs::gate::proto::{self, Decided, Outcome, Overlap, Pipelining, Refusal, RefusalCode, Response};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
@@ -211,7 +209,11 @@ impl Session {
             && !database.is_blocked_by_app()
             && database.unreadable().is_none()
             && self.node.disk_stalled().is_none();
-        Outcome::Unknown(if is_publishing { PUBLISHING } else { "the commit deadline passed" }.into()).into()
+        if is_publishing {
+            Decided::publishing()
+        } else {
+            Outcome::Unknown("the commit deadline passed".into()).into()
+        }
     }
 
     /// Searches the log for the outcome of a transaction that is not in the pipeline's chain.

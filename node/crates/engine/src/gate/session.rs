@@ -117,6 +117,8 @@ pub(super) struct Session {
     has_reserved: bool,
     /// Whether the app has its transactions without changes confirmed, so that its grants needn't be.
     pub(super) can_confirm: bool,
+    /// Whether the app can read the causes of refusals.
+    knows_causes: bool,
     /// Whether the node itself writes, to a database that was named in a request. An app comes by a path instead.
     pub(super) by_name: bool,
     pub(super) last_grant: Option<LastGrant>,
@@ -151,6 +153,7 @@ impl Session {
             idle_time: None,
             has_reserved: false,
             can_confirm: true,
+            knows_causes: false,
             by_name: false,
             last_grant: None,
             awaited_index: 0,
@@ -244,6 +247,7 @@ pub(crate) async fn run(
             return Err(error.into());
         }
     };
+    session.knows_causes = hello.knows_causes;
     let database = match session.open(&hello).await {
         Ok(database) => database,
         Err(refusal) => {
@@ -263,7 +267,8 @@ pub(crate) async fn run(
 
 impl Session {
     pub(super) async fn send(&mut self, response: &Response) -> Result<(), SessionError> {
-        let bytes = response.encode();
+        let earlier_form = if self.knows_causes { None } else { response.without_cause() };
+        let bytes = earlier_form.as_ref().unwrap_or(response).encode();
         timeout(MESSAGE_TIMEOUT, self.out.write_all(&bytes)).await.map_err(|_| SessionError::TimedOut)??;
         Ok(())
     }
@@ -329,6 +334,9 @@ impl Session {
             OpenError::NotFound(_) => Refusal::new(RefusalCode::NotFound, error.to_string()),
             OpenError::Invalid(_) => invalid(error.to_string()),
             OpenError::Unavailable(_) => Refusal::new(RefusalCode::Unavailable, error.to_string()),
+            OpenError::Comparing(why) => {
+                Refusal { cause: proto::Cause::Comparing, ..Refusal::new(RefusalCode::Unavailable, why) }
+            }
         })
     }
 
@@ -462,7 +470,10 @@ impl Session {
             // A transaction from before the shutdown may need another one of its process to end, in another database.
             let is_stopping = self.node.is_stopping();
             if is_stopping && !self.node.transactions.contains(pid) {
-                return Err(Refusal::new(RefusalCode::Unavailable, proto::STOPPING));
+                return Err(Refusal {
+                    cause: proto::Cause::Stopping,
+                    ..Refusal::new(RefusalCode::Unavailable, proto::STOPPING)
+                });
             }
             // The later one admits no further ones, or the threads of a busy process would never let the shutdown end.
             self.transaction = Some(self.node.transactions.enter((!is_stopping).then_some(pid)));

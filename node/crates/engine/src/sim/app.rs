@@ -222,6 +222,7 @@ impl App {
             name: self.name.into(),
             can_pipeline: self.is_pipelined(),
             can_confirm: self.can_confirm(),
+            knows_causes: self.can_confirm(),
         };
         match self.request(&mut stream, &Request::Hello(hello).encode(), OPEN_TIMEOUT, "open").await? {
             Response::Welcome(_) => Ok(Some(stream)),

@@ -15,12 +15,11 @@ pub mod paths;
 mod source;
 
 use anyhow::{Context as _, bail};
-use quire_node_engine::db::repair::offline::IS_COMPARED;
 use quire_node_engine::db::sql;
 use quire_node_server::backup::stop::Stop;
 use quire_vfs::format::PageSize;
 use quire_vfs::gate::client::{ClientError, SocketGate, claim};
-use quire_vfs::gate::proto::{Hello, RefusalCode};
+use quire_vfs::gate::proto::{Cause, Hello, RefusalCode};
 use quire_vfs::shim::reads::ReadLevel;
 use quire_vfs::shim::vfs::{OpenRequest, SOCKET, open_gate};
 use rusqlite::{Connection, OpenFlags};
@@ -114,7 +113,7 @@ impl Databases {
     fn await_offline_changes(&self, database: &Path, stop: &Stop) -> anyhow::Result<()> {
         let mut is_reported = false;
         while let Err(ClientError::Refused(refusal)) = self.gate(database, true)
-            && refusal.message.contains(IS_COMPARED)
+            && refusal.cause == Cause::Comparing
         {
             if let Some(why) = stop.reason() {
                 bail!("{refusal}; stopped waiting: {why}");
@@ -152,6 +151,7 @@ impl Databases {
             name: database.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
             can_pipeline: false,
             can_confirm: false,
+            knows_causes: true,
         };
         SocketGate::open_with_retry(socket, database.to_owned(), hello, self.claim)
     }

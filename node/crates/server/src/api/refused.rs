@@ -95,7 +95,7 @@ impl From<OpenError> for Refused {
     fn from(error: OpenError) -> Refused {
         let code = match error {
             OpenError::NotFound(_) | OpenError::Invalid(_) => StatusCode::BAD_REQUEST,
-            OpenError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+            OpenError::Unavailable(_) | OpenError::Comparing(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
         Refused(code, error.to_string())
     }

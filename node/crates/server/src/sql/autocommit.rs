@@ -56,7 +56,7 @@ pub(super) fn classify(
     let is_busy = failure.code == Some(ErrorCode::DatabaseBusy);
     match (outcome, refusal) {
         (Some(Outcome::Refused(why)), _) => AutocommitResult::NoEffect(why),
-        (None, Some(Refusal { code: RefusalCode::NotLeader, message })) if is_busy => {
+        (None, Some(Refusal { code: RefusalCode::NotLeader, message, .. })) if is_busy => {
             AutocommitResult::Failed(WriteError::NotLeader(message))
         }
         (None, Some(refusal)) if is_busy => AutocommitResult::NoEffect(refusal.message),

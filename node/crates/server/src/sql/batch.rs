@@ -626,12 +626,13 @@ impl WriteConnection {
         let Err(error) = self.execute_internal("BEGIN IMMEDIATE") else { return Ok(()) };
         let busy = error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy);
         Err(match self.gate_log.take().refusal {
-            Some(Refusal { code: RefusalCode::NotLeader, message }) => {
+            Some(Refusal { code: RefusalCode::NotLeader, message, .. }) => {
                 BeginError::Error(WriteError::NotLeader(message))
             }
             Some(Refusal {
                 code: RefusalCode::Full | RefusalCode::Invalid | RefusalCode::NotFound,
                 message,
+                ..
             }) => BeginError::Error(WriteError::Refused(message)),
             Some(refusal) => BeginError::Wait(refusal.message),
             None if busy => BeginError::Wait("the database is busy".into()),

@@ -1,6 +1,7 @@
 //! The results of a write request. They are structured values on the node that ran the request. Results from a remote
 //! leader arrive as JSON text, as the protocol between nodes specifies.
 
+use super::UNKNOWN_OUTCOME_CODE;
 use super::json::Json;
 use super::request::Output;
 use super::run;
@@ -44,10 +45,11 @@ impl LocalResults {
     /// Completes the response.
     pub(super) fn encode(self) -> Bytes {
         let LocalResults { mut json, output, began, error, index } = self;
+        let is_unknown = matches!(error, Some(RequestFailure::Unknown(_)));
         let error = error.map(|(RequestFailure::Error(why) | RequestFailure::Unknown(why))| why);
         if let Some(error) = &error {
             // Repeat the error in `results`, as some clients look only there.
-            run::write_error(&mut json, error);
+            run::write_coded_error(&mut json, error, is_unknown.then_some(UNKNOWN_OUTCOME_CODE));
         }
         run::end(&mut json, &output, error.as_deref(), began, index);
         json.out.into()
@@ -101,6 +103,7 @@ fn replace_placeholder(response: Bytes, index: u64) -> Bytes {
 fn parse_failure(response: &[u8]) -> Option<RequestFailure> {
     #[derive(Deserialize)]
     struct StatementResult {
+        code: Option<String>,
         error: Option<String>,
     }
     #[derive(Deserialize)]
@@ -109,8 +112,11 @@ fn parse_failure(response: &[u8]) -> Option<RequestFailure> {
         error: Option<String>,
     }
     match serde_json::from_slice::<Response>(response) {
-        // A leader of protocol version 1 reports an unknown outcome only by this text.
-        Ok(Response { error: Some(why), .. }) if why.starts_with(WriteError::UNKNOWN) => {
+        // A leader up to 0.3.0 reports an unknown outcome only by its text.
+        Ok(Response { error: Some(why), results })
+            if results.last().is_some_and(|last| last.code.as_deref() == Some(UNKNOWN_OUTCOME_CODE))
+                || why.starts_with(WriteError::UNKNOWN) =>
+        {
             Some(RequestFailure::Unknown(why))
         }
         Ok(Response { results, error }) => {
@@ -149,7 +155,9 @@ mod tests {
     #[test]
     fn local_and_remote_results_agree() {
         let error = |why: &str| Some(RequestFailure::Error(why.into()));
-        let unknown = Some(RequestFailure::Unknown(WriteError::Unknown("lost".into()).to_string()));
+        let unknown = Some(RequestFailure::Unknown("lost".into()));
+        let released = parse_failure(br#"{"results":[],"error":"outcome unknown: lost"}"#);
+        assert!(matches!(released, Some(RequestFailure::Unknown(_))));
         let discarded = |json: &mut Json| {
             let mark = json.mark();
             run::write_error(json, "discarded");

@@ -116,8 +116,16 @@ pub(crate) fn end(json: &mut Json, output: &Output, error: Option<&str>, began: 
 }
 
 pub(crate) fn write_error(json: &mut Json, message: &str) {
+    write_coded_error(json, message, None);
+}
+
+pub(super) fn write_coded_error(json: &mut Json, message: &str, code: Option<&str>) {
     json.begin_object();
     json.error(message);
+    if let Some(code) = code {
+        json.key("code");
+        json.string(code);
+    }
     json.end_object();
 }
 
@@ -168,13 +176,8 @@ impl Runner<'_> {
         if let Err(failure) = &ran
             && !failure.is_reported
         {
-            json.begin_object();
-            json.error(&failure.message);
-            if failure.is_in_sql && self.output.exact {
-                json.key("code");
-                json.string(SQL_ERROR_CODE);
-            }
-            json.end_object();
+            let code = (failure.is_in_sql && self.output.exact).then_some(SQL_ERROR_CODE);
+            write_coded_error(json, &failure.message, code);
         }
         ran
     }

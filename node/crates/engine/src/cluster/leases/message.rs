@@ -29,7 +29,7 @@
 //! | Propose under a shared lease | the same, with Linked instead of Done |
 //! | Release | Done |
 //! | Settle | Done: the transaction is in the log before this index, or never will be. Refused: not now. NotLeader |
-//! | Probe | Probed. Refused: the session has no lease with this token |
+//! | Probe | Probed. Refused, as `NotFound`: the session has no lease with this token |
 //!
 //! [`LeaseRequest::since`] is the protocol version that introduced a kind.
 //!
@@ -268,7 +268,9 @@ impl LeaseResponse {
                 term: word(bytes, 16)?,
                 head: word(bytes, 24)?,
             }),
-            2 => LeaseResponse::Refused(Refusal::new(RefusalCode::from_byte(code)?, text())),
+            2 => LeaseResponse::Refused(
+                Refusal::new(RefusalCode::from_byte(code)?, text()).with_inferred_cause(),
+            ),
             3 => LeaseResponse::Done(word(bytes, 8)?),
             4 => LeaseResponse::Unknown(text()),
             5 => LeaseResponse::NotLeader,

@@ -32,8 +32,8 @@
 
 use super::Database;
 use crate::db::repair::fence::Fence;
-use crate::db::repair::offline::IS_COMPARED;
 use crate::runtime::clock;
+use quire_vfs::gate::proto::IS_COMPARED;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,6 +57,14 @@ impl Database {
             }
         };
         state.health.fence().map(Fence::to_string).or_else(incomplete)
+    }
+
+    /// Whether the database is unreadable only until its file has been compared with the log.
+    pub(crate) fn is_compared(&self) -> bool {
+        let state = self.state();
+        let (applied, health) = (&state.applied, &state.health);
+        let is_complete = !health.is_fenced() && applied.awaited_entry().is_none();
+        is_complete && (applied.offline_change().is_some() || applied.unproven().is_some())
     }
 
     /// Fences an incomplete database if the log has been dispatched beyond the entry that it needs, as that entry will

@@ -16,11 +16,12 @@ const CHECKPOINT_RETRY_DELAY: Duration = Duration::from_millis(20);
 impl Worker {
     /// Records the checksum at an entry; with `files`, hashes the file, too, and with `scrub`, starts a scrub.
     pub(super) fn verify(&self, index: u64, files: bool, scrub: bool) {
+        let was_compared = self.database.is_compared();
         let needs_hash = {
             let State { applied, health, .. } = &mut *self.database.state();
             let verification =
                 Verification::new(index, applied.last(), applied.hashes().checksum(), applied.pages());
-            health.begin_verification(verification, files, scrub)
+            health.begin_verification(Verification { was_compared, ..verification }, files, scrub)
         };
         if needs_hash {
             self.begin_hashing(index);

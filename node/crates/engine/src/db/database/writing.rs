@@ -71,7 +71,7 @@ impl Database {
             WriteAction::SendDecided(reply, outcome) => {
                 let is_newest = outcome == Outcome::Committed(state.applied.last());
                 let header = self.storage.index_header().filter(|_| is_newest);
-                let _ = reply.send(Decided { outcome, header });
+                let _ = reply.send(Decided { header, ..outcome.into() });
             }
             WriteAction::RequestLease { session, ticket, attempts, deadline } => {
                 if let Some(leases) = self.context.leases() {

@@ -117,6 +117,11 @@ impl Registry {
         in_use.map(|(id, _)| id).collect()
     }
 
+    /// The names of the databases whose files are being compared with the log.
+    pub(crate) fn compared(&self) -> Vec<String> {
+        self.all(|_| None, |database| database.is_compared().then(|| database.name.clone()))
+    }
+
     /// Databases that can't be read, with the reason.
     pub fn faults(&self) -> Vec<(String, String)> {
         let unopened = |slot: &Slot| {

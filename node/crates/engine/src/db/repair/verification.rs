@@ -14,6 +14,8 @@ pub(crate) struct Verification {
     pub file: Hashed,
     /// The result of reading all pages.
     pub scrubbed: Scrubbed,
+    /// Whether the file was still being compared with the log, so that a later verification may succeed.
+    pub was_compared: bool,
 }
 
 impl Verification {
@@ -26,6 +28,7 @@ impl Verification {
             pages,
             file: Hashed::NotRequested,
             scrubbed: Scrubbed::NotRequested,
+            was_compared: false,
         }
     }
 

@@ -22,9 +22,6 @@ use crate::runtime::holds;
 use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::{DbChecksum, PageHashes};
 
-/// The reason shown while a change of a database's file is compared with the log.
-pub const IS_COMPARED: &str = "is being compared with the log";
-
 /// A changed database file, compared with the log.
 #[derive(Debug)]
 pub(crate) struct OfflineChange {
