@@ -3,7 +3,7 @@
 use super::backup::{BackupTarget, confirm_overwrite};
 use super::cleanup::{CleanupGuard, private_directory};
 use super::client::{Client, list, text};
-use super::database::{ListedDatabase, Listing};
+use super::database::{DatabaseList, ListedDatabase};
 use super::{database, progress, time};
 use crate::args::{ClientArgs, RestoreArgs};
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -79,7 +79,7 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
     if args.into && args.force && args.db.is_none() && args.all.is_none() {
         // The archive's default may be another one than the cluster's.
         let client = Client::with(&args.client)?;
-        let listing = Listing::fetch(&client, false)?;
+        let listing = DatabaseList::fetch(&client, false)?;
         // Any other database must be empty, which the node checks again in the transaction that loads it.
         replaces = databases.iter().all(|name| listing.choice().is_ok_and(|default| default == name));
         ensure!(
@@ -263,7 +263,7 @@ impl ArchiveSource {
             }
         }
         let databases = all.into_iter().map(|name| ListedDatabase { name, pages: None }).collect();
-        let listing = Listing { databases, ..Listing::default() };
+        let listing = DatabaseList { databases, ..DatabaseList::default() };
         let main =
             || self.runtime.block_on(HistoricalView::find(&self.archive.of(database::MAIN), self.point));
         listing.check_main(|| main().is_ok_and(|view| view.pages() == 1))?;

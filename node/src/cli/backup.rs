@@ -31,12 +31,12 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     let files: Vec<(String, PathBuf)> = match (&args.file, &args.all) {
         (Some(file), None) => {
             warn_if_misnamed(args, file);
-            let purpose = database::Purpose::Copy { allows_stale: args.noleader };
-            vec![(database::choose(&client, args.db.as_deref(), purpose)?, file.clone())]
+            let intent = database::Intent::Copy { allows_stale: args.noleader };
+            vec![(database::choose(&client, args.db.as_deref(), intent)?, file.clone())]
         }
         (_, Some(dir)) => {
             if !args.noleader {
-                database::Listing::fetch(&client, false)?;
+                database::DatabaseList::fetch(&client, false)?;
             }
             let names = database::names(&databases(&client)?);
             // The names come from the node and become local paths, so validate them.

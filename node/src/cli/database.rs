@@ -24,7 +24,7 @@ pub(super) const STALE: &str = "the node has no leader or is catching up, so it 
 
 /// The databases of a node or an archive.
 #[derive(Debug, Default, Deserialize)]
-pub(super) struct Listing {
+pub(super) struct DatabaseList {
     pub(super) databases: Vec<ListedDatabase>,
     /// The setting `default-db`.
     #[serde(rename = "default")]
@@ -42,15 +42,15 @@ pub(super) struct ListedDatabase {
     pub(super) pages: Option<u64>,
 }
 
-impl Listing {
+impl DatabaseList {
     /// Parses the response to [`LIST_PATH`]. The list is empty if the server is rqlite, or the node refuses the user.
-    pub(super) fn parse(response: anyhow::Result<Value>) -> anyhow::Result<Listing> {
+    pub(super) fn parse(response: anyhow::Result<Value>) -> anyhow::Result<DatabaseList> {
         const UNKNOWN: &str = "can't ask the node for its default database, so choose one with --db NAME";
         match response {
-            Ok(listing) => Listing::deserialize(listing).context(UNKNOWN),
+            Ok(listing) => DatabaseList::deserialize(listing).context(UNKNOWN),
             Err(error) => match error.downcast_ref() {
                 Some(StatusError { is_from_node: true, status: 401 | 403 | 404, .. }) => {
-                    Ok(Listing::default())
+                    Ok(DatabaseList::default())
                 }
                 Some(StatusError { is_from_node: false, .. }) => Err(error.context(UNKNOWN)),
                 _ => Err(error),
@@ -59,11 +59,11 @@ impl Listing {
     }
 
     /// Fetches the list. Unless `allows_stale` is set, waits for a node that hasn't caught up.
-    pub(super) fn fetch(client: &Client, allows_stale: bool) -> anyhow::Result<Listing> {
+    pub(super) fn fetch(client: &Client, allows_stale: bool) -> anyhow::Result<DatabaseList> {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         loop {
             // The node waits for some seconds before it responds with a stale list.
-            let listing = Listing::parse(client.get(LIST_PATH))?;
+            let listing = DatabaseList::parse(client.get(LIST_PATH))?;
             if allows_stale || !listing.is_stale {
                 return Ok(listing);
             }
@@ -121,7 +121,7 @@ impl Listing {
 
 /// What a command does with its database, which decides how certain the default must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum Intent {
     Read,
     /// Needs a node that has caught up.
     Write,
@@ -132,15 +132,15 @@ pub(super) enum Purpose {
 }
 
 /// The given database, or else the node's default.
-pub(super) fn choose(client: &Client, given: Option<&str>, purpose: Purpose) -> anyhow::Result<String> {
+pub(super) fn choose(client: &Client, given: Option<&str>, intent: Intent) -> anyhow::Result<String> {
     if let Some(name) = given {
         quire_node_util::name::check(name)?;
         return Ok(name.to_owned());
     }
-    let Purpose::Copy { allows_stale } = purpose else {
-        return Listing::fetch(client, purpose == Purpose::Read)?.choice_with_warning();
+    let Intent::Copy { allows_stale } = intent else {
+        return DatabaseList::fetch(client, intent == Intent::Read)?.choice_with_warning();
     };
-    let listing = Listing::fetch(client, allows_stale)?;
+    let listing = DatabaseList::fetch(client, allows_stale)?;
     listing.check_main(|| {
         let sql = "SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'";
         let count = client.post_json(&format!("/db/query?db={MAIN}&level=none"), &json!([sql]));
@@ -157,7 +157,7 @@ pub(super) fn choose_to_load(
     force: bool,
     confirm: ConfirmArgs,
 ) -> anyhow::Result<String> {
-    let name = choose(client, given, Purpose::Write)?;
+    let name = choose(client, given, Intent::Write)?;
     ensure!(
         !force || given.is_some() || name == MAIN || super::confirm::is_needed(confirm),
         "name the database to overwrite: --db {name}, or --db {MAIN} for a new one; nothing was changed"
@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn the_node_chooses_unless_it_is_too_old() {
-        let choice = |listing| Some(Listing::parse(Ok(listing)).ok()?.choice().ok()?.to_owned());
+        let choice = |listing| Some(DatabaseList::parse(Ok(listing)).ok()?.choice().ok()?.to_owned());
         let named = |names: &[&str]| Vec::from_iter(names.iter().map(|name| json!({ "name": name })));
         for (listing, expected) in [
             (json!({ "databases": named(&["a", "main"]), "chosen": "a" }), Some("a")),

@@ -22,7 +22,7 @@ const MAX_VALUE_CHARS: usize = 60;
 pub(super) fn run(args: &DiffArgs) -> anyhow::Result<ExitCode> {
     let (from, to) = (time::resolve("--from", &args.from)?, time::resolve("--to", &args.to)?);
     let client = Client::with(&args.client)?;
-    let name = database::choose(&client, args.database.given(), database::Purpose::Read)?;
+    let name = database::choose(&client, args.database.given(), database::Intent::Read)?;
     let tables = database::tables(&client, &name, &args.tables, Some(&from))?;
     let mut response = request(&client, &name, (&from, &to), &format!("&limit={}", args.limit))?;
     let differences = response["differences"].as_array_mut().context("malformed response from the node")?;

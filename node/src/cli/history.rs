@@ -77,7 +77,7 @@ impl History {
         let from = time::resolve_optional("--from", args.commits.from.as_deref())?;
         let to = time::resolve("--to", args.commits.to.as_deref().unwrap_or("now"))?;
         let client = Client::with(&args.client)?;
-        let name = database::choose(&client, args.rows.db.as_deref(), database::Purpose::Read)?;
+        let name = database::choose(&client, args.rows.db.as_deref(), database::Intent::Read)?;
         let before = args.index.map(|index| (index - 1).to_string()).or_else(|| from.clone());
         args.rows.tables = database::tables(&client, &name, &args.rows.tables, before.as_deref())?;
         Ok(History { args, client, name, from, to })

@@ -90,7 +90,7 @@ fn resolve_changes(mut args: ChangesArgs) -> anyhow::Result<ChangesArgs> {
     }
     let mut nodes = failover::Failover::new(&args.client)?;
     args.name =
-        nodes.on_any(|client| database::choose(client, args.database.given(), database::Purpose::Read))?;
+        nodes.on_any(|client| database::choose(client, args.database.given(), database::Intent::Read))?;
     let tables = |client: &_| database::tables(client, &args.name, &args.tables, args.from.as_deref());
     // A feed may start while all nodes are down. It checks its tables later.
     args.tables = nodes

@@ -19,7 +19,7 @@ use std::process::ExitCode;
 pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
     let mut at = time::resolve("--at", &args.at)?;
     let client = Client::with(&args.client)?;
-    let name = &database::choose(&client, args.database.given(), database::Purpose::Write)?;
+    let name = &database::choose(&client, args.database.given(), database::Intent::Write)?;
     let args =
         &RevertArgs { tables: database::tables(&client, name, &args.tables, Some(&at))?, ..args.clone() };
     let selection = tables(&args.tables);
@@ -106,10 +106,10 @@ pub(super) fn fork(args: &ForkArgs) -> anyhow::Result<ExitCode> {
     quire_node_util::name::check(new)?;
     let at = time::resolve_optional("--at", args.at.as_deref())?;
     let client = Client::with(&args.client)?;
-    let name = &database::choose(&client, source, database::Purpose::Copy { allows_stale: false })?;
+    let name = &database::choose(&client, source, database::Intent::Copy { allows_stale: false })?;
     // With the same name, the node would revert the source.
     ensure!(new != name, "a fork of {name} needs another name: quire db fork NEW --db {name}");
-    let listing = database::Listing::fetch(&client, true)?;
+    let listing = database::DatabaseList::fetch(&client, true)?;
     // Record the default first, as even a failed fork may leave a database. `main` stays the default anyway while it exists.
     if listing.setting.is_none()
         && !listing.is_stale
@@ -137,7 +137,7 @@ pub(super) fn fork(args: &ForkArgs) -> anyhow::Result<ExitCode> {
 fn copy(client: &Client, name: &str, new: &str) -> anyhow::Result<Value> {
     // The load checks this again.
     ensure!(
-        database::Listing::fetch(client, true)?.find(new).is_none_or(|db| db.pages == Some(1)),
+        database::DatabaseList::fetch(client, true)?.find(new).is_none_or(|db| db.pages == Some(1)),
         "{new} is not empty; name a new database"
     );
     let cleanup = CleanupGuard::watch()?;

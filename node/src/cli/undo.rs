@@ -16,7 +16,7 @@ const EXIT_ROWS_SKIPPED: u8 = 3;
 pub(super) fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
     let rows = &args.rows;
     let client = Client::with(&args.client)?;
-    let name = &database::choose(&client, rows.db.as_deref(), database::Purpose::Write)?;
+    let name = &database::choose(&client, rows.db.as_deref(), database::Intent::Write)?;
     let index = args.index.map_or_else(|| super::history::newest_match(args, name), Ok)?;
     let tables = database::tables(&client, name, &rows.tables, Some(&(index - 1).to_string()))?;
     let selection = diff::selection(&tables, &rows.key);

@@ -13,7 +13,7 @@ use super::reply::{self, CollectedRows, ReplyError, ReplySummary, Rows};
 use super::statement::{StatementKind, history_function, kind, unexpected_word};
 use crate::cli::backup::escape;
 use crate::cli::client::{Client, error_and_body};
-use crate::cli::database::{self, LIST_PATH, Listing, MAIN};
+use crate::cli::database::{self, DatabaseList, LIST_PATH, MAIN};
 use quire_node_server::sql::interactive::TransactionError;
 use quire_node_server::sql::{MAX_BODY, SQL_ERROR_CODE};
 use serde_json::{Value, json};
@@ -115,11 +115,11 @@ impl ShellSession {
         Ok(())
     }
 
-    fn listing(&mut self) -> Result<Listing, ShellError> {
+    fn listing(&mut self) -> Result<DatabaseList, ShellError> {
         let request =
             NodeRequest { path: LIST_PATH, body: None, is_idempotent: true, timeout: RESPONSE_MARGIN };
         let response = self.nodes.send(request)?;
-        Ok(Listing::parse(self.nodes.client().read(Ok(response)))?)
+        Ok(DatabaseList::parse(self.nodes.client().read(Ok(response)))?)
     }
 
     /// The transaction's mark in the prompt.
