@@ -191,6 +191,11 @@ fn a_failed_http_write_does_not_redirect_backups() {
     assert_eq!(user.databases(), ["app", "main"]);
     assert_eq!(get(user.address(), "/db/list").json()["chosen"], "main");
     assert_contains(&user.fails("backup night.db"), "main is empty");
+    // Only a database with a commit is archived.
+    user.ok("shell --db main 'PRAGMA user_version = 1'");
+    let is_archived =
+        |name| run(user.command(&format!("restore --archive $ARCHIVE x.db --force --db {name}"))).0;
+    user.test.wait("the archive to have both", || is_archived("main") && is_archived("app"));
     assert_contains(&user.fails("restore --archive $ARCHIVE night.db"), "main is empty");
     assert_contains(&user.ok("shell .db 2>&1"), "warning: main is empty");
     user.ok("config set default-db app");
@@ -239,7 +244,10 @@ fn a_node_that_cannot_catch_up_names_no_default() {
             scope.spawn(move || assert_contains(&user.fails(line), "may not know all databases"));
         }
         // Regression: the statements after a failed BEGIN were committed alone.
-        assert_contains(&user.fails("shell 'BEGIN; DELETE FROM t; ROLLBACK'"), "not run: the transaction");
+        assert_contains(
+            &user.fails("shell 'BEGIN; DELETE FROM t; ROLLBACK'"),
+            "the rest of the line is skipped",
+        );
     });
     assert_eq!(user.ok("shell --level none 'SELECT * FROM t'"), "7\n");
     assert_contains(&user.ok("backup b.db --no-leader"), "app: ");
@@ -316,7 +324,7 @@ fn undo_finds_the_newest_match_and_errors_name_the_given_commit() {
     user.write("DELETE FROM t WHERE id > 200");
     let deletion = user.write("DELETE FROM t WHERE id > 150");
     user.write("DELETE FROM t WHERE id = 1");
-    assert_contains(&user.fails("undo --table t"), "<INDEX>");
+    assert_contains(&user.fails("undo --table t"), "`quire undo INDEX`");
     assert_contains(&user.fails("undo --kind update"), "no commit of app matches");
     assert_contains(&user.ok("undo --kind delete --min-rows 2"), &format!("Undid commit {deletion} "));
     assert_eq!(user.rows(), "199");

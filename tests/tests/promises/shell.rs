@@ -197,7 +197,12 @@ fn random_scripts_keep_the_rows_that_sqlite3_keeps() {
     let (pair, mut rng) = (Pair::start(), Rng::new(seed()));
     let count = if is_long("QUIRE_SHELL") { 1500 } else { 36 };
     for input in INPUTS.into_iter().cycle().take(count) {
-        pair.compare(&random_script(&mut rng), input);
+        let mut script = random_script(&mut rng);
+        // In its arguments, `sqlite3` has no such comments.
+        if matches!(input, Input::Arguments) {
+            script.iter_mut().for_each(|piece| *piece = piece.replace("# note", "-- note"));
+        }
+        pair.compare(&script, input);
     }
 }
 
