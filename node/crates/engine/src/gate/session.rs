@@ -562,7 +562,7 @@ impl Session {
         target: WalTarget,
         mut message: BytesMut,
     ) -> Result<Outcome, SessionError> {
-        let id = self.check_commit(&mut message)?;
+        self.check_commit(&mut message)?;
         if let Err(why) = self.await_files(database).await? {
             return Ok(Outcome::Refused(why));
         }
