@@ -241,3 +241,26 @@ fn the_verdict_names_a_node_that_cannot_write_a_database() {
     stopped.kill();
     test.wait("writes to be available", || verdict()["writes"] == "available");
 }
+
+/// Regression: the restarted node knew nothing of the transaction, so the verdict said that writes work.
+#[test]
+fn the_verdict_names_a_transaction_that_has_outlasted_a_restart_of_its_node() {
+    if !have_app() {
+        return;
+    }
+    let mut fixture = Fixture::start(&["--commit-timeout-ms 4000 --leader manual"]);
+    let (leader, follower) = (fixture.leader(), fixture.followers()[0]);
+    let mut app = fixture.app(follower);
+    fixture.test.wait("the lease", || app.rows("BEGIN IMMEDIATE").is_ok());
+    fixture.test.kill(follower);
+    fixture.test.start_node(follower);
+
+    let test = &fixture.test;
+    let verdict = || get(&test.node(leader).http, "/nodes?ver=2&details").json()["verdict"].take();
+    test.wait("the verdict to name the node", || {
+        verdict()["summary"].as_str().is_some_and(|it| it.contains("writes to main fail on node"))
+    });
+    app.rows("ROLLBACK").unwrap();
+    test.wait("writes to be available", || verdict()["writes"] == "available");
+    fixture.must_write_with_retries(&mut app);
+}

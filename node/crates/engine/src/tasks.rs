@@ -102,7 +102,7 @@ async fn enforce_deadlines(node: Arc<Node>) {
     while holds!(Deadlines) {
         tokio::time::sleep(DEADLINE_INTERVAL).await;
         for database in node.registry().open_databases() {
-            database.write_path(|path| path.enforce_deadlines());
+            database.enforce_deadlines();
         }
     }
 }

@@ -139,7 +139,9 @@ impl Transition<'_> {
 
     /// Why no app on this node can write the database, if the cause is older than the commit timeout. A writer that
     /// merely takes long with a valid lease is no such cause.
-    pub fn blocked_reason(&self) -> Option<String> {
+    ///
+    /// `gate_held_since` is since when an app has held the gate lock without having been admitted.
+    pub fn blocked_reason(&self, gate_held_since: Option<Instant>) -> Option<String> {
         let age = |since: Instant| self.is_overdue(since).then(|| self.elapsed(since).as_secs());
         // A committed transaction only waits to be published, which may take long if it is large.
         let own = self.oldest_undecided().filter(|(id, _)| self.commit_index(id.transaction).is_none());
@@ -148,8 +150,8 @@ impl Transition<'_> {
             return Some(format!("the outcome of a transaction has been unknown for {seconds} s"));
         }
         let revoked = self.writers.admitted.as_ref().filter(|admitted| admitted.is_revoked);
-        let seconds =
-            revoked.map(|it| it.since).into_iter().chain(self.replica.blocked_since).find_map(age)?;
+        let held = [revoked.map(|it| it.since), self.replica.blocked_since, gate_held_since];
+        let seconds = held.into_iter().flatten().find_map(age)?;
         Some(format!("an app has been in the middle of a transaction for {seconds} s; resume or end it"))
     }
 

@@ -15,7 +15,7 @@ impl Fixture {
     }
 
     fn blocked_reason(&mut self) -> Option<String> {
-        self.step(|path| path.blocked_reason())
+        self.step(|path| path.blocked_reason(None))
     }
 }
 

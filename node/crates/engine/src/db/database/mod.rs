@@ -67,6 +67,7 @@ use quire_vfs::format::PageSize;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::time::Instant;
 use tokio::sync::watch;
 
 /// The maximum number of concurrent lease requests per database, so that a busy database can't starve the others.
@@ -80,6 +81,8 @@ struct State {
     applied: Applied,
     health: Health,
     growth: WalGrowth,
+    /// Since when an app without a lease has held the gate lock, and the last entry at that time.
+    gate_held: Option<(Instant, u64)>,
 }
 
 impl State {

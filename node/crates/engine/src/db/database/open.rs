@@ -209,6 +209,7 @@ impl Database {
             applied,
             health: Health::new(fenced.map(Fence::from), scrub, transactions),
             growth: WalGrowth::new(page_size, settings.checkpoint_bytes, settings.checkpoint_idle),
+            gate_held: None,
         };
         Ok(Arc::new(Database {
             id,

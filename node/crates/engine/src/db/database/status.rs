@@ -76,7 +76,9 @@ impl Database {
         let wal_bytes = header.map_or(0, |header| self.storage.wal_bytes(header.max_frame));
         let unreadable = self.unreadable();
         let state = &mut *self.state();
-        let (writer, blocked) = self.step(state, |path| (path.long_writer(), path.blocked_reason()));
+        let gate_held_since = state.gate_held.map(|(since, _)| since);
+        let (writer, blocked) =
+            self.step(state, |path| (path.long_writer(), path.blocked_reason(gate_held_since)));
         DatabaseStatus {
             id: self.id.0,
             name: self.name.clone(),

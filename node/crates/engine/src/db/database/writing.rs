@@ -32,6 +32,22 @@ impl Database {
         self.write_path(|path| path.poll());
     }
 
+    /// Settles what is overdue in the write path. Call it periodically.
+    ///
+    /// It also notices an app that holds the gate lock without a lease, as after a restart of the node. The write path
+    /// knows nothing of that app, but no other can write.
+    pub(crate) fn enforce_deadlines(self: &Arc<Self>) {
+        let state = &mut *self.state();
+        let last = state.applied.last();
+        state.gate_held.take_if(|(_, index)| *index != last);
+        // An admitted writer may hold the lock, or may be waiting for it in vain.
+        if !state.write.has_admitted_writer() {
+            let held = state.gate_held.unwrap_or((clock::now(), last));
+            state.gate_held = self.is_gate_locked_by_app(state).then_some(held);
+        }
+        self.step(state, |path| path.enforce_deadlines());
+    }
+
     /// As [`Database::write_path`], for a caller that has the lock.
     pub(super) fn step<T>(
         self: &Arc<Self>,
