@@ -185,6 +185,20 @@ fn subscribers_of_the_change_feed_take_turns() {
     assert_eq!(inserted_lengths(&mut subscribe(at, &format!("{from}&tables=t"))), [5]);
 }
 
+/// Regression: the subscriber of a row that found no room kept its turn, so large rows of all databases waited.
+#[test]
+fn a_row_that_finds_no_room_delays_no_other_subscriber() {
+    let (_test, at) = &start_with_feed(&[("QUIRE_NO_CLIENT_TIMEOUTS", "1")]);
+    ok(at, "/db/execute", r#"["CREATE TABLE u(x)"]"#);
+    // Formatting it takes all but 1 MiB of what a request may have, and the node's own memory is in the way.
+    let huge = commit_to_feed(at, &["INSERT INTO t VALUES ('before')"]);
+    ok(at, "/db/execute?timeout=10m", r#"["INSERT INTO u VALUES (zeroblob(58700000))"]"#);
+    let mut waiting = subscribe(at, &huge);
+    assert_eq!(inserted_lengths(&mut waiting), [6]);
+    let large = commit_to_feed(at, &["INSERT INTO u VALUES (zeroblob(9000000))"]);
+    assert_eq!(inserted_lengths(&mut subscribe(at, &large)), [12_000_000]);
+}
+
 #[test]
 fn stalled_subscribers_give_their_memory_up() {
     let (test, at) = &start_with_feed(&[]);
