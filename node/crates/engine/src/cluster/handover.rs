@@ -1,11 +1,11 @@
 //! Transfers the leadership between transactions, so that no app sees an error. Every transfer goes through here.
 //!
 //! 1. The leader requests the voters' fitness, and chooses its successor ([`quire_node_core::leadership`]) among those
-//!    that have its log. Any other would lose the election.
+//!    that have the committed entries. Any other would lose the election.
 //! 2. It notifies all members. For the next seconds, their writers wait longer for a lease, even without a busy timeout.
 //! 3. It stops granting leases, and waits briefly for the open transactions. Writers are paused from here on.
-//! 4. It checks the successor's fitness and log again, as Raft can't cancel a transfer, and hands over. Waiting writers
-//!    request their leases from the new leader.
+//! 4. It checks that the successor is still fit and has the whole log, as Raft can't cancel a transfer, and hands over.
+//!    Waiting writers request their leases from the new leader.
 //!
 //! Each timeout below is in addition to two round trips.
 
@@ -98,7 +98,10 @@ pub(crate) async fn transfer(
     if !pause.drain().await && matches!(motive, Motive::Writes(_)) {
         return Err(HandoverError::Busy);
     }
-    let (fitness, has_log) = tokio::join!(fitness::of_voter(node, to, false, Rank::Fit), await_log(node, to));
+    let (fitness, has_log) = tokio::join!(
+        fitness::of_voter(node, to, false, Rank::Fit),
+        await_log(node, to, node.raft_status().last_log_index)
+    );
     let fitness = fitness.ok_or(HandoverError::Silent(to))?;
     if !motive.accepts(own.rank, to, &fitness) {
         return Err(HandoverError::Unfit { id: to, fitness });
@@ -148,8 +151,10 @@ async fn choose(node: &Arc<Node>, own: &mut Fitness, motive: Motive) -> Result<N
             // An earlier version can't probe, but a gap in the archive would be permanent.
             let can_archive = rank == Rank::ShortLog && fitness::reads_archive(node, id).await == Some(true);
             let older = if can_archive { Rank::Fit } else { older };
-            let (fitness, has_log) =
-                tokio::join!(fitness::of_voter(node, id, probe, older), await_log(node, id));
+            let (fitness, has_log) = tokio::join!(
+                fitness::of_voter(node, id, probe, older),
+                await_log(node, id, status.committed_index)
+            );
             let fitness = fitness.ok_or(HandoverError::Silent(id))?;
             // A fault that rules the voter out anyway says more than the lag that it causes.
             if motive.accepts(rank, id, &fitness) {
@@ -181,9 +186,8 @@ async fn choose(node: &Arc<Node>, own: &mut Fitness, motive: Motive) -> Result<N
     })
 }
 
-/// Waits until a voter has every entry that the leader's log has now.
-async fn await_log(node: &Node, id: NodeId) -> Result<(), HandoverError> {
-    let last = node.raft_status().last_log_index;
+/// Waits until a voter has the log up to entry `last`.
+async fn await_log(node: &Node, id: NodeId, last: Option<u64>) -> Result<(), HandoverError> {
     node.raft().notify_eagerly(id);
     let acknowledged = async {
         loop {
