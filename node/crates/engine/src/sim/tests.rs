@@ -291,7 +291,7 @@ fn a_late_snapshot_brings_no_dropped_database() {
 #[test]
 #[ignore = "slow"]
 fn a_fenced_leader_whose_repair_has_to_wait_hands_over() {
-    reaches_with(1, (&[Fault::FencedLeader], Some(1)), Visit::FencedLeader);
+    reaches_with(5, (&[Fault::FencedLeader], Some(1)), Visit::FencedLeader);
 }
 
 #[test]
@@ -305,7 +305,7 @@ fn constant_ranks_cause_one_transfer_under_a_steady_load() {
 #[test]
 #[ignore = "slow"]
 fn a_failed_transfer_is_not_repeated_at_once() {
-    reaches_with(1, (&[Fault::Unelectable], Some(1)), Visit::HeldDown);
+    reaches_with(2, (&[Fault::Unelectable], Some(1)), Visit::HeldDown);
 }
 
 /// A database that was opened again after the wall clock had stepped back began with lower tokens than before.
