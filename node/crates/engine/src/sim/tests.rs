@@ -275,7 +275,7 @@ fn candidates(known: u64) -> impl Iterator<Item = u64> {
 #[test]
 #[ignore = "slow"]
 fn nodes_without_a_leader_are_not_checked() {
-    reaches_with(239, (&[], Some(0)), Visit::LackingAlike);
+    reaches_with(50, (&[], Some(0)), Visit::LackingAlike);
 }
 
 /// A node gets a snapshot that is older than its log, and names a database that was dropped since. The node was never
@@ -365,13 +365,13 @@ fn transactions_on_undecided_ones_commit_and_are_refused() {
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_a_missing_term_check() {
-    notices(69, &[Rule::Term], &["LOST", "reported as refused", "DIFFERENT"]);
+    notices(36, &[Rule::Term], &["LOST", "reported as refused", "DIFFERENT"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_acknowledgements_before_the_disk() {
-    notices(4, &[Rule::Sync], &["LOST", "lost", "applies", "its log has"]);
+    notices(1, &[Rule::Sync], &["LOST", "lost", "applies", "its log has"]);
 }
 
 #[test]
@@ -383,19 +383,19 @@ fn the_simulation_notices_a_late_transaction_that_is_let_through() {
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_records_of_a_wal_that_is_gone() {
-    notices(67, &[Rule::Void], &["DIFFERENT", "a different history", "not what its checksum", "fenced"]);
+    notices(48, &[Rule::Void], &["DIFFERENT", "a different history", "not what its checksum", "fenced"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_writers_without_the_gate_lock() {
-    notices(9, &[Rule::GateLock], &["DIFFERENT", "a different history", "not what its checksum", "fenced"]);
+    notices(5, &[Rule::GateLock], &["DIFFERENT", "a different history", "not what its checksum", "fenced"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_checkpoints_that_are_not_on_the_disk() {
-    notices(55, &[Rule::Checkpoint], &["DIFFERENT", "not what its checksum", "fenced", "not read"]);
+    notices(23, &[Rule::Checkpoint], &["DIFFERENT", "not what its checksum", "fenced", "not read"]);
 }
 
 #[test]
@@ -407,13 +407,13 @@ fn the_simulation_notices_checkpoints_that_do_not_wait_for_the_feed() {
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_replicas_that_are_not_compared_with_their_head() {
-    notices_with(7, &[Rule::Head], (&[Fault::Stale], None), &["STALE"]);
+    notices_with(10, &[Rule::Head], (&[Fault::Stale], None), &["STALE"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_abandoned_large_transactions() {
-    notices_with(23, &[Rule::Abandoned], (&[Fault::Kill], Some(2)), &["is not voided"]);
+    notices_with(2, &[Rule::Abandoned], (&[Fault::Kill], Some(2)), &["is not voided"]);
 }
 
 /// A snapshot skipped the entry of a pending part, and its node never wrote that database again.
@@ -432,7 +432,7 @@ fn the_simulation_notices_offline_changes_that_are_adopted_without_proof() {
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_unconfirmed_writes_that_change_nothing() {
-    notices_with(1, &[Rule::Confirm], (&[Fault::Reject], None), &["changed nothing and succeeded"]);
+    notices_with(7, &[Rule::Confirm], (&[Fault::Reject], None), &["changed nothing and succeeded"]);
 }
 
 /// Every third seed has pipelined apps.
