@@ -112,7 +112,7 @@ fn main() -> std::io::Result<()> {
         name: "main".into(),
         can_pipeline: false,
         can_confirm: false,
-knows_causes: false,
+        knows_causes: false,
     };
     for (name, request) in [
         ("hello", Request::Hello(hello)),
