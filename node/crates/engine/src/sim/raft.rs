@@ -385,7 +385,8 @@ impl Replica {
                             *known = upto.max(*known);
                             let next = self.next.entry(from).or_default();
                             *next = upto.max(*next);
-                            if *next < self.len() {
+                            // A member that gets no entries is tried again with the next heartbeat.
+                            if upto > 0 && *next < self.len() {
                                 self.append_to(from, now, &mut out);
                             }
                         }
