@@ -226,6 +226,12 @@ fn a_script_writes_nothing_that_relies_on_a_failed_statement() {
         ("BEGIN; CREATE TEMP TABLE t(a); COMMIT;\nDELETE FROM t;", Input::Pipe),
         ("PRAGMA case_sensitive_like = ON;\nDELETE FROM t WHERE tag LIKE 'OLD%';", Input::Pipe),
         ("UPDATE t SET id = id;\nDELETE FROM t WHERE changes() = 0;", Input::Pipe),
+        ("UPDATE t SET id = id;\nBEGIN; DELETE FROM t WHERE changes() = 0; COMMIT;", Input::Pipe),
+        (
+            "INSERT INTO t(tag) VALUES ('new');\nBEGIN; UPDATE t SET id = id;
+             DELETE FROM t WHERE id <> last_insert_rowid(); COMMIT;",
+            Input::Pipe,
+        ),
     ] {
         let outcome = pair.compare(&[script.into()], input);
         assert_eq!(outcome.shell.status.code(), Some(1), "{script}: {outcome:#?}");
@@ -241,6 +247,7 @@ fn a_script_continues_where_it_can_do_what_sqlite3_does() {
             1,
         ),
         ("BEGIN; CREATE TEMP TABLE c(a); DROP TABLE c; COMMIT;\nDELETE FROM keep;", 0),
+        ("INSERT INTO t(tag) VALUES ('new') RETURNING last_insert_rowid();", 0),
         (
             "BEGIN; INSERT INTO t(tag) VALUES ('new'); INSERT INTO keep VALUES (last_insert_rowid()); COMMIT;",
             0,

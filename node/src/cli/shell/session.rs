@@ -58,6 +58,8 @@ pub(in crate::cli) struct ShellSession {
     /// Whether requests have the `timings` parameter.
     pub(super) has_timings: bool,
     transaction: Transaction,
+    /// Whether a write has been sent since the last `BEGIN`.
+    has_written: bool,
 }
 
 impl ShellSession {
@@ -77,6 +79,7 @@ impl ShellSession {
             timeout: Duration::from_secs(30),
             has_timings: false,
             transaction: Transaction::None,
+            has_written: false,
         }
     }
 
@@ -227,12 +230,12 @@ impl ShellSession {
             _ => self.resolve(kind == StatementKind::Read && self.level == "none")?,
         }
         if kind == StatementKind::Write
-            && !self.is_in_transaction()
             && let Some(function) = history_function(sql)
+            && !self.has_history(&function)?
             && *self.nodes.detect_server()? == Server::Quire
         {
             return Err(ShellError::Message(format!(
-                "{function}() would be 0, as each statement uses a new connection; put both statements into a transaction"
+                "{function}() would be 0, as each transaction uses a new connection; put both statements into one"
             )));
         }
         let statement: Vec<Value> = std::iter::once(json!(sql)).chain(params.iter().cloned()).collect();
@@ -257,7 +260,16 @@ impl ShellSession {
                 self.request(&parameters, &body, kind == StatementKind::Read)?
             }
         };
+        self.has_written |= kind == StatementKind::Write;
         self.read(response, kind, rows)
+    }
+
+    /// Whether a statement of the open transaction has set the value of this function.
+    fn has_history(&mut self, function: &str) -> Result<bool, ShellError> {
+        Ok(self.is_in_transaction()
+            && self.has_written
+            && (function.eq_ignore_ascii_case("changes")
+                || !self.rows("SELECT 1 WHERE last_insert_rowid() <> 0", &[])?.0.is_empty()))
     }
 
     /// Runs statements outside a transaction, on any reachable node.
@@ -452,6 +464,7 @@ impl ShellSession {
         let id =
             id.ok_or_else(|| ShellError::message("BEGIN: the node's response has no valid transaction id"))?;
         self.transaction = Transaction::Open { id, address: self.nodes.client().address().to_owned() };
+        self.has_written = false;
         Ok(())
     }
 

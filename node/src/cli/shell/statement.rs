@@ -75,7 +75,9 @@ pub(super) struct ConnectionState {
 
 /// The function by which a statement asks its connection about earlier statements, if any.
 pub(super) fn history_function(sql: &str) -> Option<String> {
-    let calls = words(sql).zip(words(sql).skip(1)).zip(words(sql).skip(2));
+    // In `RETURNING`, they tell of the statement itself.
+    let calls =
+        words(sql).take_while(|word| !word.is("returning")).zip(words(sql).skip(1)).zip(words(sql).skip(2));
     let mut names =
         calls.filter(|((_, open), close)| (*open, *close) == (Word::Symbol(b'('), Word::Symbol(b')')));
     let ((name, _), _) = names.find(|((name, _), _)| is_any(*name, &["last_insert_rowid", "changes"]))?;
