@@ -340,6 +340,14 @@ fn skipped_files_are_reported_and_old_ones_can_be_extracted() {
     assert!(quire(&[&extract[..], &["--force"]].concat()).status.success());
     assert_eq!(std::os::unix::fs::MetadataExt::mode(&file.metadata().unwrap()) & 0o777, 0o600);
     site.wait("the old content", || site.stored("d/f") == "old");
+    // Regression: a WAL was overwritten.
+    let (database, wal) = (site.test.dir.path().join("z.db"), site.test.dir.path().join("z.db-wal"));
+    std::fs::write(database, format!("SQLite format 3\0{:4080}", "")).unwrap();
+    std::fs::write(&wal, "commits").unwrap();
+    let mut over_wal = [&extract[..], &["--force"]].concat();
+    (over_wal[2], over_wal[10]) = ("data/d/f", wal.to_str().unwrap());
+    assert!(quire_fails(&over_wal).contains("part of a database"));
+    assert_eq!(std::fs::read(wal).unwrap(), b"commits");
 
     assert_eq!(quire(&["shell", "SELECT count(*) FROM t", "--http-addr", &node.http]).stdout, b"2\n");
     assert!(get(&node.http, "/db/changes?db=counter.files").status >= 400);

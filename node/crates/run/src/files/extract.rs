@@ -8,6 +8,7 @@ use anyhow::{Context as _, ensure};
 use quire_node_engine::db::sql;
 use quire_node_util::files::uri_path;
 use quire_node_util::name::{self, FILES_SUFFIX};
+use quire_node_util::user_files;
 use quire_vfs::gate::historical::HistoricalGate;
 use quire_vfs::shim::vfs::SOCKET;
 use rusqlite::{Connection, OpenFlags};
@@ -72,6 +73,10 @@ impl Extraction {
                 if tree.fingerprint(&target).is_some() && !force {
                     return anyhow::Ok(false);
                 }
+                ensure!(
+                    !user_files::is_journal(&parent.join(&target)),
+                    "this is part of a database; name another file"
+                );
                 let (modified, content) = self.table.read(&self.label, name)?;
                 let make_room = |_| force.then_some(()).ok_or(std::io::ErrorKind::AlreadyExists.into());
                 match tree.write(&target, *version, modified, content, &progress, make_room) {
