@@ -65,7 +65,13 @@ fn an_ejected_file_is_no_more_readable_than_before() {
     // As after a kill before the import's last step.
     std::fs::rename(app.dir.join("imported.db.before-quire"), app.dir.join("imported.db.quire-import"))
         .unwrap();
+    // Regression: root kept the file for itself. This has no effect for other users.
+    let _ = std::os::unix::fs::lchown(app.dir.join("created.db"), Some(1234), None);
+    let owner =
+        || std::os::unix::fs::MetadataExt::uid(&app.dir.join("created.db").symlink_metadata().unwrap());
+    let before = owner();
     printed(&app.run("--eject --db created.db --db imported.db"));
+    assert_eq!(owner(), before);
     assert_eq!((app.mode("created.db"), app.rows("created.db")), (0o600, "1".into()));
     assert_eq!((app.mode("imported.db"), app.rows("imported.db")), (0o640, "1,2".into()));
 }

@@ -16,6 +16,7 @@ use quire_node_util::user_files::{self, ORIGINAL_SUFFIX};
 use quire_vfs::shim::reads::ReadLevel;
 use rusqlite::backup::Backup;
 use rusqlite::{Connection, OpenFlags};
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::Path;
 
 /// SQLite's error code if the node can't currently guarantee a read's consistency level (`SQLITE_IOERR_SHMLOCK`).
@@ -124,14 +125,15 @@ impl Databases {
         let check_unused = || check_unused(&database.metadata()?, Some(&self.lock.metadata()?));
         check_unused()?;
         let (new, original_path) = (beside(&link, EJECT_SUFFIX), beside(&link, ORIGINAL_SUFFIX));
-        export_to_file(&from, &new, &original_path)
-            .with_context(|| format!("can't write {}", new.display()))?;
+        export_to_file(&from, &new, &link).with_context(|| format!("can't write {}", new.display()))?;
         // An app that has opened the database since the last check would keep writing to the replicated one.
         check_unused()?;
         user_files::install(&new, &link)?;
         if original_path.exists() {
             user_files::remove_database(&original_path)?;
             note!("removed {}, the file as it was before its import", original_path.display());
+        } else {
+            note!("only the owner of {} may read it; chmod it if other users need it", link.display());
         }
         let name = database.file_stem().unwrap_or_default().display();
         note!(
@@ -172,7 +174,8 @@ impl Databases {
 
 /// Writes the content of a database to a new file, with the permissions and the journal mode of the original. Without
 /// an original, it is private, like the node's directory.
-fn export_to_file(from: &Connection, file: &Path, original: &Path) -> anyhow::Result<()> {
+fn export_to_file(from: &Connection, file: &Path, link: &Path) -> anyhow::Result<()> {
+    let original = &beside(link, ORIGINAL_SUFFIX);
     let new = user_files::create_temporary(file)?;
     let mut to = Connection::open(file)?;
     Backup::new(from, &mut to)?.run_to_completion(i32::MAX, POLL_INTERVAL, None)?;
@@ -180,6 +183,14 @@ fn export_to_file(from: &Connection, file: &Path, original: &Path) -> anyhow::Re
     drop(to);
     if original.exists() {
         set_journal(file, &journal(&Connection::open(original)?)?)?;
+    } else {
+        // The app may be another user than root: the one that made the link, or else the owner of its directory.
+        let mut owner = link.symlink_metadata()?;
+        if owner.uid() == 0 {
+            owner = link.with_file_name(".").metadata()?;
+        }
+        // Only root can give a file to another user.
+        let _ = fchown(&new, Some(owner.uid()), Some(owner.gid()));
     }
     Ok(user_files::seal(&new, original)?)
 }
