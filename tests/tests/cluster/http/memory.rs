@@ -185,7 +185,8 @@ fn subscribers_of_the_change_feed_take_turns() {
     assert_eq!(inserted_lengths(&mut subscribe(at, &format!("{from}&tables=t"))), [5]);
 }
 
-/// Regression: the subscriber of a row that found no room kept its turn, so large rows of all databases waited.
+/// Regression: the subscriber of a row that found no room kept its turn, so large rows of all databases waited. And
+/// those that began after that row needed room to skip it.
 #[test]
 fn a_row_that_finds_no_room_delays_no_other_subscriber() {
     let (_test, at) = &start_with_feed(&[("QUIRE_NO_CLIENT_TIMEOUTS", "1")]);

@@ -7,12 +7,15 @@ use super::store::{EndReason, FeedEnd, FeedLog, FeedLookup, Feeds, Segment, read
 use quire_node_core::command::DbId;
 use quire_node_engine::node::Node;
 use std::fs::File;
-use std::io::{self, BufReader, Read as _, Seek as _, SeekFrom, Take};
+use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom, Take};
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
+
+/// How much of a skipped record is read at a time.
+const SKIP_BYTES: usize = 64 << 10;
 
 /// A reader's cursor in a feed.
 #[derive(Debug)]
@@ -64,6 +67,25 @@ fn peek_length(from: &BufReader<Take<File>>, at: u64) -> io::Result<usize> {
         None => from.get_ref().get_ref().read_exact_at(&mut prefix, at)?,
     }
     Ok(FeedRecord::prefix(prefix).0)
+}
+
+/// Whether the record at the offset `at` is intact, and no later than entry `index`. Needs little memory.
+fn is_at_most(file: &File, at: u64, index: u64) -> io::Result<bool> {
+    let (mut prefix, mut own) = ([0; PREFIX], [0; 8]);
+    let start = at + PREFIX as u64;
+    file.read_exact_at(&mut prefix, at)?;
+    file.read_exact_at(&mut own, start)?;
+    if u64::from_le_bytes(own) > index {
+        return Ok(false);
+    }
+    let (length, crc) = FeedRecord::prefix(prefix);
+    let (mut hasher, mut buffer) = (crc32fast::Hasher::new(), vec![0; SKIP_BYTES]);
+    for offset in (0..length).step_by(SKIP_BYTES) {
+        let piece = &mut buffer[..SKIP_BYTES.min(length - offset)];
+        file.read_exact_at(piece, start + offset as u64)?;
+        hasher.update(piece);
+    }
+    Ok(hasher.finalize() == crc)
 }
 
 impl Tail {
@@ -150,7 +172,14 @@ impl Tail {
             let read = match peek_length(from, self.at) {
                 // A length beyond the file is corrupt, and allocates nothing.
                 Ok(length) if (length as u64) < left && !has_room(length) => {
-                    return Ok(TailItem::NoRoom(length));
+                    // A row for which there is never room must not hide the changes after it.
+                    if !is_at_most(from.get_ref().get_ref(), self.at, self.index).unwrap_or(false) {
+                        return Ok(TailItem::NoRoom(length));
+                    }
+                    self.at += (PREFIX + length) as u64;
+                    from.consume(from.buffer().len());
+                    from.get_mut().get_mut().seek(SeekFrom::Start(self.at))?;
+                    continue;
                 }
                 Ok(_) => read_record(from, left),
                 Err(error) => Err(error),
