@@ -40,7 +40,7 @@ impl Database {
         let state = &mut *self.state();
         let last = state.applied.last();
         state.gate_held.take_if(|(_, index)| *index != last);
-        // An admitted writer may hold the lock, or may be waiting for it in vain.
+        // An admitted writer may hold the lock, or may be blocked on it.
         if !state.write.has_admitted_writer() {
             let held = state.gate_held.unwrap_or((clock::now(), last));
             state.gate_held = self.is_gate_locked_by_app(state).then_some(held);
