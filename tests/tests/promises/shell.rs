@@ -21,6 +21,7 @@ const SETUP: &str = "DROP TABLE IF EXISTS t; DROP TABLE IF EXISTS archive; DROP 
 const VALID: &[&[&str]] = &[
     &["DELETE FROM t WHERE id = $"],
     &["DELETE FROM t WHERE id NOT IN keep"],
+    &["DELETE FROM t WHERE id = $ AND tag LIKE 'OLD%'"],
     &["INSERT INTO keep VALUES (3), (4)"],
     &["INSERT OR IGNORE INTO archive SELECT * FROM t WHERE id <= $", "DELETE FROM t WHERE id <= $"],
     &["INSERT OR REPLACE INTO t(tag) VALUES ('new; --\n.quit\n$')"],
@@ -60,6 +61,8 @@ const LOCAL: &[&[&str]] = &[
         "INSERT INTO t SELECT * FROM o$.c",
     ],
     &["PRAGMA case_sensitive_like = ON", "DELETE FROM t WHERE tag LIKE 'OLD%'"],
+    &["PRAGMA case_sensitive_like = ON"],
+    &["INSERT INTO keep SELECT value FROM generate_series(3, 4)"],
 ];
 /// What follows a statement's semicolon.
 const SEPARATORS: &[&str] = &[
@@ -225,6 +228,20 @@ fn a_script_writes_nothing_that_relies_on_a_failed_statement() {
         ),
         ("BEGIN; CREATE TEMP TABLE t(a); COMMIT;\nDELETE FROM t;", Input::Pipe),
         ("PRAGMA case_sensitive_like = ON;\nDELETE FROM t WHERE tag LIKE 'OLD%';", Input::Pipe),
+        (
+            "BEGIN; PRAGMA case_sensitive_like = 1; ROLLBACK;\nDELETE FROM t WHERE tag LIKE 'OLD%';",
+            Input::Pipe,
+        ),
+        (
+            "INSERT INTO keep SELECT id FROM t WHERE tag REGEXP 'old';\nDELETE FROM t WHERE id NOT IN keep;",
+            Input::Pipe,
+        ),
+        (
+            "REPLACE INTO t VALUES (4, 'old4');\nCREATE TABLE extra AS SELECT last_insert_rowid();
+             DELETE FROM t WHERE id NOT IN extra;",
+            Input::Pipe,
+        ),
+        ("UPDATE t SET id = id;\nSELECT changes();", Input::Pipe),
         ("UPDATE t SET id = id;\nDELETE FROM t WHERE changes() = 0;", Input::Pipe),
         ("UPDATE t SET id = id;\nBEGIN; DELETE FROM t WHERE changes() = 0; COMMIT;", Input::Pipe),
         (
@@ -246,6 +263,12 @@ fn a_script_continues_where_it_can_do_what_sqlite3_does() {
             "CREATE TABLE t(a);\nINSERT INTO t VALUES (1, 'twice'); DELETE FROM t;\nSELEC;\nCOMMIT;\nDELETE FROM keep;",
             1,
         ),
+        (".timeout 5000\n.width 10\nDROP TABLE nope;\nDELETE FROM keep;", 1),
+        (
+            "BEGIN; PRAGMA recursive_triggers = 1; PRAGMA recursive_triggers = 0; COMMIT;\nDELETE FROM keep;",
+            0,
+        ),
+        ("CREATE TRIGGER g AFTER INSERT ON t BEGIN INSERT INTO keep SELECT changes(); END;", 0),
         ("BEGIN; CREATE TEMP TABLE c(a); DROP TABLE c; COMMIT;\nDELETE FROM keep;", 0),
         ("INSERT INTO t(tag) VALUES ('new') RETURNING last_insert_rowid();", 0),
         (

@@ -34,6 +34,9 @@ const UNSUPPORTED: [(&str, &str); 4] = [
     ("load", "the node loads no extensions"),
 ];
 
+/// Commands of `sqlite3` without which a script writes the same.
+const COSMETIC: [&str; 8] = ["echo", "eqp", "explain", "log", "prompt", "stats", "timeout", "width"];
+
 pub(super) struct DotCommand {
     category: Category,
     /// Names without the dot. The first is the primary one; the others are aliases from rqlite or SQLite.
@@ -117,12 +120,15 @@ pub(super) const COMMANDS: &[DotCommand] = commands! {
 pub(super) fn run(shell: &mut Shell, line: &str) -> Result<Flow, ShellError> {
     let mut words = split(line)?;
     let name = words.remove(0).trim_start_matches('.').to_lowercase();
-    let command = find(&name)?;
-    if words.len() > command.max_args {
-        return Err(usage(command));
-    }
-    (command.run)(shell, &words).map_err(|error| match error {
-        ShellError::Message(text) if text.is_empty() => usage(command),
+    let done = find(&name).map_err(ShellError::from).and_then(|command| {
+        let done = if words.len() > command.max_args { usage_error() } else { (command.run)(shell, &words) };
+        done.map_err(|error| match error {
+            ShellError::Message(text) if text.is_empty() => usage(command),
+            error => error,
+        })
+    });
+    done.map_err(|error| match error {
+        ShellError::Message(why) if COSMETIC.contains(&&*name) => ShellError::Harmless(why),
         error => error,
     })
 }

@@ -126,7 +126,7 @@ pub(super) fn read(shell: &mut Shell, args: &[String]) -> Result<Flow, ShellErro
 }
 
 pub(super) fn output(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
-    shell.output.flush()?;
+    shell.output.finish()?;
     shell.output = match args.first().map(String::as_str) {
         None | Some("stdout" | "-") => ShellOutput::stdout(),
         Some(file) if is_input(shell, Path::new(file)) => {

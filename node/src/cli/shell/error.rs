@@ -5,9 +5,9 @@ use std::io;
 
 #[derive(Debug, thiserror::Error)]
 pub(in crate::cli) enum ShellError {
-    /// An error that SQLite reports for this statement on any copy of the database.
+    /// An error that leaves the database as `sqlite3` would, such as one that SQLite reports on any copy of it.
     #[error("{0}")]
-    Sql(String),
+    Harmless(String),
     /// Any other error of the server, or of the shell.
     #[error("{0}")]
     Message(String),

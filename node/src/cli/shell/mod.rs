@@ -49,8 +49,9 @@ use pinned::PinnedState;
 use quire_node_server::sql::MAX_BODY;
 use rustyline::error::ReadlineError;
 use session::{LEVELS, ShellSession};
-use statement::{StatementKind, kind};
+use statement::{StatementKind, connection_scoped, kind, may_need_extension, write_setting};
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::io::{BufRead, IsTerminal, stdin};
 use std::net::ToSocketAddrs as _;
 use std::path::PathBuf;
@@ -86,6 +87,8 @@ struct Shell {
     has_sql_arguments: bool,
     /// Why the running script may not write any more.
     divergence: Option<String>,
+    /// The settings that the open transaction has turned on, and that end with it.
+    write_settings: BTreeSet<&'static str>,
     /// Whether the shell exits at the first error.
     bails_on_error: bool,
     prints_changes: bool,
@@ -246,6 +249,7 @@ impl Shell {
             is_interactive,
             has_sql_arguments: false,
             divergence: None,
+            write_settings: BTreeSet::new(),
             bails_on_error: args.bail,
             prints_changes: is_interactive,
             has_failed: false,
@@ -363,7 +367,7 @@ impl Shell {
         };
         eprintln!("Error{location}: {}", visible(&error.to_string()));
         self.has_failed = true;
-        let is_like_sqlite3 = matches!(error, ShellError::Sql(_))
+        let is_like_sqlite3 = matches!(error, ShellError::Harmless(_))
             && !self.session.is_in_transaction()
             && !self.has_sql_arguments;
         if !is_like_sqlite3 && !self.may_ask() {
@@ -393,6 +397,7 @@ impl Shell {
         if kind.may_write() {
             self.check_not_diverged()?;
         }
+        self.session.check_history(sql)?;
         let loses_objects =
             kind == StatementKind::Commit && !self.may_ask() && self.session.has_temporary_objects()?;
         let began = Instant::now();
@@ -404,11 +409,12 @@ impl Shell {
                 ShellError::Message(why + "; load a dump with .restore FILE")
             }
             ShellError::Message(why) if self.is_interactive => ShellError::Message(mark::append(sql, why)),
-            ShellError::Sql(why) if self.is_interactive => ShellError::Sql(mark::append(sql, why)),
+            ShellError::Harmless(why) if self.may_ask() => ShellError::Harmless(mark::append(sql, why)),
+            ShellError::Harmless(why) if may_need_extension(sql, &why) => ShellError::Message(why),
             error => error,
         })?;
         ended?;
-        if let Some(state) = statement::connection_scoped(sql)
+        if let Some(state) = connection_scoped(sql)
             && self.session.uses_connection_per_statement()
         {
             let what = state.what;
@@ -421,6 +427,15 @@ impl Shell {
         }
         if loses_objects {
             self.diverge("it has lost a temporary object at a COMMIT; drop that before".into());
+        }
+        if let Some(setting) = write_setting(sql) {
+            self.write_settings.remove(setting);
+            self.write_settings.extend(connection_scoped(sql).map(|_| setting));
+        }
+        if !self.session.is_in_transaction()
+            && let Some(setting) = std::mem::take(&mut self.write_settings).first()
+        {
+            self.diverge(format!("it has lost {setting} with its transaction; turn that off before"));
         }
         if self.prints_changes && kind == StatementKind::Write && summary.rows == 0 {
             let (changes, id) = (summary.rows_affected, summary.last_insert_id);
@@ -440,9 +455,13 @@ impl Shell {
             eprintln!("quire: the open transaction is rolled back");
             self.has_failed = true;
         }
-        match (flow, self.output.flush()) {
+        match (flow, self.output.finish()) {
             (Flow::Quit(status @ 1..), _) => status,
             (_, Err(error)) if error.kind() == std::io::ErrorKind::BrokenPipe => EXIT_BROKEN_PIPE,
+            (_, Err(error)) => {
+                eprintln!("quire: {}", ShellError::Output(error));
+                1
+            }
             _ if self.is_interactive => 0,
             _ => u8::from(self.has_failed),
         }

@@ -4,6 +4,7 @@
 use crate::cli::backup;
 use anyhow::Context as _;
 use std::borrow::Cow;
+use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal, Write, stdout};
 use std::path::Path;
 
@@ -11,6 +12,8 @@ pub(in crate::cli) use quire_node_util::escape::visible;
 
 pub(super) struct ShellOutput {
     to: BufWriter<Box<dyn Write>>,
+    /// The same, if that is a regular file.
+    file: Option<File>,
     is_terminal: bool,
     /// Whether nothing has been written yet.
     is_empty: bool,
@@ -18,7 +21,8 @@ pub(super) struct ShellOutput {
 
 impl ShellOutput {
     fn to(to: impl Write + IsTerminal + 'static) -> ShellOutput {
-        ShellOutput { is_terminal: to.is_terminal(), is_empty: true, to: BufWriter::new(Box::new(to)) }
+        let is_terminal = to.is_terminal();
+        ShellOutput { is_terminal, is_empty: true, file: None, to: BufWriter::new(Box::new(to)) }
     }
 
     pub(super) fn stdout() -> ShellOutput {
@@ -27,7 +31,9 @@ impl ShellOutput {
 
     /// Creates or truncates a file.
     pub(super) fn file(path: &Path) -> anyhow::Result<ShellOutput> {
-        Ok(ShellOutput::to(backup::create(path).with_context(|| path.display().to_string())?))
+        let to = backup::create(path).with_context(|| path.display().to_string())?;
+        let file = to.metadata()?.is_file().then(|| to.try_clone()).transpose()?;
+        Ok(ShellOutput { file, ..ShellOutput::to(to) })
     }
 
     pub(super) fn is_terminal(&self) -> bool {
@@ -52,5 +58,11 @@ impl ShellOutput {
 
     pub(super) fn flush(&mut self) -> io::Result<()> {
         self.to.flush()
+    }
+
+    /// Makes a file durable, as the next statement may delete what it has saved.
+    pub(super) fn finish(&mut self) -> io::Result<()> {
+        self.flush()?;
+        self.file.as_ref().map_or(Ok(()), File::sync_all)
     }
 }

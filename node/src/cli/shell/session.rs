@@ -229,15 +229,6 @@ impl ShellSession {
             }
             _ => self.resolve(kind == StatementKind::Read && self.level == "none")?,
         }
-        if kind == StatementKind::Write
-            && let Some(function) = history_function(sql)
-            && !self.has_history(&function)?
-            && *self.nodes.detect_server()? == Server::Quire
-        {
-            return Err(ShellError::Message(format!(
-                "{function}() would be 0, as each transaction uses a new connection; put both statements into one"
-            )));
-        }
         let statement: Vec<Value> = std::iter::once(json!(sql)).chain(params.iter().cloned()).collect();
         let body = json!([statement]).to_string();
         // A node would close the connection while the body is being sent.
@@ -264,12 +255,20 @@ impl ShellSession {
         self.read(response, kind, rows)
     }
 
-    /// Whether a statement of the open transaction has set the value of this function.
-    fn has_history(&mut self, function: &str) -> Result<bool, ShellError> {
-        Ok(self.is_in_transaction()
+    /// Refuses a statement that asks its connection about statements that another connection has run.
+    pub(super) fn check_history(&mut self, sql: &str) -> Result<(), ShellError> {
+        let Some(function) = history_function(sql) else { return Ok(()) };
+        let has_history = self.is_in_transaction()
             && self.has_written
-            && (function.eq_ignore_ascii_case("changes")
-                || !self.rows("SELECT 1 WHERE last_insert_rowid() <> 0", &[])?.0.is_empty()))
+            && (!function.eq_ignore_ascii_case("last_insert_rowid")
+                || !self.rows("SELECT 1 WHERE last_insert_rowid() <> 0", &[])?.0.is_empty());
+        if has_history || *self.nodes.detect_server()? != Server::Quire {
+            return Ok(());
+        }
+        let why = format!(
+            "{function}() would be 0, as each transaction uses a new connection; put both statements into one"
+        );
+        Err(if kind(sql).may_write() { ShellError::Message(why) } else { ShellError::Harmless(why) })
     }
 
     /// Runs statements outside a transaction, on any reachable node.
@@ -344,7 +343,9 @@ impl ShellSession {
             }
         };
         match summary.error {
-            Some(error) if summary.code.as_deref() == Some(SQL_ERROR_CODE) => Err(ShellError::Sql(error)),
+            Some(error) if summary.code.as_deref() == Some(SQL_ERROR_CODE) => {
+                Err(ShellError::Harmless(error))
+            }
             Some(error) => Err(ShellError::Message(error)),
             None => Ok(summary),
         }
@@ -503,7 +504,7 @@ impl ShellSession {
     fn commit(&mut self) -> Result<(), ShellError> {
         let (id, address) = match std::mem::replace(&mut self.transaction, Transaction::None) {
             Transaction::None => {
-                return Err(ShellError::Sql("cannot commit - no transaction is active".into()));
+                return Err(ShellError::Harmless("cannot commit - no transaction is active".into()));
             }
             Transaction::Lost(why) => {
                 return Err(ShellError::Message(format!(
@@ -530,7 +531,9 @@ impl ShellSession {
 
     fn rollback(&mut self) -> Result<(), ShellError> {
         match std::mem::replace(&mut self.transaction, Transaction::None) {
-            Transaction::None => Err(ShellError::Sql("cannot rollback - no transaction is active".into())),
+            Transaction::None => {
+                Err(ShellError::Harmless("cannot rollback - no transaction is active".into()))
+            }
             Transaction::Lost(_) => Ok(()),
             // If the transaction or its node is gone, it is rolled back in any case.
             Transaction::Open { id, address } => self.end(id, &address, "rollback").map(drop),

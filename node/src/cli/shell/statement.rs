@@ -6,6 +6,14 @@ use quire_node_server::sql::words::{Word, words};
 
 /// The byte-order mark that a file may begin with.
 const BOM: char = '\u{feff}';
+/// The settings that change what later statements write, and that a transaction can turn on.
+const WRITE_SETTINGS: [&str; 5] = [
+    "case_sensitive_like",
+    "ignore_check_constraints",
+    "legacy_alter_table",
+    "recursive_triggers",
+    "reverse_unordered_selects",
+];
 
 /// What a statement does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,13 +83,32 @@ pub(super) struct ConnectionState {
 
 /// The function by which a statement asks its connection about earlier statements, if any.
 pub(super) fn history_function(sql: &str) -> Option<String> {
-    // In `RETURNING`, they tell of the statement itself.
+    // Triggers, views and defaults call them later. In `RETURNING`, they tell of the statement itself.
+    let creates_table = || words(sql).take(3).any(|word| word.is("table"));
+    if kind(sql) == StatementKind::Schema && !(creates_table() && words(sql).any(|word| word.is("select"))) {
+        return None;
+    }
     let calls =
         words(sql).take_while(|word| !word.is("returning")).zip(words(sql).skip(1)).zip(words(sql).skip(2));
     let mut names =
         calls.filter(|((_, open), close)| (*open, *close) == (Word::Symbol(b'('), Word::Symbol(b')')));
-    let ((name, _), _) = names.find(|((name, _), _)| is_any(*name, &["last_insert_rowid", "changes"]))?;
+    let functions = ["last_insert_rowid", "changes", "total_changes"];
+    let ((name, _), _) = names.find(|((name, _), _)| is_any(*name, &functions))?;
     Some(name.name())
+}
+
+/// Whether SQLite's error may be about a function, table or collation that only the program `sqlite3` has.
+pub(super) fn may_need_extension(sql: &str, error: &str) -> bool {
+    error.strip_prefix("no such ").is_some_and(|what| !what.starts_with("column"))
+        && words(sql).next().is_some_and(|word| !is_any(word, &["drop", "alter"]))
+}
+
+/// The setting of [`WRITE_SETTINGS`] that a statement turns on or off, if any.
+pub(super) fn write_setting(sql: &str) -> Option<&'static str> {
+    let words: Vec<Word<'_>> = words(sql).take(5).collect();
+    let at = words.iter().position(|word| matches!(word, Word::Symbol(b'=' | b'(')))?;
+    let name = words.get(at.checked_sub(1)?).filter(|_| words[0].is("pragma"))?.name();
+    WRITE_SETTINGS.into_iter().find(|setting| name.eq_ignore_ascii_case(setting))
 }
 
 /// The state that a statement creates in its connection, if any.
@@ -98,8 +125,7 @@ pub(super) fn connection_scoped(sql: &str) -> Option<ConnectionState> {
     let sets = is(0, &["pragma"])
         && matches!(words.get(at + 1), Some(Word::Symbol(b'=' | b'(')))
         && !is(at + 2, &["off", "no", "false", "0"]);
-    // The node refuses the other settings that affect writes.
-    let state = ConnectionState { what: "a setting", affects_writes: is(at, &["legacy_alter_table"]) };
+    let state = ConnectionState { what: "a setting", affects_writes: write_setting(sql).is_some() };
     (sets && words.get(at).is_some_and(|name| is_setting_pragma(&name.name()))).then_some(state)
 }
 
