@@ -606,7 +606,7 @@ fn invalid_input_is_refused_and_changes_nothing() {
     quire_json(&["backup", text(&out), "--db", "app", "--http-addr", leader]);
     assert!(of_file(&out) == of_file(&source));
     let output = quire(&["backup", text(&dir.join("x")), "--http-addr", "127.0.0.1:1"]);
-    assert!(!output.status.success() && !dir.join("x").exists() && !dir.join("x.partial").exists());
+    assert!(!output.status.success() && !dir.join("x").exists() && !dir.join("x.quire-partial").exists());
 }
 
 #[test]

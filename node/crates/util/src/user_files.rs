@@ -54,7 +54,12 @@ pub fn is_same_file(one: &Path, other: &Path) -> io::Result<bool> {
 /// Makes the changes to the directory of `file` durable.
 pub fn sync_parent(file: &Path) -> io::Result<()> {
     step("sync a directory")?;
-    File::open(file.with_file_name("."))?.sync_all()
+    match File::open(file.with_file_name(".")) {
+        // A directory may be writable without being readable.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => rustix::fs::sync(),
+        directory => directory?.sync_all()?,
+    }
+    Ok(())
 }
 
 /// Removes a file or a link, if it exists. The caller knows that it is redundant.
@@ -190,17 +195,24 @@ pub fn is_journal(path: &Path) -> bool {
     JOURNAL_SUFFIXES.into_iter().filter_map(database).any(|database| has_sqlite_header(Path::new(database)))
 }
 
-/// The path of the unfinished file.
+/// The path of the unfinished file, under a name that only Quire uses.
 pub fn partial(file: &Path) -> PathBuf {
-    beside(file, ".partial")
+    beside(file, ".quire-partial")
 }
 
-/// Opens `FILE.partial`, keeping the content of any earlier attempt. The file is locked while it is open.
+/// Opens the [`partial`] file, keeping the content of any earlier attempt. The file is locked while it is open.
 pub fn open_partial(file: &Path) -> io::Result<File> {
     let path = partial(file);
     // The old file may be private, so keep the new file private until it gets the old file's mode.
     let mode = if file.exists() { 0o600 } else { 0o666 };
-    let options = File::options().read(true).write(true).create(true).truncate(false).mode(mode).clone();
+    let mut options = File::options();
+    options
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(mode)
+        .custom_flags(nix::libc::O_NOFOLLOW);
     step("create a file")?;
     loop {
         let opened = options.open(&path)?;
@@ -230,7 +242,7 @@ pub fn write(file: &Path, content: &[u8]) -> io::Result<()> {
     replace(file, &new)
 }
 
-/// Renames `FILE.partial`, which is open as `new`, to `FILE`.
+/// Renames the [`partial`] file, which is open as `new`, to `FILE`.
 pub fn replace(file: &Path, new: &File) -> io::Result<()> {
     seal(new, file)?;
     install(&partial(file), file)
@@ -448,6 +460,18 @@ mod tests {
         let why = replace(&file, &new_database(&file)).unwrap_err();
         assert!(why.to_string().contains("another program has the old file open"), "{why}");
         assert_eq!(app.query_row("SELECT count(*) FROM old", [], |row| row.get(0)), Ok(2));
+    }
+
+    /// Regression: a backup overwrote `FILE.partial`, and the target of a link there.
+    #[test]
+    fn an_unfinished_file_overwrites_no_other() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, mine) = (dir.path().join("app.db"), dir.path().join("app.db.partial"));
+        std::fs::write(&mine, "mine").unwrap();
+        write(&file, b"new").unwrap();
+        symlink(&mine, partial(&file)).unwrap();
+        write(&file, b"newer").unwrap_err();
+        assert_eq!([file, mine].map(|path| std::fs::read_to_string(path).unwrap()), ["new", "mine"]);
     }
 
     #[test]

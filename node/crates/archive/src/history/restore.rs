@@ -1,7 +1,7 @@
 //! Restores a state of a database to a file, and verifies it against the database checksum that the log recorded for
 //! that state.
 //!
-//! The file is built in `FILE.partial`, with its progress in `FILE.partial-at`. So an interrupted restore resumes,
+//! The file is built in `FILE.quire-partial`, with its progress beside that. So an interrupted restore resumes,
 //! even if the archive was compacted meanwhile.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
