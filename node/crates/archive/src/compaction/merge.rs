@@ -305,7 +305,7 @@ mod tests {
                 all.extend([0, JOURNAL].map(|level| File { size: NEW, ..File::new(level, index, index) }));
             }
             all = all.sorted();
-            if needs_snapshot(&all, None) {
+            if needs_snapshot(&all, 0, None) {
                 all.extend([File { size: at * NEW / 2, ..File::new(SNAPSHOT, 1, at + 239) }]);
                 all = all.sorted();
             }
@@ -320,5 +320,13 @@ mod tests {
             let journals: u64 = chain.journals.iter().map(|file| file.size).sum();
             assert!(journals <= 2 * TARGET_FILE_BYTES, "{through}: {journals} bytes of journals");
         }
+    }
+
+    #[test]
+    fn growth_alone_needs_no_snapshot() {
+        let mut all = ArchiveFiles::default();
+        all.extend([File::new(SNAPSHOT, 1, 1), File { size: 1 << 30, ..File::new(JOURNAL, 2, 9) }]);
+        let all = all.sorted();
+        assert_eq!([1 << 30, 400 << 20].map(|size| needs_snapshot(&all, size, None)), [false, true]);
     }
 }

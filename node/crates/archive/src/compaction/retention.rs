@@ -15,7 +15,7 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 /// Extra retention, so that a reader that has just found the oldest state can still read it.
 const READER_GRACE_MS: u64 = HOUR_MS;
 /// A new snapshot is due when the files written since the last snapshot exceed both that snapshot's size and this
-/// threshold.
+/// threshold, and a restore would read more than twice the database's size.
 const MIN_BYTES_BETWEEN_SNAPSHOTS: u64 = 64 << 20;
 
 /// The retention period and the current time, in milliseconds.
@@ -66,8 +66,13 @@ impl Retention {
     }
 }
 
-/// Whether a database needs a new snapshot.
-pub(super) fn needs_snapshot(files: &ArchiveFiles, retention: Option<&Retention>) -> bool {
+/// Whether a database needs a new snapshot. `database_bytes` is its present size: a snapshot of a database that has only
+/// grown wouldn't make a restore any shorter.
+pub(super) fn needs_snapshot(
+    files: &ArchiveFiles,
+    database_bytes: u64,
+    retention: Option<&Retention>,
+) -> bool {
     let Some(base) = files.ltx.iter().rfind(|file| file.level == SNAPSHOT) else {
         // The first snapshot is missing, although later files exist.
         return files.all().any(|file| !file.is_initial() && !file.is_tombstone());
@@ -77,8 +82,8 @@ pub(super) fn needs_snapshot(files: &ArchiveFiles, retention: Option<&Retention>
     };
     let is_old = |retention: &Retention| base.changed + retention.snapshot_interval() <= retention.now;
     let has_changed = files.all().any(|file| file.max > base.max && !file.is_tombstone());
-    bytes_since_snapshot(&files.ltx).max(bytes_since_snapshot(&files.journals))
-        > base.size.max(MIN_BYTES_BETWEEN_SNAPSHOTS)
+    let later = bytes_since_snapshot(&files.ltx).max(bytes_since_snapshot(&files.journals));
+    later > base.size.max(MIN_BYTES_BETWEEN_SNAPSHOTS) && base.size + later > 2 * database_bytes
         || has_changed && retention.is_some_and(is_old)
 }
 

@@ -44,21 +44,22 @@ pub struct DatabaseSurvey {
 }
 
 impl DatabaseSurvey {
-    fn of(files: &ArchiveFiles, last: u64, retention: Option<&Retention>) -> DatabaseSurvey {
+    fn of(files: &ArchiveFiles, last: u64, bytes: u64, retention: Option<&Retention>) -> DatabaseSurvey {
         DatabaseSurvey {
             is_restorable: files.newest() >= Some(last),
             has_ltx: files.newest_ltx() >= Some(last),
             holes: find_gaps(files, last).len(),
-            needs_snapshot: needs_snapshot(files, retention),
+            needs_snapshot: needs_snapshot(files, bytes, retention),
             base: files.ltx.iter().rfind(|file| file.is_initial()).map_or(0, |file| file.max),
         }
     }
 }
 
-/// Lists all files. `expected` has the last uploaded entry of each database.
+/// Lists all files. `expected` has the last uploaded entry of each database, and `size_of` gives its size in bytes.
 pub async fn survey(
     archive: &Archive,
     expected: &BTreeMap<String, u64>,
+    size_of: impl Fn(&str) -> u64 + Sync,
     retention: Option<&Retention>,
 ) -> Result<Survey, ArchiveError> {
     let mut found = Survey::default();
@@ -68,7 +69,7 @@ pub async fn survey(
     let visit = |name: String, files: ArchiveFiles| {
         found.files += files.all().count();
         if let (Some(&last), Some(found)) = (expected.get(&name), found.databases.get_mut(&name)) {
-            *found = DatabaseSurvey::of(&files, last, retention);
+            *found = DatabaseSurvey::of(&files, last, size_of(&name), retention);
             ahead.extend(files.last_file().filter(|file| file.max > last).map(|file| (name.clone(), file)));
         } else if files.all().max_by_key(|file| file.max).is_some_and(|last| !last.is_tombstone()) {
             unknown.push(name.clone());
@@ -89,7 +90,12 @@ pub async fn survey(
     for (name, found) in found.databases.iter_mut().filter(|(_, found)| !found.is_restorable) {
         archive.manifest().await?.ok_or(ArchiveError::ManifestMissing)?;
         let files = archive.of(name).list().await?;
-        *found = DatabaseSurvey::of(&files, expected.get(name).copied().unwrap_or_default(), retention);
+        *found = DatabaseSurvey::of(
+            &files,
+            expected.get(name).copied().unwrap_or_default(),
+            size_of(name),
+            retention,
+        );
     }
     if let Some((_, name, files)) = first {
         found.oldest = next_state(&archive.of(&name), &files, 0).await?.map(|(_, time)| time);

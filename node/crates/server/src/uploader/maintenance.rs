@@ -266,9 +266,13 @@ impl Uploader<'_> {
         }
         (self.surveyed, self.next_idle_survey_at) = (inputs, self.surveyed_at);
         let (archive, policy) = (self.archive.clone(), self.retention());
+        let directory = self.node.registry().directory().to_owned();
         self.surveys.spawn(async move {
             let began = Instant::now();
-            Ok((survey(&archive, &expected, policy.as_ref()).await?, began.elapsed()))
+            // Without a size, a snapshot only comes sooner.
+            let size_of =
+                |name: &str| directory.join(format!("{name}.db")).metadata().map_or(0, |it| it.len());
+            Ok((survey(&archive, &expected, size_of, policy.as_ref()).await?, began.elapsed()))
         });
         Ok(())
     }
