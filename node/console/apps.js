@@ -24,6 +24,7 @@ import { nodeName } from './members.js';
  * @property {{ path: string, reason: string }[]} skipped
  * @property {number} more_skipped
  * @property {string[]} set_aside
+ * @property {{ pattern: string, percent: number }[]} [costly]
  */
 
 /** @param {number} time */
@@ -47,12 +48,14 @@ export function describeApp({ name, state, node, since, standby, exits, unreplic
     ...(files.length > 0 ? [`Unreplicated files on ${on(id)}: ${files.join(', ')}`] : []),
     ...(truncated ? [`More unreplicated paths on ${on(id)} are not listed`] : []),
   ]);
-  const copies = replicated.flatMap(({ node: id, problem, skipped, more_skipped: more, set_aside: aside }) => {
+  const copies = replicated.flatMap((report) => {
+    const { node: id, problem, skipped, more_skipped: more, set_aside: aside, costly = [] } = report;
     const [good, bad] = id === node ? ['replicated', 'not replicated'] : ['ready to take over', "can't take over"];
     return [
       `Files on ${on(id)}: ${problem === null ? good : `${bad}: ${problem}`}`,
       ...skipped.map(({ path, reason }) => `Skipped ${path}: ${reason}`),
       ...(more > 0 ? [`At least ${more} more files are skipped`] : []),
+      ...costly.map(({ pattern, percent }) => `Storing ${pattern} takes ${percent} % of the time; --ignore skips it`),
       ...aside.map((path) => `Local differences on ${on(id)} were set aside in ${path}`),
     ];
   });

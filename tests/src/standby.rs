@@ -20,12 +20,23 @@ pub struct Standby {
     pub database: PathBuf,
 }
 
+/// Where a command has the index of its only `--files` directory, and what it has set aside.
+pub fn files_state(databases: &Path) -> Option<PathBuf> {
+    let mut entries = databases.read_dir().ok()?.flatten();
+    entries.find(|entry| entry.file_name().to_string_lossy().starts_with(".files-")).map(|entry| entry.path())
+}
+
 impl Standby {
     /// Starts one for an app whose database is `app.db`.
     pub fn start(node: &LocalNode, arguments: &[&str], app: &[&str]) -> Standby {
+        Standby::start_program(&programs().quire, node, arguments, app)
+    }
+
+    /// The same with another version of `quire`.
+    pub fn start_program(quire: &Path, node: &LocalNode, arguments: &[&str], app: &[&str]) -> Standby {
         let dir = node.dir.with_extension("app");
         std::fs::create_dir_all(&dir).unwrap();
-        let mut command = Command::new(&programs().quire);
+        let mut command = Command::new(quire);
         command.args(["run", "--single=counter", "--db", "app.db", "--stop-timeout", "1", "--data-dir"]);
         command.arg(&node.dir).args(arguments).arg("--").args(app).current_dir(&dir).stdin(Stdio::null());
         command.env("XDG_CACHE_HOME", node.dir.parent().unwrap_or(Path::new("/")).join("cache"));

@@ -140,11 +140,14 @@ pub struct ExtractArgs {
     /// The name of a --files directory, and a path below it.
     pub path: PathBuf,
     /// The app's name, as quire status shows it.
-    #[arg(long, value_name = "NAME")]
-    pub app: String,
+    #[arg(long, value_name = "NAME", required_unless_present = "backup")]
+    pub app: Option<String>,
     /// The point in time.
-    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
-    pub at: String,
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, required_unless_present = "backup")]
+    pub at: Option<String>,
+    /// Read this backup of the database APP.files, instead of the archive.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["app", "at"])]
+    pub backup: Option<PathBuf>,
     /// Where to write it [default: PATH, in the working directory].
     #[arg(long, value_name = "PATH")]
     pub output: Option<PathBuf>,

@@ -8,6 +8,7 @@ use crate::args::{BackupArgs, BackupFormat, ConfirmArgs};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use flate2::read::GzDecoder;
 use quire_node_run::paths::{AppPath, follow};
+use quire_node_run::sqlar;
 use quire_node_util::user_files::{self, open_partial, partial};
 use serde_json::{Value, json};
 use std::fs::{File, Metadata};
@@ -312,6 +313,7 @@ fn write(
             !(keeps_content && file.exists() && !is_empty(file) && is_empty(&partial(file))),
             EmptyBackup
         );
+        sqlar::add_archive(&partial(file)).context("can't add the table sqlar")?;
         user_files::replace(file, &new)?;
         Ok(bytes)
     })();

@@ -1,4 +1,4 @@
-//! `quire db extract`: writes a file or directory of an app as of a point in time.
+//! `quire db extract`: writes a file or directory of an app as of a point in time, or from a backup.
 
 use super::{configure, confirm, display, time};
 use crate::args::ExtractArgs;
@@ -8,9 +8,14 @@ use quire_node_run::extract::{Extracted, Extraction};
 use std::process::ExitCode;
 
 pub(super) fn run(args: &ExtractArgs) -> anyhow::Result<ExitCode> {
-    let at = time::resolve("--at", &args.at)?;
-    let data_dir = args.data_dir.clone().map_or_else(configure::default_app_data_dir, Ok)?;
-    let extraction = Extraction::new(&data_dir, &args.app, &at, &args.path)?;
+    let extraction = match (&args.backup, &args.app, &args.at) {
+        (Some(backup), ..) => Extraction::from_backup(backup, &args.path)?,
+        (None, Some(app), Some(at)) => {
+            let data_dir = args.data_dir.clone().map_or_else(configure::default_app_data_dir, Ok)?;
+            Extraction::from_archive(&data_dir, app, &time::resolve("--at", at)?, &args.path)?
+        }
+        _ => bail!("give --app and --at, or --backup"),
+    };
     let to = std::path::absolute(args.output.as_ref().unwrap_or(&args.path))?;
     confirm::ask_if_destructive(args.confirm, || {
         (args.force && to.exists()).then(|| format!("This replaces existing files at {}.", to.display()))

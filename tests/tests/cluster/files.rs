@@ -5,7 +5,8 @@ use nix::sys::signal::{Signal, kill};
 use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster, unique_loopback_address};
 use quire_tests::http::{get, post};
-use quire_tests::standby::Standby;
+use quire_tests::standby::{Standby, files_state};
+use quire_tests::{Programs, programs};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs;
@@ -30,25 +31,32 @@ class Handler(http.server.BaseHTTPRequestHandler):
 http.server.HTTPServer((sys.argv[1], int(sys.argv[2])), Handler).serve_forever()
 ";
 
+const CONTENT_QUERY: &str = "
+    WITH paths(id, path) AS (
+        SELECT id, CAST(name AS TEXT) FROM nodes WHERE parent IS NULL
+        UNION ALL SELECT nodes.id, path || '/' || CAST(name AS TEXT) FROM nodes JOIN paths ON parent = paths.id
+    )
+    SELECT (SELECT ifnull(group_concat(CAST(data AS TEXT), '' ORDER BY start), '')
+            FROM extents JOIN chunks USING (hash) WHERE node = paths.id)
+    FROM paths WHERE path = 'data/' || ?";
+
 struct Site {
     commands: BTreeMap<u64, Standby>,
     test: TestCluster,
     ip: IpAddr,
 }
 
-/// The mode and the content or target of each name below a directory.
-fn listing(top: &Path) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
+/// The mode, owner and time, and the content or target, of each name below a directory.
+fn listing(top: &Path) -> BTreeMap<PathBuf, (String, Vec<u8>)> {
     let (mut all, mut directories) = (BTreeMap::new(), vec![top.to_owned()]);
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let (path, Ok(metadata)) = (entry.path(), entry.metadata()) else { continue };
-            if entry.file_name() == ".quire-files" {
-                continue;
-            }
             directories.extend(metadata.is_dir().then(|| path.clone()));
             let target = fs::read_link(&path).map(|target| target.into_os_string().into_encoded_bytes());
             let content = target.or_else(|_| fs::read(&path)).unwrap_or_default();
-            all.insert(path.strip_prefix(top).unwrap().to_owned(), (metadata.mode(), content));
+            let attributes = format!("{:o} {} {:?}", metadata.mode(), metadata.uid(), metadata.modified());
+            all.insert(path.strip_prefix(top).unwrap().to_owned(), (attributes, content));
         }
     }
     all
@@ -75,11 +83,19 @@ impl Site {
     }
 
     fn start(&mut self, node: u64) {
+        self.start_program(&programs().quire, node);
+    }
+
+    fn start_program(&mut self, quire: &Path, node: u64) {
         let ([app, listen], ip, port) =
             (self.addresses(node), self.ip.to_string(), (8000 + node).to_string());
         let flags = ["--files", "data", "--listen", &listen, "--app-addr", &app];
-        let command =
-            Standby::start(self.test.node(node), &flags, &["/usr/bin/python3", "-c", APP, &ip, &port]);
+        let command = Standby::start_program(
+            quire,
+            self.test.node(node),
+            &flags,
+            &["/usr/bin/python3", "-c", APP, &ip, &port],
+        );
         self.commands.insert(node, command);
     }
 
@@ -110,7 +126,7 @@ impl Site {
 
     /// The content of a file in the cluster's database.
     fn stored(&self, name: &str) -> Value {
-        let query = json!([["SELECT CAST(data AS TEXT) FROM sqlar WHERE name = 'data/' || ?", name]]);
+        let query = json!([[CONTENT_QUERY, name]]);
         let response = post(&self.test.node(1).http, "/db/query?db=counter.files", &query.to_string());
         assert!(response.is_done(), "{response:?}");
         response.json()["results"][0]["values"][0][0].clone()
@@ -120,9 +136,13 @@ impl Site {
         String::from_utf8(quire(&["status", "--http-addr", &self.test.node(1).http]).stdout).unwrap()
     }
 
+    fn state(&self, node: u64) -> PathBuf {
+        files_state(&self.test.node(node).dir.join("db")).unwrap()
+    }
+
     /// The contents of the files that a node has set aside, sorted: their paths depend on the time.
     fn set_aside(&self, node: u64) -> Vec<String> {
-        let all = listing(&self.data(node).join(".quire-files/aside")).into_values();
+        let all = listing(&self.state(node).join("aside")).into_values();
         let texts = all.filter_map(|(_, content)| String::from_utf8(content).ok());
         let mut texts = Vec::from_iter(texts.filter(|text| !text.is_empty()));
         texts.sort();
@@ -144,7 +164,9 @@ fn files_survive_the_loss_of_their_machine() {
         "os.rename('a', 'moved'); os.remove('gone'); os.chmod('key', 0o600); os.symlink('/etc', 'link')\n\
          os.link('key', 'hard'); put(b'\\xff \\n', 'odd'); put('empty', ''); os.mkdir('hollow', 0o750)\n\
          os.remove('kind'); os.mkdir('kind'); put('kind/y', '4'); shutil.rmtree('dir'); put('dir', '5')\n\
-         put('upload', 'u' * 3_000_000); commit()",
+         os.utime('key', (1, 1)); os.geteuid() or os.chown('moved', 33, 33); put('server.log', 'line')\n\
+         sqlite3.connect('budget.sqlite').execute('CREATE TABLE t(x)'); os.mkdir('node_modules')\n\
+         upload = open('upload', 'w'); upload.write('u' * 3_000_000); upload.flush(); commit()",
     );
     site.commands.remove(&2);
     site.test.kill(2);
@@ -196,12 +218,14 @@ fn a_commit_waits_for_a_large_file() {
         line.trim().trim_end_matches(" kB").parse::<u64>().unwrap()
     };
     let before = peak_kib();
-    site.run(1, "put('large', 'x' * (100 << 20)); put('larger', 'x' * ((100 << 20) + 1)); commit()");
-    let sizes =
-        post(&site.test.node(1).http, "/db/query?db=counter.files", r#"["SELECT name, sz FROM sqlar"]"#);
-    assert_eq!(sizes.json()["results"][0]["values"], json!([["data/large", 100 << 20]]));
+    site.run(1, "put('large', os.urandom(51 << 20).hex()); commit()");
+    let size =
+        post(&site.test.node(1).http, "/db/query?db=counter.files", r#"["SELECT sum(size) FROM extents"]"#);
+    assert_eq!(size.json()["results"][0]["values"], json!([[102 << 20]]));
     assert!(peak_kib() - before < 50 << 10, "{before} KiB, then {}", peak_kib());
-    site.wait("the report", || site.status().contains("data/larger: larger than 100 MiB"));
+    site.run(1, "os.remove('large')");
+    let database = site.test.node(1).database("counter.files");
+    site.wait("the space", || database.metadata().unwrap().len() < 10 << 20);
 }
 
 #[test]
@@ -275,12 +299,10 @@ fn a_missing_directory_is_not_a_deletion() {
     site.start_active(1);
     site.start(2);
     fs::rename(site.data(1), site.data(1).with_extension("away")).unwrap();
-    fs::create_dir(site.data(1)).unwrap();
     site.wait_active(2);
     assert_eq!(fs::read_to_string(site.data(2).join("key")).unwrap(), "secret");
     site.wait("the report", || site.status().contains("files on node 1: CAN'T TAKE OVER"));
-    site.stop(1);
-    site.start(1);
+    fs::create_dir(site.data(1)).unwrap();
     site.wait("the directory to be filled", || site.data(1).join("key").exists());
 }
 
@@ -292,27 +314,16 @@ fn no_stored_name_leads_outside_the_directory() {
     site.put(1, "f", "x");
     symlink(&outside, site.data(1).join("link")).unwrap();
     site.start_active(1);
-    site.start(2);
-    let mut last = "data/f".to_owned();
-    for (name, error) in
-        [("link/f", "link/f: Not a directory"), ("../../outside/f", "not below the directory")]
-    {
-        let name = format!("data/{name}");
-        let rename = json!([
-            ["UPDATE sqlar SET name = ? WHERE name = ?", name, last],
-            [
-                "UPDATE changes SET name = CAST(? AS BLOB), seq = seq + 10 WHERE name = CAST(? AS BLOB)",
-                name,
-                last
-            ],
-        ]);
-        assert!(
-            post(&site.test.node(1).http, "/db/execute?db=counter.files&transaction", &rename.to_string())
-                .is_done()
-        );
-        site.wait("the refusal", || site.commands[&2].stderr_text().contains(error));
+    site.stop(1);
+    for name in ["link/f", "../../outside/f"] {
+        let rename =
+            json!([["UPDATE nodes SET name = CAST(? AS BLOB), seq = seq + 10 WHERE size = 1", name]]);
+        assert!(post(&site.test.node(1).http, "/db/execute?db=counter.files", &rename.to_string()).is_done());
+        site.start(2);
+        let refusal = format!("{name:?} is not below the directory");
+        site.wait("the refusal", || site.commands[&2].stderr_text().contains(&refusal));
         assert!(listing(&outside).is_empty());
-        last = name;
+        site.stop(2);
     }
 }
 
@@ -321,11 +332,19 @@ fn skipped_files_are_reported_and_old_ones_can_be_extracted() {
     let archive = tempfile::tempdir().unwrap();
     let mut site = Site::new(1, &[&format!("--archive file://{} --changes *", archive.path().display())]);
     site.start_active(1);
-    site.run(1, "os.mkdir('d'); put('d/f', 'old'); put('server.log', 'x'); sqlite3.connect('own.db').execute('CREATE TABLE t(x)'); commit()");
+    site.run(1, "os.mkdir('d'); put('d/f', 'old'); os.mkfifo('pipe'); commit()");
+    site.run(
+        1,
+        "own = sqlite3.connect('own.db'); own.executescript('PRAGMA journal_mode = WAL; CREATE TABLE t(x)')",
+    );
     site.wait("the report", || {
         let status = site.status();
-        status.contains("server.log: excluded") && status.contains("own.db: a SQLite database")
+        status.contains("pipe: a pipe or a device")
+            && status.contains("own.db-shm: written through a memory mapping")
     });
+    assert!(site.status().contains("app counter has skipped the file"), "{}", site.status());
+    site.run(1, "own.close(); os.remove('pipe')");
+    site.wait("a good verdict", || !site.status().contains("skipped"));
     let node = site.test.node(1);
     let at = node.database_status("counter.files")["index"].to_string();
     site.run(1, "put('d/f', 'new'); commit()");
@@ -411,11 +430,92 @@ fn a_deletion_is_stored_with_the_open_file_that_has_taken_its_data() {
 #[test]
 fn a_corrupt_index_is_replaced() {
     let mut site = Site::new(1, &[]);
-    fs::create_dir_all(site.data(1).join(".quire-files")).unwrap();
-    site.put(1, ".quire-files/index", &"not a database".repeat(100));
+    site.start_active(1);
+    site.stop(1);
+    fs::remove_file(site.state(1).join("index-wal")).unwrap_or_default();
+    fs::write(site.state(1).join("index"), "not a database".repeat(100)).unwrap();
     site.start_active(1);
     site.stop(1);
     site.put(1, "key", "edited");
     site.start_active(1);
     assert_eq!((site.stored("key"), site.set_aside(1)), (json!("edited"), vec![]));
+}
+
+#[test]
+fn an_uploaded_database_keeps_its_bytes_under_dir() {
+    let site = Site::new(1, &[]);
+    let run = |code: &str| {
+        let code = format!("import shutil, sqlite3; {code}");
+        let flags = ["--dir", "data", "--files", "data"];
+        let mut command = Standby::start(site.test.node(1), &flags, &["/usr/bin/python3", "-c", &code]);
+        assert!(command.child.wait().unwrap().success(), "{}", command.stderr_text());
+    };
+    run(
+        "[sqlite3.connect(it).execute('CREATE TABLE t(x)') for it in ('data/own.db', 'sent')]; shutil.copy('sent', 'data/upload')",
+    );
+    run("pass");
+    let (upload, sent) = (site.data(1).join("upload"), site.data(1).with_file_name("sent"));
+    assert!(site.data(1).join("own.db").is_symlink() && !upload.is_symlink());
+    assert!(fs::read(upload).unwrap() == fs::read(sent).unwrap() && site.stored("upload").is_string());
+}
+
+#[test]
+fn a_backup_of_files_is_a_sqlite_archive() {
+    let mut site = Site::new(1, &[]);
+    site.start_active(1);
+    site.run(1, "os.mkdir('d'); put('d/f', 'f' * 600_000); commit()");
+    let (dir, http) = (site.test.dir.path(), &site.test.node(1).http);
+    let [backup, to] = ["backup.db", "extracted"].map(|name| dir.join(name).display().to_string());
+    quire_json(&["backup", &backup, "--db", "counter.files", "--http-addr", http]);
+    assert!(
+        std::process::Command::new("sqlite3")
+            .args([&backup, "-Ax"])
+            .current_dir(dir)
+            .status()
+            .unwrap()
+            .success()
+    );
+    assert!(quire(&["db", "extract", "data/d/f", "--backup", &backup, "--output", &to]).status.success());
+    for file in ["data/d/f", "extracted"] {
+        assert!(fs::read_to_string(dir.join(file)).unwrap() == "f".repeat(600_000), "{file}");
+    }
+}
+
+quire_tests::for_each_release!(from_5fdd0aa = "5fdd0aa": commands_are_upgraded_one_by_one);
+
+fn commands_are_upgraded_one_by_one(released: &Programs) {
+    let mut site = Site::new(3, &[]);
+    site.start_program(&released.quire, 1);
+    site.wait_active(1);
+    site.start_program(&released.quire, 2);
+    site.start(3);
+    site.run(1, "os.mkdir('d'); put('d/large', os.urandom(400_000).hex()); put('gone', 'x'); commit()");
+    site.wait("the standbys", || site.status().matches("ready to take over").count() == 2);
+    site.run(1, "os.rename('d', 'e'); os.remove('gone'); put('server.log', 'skipped'); commit()");
+    let large = fs::read_to_string(site.data(1).join("e/large")).unwrap();
+    let has_files = |site: &Site, node| {
+        fs::read_to_string(site.data(node).join("e/large")).is_ok_and(|it| it == large)
+            && !site.data(node).join("gone").exists()
+    };
+    site.wait("format 1 to be followed", || has_files(&site, 2) && has_files(&site, 3));
+    site.stop(3);
+    site.stop(2);
+    site.stop(1);
+    site.put(1, "late", "only here");
+    site.start_active(1);
+    site.start_program(&released.quire, 2);
+    site.run(1, "put('new', 'new'); commit()");
+    site.wait("the request to upgrade", || site.commands[&2].stderr_text().contains("or upgrade"));
+    assert!(has_files(&site, 2));
+    site.stop(2);
+    site.start(2);
+    site.start(3);
+    site.wait("the standbys", || {
+        [2, 3].iter().all(|node| listing(&site.data(*node)) == listing(&site.data(1)))
+    });
+    site.wait("the split", || site.stored("e/large") == large);
+    assert_eq!([site.stored("server.log"), site.stored("late")], ["skipped", "only here"]);
+    assert!(
+        (1..=3).all(|node| site.set_aside(node).is_empty() && !site.data(node).join(".quire-files").exists())
+    );
 }

@@ -50,6 +50,8 @@ pub struct FilesReport {
     pub more_skipped: usize,
     /// The directories that hold local differences which were set aside.
     pub set_aside: Vec<String>,
+    /// On the active machine, the files whose changes have taken the most time to store lately.
+    pub costly: Vec<CostlyFile>,
 }
 
 /// A file below a directory of `--files` that isn't replicated.
@@ -60,6 +62,16 @@ pub struct SkippedFile {
     pub path: String,
     /// Why it is skipped, as shown to the user.
     pub reason: String,
+}
+
+/// A file below a directory of `--files` whose changes slow the app down.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CostlyFile {
+    /// The pattern of `--ignore` that matches it: its absolute path.
+    pub pattern: String,
+    /// The share of the time that was spent storing it.
+    pub percent: u8,
 }
 
 /// One exit of an app's process.

@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use glob::{MatchOptions, Pattern};
 use std::path::{Component, Path, PathBuf};
 
-/// Where `--files` keeps a machine's index, and what it has set aside. It is always ignored.
+/// Where version 0.3.0 kept a machine's index of `--files`, and what it had set aside. It is always ignored.
 pub(crate) const STATE_DIRECTORY: &str = ".quire-files";
 
 #[derive(Clone, Debug, Default)]

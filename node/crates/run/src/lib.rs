@@ -32,7 +32,7 @@ pub mod system;
 
 pub use config::{ClientAddress, RunConfig};
 pub use databases::paths;
-pub use files::extract;
+pub use files::{extract, sqlar};
 pub use process::state::exit_code;
 
 use anyhow::{Context as _, bail, ensure};

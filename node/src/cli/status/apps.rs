@@ -3,6 +3,7 @@
 use quire_node_core::apps::{AppState, AppStatus, OnNode, printable};
 use quire_node_engine::runtime::clock;
 use quire_node_server::health::responses::{Member, label_of};
+use quire_node_util::escape::quoted;
 
 /// The table of apps, with their last exits and unreplicated paths. Empty if there are no apps.
 pub(super) fn lines(apps: &[AppStatus], members: &[Member]) -> Vec<String> {
@@ -46,6 +47,10 @@ pub(super) fn lines(apps: &[AppStatus], members: &[Member]) -> Vec<String> {
             lines.extend(
                 (files.more_skipped > 0).then(|| format!("    and at least {} more", files.more_skipped)),
             );
+            lines.extend(files.costly.iter().map(|file| {
+                let (percent, pattern) = (file.percent, quoted(&file.pattern));
+                format!("    storing one file takes {percent} % of the time; to skip it: --ignore {pattern}")
+            }));
             lines.extend(
                 files.set_aside.iter().map(|path| format!("    local differences were set aside in {path}")),
             );

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::Path;
 
-/// How the version of a regular file begins: a version is the octal mode, the size and a hash.
+/// How the version of a regular file begins: a version is the octal mode, the size, a hash, the owner and a time.
 const REGULAR: &str = "100";
 /// A file of this size counts as large in the report.
 const LARGE_BYTES: u64 = 1 << 20;
@@ -111,7 +111,8 @@ pub fn check(logs: &Path, history: &[Write]) -> anyhow::Result<(Counts, Vec<Stri
             *counts.operations.entry(operation.kind.clone()).or_default() += 1;
             counts.large_files += usize::from(operation.writes_large_file());
             if operation.error.is_some() {
-                violations.push(format!("the directory was changed while {run} ran: {operation:?}"));
+                violations
+                    .push(format!("the directory of {run} is inconsistent, or was changed: {operation:?}"));
             }
         }
         previous = Some((last, log));

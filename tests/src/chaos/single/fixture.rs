@@ -8,7 +8,7 @@ use super::check::{Ack, Journal};
 use super::plan::{Fault, FaultDuration, Part, Step, Target};
 use super::power::{Snapshot, with_boot_id};
 use crate::hosts::skip;
-use crate::standby::Standby;
+use crate::standby::{Standby, files_state};
 use crate::wait;
 use anyhow::{Context as _, ensure};
 use nix::fcntl::{Flock, FlockArg};
@@ -149,7 +149,8 @@ impl Fixture {
     /// From now on, a power cut can't lose earlier changes of the app's directories.
     fn write_back(&mut self) -> anyhow::Result<()> {
         for (id, command) in &self.commands {
-            self.synced.insert(*id, Snapshot::take(&command.dir.canonicalize()?.join("data")));
+            let state = files_state(command.database.parent().context("no directory")?).unwrap_or_default();
+            self.synced.insert(*id, Snapshot::take(&command.dir.canonicalize()?.join("data"), &state));
         }
         Ok(())
     }

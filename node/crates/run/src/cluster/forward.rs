@@ -29,6 +29,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 /// The most bytes of a response that are read before the app's files are flushed.
 const BUFFER_BYTES: usize = 64 << 10;
+/// The app's files are flushed after each such part of a request. So an upload is no faster than its replication, and
+/// other clients' commits don't wait for a long backlog.
+const UPLOAD_STEP_BYTES: u64 = 1 << 20;
 const UNAVAILABLE_RESPONSE: &[u8] =
     b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain\r\nRetry-After: 1\r\n\
                          Connection: close\r\nContent-Length: 34\r\n\r\nthe app runs on no node at present";
@@ -165,7 +168,12 @@ impl Target {
             (tokio::io::split(inner), app.into_split());
         let requests = async {
             // An app may respond before it has read all of a request.
-            let _ = tokio::io::copy(&mut from_client, &mut to_app).await;
+            while let Ok(UPLOAD_STEP_BYTES) =
+                tokio::io::copy(&mut (&mut from_client).take(UPLOAD_STEP_BYTES), &mut to_app).await
+            {
+                // An error closes the connection at its response.
+                let _ = files.flush().await;
+            }
             let _ = to_app.shutdown().await;
             let _ = tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await;
             std::future::pending().await

@@ -86,12 +86,18 @@ pub fn replicated(file: &Path) -> Option<String> {
     }
 }
 
-/// Whether this is one of the files that an import or `--eject` creates beside the app's database file.
+/// Whether this has the name of a file that an import or `--eject` creates beside the app's database file.
 pub(crate) fn is_own_file(file: &Path) -> bool {
-    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    database_of_own_file(file).is_some()
+}
+
+/// The path of the database that such a file would belong to.
+pub(crate) fn database_of_own_file(file: &Path) -> Option<PathBuf> {
+    let name = file.file_name()?.to_string_lossy();
     let name = JOURNAL_SUFFIXES.iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);
     let name = name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
-    [ORIGINAL_SUFFIX, IMPORT_SUFFIX, LINK_SUFFIX, EJECT_SUFFIX].iter().any(|end| name.ends_with(end))
+    let suffixes = [ORIGINAL_SUFFIX, IMPORT_SUFFIX, LINK_SUFFIX, EJECT_SUFFIX];
+    suffixes.iter().find_map(|end| Some(file.with_file_name(name.strip_suffix(end)?)))
 }
 
 /// The databases in `directory` that this machine has ever linked a file to.

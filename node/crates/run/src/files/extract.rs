@@ -1,26 +1,32 @@
-//! Writes a file or directory of an app as of a point in time. It reads only the pages that it needs, through this
-//! machine's node.
+//! Writes a file or directory of an app as of a point in time, or from a backup. For the former, it reads only the pages
+//! that it needs, through this machine's node.
 
+use super::attributes::Accounts;
 use super::progress::WorkProgress;
 use super::table::FileTable;
-use super::tree::{Tree, Version};
+use super::tree::{self, TEMPORARY_NAME, Tree};
+use super::version::StoredFile;
+use crate::databases::paths::replicated;
 use anyhow::{Context as _, ensure};
+use nix::fcntl::OFlag;
 use quire_node_engine::db::sql;
-use quire_node_util::files::uri_path;
+use quire_node_util::files::{beside, uri_path};
+use quire_node_util::header::has_sqlite_header;
 use quire_node_util::name::{self, FILES_SUFFIX};
 use quire_node_util::user_files;
 use quire_vfs::gate::historical::HistoricalGate;
 use quire_vfs::shim::vfs::SOCKET;
 use rusqlite::{Connection, OpenFlags};
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 
 /// The files that an app had at and below a path.
 pub struct Extraction {
     table: FileTable,
-    /// The name of their `--files` directory, and the path below it.
-    label: String,
+    /// The path below their `--files` directory.
     below: PathBuf,
-    files: Vec<(PathBuf, Version)>,
+    files: BTreeMap<PathBuf, StoredFile>,
 }
 
 /// The result of an [`Extraction`]. Directories don't count.
@@ -33,9 +39,27 @@ pub struct Extracted {
 }
 
 impl Extraction {
-    /// Finds the files. `path` begins with the name of a `--files` directory.
-    pub fn new(data_dir: &Path, app: &str, at: &str, path: &Path) -> anyhow::Result<Extraction> {
-        let table = open(data_dir, app, at)?;
+    /// Finds the files at a point in time. `path` begins with the name of a `--files` directory.
+    pub fn from_archive(data_dir: &Path, app: &str, at: &str, path: &Path) -> anyhow::Result<Extraction> {
+        Extraction::new(open(data_dir, app, at)?, path)
+    }
+
+    /// Finds them in a backup.
+    pub fn from_backup(backup: &Path, path: &Path) -> anyhow::Result<Extraction> {
+        let open = || {
+            ensure!(
+                has_sqlite_header(&backup.canonicalize()?),
+                "this is not an uncompressed SQLite database"
+            );
+            // Otherwise SQLite would leave a WAL beside a backup, or fail in a read-only directory.
+            let uri = format!("file:{}?immutable=1", uri_path(&backup.canonicalize()?));
+            let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
+            FileTable::new(Connection::open_with_flags(uri, flags)?, false)?.context("the database is empty")
+        };
+        Extraction::new(open().with_context(|| backup.display().to_string())?, path)
+    }
+
+    fn new(table: FileTable, path: &Path) -> anyhow::Result<Extraction> {
         let mut parts = path.components().filter(|part| *part != Component::CurDir);
         let label =
             parts.next().map(|part| part.as_os_str().to_string_lossy().into_owned()).unwrap_or_default();
@@ -47,13 +71,10 @@ impl Extraction {
             "the path must begin with the name of a --files directory: {}",
             labels.join(", ")
         );
-        let all =
-            table.changes(&label, 0)?.into_iter().filter_map(|(name, version)| Some((name.into(), version?)));
-        let mut files: Vec<(PathBuf, Version)> = all.collect();
-        files.retain(|(name, _)| name.starts_with(&below));
-        files.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+        let mut files = table.files(&label)?;
+        files.retain(|name, _| name.starts_with(&below) && name.parent().is_some());
         ensure!(!files.is_empty(), "there was no file {} at that time", path.display());
-        Ok(Extraction { table, label, below, files })
+        Ok(Extraction { table, below, files })
     }
 
     /// Writes the files to an absolute path. Existing files are replaced only with `force`.
@@ -64,33 +85,75 @@ impl Extraction {
             _ => (to, Path::new("")),
         };
         std::fs::create_dir_all(parent).with_context(|| parent.display().to_string())?;
-        let (tree, progress) = (Tree::open_durable(parent)?, WorkProgress::default());
-        let mut extracted = Extracted::default();
-        for (name, version) in &self.files {
+        let (tree, accounts) = (Tree::open(parent)?, &mut Accounts::new());
+        let (mut extracted, mut directories, mut last_database) = (Extracted::default(), Vec::new(), None);
+        for (name, file) in &self.files {
             let target: PathBuf =
                 leaf.components().chain(name.strip_prefix(&self.below)?.components()).collect();
-            let write = || {
-                if tree.fingerprint(&target).is_some() && !force {
-                    return anyhow::Ok(false);
+            let mut write = || {
+                let entry = tree.entry(&target)?;
+                if file.attributes.is_dir() {
+                    match std::fs::create_dir(&entry.path) {
+                        Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+                        created => directories.push(created.map(|()| (target.clone(), file))?),
+                    }
+                } else if !force && user_files::find(&entry.path)?.is_some() {
+                    extracted.existing.push(parent.join(&target));
+                } else {
+                    // A database's journals follow it closely.
+                    let is_own_journal = |database: &PathBuf| {
+                        user_files::JOURNAL_SUFFIXES.iter().any(|suffix| beside(database, suffix) == target)
+                    };
+                    ensure!(
+                        !user_files::is_journal(&entry.path)
+                            || last_database.as_ref().is_some_and(is_own_journal),
+                        "this is part of a database; name another file"
+                    );
+                    self.write_file(&entry.path, file, force, accounts)?;
+                    if has_sqlite_header(&entry.path) {
+                        last_database = Some(target.clone());
+                    }
+                    extracted.written += 1;
                 }
-                ensure!(
-                    !user_files::is_journal(&parent.join(&target)),
-                    "this is part of a database; name another file"
-                );
-                let (modified, content) = self.table.read(&self.label, name)?;
-                let make_room = |_| force.then_some(()).ok_or(std::io::ErrorKind::AlreadyExists.into());
-                match tree.write(&target, *version, modified, content, &progress, make_room) {
-                    Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists && !force => Ok(false),
-                    written => Ok(written.map(|_| true)?),
-                }
+                anyhow::Ok(())
             };
-            match write().with_context(|| parent.join(&target).display().to_string())? {
-                _ if version.is_dir() => {}
-                true => extracted.written += 1,
-                false => extracted.existing.push(parent.join(target)),
-            }
+            write().with_context(|| parent.join(&target).display().to_string())?;
+        }
+        for (name, directory) in directories.iter().rev() {
+            accounts.set(&tree.resolve(name, OFlag::O_DIRECTORY)?, &directory.attributes)?;
         }
         Ok(extracted)
+    }
+
+    /// A file that is replaced keeps its mode and owner.
+    fn write_file(
+        &self,
+        path: &Path,
+        file: &StoredFile,
+        force: bool,
+        accounts: &mut Accounts,
+    ) -> anyhow::Result<()> {
+        ensure!(
+            !path.is_symlink() || !file.attributes.is_regular() && replicated(path).is_none(),
+            "this is a link; remove it, or name its target"
+        );
+        let temporary = path.with_file_name(format!("{TEMPORARY_NAME}{}", std::process::id()));
+        let mut write = || {
+            let new = tree::create(&temporary, file, &self.table, &WorkProgress::default())?;
+            // Only root can give a file to another user.
+            accounts.set(&new, &file.attributes)?;
+            if file.attributes.is_regular() {
+                user_files::seal(&new, path)?;
+            }
+            let is_database = has_sqlite_header(&temporary) || has_sqlite_header(path);
+            match (is_database, force) {
+                (true, _) => user_files::install(&temporary, path)?,
+                (false, true) => user_files::rename(&temporary, path)?,
+                (false, false) => user_files::rename_new(&temporary, path)?,
+            }
+            anyhow::Ok(user_files::sync_parent(path)?)
+        };
+        write().inspect_err(|_| drop(user_files::remove(&temporary)))
     }
 }
 

@@ -1,31 +1,31 @@
-//! A machine's index of the files that it has stored or written.
+//! A machine's index: the rows of the database, by path, and what its own files were when they matched them.
 //!
-//! It saves hashing unchanged files, and it proves that a local file may be replaced: its version was replicated. It is
-//! kept in memory, and saved in `DIR/.quire-files/index` when that is possible. A full disk must not keep the app from
-//! running, and with an outdated index nothing is lost: more is hashed and set aside.
+//! It saves hashing unchanged files, and it proves that a local file may be replaced: its content was replicated. It is
+//! kept in memory, and saved when that is possible. A full disk must not keep the app from running, and with an outdated
+//! index nothing is lost: more is hashed and set aside.
 
-use super::table::range_below;
-use super::tree::{Fingerprint, NO_FINGERPRINT, Version};
+use super::version::{FileAttributes, FileContent, FileOwner, Fingerprint, StoredFile};
 use quire_node_util::user_files;
-use rusqlite::{Connection, ErrorCode, OptionalExtension as _};
+use rusqlite::{Connection, ErrorCode, OptionalExtension as _, Row};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::hash::{BuildHasher as _, RandomState};
-use std::ops::Bound::{Excluded, Unbounded};
+use std::ops::Bound::{Included, Unbounded};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 const SCHEMA: &str = "\
     PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL;
-    CREATE TABLE IF NOT EXISTS files(name BLOB PRIMARY KEY, fingerprint BLOB, mode INT, hash BLOB) WITHOUT ROWID;
-    CREATE TABLE IF NOT EXISTS state(one INTEGER PRIMARY KEY, id TEXT, boot TEXT, token INT, seq INT)";
+    CREATE TABLE IF NOT EXISTS files(name BLOB PRIMARY KEY, id INT, seq INT, mode INT, user TEXT, grp TEXT, mtime_ns INT,
+        size INT, hash BLOB, inode INT, local_size INT, local_mtime_ns INT, local_ctime_ns INT) WITHOUT ROWID;
+    CREATE TABLE IF NOT EXISTS state(one INTEGER PRIMARY KEY, id TEXT, directory TEXT, boot TEXT, token INT, seq INT)";
 
-/// A replicated version, and the fingerprint of the local file when it had that version.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A row of the database, and the fingerprint of the local file when it had that row's content.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Indexed {
     pub fingerprint: Fingerprint,
-    pub version: Version,
+    pub file: StoredFile,
 }
 
 pub(super) struct Index {
@@ -39,16 +39,25 @@ struct State {
     /// The saved index, and its `data_version` when it was read.
     file: Option<(Connection, i64)>,
     id: String,
+    /// Identifies the directory's inode.
+    directory: String,
     /// The last state of the database that the files are known to be part of: a takeover, and a change under it.
     token: i64,
     seq: i64,
-    files: BTreeMap<Vec<u8>, Indexed>,
-    /// The earlier values of the names that have changed since the last commit.
-    undo: Vec<(Vec<u8>, Option<Indexed>)>,
+    files: BTreeMap<PathBuf, Indexed>,
+    paths: HashMap<i64, PathBuf>,
+    /// The local inode and the id of each file.
+    inodes: BTreeSet<(u64, i64)>,
     /// What differs from the saved index; `None` if anything may.
-    unsaved: Option<BTreeSet<Vec<u8>>>,
-    /// Whether the last save has failed.
-    needs_retry: bool,
+    unsaved: Option<BTreeSet<PathBuf>>,
+}
+
+/// The entries of a map at and below a path.
+pub(super) fn at_and_below<'a, T>(
+    map: &'a BTreeMap<PathBuf, T>,
+    top: &'a Path,
+) -> impl Iterator<Item = (&'a PathBuf, &'a T)> {
+    map.range::<Path, _>((Included(top), Unbounded)).take_while(move |(name, _)| name.starts_with(top))
 }
 
 fn data_version(file: &Connection) -> rusqlite::Result<i64> {
@@ -61,35 +70,77 @@ fn open(path: &Path) -> rusqlite::Result<(Connection, i64)> {
     data_version(&file).map(|version| (file, version))
 }
 
-/// Removes a saved index, if that is possible.
-fn remove(path: &Path) {
-    let _ = user_files::remove_database(path);
+impl Indexed {
+    /// A row that no local file is known to match.
+    pub(super) fn unmatched(file: StoredFile) -> Indexed {
+        Indexed { fingerprint: Fingerprint::default(), file }
+    }
+
+    fn read(row: &Row<'_>) -> rusqlite::Result<Indexed> {
+        let unsigned = |column| row.get(column).map(i64::cast_unsigned);
+        let owner =
+            row.get::<_, Option<String>>(4)?.zip(row.get(5)?).map(|(user, group)| FileOwner { user, group });
+        let attributes = FileAttributes { mode: row.get(3)?, owner, modified: row.get(6)? };
+        let content = FileContent { size: unsigned(7)?, hash: row.get(8)? };
+        let (modified, changed) = (row.get(11)?, row.get(12)?);
+        Ok(Indexed {
+            fingerprint: Fingerprint { inode: unsigned(9)?, size: unsigned(10)?, modified, changed },
+            file: StoredFile { id: row.get(1)?, seq: row.get(2)?, attributes, content },
+        })
+    }
+
+    fn write(&self, saved: &Connection, name: &[u8]) -> rusqlite::Result<usize> {
+        let StoredFile { id, seq, attributes: FileAttributes { mode, owner, modified }, content } =
+            &self.file;
+        let (user, group) = owner.as_ref().map(|owner| (&owner.user, &owner.group)).unzip();
+        let (local, hash) = (self.fingerprint, content.hash);
+        let [size, inode, local_size] = [content.size, local.inode, local.size].map(u64::cast_signed);
+        let values = (
+            name,
+            id,
+            seq,
+            mode,
+            user,
+            group,
+            modified,
+            size,
+            hash,
+            inode,
+            local_size,
+            local.modified,
+            local.changed,
+        );
+        saved
+            .prepare_cached("REPLACE INTO files VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)")?
+            .execute(values)
+    }
 }
 
 impl State {
     fn read(path: &Path, boot: &str) -> rusqlite::Result<State> {
         let (file, version) = open(path)?;
-        let saved = file.query_one("SELECT id, boot, token, seq FROM state", [], |row| row.try_into());
-        let (id, saved_boot, token, seq): (String, String, i64, i64) = saved.optional()?.unwrap_or_default();
-        // After a power cut, a file may have kept its metadata and lost its content.
+        let saved =
+            file.query_one("SELECT id, directory, boot, token, seq FROM state", [], |row| row.try_into());
+        let (id, directory, saved_boot, token, seq): (_, _, String, _, _) =
+            saved.optional()?.unwrap_or_default();
+        let mut state = State { id, directory, token, seq, ..State::default() };
         let has_rebooted = saved_boot != boot;
-        let files = file
-            .prepare("SELECT name, fingerprint, mode, hash FROM files")?
-            .query_map([], |row| {
-                let fingerprint = if has_rebooted { NO_FINGERPRINT } else { row.get(1)? };
-                Ok((
-                    row.get(0)?,
-                    Indexed { fingerprint, version: Version { mode: row.get(2)?, hash: row.get(3)? } },
-                ))
-            })?
-            .collect::<Result<_, _>>()?;
-        let unsaved = (!has_rebooted).then(BTreeSet::new);
-        Ok(State { file: Some((file, version)), id, token, seq, files, unsaved, ..State::default() })
+        let read = |row: &Row<'_>| {
+            let mut indexed = Indexed::read(row)?;
+            // After a power cut, a file may have kept its metadata and lost its content.
+            if has_rebooted {
+                indexed.fingerprint = Fingerprint::default();
+            }
+            state.put(Path::new(OsStr::from_bytes(row.get_ref(0)?.as_blob()?)), Some(indexed));
+            Ok(())
+        };
+        file.prepare("SELECT * FROM files")?.query_map([], read)?.collect::<rusqlite::Result<()>>()?;
+        Ok(State { file: Some((file, version)), unsaved: (!has_rebooted).then(BTreeSet::new), ..state })
     }
 
-    /// Saves the index. If that fails, the next commit tries again, even without a change.
+    /// Saves the index. If that fails, the next commit tries again.
     fn save(&mut self, path: &Path, boot: &str) {
-        self.needs_retry = self.write(path, boot).is_err();
+        self.unsaved = self.write(path, boot).ok().map(|()| BTreeSet::new());
     }
 
     fn write(&mut self, path: &Path, boot: &str) -> rusqlite::Result<()> {
@@ -100,34 +151,30 @@ impl State {
         }
         let all = self.unsaved.is_none().then(|| self.files.keys()).into_iter().flatten();
         for name in all.chain(self.unsaved.iter().flatten()) {
+            let key = name.as_os_str().as_bytes();
             match self.files.get(name) {
-                None => transaction.prepare_cached("DELETE FROM files WHERE name = ?")?.execute([name])?,
-                Some(Indexed { fingerprint, version }) => transaction
-                    .prepare_cached("REPLACE INTO files VALUES (?, ?, ?, ?)")?
-                    .execute((name, fingerprint, version.mode, version.hash))?,
+                None => transaction.prepare_cached("DELETE FROM files WHERE name = ?")?.execute([key])?,
+                Some(indexed) => indexed.write(&transaction, key)?,
             };
         }
-        transaction
-            .execute("REPLACE INTO state VALUES (1, ?, ?, ?, ?)", (&self.id, boot, self.token, self.seq))?;
-        transaction.commit()?;
-        self.unsaved = Some(BTreeSet::new());
-        Ok(())
+        let state = (&self.id, &self.directory, boot, self.token, self.seq);
+        transaction.prepare_cached("REPLACE INTO state VALUES (1, ?, ?, ?, ?, ?)")?.execute(state)?;
+        transaction.commit()
     }
 
-    fn put(&mut self, name: Vec<u8>, file: Option<Indexed>) -> Option<Indexed> {
-        match file {
-            Some(file) => self.files.insert(name, file),
-            None => self.files.remove(&name),
+    fn put(&mut self, name: &Path, new: Option<Indexed>) {
+        // While a rename is applied, two names may have one id. The later one is the new name.
+        if let Some(old) = self.files.remove(name)
+            && self.paths.get(&old.file.id).is_some_and(|path| path == name)
+        {
+            self.paths.remove(&old.file.id);
+            self.inodes.remove(&(old.fingerprint.inode, old.file.id));
         }
-    }
-
-    fn below(&self, top: &[u8]) -> impl Iterator<Item = (&Vec<u8>, &Indexed)> {
-        let (first, end) = range_below(top);
-        self.files.range::<Vec<u8>, _>(if top.is_empty() {
-            (Unbounded, Unbounded)
-        } else {
-            (Excluded(first), Excluded(end))
-        })
+        if let Some(new) = new {
+            self.paths.insert(new.file.id, name.to_owned());
+            self.inodes.insert((new.fingerprint.inode, new.file.id));
+            self.files.insert(name.to_owned(), new);
+        }
     }
 }
 
@@ -137,7 +184,8 @@ impl Index {
             note!("warning: can't use {}: {error}; all files are read again", path.display());
             if matches!(error.sqlite_error_code(), Some(ErrorCode::NotADatabase | ErrorCode::DatabaseCorrupt))
             {
-                remove(&path);
+                // If that fails, the index stays in memory.
+                let _ = user_files::remove_database(&path);
             }
             State::default()
         });
@@ -157,6 +205,24 @@ impl Index {
         self.state.borrow().id.clone()
     }
 
+    /// Forgets all files, and the state of the database that they belonged to.
+    pub(super) fn reset(&self, id: String) {
+        let state = &mut *self.state.borrow_mut();
+        *state =
+            State { file: state.file.take(), id, directory: state.directory.clone(), ..State::default() };
+    }
+
+    /// Records the directory's identity. If that is another directory, it is unknown, unless the app has made it.
+    pub(super) fn set_directory(&self, directory: String, is_known: bool) {
+        if self.state.borrow().directory != directory {
+            if !is_known {
+                self.reset(String::new());
+            }
+            let state = &mut *self.state.borrow_mut();
+            (state.directory, state.unsaved) = (directory, None);
+        }
+    }
+
     /// The token and the change that were last recorded.
     pub(super) fn position(&self) -> (i64, i64) {
         let state = self.state.borrow();
@@ -166,61 +232,56 @@ impl Index {
     /// Records the database's present state. Unless that `continues` the last one, the local files may be the only copies,
     /// so this becomes a new index with a new id.
     pub(super) fn advance(&self, (token, seq): (i64, i64), continues: bool) {
-        let state = &mut *self.state.borrow_mut();
         if !continues {
-            let id = format!("{:016x}", RandomState::new().hash_one(token));
-            *state = State { file: state.file.take(), id, ..State::default() };
+            self.reset(format!("{:016x}", RandomState::new().hash_one(token)));
         }
+        let state = &mut *self.state.borrow_mut();
         state.seq = seq;
         if std::mem::replace(&mut state.token, token) != token {
             state.save(&self.path, &self.boot);
         }
     }
 
-    /// Keeps the changes, once the database has all up to `seq`.
+    /// Saves the changes, once the database has all up to `seq`.
     pub(super) fn commit(&self, seq: i64) {
         let state = &mut *self.state.borrow_mut();
-        if state.undo.is_empty() && state.unsaved.is_some() && !state.needs_retry {
-            return;
-        }
-        let changed = std::mem::take(&mut state.undo).into_iter().map(|(name, _)| name);
-        if let Some(unsaved) = &mut state.unsaved {
-            unsaved.extend(changed);
-        }
-        state.seq = seq;
-        state.save(&self.path, &self.boot);
-    }
-
-    pub(super) fn roll_back(&self) {
-        let state = &mut *self.state.borrow_mut();
-        while let Some((name, file)) = state.undo.pop() {
-            state.put(name, file);
+        if state.unsaved.as_ref().is_none_or(|unsaved| !unsaved.is_empty()) {
+            state.seq = seq;
+            state.save(&self.path, &self.boot);
         }
     }
 
     pub(super) fn get(&self, name: &Path) -> Option<Indexed> {
-        self.state.borrow().files.get(name.as_os_str().as_bytes()).copied()
+        self.state.borrow().files.get(name).cloned()
     }
 
-    /// The files below a directory; the empty name is the top.
-    pub(super) fn below(&self, top: &Path) -> HashMap<OsString, Indexed> {
+    pub(super) fn path_of(&self, id: i64) -> Option<PathBuf> {
+        self.state.borrow().paths.get(&id).cloned()
+    }
+
+    /// The names that had this inode. It may belong to another file by now.
+    pub(super) fn names_of(&self, inode: u64) -> Vec<PathBuf> {
         let state = self.state.borrow();
-        state
-            .below(top.as_os_str().as_bytes())
-            .map(|(name, file)| (OsStr::from_bytes(name).to_owned(), *file))
+        let ids = state.inodes.range((inode, i64::MIN)..=(inode, i64::MAX));
+        let names = ids.filter_map(|(_, id)| state.paths.get(id));
+        names
+            .filter(|name| state.files.get(*name).is_some_and(|it| it.fingerprint.inode == inode))
+            .cloned()
             .collect()
     }
 
-    /// Sets or removes a name. Only a directory keeps the names below it.
+    /// The names at and below a path; the empty one is the top.
+    pub(super) fn names_at(&self, top: &Path) -> Vec<PathBuf> {
+        at_and_below(&self.state.borrow().files, top).map(|(name, _)| name.clone()).collect()
+    }
+
     pub(super) fn set(&self, name: &Path, file: Option<Indexed>) {
-        let (state, name) = (&mut *self.state.borrow_mut(), name.as_os_str().as_bytes());
-        let mut changes = vec![(name.to_vec(), file)];
-        if !file.is_some_and(|file| file.version.is_dir()) {
-            changes.extend(state.below(name).map(|(name, _)| (name.clone(), None)));
-        }
-        for (name, file) in changes {
-            let before = state.put(name.clone(), file);
-            state.undo.extend((before != file).then_some((name, before)));
+        let state = &mut *self.state.borrow_mut();
+        if state.files.get(name) != file.as_ref() {
+            state.put(name, file);
+            if let Some(unsaved) = &mut state.unsaved {
+                unsaved.insert(name.to_owned());
+            }
         }
     }
 }

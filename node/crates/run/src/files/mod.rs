@@ -7,27 +7,37 @@
 //! | module | what it does |
 //! |---|---|
 //! | `replica` | a machine's role: follows, takes over, flushes |
-//! | `watcher`, `store` | from the directory to the database |
-//! | `restore` | from the database to the directory |
-//! | `extract` | `quire db extract`: from a point in time to any path |
-//! | `table`, `index` | the database, and what this machine knows to be in it |
-//! | `root`, `tree`, `rules` | a directory, safe access to it, and what is skipped |
+//! | `watcher`, `cut`, `publish`, `transaction`, `store` | from the directory to the database |
+//! | `restore`, `aside` | from the database to the directory |
+//! | `extract`, `sqlar` | from a point in time or a backup to any path |
+//! | `table`, `chunks`, `legacy` | the database: its names, its content, and format 1 |
+//! | `version`, `index` | what is replicated of a file, and what this machine knows to be in the database |
+//! | `root`, `tree`, `attributes`, `rules` | a directory, safe access to it, and what is skipped |
 //! | `progress` | tells slow work from stalled work |
 //! | `unreplicated` | reports the files that the app changes on this machine only |
 
+mod aside;
+mod attributes;
+mod chunks;
+mod cut;
 pub mod extract;
-#[cfg(test)]
-mod golden;
 mod index;
+mod legacy;
 mod progress;
+mod publish;
 mod replica;
 mod restore;
 mod root;
 mod rules;
+pub mod sqlar;
 mod store;
 mod table;
+#[cfg(test)]
+mod tests;
+mod transaction;
 mod tree;
 pub(crate) mod unreplicated;
+mod version;
 mod watcher;
 
 use crate::channel::GateChannel;
@@ -41,24 +51,26 @@ use quire_vfs::gate::proto::{FlushState, Request, Response};
 use quire_vfs::shim::vfs::SOCKET;
 use replica::Replica;
 use root::Root;
-use rules::Rules;
+use rules::{Rules, Skip};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
-use store::Diverged;
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
+use transaction::Diverged;
 
 /// How often a standby looks for changes, and the active machine stores those that nothing waits for.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The delay after a failure. An attempt may write 100 MiB.
+/// The delay after a failure.
 pub(crate) const RETRY_BACKOFF: Duration = Duration::from_secs(3);
 /// How often the node hears of a flush that makes progress.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// A standby that writes for longer than this isn't ready to take over.
 const MAX_READY_DELAY: Duration = Duration::from_secs(2);
+/// How often a takeover that stores files reports its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const COPYING: &str = "it is still copying files";
 const MAX_PROBLEM_CHARS: usize = 500;
 
@@ -137,10 +149,10 @@ impl Files {
         }
         name::check(&name).context("name the app with --single=NAME")?;
         let databases = Databases::new(data_dir)?;
-        let rules = Arc::new(Rules::new(args, data_dir.canonicalize()?, databases.directory().to_owned())?);
+        let rules = Arc::new(Rules::new(&args.files, &args.ignore, args.archive.as_ref(), data_dir)?);
         let mut roots: Vec<Root> = Vec::new();
         for directory in &args.files {
-            let root = Root::create(label(directory, app), directory, rules.clone());
+            let root = Root::open(label(directory, app), directory, rules.clone());
             let root = root.with_context(|| format!("--files {}", directory.display()))?;
             for other in &roots {
                 let both = format!("--files {} and {}", other.path.display(), root.path.display());
@@ -184,8 +196,10 @@ impl Files {
         loop {
             let replica = self.replica.clone().lock_owned().await;
             let is_active = replica.is_active();
-            let step = self
-                .run(replica, move |replica| if is_active { replica.flush(false) } else { replica.follow() });
+            let step = self.run(replica, move |replica| match is_active {
+                true => replica.flush(false),
+                false => replica.follow().map(|()| false),
+            });
             let mut step = std::pin::pin!(step);
             let result = match timeout(MAX_READY_DELAY, &mut step).await {
                 Ok(result) => result,
@@ -198,23 +212,30 @@ impl Files {
                     step.await
                 }
             };
-            sleep(if result.is_ok() { POLL_INTERVAL } else { RETRY_BACKOFF }).await;
+            match result {
+                Ok(true) => {}
+                Ok(false) => sleep(POLL_INTERVAL).await,
+                Err(_) => sleep(RETRY_BACKOFF).await,
+            }
         }
     }
 
     /// Runs `work` on a blocking thread, and reports its result.
-    async fn run(
+    async fn run<T: Send + 'static>(
         &self,
         mut replica: OwnedMutexGuard<Replica>,
-        work: impl FnOnce(&mut Replica) -> anyhow::Result<()> + Send + 'static,
-    ) -> anyhow::Result<()> {
+        work: impl FnOnce(&mut Replica) -> anyhow::Result<T> + Send + 'static,
+    ) -> anyhow::Result<T> {
         self.progress.set_cancelled(false);
         let done = spawn_blocking(move || (work(&mut replica), replica)).await;
         let (result, replica) = done?;
         if let Some(Diverged(why)) = result.as_ref().err().and_then(anyhow::Error::downcast_ref) {
             self.divergence.send_replace(Some(why.clone()));
         }
-        let problem = result.as_ref().err().map(describe);
+        let wrong_owner = self.rules.first_with_wrong_owner().filter(|_| !replica.is_active());
+        let wrong_owner =
+            wrong_owner.map(|path| describe(&anyhow!("{} is {}", path.display(), Skip::Owner.reason())));
+        let problem = result.as_ref().err().map(describe).or(wrong_owner);
         let is_new = self.report.borrow().files.as_ref().is_none_or(|files| files.problem != problem);
         if let Some(problem) = problem.as_ref().filter(|_| is_new) {
             note!("warning: --files: {}", printable(problem));
@@ -223,7 +244,8 @@ impl Files {
             if replica.is_active() { self.rules.skipped() } else { Default::default() };
         let aside = replica.roots.iter().map(Root::aside).filter(|aside| aside.exists());
         let set_aside = aside.map(|aside| aside.to_string_lossy().into_owned()).collect();
-        let files = Some(FilesReport { problem, skipped, more_skipped, set_aside });
+        let files =
+            Some(FilesReport { problem, skipped, more_skipped, set_aside, costly: replica.costly_files() });
         self.report.send_if_modified(|report| std::mem::replace(&mut report.files, files.clone()) != files);
         result
     }
@@ -249,7 +271,10 @@ impl Files {
         self.has_ended_cleanly.store(false, Relaxed);
         self.has_taken_over.store(true, Relaxed);
         let mut cancel = CancelGuard(Some(&self.progress));
-        let taken = self.run(replica, move |replica| replica.take_over(claim)).await;
+        let taken = tokio::select! {
+            taken = self.run(replica, move |replica| replica.take_over(claim)) => taken,
+            never = self.report_import() => match never {},
+        };
         cancel.0 = None;
         taken?;
         let (files, mut server) = (self.clone(), JoinSet::new());
@@ -261,6 +286,21 @@ impl Files {
             }
         });
         Ok(server)
+    }
+
+    /// Prints and reports how much a takeover has stored.
+    async fn report_import(&self) -> std::convert::Infallible {
+        let mut last = self.progress.read_bytes.load(Relaxed) >> 20;
+        loop {
+            sleep(PROGRESS_INTERVAL).await;
+            let [read, found] =
+                [&self.progress.read_bytes, &self.progress.found_bytes].map(|it| it.load(Relaxed) >> 20);
+            if std::mem::replace(&mut last, read) != read && read > 0 {
+                let progress = format!("importing files: {read} of {} MiB", found.max(read));
+                note!("{progress}");
+                self.set_problem(Some(progress));
+            }
+        }
     }
 
     async fn flush_with_heartbeats(&self, channel: &mut GateChannel) -> std::io::Result<FlushState> {
@@ -285,7 +325,7 @@ impl Files {
         if replica.is_flushed() || self.has_ended_cleanly.load(Relaxed) {
             return Ok(());
         }
-        self.run(replica, |replica| replica.flush(true)).await
+        self.run(replica, |replica| replica.flush(true)).await.map(drop)
     }
 
     /// Waits until the app has to stop, and returns the reason.
@@ -303,7 +343,7 @@ impl Files {
         let flushes = has_claim && self.divergence.borrow().is_none();
         let ended = self.run(replica, move |replica| {
             replica.rescan();
-            let flushed = if flushes { replica.flush(true) } else { Ok(()) };
+            let flushed = if flushes { replica.flush(true).map(drop) } else { Ok(()) };
             replica.stand_by();
             flushed
         });

@@ -6,6 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 #[derive(Debug, Default)]
 pub(super) struct WorkProgress {
     steps: AtomicU64,
+    /// The size of the files that the last takeover has found to store, and how much of them was read.
+    pub found_bytes: AtomicU64,
+    pub read_bytes: AtomicU64,
     is_waiting_for_node: AtomicBool,
     is_cancelled: AtomicBool,
 }

@@ -1,16 +1,21 @@
 //! This machine's copy of an app's files, as a standby or as the active machine. All methods but
 //! [`Replica::is_flushed`] block.
 
+use super::attributes::Accounts;
+use super::index::Indexed;
 use super::progress::WorkProgress;
 use super::restore::Restore;
 use super::root::Root;
-use super::store::{Diverged, FileBatch, OwnerState};
+use super::store::ActiveStore;
 use super::table::{FileTable, MAX_LAG, Owner};
-use super::watcher::Watcher;
+use super::transaction::{Diverged, OwnerState};
 use crate::databases::Databases;
 use anyhow::{Context as _, bail, ensure};
+use quire_node_core::apps::CostlyFile;
 use std::collections::HashMap;
+use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 pub(super) struct Replica {
     /// The database's name.
@@ -26,16 +31,16 @@ pub(super) struct Replica {
 enum Role {
     /// With the owners and the last change that the files are known to match.
     Standby(Option<(HashMap<String, Owner>, i64)>),
-    Active(Vec<Watcher>, OwnerState),
+    Active(Box<ActiveStore>),
 }
 
 /// Whether this directory's changes since the last flush are newer than the database, and intact.
 fn is_last_owner(root: &Root, owner: &Owner) -> bool {
-    owner.machine == root.machine() && (owner.boot == root.boot || !owner.is_complete)
+    owner.machine == root.index.id() && (owner.boot == root.boot || !owner.is_complete)
 }
 
 /// Makes a directory's index refer to the database's present state. Returns whether its files are still known.
-fn advance_index(root: &Root, table: &FileTable, is_new: bool) -> rusqlite::Result<bool> {
+fn advance_index(root: &Root, table: &FileTable, is_new: bool) -> anyhow::Result<bool> {
     let (token, seq) = root.index.position();
     let continues = !is_new && table.descends_from(token, seq)?;
     root.index.advance((table.token()?, table.last_change()?), continues);
@@ -59,10 +64,12 @@ impl Replica {
     /// Runs `work` while no other command changes the directories.
     fn with_locks<T>(&mut self, work: impl FnOnce(&mut Replica) -> anyhow::Result<T>) -> anyhow::Result<T> {
         let lock = |root: &mut Root| {
-            let is_replaced = root.reopen_if_replaced()?;
             root.state.try_lock().with_context(|| format!("another command uses {}", root.path.display()))?;
-            root.index.refresh();
-            Ok(is_replaced)
+            let is_replaced = !root.is_present();
+            if is_replaced {
+                root.reopen(false)?;
+            }
+            root.attach_index().map(|()| is_replaced)
         };
         let result =
             self.roots.iter_mut().map(lock).collect::<anyhow::Result<Vec<bool>>>().and_then(|replaced| {
@@ -157,9 +164,9 @@ impl Replica {
             }
             let restore = Restore::new(root, table, false, &self.progress);
             match (advance_index(root, table, false)?, since) {
-                (true, Some(since)) => restore.apply(table.changes(&root.label, since)?)?,
-                _ => restore.all(&mut |_, _| Ok(()))?,
-            };
+                (true, Some(since)) => restore.apply(&table.changes(&root.label, since, &root.index)?)?,
+                _ => restore.all()?,
+            }
         }
         table.execute("COMMIT")?;
         self.role = Role::Standby(Some(state));
@@ -176,82 +183,63 @@ impl Replica {
             let (before, seq, claim) = (table.owners()?, table.last_change()?, claim.cast_signed());
             replica.check_owners(&before)?;
             let token = table.token()?;
-            let (mut watchers, mut owners) = (Vec::new(), Vec::new());
+            let mut owners = Vec::new();
             for root in &replica.roots {
                 let last = before.get(&root.label);
                 let is_complete = last.is_some_and(|last| last.is_complete);
                 advance_index(root, &table, last.is_none())?;
                 let keeps_changes = !is_complete || last.is_some_and(|last| is_last_owner(root, last));
-                let owner = Owner { claim, machine: root.machine(), boot: root.boot.clone(), is_complete };
-                let mut watcher = Watcher::new(root)?;
-                let restore = Restore::new(root, &table, keeps_changes, &replica.progress);
-                let kept = restore.all(&mut |directory, name| watcher.watch(directory, name))?;
-                watcher.due.extend(kept);
-                watchers.push(watcher);
-                owners.push(owner);
+                Restore::new(root, &table, keeps_changes, &replica.progress).all()?;
+                owners.push(Owner { claim, machine: root.index.id(), boot: root.boot.clone(), is_complete });
             }
-            table.execute("COMMIT")?;
-            // Ends a write transaction.
-            let set_owners = |owners: &[Owner]| {
-                replica
-                    .roots
-                    .iter()
-                    .zip(owners)
-                    .try_for_each(|(root, owner)| table.set_owner(&root.label, owner))?;
-                table.record_takeover()?;
-                table.execute("COMMIT")?;
-                let position = (table.token()?, table.last_change()?);
-                replica.roots.iter().for_each(|root| root.index.advance(position, true));
-                anyhow::Ok(())
-            };
-            table.execute("BEGIN IMMEDIATE")?;
+            table.execute("COMMIT; BEGIN IMMEDIATE")?;
             ensure!(
                 (table.owners()?, table.token()?, table.last_change()?) == (before, token, seq),
                 "the database of its files has changed while they were restored"
             );
-            set_owners(&owners)?;
-            let mut position = OwnerState { claim, seq, is_confirmed: true };
-            FileBatch::new(&replica.roots, &table, &mut position, &replica.progress)
-                .flush(&mut watchers, true)?;
+            if table.is_legacy()? {
+                convert(&replica.roots, &table)?;
+            }
+            commit_takeover(&replica.roots, &table, &owners)?;
+            let mut store = ActiveStore::new(&replica.roots, OwnerState { claim, seq, is_confirmed: true })?;
+            let progress = &replica.progress;
+            [&progress.found_bytes, &progress.read_bytes].iter().for_each(|bytes| bytes.store(0, Relaxed));
+            store.flush(&mut replica.roots, &table, progress, true)?;
             if owners.iter().any(|owner| !owner.is_complete) {
                 owners.iter_mut().for_each(|owner| owner.is_complete = true);
                 table.execute("BEGIN IMMEDIATE")?;
-                position.verify(&replica.roots, &table)?;
-                set_owners(&owners)?;
+                store.position.verify(&replica.roots, &table)?;
+                commit_takeover(&replica.roots, &table, &owners)?;
             }
-            (replica.table, replica.role) = (Some(table), Role::Active(watchers, position));
+            (replica.table, replica.role) = (Some(table), Role::Active(Box::new(store)));
             Ok(())
         })
     }
 
     /// Whether this machine is active, and all earlier changes are committed.
     pub(super) fn is_flushed(&mut self) -> bool {
-        let Role::Active(watchers, position) = &mut self.role else { return false };
-        self.table.is_some()
-            && position.is_confirmed
-            && self.roots.iter().zip(watchers).all(|(root, watcher)| {
-                watcher.read_events(root);
-                watcher.is_idle() && root.check_present().is_ok()
-            })
+        let Role::Active(store) = &mut self.role else { return false };
+        self.table.is_some() && store.is_flushed(&self.roots)
     }
 
     /// Has the next flush compare all files, to find changes that cause no event.
     pub(super) fn rescan(&mut self) {
-        if let Role::Active(watchers, _) = &mut self.role {
-            watchers.iter_mut().for_each(Watcher::rescan);
+        if let Role::Active(store) = &mut self.role {
+            store.rescan();
         }
     }
 
-    /// Commits the changes that are due. After an error they stay due.
-    pub(super) fn flush(&mut self, is_barrier: bool) -> anyhow::Result<()> {
-        let Role::Active(watchers, position) = &mut self.role else {
-            bail!("the app no longer runs on this machine")
-        };
+    pub(super) fn costly_files(&self) -> Vec<CostlyFile> {
+        if let Role::Active(store) = &self.role { store.costly.clone() } else { Vec::new() }
+    }
+
+    /// Commits the changes that are due. After an error they stay due. Unless the app waits, this also frees some space,
+    /// and returns whether there is more of that work.
+    pub(super) fn flush(&mut self, is_barrier: bool) -> anyhow::Result<bool> {
+        let Role::Active(store) = &mut self.role else { bail!("the app no longer runs on this machine") };
         let reopen = || {
-            let connection = self
-                .databases
-                .with_claim(Some(position.claim.cast_unsigned()))
-                .connect_if_exists(&self.name)?;
+            let claim = Some(store.position.claim.cast_unsigned());
+            let connection = self.databases.with_claim(claim).connect_if_exists(&self.name)?;
             let connection =
                 connection.ok_or_else(|| Diverged("the database of its files was dropped".into()))?;
             FileTable::new(connection, true)?.context("the database is empty")
@@ -261,9 +249,32 @@ impl Replica {
             .take()
             .filter(FileTable::is_current)
             .map_or_else(|| self.progress.wait_for_node(reopen), Ok)?;
-        position.verify(&self.roots, &table)?;
-        FileBatch::new(&self.roots, &table, position, &self.progress).flush(watchers, is_barrier)?;
+        store.flush(&mut self.roots, &table, &self.progress, is_barrier)?;
+        let has_work = !is_barrier && store.maintain(&self.roots, &table, &self.progress)?;
         self.table = Some(table);
-        Ok(())
+        Ok(has_work)
     }
+}
+
+/// Converts the database from format 1, in the open transaction. The files keep their ids, so only the top directories are
+/// new to the indexes.
+pub(super) fn convert(roots: &[Root], table: &FileTable) -> anyhow::Result<()> {
+    let top = |root: &Root| Accounts::new().attributes(&root.tree.directory.metadata()?);
+    let tops = roots.iter().map(|root| Ok((root.label.as_str(), top(root)?)));
+    let tops = table.convert(&tops.collect::<anyhow::Result<Vec<_>>>()?)?;
+    roots
+        .iter()
+        .zip(tops)
+        .for_each(|(root, top)| root.index.set(Path::new(""), Some(Indexed::unmatched(top))));
+    Ok(())
+}
+
+/// Records the directories' new owners, and commits the open transaction.
+fn commit_takeover(roots: &[Root], table: &FileTable, owners: &[Owner]) -> anyhow::Result<()> {
+    roots.iter().zip(owners).try_for_each(|(root, owner)| table.set_owner(&root.label, owner))?;
+    table.record_takeover()?;
+    table.execute("COMMIT")?;
+    let position = (table.token()?, table.last_change()?);
+    roots.iter().for_each(|root| root.index.advance(position, true));
+    Ok(())
 }

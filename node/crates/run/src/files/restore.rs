@@ -2,38 +2,62 @@
 //!
 //! | the local file | the directory's last owner, without a reboot | any other machine |
 //! |---|---|---|
-//! | has the database's version | keeps it | keeps it |
-//! | has the version of the index | replaces or deletes it | replaces or deletes it |
+//! | has the database's content | keeps it, with its attributes | keeps it, and sets its attributes |
+//! | has the content of the index | updates, moves or deletes it | updates, moves or deletes it |
 //! | is missing | writes it | writes it |
-//! | has any other version | keeps it, to store it | sets it aside |
+//! | has any other content | keeps it, to store it | sets it aside |
+//!
+//! Files are written in a temporary directory, and renamed. One that has been changed or renamed moves there to get its
+//! new extents. So after a kill, no file is half written, and all in that directory is redundant.
 
+use super::attributes::Accounts;
 use super::index::Indexed;
+use super::legacy;
 use super::progress::WorkProgress;
-use super::root::{Found, Root};
+use super::root::{Found, LocalFile, Root};
 use super::rules::Skip;
-use super::table::FileTable;
-use super::tree::{self, Version, is_missing};
+use super::table::{FileChanges, FileTable};
+use super::tree::{self, TEMPORARY_NAME, is_missing, path_of};
+use super::version::{Fingerprint, StoredFile};
 use anyhow::{Context as _, bail};
+use nix::fcntl::OFlag;
+use nix::libc::S_IFMT;
 use quire_node_core::apps::printable;
 use quire_node_engine::runtime::clock::{rfc3339, unix_millis};
 use quire_node_util::user_files;
-use std::collections::{BTreeMap, HashMap, HashSet};
-use std::ffi::OsString;
-use std::fs::File;
-use std::io::ErrorKind;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::fs::{DirBuilder, File, Metadata};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 pub(super) struct Restore<'a> {
     root: &'a Root,
     table: &'a FileTable,
     progress: &'a WorkProgress,
+    accounts: Accounts,
     /// Whether local changes are newer than the database.
     keeps_changes: bool,
-    /// The local differences that remain.
-    kept: Vec<PathBuf>,
+    /// The ids of the files that are to be written.
+    wanted_ids: HashSet<i64>,
+    temporary: Option<File>,
+    /// The files in the temporary directory, with the change as of which each is complete.
+    reused: HashMap<i64, i64>,
+    /// The directories whose attributes are to be set.
+    directories: BTreeSet<PathBuf>,
     /// Where differences are set aside, and their names.
     aside: PathBuf,
     moved: Vec<PathBuf>,
+}
+
+/// What is left to do for a name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Remaining {
+    Nothing,
+    /// Its file is to be written. What is there may be replaced.
+    Write,
+    /// The file there is an earlier state of the wanted one.
+    Update,
 }
 
 /// Runs `change` again if a directory that the app has made read-only is in its way.
@@ -43,12 +67,26 @@ fn with_write_access<T>(
     mut change: impl FnMut() -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     change().or_else(|error| {
-        if error.downcast_ref().is_none_or(|it: &std::io::Error| it.kind() != ErrorKind::PermissionDenied) {
+        if error.downcast_ref().is_none_or(|it: &io::Error| it.kind() != ErrorKind::PermissionDenied) {
             return Err(error);
         }
         // The name itself needn't be a directory.
-        name.ancestors().take(2).for_each(|directory| drop(root.tree.make_writable(directory)));
+        let directories = name.ancestors().take(2).chain([Path::new("")]);
+        directories.for_each(|directory| drop(root.tree.make_writable(directory)));
         change()
+    })
+}
+
+fn remove_temporary_directory(root: &Root) -> anyhow::Result<()> {
+    let name = Path::new(TEMPORARY_NAME);
+    with_write_access(root, name, || {
+        let path = root.tree.entry(name)?;
+        // Version 0.3.0 had a file of this name.
+        if !user_files::find(&path.path)?.is_some_and(|found| found.is_dir()) {
+            return Ok(user_files::remove(&path.path)?);
+        }
+        path.path.read_dir()?.try_for_each(|entry| user_files::remove(&entry?.path()))?;
+        Ok(user_files::remove_directory(&path.path)?)
     })
 }
 
@@ -60,47 +98,52 @@ impl<'a> Restore<'a> {
         keeps_changes: bool,
         progress: &'a WorkProgress,
     ) -> Restore<'a> {
-        let aside = root.aside().join(rfc3339(unix_millis() / 1000));
-        Restore { root, table, progress, keeps_changes, kept: Vec::new(), aside, moved: Vec::new() }
+        let (aside, accounts) = (root.aside().join(rfc3339(unix_millis() / 1000)), Accounts::new());
+        let (wanted_ids, temporary, reused, directories, moved) = Default::default();
+        Restore {
+            root,
+            table,
+            progress,
+            accounts,
+            keeps_changes,
+            wanted_ids,
+            temporary,
+            reused,
+            directories,
+            aside,
+            moved,
+        }
     }
 
-    /// Compares all files. Returns the local differences that remain.
-    pub(super) fn all(
-        self,
-        watch: &mut dyn FnMut(&File, &Path) -> anyhow::Result<()>,
-    ) -> anyhow::Result<Vec<PathBuf>> {
-        let Restore { root, table, progress, .. } = self;
-        let (mut wanted, mut indexed) = (table.changes(&root.label, 0)?, root.index.below(Path::new("")));
-        wanted.retain(|_, version| version.is_some());
-        let mut enter = |directory: &File, name: &Path| {
-            // A killed command may have left it. It does no harm in a directory that can't be written.
-            let _ = user_files::remove(&tree::path_of(directory).join(tree::TEMPORARY_NAME));
-            watch(directory, name)
-        };
-        for (name, fingerprint) in root.scan(Path::new(""), &mut enter, progress)? {
-            let version =
-                indexed.remove(&name).filter(|file| file.fingerprint == fingerprint).map(|file| file.version);
-            if version.is_some() && wanted.get(&name) == Some(&version) {
-                wanted.remove(&name);
-            } else {
-                wanted.entry(name).or_insert(None);
+    /// Compares all files.
+    pub(super) fn all(mut self) -> anyhow::Result<()> {
+        let (root, top) = (self.root, Path::new(""));
+        // A killed command may have left it.
+        remove_temporary_directory(root)?;
+        let mut wanted: FileChanges = root.index.names_at(top).into_iter().map(|name| (name, None)).collect();
+        wanted.extend(self.table.files(&root.label)?.into_iter().map(|(name, file)| (name, Some(file))));
+        let mut visit = |name: PathBuf, found: Option<&Metadata>| {
+            match (root.index.get(&name), found) {
+                (Some(Indexed { fingerprint, file }), Some(found))
+                    if fingerprint == Fingerprint::of(found)
+                        && wanted.get(&name).is_some_and(|wanted| wanted.as_ref() == Some(&file))
+                        && self.accounts.has(found, &file.attributes)? =>
+                {
+                    wanted.remove(&name);
+                }
+                (indexed, _) => drop(wanted.entry(name).or_insert(indexed.map(|it| it.file))),
             }
-        }
-        for name in indexed.into_keys() {
-            wanted.entry(name).or_insert(None);
-        }
-        self.apply(wanted)
+            self.progress.advance()
+        };
+        root.scan(top, &mut |_, _| Ok(()), &mut visit)?;
+        self.apply(&wanted)
     }
 
-    /// Gives these names their versions; `None` deletes one.
-    pub(super) fn apply(
-        mut self,
-        wanted: HashMap<OsString, Option<Version>>,
-    ) -> anyhow::Result<Vec<PathBuf>> {
-        let mut wanted: Vec<_> =
-            wanted.into_iter().map(|(name, version)| (PathBuf::from(name), version)).collect();
-        wanted.sort_unstable_by(|one, other| other.0.cmp(&one.0));
-        let applied = self.apply_sorted(&wanted);
+    /// Gives these names their files.
+    pub(super) fn apply(mut self, wanted: &FileChanges) -> anyhow::Result<()> {
+        let applied = self.apply_in_order(wanted);
+        let cleaned = self.temporary.take().map_or(Ok(()), |_| remove_temporary_directory(self.root));
+        let applied = applied.and(cleaned).and_then(|()| self.set_directory_attributes());
         // Also after an error: the index describes what was done.
         self.root.index.commit(self.table.last_change()?);
         if let Some(first) = self.moved.last() {
@@ -116,118 +159,249 @@ impl<'a> Restore<'a> {
             );
             note!("warning: {}", printable(&message));
         }
-        applied.map(|()| self.kept)
+        applied
     }
 
     /// Clears children before their parents, and writes in the opposite order.
-    fn apply_sorted(&mut self, wanted: &[(PathBuf, Option<Version>)]) -> anyhow::Result<()> {
+    fn apply_in_order(&mut self, wanted: &FileChanges) -> anyhow::Result<()> {
         let root = self.root;
         let shown = |name: &Path| root.path.join(name).display().to_string();
+        self.wanted_ids = wanted.values().flatten().map(|file| file.id).collect();
         let mut missing = BTreeMap::new();
-        for (name, version) in wanted {
+        for (name, file) in wanted.iter().rev() {
             self.progress.advance()?;
-            let needs_write =
-                with_write_access(root, name, || self.clear(name, *version)).with_context(|| shown(name))?;
-            missing.extend(version.filter(|_| needs_write).map(|version| (name.clone(), version)));
+            let remaining = with_write_access(root, name, || self.clear(name, file.as_ref()))
+                .with_context(|| shown(name))?;
+            missing.extend(
+                file.clone().filter(|_| remaining != Remaining::Nothing).map(|file| (name.clone(), file)),
+            );
         }
         if !self.moved.is_empty() {
             // A directory that was set aside has taken its files along.
             let moved: HashSet<&Path> = self.moved.iter().map(PathBuf::as_path).collect();
-            let stored = self.table.changes(&root.label, 0)?.into_iter();
-            let stored = stored.filter_map(|(name, version)| Some((PathBuf::from(name), version?)));
+            let stored = self.table.files(&root.label)?.into_iter();
             missing.extend(stored.filter(|(name, _)| name.ancestors().skip(1).any(|it| moved.contains(it))));
         }
-        for (name, &version) in &missing {
-            // Another process may have written this name meanwhile, or write it after `clear` has decided.
-            let replaced = root.tree.fingerprint(name);
-            if !with_write_access(root, name, || self.clear(name, Some(version)))
-                .with_context(|| shown(name))?
-            {
-                continue;
-            }
-            let write = || {
-                let (modified, content) = self.table.read(&root.label, name)?;
-                let make_room = |local| {
-                    if Some(local) != replaced {
-                        root.set_aside(name, &self.aside)?;
-                        self.moved.push(name.clone());
-                    }
-                    Ok(())
-                };
-                Ok(root.tree.write(name, version, modified, content, self.progress, make_room)?)
-            };
-            match with_write_access(root, name, write) {
+        for (name, file) in &missing {
+            match with_write_access(root, name, || self.write(name, file)) {
                 // The app has replaced a parent by a file.
                 Err(error) if self.keeps_changes && error.downcast_ref().is_some_and(is_missing) => {
-                    self.kept.push(name.clone())
+                    self.leave(name, Some(file));
                 }
-                written => {
-                    let fingerprint = tree::fingerprint(&written.with_context(|| shown(name))?);
-                    root.index.set(name, Some(Indexed { fingerprint, version }));
-                }
+                written => written.with_context(|| shown(name))?,
             }
         }
         Ok(())
     }
 
-    /// Makes room for a version. Returns whether it has to be written.
-    fn clear(&mut self, name: &Path, wanted: Option<Version>) -> anyhow::Result<bool> {
-        let Root { index, tree, .. } = self.root;
-        let indexed = index.get(name);
-        let file = match self.root.inspect(name)? {
-            Found::Present(file) => file,
-            Found::Missing => {
-                index.set(name, None);
-                return Ok(true);
+    /// Makes room for a file.
+    fn clear(&mut self, name: &Path, wanted: Option<&StoredFile>) -> anyhow::Result<Remaining> {
+        let root = self.root;
+        self.directories.extend(name.parent().filter(|_| !self.keeps_changes).map(Path::to_owned));
+        let local = match root.inspect(name)? {
+            Found::Present(local) => local,
+            Found::Missing => return Ok(self.vacate(name)),
+            Found::Skipped(skip) if self.keeps_changes || wanted.is_none() || skip >= Skip::Ignored => {
+                return Ok(self.leave(name, wanted));
             }
-            Found::Skipped(Skip::Ignored) => return Ok(false),
-            Found::Skipped(Skip::DatabaseFile) => return Ok(self.keep(name)),
-            Found::Skipped(_) if self.keeps_changes || wanted.is_none() => return Ok(self.keep(name)),
+            Found::Skipped(Skip::DatabaseLink) => return Ok(self.leave(name, wanted)),
             Found::Skipped(skip @ Skip::MountPoint) => bail!("it is {}", skip.reason()),
             Found::Skipped(_) => return self.set_aside(name),
         };
-        let fingerprint = tree::fingerprint(&file.metadata);
-        let version = match indexed {
-            Some(indexed) if indexed.fingerprint == fingerprint => indexed.version,
-            _ => file.version(self.progress)?,
+        let (indexed, fingerprint) = (root.index.get(name), Fingerprint::of(&local.metadata));
+        let content = |file: Option<&StoredFile>| {
+            file.filter(|file| file.attributes.kind() == local.metadata.mode() & S_IFMT)
+                .map(|file| file.content)
         };
-        if wanted == Some(version) {
-            index.set(name, Some(Indexed { fingerprint, version }));
-            return Ok(false);
+        let contents = [content(wanted), content(indexed.as_ref().map(|it| &it.file))];
+        let [is_wanted, was_replicated] = match &indexed {
+            // The same bytes may have another hash, from format 1. Then they are written again.
+            Some(indexed) if indexed.fingerprint == fingerprint => {
+                [contents[0] == contents[1], contents[1].is_some()]
+            }
+            _ => local.matches(contents, self.progress)?,
+        };
+        // Changing a file in place would change its other links, too.
+        let is_shared = !local.metadata.is_dir() && local.metadata.nlink() > 1;
+        if let Some(wanted) = wanted.filter(|_| is_wanted) {
+            if !self.keeps_changes && !self.accounts.has(&local.metadata, &wanted.attributes)? {
+                return match is_shared {
+                    true => Ok(Remaining::Write),
+                    false => self.finish(name, &local.handle, wanted).map(|()| Remaining::Nothing),
+                };
+            }
+            root.index.set(name, Some(Indexed { fingerprint, file: wanted.clone() }));
+            return Ok(Remaining::Nothing);
         }
-        let was_replicated = indexed.is_some_and(|indexed| indexed.version == version);
-        if self.keeps_changes && !was_replicated {
-            return Ok(self.keep(name));
+        if name.parent().is_none() || !was_replicated && self.is_newer(name, &local, wanted)? {
+            return Ok(self.leave(name, wanted));
         }
-        let same_kind = wanted.filter(|wanted| wanted.kind() == version.kind());
-        if same_kind.is_some_and(|wanted| was_replicated || wanted.hash == version.hash) {
-            return Ok(true);
+        if local.metadata.is_dir() {
+            return self.remove_directory(name, wanted);
         }
-        let entry = tree.entry(name)?;
-        match version.is_dir() {
-            false if was_replicated => user_files::remove(&entry.path)?,
-            false => return self.set_aside(name),
-            true => match user_files::remove_directory(&entry.path) {
-                // It holds files that aren't replicated.
-                Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {
-                    return if wanted.is_none() { Ok(self.keep(name)) } else { self.set_aside(name) };
-                }
-                removed => removed?,
-            },
+        let Some(Indexed { file: old, .. }) = indexed.filter(|_| was_replicated) else {
+            return self.set_aside(name);
+        };
+        if old.attributes.is_regular() && !is_shared && self.wanted_ids.contains(&old.id) {
+            if wanted.is_some_and(|wanted| wanted.id == old.id) {
+                root.index.set(name, Some(Indexed { fingerprint, file: old }));
+                return Ok(Remaining::Update);
+            }
+            self.reuse(name, &old)?;
+        } else if contents[0].is_some() {
+            root.index.set(name, Some(Indexed { fingerprint, file: old }));
+            return Ok(Remaining::Write);
+        } else {
+            user_files::remove(&root.tree.entry(name)?.path)?;
         }
-        index.set(name, None);
-        Ok(true)
+        Ok(self.vacate(name))
     }
 
-    fn keep(&mut self, name: &Path) -> bool {
-        self.kept.push(name.to_owned());
-        false
+    /// Whether a file that was never replicated is to be stored, rather than set aside.
+    fn is_newer(&self, name: &Path, local: &LocalFile, wanted: Option<&StoredFile>) -> anyhow::Result<bool> {
+        Ok(self.keeps_changes
+            || wanted.is_none()
+                && self.table.is_legacy()?
+                && legacy::was_skipped(&self.root.path, name, local.size()))
     }
 
-    fn set_aside(&mut self, name: &Path) -> anyhow::Result<bool> {
-        self.root.set_aside(name, &self.aside).context("can't set it aside")?;
-        self.moved.push(name.to_owned());
+    fn remove_directory(&mut self, name: &Path, wanted: Option<&StoredFile>) -> anyhow::Result<Remaining> {
+        let entry = self.root.tree.entry(name)?;
+        match user_files::remove_directory(&entry.path) {
+            Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {}
+            removed => return Ok(removed.map(|()| self.vacate(name))?),
+        }
+        // It stays for the link to a database, a mount, or a file that is to be stored.
+        for entry in entry.path.read_dir()?.take_while(|_| wanted.is_none()) {
+            if !matches!(
+                self.root.inspect(&name.join(entry?.file_name()))?,
+                Found::Skipped(Skip::Ignored | Skip::Socket | Skip::Special)
+            ) {
+                return Ok(self.leave(name, None));
+            }
+        }
+        self.set_aside(name)
+    }
+
+    /// The path for a file in the temporary directory.
+    fn temporary_path(&mut self, id: i64) -> io::Result<PathBuf> {
+        let (tree, name) = (&self.root.tree, Path::new(TEMPORARY_NAME));
+        let directory = match self.temporary.take() {
+            Some(directory) => directory,
+            None => {
+                DirBuilder::new().mode(0o700).create(&tree.entry(name)?.path)?;
+                self.directories.insert(PathBuf::new());
+                tree.resolve(name, OFlag::O_DIRECTORY)?
+            }
+        };
+        Ok(path_of(self.temporary.insert(directory)).join(id.to_string()))
+    }
+
+    /// Moves a file to the temporary directory, to update it there.
+    fn reuse(&mut self, name: &Path, old: &StoredFile) -> io::Result<()> {
+        user_files::rename(&self.root.tree.entry(name)?.path, &self.temporary_path(old.id)?)?;
+        self.reused.insert(old.id, old.seq);
+        Ok(())
+    }
+
+    fn write(&mut self, name: &Path, file: &StoredFile) -> anyhow::Result<()> {
+        let root = self.root;
+        // Another process may have written this name meanwhile, or write it after `clear` has decided.
+        let replaced = root.tree.fingerprint(name);
+        match self.clear(name, Some(file))? {
+            Remaining::Nothing => return Ok(()),
+            Remaining::Update => root.index.get(name).map_or(Ok(()), |old| self.reuse(name, &old.file))?,
+            Remaining::Write => {}
+        }
+        let entry = root.tree.entry(name)?;
+        if file.attributes.is_dir() {
+            DirBuilder::new().mode(0o700).create(&entry.path)?;
+            self.directories.insert(name.to_owned());
+            root.index.set(name, Some(Indexed::unmatched(file.clone())));
+            return Ok(());
+        }
+        let temporary = self.temporary_path(file.id)?;
+        let new = match self
+            .reused
+            .remove(&file.id)
+            .and_then(|seq| Some((seq, open_to_update(&temporary).ok()?)))
+        {
+            Some((seq, new)) => {
+                self.table.read(file, seq, self.progress, |offset, bytes| new.write_all_at(bytes, offset))?;
+                new.set_len(file.content.size).map(|()| new)?
+            }
+            None => {
+                user_files::remove(&temporary)?;
+                tree::create(&temporary, file, self.table, self.progress)?
+            }
+        };
+        self.accounts.set(&new, &file.attributes)?;
+        if let Err(error) = user_files::rename_new(&temporary, &entry.path) {
+            if error.kind() != ErrorKind::AlreadyExists {
+                return Err(error.into());
+            }
+            if root.tree.fingerprint(name) != replaced {
+                self.set_aside(name)?;
+            }
+            user_files::rename(&temporary, &entry.path)?;
+        }
+        self.finish(name, &new, file)
+    }
+
+    /// Gives a file that has the right content its attributes, and records it.
+    fn finish(&mut self, name: &Path, handle: &File, file: &StoredFile) -> anyhow::Result<()> {
+        if file.attributes.is_dir() {
+            self.directories.insert(name.to_owned());
+            self.root.index.set(name, Some(Indexed::unmatched(file.clone())));
+            return Ok(());
+        }
+        self.set_attributes(name, handle, file.clone())
+    }
+
+    fn set_attributes(&mut self, name: &Path, handle: &File, file: StoredFile) -> anyhow::Result<()> {
+        let has_all = self.accounts.set(handle, &file.attributes)?;
+        self.root.record(name, (!has_all).then_some(Skip::Owner));
+        self.root.index.set(name, Some(Indexed { fingerprint: Fingerprint::of(&handle.metadata()?), file }));
+        Ok(())
+    }
+
+    /// This comes last, as any change of an entry sets its directory's time.
+    fn set_directory_attributes(&mut self) -> anyhow::Result<()> {
+        while let Some(name) = self.directories.pop_last() {
+            if let Some(Indexed { file, .. }) =
+                self.root.index.get(&name).filter(|it| it.file.attributes.is_dir())
+                && let Found::Present(local) = self.root.inspect(&name)?
+                && local.metadata.is_dir()
+            {
+                let set = self.set_attributes(&name, &local.handle, file);
+                set.with_context(|| self.root.path.join(&name).display().to_string())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Leaves a local file as it is, although it differs from the database.
+    fn leave(&self, name: &Path, wanted: Option<&StoredFile>) -> Remaining {
+        self.root.index.set(name, wanted.cloned().map(Indexed::unmatched));
+        Remaining::Nothing
+    }
+
+    fn vacate(&self, name: &Path) -> Remaining {
         self.root.index.set(name, None);
-        Ok(true)
+        Remaining::Write
     }
+
+    fn set_aside(&mut self, name: &Path) -> anyhow::Result<Remaining> {
+        self.root.set_aside(name, &self.aside).context("can't set it aside")?;
+        self.root.record(name, None);
+        self.moved.push(name.to_owned());
+        Ok(self.vacate(name))
+    }
+}
+
+/// Opens a file for writing, even if it is read-only.
+fn open_to_update(path: &Path) -> io::Result<File> {
+    let file = File::open(path)?;
+    file.set_permissions(std::fs::Permissions::from_mode(0o600))?;
+    File::options().write(true).open(path_of(&file))
 }

@@ -1,25 +1,32 @@
 //! One directory of `--files` on this machine: its files, its index, and what was set aside.
+//!
+//! The last two are in `DIR/db/.files-HASH` of the node, which all users of databases may write. The hash is that of the
+//! directory's path.
 
 use super::index::Index;
+use super::legacy;
 use super::progress::WorkProgress;
-use super::rules::{MAX_FILE_BYTES, Rules, Skip};
-use super::tree::{self, Fingerprint, Tree, Version, is_missing, path_of};
+use super::rules::{Rules, Skip};
+use super::tree::{Tree, is_missing, path_of};
+use super::version::{BLOCK_BYTES, FileContent, sha256};
 use crate::ignore::STATE_DIRECTORY;
-use anyhow::{Context as _, ensure};
+use crate::system::procfs::is_same;
+use anyhow::{Context as _, bail, ensure};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, readlinkat};
-use quire_node_util::header::has_sqlite_header;
-use std::collections::HashMap;
-use std::ffi::{OsStr, OsString};
+use quire_node_util::text::hex;
+use quire_node_util::user_files;
+use ring::digest::{Context, SHA256};
 use std::fs::{DirBuilder, File, Metadata};
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 const ASIDE: &str = "aside";
+const INDEX: &str = "index";
 /// Below `PATH_MAX`, with room for a suffix.
 const MAX_ASIDE_PATH_BYTES: usize = 4000;
 
@@ -30,12 +37,13 @@ pub(super) struct Root {
     given: PathBuf,
     pub path: PathBuf,
     pub tree: Tree,
+    /// The directory when it was opened.
+    opened: Metadata,
     pub index: Index,
     pub rules: Arc<Rules>,
+    state_path: PathBuf,
     /// The state directory. Its lock keeps two commands from changing the files at once.
     pub state: File,
-    /// The device and inode of the state directory.
-    state_id: (u64, u64),
     pub boot: String,
 }
 
@@ -48,29 +56,53 @@ pub(super) enum Found {
 
 /// A regular file, directory or link that can be replicated.
 pub(super) struct LocalFile {
-    handle: File,
+    /// It reads a regular file.
+    pub handle: File,
     pub metadata: Metadata,
 }
 
 impl LocalFile {
-    /// The file's content, or the link's target.
-    pub(super) fn content(&self) -> io::Result<Box<dyn Read>> {
-        Ok(match self.metadata.file_type() {
-            kind if kind.is_file() => Box::new(File::open(path_of(&self.handle))?.take(self.metadata.len())),
-            kind if kind.is_symlink() => Box::new(io::Cursor::new(readlinkat(&self.handle, "")?.into_vec())),
-            _ => Box::new(io::empty()),
-        })
+    /// The block that begins at `start`, up to the size in `metadata`. It is shorter if the file has shrunk since.
+    pub(super) fn block(&self, start: u64) -> io::Result<Vec<u8>> {
+        if self.metadata.is_symlink() {
+            return Ok(readlinkat(&self.handle, "")?.into_vec());
+        }
+        let (mut block, mut size) = (vec![0; self.size().saturating_sub(start).min(BLOCK_BYTES) as usize], 0);
+        while size < block.len() {
+            match self.handle.read_at(&mut block[size..], start + size as u64)? {
+                0 => block.truncate(size),
+                read => size += read,
+            }
+        }
+        Ok(block)
     }
 
-    pub(super) fn version(&self, progress: &WorkProgress) -> io::Result<Version> {
-        Ok(Version {
-            mode: tree::mode(&self.metadata),
-            hash: tree::copy(self.content()?, io::sink(), progress)?,
-        })
+    pub(super) fn size(&self) -> u64 {
+        if self.metadata.is_dir() { 0 } else { self.metadata.len() }
     }
 
-    pub(super) fn has_changed(&self) -> io::Result<bool> {
-        Ok(tree::fingerprint(&self.handle.metadata()?) != tree::fingerprint(&self.metadata))
+    /// Which of these contents the file has. It is read only if a size matches.
+    pub(super) fn matches<const N: usize>(
+        &self,
+        contents: [Option<FileContent>; N],
+        progress: &WorkProgress,
+    ) -> io::Result<[bool; N]> {
+        let size = self.size();
+        if !contents.iter().flatten().any(|content| content.size == size) {
+            return Ok([false; N]);
+        }
+        let blocks =
+            || (0..size).step_by(BLOCK_BYTES as usize).map(|at| progress.advance().and(self.block(at)));
+        let hashes =
+            blocks().map(|block| block.map(|block| sha256(&block))).collect::<io::Result<Vec<_>>>()?;
+        let found = contents.map(|content| content == Some(FileContent::new(size, &hashes)));
+        if found.contains(&true) || hashes.len() <= 1 || size > legacy::MAX_FILE_BYTES {
+            return Ok(found);
+        }
+        let mut whole = Context::new(&SHA256);
+        blocks().try_for_each(|block| block.map(|block| whole.update(&block)))?;
+        let whole = whole.finish();
+        Ok(contents.map(|content| content.is_some_and(|it| it.size == size && it.hash == whole.as_ref())))
     }
 }
 
@@ -85,48 +117,86 @@ fn skip_for(error: &io::Error) -> Option<Skip> {
 
 impl Root {
     /// Opens a directory, and creates its index if that is missing.
-    pub(super) fn create(label: String, given: &Path, rules: Arc<Rules>) -> anyhow::Result<Root> {
-        ensure!(
-            !given.canonicalize()?.starts_with(&rules.data_dir),
-            "it is inside the node's data directory"
-        );
-        DirBuilder::new().recursive(true).mode(0o700).create(given.join(STATE_DIRECTORY))?;
-        Root::open(label, std::path::absolute(given)?, rules)
-    }
-
-    fn open(label: String, given: PathBuf, rules: Arc<Rules>) -> anyhow::Result<Root> {
-        let path = given.canonicalize()?;
+    pub(super) fn open(label: String, given: &Path, rules: Arc<Rules>) -> anyhow::Result<Root> {
+        let (given, path) = (std::path::absolute(given)?, given.canonicalize()?);
+        ensure!(!path.starts_with(&rules.data_dir), "it is inside the node's data directory");
         let tree = Tree::open(&path)?;
-        let state = tree.resolve(Path::new(STATE_DIRECTORY), OFlag::O_DIRECTORY);
+        let opened = tree
+            .resolve(Path::new(""), OFlag::O_PATH)
+            .context("can't use openat2, of Linux 5.6")?
+            .metadata()?;
+        let state_path =
+            rules.databases.join(format!(".files-{}", hex(&sha256(path.as_os_str().as_bytes())[..8])));
+        let state = DirBuilder::new().recursive(true).mode(0o700).create(&state_path);
         let state =
-            state.with_context(|| format!("can't open {STATE_DIRECTORY} with openat2, of Linux 5.6"))?;
-        let (metadata, boot) = (state.metadata()?, std::fs::read_to_string(BOOT_ID).context(BOOT_ID)?);
-        let (boot, state_id) = (boot.trim().to_owned(), (metadata.dev(), metadata.ino()));
-        let index = Index::open(path.join(STATE_DIRECTORY).join("index"), &boot);
-        Ok(Root { label, given, path, tree, index, rules, state, state_id, boot })
+            state.and_then(|()| File::open(&state_path)).with_context(|| state_path.display().to_string())?;
+        let boot = std::fs::read_to_string(BOOT_ID).context(BOOT_ID)?.trim().to_owned();
+        let index = Index::open(state_path.join(INDEX), &boot);
+        Ok(Root { label, given, path, tree, opened, index, rules, state_path, state, boot })
     }
 
-    /// Identifies this directory, but not its copies.
-    pub(super) fn machine(&self) -> String {
-        format!("{} {}", self.index.id(), self.state_id.1)
+    /// Makes the index that of this directory. The caller has locked `state`.
+    pub(super) fn attach_index(&mut self) -> anyhow::Result<()> {
+        self.index.refresh();
+        self.index.set_directory(self.identity(), false);
+        self.migrate_state().with_context(|| self.path.join(STATE_DIRECTORY).display().to_string())
     }
 
-    /// Fails if the path no longer leads to the directory that was opened, or its index is gone.
-    pub(super) fn check_present(&self) -> anyhow::Result<()> {
-        let state = self.given.join(STATE_DIRECTORY).symlink_metadata();
-        ensure!(
-            state.is_ok_and(|state| (state.dev(), state.ino()) == self.state_id),
-            "{} was unmounted, replaced or emptied; bring it back, or restart this command to fill it again",
-            self.given.display()
-        );
+    /// Identifies this directory, but not its copies. A device's number may change at a reboot.
+    fn identity(&self) -> String {
+        let created =
+            self.opened.created().ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
+        format!("{} {}", self.opened.ino(), created.unwrap_or_default().as_nanos())
+    }
+
+    /// Moves the state of version 0.3.0 out of the directory.
+    fn migrate_state(&self) -> anyhow::Result<()> {
+        let old = match self.tree.resolve(Path::new(STATE_DIRECTORY), OFlag::O_DIRECTORY) {
+            Err(error) if is_missing(&error) => return Ok(()),
+            old => old?,
+        };
+        old.try_lock().context("a command of version 0.3.0 uses it")?;
+        let path = self.path.join(STATE_DIRECTORY);
+        if let Err(why) = legacy::import_index(&path.join(INDEX), old.metadata()?.ino(), &self.index) {
+            note!("warning: can't use the index in {}: {why:#}; all files are read again", path.display());
+            self.index.reset(String::new());
+        }
+        user_files::remove_database(&path.join(INDEX))?;
+        match path.read_dir()?.next() {
+            None => Ok(user_files::remove_directory(&path)?),
+            Some(_) => Ok(self.set_aside(Path::new(STATE_DIRECTORY), &self.aside())?),
+        }
+    }
+
+    /// Whether the path still leads to the directory that was opened.
+    pub(super) fn is_present(&self) -> bool {
+        self.given.metadata().is_ok_and(|found| is_same(&found, &self.opened))
+    }
+
+    /// Switches to the directory that has replaced this one. Fails if that may only be what a mount has hidden.
+    ///
+    /// While the app runs, the new directory's content replaces the replicated one. So it must not be a mere placeholder:
+    /// it has entries, or the old one was deleted.
+    pub(super) fn reopen(&mut self, is_active: bool) -> anyhow::Result<()> {
+        let open = || {
+            let tree = Tree::open(&self.given).ok()?;
+            let found = tree.directory.metadata().ok()?;
+            let is_deleted = self.tree.directory.metadata().is_ok_and(|old| old.nlink() == 0);
+            let has_entries = || self.given.read_dir().is_ok_and(|mut entries| entries.next().is_some());
+            (found.dev() == self.opened.dev()
+                && self.given.canonicalize().is_ok_and(|path| path == self.path)
+                && (!is_active || is_deleted || has_entries()))
+            .then_some((tree, found))
+        };
+        let Some(new) = open() else {
+            bail!(
+                "{} was unmounted, moved or removed; bring it back, or restart this command to fill it again",
+                self.given.display()
+            )
+        };
+        (self.tree, self.opened) = new;
+        self.index.set_directory(self.identity(), is_active);
         Ok(())
-    }
-
-    /// Switches to the directory that has replaced this one, if that has been used before.
-    pub(super) fn reopen_if_replaced(&mut self) -> anyhow::Result<bool> {
-        let Err(error) = self.check_present() else { return Ok(false) };
-        *self = Root::open(self.label.clone(), self.given.clone(), self.rules.clone()).map_err(|_| error)?;
-        Ok(true)
     }
 
     /// Finds out what a name is, and records whether it is skipped.
@@ -136,79 +206,73 @@ impl Root {
             Err(error) => Found::Skipped(skip_for(&error).ok_or(error)?),
             Ok(found) => found,
         };
-        self.rules
-            .record(self.path.join(name), if let Found::Skipped(skip) = found { Some(skip) } else { None });
+        self.record(name, if let Found::Skipped(skip) = found { Some(skip) } else { None });
         Ok(found)
     }
 
-    fn open_file(&self, name: &Path) -> io::Result<Found> {
-        // Only stored names get here; scans and events report the others.
-        if name.ancestors().any(|name| self.rules.exclusion(&self.path, name).is_some()) {
-            return Ok(Found::Skipped(Skip::Ignored));
-        }
-        let (entry, handle) = (self.tree.entry(name)?, self.tree.resolve(name, OFlag::O_PATH)?);
-        let metadata = handle.metadata()?;
-        let is_journal = || {
-            let path = entry.path.as_os_str().as_bytes();
-            let database =
-                ["-wal", "-shm", "-journal"].iter().find_map(|suffix| path.strip_suffix(suffix.as_bytes()));
-            database.is_some_and(|database| has_sqlite_header(Path::new(OsStr::from_bytes(database))))
-        };
-        let skip = match metadata.file_type() {
-            kind if kind.is_symlink() => Path::new(&readlinkat(&handle, "")?)
-                .starts_with(&self.rules.databases)
-                .then_some(Skip::DatabaseFile),
-            kind if !kind.is_dir() && !kind.is_file() => Some(Skip::Special),
-            kind if kind.is_file() && has_sqlite_header(&entry.path) => Some(Skip::Database),
-            kind if kind.is_file() && is_journal() => Some(Skip::DatabaseFile),
-            kind if kind.is_file() && metadata.len() > MAX_FILE_BYTES => Some(Skip::TooLarge),
-            _ => File::open(path_of(&handle)).map(|_| None)?,
-        };
-        Ok(skip.map_or_else(|| Found::Present(Box::new(LocalFile { handle, metadata })), Found::Skipped))
+    pub(super) fn record(&self, name: &Path, skip: Option<Skip>) {
+        self.rules.record(self.path.join(name), skip);
     }
 
-    /// Lists the names below `top`. `watch` gets each directory before that is read, so no new entry is missed.
+    /// Whether a name, or a directory above it, is excluded.
+    pub(super) fn exclusion(&self, name: &Path) -> Option<Skip> {
+        name.ancestors().find_map(|name| self.rules.exclusion(&self.path, name))
+    }
+
+    fn open_file(&self, name: &Path) -> io::Result<Found> {
+        if let Some(skip) = self.exclusion(name) {
+            return Ok(Found::Skipped(skip));
+        }
+        let handle = self.tree.resolve(name, OFlag::O_PATH)?;
+        let metadata = handle.metadata()?;
+        let handle = match metadata.file_type() {
+            kind if kind.is_file() || kind.is_dir() => File::open(path_of(&handle))?,
+            kind if kind.is_socket() => return Ok(Found::Skipped(Skip::Socket)),
+            kind if !kind.is_symlink() => return Ok(Found::Skipped(Skip::Special)),
+            _ if Path::new(&readlinkat(&handle, "")?).starts_with(&self.rules.databases) => {
+                return Ok(Found::Skipped(Skip::DatabaseLink));
+            }
+            _ => handle,
+        };
+        Ok(Found::Present(Box::new(LocalFile { handle, metadata })))
+    }
+
+    /// Passes each name below `top` to `visit`, with its metadata if that can be read. `watch` gets each directory before
+    /// that is read, so no new entry is missed.
     pub(super) fn scan(
         &self,
         top: &Path,
         watch: &mut dyn FnMut(&File, &Path) -> anyhow::Result<()>,
-        progress: &WorkProgress,
-    ) -> anyhow::Result<HashMap<OsString, Fingerprint>> {
-        let (mut found, mut directories) = (HashMap::new(), vec![top.to_owned()]);
+        visit: &mut dyn FnMut(PathBuf, Option<&Metadata>) -> io::Result<()>,
+    ) -> anyhow::Result<()> {
+        let mut directories = vec![top.to_owned()];
         while let Some(parent) = directories.pop() {
             let directory = match self.tree.resolve(&parent, OFlag::O_DIRECTORY) {
-                // An invalid fingerprint has it inspected.
                 Err(error)
-                    if !parent.as_os_str().is_empty()
-                        && (is_missing(&error) || skip_for(&error).is_some()) =>
+                    if parent.parent().is_some() && (is_missing(&error) || skip_for(&error).is_some()) =>
                 {
-                    found.insert(parent.into_os_string(), [0xff; 32]);
+                    visit(parent, None)?;
                     continue;
                 }
                 opened => opened.with_context(|| self.path.join(&parent).display().to_string())?,
             };
             watch(&directory, &parent)?;
             for entry in std::fs::read_dir(path_of(&directory))? {
-                progress.advance()?;
                 let entry = entry?;
                 let name = parent.join(entry.file_name());
-                if let Some(skip) = self.rules.exclusion(&self.path, &name) {
-                    self.rules.record(self.path.join(name), Some(skip));
-                    continue;
+                if self.rules.exclusion(&self.path, &name).is_none() {
+                    let metadata = entry.metadata().ok();
+                    directories.extend(metadata.as_ref().is_some_and(Metadata::is_dir).then(|| name.clone()));
+                    visit(name, metadata.as_ref())?;
                 }
-                let metadata = entry.metadata();
-                if metadata.as_ref().is_ok_and(Metadata::is_dir) {
-                    directories.push(name.clone());
-                }
-                found.insert(name.into_os_string(), metadata.map_or([0xff; 32], |it| tree::fingerprint(&it)));
             }
         }
-        Ok(found)
+        Ok(())
     }
 
     /// The directory with all that was set aside.
     pub(super) fn aside(&self) -> PathBuf {
-        self.path.join(STATE_DIRECTORY).join(ASIDE)
+        self.state_path.join(ASIDE)
     }
 
     /// Moves a file or directory to the same name below `to`, or directly into `to` if that path would be too long.
@@ -217,6 +281,6 @@ impl Root {
         if target.as_os_str().len() > MAX_ASIDE_PATH_BYTES {
             target = to.join(name.file_name().unwrap_or_default());
         }
-        quire_node_util::user_files::set_aside(&self.tree.entry(name)?.path, &target).map(drop)
+        super::aside::move_aside(&self.tree.entry(name)?.path, &target)
     }
 }

@@ -1,46 +1,52 @@
-//! The replicated database of an app's files, `APP.files`, in format version 1.
+//! The replicated database of an app's files, `APP.files`, in format version 2. [`SCHEMA`] has its tables.
 //!
-//! ```sql
-//! PRAGMA user_version = 1;
-//! CREATE TABLE sqlar(name TEXT PRIMARY KEY, mode INT, mtime INT, sz INT, data BLOB);
-//! CREATE TABLE changes(seq INTEGER PRIMARY KEY AUTOINCREMENT, name BLOB UNIQUE, mode INT, hash BLOB);
-//! CREATE TABLE directories(label TEXT PRIMARY KEY, claim INT, machine TEXT, boot TEXT, complete INT);
-//! CREATE TABLE takeovers(id INTEGER PRIMARY KEY, token INT, seq INT);
-//! ```
-//!
-//! - `sqlar` is an uncompressed SQLite archive. A name is the label of a `--files` directory, `/`, and a path below it,
-//!   in the file system's bytes. Each parent of a name has a row.
-//! - `changes` has the last change of each name, with the SHA-256 of its content; standbys follow it. A deletion has no
-//!   hash, and is forgotten after [`MAX_LAG`] further changes.
-//! - `directories` has the last [`Owner`] of each label.
+//! - `nodes` has a row for each file, directory and link, so a rename changes one row. The top of a `--files` directory
+//!   has no parent, and its label as its name. `seq` numbers the transactions that change rows; standbys follow it.
+//! - `removed` has the nodes that the last [`MAX_LAG`] of those transactions have deleted.
+//! - `extents`, `chunks`, `candidates` and `members` hold the content: see [`chunks`](super::chunks).
+//! - `roots` has the last [`Owner`] of each label.
 //! - `takeovers` has a random token for each of the last starts of the app, and the last change before it. A token and a
 //!   change identify a state even across reverts and restores, which reuse numbers.
+//!
+//! A revert can bring [format 1](super::legacy) back at any time, so each read checks the version.
 
-use super::progress::WorkProgress;
-use super::tree::{self, Version};
-use anyhow::{Context as _, ensure};
-use nix::libc::{S_IFDIR, S_IFLNK, S_IFMT};
-use rusqlite::{Connection, MAIN_DB, OptionalExtension as _};
-use std::collections::HashMap;
+use super::index::Index;
+use super::version::{FileAttributes, FileContent, FileOwner, StoredFile};
+use anyhow::{Context as _, bail, ensure};
+use rusqlite::{Connection, OptionalExtension as _, Row};
+use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
-use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const VERSION: u32 = 1;
-const SCHEMA: &str = "\
-    CREATE TABLE sqlar(name TEXT PRIMARY KEY, mode INT, mtime INT, sz INT, data BLOB);
-    CREATE TABLE changes(seq INTEGER PRIMARY KEY AUTOINCREMENT, name BLOB UNIQUE, mode INT, hash BLOB);
-    CREATE TABLE directories(label TEXT PRIMARY KEY, claim INT, machine TEXT, boot TEXT, complete INT);
-    CREATE TABLE takeovers(id INTEGER PRIMARY KEY, token INT, seq INT)";
+pub(super) const VERSION: u32 = 2;
+/// `QFLS`, by which a backup is recognized.
+pub(super) const APPLICATION_ID: u32 = 0x5146_4c53;
+pub(super) const SCHEMA: &str = "\
+    CREATE TABLE nodes(id INTEGER PRIMARY KEY AUTOINCREMENT, parent INT, name BLOB, seq INT, mode INT, user TEXT, \
+        grp TEXT, mtime_ns INT, size INT, hash BLOB);
+    CREATE INDEX nodes_by_parent ON nodes(parent);
+    CREATE INDEX nodes_by_seq ON nodes(seq);
+    CREATE TABLE removed(seq INT, node INT, PRIMARY KEY(seq, node)) WITHOUT ROWID;
+    CREATE TABLE extents(node INT, start INT, size INT, hash BLOB, seq INT, PRIMARY KEY(node, start)) WITHOUT ROWID;
+    CREATE INDEX extents_by_hash ON extents(hash);
+    CREATE TABLE chunks(id INTEGER PRIMARY KEY, hash BLOB UNIQUE, data BLOB);
+    CREATE TABLE candidates(hash BLOB PRIMARY KEY) WITHOUT ROWID;
+    CREATE TABLE members(hash BLOB PRIMARY KEY, name TEXT) WITHOUT ROWID;
+    CREATE TABLE roots(label TEXT PRIMARY KEY, claim INT, machine TEXT, boot TEXT, complete INT);
+    CREATE TABLE IF NOT EXISTS takeovers(id INTEGER PRIMARY KEY, token INT, seq INT);
+    PRAGMA user_version = 2";
 /// A standby that lags by this many changes compares all files.
-pub(super) const MAX_LAG: i64 = 100_000;
+pub(super) const MAX_LAG: i64 = 10_000;
 /// A machine that has missed this many takeovers sets its differences aside.
 const MAX_TAKEOVERS: i64 = 100_000;
+/// No path within `PATH_MAX` is deeper.
+const MAX_DEPTH: usize = 2048;
 /// How long a write waits for a leader.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
+const NODE_COLUMNS: &str = "id, seq, mode, user, grp, mtime_ns, size, hash, name, parent";
 
 /// The machine that last ran the app on a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,62 +59,96 @@ pub(super) struct Owner {
     pub is_complete: bool,
 }
 
-/// A connection, and the inode of its file.
-pub(super) struct FileTable(Connection, Option<u64>);
+/// Names below a directory, with their rows; `None` for a deletion. The empty name is the directory itself.
+pub(super) type FileChanges = BTreeMap<PathBuf, Option<StoredFile>>;
+
+/// A row of `nodes`.
+struct NamedFile {
+    parent: Option<i64>,
+    name: OsString,
+    file: StoredFile,
+}
+
+pub(super) struct FileTable {
+    pub db: Connection,
+    inode: Option<u64>,
+}
 
 fn inode(connection: &Connection) -> Option<u64> {
     Some(Path::new(connection.path()?).metadata().ok()?.ino())
 }
 
-fn key(label: &str, name: &Path) -> Vec<u8> {
-    [label.as_bytes(), b"/", name.as_os_str().as_bytes()].concat()
+/// Appends a stored name to a path.
+pub(super) fn join(parent: &Path, name: &OsStr) -> anyhow::Result<PathBuf> {
+    let is_plain = Path::new(name).file_name() == Some(name);
+    ensure!(is_plain, "the stored name {name:?} is not below the directory");
+    Ok(parent.join(name))
 }
 
-/// The bounds, both exclusive, of the names below a directory.
-pub(super) fn range_below(directory: &[u8]) -> (Vec<u8>, Vec<u8>) {
-    ([directory, b"/"].concat(), [directory, b"0"].concat())
+impl NamedFile {
+    fn read(row: &Row<'_>) -> rusqlite::Result<NamedFile> {
+        let owner =
+            row.get::<_, Option<String>>(3)?.zip(row.get(4)?).map(|(user, group)| FileOwner { user, group });
+        let attributes = FileAttributes { mode: row.get(2)?, owner, modified: row.get(5)? };
+        let content = FileContent { size: row.get::<_, i64>(6)?.cast_unsigned(), hash: row.get(7)? };
+        let file = StoredFile { id: row.get(0)?, seq: row.get(1)?, attributes, content };
+        Ok(NamedFile {
+            parent: row.get(9)?,
+            name: OsStr::from_bytes(row.get_ref(8)?.as_bytes()?).into(),
+            file,
+        })
+    }
 }
 
 impl FileTable {
-    /// Returns `None` if the database is empty, unless `creates` is set.
-    pub(super) fn new(connection: Connection, creates: bool) -> anyhow::Result<Option<FileTable>> {
-        connection.busy_timeout(BUSY_TIMEOUT)?;
-        let inode = inode(&connection);
-        let table = FileTable(connection, inode);
-        let pragma = |name| table.0.pragma_query_value(None, name, |row| row.get::<_, u32>(0));
-        if creates {
+    /// Returns `None` if the database is empty, unless `writes` is set.
+    pub(super) fn new(db: Connection, writes: bool) -> anyhow::Result<Option<FileTable>> {
+        db.busy_timeout(BUSY_TIMEOUT)?;
+        db.set_prepared_statement_cache_capacity(64);
+        let table = FileTable { inode: inode(&db), db };
+        if writes {
             // Overwriting deleted files would replicate each of them once more.
-            table.0.execute_batch("PRAGMA secure_delete = OFF; PRAGMA quire_pipeline = off")?;
+            table.db.execute_batch("PRAGMA secure_delete = OFF; PRAGMA quire_pipeline = off")?;
             table.catch_up()?;
         }
-        if pragma("page_count")? <= 1 {
-            if !creates {
+        if table.number("SELECT count(*) FROM sqlite_schema")? == 0 {
+            if !writes {
                 return Ok(None);
             }
-            table.execute(&format!("BEGIN IMMEDIATE; {SCHEMA}; PRAGMA user_version = {VERSION}; COMMIT"))?;
+            table.enable_auto_vacuum()?;
+            table.execute(&format!("BEGIN IMMEDIATE; {SCHEMA}; COMMIT"))?;
         }
-        ensure!(
-            pragma("user_version")? == VERSION && table.owners().is_ok(),
+        table.owners().context(
             "the database has other content than an app's files, or belongs to a newer Quire; choose another \
-             --single=NAME, or upgrade"
-        );
+             --single=NAME, or upgrade",
+        )?;
         Ok(Some(table))
     }
 
     /// Whether the file is still the node's. A connection to a dropped database keeps reading its last state.
     pub(super) fn is_current(&self) -> bool {
-        self.1.is_some() && self.1 == inode(&self.0)
+        self.inode.is_some() && self.inode == inode(&self.db)
     }
 
     /// Runs statements that may wait for the cluster.
     pub(super) fn execute(&self, sql: &str) -> anyhow::Result<()> {
-        self.0.execute_batch(sql).map_err(|error| {
-            let cause = self.0.pragma_query_value(None, "quire_error", |row| row.get::<_, String>(0));
+        self.db.execute_batch(sql).map_err(|error| {
+            let cause = self.db.pragma_query_value(None, "quire_error", |row| row.get::<_, String>(0));
             match (error.sqlite_error(), cause.ok().filter(|cause| !cause.is_empty())) {
                 (Some(code), Some(cause)) => rusqlite::Error::SqliteFailure(*code, Some(cause)).into(),
                 _ => error.into(),
             }
         })
+    }
+
+    /// Runs a statement in the open transaction, and returns the number of changed rows.
+    pub(super) fn change(&self, sql: &str, values: impl rusqlite::Params) -> rusqlite::Result<usize> {
+        self.db.prepare_cached(sql)?.execute(values)
+    }
+
+    /// The only value of a query.
+    pub(super) fn number(&self, sql: &str) -> rusqlite::Result<i64> {
+        self.db.prepare_cached(sql)?.query_one([], |row| row.get(0))
     }
 
     /// Waits until this node has applied all earlier commits.
@@ -117,153 +157,156 @@ impl FileTable {
     }
 
     pub(super) fn is_in_transaction(&self) -> bool {
-        !self.0.is_autocommit()
+        !self.db.is_autocommit()
     }
 
-    pub(super) fn owners(&self) -> rusqlite::Result<HashMap<String, Owner>> {
+    /// Whether the database is in format 1.
+    pub(super) fn is_legacy(&self) -> anyhow::Result<bool> {
+        match self.number("PRAGMA user_version")? {
+            version @ (1 | 2) => Ok(version == 1),
+            version => bail!("its format is {version}, not {VERSION}"),
+        }
+    }
+
+    pub(super) fn owners(&self) -> anyhow::Result<HashMap<String, Owner>> {
+        let table = if self.is_legacy()? { "directories" } else { "roots" };
         let mut all =
-            self.0.prepare_cached("SELECT label, claim, machine, boot, complete FROM directories")?;
+            self.db.prepare_cached(&format!("SELECT label, claim, machine, boot, complete FROM {table}"))?;
         let rows = all.query_map([], |row| {
             let (claim, machine, boot) = (row.get(1)?, row.get(2)?, row.get(3)?);
             Ok((row.get(0)?, Owner { claim, machine, boot, is_complete: row.get(4)? }))
         })?;
-        rows.collect()
+        Ok(rows.collect::<Result<_, _>>()?)
     }
 
     pub(super) fn set_owner(&self, label: &str, owner: &Owner) -> rusqlite::Result<()> {
         let values = (label, owner.claim, &owner.machine, &owner.boot, owner.is_complete);
-        self.0.execute("REPLACE INTO directories VALUES (?, ?, ?, ?, ?)", values).map(drop)
+        self.change("REPLACE INTO roots VALUES (?, ?, ?, ?, ?)", values).map(drop)
     }
 
-    pub(super) fn record_takeover(&self) -> rusqlite::Result<()> {
-        self.0.execute("INSERT INTO takeovers(token, seq) VALUES (random(), ?)", [self.last_change()?])?;
-        self.0
-            .execute("DELETE FROM takeovers WHERE id <= ?", [self.0.last_insert_rowid() - MAX_TAKEOVERS])
-            .map(drop)
+    pub(super) fn record_takeover(&self) -> anyhow::Result<()> {
+        self.change("INSERT INTO takeovers(token, seq) VALUES (random(), ?)", [self.last_change()?])?;
+        self.change("DELETE FROM takeovers WHERE id <= ?", [self.db.last_insert_rowid() - MAX_TAKEOVERS])?;
+        Ok(self.touch()?)
     }
 
     /// The token of the last takeover; 0 before the first.
     pub(super) fn token(&self) -> rusqlite::Result<i64> {
-        self.0.query_one(
-            "SELECT ifnull((SELECT token FROM takeovers ORDER BY id DESC LIMIT 1), 0)",
-            [],
-            |row| row.get(0),
-        )
+        self.number("SELECT ifnull((SELECT token FROM takeovers ORDER BY id DESC LIMIT 1), 0)")
     }
 
     /// Whether the database has had the state after change `seq` under the takeover with this token.
-    pub(super) fn descends_from(&self, token: i64, seq: i64) -> rusqlite::Result<bool> {
+    pub(super) fn descends_from(&self, token: i64, seq: i64) -> anyhow::Result<bool> {
         let sql = "SELECT ? <= ifnull((SELECT seq FROM takeovers WHERE id > t.id ORDER BY id LIMIT 1), ?)
                    FROM takeovers t WHERE token = ? ORDER BY id DESC LIMIT 1";
         let found =
-            self.0.prepare_cached(sql)?.query_one((seq, self.last_change()?, token), |row| row.get(0));
+            self.db.prepare_cached(sql)?.query_one((seq, self.last_change()?, token), |row| row.get(0));
         Ok(found.optional()?.unwrap_or(false))
     }
 
-    pub(super) fn last_change(&self) -> rusqlite::Result<i64> {
-        self.0.prepare_cached("SELECT ifnull(max(seq), 0) FROM changes")?.query_one([], |row| row.get(0))
+    pub(super) fn last_change(&self) -> anyhow::Result<i64> {
+        Ok(self.number(match self.is_legacy()? {
+            true => "SELECT ifnull(max(seq), 0) FROM changes",
+            false => "SELECT max(ifnull((SELECT max(seq) FROM nodes), 0), ifnull((SELECT max(seq) FROM removed), 0))",
+        })?)
     }
 
-    /// The names below a directory that have changed after `seq`, with their versions; `None` for a deletion.
-    pub(super) fn changes(
-        &self,
-        label: &str,
-        seq: i64,
-    ) -> rusqlite::Result<HashMap<OsString, Option<Version>>> {
-        let sql = "SELECT name, mode, hash FROM changes WHERE seq > ? AND +name > ? AND +name < ?";
-        let (first, end) = range_below(label.as_bytes());
-        let mut changes = self.0.prepare_cached(sql)?;
-        let rows = changes.query_map((seq, &first, end), |row| {
-            let name = OsStr::from_bytes(row.get_ref(0)?.as_blob()?.get(first.len()..).unwrap_or_default());
-            let version = row.get::<_, Option<u32>>(1)?.zip(row.get(2)?);
-            Ok((name.to_owned(), version.map(|(mode, hash)| Version { mode, hash })))
-        })?;
-        rows.collect()
+    fn nodes(&self, condition: &str, values: impl rusqlite::Params) -> rusqlite::Result<Vec<NamedFile>> {
+        let mut nodes =
+            self.db.prepare_cached(&format!("SELECT {NODE_COLUMNS} FROM nodes WHERE {condition}"))?;
+        nodes.query_map(values, NamedFile::read)?.collect()
     }
 
-    pub(super) fn version(&self, label: &str, name: &Path) -> rusqlite::Result<Option<Version>> {
-        let mut version =
-            self.0.prepare_cached("SELECT mode, hash FROM changes WHERE name = ? AND hash NOT NULL")?;
-        version
-            .query_one([key(label, name)], |row| Ok(Version { mode: row.get(0)?, hash: row.get(1)? }))
-            .optional()
+    /// Adds a file, and all below it.
+    fn list(&self, top: PathBuf, file: StoredFile, all: &mut FileChanges) -> anyhow::Result<()> {
+        let mut unlisted = vec![(top, file)];
+        while let Some((path, file)) = unlisted.pop() {
+            if file.attributes.is_dir() {
+                for child in self.nodes("parent = ?", [file.id])? {
+                    unlisted.push((join(&path, &child.name)?, child.file));
+                }
+            }
+            all.insert(path, Some(file));
+        }
+        Ok(())
     }
 
-    /// A file's modification time and content.
-    pub(super) fn read(&self, label: &str, name: &Path) -> rusqlite::Result<(u64, Box<dyn Read + '_>)> {
-        let sql =
-            "SELECT rowid, max(mtime, 0), typeof(data) = 'null' FROM sqlar WHERE name = CAST(? AS TEXT)";
-        let (rowid, modified, is_null): (i64, i64, bool) =
-            self.0.prepare_cached(sql)?.query_one([key(label, name)], |row| row.try_into())?;
-        let content: Box<dyn Read + '_> = match is_null {
-            true => Box::new(io::empty()),
-            false => Box::new(self.0.blob_open(MAIN_DB, c"sqlar", c"data", rowid, true)?),
-        };
-        Ok((modified.cast_unsigned(), content))
+    /// All files of a directory.
+    pub(super) fn files(&self, label: &str) -> anyhow::Result<BTreeMap<PathBuf, StoredFile>> {
+        let mut all = FileChanges::new();
+        if self.is_legacy()? {
+            all = self.legacy_changes(label, 0)?;
+        } else if let Some(top) = self.nodes("parent IS NULL AND name = ?", [label.as_bytes()])?.pop() {
+            self.list(PathBuf::new(), top.file, &mut all)?;
+        }
+        Ok(all.into_iter().filter_map(|(name, file)| Some((name, file?))).collect())
     }
 
-    /// Stores a file, without holding it in memory. Returns the version that was stored.
-    pub(super) fn write(
-        &self,
-        (label, name): (&str, &Path),
-        metadata: &std::fs::Metadata,
-        content: impl Read,
-        progress: &WorkProgress,
-    ) -> anyhow::Result<Version> {
-        let (key, mode, size) = (key(label, name), tree::mode(metadata), metadata.len());
-        let insert =
-            |sql, size: i64| self.0.prepare_cached(sql)?.execute((&key, mode, metadata.mtime(), size));
-        let hash = if mode & S_IFMT == S_IFDIR {
-            insert("REPLACE INTO sqlar VALUES (CAST(? AS TEXT), ?, ?, ?, NULL)", 0)?;
-            tree::copy(io::empty(), io::sink(), progress)?
-        } else {
-            self.remove_below(&key)?;
-            // Only a plain `zeroblob` in the last column isn't expanded in memory.
-            let sql = match mode & S_IFMT {
-                S_IFLNK => "REPLACE INTO sqlar VALUES (CAST(?1 AS TEXT), ?2, ?3, -1, zeroblob(?4))",
-                _ => "REPLACE INTO sqlar VALUES (CAST(?1 AS TEXT), ?2, ?3, ?4, zeroblob(?4))",
-            };
-            insert(sql, size.cast_signed())?;
-            let blob = self.0.blob_open(MAIN_DB, c"sqlar", c"data", self.0.last_insert_rowid(), false)?;
-            // A file that shrinks meanwhile is stored again.
-            tree::copy(content.chain(io::repeat(0)).take(size), blob, progress)?
-        };
-        self.0
-            .prepare_cached("REPLACE INTO changes(name, mode, hash) VALUES (?, ?, ?)")?
-            .execute((key, mode, hash))?;
-        Ok(Version { mode, hash })
+    /// A node's path, if it is below the directory with this label.
+    fn path(&self, label: &str, node: &NamedFile, depth: usize) -> anyhow::Result<Option<PathBuf>> {
+        let Some(parent) = node.parent else { return Ok((node.name == label).then(PathBuf::new)) };
+        let parent = self.nodes("id = ?", [parent])?.pop().filter(|_| depth < MAX_DEPTH);
+        let parent = parent.with_context(|| format!("the stored file {:?} is in no directory", node.name))?;
+        self.path(label, &parent, depth + 1)?.map(|path| join(&path, &node.name)).transpose()
     }
 
-    /// Deletes a name, and all below it.
-    pub(super) fn remove(&self, label: &str, name: &Path) -> rusqlite::Result<()> {
-        let key = key(label, name);
-        self.remove_below(&key)?;
-        self.0.prepare_cached("DELETE FROM sqlar WHERE name = CAST(? AS TEXT)")?.execute([&key])?;
-        self.0.prepare_cached("REPLACE INTO changes(name) VALUES (?)")?.execute([&key]).map(drop)
-    }
-
-    fn remove_below(&self, key: &[u8]) -> rusqlite::Result<()> {
-        let (first, end) = range_below(key);
-        for sql in [
-            "REPLACE INTO changes(name) SELECT name FROM changes WHERE name > ? AND name < ? AND hash NOT NULL",
-            "DELETE FROM sqlar WHERE name > CAST(? AS TEXT) AND name < CAST(? AS TEXT)",
-        ] {
-            if self.0.prepare_cached(sql)?.execute((&first, &end))? == 0 {
-                break;
+    /// What has changed in a directory after `seq`. `index` has its files as of then.
+    pub(super) fn changes(&self, label: &str, seq: i64, index: &Index) -> anyhow::Result<FileChanges> {
+        if self.is_legacy()? {
+            return self.legacy_changes(label, seq);
+        }
+        let mut removed = self.db.prepare_cached("SELECT node FROM removed WHERE seq > ?")?;
+        let removed = removed.query_map([seq], |row| row.get(0))?.collect::<Result<Vec<i64>, _>>()?;
+        let mut vacated: Vec<PathBuf> = removed.into_iter().filter_map(|id| index.path_of(id)).collect();
+        let mut changed = Vec::new();
+        for node in self.nodes("seq > ?", [seq])? {
+            let Some(path) = self.path(label, &node, 0)? else { continue };
+            vacated.extend(index.path_of(node.file.id).filter(|old| *old != path));
+            changed.push((path, node.file));
+        }
+        let mut changes: FileChanges =
+            vacated.iter().flat_map(|top| index.names_at(top)).map(|name| (name, None)).collect();
+        changed.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+        for (path, file) in changed {
+            match changes.get(&path) {
+                // It is below a directory that was listed.
+                Some(Some(_)) => {}
+                None if index.path_of(file.id).is_some_and(|old| old == path) => {
+                    drop(changes.insert(path, Some(file)))
+                }
+                _ => self.list(path, file, &mut changes)?,
             }
         }
+        Ok(changes)
+    }
+
+    /// Writes a row, and returns its id. An id of 0 makes a new one.
+    pub(super) fn set_node(
+        &self,
+        parent: Option<i64>,
+        name: &OsStr,
+        file: &StoredFile,
+    ) -> rusqlite::Result<i64> {
+        let StoredFile { id, seq, attributes: FileAttributes { mode, owner, modified }, content } = file;
+        let (user, group) = owner.as_ref().map(|owner| (&owner.user, &owner.group)).unzip();
+        let (name, size) = (name.as_bytes(), content.size.cast_signed());
+        self.change(
+            "REPLACE INTO nodes VALUES (nullif(?, 0), ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            (id, parent, name, seq, mode, user, group, modified, size, content.hash),
+        )?;
+        Ok(self.db.last_insert_rowid())
+    }
+
+    pub(super) fn remove_node(&self, id: i64, seq: i64) -> anyhow::Result<()> {
+        self.set_extents(id, &[], seq)?;
+        self.change("DELETE FROM nodes WHERE id = ?", [id])?;
+        self.change("INSERT INTO removed VALUES (?, ?)", [seq, id])?;
+        self.change("DELETE FROM removed WHERE seq < ?", [seq - MAX_LAG])?;
         Ok(())
     }
 
     /// Writes a page, so that the transaction needs a quorum.
     pub(super) fn touch(&self) -> rusqlite::Result<()> {
-        self.0.pragma_update(None, "user_version", VERSION)
-    }
-
-    /// Forgets the deletions that the changes after `seq` have made too old.
-    pub(super) fn compact(&self, seq: i64) -> rusqlite::Result<()> {
-        let mut forget =
-            self.0.prepare_cached("DELETE FROM changes WHERE seq > ? AND seq <= ? AND hash IS NULL")?;
-        forget.execute((seq - MAX_LAG, self.last_change()? - MAX_LAG)).map(drop)
+        self.db.pragma_update(None, "application_id", APPLICATION_ID)
     }
 }

@@ -1,21 +1,474 @@
-//! The golden file of `APP.files`, as SQL: the bytes of a database depend on SQLite's version.
+//! Two directories and a plain SQLite database: one directory is stored, and the other follows.
 
 #[path = "../../../../../tests/golden/golden.rs"]
-mod files;
+mod golden;
 
+use super::attributes::Accounts;
+use super::extract::Extraction;
 use super::progress::WorkProgress;
+use super::restore::Restore;
+use super::root::Root;
+use super::rules::Rules;
+use super::sqlar::add_archive;
+use super::store::ActiveStore;
 use super::table::{FileTable, Owner};
+use super::transaction::OwnerState;
+use super::version::BLOCK_BYTES;
+use nix::fcntl::AT_FDCWD;
+use nix::sys::stat::{UtimensatFlags, utimensat};
+use nix::sys::time::TimeSpec;
+use quire_raft::rng::{Rng, seed};
 use rusqlite::Connection;
-use std::fs::Permissions;
-use std::os::unix::fs::{PermissionsExt as _, symlink};
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::fs::{self, File, Permissions};
+use std::io::Write as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, lchown, symlink};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use walkdir::WalkDir;
 
-/// Statements that create a database with the same version, schema and rows.
+const BLOCK: usize = BLOCK_BYTES as usize;
+const FORMAT_1: &str = include_str!("../../../../../tests/golden/files-1.sql");
+
+struct Pair {
+    dir: tempfile::TempDir,
+    table: FileTable,
+    active: [Root; 1],
+    store: ActiveStore,
+    standby: Root,
+    followed: Option<i64>,
+    progress: WorkProgress,
+}
+
+fn open_root(dir: &Path, machine: &str) -> Root {
+    let (data_dir, top) = (dir.join(machine), dir.join(machine).with_extension("app"));
+    [data_dir.join("db"), top.clone()].iter().for_each(|path| fs::create_dir_all(path).unwrap());
+    let rules = Rules::new(std::slice::from_ref(&top), &["*.ignored".into()], None, &data_dir).unwrap();
+    let mut root = Root::open("uploads".into(), &top, Arc::new(rules)).unwrap();
+    root.attach_index().unwrap();
+    root
+}
+
+/// The attributes and the content of each name.
+fn listing(top: &Path) -> BTreeMap<PathBuf, (String, Vec<u8>)> {
+    let read = |entry: walkdir::DirEntry| {
+        let (it, path) = (entry.metadata().unwrap(), entry.path());
+        let attributes =
+            format!("{:o} {}:{} {}.{}", it.mode(), it.uid(), it.gid(), it.mtime(), it.mtime_nsec());
+        let target = fs::read_link(path).map(|target| target.into_os_string().into_encoded_bytes());
+        (
+            path.strip_prefix(top).unwrap().to_owned(),
+            (attributes, target.or_else(|_| fs::read(path)).unwrap_or_default()),
+        )
+    };
+    WalkDir::new(top).into_iter().map(|entry| read(entry.unwrap())).collect()
+}
+
+fn assert_equal(expected: &Path, actual: &Path, context: &dyn std::fmt::Debug) {
+    let (expected, actual) = (listing(expected), listing(actual));
+    for name in expected.keys().chain(actual.keys()) {
+        let [one, other] = [&expected, &actual].map(|all| all.get(name).map(|(it, bytes)| (it, bytes.len())));
+        assert!(expected.get(name) == actual.get(name), "{name:?}: {one:?} and {other:?} after {context:#?}");
+    }
+}
+
+fn bytes(rng: &mut Rng, size: usize) -> Vec<u8> {
+    let mut bytes = rng.below(u64::MAX).to_le_bytes().repeat(size / 8 + 1);
+    bytes.truncate(size);
+    // Each block differs.
+    bytes.iter_mut().step_by(BLOCK).enumerate().for_each(|(at, byte)| *byte = at as u8);
+    bytes
+}
+
+impl Pair {
+    fn new() -> Pair {
+        Pair::open(tempfile::tempdir().unwrap())
+    }
+
+    /// Takes over the database `files.db`, whatever its format.
+    fn open(dir: tempfile::TempDir) -> Pair {
+        let db = Connection::open(dir.path().join("files.db")).unwrap();
+        db.execute_batch("PRAGMA synchronous = OFF").unwrap();
+        let (table, progress) = (FileTable::new(db, true).unwrap().unwrap(), WorkProgress::default());
+        let (active, standby) = ([open_root(dir.path(), "active")], open_root(dir.path(), "standby"));
+        Restore::new(&active[0], &table, false, &progress).all().unwrap();
+        if table.is_legacy().unwrap() {
+            Restore::new(&standby, &table, false, &progress).all().unwrap();
+            super::replica::convert(&active, &table).unwrap();
+        }
+        let owner = Owner { claim: 7, machine: "machine".into(), boot: "boot".into(), is_complete: true };
+        table.set_owner("uploads", &owner).unwrap();
+        table.record_takeover().unwrap();
+        let position = OwnerState { claim: 7, seq: table.last_change().unwrap(), is_confirmed: true };
+        let store = ActiveStore::new(&active, position).unwrap();
+        let mut pair = Pair { dir, table, active, store, standby, followed: None, progress };
+        pair.flush();
+        pair
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.active[0].path.join(name)
+    }
+
+    fn flush(&mut self) {
+        self.store.flush(&mut self.active, &self.table, &self.progress, false).unwrap();
+    }
+
+    fn maintain(&mut self) {
+        while self.store.maintain(&self.active, &self.table, &self.progress).unwrap() {}
+    }
+
+    fn follow(&mut self) {
+        let restore = Restore::new(&self.standby, &self.table, false, &self.progress);
+        match self.followed.replace(self.table.last_change().unwrap()) {
+            Some(seq) => restore.apply(&self.table.changes("uploads", seq, &self.standby.index).unwrap()),
+            None => restore.all(),
+        }
+        .unwrap();
+    }
+
+    fn check(&mut self, context: &dyn std::fmt::Debug) {
+        self.flush();
+        self.follow();
+        assert_equal(&self.active[0].path, &self.standby.path, context);
+        assert!(
+            !self.standby.aside().exists(),
+            "{:?} after {context:#?}",
+            listing(&self.standby.aside()).keys()
+        );
+    }
+
+    fn number(&self, sql: &str) -> i64 {
+        self.table.number(sql).unwrap()
+    }
+
+    /// Runs a change, and returns how many rows of files it has changed, and how many bytes it has read and stored.
+    fn cost(&mut self, change: impl FnOnce(&Pair)) -> [usize; 3] {
+        self.flush();
+        let totals = |pair: &Pair| {
+            [
+                pair.progress.read_bytes.load(Relaxed) as usize,
+                pair.number("SELECT ifnull(sum(length(data)), 0) FROM chunks") as usize,
+            ]
+        };
+        let (seq, before) = (self.table.last_change().unwrap(), totals(self));
+        change(self);
+        self.check(&"a change");
+        let rows = self.number(&format!("SELECT count(*) FROM nodes WHERE seq > {seq} AND parent NOT NULL"));
+        [rows as usize, totals(self)[0] - before[0], totals(self)[1] - before[1]]
+    }
+}
+
+/// One operation on few names, so that they collide. Most fail, as their names don't fit.
+fn change_at_random(pair: &Pair, rng: &mut Rng, open: &mut Vec<File>) -> String {
+    let mut name = || Vec::from_iter((0..=rng.below(3)).map(|_| rng.pick(&["a", "b", "c.log"]))).join("/");
+    let (name, other) = (name(), name());
+    let (path, to) = (pair.path(&name), pair.path(&other));
+    let size = rng.pick(&[0, 1, 100, 40_000, BLOCK - 1, BLOCK, 2 * BLOCK + 7]);
+    let (data, kind) = (bytes(rng, size), rng.below(15));
+    let done = match kind {
+        0 | 1 => fs::create_dir_all(&path),
+        2 | 3 => fs::write(&path, data),
+        4 => File::options().append(true).create(true).open(&path).map(|file| open.push(file)),
+        5 => open.iter_mut().try_for_each(|file| file.write_all(&data)),
+        6 => {
+            File::options().write(true).open(&path).and_then(|file| file.write_all_at(b"patch", size as u64))
+        }
+        7 => File::options().write(true).open(&path).and_then(|file| file.set_len(size as u64)),
+        8 | 9 => fs::rename(&path, &to),
+        10 => fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)),
+        11 => path
+            .metadata()
+            .and_then(|it| fs::set_permissions(&path, Permissions::from_mode(it.mode() ^ 0o044))),
+        12 => {
+            let time = TimeSpec::new(rng.below(1 << 31) as i64, 123);
+            let user = Some(rng.pick(&[33, 61_234]));
+            // Only root can do that.
+            let _ = lchown(&path, user, user);
+            utimensat(AT_FDCWD, &path, &time, &time, UtimensatFlags::NoFollowSymlink).map_err(Into::into)
+        }
+        13 if rng.chance(500) => symlink("nowhere/at all", &path),
+        13 => fs::rename(&path, pair.path("swapped"))
+            .and_then(|()| fs::rename(&to, &path))
+            .and_then(|()| fs::rename(pair.path("swapped"), &to)),
+        _ => {
+            open.clear();
+            Ok(())
+        }
+    };
+    format!("{kind} {name} {other} {size}: {done:?}")
+}
+
+#[test]
+fn a_standby_follows_random_changes() {
+    let rng = &mut Rng::new(seed());
+    for _ in 0..12 {
+        let (mut pair, mut open, mut log) = (Pair::new(), Vec::new(), Vec::new());
+        for _ in 0..150 {
+            log.push(change_at_random(&pair, rng, &mut open));
+            let step =
+                rng.pick(&["flush", "flush", "check", "maintain", "compare all", "", "", "", "", "", "", ""]);
+            match step {
+                "flush" => pair.flush(),
+                "check" => pair.check(&log),
+                "maintain" => pair.maintain(),
+                "compare all" => pair.followed = None,
+                _ => continue,
+            }
+            log.push(step.into());
+        }
+        pair.check(&log);
+        pair.maintain();
+        let unused = "SELECT count(*) FROM chunks WHERE hash NOT IN (SELECT hash FROM extents)";
+        assert_eq!(pair.number(unused), 0, "{log:#?}");
+        assert_eq!(
+            pair.number("SELECT count(*) FROM nodes") as usize,
+            listing(&pair.path("")).len(),
+            "{log:#?}"
+        );
+    }
+}
+
+#[test]
+fn a_change_costs_what_has_changed() {
+    let (mut pair, rng) = (Pair::new(), &mut Rng::new(seed()));
+    let data = bytes(rng, 8 * BLOCK + 10);
+    fs::create_dir(pair.path("d")).unwrap();
+    fs::write(pair.path("d/f"), &data).unwrap();
+    // A file's fingerprint counts once the clock has moved on.
+    while pair.active[0].index.get(Path::new("d/f")).is_none_or(|it| it.fingerprint.changed.is_none()) {
+        pair.check(&"the first file");
+    }
+    let inode = pair.standby.path.join("d/f").metadata().unwrap().ino();
+    assert_eq!(pair.cost(|it| fs::rename(it.path("d"), it.path("e")).unwrap()), [1, 0, 0]);
+    assert_eq!(pair.cost(|it| fs::rename(it.path("e/f"), it.path("f")).unwrap()), [2, 0, 0]);
+    assert_eq!(
+        pair.cost(|it| fs::set_permissions(it.path("f"), Permissions::from_mode(0o600)).unwrap()),
+        [1, 0, 0]
+    );
+    let patch = |it: &Pair| {
+        File::options().write(true).open(it.path("f")).unwrap().write_all_at(b"patch", 9).unwrap()
+    };
+    assert_eq!(pair.cost(patch), [1, data.len(), BLOCK]);
+    let mut writer = hold_open(File::options().append(true).open(pair.path("f")).unwrap());
+    assert_eq!(pair.cost(|_| writer.0.write_all(b"record").unwrap()), [1, 16, 6]);
+    assert_eq!(pair.standby.path.join("f").metadata().unwrap().ino(), inode);
+    assert_eq!(
+        pair.cost(|it| fs::write(it.path("copy"), fs::read(it.path("f")).unwrap()).unwrap()),
+        [1, data.len() + 6, 16]
+    );
+}
+
+/// A descriptor that a child process shares, as if it were the app's.
+struct HeldFile(File, Child);
+
+fn hold_open(file: File) -> HeldFile {
+    let child = Command::new("cat").stdin(Stdio::piped()).stdout(file.try_clone().unwrap()).spawn().unwrap();
+    HeldFile(file, child)
+}
+
+impl Drop for HeldFile {
+    fn drop(&mut self) {
+        self.1.wait().unwrap();
+    }
+}
+
+#[test]
+fn a_large_open_file_is_read_again_unless_it_has_only_grown() {
+    let (mut pair, rng) = (Pair::new(), &mut Rng::new(seed()));
+    let mut upload = hold_open(File::create(pair.path("f")).unwrap());
+    upload.0.write_all(&bytes(rng, 64 * BLOCK)).unwrap();
+    assert_eq!(pair.cost(|_| upload.0.write_all(b"more").unwrap()), [1, 4, 4]);
+    assert_eq!(pair.cost(|_| upload.0.write_all_at(b"patch", 9 * BLOCK_BYTES).unwrap())[2], BLOCK);
+    upload.0.write_all_at(b"patch", 20 * BLOCK_BYTES).unwrap();
+    upload.0.write_all(b"end").unwrap();
+    pair.flush();
+    drop(upload);
+    pair.check(&"the close");
+
+    let store = hold_open(File::options().write(true).open(pair.path("f")).unwrap());
+    [30, 65].iter().for_each(|block| store.0.write_all_at(b"page", block * BLOCK_BYTES).unwrap());
+    pair.check(&"writes at offsets");
+}
+
+#[test]
+fn all_hard_links_of_a_file_change() {
+    let mut pair = Pair::new();
+    fs::write(pair.path("a"), "first").unwrap();
+    fs::hard_link(pair.path("a"), pair.path("b")).unwrap();
+    pair.check(&"the link");
+    pair.flush();
+    fs::write(pair.path("a"), "the second").unwrap();
+    pair.store.flush(&mut pair.active, &pair.table, &pair.progress, true).unwrap();
+    pair.follow();
+    assert_eq!(fs::read(pair.standby.path.join("b")).unwrap(), b"the second");
+}
+
+#[test]
+fn deleted_files_give_their_space_back() {
+    let (mut pair, rng) = (Pair::new(), &mut Rng::new(seed()));
+    (0..8).for_each(|n| fs::write(pair.path(&n.to_string()), bytes(rng, 4 * BLOCK)).unwrap());
+    pair.flush();
+    (0..4).for_each(|n| fs::remove_file(pair.path(&n.to_string())).unwrap());
+    pair.flush();
+    pair.maintain();
+    let size = pair.dir.path().join("files.db").metadata().unwrap().len();
+    assert!(size < 16 * BLOCK_BYTES * 14 / 10, "{size}");
+    pair.check(&"the vacuum");
+}
+
+#[test]
+fn only_what_is_ignored_or_quires_own_is_skipped() {
+    let mut pair = Pair::new();
+    let names =
+        ["d/.quire-part", "d/lost+found", "d/node_modules", "d/x.before-quire", "d/x.lock", "d/x.pid"];
+    fs::create_dir_all(pair.path("d/__pycache__")).unwrap();
+    symlink(pair.dir.path().join("active/db/app.db"), pair.path("app.db")).unwrap();
+    fs::write(pair.dir.path().join("active/db").join(quire_vfs::gate::MARKER), "").unwrap();
+    for name in names.iter().chain(&["app.db.before-quire", "d/x.ignored"]) {
+        fs::write(pair.path(name), "x").unwrap();
+    }
+    nix::unistd::mkfifo(&pair.path("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+    pair.flush();
+    let stored = Vec::from_iter(pair.table.files("uploads").unwrap().into_keys().skip(2));
+    assert_eq!(stored, names.map(PathBuf::from));
+    let (skipped, _) = pair.active[0].rules.skipped();
+    assert_eq!(Vec::from_iter(skipped.iter().map(|file| Path::new(&file.path))), [pair.path("pipe")]);
+
+    // Regression: an ignored file kept a deleted directory, which a failback then stored again.
+    pair.follow();
+    fs::write(pair.standby.path.join("d/y.ignored"), "kept").unwrap();
+    fs::remove_dir_all(pair.path("d")).unwrap();
+    pair.flush();
+    pair.follow();
+    assert!(!pair.standby.path.join("d").exists());
+    assert!(listing(&pair.standby.aside()).values().any(|(_, content)| content == b"kept"));
+}
+
+#[test]
+fn a_directory_that_the_app_replaces_is_stored_unless_it_is_a_placeholder() {
+    let mut pair = Pair::new();
+    let (top, old) = (pair.path(""), pair.dir.path().join("old"));
+    fs::write(pair.path("a"), "a").unwrap();
+    pair.check(&"a file");
+    fs::remove_dir_all(&top).unwrap();
+    fs::create_dir(&top).unwrap();
+    pair.check(&"an empty directory");
+    fs::rename(&top, &old).unwrap();
+    fs::create_dir(&top).unwrap();
+    fs::write(pair.path("b"), "b").unwrap();
+    pair.check(&"another directory");
+    fs::rename(&top, &old).unwrap();
+    fs::create_dir(&top).unwrap();
+    let error = pair.store.flush(&mut pair.active, &pair.table, &pair.progress, true).unwrap_err();
+    assert!(error.is::<super::transaction::Diverged>(), "{error}");
+    assert!(pair.table.files("uploads").unwrap().contains_key(Path::new("b")));
+}
+
+#[test]
+fn a_commit_whose_outcome_was_unknown_is_not_repeated() {
+    let mut pair = Pair::new();
+    let (before, top) = (pair.store.position, pair.active[0].index.get(Path::new("")));
+    fs::write(pair.path("a"), "a").unwrap();
+    pair.flush();
+    pair.store.position = before;
+    pair.active[0].index.set(Path::new(""), top);
+    pair.active[0].index.set(Path::new("a"), None);
+    fs::write(pair.path("a"), "again").unwrap();
+    pair.check(&"a lost response");
+    assert_eq!(pair.number("SELECT count(*) FROM nodes"), 2);
+}
+
+#[test]
+fn a_backup_is_an_archive_and_can_be_restored() {
+    let (mut pair, rng) = (Pair::new(), &mut Rng::new(seed()));
+    let large = bytes(rng, 3 * BLOCK + 5);
+    fs::create_dir(pair.path("d")).unwrap();
+    for (name, content) in [("d/large", &large[..]), ("copy", &large), ("empty", b""), ("small", b"small")] {
+        fs::write(pair.path(name), content).unwrap();
+    }
+    symlink("small", pair.path("link")).unwrap();
+    pair.flush();
+    let restored = tempfile::tempdir().unwrap();
+    let backup = restored.path().join("files.db");
+    fs::copy(pair.dir.path().join("files.db"), &backup).unwrap();
+    // A restored backup may be saved again before its members are split.
+    (0..2).for_each(|_| add_archive(&backup).unwrap());
+    let sql = "SELECT data, (SELECT count(*) FROM sqlar), (SELECT count(*) FROM chunks) FROM sqlar WHERE name = 'uploads/d/large'";
+    let row = Connection::open(&backup).unwrap().query_one(sql, [], |row| row.try_into());
+    assert!(row == Ok((large, 6, 0)));
+    let extracted = restored.path().join("extracted");
+    Extraction::from_backup(&backup, Path::new("uploads/d")).unwrap().write(&extracted, false).unwrap();
+    assert_equal(&pair.path("d"), &extracted, &"the extraction");
+
+    let mut restored = Pair::open(restored);
+    assert_equal(&pair.path(""), &restored.path(""), &"the restore");
+    // A standby can begin at any step.
+    while restored.table.split_member().unwrap().is_some() {
+        fs::remove_file(restored.standby.path.join("copy")).unwrap_or_default();
+        restored.followed = None;
+        restored.check(&"a step of the split");
+    }
+    assert_eq!(restored.number("SELECT count(*) FROM chunks"), 5);
+}
+
+/// Regression: `--force` replaced a link, and left a WAL that then changed the extracted database.
+#[test]
+fn an_extraction_replaces_no_link_and_keeps_no_wal() {
+    let mut pair = Pair::new();
+    Connection::open(pair.path("a.db")).unwrap().execute_batch("CREATE TABLE t(x)").unwrap();
+    pair.flush();
+    let path = |name| pair.dir.path().join(name);
+    let extraction = Extraction::from_backup(&path("files.db"), Path::new("uploads/a.db")).unwrap();
+    symlink("out.db", path("link")).unwrap();
+    assert!(format!("{:#}", extraction.write(&path("link"), true).unwrap_err()).contains("this is a link"));
+    fs::write(path("out.db-wal"), "commits").unwrap();
+    extraction.write(&path("out.db"), true).unwrap();
+    assert_eq!(
+        (path("out.db-wal").exists(), fs::read(path("out.db-wal.before-quire")).unwrap()),
+        (false, b"commits".into())
+    );
+}
+
+#[test]
+fn format_1_is_read_and_converted() {
+    let dir = tempfile::tempdir().unwrap();
+    Connection::open(dir.path().join("files.db")).unwrap().execute_batch(FORMAT_1).unwrap();
+    let extraction = Extraction::from_backup(&dir.path().join("files.db"), Path::new("uploads")).unwrap();
+    extraction.write(&dir.path().join("out"), false).unwrap();
+    assert_eq!(fs::read(dir.path().join("out/a/link")).unwrap(), b"content");
+    // Version 0.3.0 has skipped one of these.
+    let top = dir.path().join("active.app");
+    fs::create_dir(&top).unwrap();
+    ["server.log", "stale"].iter().for_each(|name| fs::write(top.join(name), name).unwrap());
+    let mut pair = Pair::open(dir);
+    assert_eq!(pair.number("SELECT count(*) FROM sqlite_schema WHERE name IN ('changes', 'directories')"), 0);
+    assert!(pair.table.descends_from(42, 5).unwrap());
+    pair.check(&"the conversion");
+    pair.maintain();
+    assert_eq!(pair.number("SELECT count(*) FROM sqlite_schema WHERE name = 'sqlar'"), 0);
+    assert_eq!(pair.number("PRAGMA auto_vacuum"), 2);
+    fs::remove_dir_all(pair.standby.path.join("a")).unwrap();
+    pair.followed = None;
+    pair.check(&"the split");
+    let read = |name| fs::read_to_string(pair.standby.path.join(name)).ok();
+    assert_eq!(
+        ["a/link", "server.log", "stale"].map(read),
+        [Some("content".into()), Some("server.log".into()), None]
+    );
+    let file = pair.path("a/file").metadata().unwrap();
+    assert_eq!((file.mode(), file.mtime()), (0o100_750, 1_777_630_830));
+}
+
+/// Statements that create a database with the same version, schema and rows. Its bytes depend on SQLite's version.
 fn dump(db: &Connection) -> String {
     let lines = |sql: &str| -> Vec<String> {
         db.prepare(sql).unwrap().query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
     };
     let mut all = lines("SELECT 'PRAGMA user_version = ' || user_version FROM pragma_user_version");
+    all.extend(lines("SELECT 'PRAGMA application_id = ' || application_id FROM pragma_application_id"));
     all.extend(lines("SELECT sql FROM sqlite_schema WHERE name NOT LIKE 'sqlite%'"));
     for table in lines("SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite%'") {
         let values = lines(&format!("SELECT 'quote(' || name || ')' FROM pragma_table_info('{table}')"));
@@ -27,41 +480,30 @@ fn dump(db: &Connection) -> String {
 
 #[test]
 fn golden_files() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = |name| dir.path().join(name);
-    std::fs::create_dir(path("directory")).unwrap();
-    std::fs::write(path("file"), "content").unwrap();
-    symlink("file", path("link")).unwrap();
-    for name in ["directory", "file"] {
-        std::fs::set_permissions(path(name), Permissions::from_mode(0o750)).unwrap();
+    let mut pair = Pair::new();
+    fs::create_dir(pair.path("a")).unwrap();
+    ["a/file", "deleted"].iter().for_each(|name| fs::write(pair.path(name), name).unwrap());
+    symlink("file", pair.path("a/link")).unwrap();
+    for name in ["", "a", "a/file"] {
+        fs::set_permissions(pair.path(name), Permissions::from_mode(0o750)).unwrap();
     }
-    let open = |name| Connection::open(path(name)).unwrap();
-    let table = FileTable::new(open("written.db"), true).unwrap().unwrap();
-    let write = |name: &str, like, content: &str| {
-        let (metadata, progress) = (path(like).symlink_metadata().unwrap(), WorkProgress::default());
-        table.write(("uploads", Path::new(name)), &metadata, content.as_bytes(), &progress).unwrap()
-    };
-    let mut versions = vec![("a", Some(write("a", "directory", "")))];
-    table.record_takeover().unwrap();
-    versions.push(("a/file", Some(write("a/file", "file", "content"))));
-    versions.push(("a/link", Some(write("a/link", "link", "file"))));
-    write("deleted", "file", "content");
-    table.remove("uploads", Path::new("deleted")).unwrap();
-    versions.push(("deleted", None));
-    let owner = Owner { claim: 7, machine: "machine".into(), boot: "boot".into(), is_complete: true };
-    table.set_owner("uploads", &owner).unwrap();
-    // Times and tokens differ in each run.
-    table.execute("UPDATE sqlar SET mtime = 1777630830; UPDATE takeovers SET token = 42").unwrap();
-    let kept = files::golden("files-1.sql", dump(&open("written.db")).as_bytes());
+    pair.flush();
+    File::options().append(true).open(pair.path("a/file")).unwrap().write_all(b", appended").unwrap();
+    fs::remove_file(pair.path("deleted")).unwrap();
+    pair.flush();
+    // These differ in each run.
+    let fixed = "UPDATE nodes SET mtime_ns = 1777630830000000001, seq = 3; UPDATE takeovers SET token = 42;
+                 UPDATE nodes SET user = 'www-data:33', grp = ':61234' WHERE name = CAST('link' AS BLOB)";
+    pair.table.execute(fixed).unwrap();
+    let kept = golden::golden("files-2.sql", dump(&pair.table.db).as_bytes());
 
-    open("kept.db").execute_batch(str::from_utf8(&kept).unwrap()).unwrap();
-    let table = FileTable::new(open("kept.db"), false).unwrap().unwrap();
-    let versions = versions.into_iter().map(|(name, version)| (name.into(), version)).collect();
-    assert_eq!(table.changes("uploads", 0).unwrap(), versions);
-    assert_eq!(table.owners().unwrap()["uploads"], owner);
-    assert!(table.descends_from(42, 2).unwrap());
-    for (name, expected) in [("a/file", "content"), ("a/link", "file")] {
-        let (modified, content) = table.read("uploads", Path::new(name)).unwrap();
-        assert_eq!((modified, &*std::io::read_to_string(content).unwrap()), (1_777_630_830, expected));
-    }
+    let dir = tempfile::tempdir().unwrap();
+    Connection::open(dir.path().join("files.db"))
+        .unwrap()
+        .execute_batch(str::from_utf8(&kept).unwrap())
+        .unwrap();
+    let pair = Pair::open(dir);
+    assert_eq!(fs::read(pair.path("a/link")).unwrap(), b"a/file, appended");
+    let file = Accounts::new().attributes(&pair.path("a/file").metadata().unwrap()).unwrap();
+    assert_eq!((file.mode, file.modified), (0o100_750, 1_777_630_830_000_000_001));
 }

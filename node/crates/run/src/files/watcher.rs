@@ -2,65 +2,63 @@
 //!
 //! The kernel queues an event before the app's system call returns. So once the queue is empty, every earlier change is
 //! known here.
-//!
-//! | a file that was | is due |
-//! |---|---|
-//! | closed, renamed, linked or deleted, or whose mode was changed | at once |
-//! | written and is still open | when the app commits or responds, or after [`IDLE_TIMEOUT`] without a write |
-//! | created, is still open and exceeds [`MAX_NEW_OPEN_BYTES`], like an upload in progress | only after that timeout, or with a deletion: it may hold the deleted data |
 
+use super::attributes::Accounts;
+use super::index::at_and_below;
 use super::progress::WorkProgress;
 use super::root::Root;
 use super::tree::path_of;
+use super::version::Fingerprint;
 use anyhow::anyhow;
 use nix::errno::Errno;
-use nix::fcntl::OFlag;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::inotify::{AddWatchFlags as Event, InitFlags, Inotify, InotifyEvent, WatchDescriptor};
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::{File, Metadata};
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::sync::atomic::Ordering::Relaxed;
 
-const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_NEW_OPEN_BYTES: u64 = 1 << 20;
 const MOUNTS: &str = "/proc/self/mountinfo";
-const WATCHED: Event = Event::IN_MODIFY
+/// The events that change a directory's entries.
+const STRUCTURAL: Event = Event::IN_MOVE.union(Event::IN_CREATE).union(Event::IN_DELETE);
+const WATCHED: Event = STRUCTURAL
+    .union(Event::IN_MODIFY)
     .union(Event::IN_ATTRIB)
     .union(Event::IN_CLOSE_WRITE)
-    .union(Event::IN_MOVE)
-    .union(Event::IN_CREATE)
-    .union(Event::IN_DELETE)
     .union(Event::from_bits_retain(nix::libc::IN_EXCL_UNLINK));
 /// The most reads of the queue at once, of about 100 events each. More count as an overflow.
 const MAX_READS: usize = 10_000;
 
+/// What may have happened to a file's content, from the least to the most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ContentChange {
+    /// Nothing: it was renamed, or has other attributes.
+    Metadata,
+    /// Only what its fingerprint shows.
+    Scanned,
+    /// It was written, and is still open.
+    Written,
+    /// Anything: it is new, or a writer has closed it.
+    Replaced,
+}
+
 pub(super) struct Watcher {
     inotify: Inotify,
     directories: HashMap<WatchDescriptor, PathBuf>,
-    /// Names to store or delete.
-    pub due: BTreeSet<PathBuf>,
+    /// Names to look at.
+    due: BTreeMap<PathBuf, ContentChange>,
+    /// Names that were looked at, and aren't committed yet.
+    taken: BTreeMap<PathBuf, ContentChange>,
     /// Directories to scan.
     unscanned: BTreeSet<PathBuf>,
-    /// The files that may be open for writing.
-    open: HashMap<PathBuf, OpenFile>,
-    /// Those that have changes, with the time of the last one.
-    written: HashMap<PathBuf, Instant>,
-    /// The cookie of the last rename of an open file.
-    open_rename: Option<u32>,
+    /// Whether names have appeared or disappeared since the last [`Watcher::take`].
+    is_restructured: bool,
+    /// The cookie of the last rename, and what had happened to its file.
+    rename: Option<(u32, ContentChange)>,
     /// Signals changes of mounts, which cause no event.
     mount_table: File,
     mounts: Vec<String>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum OpenFile {
-    /// It hasn't been written, so it may be a link, which is never closed.
-    Created,
-    New,
-    Existing,
 }
 
 /// The mount points below a directory. Empty if they can't be read.
@@ -74,17 +72,39 @@ fn mounts_below(root: &Root) -> Vec<String> {
         .collect()
 }
 
+fn raise(
+    changes: &mut BTreeMap<PathBuf, ContentChange>,
+    name: PathBuf,
+    change: ContentChange,
+) -> ContentChange {
+    let known = changes.entry(name).or_insert(change);
+    *known = change.max(*known);
+    *known
+}
+
 impl Watcher {
+    /// The first [`Watcher::take`] begins to watch, and compares all files with the index.
     pub(super) fn new(root: &Root) -> anyhow::Result<Watcher> {
         let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC).map_err(|error| {
             anyhow!("can't watch files: {error}; raise the sysctl fs.inotify.max_user_instances")
         })?;
-        let (mount_table, mounts) = (File::open(MOUNTS)?, mounts_below(root));
-        let (directories, due, unscanned, open, written, open_rename) = Default::default();
-        Ok(Watcher { inotify, directories, due, unscanned, open, written, open_rename, mount_table, mounts })
+        let (mount_table, mounts, unscanned) =
+            (File::open(MOUNTS)?, mounts_below(root), [PathBuf::new()].into());
+        let (directories, due, taken, is_restructured, rename) = Default::default();
+        Ok(Watcher {
+            inotify,
+            directories,
+            due,
+            taken,
+            unscanned,
+            is_restructured,
+            rename,
+            mount_table,
+            mounts,
+        })
     }
 
-    pub(super) fn watch(&mut self, directory: &File, name: &Path) -> anyhow::Result<()> {
+    fn watch(&mut self, directory: &File, name: &Path) -> anyhow::Result<()> {
         let watch = self.inotify.add_watch(&path_of(directory), WATCHED).map_err(|error| match error {
             Errno::ENOSPC => {
                 anyhow!("too many directories to watch; raise the sysctl fs.inotify.max_user_watches")
@@ -100,35 +120,32 @@ impl Watcher {
         self.unscanned.insert(PathBuf::new());
     }
 
-    /// Empties the queue, without blocking. Returns whether something may have been renamed.
-    pub(super) fn read_events(&mut self, root: &Root) -> bool {
+    pub(super) fn mark(&mut self, name: PathBuf, change: ContentChange) {
+        raise(&mut self.due, name, change);
+    }
+
+    /// Empties the queue, without blocking.
+    pub(super) fn read_events(&mut self, root: &Root) {
         let mut ready = [
             PollFd::new(self.inotify.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.mount_table.as_fd(), PollFlags::POLLPRI),
         ];
         if poll(&mut ready, PollTimeout::ZERO) == Ok(0) {
-            return false;
+            return;
         }
         if ready[1].any() != Some(false)
             && std::mem::replace(&mut self.mounts, mounts_below(root)) != self.mounts
         {
             self.rescan();
         }
-        let mut has_moves = false;
         for _ in 0..MAX_READS {
             match self.inotify.read_events() {
-                Ok(events) => {
-                    has_moves |= events.iter().any(|it| {
-                        it.mask.intersects(Event::IN_MOVE | Event::IN_DELETE | Event::IN_Q_OVERFLOW)
-                    });
-                    events.into_iter().for_each(|event| self.record(root, event));
-                }
-                Err(Errno::EAGAIN) => return has_moves,
+                Ok(events) => events.into_iter().for_each(|event| self.record(root, event)),
+                Err(Errno::EAGAIN) => return,
                 Err(_) => break,
             }
         }
         self.rescan();
-        true
     }
 
     fn record(&mut self, root: &Root, InotifyEvent { wd, mask, cookie, name }: InotifyEvent) {
@@ -138,12 +155,15 @@ impl Watcher {
         if mask.contains(Event::IN_IGNORED) {
             self.directories.remove(&wd);
         }
-        let Some(name) = self.directories.get(&wd).zip(name).map(|(parent, leaf)| parent.join(leaf)) else {
+        let Some(parent) = self.directories.get(&wd).cloned() else { return };
+        // An event without a name is about the directory itself.
+        let name = name.map_or_else(|| parent.clone(), |leaf| parent.join(leaf));
+        if root.rules.exclusion(&root.path, &name).is_some() {
             return;
-        };
-        if let Some(skip) = root.rules.exclusion(&root.path, &name) {
-            let is_gone = mask.intersects(Event::IN_DELETE | Event::IN_MOVED_FROM);
-            return root.rules.record(root.path.join(name), (!is_gone).then_some(skip));
+        }
+        if mask.intersects(STRUCTURAL) {
+            self.is_restructured = true;
+            self.mark(parent, ContentChange::Metadata);
         }
         if mask.contains(Event::IN_ISDIR | Event::IN_MOVED_FROM) {
             // It may have left the directory. Otherwise the scan of its new name watches it again.
@@ -151,89 +171,81 @@ impl Watcher {
                 let _ = self.inotify.rm_watch(watch);
             }
         }
-        if mask.contains(Event::IN_ISDIR) {
+        if mask.contains(Event::IN_ISDIR)
+            && (mask.intersects(STRUCTURAL) || root.rules.has_unreadable(&root.path.join(&name)))
+        {
             self.unscanned.insert(name.clone());
-            self.due.insert(name);
-        } else if mask == Event::IN_CREATE {
-            self.open.insert(name.clone(), OpenFile::Created);
-            self.written.insert(name, Instant::now());
-        } else if mask == Event::IN_MODIFY {
-            let state = self.open.entry(name.clone()).or_insert(OpenFile::Existing);
-            *state = if *state == OpenFile::Created { OpenFile::New } else { *state };
-            self.written.insert(name, Instant::now());
-        } else if mask == Event::IN_ATTRIB && self.open.contains_key(&name) {
-            self.written.insert(name, Instant::now());
-        } else {
-            if self.open.remove(&name).is_some() && mask == Event::IN_MOVED_FROM {
-                self.open_rename = Some(cookie);
-            }
-            if mask == Event::IN_MOVED_TO && self.open_rename == Some(cookie) {
-                self.open.insert(name.clone(), OpenFile::Existing);
-            }
-            self.written.remove(&name);
-            self.due.insert(name);
         }
+        if mask.contains(Event::IN_MOVED_FROM) {
+            let earlier = self.due.get(&name).max(self.taken.get(&name));
+            self.rename = Some((cookie, earlier.copied().unwrap_or(ContentChange::Metadata)));
+        }
+        let change = match self.rename {
+            Some((last, change)) if mask.contains(Event::IN_MOVED_TO) && last == cookie => change,
+            _ if mask.intersects(Event::IN_CREATE | Event::IN_MOVED_TO | Event::IN_CLOSE_WRITE) => {
+                ContentChange::Replaced
+            }
+            _ if mask.contains(Event::IN_MODIFY) => ContentChange::Written,
+            _ => ContentChange::Metadata,
+        };
+        self.mark(name, change);
     }
 
-    /// Takes the open files that have changes, including those that aren't due.
-    pub(super) fn take_written(&mut self) -> Vec<PathBuf> {
-        let has_content = |name: &PathBuf, _: &mut Instant| self.open.get(name) != Some(&OpenFile::Created);
-        self.written.extract_if(has_content).map(|(name, _)| name).collect()
-    }
-
-    pub(super) fn is_open(&self, name: &Path) -> bool {
-        self.open.contains_key(name)
-    }
-
-    /// Whether nothing can be due.
+    /// Whether nothing is due.
     pub(super) fn is_idle(&self) -> bool {
-        self.due.is_empty() && self.unscanned.is_empty() && self.written.is_empty()
+        self.due.is_empty() && self.unscanned.is_empty()
     }
 
-    /// Adds the scans' results and the open files to `due`. `is_barrier` means that the app waits.
-    pub(super) fn collect(
+    /// The number of files that were changed since they were last taken; `None` if any name may have appeared or gone.
+    pub(super) fn changed_in_place(&self) -> Option<usize> {
+        (!self.is_restructured && self.unscanned.is_empty()).then_some(self.due.len())
+    }
+
+    /// Scans what has to be scanned, and returns the due names with all that has happened to them since the last commit.
+    pub(super) fn take(
         &mut self,
         root: &Root,
-        is_barrier: bool,
+        accounts: &mut Accounts,
         progress: &WorkProgress,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Vec<(PathBuf, ContentChange)>> {
         if !self.unscanned.is_empty() {
             root.rules.forget_missing();
         }
         while let Some(top) = self.unscanned.first().cloned() {
-            let mut indexed = root.index.below(&top);
-            for (name, fingerprint) in
-                root.scan(&top, &mut |directory, name| self.watch(directory, name), progress)?
-            {
-                if indexed.remove(&name).is_none_or(|file| file.fingerprint != fingerprint) {
-                    self.due.insert(name.into());
-                }
-            }
-            self.due.extend(indexed.into_keys().map(PathBuf::from));
+            let mut due: HashSet<PathBuf> =
+                root.index.names_at(&top).into_iter().chain([top.clone()]).collect();
+            let mut visit = |name: PathBuf, found: Option<&Metadata>| {
+                match (root.index.get(&name), found) {
+                    (Some(indexed), Some(found))
+                        if indexed.fingerprint == Fingerprint::of(found)
+                            && accounts.has(found, &indexed.file.attributes)? =>
+                    {
+                        due.remove(&name)
+                    }
+                    _ => {
+                        progress
+                            .found_bytes
+                            .fetch_add(found.map_or(0, |it| Fingerprint::of(it).size), Relaxed);
+                        due.insert(name)
+                    }
+                };
+                progress.advance()
+            };
+            root.scan(&top, &mut |directory, name| self.watch(directory, name), &mut visit)?;
+            due.extend(at_and_below(&self.taken, &top).map(|(name, _)| name.clone()));
+            due.into_iter().for_each(|name| self.mark(name, ContentChange::Scanned));
             while self.unscanned.first().is_some_and(|next| next.starts_with(&top)) {
                 self.unscanned.pop_first();
             }
         }
-        let is_due = |name: &PathBuf, written_at: &mut Instant| {
-            let metadata = root.tree.resolve(name, OFlag::O_PATH).and_then(|file| file.metadata()).ok();
-            // Only a write gives a file equal times; making a link or setting its time doesn't.
-            let is_written = |it: &Metadata| {
-                it.is_file() && (it.mtime(), it.mtime_nsec()) == (it.ctime(), it.ctime_nsec())
-            };
-            let size = metadata.filter(is_written).map(|it| it.len());
-            let state = self.open.get(name).copied();
-            if state == Some(OpenFile::Created) && size != Some(0) {
-                self.open.remove(name);
-                return true;
-            }
-            let Some(size) = size else { return true };
-            if written_at.elapsed() >= IDLE_TIMEOUT {
-                self.open.insert(name.clone(), OpenFile::Existing);
-                return true;
-            }
-            is_barrier && (state != Some(OpenFile::New) || size <= MAX_NEW_OPEN_BYTES)
-        };
-        self.due.extend(self.written.extract_if(is_due).map(|(name, _)| name));
-        Ok(())
+        self.is_restructured = false;
+        let due = std::mem::take(&mut self.due).into_iter();
+        Ok(due.map(|(name, change)| (name.clone(), raise(&mut self.taken, name, change))).collect())
+    }
+
+    /// Forgets the taken names if they are committed. Otherwise they are due again.
+    pub(super) fn settle(&mut self, is_committed: bool) {
+        let taken = std::mem::take(&mut self.taken).into_iter().filter(|_| !is_committed);
+        taken.for_each(|(name, change)| self.mark(name, change));
     }
 }

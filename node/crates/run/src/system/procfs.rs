@@ -1,8 +1,11 @@
 //! Processes and their open files, from `/proc`.
 
+use nix::libc;
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fmt;
 use std::fs::Metadata;
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -69,6 +72,51 @@ pub(crate) fn with_descendants(of: &[u32]) -> Vec<u32> {
         all.extend(children(parent));
     }
     all
+}
+
+/// This process's descendants.
+fn descendants() -> Vec<u32> {
+    with_descendants(&children(std::process::id()))
+}
+
+/// A descriptor that is open for writing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct WriteDescriptor {
+    /// Whether it has `O_APPEND`.
+    pub appends: bool,
+    pub offset: u64,
+}
+
+/// The descriptors through which this process's descendants can write a file.
+pub(crate) fn write_descriptors(file: &Metadata) -> Vec<WriteDescriptor> {
+    let read = |(pid, link): (u32, PathBuf)| {
+        link.metadata().ok().filter(|found| is_same(found, file))?;
+        let text =
+            std::fs::read_to_string(format!("/proc/{pid}/fdinfo/{}", link.file_name()?.display())).ok()?;
+        let field = |name| text.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+        let (flags, offset) = (i32::from_str_radix(field("flags:")?, 8).ok()?, field("pos:")?.parse().ok()?);
+        let appends = flags & libc::O_APPEND != 0;
+        (flags & libc::O_ACCMODE != libc::O_RDONLY).then_some(WriteDescriptor { appends, offset })
+    };
+    let links = descendants().into_iter().flat_map(|pid| descriptors(pid).map(move |link| (pid, link)));
+    links.filter_map(read).collect()
+}
+
+/// The files that this process's descendants have mapped so that writes to memory change them.
+pub(crate) fn writable_mappings() -> BTreeSet<PathBuf> {
+    let mut files = BTreeSet::new();
+    for pid in descendants() {
+        // The process may have ended.
+        let maps = std::fs::read(format!("/proc/{pid}/maps")).unwrap_or_default();
+        for line in maps.split(|byte| *byte == b'\n') {
+            // The fields are the addresses, permissions, offset, device, inode and path.
+            let fields: Vec<_> = line.splitn(6, |byte| *byte == b' ').collect();
+            if let [_, [_, b'w', _, b's'], _, _, _, path] = fields[..] {
+                files.insert(OsStr::from_bytes(path.trim_ascii_start()).into());
+            }
+        }
+    }
+    files
 }
 
 /// The database files in `directory` that a process has open with at least the access in `mode`, such as `0o400` to read.

@@ -400,6 +400,10 @@ fn check_apps(apps: &[AppStatus], members: &[Member], findings: &mut Vec<Finding
             let problem = files.item.problem.as_ref();
             findings
                 .extend(problem.map(|why| fault(&format!("has a fault in its files on node {node}: {why}"))));
+            findings.extend(files.item.skipped.first().map(|file| {
+                fault(&format!("has skipped the file {}, which is {}", printable(&file.path), file.reason))
+                    .advise("Fix that, or add --ignore if the file needn't fail over")
+            }));
         }
     }
 }

@@ -52,6 +52,8 @@ pub(crate) struct AppDirectory {
     blocked: Mutex<Vec<PathBuf>>,
     /// Paths below the root that are not managed: the node's directory, and the files of `--db`.
     excluded: Vec<PathBuf>,
+    /// The directories of `--files`.
+    files: Vec<PathBuf>,
     databases: Databases,
     links: Mutex<Links>,
 }
@@ -90,9 +92,9 @@ impl AppDirectory {
         );
         let excluded = args.db.iter().filter_map(|file| locate(file)).chain([data_dir.clone()]).collect();
         let (ignored, databases) = (Ignored::new(&args.ignore)?, Databases::new(&data_dir)?);
-        let links = Mutex::default();
-        let directory =
-            AppDirectory { root, name, ignored, blocked: Mutex::default(), excluded, databases, links };
+        let files = args.files.iter().map(|directory| directory.canonicalize()).collect::<io::Result<_>>()?;
+        let (links, blocked) = Default::default();
+        let directory = AppDirectory { root, name, ignored, blocked, excluded, files, databases, links };
         if args.eject && !may_share {
             directory.check_name()?;
         }

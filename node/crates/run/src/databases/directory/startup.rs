@@ -25,11 +25,17 @@ impl AppDirectory {
         }
         let mut links = lock(&self.links);
         self.settle_interrupted_rename(&catalog);
-        let mut files = Vec::new();
+        let (mut files, listed) = (Vec::new(), catalog.layout()?);
+        // After the first import, such a file may be a user's upload. It is imported if SQLite opens it to write.
+        let is_upload = |path: &Path| {
+            self.files.iter().any(|directory| path.starts_with(directory))
+                && !listed.is_empty()
+                && !listed.contains_key(self.relative(path))
+        };
         for entry in self.walk(&self.root) {
             let (path, is_link) = entry.map(|entry| (entry.path().to_owned(), entry.path_is_symlink()))?;
             match is_link.then(|| follow(&path)) {
-                None if has_sqlite_header(&path) => files.push(path),
+                None if !is_upload(&path) && has_sqlite_header(&path) => files.push(path),
                 Some(Ok(AppPath::Interrupted { link, .. })) if link == path => {
                     roll_back(&path)?;
                     files.push(path);

@@ -1,0 +1,340 @@
+//! Takes a *cut*: the state of the changed files at one instant, without stopping the app.
+//!
+//! The changed names are opened and their sizes noted, until no event intervenes. That is quick, as only small files are
+//! read meanwhile. The others are then read through their descriptors, up to those sizes. So an index never names a file
+//! that the cut lacks, however long storing takes. Only an overwrite in place can be newer than the cut; then the cut is
+//! taken again.
+//!
+//! inotify gives no offsets, so a written file is read again, and the blocks that differ are stored. That is too slow for
+//! a large file that stays open, and [only its end is read](Appended) if its writers append.
+
+use super::attributes::Accounts;
+use super::chunks::FileExtent;
+use super::index::Indexed;
+use super::root::{Found, LocalFile, Root};
+use super::rules::Skip;
+use super::transaction::FileTransaction;
+use super::version::{BLOCK_BYTES, FileAttributes, FileContent, Fingerprint, NANOS_PER_SECOND, sha256};
+use super::watcher::{ContentChange, Watcher};
+use crate::system::procfs::write_descriptors;
+use anyhow::{Context as _, bail};
+use nix::time::ClockId;
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::Relaxed;
+
+/// A file of up to this size is read when it is opened.
+const SMALL_FILE_BYTES: u64 = 32 << 10;
+/// With this many open files, they are read before the cut is complete.
+const MAX_OPEN_FILES: usize = 128;
+/// After this many rounds, several files that keep being written don't prevent a cut.
+const MAX_QUIET_ROUNDS: usize = 64;
+const MAX_ROUNDS: usize = 10_000;
+/// How often a cut is taken while files are overwritten. The last copy is stored, until the next event.
+const MAX_ATTEMPTS: usize = 3;
+/// The sizes from which [`Appended::Certainly`] and [`Appended::Probably`] apply.
+const MIN_APPENDED_BYTES: u64 = 1 << 20;
+const MIN_SEQUENTIAL_BYTES: u64 = 16 << 20;
+/// The last block is stored anew once appends have given it this many extents.
+const MAX_TAIL_EXTENTS: usize = 64;
+
+/// What a name is in a cut.
+pub(super) enum Sighting {
+    Absent,
+    /// It is skipped, but its stored version may still be right.
+    Hidden,
+    Present(Box<SeenFile>),
+}
+
+pub(super) struct SeenFile {
+    pub fingerprint: Fingerprint,
+    pub attributes: FileAttributes,
+    pub content: FileContent,
+    pub extents: SeenExtents,
+    /// Whether to look at it once more: a write in this tick of the clock, or through another link, might be missed.
+    pub is_unsettled: bool,
+}
+
+pub(super) enum SeenExtents {
+    /// Those of this node.
+    Stored(i64),
+    New(Vec<FileExtent>),
+}
+
+/// An open file, whose content is yet to be stored.
+struct Unread {
+    file: Box<LocalFile>,
+    change: ContentChange,
+    /// The content of a small file.
+    bytes: Option<Vec<u8>>,
+    /// What the index has of this inode.
+    base: Option<Indexed>,
+}
+
+/// Whether a file that has grown is unchanged up to its stored size.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Appended {
+    /// All its writers have `O_APPEND`.
+    Certainly,
+    /// They are all at its end, as in an upload. It is read again when it is closed, or written without growing.
+    Probably,
+    Unknown,
+}
+
+/// The cut of one directory.
+pub(super) struct Cut<'a> {
+    pub root: &'a Root,
+    pub watcher: &'a mut Watcher,
+    pub seen: BTreeMap<PathBuf, Sighting>,
+    unread: BTreeMap<PathBuf, Unread>,
+}
+
+/// Takes the cut of all directories, and stages its chunks.
+pub(super) fn take(cuts: &mut [Cut<'_>], transaction: &mut FileTransaction<'_>) -> anyhow::Result<()> {
+    let accounts = &mut Accounts::new();
+    for _ in 0..MAX_ATTEMPTS {
+        for round in 0.. {
+            cuts.iter_mut().for_each(|cut| cut.watcher.read_events(cut.root));
+            let changed: Option<usize> = cuts.iter().map(|cut| cut.watcher.changed_in_place()).sum();
+            match changed {
+                // One file was seen at some instant, at which the others had their state too.
+                Some(count) if round > 0 && count <= 1 || round > MAX_QUIET_ROUNDS => break,
+                _ if round > MAX_ROUNDS => {
+                    bail!("files are created or renamed faster than they can be stored")
+                }
+                _ => cuts.iter_mut().try_for_each(|cut| cut.look(accounts, transaction))?,
+            }
+        }
+        let mut is_overwritten = false;
+        for cut in &mut *cuts {
+            is_overwritten |= cut.read_open_files(transaction)?;
+        }
+        if !is_overwritten {
+            break;
+        }
+        transaction.list_staged()?;
+    }
+    Ok(())
+}
+
+/// Whether a further write might get the same time: the clock of files advances in ticks.
+fn is_in_current_tick(file: Fingerprint) -> nix::Result<bool> {
+    let now = ClockId::CLOCK_REALTIME_COARSE.now()?;
+    let age =
+        file.changed.map(|changed| (now.tv_sec() * NANOS_PER_SECOND + now.tv_nsec()).saturating_sub(changed));
+    // A time that is far ahead has come from another clock.
+    Ok(age.is_some_and(|age| (-NANOS_PER_SECOND..=0).contains(&age)))
+}
+
+impl<'a> Cut<'a> {
+    pub(super) fn new(root: &'a Root, watcher: &'a mut Watcher) -> Cut<'a> {
+        Cut { root, watcher, seen: BTreeMap::new(), unread: BTreeMap::new() }
+    }
+
+    /// Looks at the names that are due.
+    fn look(&mut self, accounts: &mut Accounts, transaction: &mut FileTransaction<'_>) -> anyhow::Result<()> {
+        let mut due = self.watcher.take(self.root, accounts, transaction.progress)?;
+        due.reverse();
+        while let Some((name, change)) = due.pop() {
+            transaction.progress.advance()?;
+            self.unread.remove(&name);
+            let sighting = match self.root.inspect(&name).with_context(|| self.shown(&name))? {
+                Found::Missing | Found::Skipped(Skip::Special | Skip::Socket | Skip::DatabaseLink) => {
+                    Sighting::Absent
+                }
+                Found::Skipped(_) => Sighting::Hidden,
+                Found::Present(file) => {
+                    let others = self.outdated_links(&name, &file, accounts)?;
+                    due.extend(others.into_iter().map(|name| (name, ContentChange::Scanned)));
+                    let seen = self
+                        .look_at_file(&name, file, change, accounts)
+                        .with_context(|| self.shown(&name))?;
+                    Sighting::Present(Box::new(seen))
+                }
+            };
+            // Its earlier content may have been staged.
+            if self.seen.insert(name, sighting).is_some() {
+                transaction.list_staged()?;
+            }
+            if self.unread.len() >= MAX_OPEN_FILES {
+                self.read_open_files(transaction)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The other hard links of a file that has changed. They get no event.
+    fn outdated_links(
+        &self,
+        name: &Path,
+        file: &LocalFile,
+        accounts: &mut Accounts,
+    ) -> anyhow::Result<Vec<PathBuf>> {
+        if file.metadata.is_dir() || file.metadata.nlink() < 2 {
+            return Ok(Vec::new());
+        }
+        let (now, mut outdated) = (Fingerprint::of(&file.metadata), Vec::new());
+        for other in self.root.index.names_of(now.inode) {
+            if let Some(indexed) =
+                self.root.index.get(&other).filter(|_| other != name && !self.seen.contains_key(&other))
+                && !(indexed.fingerprint.has_same_data(now)
+                    && accounts.has(&file.metadata, &indexed.file.attributes)?)
+            {
+                outdated.push(other);
+            }
+        }
+        Ok(outdated)
+    }
+
+    fn look_at_file(
+        &mut self,
+        name: &Path,
+        file: Box<LocalFile>,
+        change: ContentChange,
+        accounts: &mut Accounts,
+    ) -> anyhow::Result<SeenFile> {
+        let (index, now) = (&self.root.index, Fingerprint::of(&file.metadata));
+        let mut attributes = accounts.attributes(&file.metadata)?;
+        let is_base = |it: &Indexed| {
+            it.fingerprint.inode == now.inode && it.file.attributes.kind() == attributes.kind()
+        };
+        let renamed = || index.names_of(now.inode).iter().filter_map(|name| index.get(name)).find(is_base);
+        let base = index.get(name).filter(is_base).or_else(renamed);
+        // Another machine may have other names for the same accounts.
+        if let Some(base) = &base
+            && accounts.has(&file.metadata, &base.file.attributes)?
+        {
+            attributes = base.file.attributes.clone();
+        }
+        let is_racy = !attributes.is_dir() && is_in_current_tick(now)?;
+        let mut seen = SeenFile {
+            fingerprint: Fingerprint { changed: now.changed.filter(|_| !is_racy), ..now },
+            attributes,
+            content: FileContent::new(0, &[]),
+            extents: SeenExtents::New(Vec::new()),
+            is_unsettled: is_racy,
+        };
+        let is_unchanged = |base: &&Indexed| match change {
+            ContentChange::Metadata => base.fingerprint.has_same_data(now),
+            ContentChange::Scanned => base.fingerprint == now,
+            ContentChange::Written | ContentChange::Replaced => false,
+        };
+        if let Some(base) = base.as_ref().filter(is_unchanged) {
+            (seen.content, seen.extents) = (base.file.content, SeenExtents::Stored(base.file.id));
+        } else if now.size > 0 {
+            seen.is_unsettled |= file.metadata.nlink() > 1;
+            let bytes = (now.size <= SMALL_FILE_BYTES).then(|| file.block(0)).transpose()?;
+            self.unread.insert(name.to_owned(), Unread { file, change, bytes, base });
+        }
+        Ok(seen)
+    }
+
+    /// Stages the content of the open files. Returns whether any was overwritten meanwhile.
+    fn read_open_files(&mut self, transaction: &mut FileTransaction<'_>) -> anyhow::Result<bool> {
+        let mut is_overwritten = false;
+        for (name, unread) in std::mem::take(&mut self.unread) {
+            let shown = self.shown(&name);
+            let Some(Sighting::Present(seen)) = self.seen.get_mut(&name) else { continue };
+            unread.stage(seen, transaction).context(shown)?;
+            let (before, after) =
+                (Fingerprint::of(&unread.file.metadata), Fingerprint::of(&unread.file.handle.metadata()?));
+            let has_changed =
+                unread.bytes.is_none() && !before.has_same_data(after) && after.size <= before.size;
+            if has_changed || seen.content.size < before.size {
+                seen.fingerprint = before.unverified();
+                self.watcher.mark(name, ContentChange::Replaced);
+                is_overwritten = true;
+            }
+        }
+        Ok(is_overwritten)
+    }
+
+    fn shown(&self, name: &Path) -> String {
+        self.root.path.join(name).display().to_string()
+    }
+}
+
+impl Unread {
+    /// Stages the blocks that the database lacks, and completes `seen`.
+    fn stage(&self, seen: &mut SeenFile, transaction: &mut FileTransaction<'_>) -> anyhow::Result<()> {
+        let old =
+            self.base.as_ref().map_or(Ok(Vec::new()), |base| transaction.table.extents(base.file.id, 0))?;
+        let full_blocks = old.iter().take_while(|extent| extent.size == BLOCK_BYTES).count();
+        let appended = self.appended(&old[..full_blocks])?;
+        let mut extents =
+            if appended == Appended::Unknown { Vec::new() } else { old[..full_blocks].to_vec() };
+        let mut hashes: Vec<_> = extents.iter().map(|extent| extent.hash).collect();
+        let mut start = hashes.len() as u64 * BLOCK_BYTES;
+        while start < self.file.size() && start.is_multiple_of(BLOCK_BYTES) {
+            transaction.progress.advance()?;
+            let block = self.bytes.clone().map_or_else(|| self.file.block(start), Ok)?;
+            if block.is_empty() {
+                break;
+            }
+            let whole = FileExtent { start, size: block.len() as u64, hash: sha256(&block) };
+            let stored = &old[old.partition_point(|extent| extent.start < start)..];
+            let kept = unchanged_prefix(stored, &whole, &block);
+            let size: u64 = kept.iter().map(|extent| extent.size).sum();
+            extents.extend(kept);
+            if let Some(rest) = block.get(size as usize..).filter(|rest| !rest.is_empty()) {
+                let hash = if size == 0 { whole.hash } else { sha256(rest) };
+                transaction.stage(hash, rest)?;
+                extents.push(FileExtent { start: start + size, size: whole.size - size, hash });
+            }
+            transaction.progress.read_bytes.fetch_add(whole.size, Relaxed);
+            hashes.push(whole.hash);
+            start += whole.size;
+        }
+        (seen.content, seen.extents) = (FileContent::new(start, &hashes), SeenExtents::New(extents));
+        let was_verified = self.base.as_ref().is_some_and(|base| base.fingerprint.size > 0);
+        if appended == Appended::Probably || appended == Appended::Certainly && !was_verified {
+            (seen.fingerprint, seen.is_unsettled) = (seen.fingerprint.unverified(), false);
+        }
+        Ok(())
+    }
+
+    /// `blocks` are the full blocks that are stored.
+    fn appended(&self, blocks: &[FileExtent]) -> std::io::Result<Appended> {
+        let stored = self.base.as_ref().map_or(0, |base| base.file.content.size);
+        if !matches!(self.change, ContentChange::Metadata | ContentChange::Written)
+            || !(MIN_APPENDED_BYTES..self.file.size()).contains(&stored)
+        {
+            return Ok(Appended::Unknown);
+        }
+        let writers = write_descriptors(&self.file.metadata);
+        let appended = match &writers[..] {
+            [] => return Ok(Appended::Unknown),
+            all if all.iter().all(|writer| writer.appends) => Appended::Certainly,
+            all if stored >= MIN_SEQUENTIAL_BYTES
+                && all.iter().all(|it| it.appends || it.offset >= stored) =>
+            {
+                Appended::Probably
+            }
+            _ => return Ok(Appended::Unknown),
+        };
+        // It may have been truncated and written anew, or have a header that changes.
+        for extent in blocks.first().into_iter().chain(blocks.last()) {
+            if sha256(&self.file.block(extent.start)?) != extent.hash {
+                return Ok(Appended::Unknown);
+            }
+        }
+        Ok(appended)
+    }
+}
+
+/// Those of the `stored` extents with which a block still begins. A full block is never in pieces.
+fn unchanged_prefix<'a>(stored: &'a [FileExtent], whole: &FileExtent, block: &[u8]) -> &'a [FileExtent] {
+    if stored.first() == Some(whole) {
+        return &stored[..1];
+    }
+    let mut next = whole.start;
+    let is_unchanged = |extent: &&FileExtent| {
+        let offset = (next - whole.start) as usize;
+        let bytes = block.get(offset..offset + extent.size as usize).filter(|_| extent.start == next);
+        next += extent.size;
+        whole.size < BLOCK_BYTES && bytes.is_some_and(|bytes| sha256(bytes) == extent.hash)
+    };
+    let count = stored.iter().take_while(is_unchanged).count();
+    &stored[..if count < MAX_TAIL_EXTENTS { count } else { 0 }]
+}

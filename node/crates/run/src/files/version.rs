@@ -1,0 +1,110 @@
+//! What is replicated of a file, and how a machine recognizes that in its own.
+
+use nix::libc::{S_IFDIR, S_IFMT, S_IFREG};
+use ring::digest::{SHA256, digest};
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt as _;
+
+/// Content is stored in blocks of this size.
+pub(super) const BLOCK_BYTES: u64 = 256 << 10;
+pub(super) const NANOS_PER_SECOND: i64 = 1_000_000_000;
+
+pub(super) type Sha256 = [u8; 32];
+
+pub(super) fn sha256(data: &[u8]) -> Sha256 {
+    let mut hash = Sha256::default();
+    hash.copy_from_slice(digest(&SHA256, data).as_ref());
+    hash
+}
+
+/// Identifies a file's bytes, or a link's target. A directory has none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct FileContent {
+    pub size: u64,
+    /// The hash of the only block, or of the blocks' hashes. From format 1, always that of the bytes.
+    pub hash: Sha256,
+}
+
+impl FileContent {
+    pub(super) fn new(size: u64, blocks: &[Sha256]) -> FileContent {
+        FileContent { size, hash: if let [only] = blocks { *only } else { sha256(blocks.as_flattened()) } }
+    }
+}
+
+/// A user and a group. Each is `NAME:ID`, or empty for that of the `quire run` on any machine.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct FileOwner {
+    pub user: String,
+    pub group: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct FileAttributes {
+    /// The type and the permissions, as in `st_mode`.
+    pub mode: u32,
+    /// Format 1 has none.
+    pub owner: Option<FileOwner>,
+    /// In nanoseconds since 1970.
+    pub modified: i64,
+}
+
+/// A row of `nodes`, without its name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct StoredFile {
+    pub id: i64,
+    /// The last change of the row.
+    pub seq: i64,
+    pub attributes: FileAttributes,
+    pub content: FileContent,
+}
+
+impl FileAttributes {
+    pub(super) fn kind(&self) -> u32 {
+        self.mode & S_IFMT
+    }
+
+    pub(super) fn is_dir(&self) -> bool {
+        self.kind() == S_IFDIR
+    }
+
+    pub(super) fn is_regular(&self) -> bool {
+        self.kind() == S_IFREG
+    }
+}
+
+/// The part of a mode that is replicated. No stored program becomes set-user-ID or set-group-ID.
+pub(super) fn replicated_mode(mode: u32) -> u32 {
+    mode & (S_IFMT | if mode & S_IFMT == S_IFDIR { 0o7777 } else { 0o777 })
+}
+
+/// Metadata that changes whenever a file's content does. The default matches no file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Fingerprint {
+    pub inode: u64,
+    pub size: u64,
+    pub modified: i64,
+    /// The time of the last status change; `None` if a further write might have had the same.
+    pub changed: Option<i64>,
+}
+
+impl Fingerprint {
+    pub(super) fn of(file: &Metadata) -> Fingerprint {
+        let nanos = |seconds: i64, nanos| seconds.saturating_mul(NANOS_PER_SECOND).saturating_add(nanos);
+        Fingerprint {
+            inode: file.ino(),
+            size: if file.is_dir() { 0 } else { file.len() },
+            modified: nanos(file.mtime(), file.mtime_nsec()),
+            changed: Some(nanos(file.ctime(), file.ctime_nsec())),
+        }
+    }
+
+    /// Whether the file has at most been renamed, or has got another mode or owner.
+    pub(super) fn has_same_data(self, other: Fingerprint) -> bool {
+        Fingerprint { changed: other.changed, ..self } == other
+    }
+
+    /// Keeps only the file's identity, so that its content is read again.
+    pub(super) fn unverified(self) -> Fingerprint {
+        Fingerprint { inode: self.inode, ..Fingerprint::default() }
+    }
+}
