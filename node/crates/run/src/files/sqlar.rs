@@ -1,7 +1,7 @@
 //! Makes a backup of an app's files a SQLite archive, which `sqlite3 BACKUP -Ax` extracts.
 //!
 //! That needs a table of whole files. So each file of up to 100 MiB moves from its chunks into `sqlar`, as a
-//! [member](super::chunks). The backup stays complete and in format 2, and doesn't grow unless files share content.
+//! member. The backup stays complete and in format 2, and doesn't grow unless files share content.
 
 use super::legacy::{MAX_FILE_BYTES, member_name};
 use super::progress::WorkProgress;
