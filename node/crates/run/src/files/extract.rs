@@ -2,6 +2,7 @@
 //! that it needs, through this machine's node.
 
 use super::attributes::Accounts;
+use super::index::at_and_below;
 use super::progress::WorkProgress;
 use super::table::FileTable;
 use super::tree::{self, TEMPORARY_NAME, Tree};
@@ -17,14 +18,14 @@ use quire_node_util::user_files;
 use quire_vfs::gate::historical::HistoricalGate;
 use quire_vfs::shim::vfs::SOCKET;
 use rusqlite::{Connection, OpenFlags};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 
 /// The files that an app had at and below a path.
 pub struct Extraction {
     table: FileTable,
-    /// The path below their `--files` directory.
+    /// The path below their `--files` directory, and all files of that directory.
     below: PathBuf,
     files: BTreeMap<PathBuf, StoredFile>,
 }
@@ -47,12 +48,10 @@ impl Extraction {
     /// Finds them in a backup.
     pub fn from_backup(backup: &Path, path: &Path) -> anyhow::Result<Extraction> {
         let open = || {
-            ensure!(
-                has_sqlite_header(&backup.canonicalize()?),
-                "this is not an uncompressed SQLite database"
-            );
+            let file = backup.canonicalize()?;
+            ensure!(has_sqlite_header(&file), "this is not an uncompressed SQLite database");
             // Otherwise SQLite would leave a WAL beside a backup, or fail in a read-only directory.
-            let uri = format!("file:{}?immutable=1", uri_path(&backup.canonicalize()?));
+            let uri = format!("file:{}?immutable=1", uri_path(&file));
             let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
             FileTable::new(Connection::open_with_flags(uri, flags)?, false)?.context("the database is empty")
         };
@@ -72,8 +71,12 @@ impl Extraction {
             labels.join(", ")
         );
         let mut files = table.files(&label)?;
-        files.retain(|name, _| name.starts_with(&below) && name.parent().is_some());
-        ensure!(!files.is_empty(), "there was no file {} at that time", path.display());
+        files.remove(Path::new(""));
+        ensure!(
+            at_and_below(&files, &below).next().is_some(),
+            "there was no file {} at that time",
+            path.display()
+        );
         Ok(Extraction { table, below, files })
     }
 
@@ -86,8 +89,12 @@ impl Extraction {
         };
         std::fs::create_dir_all(parent).with_context(|| parent.display().to_string())?;
         let (tree, accounts) = (Tree::open(parent)?, &mut Accounts::new());
-        let (mut extracted, mut directories, mut last_database) = (Extracted::default(), Vec::new(), None);
-        for (name, file) in &self.files {
+        let (mut extracted, mut directories, mut journals) =
+            (Extracted::default(), Vec::new(), HashSet::new());
+        for (name, file) in at_and_below(&self.files, &self.below) {
+            if journals.contains(name) {
+                continue;
+            }
             let target: PathBuf =
                 leaf.components().chain(name.strip_prefix(&self.below)?.components()).collect();
             let mut write = || {
@@ -100,20 +107,22 @@ impl Extraction {
                 } else if !force && user_files::find(&entry.path)?.is_some() {
                     extracted.existing.push(parent.join(&target));
                 } else {
-                    // A database's journals follow it closely.
-                    let is_own_journal = |database: &PathBuf| {
-                        user_files::JOURNAL_SUFFIXES.iter().any(|suffix| beside(database, suffix) == target)
-                    };
                     ensure!(
-                        !user_files::is_journal(&entry.path)
-                            || last_database.as_ref().is_some_and(is_own_journal),
+                        !user_files::is_journal(&entry.path),
                         "this is part of a database; name another file"
                     );
                     self.write_file(&entry.path, file, force, accounts)?;
-                    if has_sqlite_header(&entry.path) {
-                        last_database = Some(target.clone());
-                    }
                     extracted.written += 1;
+                    // A database is incomplete without its journals.
+                    let is_database = has_sqlite_header(&entry.path);
+                    for suffix in user_files::JOURNAL_SUFFIXES.iter().filter(|_| is_database) {
+                        let name = beside(name, suffix);
+                        if let Some(journal) = self.files.get(&name).filter(|it| it.attributes.is_regular()) {
+                            self.write_file(&beside(&entry.path, suffix), journal, force, accounts)?;
+                            extracted.written += 1;
+                            journals.insert(name);
+                        }
+                    }
                 }
                 anyhow::Ok(())
             };

@@ -432,6 +432,25 @@ fn an_extraction_replaces_no_link_and_keeps_no_wal() {
     );
 }
 
+/// Regression: a single database lacked its WAL, and a name between the two ended the extraction of a directory.
+#[test]
+fn a_database_is_extracted_with_its_wal() {
+    let mut pair = Pair::new();
+    let app = Connection::open(pair.path("w.db")).unwrap();
+    app.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE t(x); INSERT INTO t VALUES (1)").unwrap();
+    fs::copy(pair.path("w.db"), pair.path("w.db-backup")).unwrap();
+    pair.flush();
+    let path = |name| pair.dir.path().join(name);
+    for (stored, to, database) in [("uploads/w.db", "one.db", "one.db"), ("uploads", "all", "all/w.db")] {
+        let extraction = Extraction::from_backup(&path("files.db"), Path::new(stored)).unwrap();
+        assert!(extraction.write(&path(to), false).unwrap().existing.is_empty());
+        assert_eq!(
+            Connection::open(path(database)).unwrap().query_one("SELECT x FROM t", [], |row| row.get(0)),
+            Ok(1)
+        );
+    }
+}
+
 #[test]
 fn format_1_is_read_and_converted() {
     let dir = tempfile::tempdir().unwrap();
