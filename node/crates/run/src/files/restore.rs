@@ -28,7 +28,7 @@ use quire_node_util::user_files;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::{DirBuilder, File, Metadata};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 pub(super) struct Restore<'a> {
@@ -326,10 +326,7 @@ impl<'a> Restore<'a> {
             .remove(&file.id)
             .and_then(|seq| Some((seq, open_to_update(&temporary).ok()?)))
         {
-            Some((seq, new)) => {
-                self.table.read(file, seq, self.progress, |offset, bytes| new.write_all_at(bytes, offset))?;
-                new.set_len(file.content.size).map(|()| new)?
-            }
+            Some((seq, new)) => tree::update(&new, file, seq, self.table, self.progress).map(|()| new)?,
             None => {
                 user_files::remove(&temporary)?;
                 tree::create(&temporary, file, self.table, self.progress)?

@@ -306,6 +306,17 @@ fn all_hard_links_of_a_file_change() {
     assert_eq!(fs::read(pair.standby.path.join("b")).unwrap(), b"the second");
 }
 
+/// Regression: a standby filled the hole of a file that had grown.
+#[test]
+fn a_hole_takes_no_space_on_a_standby() {
+    let mut pair = Pair::new();
+    fs::write(pair.path("f"), "data").unwrap();
+    pair.check(&"the file");
+    File::options().write(true).open(pair.path("f")).unwrap().set_len(32 * BLOCK_BYTES).unwrap();
+    pair.check(&"the hole");
+    assert!(pair.standby.path.join("f").metadata().unwrap().blocks() * 512 <= 4 * BLOCK_BYTES);
+}
+
 #[test]
 fn deleted_files_give_their_space_back() {
     let (mut pair, rng) = (Pair::new(), &mut Rng::new(seed()));

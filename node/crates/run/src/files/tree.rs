@@ -46,15 +46,25 @@ pub(super) fn create(
     }
     ensure!(file.attributes.is_regular(), "its stored mode is invalid");
     let new = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-    // Blocks of zeros become holes, as they may be in the original.
-    let write =
-        |offset, bytes: &[u8]| match bytes.first() == Some(&0) && bytes[1..] == bytes[..bytes.len() - 1] {
-            true => Ok(()),
-            false => new.write_all_at(bytes, offset),
-        };
-    table.read(file, 0, progress, write)?;
-    new.set_len(file.content.size)?;
+    update(&new, file, 0, table, progress)?;
     Ok(new)
+}
+
+/// Gives a file that is complete as of the change `seq` a stored file's content.
+pub(super) fn update(
+    to: &File,
+    file: &StoredFile,
+    seq: i64,
+    table: &FileTable,
+    progress: &WorkProgress,
+) -> anyhow::Result<()> {
+    let end = to.metadata()?.len();
+    table.read(file, seq, progress, |offset, bytes| {
+        // New blocks of zeros become holes, as they may be in the original.
+        let is_hole = offset >= end && bytes.first() == Some(&0) && bytes[1..] == bytes[..bytes.len() - 1];
+        if is_hole { Ok(()) } else { to.write_all_at(bytes, offset) }
+    })?;
+    Ok(to.set_len(file.content.size)?)
 }
 
 #[derive(Debug)]
