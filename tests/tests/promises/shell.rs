@@ -242,6 +242,10 @@ fn a_script_writes_nothing_that_relies_on_a_failed_statement() {
             Input::Pipe,
         ),
         ("UPDATE t SET id = id;\nSELECT changes();", Input::Pipe),
+        (
+            "UPDATE t SET id = id;\nBEGIN; PRAGMA defer_foreign_keys = ON; DELETE FROM t WHERE changes() = 0; COMMIT;",
+            Input::Pipe,
+        ),
         ("UPDATE t SET id = id;\nDELETE FROM t WHERE changes() = 0;", Input::Pipe),
         ("UPDATE t SET id = id;\nBEGIN; DELETE FROM t WHERE changes() = 0; COMMIT;", Input::Pipe),
         (

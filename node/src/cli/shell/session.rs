@@ -10,7 +10,7 @@ use super::error::ShellError;
 use super::nodes::{NodeRequest, Nodes, Server, describe_error, error_message, version_of, was_not_sent};
 use super::pinned::PinnedState;
 use super::reply::{self, CollectedRows, ReplyError, ReplySummary, Rows};
-use super::statement::{StatementKind, history_function, kind, unexpected_word};
+use super::statement::{StatementKind, changes_rows, history_function, kind, unexpected_word};
 use crate::cli::backup::escape;
 use crate::cli::client::{Client, error_and_body};
 use crate::cli::database::{self, DatabaseList, LIST_PATH, MAIN};
@@ -58,7 +58,7 @@ pub(in crate::cli) struct ShellSession {
     /// Whether requests have the `timings` parameter.
     pub(super) has_timings: bool,
     transaction: Transaction,
-    /// Whether a write has been sent since the last `BEGIN`.
+    /// Whether a statement that sets `changes()` has been sent since the last `BEGIN`.
     has_written: bool,
 }
 
@@ -251,7 +251,7 @@ impl ShellSession {
                 self.request(&parameters, &body, kind == StatementKind::Read)?
             }
         };
-        self.has_written |= kind == StatementKind::Write;
+        self.has_written |= kind == StatementKind::Write && changes_rows(sql);
         self.read(response, kind, rows)
     }
 

@@ -81,6 +81,12 @@ pub(super) struct ConnectionState {
     pub(super) affects_writes: bool,
 }
 
+/// Whether a write is an `INSERT`, `UPDATE` or `DELETE`, rather than a pragma or the like.
+pub(super) fn changes_rows(sql: &str) -> bool {
+    let first = words(sql.trim_start_matches(BOM)).next();
+    first.is_some_and(|word| is_any(word, &["insert", "replace", "update", "delete", "with"]))
+}
+
 /// The function by which a statement asks its connection about earlier statements, if any.
 pub(super) fn history_function(sql: &str) -> Option<String> {
     // Triggers, views and defaults call them later. In `RETURNING`, they tell of the statement itself.
