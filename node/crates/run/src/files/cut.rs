@@ -36,11 +36,11 @@ const MAX_ATTEMPTS: usize = 3;
 /// The sizes from which [`Appended::Certainly`] and [`Appended::Probably`] apply.
 const MIN_APPENDED_BYTES: u64 = 1 << 20;
 const MIN_SEQUENTIAL_BYTES: u64 = 16 << 20;
-/// The last block is stored anew once appends have given it this many extents.
+/// The last block is merged once appends have given it this many extents.
 const MAX_TAIL_EXTENTS: usize = 64;
 
 /// What a name is in a cut.
-pub(super) enum Sighting {
+pub(super) enum CutEntry {
     Absent,
     /// It is skipped, but its stored version may still be right.
     Hidden,
@@ -86,7 +86,7 @@ enum Appended {
 pub(super) struct Cut<'a> {
     pub root: &'a Root,
     pub watcher: &'a mut Watcher,
-    pub seen: BTreeMap<PathBuf, Sighting>,
+    pub seen: BTreeMap<PathBuf, CutEntry>,
     unread: BTreeMap<PathBuf, Unread>,
 }
 
@@ -103,7 +103,7 @@ pub(super) fn take(cuts: &mut [Cut<'_>], transaction: &mut FileTransaction<'_>) 
                 _ if round > MAX_ROUNDS => {
                     bail!("files are created or renamed faster than they can be stored")
                 }
-                _ => cuts.iter_mut().try_for_each(|cut| cut.look(accounts, transaction))?,
+                _ => cuts.iter_mut().try_for_each(|cut| cut.inspect_due(accounts, transaction))?,
             }
         }
         let mut is_overwritten = false;
@@ -132,29 +132,33 @@ impl<'a> Cut<'a> {
         Cut { root, watcher, seen: BTreeMap::new(), unread: BTreeMap::new() }
     }
 
-    /// Looks at the names that are due.
-    fn look(&mut self, accounts: &mut Accounts, transaction: &mut FileTransaction<'_>) -> anyhow::Result<()> {
+    /// Inspects the names that are due.
+    fn inspect_due(
+        &mut self,
+        accounts: &mut Accounts,
+        transaction: &mut FileTransaction<'_>,
+    ) -> anyhow::Result<()> {
         let mut due = self.watcher.take(self.root, accounts, transaction.progress)?;
         due.reverse();
         while let Some((name, change)) = due.pop() {
             transaction.progress.advance()?;
             self.unread.remove(&name);
-            let sighting = match self.root.inspect(&name).with_context(|| self.shown(&name))? {
+            let entry = match self.root.inspect(&name).with_context(|| self.shown(&name))? {
                 Found::Missing | Found::Skipped(Skip::Special | Skip::Socket | Skip::DatabaseLink) => {
-                    Sighting::Absent
+                    CutEntry::Absent
                 }
-                Found::Skipped(_) => Sighting::Hidden,
+                Found::Skipped(_) => CutEntry::Hidden,
                 Found::Present(file) => {
                     let others = self.outdated_links(&name, &file, accounts)?;
                     due.extend(others.into_iter().map(|name| (name, ContentChange::Scanned)));
                     let seen = self
-                        .look_at_file(&name, file, change, accounts)
+                        .inspect_file(&name, file, change, accounts)
                         .with_context(|| self.shown(&name))?;
-                    Sighting::Present(Box::new(seen))
+                    CutEntry::Present(Box::new(seen))
                 }
             };
             // Its earlier content may have been staged.
-            if self.seen.insert(name, sighting).is_some() {
+            if self.seen.insert(name, entry).is_some() {
                 transaction.list_staged()?;
             }
             if self.unread.len() >= MAX_OPEN_FILES {
@@ -187,7 +191,7 @@ impl<'a> Cut<'a> {
         Ok(outdated)
     }
 
-    fn look_at_file(
+    fn inspect_file(
         &mut self,
         name: &Path,
         file: Box<LocalFile>,
@@ -235,7 +239,7 @@ impl<'a> Cut<'a> {
         let mut is_overwritten = false;
         for (name, unread) in std::mem::take(&mut self.unread) {
             let shown = self.shown(&name);
-            let Some(Sighting::Present(seen)) = self.seen.get_mut(&name) else { continue };
+            let Some(CutEntry::Present(seen)) = self.seen.get_mut(&name) else { continue };
             unread.stage(seen, transaction).context(shown)?;
             let (before, after) =
                 (Fingerprint::of(&unread.file.metadata), Fingerprint::of(&unread.file.handle.metadata()?));
@@ -313,7 +317,7 @@ impl Unread {
             }
             _ => return Ok(Appended::Unknown),
         };
-        // It may have been truncated and written anew, or have a header that changes.
+        // It may have been truncated and rewritten, or have a header that changes.
         for extent in blocks.first().into_iter().chain(blocks.last()) {
             if sha256(&self.file.block(extent.start)?) != extent.hash {
                 return Ok(Appended::Unknown);

@@ -1,7 +1,7 @@
 //! Writes a cut to the database, in one transaction. A file keeps its row for as long as it keeps its inode, so a rename
 //! changes one row, whatever is below it.
 
-use super::cut::{SeenExtents, SeenFile, Sighting};
+use super::cut::{CutEntry, SeenExtents, SeenFile};
 use super::index::{Index, Indexed};
 use super::root::Root;
 use super::transaction::FileTransaction;
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 /// A cut, compared with the index.
 struct Publication<'a> {
     index: &'a Index,
-    seen: &'a BTreeMap<PathBuf, Sighting>,
+    seen: &'a BTreeMap<PathBuf, CutEntry>,
     present: BTreeMap<&'a Path, &'a SeenFile>,
     /// The old name of each file that keeps its row, and the reverse.
     sources: HashMap<&'a Path, PathBuf>,
@@ -23,7 +23,7 @@ struct Publication<'a> {
 /// Changes the rows of a directory. Returns the changes of its index, which apply once that has committed.
 pub(super) fn publish(
     root: &Root,
-    seen: &BTreeMap<PathBuf, Sighting>,
+    seen: &BTreeMap<PathBuf, CutEntry>,
     transaction: &mut FileTransaction<'_>,
 ) -> anyhow::Result<BTreeMap<PathBuf, Option<Indexed>>> {
     let (index, table) = (&root.index, transaction.table);
@@ -75,14 +75,14 @@ pub(super) fn publish(
 }
 
 impl<'a> Publication<'a> {
-    fn new(index: &'a Index, seen: &'a BTreeMap<PathBuf, Sighting>) -> Publication<'a> {
+    fn new(index: &'a Index, seen: &'a BTreeMap<PathBuf, CutEntry>) -> Publication<'a> {
         let is_directory = |name: &Path| match seen.get(name) {
-            Some(Sighting::Present(file)) => file.attributes.is_dir(),
-            Some(Sighting::Absent) => false,
-            Some(Sighting::Hidden) | None => index.get(name).is_some_and(|it| it.file.attributes.is_dir()),
+            Some(CutEntry::Present(file)) => file.attributes.is_dir(),
+            Some(CutEntry::Absent) => false,
+            Some(CutEntry::Hidden) | None => index.get(name).is_some_and(|it| it.file.attributes.is_dir()),
         };
-        let present = seen.iter().filter_map(|(name, sighting)| match sighting {
-            Sighting::Present(file) if name.ancestors().skip(1).all(is_directory) => {
+        let present = seen.iter().filter_map(|(name, entry)| match entry {
+            CutEntry::Present(file) if name.ancestors().skip(1).all(is_directory) => {
                 Some((name.as_path(), &**file))
             }
             _ => None,
@@ -121,7 +121,7 @@ impl<'a> Publication<'a> {
     }
 
     fn has_changed(&self, name: &Path) -> bool {
-        matches!(self.seen.get(name), Some(Sighting::Absent | Sighting::Present(_)))
+        matches!(self.seen.get(name), Some(CutEntry::Absent | CutEntry::Present(_)))
     }
 
     /// The rows that no file keeps. What is skipped goes with its directory.

@@ -1,6 +1,6 @@
 //! Stores the active machine's changes in the database: takes a cut, publishes it, and updates the indexes.
 
-use super::cut::{self, Cut, Sighting};
+use super::cut::{self, Cut, CutEntry};
 use super::index::Indexed;
 use super::progress::WorkProgress;
 use super::publish::publish;
@@ -172,7 +172,7 @@ impl ActiveStore {
             }
             index.commit(self.position.seq);
             let is_unsettled =
-                |sighting: &Sighting| matches!(sighting, Sighting::Present(file) if file.is_unsettled);
+                |entry: &CutEntry| matches!(entry, CutEntry::Present(file) if file.is_unsettled);
             unsettled.extend(cut.seen.into_iter().filter(|(_, it)| is_unsettled(it)).map(|(name, _)| name));
         }
         let share = began.elapsed().div_f64(rewritten.len().max(1) as f64);
