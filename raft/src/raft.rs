@@ -505,6 +505,12 @@ impl Raft {
         self.inner.timing.round_trips()
     }
 
+    /// The time to add to a wait for a member's response: two round trips, by default at most a second. Zero for a member
+    /// that is too slow to respond within that limit.
+    pub fn round_trip_allowance(&self, member: NodeId) -> Duration {
+        self.inner.timing.round_trip_allowance(member)
+    }
+
     /// Whether the round trip to any voter selected by the filter is 5 ms or more.
     pub fn is_far(&self, filter: impl Fn(NodeId) -> bool) -> bool {
         self.inner.timing.is_far(filter)

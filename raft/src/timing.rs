@@ -88,6 +88,16 @@ impl Timing {
         self.measured().members.clone()
     }
 
+    /// The time to add to a wait for a member's response: two round trips, but no more than a heartbeat may take. A
+    /// member that is too slow even for that gets none, as others would wait in vain. One that isn't measured yet gets the
+    /// most that any other gets.
+    pub(crate) fn round_trip_allowance(&self, member: NodeId) -> Duration {
+        let limit = self.core_timeouts().heartbeat;
+        let allowance = |rtt: &Duration| if *rtt > limit { Duration::ZERO } else { limit.min(2 * *rtt) };
+        let members = &self.measured().members;
+        members.get(&member).map(allowance).or(members.values().map(allowance).max()).unwrap_or_default()
+    }
+
     /// Whether a round trip to any voter selected by `filter` takes [`NEAR_RTT`] or longer.
     pub(crate) fn is_far(&self, filter: impl Fn(NodeId) -> bool) -> bool {
         self.measured().voters.iter().any(|(id, round_trip)| filter(*id) && *round_trip >= NEAR_RTT)
@@ -218,6 +228,21 @@ mod tests {
         assert_eq!(timing.round_trips()[&3], ms(800));
         assert_eq!((timing.longest_round_trip(), timing.distance_warning()), (ms(1), None));
         assert!(!timing.is_far(|_| true));
+    }
+
+    /// Regression: all writers waited for two round trips to a member whose link had degraded to seconds.
+    #[test]
+    fn the_wait_for_a_slow_member_is_capped() {
+        let measured =
+            || [(2, 1), (3, 400), (4, 750), (5, 3000)].into_iter().map(|(id, rtt)| (id, Some(ms(rtt))));
+        let default = timing(|_| {});
+        default.record_round_trips(measured(), |id| id == 2);
+        assert_eq!(
+            [2, 3, 4, 5, 6].map(|id| default.round_trip_allowance(id)),
+            [2, 800, 1000, 0, 1000].map(ms)
+        );
+        let far = Timing { heartbeat: ms(3000), ..default };
+        assert_eq!(far.round_trip_allowance(5), ms(6000));
     }
 
     #[test]

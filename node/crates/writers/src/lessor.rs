@@ -351,6 +351,11 @@ impl Transition<'_> {
         !self.lessor.in_flight.is_empty() || term.is_some_and(|term| term == self.cluster.applied_term())
     }
 
+    /// On the leader: the node of the writer that has the lease.
+    pub fn holder_node(&self) -> Option<u64> {
+        self.lessor.leases.holder().map(|(who, _)| who.node)
+    }
+
     /// The number that identifies the in-flight proposal of this transaction, or of one of its parts.
     pub fn proposal_number(&self, id: TxnId) -> Option<u64> {
         self.lessor.in_flight.iter().find(|proposal| proposal.id == id).map(|proposal| proposal.number)

@@ -115,7 +115,7 @@ pub(super) async fn reads_archive(node: &Arc<Node>, id: NodeId) -> Option<bool> 
 /// the rank `older` if it has none of them.
 pub(super) async fn of_voter(node: &Arc<Node>, id: NodeId, probe: bool, older: Rank) -> Option<Fitness> {
     let probing = if probe { PROBE_TIMEOUT } else { Duration::ZERO };
-    let timeout = REQUEST_TIMEOUT + probing + 2 * node.round_trip(Some(id));
+    let timeout = REQUEST_TIMEOUT + probing + node.raft().round_trip_allowance(id);
     let fitness = match call(node, id, &PeerRequest::Fitness { probe }, timeout).await {
         PeerResponse::Fitness(fitness) => fitness,
         PeerResponse::Refused(_) => {

@@ -7,7 +7,7 @@
 //! 4. It checks that the successor is still fit and has the whole log, as Raft can't cancel a transfer, and hands over.
 //!    Waiting writers request their leases from the new leader.
 //!
-//! Each timeout below is in addition to two round trips.
+//! Each timeout below is in addition to [`quire_raft::Raft::round_trip_allowance`] for the member that is awaited.
 
 use super::{PeerRequest, call, fitness};
 use crate::node::Node;
@@ -199,7 +199,7 @@ async fn await_log(node: &Node, id: NodeId, last: Option<u64>) -> Result<(), Han
             }
         }
     };
-    let limit = CATCH_UP_TIMEOUT + 2 * node.round_trip(Some(id));
+    let limit = CATCH_UP_TIMEOUT + node.raft().round_trip_allowance(id);
     timeout(limit, acknowledged).await.unwrap_or(Err(HandoverError::Lagging(id)))
 }
 
@@ -211,7 +211,7 @@ fn not_leader() -> HandoverError {
 async fn announce(node: &Arc<Node>) {
     let members = node.raft_status().peers.into_keys();
     let members = members.filter(|&id| id != node.id() && node.raft().is_responsive(id));
-    let limit = |id| NOTIFY_TIMEOUT + 2 * node.round_trip(Some(id));
+    let limit = |id| NOTIFY_TIMEOUT + node.raft().round_trip_allowance(id);
     join_all(members.map(|id| call(node, id, &PeerRequest::ExpectTransfer, limit(id)))).await;
 }
 
@@ -234,7 +234,10 @@ impl GrantPause<'_> {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(DRAIN_TIMEOUT + 2 * self.0.round_trip(None), drained).await.is_ok()
+        let holders = databases().filter_map(|database| database.write_path(|path| path.holder_node()));
+        let remote = holders.filter(|id| *id != self.0.id());
+        let allowance = remote.map(|id| self.0.raft().round_trip_allowance(id)).max().unwrap_or_default();
+        timeout(DRAIN_TIMEOUT + allowance, drained).await.is_ok()
     }
 }
 

@@ -65,7 +65,7 @@ async fn request(node: &Arc<Node>, member: NodeId, term: u64) -> Vec<(NodeId, Le
     } else {
         // Its writers wait for this term's first entry.
         node.raft().notify_eagerly(member);
-        let round_trips = 2 * node.round_trip(Some(member));
+        let round_trips = node.raft().round_trip_allowance(member);
         let request = PeerRequest::Holders { term };
         let mut response = std::pin::pin!(call(node, member, &request, BUSY_MEMBER_TIMEOUT + round_trips));
         match timeout(SILENT_MEMBER_TIMEOUT + round_trips, &mut response).await {

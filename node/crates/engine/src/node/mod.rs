@@ -237,12 +237,6 @@ impl Node {
         self.raft.is_far(&is_selected)
     }
 
-    /// The round trip to a member. For `None`, or if it isn't measured yet, the longest one to any member.
-    pub(crate) fn round_trip(&self, member: Option<NodeId>) -> Duration {
-        let all = self.raft.round_trips();
-        member.and_then(|id| all.get(&id)).or(all.values().max()).copied().unwrap_or_default()
-    }
-
     /// This node's databases.
     pub fn registry(&self) -> &Arc<Registry> {
         &self.parts.registry

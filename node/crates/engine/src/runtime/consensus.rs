@@ -96,6 +96,7 @@ raft_interface! {
         fn is_far(&self, is_selected: &dyn Fn(NodeId) -> bool) -> bool;
         fn distance_warning(&self) -> Option<String>;
         fn round_trips(&self) -> BTreeMap<NodeId, Duration>;
+        fn round_trip_allowance(&self, member: NodeId) -> Duration;
         fn sent_bytes(&self) -> u64;
         fn sent_packets(&self) -> u64;
         async fn read_barrier(&self, timeout: Duration) -> Result<u64, RaftError>;

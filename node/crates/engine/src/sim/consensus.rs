@@ -106,6 +106,10 @@ impl RaftLeadership for RaftHandle {
         BTreeMap::new()
     }
 
+    fn round_trip_allowance(&self, _: NodeId) -> Duration {
+        Duration::ZERO
+    }
+
     fn sent_bytes(&self) -> u64 {
         0
     }
