@@ -394,6 +394,7 @@ mod tests {
             heard: Default::default(),
             quorum_acked: None,
             liveness_timeout: Duration::ZERO,
+            member_timeouts: Default::default(),
             running: Ok(()),
         }
     }

@@ -13,7 +13,7 @@ impl Raft {
         let metrics = self.inner.core.metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.heartbeat.as_ref().and_then(|all| all.get(&id).cloned().flatten());
-        last.is_some_and(|at| at.elapsed() <= self.inner.timing.liveness_timeout())
+        last.is_some_and(|at| at.elapsed() <= self.inner.timing.member_timeout(id))
     }
 
     /// Checks that this node leads, and that `to` is this node or a responsive voter.

@@ -75,6 +75,8 @@ pub struct RaftStatus {
     pub quorum_acked: Option<Instant>,
     /// How long a leader or member may be silent before it is considered down. Grows with the round-trip time.
     pub liveness_timeout: Duration,
+    /// Leader only: the same for each member whose own distance needs a longer timeout.
+    pub member_timeouts: BTreeMap<NodeId, Duration>,
     /// Whether the core runs, or why it stopped.
     pub running: Result<(), StopReason>,
 }
@@ -95,7 +97,8 @@ impl RaftStatus {
         let rx = core.metrics();
         let m = rx.borrow_watched();
         let membership = m.membership_config.membership();
-        let replication = m.replication.iter().flatten();
+        let followers = m.replication.iter().flatten().filter(|(id, _)| **id != m.id);
+        let liveness_timeout = timing.liveness_timeout();
         RaftStatus {
             node_id: m.id,
             term: m.current_term,
@@ -114,8 +117,8 @@ impl RaftStatus {
             purged_index: m.purged.as_ref().map(|l| l.index()),
             voters: membership.voter_ids().collect(),
             peers: membership.nodes().map(|(id, p)| (*id, p.clone())).collect(),
-            replication: replication
-                .filter(|(id, _)| **id != m.id)
+            replication: followers
+                .clone()
                 .map(|(id, at)| (*id, at.as_ref().map_or(0, |l| l.index())))
                 .collect(),
             heard: m
@@ -125,7 +128,11 @@ impl RaftStatus {
                 .filter_map(|(id, at)| Some((*id, Instant::now().checked_sub(at.as_ref()?.elapsed())?)))
                 .collect(),
             quorum_acked: m.last_quorum_acked.as_ref().and_then(|t| Instant::now().checked_sub(t.elapsed())),
-            liveness_timeout: timing.liveness_timeout(),
+            liveness_timeout,
+            member_timeouts: followers
+                .map(|(id, _)| (*id, timing.member_timeout(*id)))
+                .filter(|(_, timeout)| *timeout > liveness_timeout)
+                .collect(),
             running: m.running_state.as_ref().map(|_| ()).map_err(|e| StopReason(e.to_string())),
         }
     }

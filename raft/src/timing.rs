@@ -122,6 +122,11 @@ impl Timing {
         }
     }
 
+    /// The same for one member. A read replica may be further away than any voter.
+    pub(crate) fn member_timeout(&self, member: NodeId) -> Duration {
+        self.liveness_timeout().max(ELECTION_ROUND_TRIPS * self.round_trip_allowance(member))
+    }
+
     fn capped_rtt(&self) -> Duration {
         self.longest_round_trip().min(self.max_rtt())
     }
@@ -222,12 +227,13 @@ mod tests {
     }
 
     #[test]
-    fn a_distant_read_replica_is_measured_but_changes_no_timeout() {
+    fn a_distant_read_replica_is_measured_but_changes_only_its_own_timeout() {
         let timing = timing(|_| {});
         timing.record_round_trips([(2, Some(ms(1))), (3, Some(ms(800)))].into_iter(), |id| id == 2);
         assert_eq!(timing.round_trips()[&3], ms(800));
         assert_eq!((timing.longest_round_trip(), timing.distance_warning()), (ms(1), None));
         assert!(!timing.is_far(|_| true));
+        assert_eq!([2, 3].map(|id| timing.member_timeout(id)), [1000, 3000].map(ms));
     }
 
     /// Regression: all writers waited for two round trips to a member whose link had degraded to seconds.

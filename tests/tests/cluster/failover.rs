@@ -23,6 +23,8 @@ const FLAGS: &[&str] = &[
     "--leader manual --part-kib 64",
 ];
 const VERDICTS: &[&str] = &["ack", "busy", "refused", "unknown"];
+/// The id of a read replica that joins the three voters.
+const REPLICA: u64 = 4;
 const CHANGES: [Change; 4] = [Change::Transfer, Change::Stop, Change::Kill, Change::Freeze];
 
 /// How a leader loses its leadership.
@@ -213,32 +215,56 @@ fn an_open_transaction_outlasts_consecutive_changes() {
     round.finish();
 }
 
-/// Regression: only the round trips to voters were measured, so a new leader didn't wait for a distant read replica.
-#[test]
-fn an_open_transaction_on_a_distant_read_replica_commits() {
-    const REPLICA: u64 = 4;
-    const ONE_WAY_DELAY: Duration = Duration::from_millis(200);
-    if !have_app() {
-        return;
-    }
-    let mut fixture = Fixture::start_partitionable(FLAGS);
-    let Some(network) = &mut fixture.network else { return };
+/// Three voters, and a read replica whose packets take `delay` in each direction. `None` if that can't be set up.
+fn with_distant_replica(flags: &[&str], delay: Duration) -> Option<Fixture> {
+    let mut fixture = have_app().then(|| Fixture::start_partitionable(flags))?;
+    let network = fixture.network.as_mut()?;
     let cluster = &mut fixture.test.cluster;
     assert_eq!(cluster.add().unwrap(), REPLICA);
     let replica = cluster.node_mut(REPLICA).unwrap();
-    replica.set_flags(&[FLAGS, &["--non-voter"]].concat());
+    replica.set_flags(&[flags, &["--non-voter"]].concat());
     network.attach(replica).unwrap();
     for (from, to) in (1..=3).flat_map(|voter| [(voter, REPLICA as u8), (REPLICA as u8, voter)]) {
-        network.links().set(from, to, Link { delay: ONE_WAY_DELAY, ..Link::default() });
+        network.links().set(from, to, Link { delay, ..Link::default() });
     }
     Network::start_node(Some(network), cluster, REPLICA).unwrap();
     fixture.wait_ready(REPLICA);
+    let is_measured = |id| fixture.test.node(id).store()["round_trips_ms"][REPLICA.to_string()].is_number();
+    fixture.test.wait("all voters to measure the distance", || (1..=3).all(is_measured));
+    Some(fixture)
+}
+
+/// Regression: the replica's heartbeats took longer than the voters' liveness timeout, so it lost each contended lease.
+#[test]
+fn a_distant_read_replica_keeps_its_lease_while_another_writer_waits() {
+    let flags = [QUICK_ELECTIONS, "--leader manual"];
+    let Some(mut fixture) = with_distant_replica(&flags, Duration::from_millis(375)) else { return };
+    let round = Round::new(&mut fixture, Change::Transfer);
+    let mut app = round.app(REPLICA);
+    let status = || round.fixture.test.node(round.leader).database_status(DATABASE);
+    let mut commits = || {
+        round.hold(&mut app);
+        let (before, mut waiter) = (status()["index"].take(), round.app(round.other));
+        waiter.send(&format!("write {}", round.fixture.number()));
+        round.fixture.test.wait("the holder to be probed, or to lose its lease", || {
+            let now = status();
+            now["index"] != before || now["writer"]["pid"] == app.pid().as_raw()
+        });
+        let verdict = app.request("commit", VERDICTS);
+        waiter.wait_for(VERDICTS);
+        verdict.starts_with("ack ")
+    };
+    // A busy machine can only end leases early, so one such series is proof.
+    round.fixture.test.wait("three commits in a row", || (0..3).all(|_| commits()));
+}
+
+/// Regression: only the round trips to voters were measured, so a new leader didn't wait for a distant read replica.
+#[test]
+fn an_open_transaction_on_a_distant_read_replica_commits() {
+    let Some(mut fixture) = with_distant_replica(FLAGS, Duration::from_millis(200)) else { return };
     for change in [Change::Transfer, Change::Freeze] {
         let mut round = Round::new(&mut fixture, change);
         (round.holder, round.other) = (REPLICA, round.holder);
-        let test = &round.fixture.test;
-        let is_measured = |id| test.node(id).store()["round_trips_ms"][REPLICA.to_string()].is_number();
-        test.wait("all voters to measure the distance", || (1..=3).all(is_measured));
         let app = round.app(REPLICA);
         commit_after_the_change(&mut round, app);
         round.finish();

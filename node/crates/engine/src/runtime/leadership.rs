@@ -171,7 +171,7 @@ impl Leadership {
         self.applied_term.load(Ordering::SeqCst)
     }
 
-    /// On the leader: whether a member has responded to a heartbeat within the liveness timeout. The last response is
+    /// On the leader: whether a member has responded to a heartbeat within its liveness timeout. The last response is
     /// assumed to be no earlier than `since`. False for nodes that aren't members.
     pub(crate) fn has_heard_from(&self, node: u64, since: Instant) -> bool {
         let Some(status) = self.status.get() else { return false };
@@ -179,7 +179,8 @@ impl Leadership {
         // After a gap, the members respond one by one.
         let since = self.record_quorum(&status).map_or(since, |regained| regained.max(since));
         let last = status.heard.get(&node).map_or(since, |&heard| heard.max(since));
-        status.peers.contains_key(&node) && clock::since(last) <= status.liveness_timeout
+        let timeout = status.member_timeouts.get(&node).unwrap_or(&status.liveness_timeout);
+        status.peers.contains_key(&node) && clock::since(last) <= *timeout
     }
 
     /// Follows the quorum's acknowledgements. Returns when they last began or resumed.

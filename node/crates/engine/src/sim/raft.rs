@@ -455,6 +455,7 @@ impl Replica {
                 .copied()
                 .filter(|_| leads),
             liveness_timeout: 2 * ELECTION_TIMEOUT,
+            member_timeouts: BTreeMap::new(),
             running: Ok(()),
         }
     }
