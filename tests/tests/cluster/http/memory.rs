@@ -186,7 +186,7 @@ fn subscribers_of_the_change_feed_take_turns() {
 }
 
 /// Regression: the subscriber of a row that found no room kept its turn, so large rows of all databases waited. And
-/// those that began after that row needed room to skip it.
+/// those that began after that row, or read only other tables, needed room to skip it.
 #[test]
 fn a_row_that_finds_no_room_delays_no_other_subscriber() {
     let (_test, at) = &start_with_feed(&[("QUIRE_NO_CLIENT_TIMEOUTS", "1")]);
@@ -198,6 +198,9 @@ fn a_row_that_finds_no_room_delays_no_other_subscriber() {
     assert_eq!(inserted_lengths(&mut waiting), [6]);
     let large = commit_to_feed(at, &["INSERT INTO u VALUES (zeroblob(9000000))"]);
     assert_eq!(inserted_lengths(&mut subscribe(at, &large)), [12_000_000]);
+    commit_to_feed(at, &["INSERT INTO t VALUES ('after')"]);
+    let mut filtered = subscribe(at, &format!("{huge}&tables=t"));
+    assert_eq!([inserted_lengths(&mut filtered), inserted_lengths(&mut filtered)], [[6], [5]]);
 }
 
 #[test]

@@ -551,12 +551,12 @@ impl FeedStream {
     /// Formats changes up to the size of a chunk. Returns the last item that it read, a record without its events.
     fn read(&mut self) -> io::Result<TailItem> {
         loop {
-            let record =
-                match self.tail.step(|length| self.memory.try_reserve(length, self.lines.buffered()))? {
-                    TailItem::Record(record) => record,
-                    step @ TailItem::NoRoom(_) => return self.lines.break_line().map(|()| step),
-                    step => return Ok(step),
-                };
+            let has_room = |length| self.memory.try_reserve(length, self.lines.buffered());
+            let record = match self.tail.step(has_room, |record| self.lines.filter.skips(record))? {
+                TailItem::Record(record) => record,
+                step @ TailItem::NoRoom(_) => return self.lines.break_line().map(|()| step),
+                step => return Ok(step),
+            };
             self.lines.add_record(&record)?;
             self.last_read_index = record.index;
             if self.lines.out.len() >= CHUNK_BYTES || self.lines.has_failed {

@@ -324,7 +324,7 @@ fn read_chunk(tail: &mut Tail, request: FetchRequest) -> io::Result<Chunk> {
         |records: Vec<u8>, more| Chunk { memory: Reservation::existing(records.len()), records, more };
     let mut records = Vec::new();
     while records.len() < CHUNK_BYTES {
-        match tail.step(|_| true)? {
+        match tail.step(|_| true, |_| false)? {
             TailItem::Record(record) if record.index <= request.upto => {
                 let record =
                     if request.records < segment::VERSION { record.into_version_1()? } else { record };

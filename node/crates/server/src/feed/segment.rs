@@ -121,10 +121,12 @@ impl FeedRecord {
     }
 
     /// Decodes what follows the prefix; `None` if it is corrupt.
-    pub(crate) fn decode(mut bytes: Vec<u8>, crc: u32) -> Option<FeedRecord> {
-        if crc32fast::hash(&bytes) != crc {
-            return None;
-        }
+    pub(crate) fn decode(bytes: Vec<u8>, crc: u32) -> Option<FeedRecord> {
+        (crc32fast::hash(&bytes) == crc).then(|| FeedRecord::parse(bytes))?
+    }
+
+    /// The same without the checksum, so `bytes` may end within the events.
+    pub(super) fn parse(mut bytes: Vec<u8>) -> Option<FeedRecord> {
         let number = |at: usize| Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
         let (index, time, flags) = (number(0)?, number(8)?, *bytes.get(16)?);
         use RecordKind::{Changes, Renamed, Truncated, Version1, View};

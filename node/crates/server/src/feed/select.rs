@@ -7,6 +7,9 @@ use serde::Deserialize;
 use std::borrow::Cow;
 use std::io;
 
+/// How the event of a schema change begins.
+const SCHEMA_EVENT: &[u8] = br#"{"op":"SCHEMA""#;
+
 /// What a reader has requested.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FeedFilter {
@@ -33,9 +36,21 @@ impl FeedFilter {
 
     /// The record's events that pass the filter, as comma-separated JSON; often empty.
     pub(crate) fn events<'r>(&self, record: &'r FeedRecord) -> Result<Cow<'r, [u8]>, SelectError> {
+        Ok(if self.selects(record)? { self.values.render(&record.events)? } else { Cow::default() })
+    }
+
+    /// Whether the beginning of a record shows that the reader needs none of its events.
+    pub(crate) fn skips(&self, beginning: &FeedRecord) -> bool {
+        let FeedRecord { kind, events, .. } = beginning;
+        let may_rename = *kind == RecordKind::Version1
+            && (events.len() < SCHEMA_EVENT.len() || events.starts_with(SCHEMA_EVENT));
+        !may_rename && matches!(self.selects(beginning), Ok(false))
+    }
+
+    fn selects(&self, record: &FeedRecord) -> Result<bool, SelectError> {
         let FeedRecord { index, table, other, .. } = record;
         let renamed = |old: &str| SelectError::Renamed { index: *index, old: old.into(), new: table.clone() };
-        let is_selected = match record.kind {
+        Ok(match record.kind {
             RecordKind::Changes => self.wants(table),
             RecordKind::Renamed => self.wants(table) && self.wants(other),
             RecordKind::View => self.wants(table) && !self.wants(other),
@@ -51,8 +66,7 @@ impl FeedFilter {
                 }
                 is_selected
             }
-        };
-        Ok(if is_selected { self.values.render(&record.events)? } else { Cow::default() })
+        })
     }
 }
 
@@ -62,7 +76,7 @@ fn old_name(record: &FeedRecord) -> Option<String> {
     struct Schema {
         before: String,
     }
-    if !record.events.starts_with(br#"{"op":"SCHEMA""#) {
+    if !record.events.starts_with(SCHEMA_EVENT) {
         return None;
     }
     let event = serde_json::Deserializer::from_slice(&record.events).into_iter::<Schema>().next()?.ok()?;

@@ -378,7 +378,7 @@ mod tests {
     fn read(tail: &mut Tail) -> (Vec<u64>, TailItem) {
         let mut all = Vec::new();
         loop {
-            match tail.step(|_| true).unwrap() {
+            match tail.step(|_| true, |_| false).unwrap() {
                 TailItem::Record(record) if record.more => {}
                 TailItem::Record(record) => all.push(record.index),
                 end => return (all, end),

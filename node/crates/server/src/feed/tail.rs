@@ -69,23 +69,22 @@ fn peek_length(from: &BufReader<Take<File>>, at: u64) -> io::Result<usize> {
     Ok(FeedRecord::prefix(prefix).0)
 }
 
-/// Whether the record at the offset `at` is intact, and no later than entry `index`. Needs little memory.
-fn is_at_most(file: &File, at: u64, index: u64) -> io::Result<bool> {
-    let (mut prefix, mut own) = ([0; PREFIX], [0; 8]);
-    let start = at + PREFIX as u64;
+/// Reads the record at the offset `at` without its events, if it is intact and `skips` accepts its beginning. Needs little
+/// memory.
+fn read_skipped(file: &File, at: u64, skips: impl Fn(&FeedRecord) -> bool) -> io::Result<Option<FeedRecord>> {
+    let mut prefix = [0; PREFIX];
     file.read_exact_at(&mut prefix, at)?;
-    file.read_exact_at(&mut own, start)?;
-    if u64::from_le_bytes(own) > index {
-        return Ok(false);
-    }
     let (length, crc) = FeedRecord::prefix(prefix);
-    let (mut hasher, mut buffer) = (crc32fast::Hasher::new(), vec![0; SKIP_BYTES]);
+    let (start, mut buffer) = (at + PREFIX as u64, vec![0; SKIP_BYTES.min(length)]);
+    file.read_exact_at(&mut buffer, start)?;
+    let Some(record) = FeedRecord::parse(buffer.clone()).filter(skips) else { return Ok(None) };
+    let mut hasher = crc32fast::Hasher::new();
     for offset in (0..length).step_by(SKIP_BYTES) {
         let piece = &mut buffer[..SKIP_BYTES.min(length - offset)];
         file.read_exact_at(piece, start + offset as u64)?;
         hasher.update(piece);
     }
-    Ok(hasher.finalize() == crc)
+    Ok((hasher.finalize() == crc).then(|| FeedRecord { events: Vec::new(), ..record }))
 }
 
 impl Tail {
@@ -133,7 +132,13 @@ impl Tail {
     }
 
     /// Reads the next record, if `has_room` accepts its length. Blocks on disk I/O, but doesn't wait for new changes.
-    pub(crate) fn step(&mut self, mut has_room: impl FnMut(usize) -> bool) -> io::Result<TailItem> {
+    ///
+    /// A record without room comes without its events if `skips` accepts its beginning.
+    pub(crate) fn step(
+        &mut self,
+        mut has_room: impl FnMut(usize) -> bool,
+        skips: impl Fn(&FeedRecord) -> bool,
+    ) -> io::Result<TailItem> {
         loop {
             if let Some(reason) = self.end.borrow_and_update().reason {
                 return Ok(TailItem::Ended(reason));
@@ -173,13 +178,14 @@ impl Tail {
                 // A length beyond the file is corrupt, and allocates nothing.
                 Ok(length) if (length as u64) < left && !has_room(length) => {
                     // A row for which there is never room must not hide the changes after it.
-                    if !is_at_most(from.get_ref().get_ref(), self.at, self.index).unwrap_or(false) {
+                    let skips = |record: &FeedRecord| record.index <= self.index || skips(record);
+                    let Ok(Some(record)) = read_skipped(from.get_ref().get_ref(), self.at, skips) else {
                         return Ok(TailItem::NoRoom(length));
-                    }
-                    self.at += (PREFIX + length) as u64;
+                    };
+                    let length = (PREFIX + length) as u64;
                     from.consume(from.buffer().len());
-                    from.get_mut().get_mut().seek(SeekFrom::Start(self.at))?;
-                    continue;
+                    from.get_mut().get_mut().seek(SeekFrom::Start(self.at + length))?;
+                    Ok(Some((record, length)))
                 }
                 Ok(_) => read_record(from, left),
                 Err(error) => Err(error),
