@@ -15,6 +15,7 @@ use super::{LeaseState, ProposalError, Transition, WriteAction};
 use quire_node_core::lease::{Lease, SessionId, Who};
 use quire_vfs::format::PageSize;
 use quire_vfs::gate::Grant;
+use quire_vfs::gate::lock::HELD;
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -379,10 +380,16 @@ impl Transition<'_> {
         self.writers.admitted.as_ref().filter(|it| !it.is_revoked && self.commit_notified_at().is_none())
     }
 
-    /// The admitted app, if it is stalled, so that other writers shouldn't wait for it.
-    fn stalled_app(&self) -> Option<&Admitted> {
-        let is_slow = self.commit_notified_at().is_some_and(|since| self.elapsed(since) > PUBLISH_TIMEOUT);
-        self.writers.admitted.as_ref().filter(|admitted| admitted.is_revoked || is_slow)
+    /// Describes the app that is stalled, if one is, so that other writers shouldn't wait for it. An app that blocks the
+    /// replica without having been admitted is in a transaction from before this node's restart.
+    fn stalled_app(&self) -> Option<String> {
+        let is_slow =
+            |since: Option<Instant>| since.is_some_and(|since| self.elapsed(since) > PUBLISH_TIMEOUT);
+        match &self.writers.admitted {
+            Some(app) => (app.is_revoked || is_slow(self.commit_notified_at()))
+                .then(|| self.local_writer(app.session, app.since).to_string()),
+            None => is_slow(self.replica.blocked_since).then(|| HELD.into()),
+        }
     }
 
     /// Whether the session with this lease was admitted; `None` if the session doesn't have the lease.
@@ -403,7 +410,7 @@ impl Transition<'_> {
         if !is_reacquiring && self.use_prefetch(session) {
             return;
         }
-        let stalled = self.stalled_app().map(|admitted| self.local_writer(admitted.session, admitted.since));
+        let stalled = self.stalled_app();
         let Some(waiter) = self.writers.waiters.get_mut(&session) else { return };
         self.writers.last_ticket += 1;
         waiter.ticket = self.writers.last_ticket;

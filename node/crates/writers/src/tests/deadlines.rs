@@ -101,6 +101,25 @@ fn an_open_transaction_is_reported_only_after_it_has_lost_its_lease() {
     assert_eq!(node.blocked_reason(), None);
 }
 
+/// Regression: after a restart, the node kept taking leases that it couldn't use, and other nodes' writers starved.
+#[test]
+fn no_lease_is_kept_while_an_unknown_app_blocks_the_replica() {
+    let mut node = Fixture::new(false);
+    (node.is_idle, node.blocked_since) = (false, Some(node.now));
+    let first = node.acquire(5, COMMIT_TIMEOUT);
+    node.grant(5, 1);
+    assert_eq!(node.messages(), (vec![5], vec![]));
+    node.enforce_after(Duration::from_secs(2));
+    let _second = node.acquire(6, COMMIT_TIMEOUT);
+    assert_eq!(node.messages(), (vec![], vec![1]));
+    (node.is_idle, node.blocked_since) = (true, None);
+    node.step(|path| path.cancel_request(6));
+    node.step(|path| path.unpark());
+    assert_eq!(node.messages(), (vec![5], vec![]));
+    node.grant(5, 2);
+    assert_eq!(granted(first), 2);
+}
+
 #[test]
 fn a_commit_on_another_base_than_its_own_fences_the_replica() {
     let mut node = Fixture::new(false);
