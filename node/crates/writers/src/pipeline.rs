@@ -532,6 +532,14 @@ impl Transition<'_> {
         self.pipeline.lease.as_ref().is_some_and(|lease| lease.uncontended_at.is_none_or(is_silent))
     }
 
+    /// Since when the app that may write now has had its lease, or its turn under the shared lease.
+    pub fn writer_since(&self) -> Option<Instant> {
+        match &self.pipeline.lease {
+            Some(lease) => lease.turn.as_ref().or(lease.large_turn.as_ref()).map(|turn| turn.since),
+            None => self.writing().map(|admitted| admitted.since),
+        }
+    }
+
     /// Whether an app keeps this node from publishing, for longer than an ordinary commit does.
     fn is_applier_blocked(&self) -> bool {
         self.replica.blocked_since.is_some_and(|since| self.elapsed(since) > MAX_CONTENDED_TIME)

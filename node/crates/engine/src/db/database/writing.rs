@@ -20,6 +20,10 @@ use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
 use quire_vfs::gate::lock::HELD;
 use quire_vfs::gate::proto::{Decided, Outcome, Refusal, RefusalCode, Turn, WalTarget};
 use std::sync::Arc;
+use std::time::Duration;
+
+/// An app that can't take the gate lock has returned its lease by then.
+const GATE_REFUSAL_TIME: Duration = Duration::from_secs(1);
 
 impl Database {
     /// Applies events to the write path, with the database's lock held.
@@ -40,7 +44,11 @@ impl Database {
         let state = &mut *self.state();
         let last = state.applied.last();
         state.gate_held.take_if(|(_, index)| *index != last);
-        // An admitted writer may hold the lock, or may be blocked on it.
+        // An admitted writer may hold the lock, or may be about to be refused it. Only the former keeps its lease.
+        let writer_since = self.step(state, |path| path.writer_since());
+        state
+            .gate_held
+            .take_if(|_| writer_since.is_some_and(|since| clock::since(since) > GATE_REFUSAL_TIME));
         if !state.write.has_admitted_writer() {
             let held = state.gate_held.unwrap_or((clock::now(), last));
             state.gate_held = self.is_gate_locked_by_app(state).then_some(held);
@@ -349,13 +357,15 @@ fn complete_delta(
 mod tests {
     use super::*;
     use crate::db::context::{Context, Leases};
+    use crate::db::database::regressions::{admit, created};
     use crate::db::registry::{OpenLimits, Registry};
     use quire_node_core::command::DbId;
     use quire_node_core::lease::Who;
     use quire_raft::{LogPosition, NodeId};
     use quire_vfs::format::PageSize;
+    use quire_vfs::gate::lock::GateLock;
     use std::sync::Mutex;
-    use std::time::{Duration, Instant};
+    use std::time::Instant;
 
     /// Records the sessions that request a lease, and the tokens that are returned.
     #[derive(Debug, Default)]
@@ -377,6 +387,27 @@ mod tests {
         fn new_session(&self) -> SessionId {
             unreachable!("no session is pipelined")
         }
+    }
+
+    /// Regression: the next writer's long transaction counted as the one that had ended.
+    #[tokio::test(start_paused = true)]
+    async fn an_app_without_a_lease_is_reported_only_while_it_holds_the_gate_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_registry, database) = created(dir.path()).await;
+        database.wait_until_applied().await;
+        let is_blocked_later = async || {
+            database.enforce_deadlines();
+            tokio::time::advance(database.context.commit_timeout()).await;
+            database.enforce_deadlines();
+            database.status().blocked.is_some()
+        };
+        let gate = GateLock::open(database.path(), false).unwrap();
+        assert!(gate.try_lock().unwrap());
+        assert!(is_blocked_later().await);
+        admit(&database, 5, 1).await;
+        database.enforce_deadlines();
+        assert!(database.status().blocked.is_some(), "this writer may yet be refused the lock");
+        assert!(!is_blocked_later().await);
     }
 
     /// The write path's own tests only record its actions.
