@@ -2,7 +2,7 @@
 // be changed. Names are quoted, values are parameters.
 
 import { identifier } from './sql.js';
-import { guess, plain } from './value.js';
+import { guess, isSameRow, plain } from './value.js';
 
 /** @typedef {import('./value.js').Value} Value */
 /** @typedef {import('./schema.js').Relation} Relation */
@@ -254,6 +254,22 @@ export function update(relation, edits, keys) {
 export function matchRows(relation, rows) {
   const tuples = rows.map((row, at) => `(${row.map((_, column) => `?${at * row.length + column + 1}`).join(', ')})`);
   return { sql: `(${identity(relation).join(', ')}) IN (VALUES ${tuples.join(', ')})`, params: rows.flat() };
+}
+
+/**
+ * Fails unless rows are still exactly as the user saw them. Their identity proves nothing: a migration renumbers rows, and
+ * a new row may get the number of a deleted one.
+ * @param {import('./references.js').Query} query
+ * @param {Relation} relation
+ * @param {Value[][]} rows as `page` has read them
+ */
+export async function requireSameRows(query, relation, rows) {
+  const keys = identity(relation);
+  const { sql, params } = matchRows(relation, rows.map((row) => row.slice(0, keys.length)));
+  const columns = [...keys, ...relation.columns.map(({ name }) => identifier(name))];
+  const found = await query(`SELECT ${columns.join(', ')} FROM ${identifier(relation.name)} WHERE ${sql}`, params);
+  if (!rows.every((row) => found.some((now) => isSameRow(row, now))))
+    throw new Error('Nothing was saved: another client changed or deleted one of these rows. Reload the table and try again.');
 }
 
 /**

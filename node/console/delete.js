@@ -1,7 +1,7 @@
 // Deletes rows of a table with foreign keys enforced, after showing every row that this affects.
 
 import { reason } from './api.js';
-import { remove } from './browse.js';
+import { identity, remove, requireSameRows } from './browse.js';
 import { openDialog, setReady } from './dialog.js';
 import { fill, h } from './dom.js';
 import { deleteEffects, effectList, requireSameEffects } from './references.js';
@@ -12,22 +12,26 @@ import { count } from './value.js';
 /**
  * @param {import('./main.js').App} app
  * @param {import('./schema.js').Relation} relation
- * @param {import('./value.js').Value[][]} rows the identity of each
+ * @param {import('./value.js').Value[][]} rows as the user saw them, each after its identity
  * @param {(text: string, index: bigint) => Promise<unknown>} ondeleted
  */
 export async function deleteRows(app, relation, rows, ondeleted) {
   const { api, database } = app;
   const preview = h('div', { class: 'differences', role: 'status' }, h('p', { class: 'faint' }, 'Checking foreign keys…'));
+  const identities = rows.map((row) => row.slice(0, identity(relation).length));
   /** @type {Effect[]} */
   let effects = [];
-  const find = (/** @type {import('./references.js').Query} */ query) => deleteEffects(query, app.schema, relation, rows);
+  const find = async (/** @type {import('./references.js').Query} */ query) => {
+    await requireSameRows(query, relation, rows);
+    return deleteEffects(query, app.schema, relation, identities);
+  };
   const dialog = openDialog(`Delete ${count(rows.length, 'row')}?`, [preview], {
     text: 'Delete',
     isDangerous: true,
     run: async () => {
       const verify = async (/** @type {import('./references.js').Query} */ query) =>
         requireSameEffects(effects, await find(query));
-      const { index } = await api.transaction(database, [remove(relation, rows)], verify);
+      const { index } = await api.transaction(database, [remove(relation, identities)], verify);
       const deleted = effects.filter(({ kind }) => kind === 'selected' || kind === 'deleted');
       await ondeleted(`Deleted ${deleted.map((one) => `${count(one.rows, 'row')} of ${one.table}`).join(', ')}.`, index);
     },
@@ -37,7 +41,6 @@ export async function deleteRows(app, relation, rows, ondeleted) {
     // Another client may have added a table that refers to this one.
     await app.readSchema();
     effects = await find((sql, params) => api.rows(database, sql, params));
-    if (effects.length === 0) throw new Error('These rows no longer exist. Reload the table.');
     const changed = effects.filter(({ kind }) => kind !== 'blocking').map(({ table }) => table);
     const triggers = (app.schema?.relations ?? [])
       .filter(({ name }) => changed.includes(name))

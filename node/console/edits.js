@@ -1,18 +1,23 @@
 // Changes of a table's cells that are yet to be saved. They go all in one transaction, or none of them does.
 
 import { reason } from './api.js';
-import { typeWarning, update } from './browse.js';
+import { identity, requireSameRows, typeWarning, update } from './browse.js';
 import { fill, h } from './dom.js';
-import { openDialog, setReady } from './dialog.js';
+import { notify, openDialog, setReady } from './dialog.js';
 import { shown } from './grid.js';
 import { effectList, requireSameEffects, updateEffects } from './references.js';
-import { compare, count, json, kindOf } from './value.js';
+import { count, isSame, isSameRow, json, kindOf } from './value.js';
 
 /** @typedef {import('./value.js').Value} Value */
 /** @typedef {import('./schema.js').Relation} Relation */
-/** An edited cell. `keys` identify its row, and `label` names it for the user. @typedef {{ keys: Value[], label: string, column: string, before: Value, after: Value }} Edit */
+/**
+ * An edited cell. `row` is its row as the user saw it, `keys` find that row, and `label` names it for the user.
+ * @typedef {{ row: Value[], keys: Value[], label: string, column: string, before: Value, after: Value }} Edit
+ */
 
 const MAX_WARNINGS = 5;
+/** Discarded edits that a notice lists. */
+const MAX_LISTED = 10;
 
 export class Edits {
   /** @param {Relation} relation */
@@ -40,7 +45,7 @@ export class Edits {
     if (isSame(old ? old.after : before, edit.after)) return;
     this.steps.push([at, old]);
     if (isSame(before, edit.after)) this.all.delete(at);
-    else this.all.set(at, { ...edit, before });
+    else this.all.set(at, { ...(old ?? edit), after: edit.after });
   }
 
   /** Takes the last change back. */
@@ -53,15 +58,38 @@ export class Edits {
   }
 
   /**
-   * The row was reloaded: its values may have changed, which the user sees before saving.
-   * @param {Value[]} keys
-   * @param {(column: string) => Value} valueOf
+   * Rows were read again. One that has changed may be another row now, so its edits can't be saved.
+   * @param {Value[][]} rows
    */
-  refresh(keys, valueOf) {
-    for (const column of this.relation.columns) {
-      const edit = this.get(keys, column.name);
-      if (edit) this.all.set(name(keys, column.name), { ...edit, before: valueOf(column.name) });
-    }
+  reloaded(rows) {
+    const keys = identity(this.relation).length;
+    const now = new Map(rows.map((row) => [name(row.slice(0, keys), ''), row]));
+    const isStale = (/** @type {Edit} */ edit) => !isSameRow(edit.row, now.get(name(edit.keys, '')) ?? edit.row);
+    this.discard(isStale, 'the rows have changed');
+  }
+
+  /**
+   * The table's definition was read again.
+   * @param {Relation} relation
+   */
+  redefined(relation) {
+    if (relation.sql !== this.relation.sql) this.discard(() => true, 'its definition has changed');
+    this.relation = relation;
+  }
+
+  /**
+   * Removes edits, and lists them so that the user can make them again.
+   * @param {(edit: Edit) => boolean} isStale
+   * @param {string} why
+   */
+  discard(isStale, why) {
+    const stale = [...this.all].filter(([, edit]) => isStale(edit));
+    for (const [at] of stale) this.all.delete(at);
+    this.steps = this.steps.filter(([at, old]) => !(old && isStale(old)) && !stale.some(([gone]) => gone === at));
+    if (stale.length === 0) return;
+    const listed = stale.slice(0, MAX_LISTED).map(([, { label, column, after }]) => `${column} to ${shown(after)} (${label})`);
+    const all = `${count(stale.length, 'unsaved change')} to ${this.relation.name}`;
+    notify(`Discarded ${all}, as ${why}: ${listed.join('; ')}${stale.length > MAX_LISTED ? '; …' : '.'}`, 'error');
   }
 
   clear() {
@@ -114,8 +142,10 @@ export class Edits {
     const find = (/** @type {import('./references.js').Query} */ query) =>
       updateEffects(query, app.schema, this.relation, [...this.all.values()]);
     const save = async () => {
-      const verify = async (/** @type {import('./references.js').Query} */ query) =>
+      const verify = async (/** @type {import('./references.js').Query} */ query) => {
+        await requireSameRows(query, this.relation, [...new Set([...this.all.values()].map(({ row }) => row))]);
         requireSameEffects(effects, await find(query));
+      };
       await onsaved((await api.transaction(database, this.statements, verify)).index);
     };
     const value = (/** @type {'del' | 'ins'} */ tag, /** @type {Value} */ of) =>
@@ -168,12 +198,4 @@ export class Edits {
  */
 function name(keys, column) {
   return `[${keys.map(json).join(',')}]${column}`;
-}
-
-/**
- * @param {Value} one
- * @param {Value} other
- */
-function isSame(one, other) {
-  return kindOf(one) === kindOf(other) && compare(one, other) === 0;
 }

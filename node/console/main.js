@@ -252,7 +252,7 @@ export class App {
   editsOf(relation) {
     const name = `${this.database}/${relation.name}`;
     const edits = this.edits.get(name) ?? new Edits(relation);
-    edits.relation = relation;
+    edits.redefined(relation);
     this.edits.set(name, edits);
     return edits;
   }

@@ -199,7 +199,8 @@ export class TableView {
       const at = relation.columns.findIndex((one) => one.name === name);
       return row[at < 0 ? 0 : this.keys + at] ?? null;
     });
-    this.edits.put({ keys: row.slice(0, this.keys), label: keyLabel(relation, key), column: this.nameOf(column), before, after });
+    const keys = row.slice(0, this.keys);
+    this.edits.put({ row, keys, label: keyLabel(relation, key), column: this.nameOf(column), before, after });
     this.showUnsaved();
   }
 
@@ -232,17 +233,6 @@ export class TableView {
     const to = reference.to ?? other.columns.find(({ isKey }) => isKey)?.name ?? '';
     const operator = value === '' ? 'empty' : '=';
     this.app.openTable(other.name, [{ column: to, operator, value: plain(value) }]);
-  }
-
-  /** Puts down what the values are by now that are to be changed. */
-  refreshEdits() {
-    if (this.edits.all.size === 0) return;
-    const { columns } = this.relation;
-    for (const row of this.rows) {
-      const valueOf = (/** @type {string} */ name) =>
-        row[this.keys + columns.findIndex((one) => one.name === name)] ?? null;
-      this.edits.refresh(row.slice(0, this.keys), valueOf);
-    }
   }
 
   /** Shows the unsaved changes. */
@@ -358,7 +348,8 @@ export class TableView {
       this.grid.typing.finish();
       this.from = start;
       this.rows = rows.slice(0, PAGE);
-      this.refreshEdits();
+      this.edits.reloaded(this.rows);
+      this.showUnsaved();
       this.grid.source.first = start + 1;
       this.grid.update();
       this.grid.go(isSame ? this.grid.active : { row: 0, column: this.grid.active.column }, false);
@@ -482,8 +473,7 @@ export class TableView {
       notify('Select the rows to delete first.');
       return;
     }
-    const identities = rows.map((row) => row.slice(0, this.keys));
-    deleteRows(this.app, this.relation, identities, (text, index) => {
+    deleteRows(this.app, this.relation, rows, (text, index) => {
       this.offerUndo(text, index);
       return this.load(this.from, true);
     });

@@ -90,6 +90,23 @@ export function compare(one, other) {
 }
 
 /**
+ * Whether two values are equal, and of one type.
+ * @param {Value} one
+ * @param {Value} other
+ */
+export function isSame(one, other) {
+  return kindOf(one) === kindOf(other) && compare(one, other) === 0;
+}
+
+/**
+ * @param {Value[]} one
+ * @param {Value[]} other
+ */
+export function isSameRow(one, other) {
+  return one.length === other.length && one.every((value, at) => isSame(value, other[at] ?? null));
+}
+
+/**
  * What a person typed, as the value that it looks like.
  * @param {string} text
  * @returns {Value}

@@ -8,6 +8,7 @@ const { join } = require('node:path');
 const { HUMAN, cells, click, directory, exported, inDatabase, shows, submit, suits } = require('./browser.js');
 
 const cell = (page, row, column) => page.locator('.grid .row').nth(row).locator('[role=gridcell]').nth(column);
+const reload = (page) => page.locator('main').getByRole('button', { name: 'Reload' }).click();
 
 async function type(page, row, column, text) {
   await cell(page, row, column).click(HUMAN);
@@ -194,7 +195,7 @@ function migrations({ browser }) {
     await shows(page, '.grid .row', /ann/);
     await values('ALTER TABLE t DROP COLUMN nickname');
     assert.equal(readFileSync(await exported(page, 'Exact CSV'), 'utf8'), 'password,city\nsecret,Leeds\n');
-    await page.locator('main').getByRole('button', { name: 'Reload' }).click();
+    await reload(page);
     const header = page.locator('.grid [role=columnheader]');
     await header.filter({ hasText: 'nickname' }).waitFor({ state: 'detached' });
     assert.deepEqual(await cells(page), ['secret', 'Leeds']);
@@ -202,4 +203,51 @@ function migrations({ browser }) {
   });
 }
 
-module.exports = [formulas, cascades, keyEdits, csvTables, filters, migrations];
+/** Regression: an edit or a delete hit the row that had since got the rowid of the one on the page. */
+function replacedRows({ browser }) {
+  // No value may keep an unchanged row from being saved, not even text that isn't UTF-8.
+  const insert = (name) => `INSERT INTO t VALUES(1, '${name}', 'Leeds', x'00ff', 0.1 + 0.2, CAST(x'ff' AS TEXT))`;
+  const setup = ['CREATE TABLE t(id INTEGER PRIMARY KEY, name COLLATE NOCASE, city, b, r, odd)', insert('ann')];
+  return inDatabase(browser, 'replaced', setup, '#table/replaced/t', async (page, values) => {
+    const replace = async (name) => {
+      await values('DELETE FROM t');
+      await values(insert(name));
+    };
+    const isRefused = async () => {
+      await page.locator('dialog [type=submit]').click();
+      await shows(page, 'dialog .message', 'another client changed or deleted');
+      await page.keyboard.press('Escape');
+      assert.deepEqual(await values('SELECT city FROM t'), [['Leeds']]);
+    };
+    const isDiscarded = async (notice) => {
+      await shows(page, '.notice', notice);
+      await click(page, 'Dismiss');
+      assert.ok(await page.locator('.unsaved').isHidden());
+    };
+    await type(page, 0, 2, 'Paris');
+    await replace('ANN');
+    await click(page, 'Save…');
+    await isRefused();
+    await reload(page);
+    await isDiscarded('the rows have changed: city to Paris (id = 1)');
+
+    await click(page, 'Delete rows');
+    await shows(page, 'dialog .effect-selected', 'id = 1');
+    await replace('bob');
+    await isRefused();
+    await reload(page);
+    await shows(page, '.grid .row', 'bob');
+
+    await type(page, 0, 2, 'Rome');
+    await values('ALTER TABLE t RENAME COLUMN city TO town');
+    await reload(page);
+    await isDiscarded('its definition has changed: city to Rome');
+    await type(page, 0, 2, 'York');
+    await reload(page);
+    await click(page, 'Save…');
+    await submit(page);
+    assert.deepEqual(await values('SELECT name, town FROM t'), [['bob', 'York']]);
+  });
+}
+
+module.exports = [formulas, cascades, keyEdits, csvTables, filters, migrations, replacedRows];

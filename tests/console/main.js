@@ -287,10 +287,9 @@ async function tables({ page }) {
   await page.keyboard.press('Escape');
   await page.locator('.body-of-table').getByRole('button', { name: 'Reload' }).click();
   await shows(page, '.grid .row', '1554');
-  await page.getByRole('button', { name: 'Save…' }).click();
-  await shows(page, 'dialog', /447\s*amount\s*1553\s*2/);
-  await page.keyboard.press('Escape');
-  await page.getByRole('button', { name: 'Discard all' }).click();
+  await shows(page, '.notice', 'amount to 2 (id = 447)');
+  await page.locator('.notice.error').getByRole('button', { name: 'Dismiss' }).click();
+  await page.locator('.unsaved').waitFor({ state: 'hidden' });
   await page.getByRole('button', { name: 'Delete rows' }).click();
   await page.getByRole('button', { name: 'Delete', exact: true }).click();
   await shows(page, '.foot', '9 rows');
