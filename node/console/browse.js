@@ -121,6 +121,8 @@ function condition(relation, { column, operator, value }) {
   const columns = relation.columns.filter(({ name }) => column === '' || name === column);
   // The user is yet to type one.
   if (value === '' && takesValue(operator)) return { sql: '', params: [] };
+  if (column !== '' && columns.length === 0)
+    throw new Error(`${relation.name} has no column ${column}. Choose another column for this filter.`);
   // Numbers, and texts without case, compare exactly and can use an index.
   const hasCase = value.toLowerCase() !== value.toUpperCase() && typeof guess(value) === 'string';
   if (!hasCase && (operator === 'is' || operator === 'isnot'))

@@ -89,8 +89,8 @@ const FLAGS = {
  * @param {{ column: number, isDown: boolean } | null} order
  */
 export function exportTable(app, relation, filters, order) {
-  const { sql, params } = page({ ...relation, isVirtual: true }, filters, order, 0, MAX_EXPORT_ROWS);
   exportRows(relation.name, async (signal) => {
+    const { sql, params } = page({ ...relation, isVirtual: true }, filters, order, 0, MAX_EXPORT_ROWS);
     /** @type {string[]} */
     let names = [];
     /** @type {Value[][]} */

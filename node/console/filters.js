@@ -70,6 +70,8 @@ export class Filters {
         this.timer = setTimeout(() => this.onchange(), DEBOUNCE);
       },
     });
+    // The filter's column may have been renamed or dropped.
+    const columns = new Set(['', ...this.columns, filter.column]);
     const drop = () => {
       this.set(this.all.filter((other) => other !== filter));
       this.onchange();
@@ -80,7 +82,7 @@ export class Filters {
       at === 0 ? icon('search') : h('span', { class: 'faint' }, 'and'),
       select(
         'Column to filter',
-        [['', 'any column'], ...this.columns.map((name) => /** @type {[string, string]} */ ([name, name]))],
+        [...columns].map((name) => /** @type {[string, string]} */ ([name, name || 'any column'])),
         'column',
       ),
       select('Condition', Object.entries(OPERATORS), 'operator'),

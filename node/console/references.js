@@ -55,7 +55,7 @@ export function referencesTo(schema, parent) {
  * @param {string} one
  * @param {string} other
  */
-function isSameName(one, other) {
+export function isSameName(one, other) {
   const fold = (/** @type {string} */ name) => name.replace(/[A-Z]/g, (letter) => letter.toLowerCase());
   return fold(one) === fold(other);
 }

@@ -11,7 +11,7 @@ import { notify, openDialog } from './dialog.js';
 import { Edits } from './edits.js';
 import { Filters } from './filters.js';
 import { Grid } from './grid.js';
-import { keyColumns, keyLabel } from './references.js';
+import { isSameName, keyColumns, keyLabel } from './references.js';
 import { identifier } from './sql.js';
 import { canUndo, commitOf, undo } from './undo.js';
 import { count, plain } from './value.js';
@@ -230,7 +230,8 @@ export class TableView {
     const value = this.rowAt(row)?.[column] ?? null;
     const other = this.app.schema?.relations.find(({ name }) => name.toLowerCase() === reference?.table.toLowerCase());
     if (!reference || !other || value === null) return;
-    const to = reference.to ?? other.columns.find(({ isKey }) => isKey)?.name ?? '';
+    const target = other.columns.find(({ name, isKey }) => (reference.to ? isSameName(name, reference.to) : isKey));
+    const to = target?.name ?? reference.to ?? '';
     const operator = value === '' ? 'empty' : '=';
     this.app.openTable(other.name, [{ column: to, operator, value: plain(value) }]);
   }

@@ -250,4 +250,21 @@ function replacedRows({ browser }) {
   });
 }
 
-module.exports = [formulas, cascades, keyEdits, csvTables, filters, migrations, replacedRows];
+/** Regression: the filter was dropped, so the page and its export had all rows. */
+function renamedFilter({ browser }) {
+  const setup = ['CREATE TABLE t(nick)', "INSERT INTO t VALUES('ann'), ('bob')"];
+  return inDatabase(browser, 'renamed', setup, '#table/renamed/t/nick/isnot/ann', async (page, values) => {
+    await shows(page, '.foot', '1 row');
+    await values('ALTER TABLE t RENAME COLUMN nick TO name');
+    await reload(page);
+    await shows(page, 'main .error', 't has no column nick');
+    await click(page, 'Export…');
+    await click(page, 'Download');
+    await shows(page, 'dialog .message', 't has no column nick');
+    await page.keyboard.press('Escape');
+    await page.getByLabel('Column to filter').selectOption('name');
+    assert.deepEqual(await cells(page), ['bob']);
+  });
+}
+
+module.exports = [formulas, cascades, keyEdits, csvTables, filters, migrations, replacedRows, renamedFilter];
