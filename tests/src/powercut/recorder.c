@@ -175,6 +175,20 @@ int ftruncate(int fd, off_t len) {
 }
 int ftruncate64(int fd, off64_t len) { return ftruncate(fd, len); }
 
+/* Reserving space changes a file's time and nothing else, like a write of no bytes. */
+int fallocate(int fd, int mode, off_t at, off_t len) {
+    struct stat file;
+    char path[PATH_MAX];
+    NEXT(fallocate);
+    if (mode != FALLOC_FL_KEEP_SIZE || !is_ours(fd, &file, path)) return real(fd, mode, at, len);
+    hold(0);
+    int result = real(fd, mode, at, len);
+    if (fstat(fd, &file) == 0) record((struct record){WRITE, 0, file.st_ino, 0, changed(&file)}, NULL, 0);
+    let_go();
+    return result;
+}
+int fallocate64(int fd, int mode, off64_t at, off64_t len) { return fallocate(fd, mode, at, len); }
+
 /* What had ended before a sync began is on the disk when the sync ends. */
 static int sync_file(int fd, int only_data) {
     struct stat file;

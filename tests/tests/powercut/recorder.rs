@@ -173,6 +173,15 @@ fn acknowledged_writes_survive_an_armed_cut() {
     }
 }
 
+/// Regression: a cut between the node's `fallocate` and its write left a time that wasn't recorded.
+#[test]
+fn reserving_space_changes_only_the_time() {
+    let script = "import ctypes\nfd, size = os.open('a', os.O_RDWR), ctypes.c_long(4096)\n\
+                  assert ctypes.CDLL(None).fallocate(fd, 1, size, size) == 0";
+    let recording = Fixture::new().run("put('a', b'A' * 4096)\nos.utime('a', (1, 1))", script).unwrap();
+    assert_eq!(found(&images(&recording), "a"), [bytes("A", 4096)].into());
+}
+
 #[test]
 fn unrecorded_changes_are_detected() {
     let before = "put('a', b'A' * 4096)";
