@@ -13,6 +13,7 @@ use std::fs;
 use std::net::{IpAddr, TcpStream};
 use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 /// Runs the Python code that is posted to it, in the directory `data`.
 const APP: &str = "
@@ -290,6 +291,14 @@ fn a_name_near_the_path_limit_is_set_aside() {
     site.stop(2);
     site.start_active(1);
     assert_eq!(site.set_aside(1), ["local\n"]);
+}
+
+/// Regression: in a new cluster, an empty machine could be the first, and the real files were set aside.
+#[test]
+fn a_machine_without_files_leaves_time_for_another_to_import() {
+    let (mut site, began) = (Site::new(1, &[]), Instant::now());
+    site.start_active(1);
+    assert!(began.elapsed() >= Duration::from_secs(2));
 }
 
 #[test]

@@ -56,7 +56,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
-use tokio::sync::{Mutex, OwnedMutexGuard, watch};
+use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 use transaction::Diverged;
@@ -69,6 +69,9 @@ pub(crate) const RETRY_BACKOFF: Duration = Duration::from_secs(3);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// A standby that writes for longer than this isn't ready to take over.
 const MAX_READY_DELAY: Duration = Duration::from_secs(2);
+/// How long a machine without files lets one that has them make the first import. Commands that have waited for a new
+/// cluster's quorum all go on at the same moment, whichever was started first.
+const FIRST_IMPORT_DELAY: Duration = Duration::from_secs(2);
 /// How often a takeover that stores files reports its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const COPYING: &str = "it is still copying files";
@@ -89,6 +92,7 @@ pub(crate) struct Files {
     has_taken_over: AtomicBool,
     /// Whether the app has ended, and all its changes are committed.
     has_ended_cleanly: AtomicBool,
+    first_import_delay: OnceCell<()>,
 }
 
 /// Serves the node's requests for a flush, until this is dropped.
@@ -173,7 +177,7 @@ impl Files {
         }
         let (progress, socket) = (Arc::<WorkProgress>::default(), databases.directory().join(SOCKET));
         let replica = Arc::new(Mutex::new(Replica::new(name.clone(), databases, roots, progress.clone())));
-        let (divergence, has_taken_over, has_ended_cleanly) = Default::default();
+        let (divergence, has_taken_over, has_ended_cleanly, first_import_delay) = Default::default();
         let files = Arc::new(Files {
             name,
             replica,
@@ -184,6 +188,7 @@ impl Files {
             divergence,
             has_taken_over,
             has_ended_cleanly,
+            first_import_delay,
         });
         files.set_problem(Some(COPYING.into()));
         tokio::spawn(files.clone().run_in_background());
@@ -256,6 +261,12 @@ impl Files {
 
     /// Waits until this standby has written the changes that it is busy with.
     pub(crate) async fn wait_idle(&self) {
+        let delay = || async {
+            if self.replica.lock().await.would_import_nothing() {
+                sleep(FIRST_IMPORT_DELAY).await;
+            }
+        };
+        self.first_import_delay.get_or_init(delay).await;
         drop(self.replica.lock().await);
     }
 

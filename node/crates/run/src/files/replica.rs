@@ -16,6 +16,7 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use walkdir::{DirEntry, WalkDir};
 
 pub(super) struct Replica {
     /// The database's name.
@@ -59,6 +60,15 @@ impl Replica {
 
     pub(super) fn is_active(&self) -> bool {
         matches!(self.role, Role::Active(..))
+    }
+
+    /// Whether neither the cluster nor this machine has any file of the app.
+    pub(super) fn would_import_nothing(&self) -> bool {
+        let is_empty = |root: &Root| {
+            let is_directory_or_link = |entry: DirEntry| !entry.file_type().is_file();
+            WalkDir::new(&root.path).into_iter().all(|entry| entry.is_ok_and(is_directory_or_link))
+        };
+        !self.databases.path(&self.name).exists() && self.roots.iter().all(is_empty)
     }
 
     /// Runs `work` while no other command changes the directories.
