@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use glob::{MatchOptions, Pattern};
 use std::path::{Component, Path, PathBuf};
 
-/// Where version 0.3.0 kept a machine's index of `--files`, and what it had set aside. It is always ignored.
+/// Where version 0.3.0 kept a machine's index of `--files`, and what it had set aside.
 pub(crate) const STATE_DIRECTORY: &str = ".quire-files";
 
 #[derive(Clone, Debug, Default)]
@@ -33,17 +33,22 @@ impl Ignored {
         parsed.collect::<anyhow::Result<_>>().map(Ignored)
     }
 
-    /// Whether an absolute path is ignored. Unanchored patterns apply to the part below `root` only, so that
-    /// `--ignore tmp` doesn't cover an app in `/tmp`.
+    /// Whether an absolute path matches a pattern, or is in a [`STATE_DIRECTORY`].
     pub(crate) fn matches(&self, root: &Path, path: &Path) -> bool {
+        let relative = path.strip_prefix(root).unwrap_or(path);
+        relative.iter().any(|name| name == STATE_DIRECTORY) || self.matches_pattern(root, path)
+    }
+
+    /// Whether an absolute path matches a pattern. Unanchored patterns apply to the part below `root` only, so that
+    /// `--ignore tmp` doesn't cover an app in `/tmp`.
+    pub(crate) fn matches_pattern(&self, root: &Path, path: &Path) -> bool {
         let options = MatchOptions { require_literal_separator: true, ..MatchOptions::new() };
         let relative = path.strip_prefix(root).unwrap_or(path);
-        relative.iter().any(|name| name == STATE_DIRECTORY)
-            || self.0.iter().any(|(pattern, is_anchored)| {
-                let named = (if *is_anchored { path } else { relative }).ancestors();
-                let mut named = named.filter(|path| !path.as_os_str().is_empty());
-                named.any(|path| pattern.matches_with(&path.to_string_lossy(), options))
-            })
+        self.0.iter().any(|(pattern, is_anchored)| {
+            let named = (if *is_anchored { path } else { relative }).ancestors();
+            let mut named = named.filter(|path| !path.as_os_str().is_empty());
+            named.any(|path| pattern.matches_with(&path.to_string_lossy(), options))
+        })
     }
 }
 

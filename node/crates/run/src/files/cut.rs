@@ -143,14 +143,15 @@ impl<'a> Cut<'a> {
         while let Some((name, change)) = due.pop() {
             transaction.progress.advance()?;
             self.unread.remove(&name);
-            let entry = match self.root.inspect(&name).with_context(|| self.shown(&name))? {
+            let found = self.root.inspect(&name).with_context(|| self.shown(&name))?;
+            let others = self.outdated_links(&name, &found, accounts)?;
+            due.extend(others.into_iter().map(|name| (name, ContentChange::Metadata)));
+            let entry = match found {
                 Found::Missing | Found::Skipped(Skip::Special | Skip::Socket | Skip::DatabaseLink) => {
                     CutEntry::Absent
                 }
                 Found::Skipped(_) => CutEntry::Hidden,
                 Found::Present(file) => {
-                    let others = self.outdated_links(&name, &file, accounts)?;
-                    due.extend(others.into_iter().map(|name| (name, ContentChange::Scanned)));
                     let seen = self
                         .inspect_file(&name, file, change, accounts)
                         .with_context(|| self.shown(&name))?;
@@ -168,26 +169,30 @@ impl<'a> Cut<'a> {
         Ok(())
     }
 
-    /// The other hard links of a file that has changed. They get no event.
+    /// The other hard links of the file that has or had this name, unless they are known to be current. They get no event.
     fn outdated_links(
         &self,
         name: &Path,
-        file: &LocalFile,
+        found: &Found,
         accounts: &mut Accounts,
     ) -> anyhow::Result<Vec<PathBuf>> {
-        if file.metadata.is_dir() || file.metadata.nlink() < 2 {
-            return Ok(Vec::new());
-        }
-        let (now, mut outdated) = (Fingerprint::of(&file.metadata), Vec::new());
-        for other in self.root.index.names_of(now.inode) {
-            if let Some(indexed) =
-                self.root.index.get(&other).filter(|_| other != name && !self.seen.contains_key(&other))
-                && !(indexed.fingerprint.has_same_data(now)
-                    && accounts.has(&file.metadata, &indexed.file.attributes)?)
-            {
-                outdated.push(other);
+        let index = &self.root.index;
+        let now = if let Found::Present(file) = found { Some(&file.metadata) } else { None };
+        let linked = now.filter(|it| !it.is_dir() && it.nlink() > 1);
+        let former = index.get(name).map(|it| it.fingerprint.inode).filter(|inode| *inode != 0);
+        let former = former.filter(|inode| now.is_none_or(|it| it.ino() != *inode));
+        let mut outdated = former.map_or_else(Vec::new, |inode| index.names_of(inode));
+        if let Some(file) = linked {
+            for other in index.names_of(file.ino()) {
+                if let Some(indexed) = index.get(&other)
+                    && !(indexed.fingerprint.has_same_data(Fingerprint::of(file))
+                        && accounts.has(file, &indexed.file.attributes)?)
+                {
+                    outdated.push(other);
+                }
             }
         }
+        outdated.retain(|other| other != name && !self.seen.contains_key(other));
         Ok(outdated)
     }
 
@@ -212,12 +217,15 @@ impl<'a> Cut<'a> {
             attributes = base.file.attributes.clone();
         }
         let is_racy = !attributes.is_dir() && is_in_current_tick(now)?;
+        let is_changed_link = !attributes.is_dir()
+            && file.metadata.nlink() > 1
+            && index.get(name).is_none_or(|it| it.fingerprint != now);
         let mut seen = SeenFile {
             fingerprint: Fingerprint { changed: now.changed.filter(|_| !is_racy), ..now },
             attributes,
             content: FileContent::new(0, &[]),
             extents: SeenExtents::New(Vec::new()),
-            is_unsettled: is_racy,
+            is_unsettled: is_racy || is_changed_link,
         };
         let is_unchanged = |base: &&Indexed| match change {
             ContentChange::Metadata => base.fingerprint.has_same_data(now),
@@ -227,7 +235,6 @@ impl<'a> Cut<'a> {
         if let Some(base) = base.as_ref().filter(is_unchanged) {
             (seen.content, seen.extents) = (base.file.content, SeenExtents::Stored(base.file.id));
         } else if now.size > 0 {
-            seen.is_unsettled |= file.metadata.nlink() > 1;
             let bytes = (now.size <= SMALL_FILE_BYTES).then(|| file.block(0)).transpose()?;
             self.unread.insert(name.to_owned(), Unread { file, change, bytes, base });
         }

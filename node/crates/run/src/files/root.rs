@@ -7,7 +7,7 @@ use super::index::Index;
 use super::legacy;
 use super::progress::WorkProgress;
 use super::rules::{Rules, Skip};
-use super::tree::{Tree, is_missing, path_of};
+use super::tree::{TEMPORARY_NAME, Tree, is_missing, path_of};
 use super::version::{BLOCK_BYTES, FileContent, sha256};
 use crate::ignore::STATE_DIRECTORY;
 use crate::system::procfs::is_same;
@@ -224,6 +224,9 @@ impl Root {
             return Ok(Found::Skipped(skip));
         }
         let handle = self.tree.resolve(name, OFlag::O_PATH)?;
+        if [TEMPORARY_NAME, STATE_DIRECTORY].iter().any(|reserved| name.starts_with(reserved)) {
+            return Ok(Found::Skipped(Skip::Reserved));
+        }
         let metadata = handle.metadata()?;
         let handle = match metadata.file_type() {
             kind if kind.is_file() || kind.is_dir() => File::open(path_of(&handle))?,

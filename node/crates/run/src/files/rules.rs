@@ -1,7 +1,7 @@
 //! Which files aren't replicated, and the list of those that were met.
 
 use super::index::at_and_below;
-use super::tree::{TEMPORARY_NAME, is_missing};
+use super::tree::is_missing;
 use crate::databases::paths::{AppPath, database_of_own_file, follow};
 use crate::ignore::Ignored;
 use quire_node_core::apps::{SkippedFile, printable};
@@ -26,6 +26,8 @@ pub(super) enum Skip {
     Mapped,
     MountPoint,
     Special,
+    /// Standbys use its name for themselves.
+    Reserved,
     /// The link to a replicated database. This and the following aren't reported.
     DatabaseLink,
     Socket,
@@ -43,6 +45,7 @@ impl Skip {
             Skip::Mapped => "written through a memory mapping; a SQLite database needs --db or --dir",
             Skip::MountPoint => "a mount point, which needs its own --files",
             Skip::Special | Skip::Socket => "a pipe or a device",
+            Skip::Reserved => "named like Quire's own files",
             Skip::DatabaseLink | Skip::Ignored | Skip::Separate => "excluded",
         }
     }
@@ -86,13 +89,13 @@ impl Rules {
         let is_linked = |file: PathBuf| {
             matches!(follow(&file), Ok(AppPath::Replicated { .. } | AppPath::Interrupted { .. }))
         };
-        if [TEMPORARY_NAME, "lost+found"].iter().any(|top| name.as_os_str() == *top)
+        if name.as_os_str() == "lost+found"
             || self.separate.contains(&path)
             || database_of_own_file(&path).is_some_and(is_linked)
         {
             return Some(Skip::Separate);
         }
-        (leaf == "__pycache__" || self.ignored.matches(root, &path)).then_some(Skip::Ignored)
+        (leaf == "__pycache__" || self.ignored.matches_pattern(root, &path)).then_some(Skip::Ignored)
     }
 
     /// Records whether a path is skipped.

@@ -162,17 +162,19 @@ impl Pair {
 }
 
 /// One operation on few names, so that they collide. Most fail, as their names don't fit.
-fn change_at_random(pair: &Pair, rng: &mut Rng, open: &mut Vec<File>) -> String {
+fn change_at_random(pair: &mut Pair, rng: &mut Rng, open: &mut Vec<File>) -> String {
     let mut name = || Vec::from_iter((0..=rng.below(3)).map(|_| rng.pick(&["a", "b", "c.log"]))).join("/");
     let (name, other) = (name(), name());
     let (path, to) = (pair.path(&name), pair.path(&other));
     let size = rng.pick(&[0, 1, 100, 40_000, BLOCK - 1, BLOCK, 2 * BLOCK + 7]);
-    let (data, kind) = (bytes(rng, size), rng.below(15));
+    let (data, kind) = (bytes(rng, size), rng.below(16));
     let done = match kind {
         0 | 1 => fs::create_dir_all(&path),
         2 | 3 => fs::write(&path, data),
         4 => File::options().append(true).create(true).open(&path).map(|file| open.push(file)),
         5 => open.iter_mut().try_for_each(|file| file.write_all(&data)),
+        // Nothing tells which file was written through a link that was never seen, or has been removed.
+        14 => fs::hard_link(&path, &to).map(|()| pair.flush()),
         6 => {
             File::options().write(true).open(&path).and_then(|file| file.write_all_at(b"patch", size as u64))
         }
@@ -198,6 +200,7 @@ fn change_at_random(pair: &Pair, rng: &mut Rng, open: &mut Vec<File>) -> String 
             Ok(())
         }
     };
+    open.retain(|file| file.metadata().unwrap().nlink() < 2);
     format!("{kind} {name} {other} {size}: {done:?}")
 }
 
@@ -207,7 +210,7 @@ fn a_standby_follows_random_changes() {
     for _ in 0..12 {
         let (mut pair, mut open, mut log) = (Pair::new(), Vec::new(), Vec::new());
         for _ in 0..150 {
-            log.push(change_at_random(&pair, rng, &mut open));
+            log.push(change_at_random(&mut pair, rng, &mut open));
             let step =
                 rng.pick(&["flush", "flush", "check", "maintain", "compare all", "", "", "", "", "", "", ""]);
             match step {
@@ -304,6 +307,15 @@ fn all_hard_links_of_a_file_change() {
     pair.store.flush(&mut pair.active, &pair.table, &pair.progress, true).unwrap();
     pair.follow();
     assert_eq!(fs::read(pair.standby.path.join("b")).unwrap(), b"the second");
+
+    // Regression: a write was lost if its link was removed before the next flush.
+    while pair.active[0].index.get(Path::new("b")).is_none_or(|it| it.fingerprint.changed.is_none()) {
+        pair.flush();
+    }
+    (0..2).for_each(|_| pair.flush());
+    fs::write(pair.path("a"), "third").unwrap();
+    fs::remove_file(pair.path("a")).unwrap();
+    pair.check(&"the removal");
 }
 
 /// Regression: a standby filled the hole of a file that had grown.
@@ -333,12 +345,19 @@ fn deleted_files_give_their_space_back() {
 #[test]
 fn only_what_is_ignored_or_quires_own_is_skipped() {
     let mut pair = Pair::new();
-    let names =
-        ["d/.quire-part", "d/lost+found", "d/node_modules", "d/x.before-quire", "d/x.lock", "d/x.pid"];
+    let names = [
+        "d/.quire-files",
+        "d/.quire-part",
+        "d/lost+found",
+        "d/node_modules",
+        "d/x.before-quire",
+        "d/x.lock",
+        "d/x.pid",
+    ];
     fs::create_dir_all(pair.path("d/__pycache__")).unwrap();
     symlink(pair.dir.path().join("active/db/app.db"), pair.path("app.db")).unwrap();
     fs::write(pair.dir.path().join("active/db").join(quire_vfs::gate::MARKER), "").unwrap();
-    for name in names.iter().chain(&["app.db.before-quire", "d/x.ignored"]) {
+    for name in names.iter().chain(&[".quire-part", "app.db.before-quire", "d/x.ignored"]) {
         fs::write(pair.path(name), "x").unwrap();
     }
     nix::unistd::mkfifo(&pair.path("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
@@ -346,7 +365,10 @@ fn only_what_is_ignored_or_quires_own_is_skipped() {
     let stored = Vec::from_iter(pair.table.files("uploads").unwrap().into_keys().skip(2));
     assert_eq!(stored, names.map(PathBuf::from));
     let (skipped, _) = pair.active[0].rules.skipped();
-    assert_eq!(Vec::from_iter(skipped.iter().map(|file| Path::new(&file.path))), [pair.path("pipe")]);
+    assert_eq!(
+        Vec::from_iter(skipped.iter().map(|file| Path::new(&file.path))),
+        ["pipe", ".quire-part"].map(|name| pair.path(name))
+    );
 
     // Regression: an ignored file kept a deleted directory, which a failback then stored again.
     pair.follow();
