@@ -23,7 +23,7 @@ import sys
 import tempfile
 import time
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import polls
 
@@ -166,6 +166,19 @@ class Site:
                 f"peak memory of the {kind}", [int(re.findall(r"VmHWM:\s*(\d+)", it)[0]) >> 10 for it in texts], "MiB"
             )
 
+    def cpu_seconds(self) -> list[float]:
+        """The processor time of each node, and then of each command, so far."""
+        processes = [*self.nodes.values(), *self.commands.values()]
+        fields = [pathlib.Path(f"/proc/{process.pid}/stat").read_text().split() for process in processes]
+        return [(int(it[13]) + int(it[14])) / os.sysconf("SC_CLK_TCK") for it in fields]
+
+    @contextlib.contextmanager
+    def report_cpu(self, name: str, mib: int) -> Iterator[None]:
+        before = self.cpu_seconds()
+        yield
+        used = [round(1000 * (now - then) / mib) for now, then in zip(self.cpu_seconds(), before)]
+        report(f"CPU of nodes and commands, {name}", used, "ms per MiB")
+
     def kill(self, n: int) -> None:
         for process in (self.commands.pop(n), self.nodes.pop(n)):
             process.kill()
@@ -202,8 +215,10 @@ def measure_changes(site: Site, scale: float) -> None:
         site.send(1, "log.write(os.urandom(1 << 20))")
     report("archive of 20 appends of 1 MiB", (settled_size(site.root / "archive") - before) / MIB, "MiB")
     site.send(1, "log.close(); os.mkdir('data/videos')")
-    mib, floor, latencies = int(1024 * scale), site.floor(64), []
-    with concurrent.futures.ThreadPoolExecutor() as pool:
+    mib, latencies = int(1024 * scale), []
+    with site.report_cpu("floor", 64):
+        floor = site.floor(64)
+    with site.report_cpu("upload", mib), concurrent.futures.ThreadPoolExecutor() as pool:
         upload = pool.submit(site.send, 1, upload_mib=mib)
         while not concurrent.futures.wait([upload], 0.05).done:
             latencies.append(site.send(1))
