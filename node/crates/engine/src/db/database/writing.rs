@@ -403,6 +403,11 @@ mod tests {
         };
         let gate = GateLock::open(database.path(), false).unwrap();
         assert!(gate.try_lock().unwrap());
+        // The applier becomes idle only after its signal.
+        while database.state().gate_held.is_none() {
+            database.enforce_deadlines();
+            tokio::task::yield_now().await;
+        }
         assert!(is_blocked_later().await);
         admit(&database, 5, 1).await;
         database.enforce_deadlines();
