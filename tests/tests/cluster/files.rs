@@ -45,6 +45,8 @@ struct Site {
     commands: BTreeMap<u64, Standby>,
     test: TestCluster,
     ip: IpAddr,
+    /// Further flags of the commands that start.
+    flags: Vec<&'static str>,
 }
 
 /// The mode, owner and time, and the content or target, of each name below a directory.
@@ -66,7 +68,7 @@ fn listing(top: &Path) -> BTreeMap<PathBuf, (String, Vec<u8>)> {
 impl Site {
     fn new(nodes: u64, flags: &[&str]) -> Site {
         let test = TestCluster::start(nodes, &[&[QUICK_ELECTIONS], flags].concat());
-        Site { commands: BTreeMap::new(), test, ip: unique_loopback_address() }
+        Site { commands: BTreeMap::new(), test, ip: unique_loopback_address(), flags: Vec::new() }
     }
 
     fn data(&self, node: u64) -> PathBuf {
@@ -90,7 +92,7 @@ impl Site {
     fn start_program(&mut self, quire: &Path, node: u64) {
         let ([app, listen], ip, port) =
             (self.addresses(node), self.ip.to_string(), (8000 + node).to_string());
-        let flags = ["--files", "data", "--listen", &listen, "--app-addr", &app];
+        let flags = [&["--files", "data", "--listen", &listen, "--app-addr", &app], &self.flags[..]].concat();
         let command = Standby::start_program(
             quire,
             self.test.node(node),
@@ -466,6 +468,58 @@ fn an_uploaded_database_keeps_its_bytes_under_dir() {
     let (upload, sent) = (site.data(1).join("upload"), site.data(1).with_file_name("sent"));
     assert!(site.data(1).join("own.db").is_symlink() && !upload.is_symlink());
     assert!(fs::read(upload).unwrap() == fs::read(sent).unwrap() && site.stored("upload").is_string());
+}
+
+/// Code that stores a database with one value as `shop.db`, without SQLite opening that file.
+fn upload_database(value: &str) -> String {
+    format!(
+        "new = sqlite3.connect(':memory:'); new.execute(\"CREATE TABLE t AS SELECT '{value}' x\")\n\
+         with open('new', 'wb') as file: file.write(new.serialize())\n\
+         os.rename('new', 'shop.db'); commit()"
+    )
+}
+
+/// Regression: a standby that restarted imported its copy, and served that after a failover. One that had missed the
+/// import couldn't start.
+#[test]
+fn a_standby_does_not_import_its_copy_of_a_file() {
+    let mut site = Site::new(2, &[]);
+    site.flags = vec!["--dir", "data"];
+    site.start_active(1);
+    site.run(1, &upload_database("first"));
+    site.start(2);
+    let [original, copy] = [1, 2].map(|node| site.data(node).join("shop.db"));
+    site.wait("the copy", || copy.exists());
+    site.stop(2);
+
+    site.flags = vec!["--db", "data/shop.db"];
+    site.start(2);
+    let mut refused = site.commands.remove(&2).unwrap();
+    assert!(!refused.child.wait().unwrap().success() && !copy.is_symlink());
+    assert!(refused.stderr_text().contains("this copy may be outdated"), "{}", refused.stderr_text());
+
+    site.flags = vec!["--dir", "data"];
+    site.run(1, &upload_database("second"));
+    site.start(2);
+    site.wait("the new copy", || fs::read(&copy).ok() == fs::read(&original).ok());
+    assert!(!copy.is_symlink());
+    site.stop(2);
+
+    site.run(1, "with sqlite3.connect('shop.db') as shop: shop.execute('DELETE FROM t')\ncommit()");
+    site.start(2);
+    site.wait("the link", || copy.is_symlink());
+    assert_eq!((original.is_symlink(), site.set_aside(2)), (true, vec![]));
+}
+
+/// Regression: the standbys were ready, and had the database that the app had replaced.
+#[test]
+fn a_standby_is_not_ready_if_a_file_has_replaced_a_database() {
+    let mut site = Site::new(2, &[]);
+    site.flags = vec!["--db", "data/shop.db"];
+    site.start_active(1);
+    site.start(2);
+    site.run(1, &upload_database("restored"));
+    site.wait("the report", || site.status().contains("shop.db is a database's link here"));
 }
 
 #[test]

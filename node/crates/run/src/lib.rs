@@ -43,6 +43,7 @@ use databases::IMPORT_TIMEOUT;
 use databases::directory::AppDirectory;
 use databases::eject::Eject;
 use databases::link_monitor::LinkMonitor;
+use files::imports::ImportGuard;
 use nix::sys::signal::Signal;
 use process::app::{App, AppExit, Restarts};
 use process::hooks::{self, WriteMode};
@@ -193,10 +194,14 @@ async fn prepare(
         let databases = Databases::new(&data_dir)?;
         let how =
             Eject { name: args.name.as_deref(), is_local: args.no_leader, is_listed: false, stop: &stop };
+        let app = process::app::name(&args);
+        let guard = ImportGuard { args: &args, app: &app, data_dir: &data_dir, databases: &databases };
         for file in &args.db {
             let done = match args.eject {
                 true => databases.eject(file, how),
-                false => databases.adopt(file, args.name.as_deref(), has_extension, &stop),
+                false => guard
+                    .check(file)
+                    .and_then(|()| databases.adopt(file, args.name.as_deref(), has_extension, &stop)),
             };
             done.with_context(|| file.display().to_string())?;
         }
@@ -204,7 +209,7 @@ async fn prepare(
             let directory = Arc::new(AppDirectory::new(root, &args, &data_dir)?);
             match args.eject {
                 true => directory.eject(Eject { name: None, ..how })?,
-                false => directory.prepare(&stop).map(|()| directory.clone().follow_catalog())?,
+                false => directory.prepare(&guard, &stop).map(|()| directory.clone().follow_catalog())?,
             }
             anyhow::Ok(directory)
         };

@@ -13,6 +13,7 @@
 //! | `table`, `chunks`, `legacy` | the database: its names, its content, and format 1 |
 //! | `version`, `index` | what is replicated of a file, and what this machine knows to be in the database |
 //! | `root`, `tree`, `attributes`, `rules` | a directory, safe access to it, and what is skipped |
+//! | `imports` | keeps copies of files from being imported as databases |
 //! | `progress` | tells slow work from stalled work |
 //! | `unreplicated` | reports the files that the app changes on this machine only |
 
@@ -21,6 +22,7 @@ mod attributes;
 mod chunks;
 mod cut;
 pub mod extract;
+pub(crate) mod imports;
 mod index;
 mod legacy;
 mod progress;
@@ -51,7 +53,7 @@ use quire_vfs::gate::proto::{FlushState, Request, Response};
 use quire_vfs::shim::vfs::SOCKET;
 use replica::Replica;
 use root::Root;
-use rules::{Rules, Skip};
+use rules::Rules;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -237,10 +239,10 @@ impl Files {
         if let Some(Diverged(why)) = result.as_ref().err().and_then(anyhow::Error::downcast_ref) {
             self.divergence.send_replace(Some(why.clone()));
         }
-        let wrong_owner = self.rules.first_with_wrong_owner().filter(|_| !replica.is_active());
-        let wrong_owner =
-            wrong_owner.map(|path| describe(&anyhow!("{} is {}", path.display(), Skip::Owner.reason())));
-        let problem = result.as_ref().err().map(describe).or(wrong_owner);
+        let unusable = self.rules.first_unusable().filter(|_| !replica.is_active());
+        let unusable =
+            unusable.map(|(path, skip)| describe(&anyhow!("{} is {}", path.display(), skip.reason())));
+        let problem = result.as_ref().err().map(describe).or(unusable);
         let is_new = self.report.borrow().files.as_ref().is_none_or(|files| files.problem != problem);
         if let Some(problem) = problem.as_ref().filter(|_| is_new) {
             note!("warning: --files: {}", printable(problem));

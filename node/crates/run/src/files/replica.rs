@@ -36,7 +36,7 @@ enum Role {
 }
 
 /// Whether this directory's changes since the last flush are newer than the database, and intact.
-fn is_last_owner(root: &Root, owner: &Owner) -> bool {
+pub(super) fn is_last_owner(root: &Root, owner: &Owner) -> bool {
     owner.machine == root.index.id() && (owner.boot == root.boot || !owner.is_complete)
 }
 

@@ -204,7 +204,10 @@ impl<'a> Restore<'a> {
             Found::Skipped(skip) if self.keeps_changes || wanted.is_none() || skip >= Skip::Ignored => {
                 return Ok(self.leave(name, wanted));
             }
-            Found::Skipped(Skip::DatabaseLink) => return Ok(self.leave(name, wanted)),
+            Found::Skipped(Skip::DatabaseLink) => {
+                root.record(name, Some(Skip::Linked));
+                return Ok(self.leave(name, wanted));
+            }
             Found::Skipped(skip @ Skip::MountPoint) => bail!("it is {}", skip.reason()),
             Found::Skipped(_) => return self.set_aside(name),
         };

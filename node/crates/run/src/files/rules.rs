@@ -22,6 +22,8 @@ pub(super) enum Skip {
     Unreadable,
     /// On a standby: its content is there, but not its owner or mode.
     Owner,
+    /// On a standby: the link to a database has its place.
+    Linked,
     /// Its content is stored, but its changes may go unnoticed.
     Mapped,
     MountPoint,
@@ -42,6 +44,7 @@ impl Skip {
         match self {
             Skip::Unreadable => "unreadable",
             Skip::Owner => "another user's or group's, which only root can restore",
+            Skip::Linked => "a database's link here, but another file on the machine that runs the app",
             Skip::Mapped => "written through a memory mapping; a SQLite database needs --db or --dir",
             Skip::MountPoint => "a mount point, which needs its own --files",
             Skip::Special | Skip::Socket => "a pipe or a device",
@@ -135,9 +138,11 @@ impl Rules {
         at_and_below(&lock(&self.skipped), top).any(|(_, skip)| *skip == Skip::Unreadable)
     }
 
-    /// The first file whose owner or mode couldn't be set.
-    pub(super) fn first_with_wrong_owner(&self) -> Option<PathBuf> {
-        lock(&self.skipped).iter().find(|(_, skip)| **skip == Skip::Owner).map(|(path, _)| path.clone())
+    /// The first file that a standby couldn't restore as it is.
+    pub(super) fn first_unusable(&self) -> Option<(PathBuf, Skip)> {
+        let skipped = lock(&self.skipped);
+        let first = skipped.iter().find(|(_, skip)| matches!(skip, Skip::Owner | Skip::Linked));
+        first.map(|(path, skip)| (path.clone(), *skip))
     }
 
     /// Forgets the skipped paths that no longer exist.

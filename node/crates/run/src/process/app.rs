@@ -84,7 +84,7 @@ async fn sleep_until_some(time: Option<Instant>) {
 }
 
 /// The name of the app in the cluster: the value of `--single`, or else the name of its database or its program.
-fn name(args: &RunConfig) -> String {
+pub(crate) fn name(args: &RunConfig) -> String {
     let stem = |path: &Path| path.file_stem().map(|stem| stem.to_string_lossy().into_owned());
     let given = args.single.clone().filter(|name| !name.is_empty());
     let database = || args.name.clone().or_else(|| stem(args.db.first().or(args.dir.as_ref())?));

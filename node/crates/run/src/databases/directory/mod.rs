@@ -44,6 +44,14 @@ const MAX_NAME_LEN: usize = 32;
 /// Characters reserved at the end of a database's name for a number that makes it unique.
 const NUMBER_LEN: usize = 8;
 
+/// What `--files` knows of a file that is found at a start.
+pub(crate) trait FileOrigin {
+    /// Whether the cluster has the directory that the file is in.
+    fn is_replicated(&self, path: &Path) -> bool;
+    /// Whether that directory also follows another machine's.
+    fn is_copy(&self, path: &Path) -> anyhow::Result<bool>;
+}
+
 pub(crate) struct AppDirectory {
     root: PathBuf,
     name: String,
@@ -227,6 +235,10 @@ impl AppDirectory {
             }
             databases.replace(source, file, &name, keeps_original)
         })
+    }
+
+    fn is_below_files(&self, path: &Path) -> bool {
+        self.files.iter().any(|directory| path.starts_with(directory))
     }
 
     fn relative<'a>(&self, path: &'a Path) -> &'a Path {

@@ -1,7 +1,7 @@
 //! Before the app starts: imports the databases that the directory has, and adopts its links.
 
 use super::catalog::{Catalog, Layout};
-use super::{AppDirectory, database_name};
+use super::{AppDirectory, FileOrigin, database_name};
 use crate::databases::import::roll_back;
 use crate::databases::paths::{AppPath, follow};
 use anyhow::{Context as _, ensure};
@@ -15,7 +15,7 @@ use std::path::Path;
 
 impl AppDirectory {
     /// Imports the existing databases, and creates the links that the catalog lists.
-    pub(crate) fn prepare(&self, stop: &Stop) -> anyhow::Result<()> {
+    pub(crate) fn prepare(&self, origin: &dyn FileOrigin, stop: &Stop) -> anyhow::Result<()> {
         let catalog = self.open_or_create_catalog()?;
         if !catalog.catch_up() {
             note!(
@@ -26,16 +26,16 @@ impl AppDirectory {
         let mut links = lock(&self.links);
         self.settle_interrupted_rename(&catalog);
         let (mut files, listed) = (Vec::new(), catalog.layout()?);
-        // After the first import, such a file may be a user's upload. It is imported if SQLite opens it to write.
-        let is_upload = |path: &Path| {
-            self.files.iter().any(|directory| path.starts_with(directory))
-                && !listed.is_empty()
-                && !listed.contains_key(self.relative(path))
+        let is_left_to_files = |path: &Path| match listed.contains_key(self.relative(path)) {
+            // It has become a database meanwhile, and its link follows once the copy is gone.
+            true => origin.is_copy(path),
+            // After the first import, it may be a user's upload. It is imported if SQLite opens it to write.
+            false => Ok(origin.is_replicated(path) || self.is_below_files(path) && !listed.is_empty()),
         };
         for entry in self.walk(&self.root) {
             let (path, is_link) = entry.map(|entry| (entry.path().to_owned(), entry.path_is_symlink()))?;
             match is_link.then(|| follow(&path)) {
-                None if !is_upload(&path) && has_sqlite_header(&path) => files.push(path),
+                None if has_sqlite_header(&path) && !is_left_to_files(&path)? => files.push(path),
                 Some(Ok(AppPath::Interrupted { link, .. })) if link == path => {
                     roll_back(&path)?;
                     files.push(path);

@@ -161,7 +161,10 @@ impl AppDirectory {
             if self.covers(&path)
                 && let Err(why) = self.set_link(&path, name.map(String::as_str))
             {
-                note!("ATTENTION: {} is out of sync with the cluster: {why:#}", path.display());
+                // `--files` is about to remove its copy of a file that has been imported.
+                if !(self.is_below_files(&path) && path.is_file() && !path.is_symlink()) {
+                    note!("ATTENTION: {} is out of sync with the cluster: {why:#}", path.display());
+                }
                 lock(&self.blocked).push(relative.clone());
             }
         }
