@@ -2,14 +2,18 @@
 
 use super::{configure, confirm, display, time};
 use crate::args::ExtractArgs;
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use quire_node_core::apps::printable;
 use quire_node_run::extract::{Extracted, Extraction};
+use quire_node_util::user_files::check_self_contained;
 use std::process::ExitCode;
 
 pub(super) fn run(args: &ExtractArgs) -> anyhow::Result<ExitCode> {
     let extraction = match (&args.backup, &args.app, &args.at) {
-        (Some(backup), ..) => Extraction::from_backup(backup, &args.path)?,
+        (Some(backup), ..) => {
+            check_self_contained(backup).with_context(|| backup.display().to_string())?;
+            Extraction::from_backup(backup, &args.path)?
+        }
         (None, Some(app), Some(at)) => {
             let data_dir = args.data_dir.clone().map_or_else(configure::default_app_data_dir, Ok)?;
             Extraction::from_archive(&data_dir, app, &time::resolve("--at", at)?, &args.path)?

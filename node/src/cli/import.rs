@@ -28,6 +28,12 @@ pub(super) fn run(args: &ImportArgs) -> anyhow::Result<ExitCode> {
     if is_table(args, &input, encoding)? {
         return table(args, &input, encoding);
     }
+    // A redirection passes a file without its journals.
+    if args.file == Path::new("-")
+        && let Ok(file) = Path::new("/dev/stdin").canonicalize()
+    {
+        quire_node_util::user_files::check_self_contained(&file).context("standard input")?;
+    }
     let client = Client::with(&args.client)?;
     let name = database::choose_to_load(&client, args.db.as_deref(), args.force, args.confirm)?;
     if args.force {

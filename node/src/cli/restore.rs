@@ -6,6 +6,7 @@ use super::{confirm, database, progress};
 use crate::args::{ConfirmArgs, RestoreArgs};
 use anyhow::{Context as _, bail, ensure};
 use quire_node_server::backup::input::Input;
+use quire_node_util::user_files::check_self_contained;
 use quire_vfs::format::database::MAGIC;
 use rusqlite::backup::Backup;
 use rusqlite::{Connection, OpenFlags};
@@ -200,30 +201,29 @@ impl StableFile {
         let name = path.display().to_string();
         let mut file = File::open(path)?;
         ensure!(!file.metadata()?.is_dir(), "this is a directory; restore a directory with --all");
-        let mut head = [0; 20];
-        let n = file.read(&mut head)?;
+        let is_database = is_sqlite(&mut file)?;
         file.rewind()?;
-        if n < head.len() || !head.starts_with(MAGIC) {
+        if !is_database {
             return Ok(StableFile { name, file, _lock: None });
         }
         let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags(path, flags)?;
         connection.busy_timeout(BUSY_TIMEOUT)?;
         // Only take a read lock: the node validates the file.
-        let begun = connection.execute_batch("BEGIN; PRAGMA user_version; PRAGMA schema_version");
-        let begun =
-            begun.and_then(|()| connection.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(())));
-        match begun {
-            Ok(()) => {}
+        let begun = connection.execute_batch("BEGIN; PRAGMA schema_version");
+        match begun
+            .and_then(|()| connection.query_row("PRAGMA journal_mode", [], |row| row.get::<_, String>(0)))
+        {
+            Ok(mode) if mode == "wal" => {}
+            // With a rollback journal, a read transaction blocks writers.
+            Ok(_) => return Ok(StableFile { name, file, _lock: Some(connection) }),
             Err(error) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::DatabaseBusy) => {
                 bail!("another process keeps it locked: {error}")
             }
-            Err(error) if wal_of(path).is_some() => bail!("it can't be read together with its WAL: {error}"),
-            Err(_) => return Ok(StableFile { name, file, _lock: None }),
-        }
-        // With a rollback journal, a read transaction blocks writers.
-        if head[18] == 1 {
-            return Ok(StableFile { name, file, _lock: Some(connection) });
+            // It may be corrupt, or lack permissions for a WAL. A hot journal can't be rolled back without writing.
+            Err(_) => {
+                return Ok(check_self_contained(path).map(|()| StableFile { name, file, _lock: None })?);
+            }
         }
         let copy = tempfile::Builder::new().prefix("quire-").suffix(".db").tempfile()?;
         let mut to = Connection::open(copy.path())?;
@@ -234,10 +234,4 @@ impl StableFile {
         // The temporary file is unlinked on return, and freed when this handle is closed.
         Ok(StableFile { name, file: File::open(copy.path())?, _lock: None })
     }
-}
-
-/// The path of a database file's WAL, if the WAL exists and isn't empty.
-fn wal_of(path: &Path) -> Option<PathBuf> {
-    let wal = quire_node_util::files::beside(path, "-wal");
-    wal.metadata().is_ok_and(|metadata| metadata.len() > 0).then_some(wal)
 }

@@ -540,3 +540,45 @@ fn completions_and_man_pages_have_the_visible_commands() {
     assert_contains(&page, r"\-\-dry\-run");
     assert!(dir.path().join("quire.1").exists() && !dir.path().join("quire-host.1").exists());
 }
+
+/// Regression: uncommitted rows were loaded, or the commits in a WAL were left out.
+#[test]
+fn a_file_is_never_loaded_without_its_journal() {
+    let user = User::with_app();
+    let path = |name: &str| user.test.dir.path().join(name);
+    // Copies of files in use are as a killed app leaves them.
+    let crash = |name: &str, suffix: &str, sql: &str| {
+        let app = rusqlite::Connection::open(path(&format!("live-{name}"))).unwrap();
+        app.execute_batch("CREATE TABLE t(v, pad); INSERT INTO t VALUES ('old', zeroblob(100000))").unwrap();
+        app.execute_batch(sql).unwrap();
+        app.cache_flush().unwrap();
+        for file in [name.to_owned(), format!("{name}{suffix}")] {
+            std::fs::copy(path(&format!("live-{file}")), path(&file)).unwrap();
+        }
+        std::os::unix::fs::symlink(name, path(&format!("link-{name}"))).unwrap();
+    };
+    crash("hot.db", "-journal", "BEGIN; UPDATE t SET v = 'new'");
+    crash("wal.db", "-wal", "PRAGMA journal_mode = WAL; UPDATE t SET v = 'new'");
+    // Not even root can open this as a wal-index.
+    std::os::unix::fs::symlink("nowhere", path("wal.db-shm")).unwrap();
+    let files = || ["hot.db", "hot.db-journal", "wal.db", "wal.db-wal"].map(|name| user.file(name));
+    let before = files();
+    for file in ["hot.db", "link-hot.db", "wal.db", "link-wal.db"] {
+        for line in [
+            "restore FILE --db app --force",
+            "db import FILE --db app --force",
+            "db import - --db app --force <FILE",
+            "shell --db app '.restore --force FILE'",
+            "db extract uploads --backup FILE",
+        ] {
+            assert_contains(&user.fails(&line.replace("FILE", file)), "is incomplete without");
+        }
+    }
+    assert!(files() == before && user.rows() == "300");
+    quire_tests::hosts::stock(&path("hot.db"), ".tables").unwrap();
+    std::fs::remove_file(path("wal.db-shm")).unwrap();
+    for (file, committed) in [("link-hot.db", "old\n"), ("link-wal.db", "new\n")] {
+        user.ok(&format!("restore {file} --db app --force"));
+        assert_eq!(user.ok("shell 'SELECT v FROM t'"), committed);
+    }
+}

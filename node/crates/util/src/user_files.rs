@@ -8,7 +8,7 @@
 //! SQLite applies a WAL or a rollback journal to whatever file is at its path. So before a path gets another file, its
 //! journals are merged into the old database, or else set aside.
 
-use crate::escape::line;
+use crate::escape::{line, quoted};
 use crate::files::{beside, remove_if_there};
 use crate::header::has_sqlite_header;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
@@ -277,21 +277,43 @@ fn copy_access(new: &File, original: &Metadata) -> io::Result<()> {
     new.set_permissions(Permissions::from_mode(mode))
 }
 
+/// Whether a database may be incomplete without the file beside it that has this suffix.
+fn needs_journal(file: &Path, suffix: &str) -> io::Result<bool> {
+    let journal = beside(file, suffix);
+    let Some(found) = find(&journal)? else { return Ok(false) };
+    let mut first = [0];
+    let is_redundant = suffix == "-shm"
+        || found.len() == 0
+        // `journal_mode=PERSIST` ends a transaction by zeroing the header.
+        || suffix == "-journal"
+            && found.is_file()
+            && File::open(&journal).and_then(|mut it| it.read_exact(&mut first)).is_ok()
+            && first == [0];
+    Ok(!is_redundant)
+}
+
+/// Fails unless a database can be read without its journals, which may add commits or undo an unfinished transaction.
+pub fn check_self_contained(file: &Path) -> io::Result<()> {
+    // They are beside a link's target.
+    let file = file.canonicalize()?;
+    for suffix in JOURNAL_SUFFIXES {
+        if needs_journal(&file, suffix)? {
+            return Err(io::Error::other(format!(
+                "it is incomplete without {}. Stop its app, and let SQLite merge them, as their owner: sqlite3 {} .tables",
+                beside(&file, suffix).display(),
+                quoted(&file.to_string_lossy())
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Clears the journals from a path that gets another file. One that may have commits is set aside.
 pub fn clear_journals(file: &Path) -> io::Result<()> {
     for suffix in JOURNAL_SUFFIXES {
         let journal = beside(file, suffix);
         let clear = || {
-            let Some(found) = find(&journal)? else { return Ok(()) };
-            let mut first = [0];
-            let is_redundant = suffix == "-shm"
-                || found.len() == 0
-                // `journal_mode=PERSIST` ends a transaction by zeroing the header.
-                || suffix == "-journal"
-                    && found.is_file()
-                    && File::open(&journal).and_then(|mut it| it.read_exact(&mut first)).is_ok()
-                    && first == [0];
-            if is_redundant {
+            if !needs_journal(file, suffix)? {
                 return remove(&journal);
             }
             let why = "it had no database. If that database was moved, it is incomplete without this file";
