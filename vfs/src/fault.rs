@@ -58,10 +58,10 @@ pub fn io_point(name: &str, step: &str) -> std::io::Result<()> {
         return Ok(());
     }
     eprintln!("fault point {name}: {step}");
-    if env::var_os("QUIRE_FAULT_EIO").is_none() {
-        let _ = kill(Pid::this(), Signal::SIGKILL);
+    if env::var_os("QUIRE_FAULT_EIO").is_some() {
+        return Err(nix::errno::Errno::EIO.into());
     }
-    Err(nix::errno::Errno::EIO.into())
+    Ok(kill(Pid::this(), Signal::SIGKILL)?)
 }
 
 fn is_due(name: &str) -> bool {

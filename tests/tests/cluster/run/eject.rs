@@ -1,7 +1,11 @@
 //! `quire run --eject` succeeds only with a current file that is as private as the database was.
 
 use super::{Machine, printed, refused};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use quire_tests::hosts::stock;
+use quire_tests::http::post;
+use quire_tests::{KillOnDrop, breakpoint, wait};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::PathBuf;
 use std::process::Output;
@@ -130,4 +134,73 @@ fn a_directory_with_a_database_that_was_never_created_is_ejected() {
     printed(&app.run("--eject --dir data"));
     assert!(!app.dir.join("data/unused.db").is_symlink());
     assert_eq!(app.rows("data/a.db"), "1");
+}
+
+/// Pauses an eject at each step before it replaces the link, and tries to commit a row there.
+fn commit_during_ejects(prepare: fn(&App, &str), commit: fn(&App, &str) -> bool) {
+    let app = App::new();
+    let node = app.machine.start(&["--db", "other.db"], "echo up; exec sleep 600");
+    for point in 1.. {
+        let file = format!("a{point}.db");
+        prepare(&app, &file);
+        let mut command = app.machine.quire(&app.dir, &["run", "--eject", "--db", &file]);
+        command.envs(breakpoint::environment(&format!("file.change:{point}")).unwrap());
+        let mut eject = KillOnDrop(command.spawn().unwrap());
+        let pid = Pid::from_raw(eject.0.id() as i32);
+        wait("the eject to pause", || breakpoint::is_stopped(pid)).unwrap();
+        let is_link = app.dir.join(&file).is_symlink();
+        let is_committed = is_link && commit(&app, &file);
+        // Another database makes no difference.
+        assert!(
+            post(&app.machine.http(), "/db/execute", &format!(r#"["CREATE TABLE t{point}(a)"]"#)).is_done()
+        );
+        kill(pid, Signal::SIGCONT).unwrap();
+        if !eject.0.wait().unwrap().success() {
+            assert!(is_committed, "point {point}");
+            // Follow the error's advice.
+            if !app.dir.join(&file).is_symlink() {
+                std::fs::remove_file(app.dir.join(&file)).unwrap();
+                printed(&app.run(&format!("--db {file} -- true")));
+            }
+            printed(&app.run(&format!("--eject --db {file}")));
+        }
+        assert_eq!(app.rows(&file), if is_committed { "1,2" } else { "1" }, "point {point}");
+        if !is_link {
+            assert!(point > 3);
+            break;
+        }
+    }
+    node.signal(Signal::SIGTERM);
+    node.end();
+}
+
+/// Regression: the eject succeeded, and the file lacked the row.
+#[test]
+fn a_commit_during_an_eject_is_not_missed() {
+    commit_during_ejects(
+        |app, file| app.sql(&format!("--db {file}"), file, CREATE),
+        |app, file| {
+            let path = format!("/db/execute?db={}", file.trim_end_matches(".db"));
+            assert!(post(&app.machine.http(), &path, r#"["INSERT INTO t VALUES (2)"]"#).is_done());
+            true
+        },
+    );
+}
+
+/// Regression: the file was unlocked while it was moved, and was then removed with the new row.
+#[test]
+fn a_commit_to_a_file_that_was_copied_over_the_link_is_not_missed() {
+    commit_during_ejects(
+        |app, file| {
+            printed(&app.run(&format!("--db {file} -- true")));
+            let template = app.dir.join(format!("{file}.template"));
+            stock(&template, CREATE).unwrap();
+            std::fs::copy(template, app.dir.join(file)).unwrap();
+        },
+        |app, file| {
+            let writer = rusqlite::Connection::open(app.dir.join(file)).unwrap();
+            writer.busy_timeout(std::time::Duration::ZERO).unwrap();
+            writer.execute_batch("INSERT INTO t VALUES (2)").is_ok()
+        },
+    );
 }

@@ -1,5 +1,7 @@
 //! Replaces the link at an app's path with an ordinary file. It succeeds only if the path then has the database's
 //! current content, whoever has written the file.
+//!
+//! A lease would only delay a writer, whose commit would then miss the file. So the eject fails if it finds one.
 
 use super::import::{check_import_not_lost, keep_original, move_to_link, roll_back};
 use super::paths::{AppPath, EJECT_SUFFIX, follow, name_of, recorded_names};
@@ -122,13 +124,29 @@ impl Databases {
         }
         let from = self.open_current(&database, how)?;
         check_import_not_lost(&link, has_content(&from)?)?;
-        let check_unused = || check_unused(&database.metadata()?, Some(&self.lock.metadata()?));
-        check_unused()?;
+        let read_index = || from.pragma_query_value(None, "quire_index", |row| row.get::<_, String>(0));
+        let index = read_index()?;
+        // In this order: a writer either still has the database open, or has committed already.
+        let check_unchanged = || {
+            check_unused(&database.metadata()?, Some(&self.lock.metadata()?))?;
+            // A read waits for the newest commits.
+            has_content(&from)?;
+            ensure!(
+                read_index()? == index,
+                "the database was written during the eject; stop its apps on all machines"
+            );
+            Ok(())
+        };
+        check_unchanged()?;
         let (new, original_path) = (beside(&link, EJECT_SUFFIX), beside(&link, ORIGINAL_SUFFIX));
         export_to_file(&from, &new, &link).with_context(|| format!("can't write {}", new.display()))?;
-        // An app that has opened the database since the last check would keep writing to the replicated one.
-        check_unused()?;
+        check_unchanged().inspect_err(|_| drop(user_files::remove(&new)))?;
         user_files::install(&new, &link)?;
+        // Only now can no app reach the database through the link.
+        check_unchanged().context(
+            "this is an ordinary file now, but may lack commits. Move it away, start and stop the app under \
+             quire run, and eject again",
+        )?;
         if original_path.exists() {
             user_files::remove_database(&original_path)?;
             note!("removed {}, the file as it was before its import", original_path.display());

@@ -334,13 +334,16 @@ pub(super) fn link(target: &Path, file: &Path) -> anyhow::Result<()> {
 /// Replaces `link` with its target `created`: an ordinary file that a program has created in the node's directory.
 pub(super) fn move_to_link(created: &Path, link: &Path) -> anyhow::Result<()> {
     creation::remove_guard(created)?;
-    let journal = ImportSource::open_locked(created)?.journal;
+    let source = ImportSource::open_locked(created)?;
+    // Closing this releases the lock.
+    let mut from = File::open(created)?;
     let path = beside(link, LINK_SUFFIX);
-    let copy = || {
+    let mut copy = || {
         let mut new = user_files::create_temporary(&path)?;
-        std::io::copy(&mut File::open(created)?, &mut new)?;
-        set_journal(&path, &journal)?;
+        std::io::copy(&mut from, &mut new)?;
+        set_journal(&path, &source.journal)?;
         user_files::seal(&new, created)?;
+        check_unused(&source.file, None)?;
         anyhow::Ok(user_files::install(&path, link)?)
     };
     copy().with_context(|| format!("can't copy {} here", created.display()))?;
