@@ -204,3 +204,18 @@ fn a_commit_to_a_file_that_was_copied_over_the_link_is_not_missed() {
         },
     );
 }
+
+/// Regression: a database of one page counted as lost, so the app could neither start again nor leave.
+#[test]
+fn an_imported_database_without_tables_is_not_taken_for_lost() {
+    let app = App::new();
+    for (file, before, after) in [("new.db", "", "SELECT 1"), ("emptied.db", CREATE, "DROP TABLE t; VACUUM")]
+    {
+        stock(&app.dir.join(file), &format!("PRAGMA user_version = 3; {before}")).unwrap();
+        app.sql(&format!("--db {file}"), file, after);
+        printed(&app.run(&format!("--db {file} -- true")));
+        printed(&app.run(&format!("--eject --db {file}")));
+        assert!(!app.dir.join(file).is_symlink());
+        assert_eq!(stock(&app.dir.join(file), "PRAGMA user_version").unwrap(), "3");
+    }
+}

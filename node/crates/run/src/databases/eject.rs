@@ -123,7 +123,7 @@ impl Databases {
             return self.eject_missing(&link, &database, how);
         }
         let from = self.open_current(&database, how)?;
-        check_import_not_lost(&link, has_content(&from)?)?;
+        check_import_not_lost(&link, Some(&from))?;
         let read_index = || from.pragma_query_value(None, "quire_index", |row| row.get::<_, String>(0));
         let index = read_index()?;
         // In this order: a writer either still has the database open, or has committed already.
@@ -172,7 +172,7 @@ impl Databases {
             note!("{} was never replicated, and is an ordinary file now", link.display());
             return Ok(());
         }
-        check_import_not_lost(link, false)?;
+        check_import_not_lost(link, None)?;
         // A guard proves little: each start puts one into a data directory that has replaced a lost one.
         ensure!(
             creation::is_guarded(database)

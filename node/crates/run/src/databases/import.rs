@@ -105,12 +105,12 @@ impl Databases {
                         (link, Some(name_of(&database)?))
                     }
                     _ if is_new && !side_path(&database).exists() => {
-                        check_import_not_lost(&link, false)?;
+                        check_import_not_lost(&link, None)?;
                         return self.guard(&database);
                     }
                     _ => {
                         let found = self.open_or_create(&database, PageSize::DEFAULT)?;
-                        return check_import_not_lost(&link, has_content(&found)?);
+                        return check_import_not_lost(&link, Some(&found));
                     }
                 }
             }
@@ -138,11 +138,11 @@ impl Databases {
                 let app_creates_it = has_extension
                     && !self.exists_in_cluster(&database)?
                     && (found.is_err() || reserve(&database)?);
-                let has_content = !app_creates_it && {
-                    let found = self.open_or_create(&database, PageSize::DEFAULT)?;
-                    has_content(&found)?
-                };
-                check_import_not_lost(&file, has_content)?;
+                let found = (!app_creates_it)
+                    .then(|| self.open_or_create(&database, PageSize::DEFAULT))
+                    .transpose()?;
+                check_import_not_lost(&file, found.as_ref())?;
+                let has_content = found.map_or(Ok(false), |found| has_content(&found))?;
                 if app_creates_it {
                     self.guard(&database)?;
                 }
@@ -375,11 +375,16 @@ pub(super) fn roll_back(file: &Path) -> anyhow::Result<()> {
         .with_context(|| format!("can't rename {} back to {}", importing.display(), file.display()))
 }
 
-/// Fails if the database is empty although a file was imported earlier: the imported data was lost with its node, or
-/// dropped.
-pub(super) fn check_import_not_lost(file: &Path, has_content: bool) -> anyhow::Result<()> {
+/// Fails if the database is missing or new although a file was imported earlier: the imported data was lost with its
+/// node, or dropped.
+pub(super) fn check_import_not_lost(file: &Path, database: Option<&Connection>) -> anyhow::Result<()> {
     let original_path = beside(file, ORIGINAL_SUFFIX);
-    if original_path.exists() && !has_content {
+    // An import increments the schema version, even that of a file without tables.
+    let is_new =
+        "SELECT page_count <= 1 AND schema_version = 0 FROM pragma_page_count, pragma_schema_version";
+    if original_path.exists()
+        && database.map_or(Ok(true), |found| found.query_row(is_new, [], |row| row.get(0)))?
+    {
         let (original_path, file) = (original_path.display(), file.display());
         bail!(
             "the database is empty, but {original_path} has the data of an earlier import. To import it again: \
