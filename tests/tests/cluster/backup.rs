@@ -519,6 +519,17 @@ fn invalid_input_is_refused_and_changes_nothing() {
         (&corrupted[..], "corrupt"),
         (&intact[100..5000], "neither"),
         (b"", "empty"),
+        // Regression: these dumps emptied the database.
+        (
+            b"BEGIN;\nCREATE TABLE t(a);\nROLLBACK; -- due to errors\n",
+            "line 3: the script's last transaction",
+        ),
+        (
+            b"BEGIN; CREATE TABLE t(a); ROLLBACK; PRAGMA user_version=3; CREATE TABLE u(a);",
+            "ends in ROLLBACK",
+        ),
+        (b"PRAGMA foreign_keys=OFF;\n", "neither a table nor a COMMIT"),
+        (b"PRAGMA foreign_keys=OFF;\nBEGIN;\nCREATE TABLE t(a);\n", "lacks a COMMIT"),
         (b"CREATE TABLE t(a); INSERT INTO none VALUES (1);", "no such table: none"),
         (b"CREATE TABLE t(a);\nATTACH 'x' AS y;", "line 2: a script may not use other databases"),
         (b"CREATE TABLE t(a);\nATTACH '/tmp/x'||'.db' AS y;", "line 2: a script may not use other databases"),

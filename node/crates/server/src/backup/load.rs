@@ -303,7 +303,7 @@ pub(crate) fn prepare(staged: Staged, page_size: Option<PageSize>, stop: &Stop) 
         UploadKind::Script => {
             let size = page_size.unwrap_or(PageSize::DEFAULT);
             let built = dir.path().join("built");
-            let written = build_from_script(&path, &built, size, stop)?;
+            let written = build_from_script(&path, &built, size, page_size.is_some(), stop)?;
             (built, size, Some(written))
         }
     };
@@ -397,11 +397,12 @@ pub fn check_pages(connection: &mut Connection, stop: &Stop) -> Result<(), LoadE
     }
 }
 
-/// Runs a script into a new file.
+/// Runs a script into a new file. `replaces` means that the file is for an existing database.
 fn build_from_script(
     script: &Path,
     into: &Path,
     page_size: PageSize,
+    replaces: bool,
     stop: &Stop,
 ) -> Result<ScriptResult, LoadError> {
     let available = free_disk_bytes(into.parent().unwrap_or(into))? / (SPACE_FACTOR + 1);
@@ -412,7 +413,11 @@ fn build_from_script(
         format!("PRAGMA page_size={page_size}; PRAGMA synchronous=OFF; PRAGMA max_page_count={max_pages};");
     connection.execute_batch(&setup).map_err(sqlite("preparing a file"))?;
     let script = BufReader::new(File::open(script)?);
-    script::run(&mut connection, script, stop).map_err(script_error)?;
+    // The dump of an empty database has a COMMIT; one that was cut off before its BEGIN doesn't.
+    let has_commit = script::run(&mut connection, script, stop).map_err(script_error)?;
+    if replaces && !has_commit && into.metadata()?.len() <= page_size.get().into() {
+        return Err(LoadError::Corrupt("truncated: the script has neither a table nor a COMMIT".into()));
+    }
     let written = ScriptResult::of(&connection);
     stop.watch(&mut connection).map_err(sqlite("writing a file"))?;
     // If the script created no table, the file is still empty; VACUUM writes its first page.
@@ -630,6 +635,7 @@ mod tests {
         let connection = open_staged(&ready.path).unwrap();
         assert_eq!(connection.query_row("SELECT a FROM t", [], |row| row.get(0)), Ok(1));
         let ready = prepare(upload(&[b"-- nothing"]).unwrap(), None).unwrap();
+        prepare(upload(&[b"BEGIN; COMMIT;"]).unwrap(), PageSize::new(512)).unwrap();
         assert!(ready.path.metadata().unwrap().len() >= 4096);
     }
 

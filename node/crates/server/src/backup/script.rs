@@ -1,8 +1,8 @@
 //! Runs an SQL script of any size as one transaction, statement by statement as it is read.
 //!
 //! [`Splitter`] finds the ends of statements. The script's own transactions are nested in the enclosing transaction,
-//! and have the same effect as in SQLite's shell (see the `nesting` module). A script that ends inside one of its
-//! transactions is refused as truncated. Statements that access anything outside the database are refused too. A
+//! and have the same effect as in SQLite's shell (see the `nesting` module). A script is refused if it ends inside
+//! its last transaction, or rolls that back. Statements that access anything outside the database are refused too. A
 //! [`Stop`] can cancel the script at any time, even within a statement.
 //!
 //! Text may be in any encoding that SQLite's shell accepts without conversion, and in UTF-16 with a byte-order mark
@@ -74,6 +74,14 @@ pub enum ScriptError {
         /// The line of the `BEGIN` or `SAVEPOINT`.
         line: u64,
     },
+    /// The script's last transaction is rolled back.
+    #[error(
+        "line {line}: the script's last transaction ends in ROLLBACK, as the dump of a damaged database does"
+    )]
+    RolledBack {
+        /// The line of the `ROLLBACK`.
+        line: u64,
+    },
     /// The script was cancelled or timed out.
     #[error("line {line}: {why}")]
     Stopped {
@@ -100,8 +108,8 @@ struct AuthorizerLog {
 }
 
 /// Runs the script. The connection must not be in a transaction, and must not be used for anything else
-/// afterwards.
-pub(crate) fn run(connection: &mut Connection, script: impl Read, stop: &Stop) -> Result<(), ScriptError> {
+/// afterwards. Returns whether the script has a `COMMIT`.
+pub(crate) fn run(connection: &mut Connection, script: impl Read, stop: &Stop) -> Result<bool, ScriptError> {
     let failed = |what| move |error| ScriptError::Transaction { what, error };
     let log: Arc<Mutex<AuthorizerLog>> = Arc::default();
     // Turn foreign keys off, as a script may insert children before their parents.
@@ -113,14 +121,16 @@ pub(crate) fn run(connection: &mut Connection, script: impl Read, stop: &Stop) -
     stop.watch(connection).map_err(failed("beginning"))?;
 
     let nesting = Nesting::default();
-    Runner { connection, log: &log, stop, nesting, text: Vec::new(), line: 1, column: 1 }.run_all(script)?;
+    let has_commit =
+        Runner { connection, log: &log, stop, nesting, end: None, text: Vec::new(), line: 1, column: 1 }
+            .run_all(script)?;
 
     let none = None::<fn(AuthContext<'_>) -> Authorization>;
     connection.authorizer(none).map_err(failed("committing"))?;
     connection.progress_handler(0, None::<fn() -> bool>).map_err(failed("committing"))?;
     // Restore the limit, as the caller may run VACUUM, which attaches a file.
     connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, attached).map_err(failed("committing"))?;
-    connection.execute_batch("COMMIT").map_err(failed("committing"))
+    connection.execute_batch("COMMIT").map(|()| has_commit).map_err(failed("committing"))
 }
 
 struct Runner<'a> {
@@ -128,6 +138,8 @@ struct Runner<'a> {
     log: &'a Mutex<AuthorizerLog>,
     stop: &'a Stop,
     nesting: Nesting,
+    /// The last `COMMIT` or `ROLLBACK`, and its line.
+    end: Option<(TxnEffect, u64)>,
     /// The text read since the end of the last statement.
     text: Vec<u8>,
     /// The line and column at which `text` begins.
@@ -136,7 +148,7 @@ struct Runner<'a> {
 }
 
 impl Runner<'_> {
-    fn run_all(&mut self, script: impl Read) -> Result<(), ScriptError> {
+    fn run_all(&mut self, script: impl Read) -> Result<bool, ScriptError> {
         let mut script = Utf8::new(script);
         let mut splitter = Splitter::default();
         let mut chunk = vec![0; CHUNK_BYTES];
@@ -168,9 +180,10 @@ impl Runner<'_> {
         }
         // The last statement needs no semicolon.
         self.run_buffered_statement()?;
-        match self.nesting.outermost_begin_line() {
-            Some(line) => Err(ScriptError::CutOff { line }),
-            None => Ok(()),
+        match (self.nesting.outermost_begin_line(), self.end.take()) {
+            (Some(line), _) => Err(ScriptError::CutOff { line }),
+            (None, Some((TxnEffect::Rollback, line))) => Err(ScriptError::RolledBack { line }),
+            (None, end) => Ok(end.is_some()),
         }
     }
 
@@ -205,6 +218,9 @@ impl Runner<'_> {
         let (line, _) = self.position(None);
         let steps = std::mem::take(&mut lock(self.log).steps);
         for step in steps {
+            if matches!(step, TxnEffect::Commit | TxnEffect::Rollback) {
+                self.end = Some((step.clone(), line));
+            }
             let savepoint_sql =
                 self.nesting.apply(step, line).map_err(|why| self.error(None, why.to_string()))?;
             let done = self.connection.execute_batch(&savepoint_sql);
@@ -327,7 +343,7 @@ mod tests {
     use std::time::Duration;
 
     fn run_any(connection: &mut Connection, script: impl Read) -> Result<(), ScriptError> {
-        super::run(connection, script, &Stop::after(Duration::from_secs(600)))
+        super::run(connection, script, &Stop::after(Duration::from_secs(600))).map(drop)
     }
 
     fn run(connection: &mut Connection, script: &[u8]) -> Result<(), ScriptError> {
@@ -418,7 +434,8 @@ mod tests {
             let is_stray = |sql: &str| stock.is_autocommit() && (sql == "COMMIT" || sql.starts_with("END"));
             let fails = statements.iter().any(|sql| !is_stray(sql) && stock.execute_batch(sql).is_err());
             let found = rows_after(&statements.join(";\n"));
-            if fails || !stock.is_autocommit() {
+            let end = steps.iter().rfind(|sql| ["COMMIT", "END TRANSACTION", "ROLLBACK"].contains(sql));
+            if fails || !stock.is_autocommit() || end == Some(&"ROLLBACK") {
                 proptest::prop_assert!(found.is_err(), "{:?}: {:?}", statements, found);
             } else {
                 proptest::prop_assert_eq!(found, Ok(rows(&stock)), "{:?}", statements);
