@@ -63,6 +63,7 @@ const LOCAL: &[&[&str]] = &[
     &["PRAGMA case_sensitive_like = ON", "DELETE FROM t WHERE tag LIKE 'OLD%'"],
     &["PRAGMA case_sensitive_like = ON"],
     &["INSERT INTO keep SELECT value FROM generate_series(3, 4)"],
+    &["UPDATE keep SET id = $ ORDER BY id LIMIT 1", "DELETE FROM t WHERE id NOT IN keep"],
 ];
 /// What follows a statement's semicolon.
 const SEPARATORS: &[&str] = &[
@@ -259,12 +260,29 @@ fn a_script_writes_nothing_that_relies_on_a_failed_statement() {
     }
 }
 
+/// Regression: `sqlite3`, or some builds of it, run these, so the DELETE removed rows that it keeps.
+#[test]
+fn a_script_stops_writing_after_an_error_that_sqlite3_may_not_have() {
+    let pair = Pair::start();
+    for script in [
+        "UPDATE keep SET id = 3 ORDER BY id LIMIT 1;",
+        "INSERT INTO keep SELECT rowid FROM (SELECT tag FROM t);",
+        "CREATE VIRTUAL TABLE extra USING fts5(a);\nDELETE FROM extra_content;",
+        "INSERT INTO keep VALUES (3)\n/\nSELECT 1;",
+        "SELECT * FROM t\nGO\nINSERT INTO keep VALUES (3);",
+        "SELECT changes(); INSERT INTO keep VALUES (3);",
+    ] {
+        let outcome = pair.compare(&[format!("{script}\nDELETE FROM t WHERE id NOT IN keep;")], Input::Pipe);
+        assert!(outcome.actual.contains("'old4'"), "{script}: {outcome:#?}");
+    }
+}
+
 #[test]
 fn a_script_continues_where_it_can_do_what_sqlite3_does() {
     let pair = Pair::start();
     for (script, status) in [
         (
-            "CREATE TABLE t(a);\nINSERT INTO t VALUES (1, 'twice'); DELETE FROM t;\nSELEC;\nCOMMIT;\nDELETE FROM keep;",
+            "CREATE TABLE t(a);\nINSERT INTO t VALUES (1, 'twice'); DELETE FROM t;\nALTER TABLE t ADD tag;\nCOMMIT;\nDELETE FROM keep;",
             1,
         ),
         (".timeout 5000\n.width 10\nDROP TABLE nope;\nDELETE FROM keep;", 1),

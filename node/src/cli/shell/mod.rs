@@ -5,9 +5,9 @@
 //! `output`. At a terminal, `editor` reads the lines, with history and completion.
 //!
 //! An error skips the rest of its line, as in `sqlite3`. A script, whether from a pipe, `.read` or the arguments, then
-//! continues to write only if the database is certain to be as `sqlite3` would have left it: SQLite itself refused the
-//! statement, outside a transaction. Otherwise the script has *diverged*. Its open transaction is rolled back, and its
-//! next write ends it, as that may be a `DELETE` that relies on what has failed.
+//! continues to write only if the database is certain to be as `sqlite3` would have left it: every build of SQLite
+//! refuses the statement, and no transaction is open. Otherwise the script has *diverged*. Its open transaction is rolled
+//! back, and its next write ends it, as that may be a `DELETE` that relies on what has failed.
 
 mod aliases;
 mod cell;
@@ -49,7 +49,7 @@ use pinned::PinnedState;
 use quire_node_server::sql::MAX_BODY;
 use rustyline::error::ReadlineError;
 use session::{LEVELS, ShellSession};
-use statement::{StatementKind, connection_scoped, kind, may_need_extension, write_setting};
+use statement::{StatementKind, connection_scoped, fails_in_sqlite3, kind, write_setting};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::io::{BufRead, IsTerminal, stdin};
@@ -410,7 +410,7 @@ impl Shell {
             }
             ShellError::Message(why) if self.is_interactive => ShellError::Message(mark::append(sql, why)),
             ShellError::Harmless(why) if self.may_ask() => ShellError::Harmless(mark::append(sql, why)),
-            ShellError::Harmless(why) if may_need_extension(sql, &why) => ShellError::Message(why),
+            ShellError::Harmless(why) if !fails_in_sqlite3(sql, &why) => ShellError::Message(why),
             error => error,
         })?;
         ended?;

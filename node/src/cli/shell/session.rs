@@ -265,10 +265,9 @@ impl ShellSession {
         if has_history || *self.nodes.detect_server()? != Server::Quire {
             return Ok(());
         }
-        let why = format!(
+        Err(ShellError::Message(format!(
             "{function}() would be 0, as each transaction uses a new connection; put both statements into one"
-        );
-        Err(if kind(sql).may_write() { ShellError::Message(why) } else { ShellError::Harmless(why) })
+        )))
     }
 
     /// Runs statements outside a transaction, on any reachable node.

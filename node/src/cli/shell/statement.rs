@@ -103,10 +103,15 @@ pub(super) fn history_function(sql: &str) -> Option<String> {
     Some(name.name())
 }
 
-/// Whether SQLite's error may be about a function, table or collation that only the program `sqlite3` has.
-pub(super) fn may_need_extension(sql: &str, error: &str) -> bool {
-    error.strip_prefix("no such ").is_some_and(|what| !what.starts_with("column"))
-        && words(sql).next().is_some_and(|word| !is_any(word, &["drop", "alter"]))
+/// Whether every build of `sqlite3` refuses a statement with this error of SQLite. Syntax, names and protections differ
+/// between builds, and foreign keys are off in `sqlite3`.
+pub(super) fn fails_in_sqlite3(sql: &str, error: &str) -> bool {
+    let violates = |what: &&str| error.starts_with(&format!("{what} constraint failed"));
+    ["UNIQUE", "NOT NULL", "CHECK"].iter().any(violates)
+        || error.ends_with(" already exists")
+        || error.starts_with("duplicate column name")
+        || matches!(kind(sql), StatementKind::Commit | StatementKind::Rollback)
+        || error.starts_with("no such ") && words(sql).next().is_some_and(|word| word.is("drop"))
 }
 
 /// The setting of [`WRITE_SETTINGS`] that a statement turns on or off, if any.
