@@ -582,3 +582,27 @@ fn a_file_is_never_loaded_without_its_journal() {
         assert_eq!(user.ok("shell 'SELECT v FROM t'"), committed);
     }
 }
+
+/// Regression: a failed script overwrote files, and `.dump t` saved to a file `t` instead of the script's output.
+#[test]
+fn a_script_writes_only_the_files_that_sqlite3_would() {
+    let user = User::with_app();
+    std::fs::write(user.test.dir.path().join("kept"), "yesterday").unwrap();
+    for command in
+        [".output kept", ".backup --force kept", ".dump --force kept", "PRAGMA user_version(7)", ".remove 9"]
+    {
+        assert_contains(&user.fails(&format!("shell 'SELECT nope' '{command}'")), "not run");
+    }
+    assert_eq!((user.file("kept"), &*user.ok("shell 'PRAGMA user_version'")), (b"yesterday".into(), "0\n"));
+    for (command, file) in
+        [(".dump", "t"), (".dump", "t%"), (".dump", "--data-only"), (".output", "|gzip"), (".output", "off")]
+    {
+        assert_contains(
+            &user.fails(&format!("shell '{command} {file}' 'DROP TABLE t'")),
+            &format!("./{file}"),
+        );
+        assert!(!user.test.dir.path().join(file).exists(), "{file}");
+    }
+    user.ok("shell '.dump ./t' '.dump night'");
+    assert!(user.file("t") == user.file("night") && user.rows() == "300");
+}

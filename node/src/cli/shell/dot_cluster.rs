@@ -84,6 +84,7 @@ pub(super) fn leader(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
 
 pub(super) fn remove(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let Some(id) = args.first() else { return usage_error() };
+    shell.check_not_diverged()?;
     shell.session.check_no_transaction(".remove")?;
     let client = shell.session.nodes.reachable_client()?;
     if shell.may_ask() {

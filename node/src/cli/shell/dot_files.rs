@@ -32,7 +32,18 @@ pub(super) fn backup(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
     fetch(shell, "fmt=delete", file, is_forced)
 }
 
+/// Fails if the script may not write, or if `sqlite3` wouldn't take this for the name of a file.
+fn check_may_write(shell: &Shell, file: &str) -> Result<(), ShellError> {
+    if file != "-" && file.starts_with(['|', '-']) || ["off", "stderr"].contains(&file) {
+        return Err(ShellError::message(format!(
+            "{file} is not supported; for a file of that name, write ./{file}"
+        )));
+    }
+    shell.check_not_diverged()
+}
+
 fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Result<(), ShellError> {
+    check_may_write(shell, file)?;
     let target =
         BackupTarget::new(Path::new(file), is_forced).map_err(|why| ShellError::message(why.to_string()))?;
     // Flush first, as the backup may go to standard output too.
@@ -49,10 +60,21 @@ fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Re
 }
 
 pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
+    const FIND_TABLE: &str = "SELECT 1 FROM sqlite_schema WHERE name LIKE ?";
     let (is_forced, operands) = extract_flag(args, "--force");
     let mut parameters = String::from("fmt=sql");
     parameters += &backup::tables(operands.get(1..).unwrap_or_default());
     match operands.first().map(String::as_str) {
+        // In `sqlite3`, the first argument is a pattern of tables too.
+        Some(name)
+            if !name.contains(['.', '/'])
+                && name != "-"
+                && !shell.session.rows(FIND_TABLE, &[name.into()])?.0.is_empty() =>
+        {
+            return Err(ShellError::message(format!(
+                "{name} is a table: dump it with .dump - {name}, or name the file ./{name}"
+            )));
+        }
         Some(file) if file != "-" => return fetch(shell, &parameters, file, is_forced),
         _ => {}
     }
@@ -132,7 +154,10 @@ pub(super) fn output(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
         Some(file) if is_input(shell, Path::new(file)) => {
             return Err(ShellError::message(format!("{file} is being read; name another file")));
         }
-        Some(file) => ShellOutput::file(Path::new(file))?,
+        Some(file) => {
+            check_may_write(shell, file)?;
+            ShellOutput::file(Path::new(file))?
+        }
     };
     Ok(())
 }

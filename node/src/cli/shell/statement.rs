@@ -50,7 +50,7 @@ pub(super) fn kind(sql: &str) -> StatementKind {
         _ if is_any(first, &["rollback"]) && !has(&["to"]) => StatementKind::Rollback,
         _ if is_any(first, &["savepoint"]) => StatementKind::Savepoint,
         // An assignment may change the database, and must not be retried like a read.
-        _ if is_any(first, &["pragma"]) && sql.contains('=') => StatementKind::Write,
+        _ if is_any(first, &["pragma"]) && pragma_assignment(sql).is_some() => StatementKind::Write,
         _ if is_any(first, &["select", "values", "explain", "pragma"]) => StatementKind::Read,
         _ if is_any(first, &["with"]) && !has(&["insert", "update", "delete", "replace"]) => {
             StatementKind::Read
@@ -114,12 +114,27 @@ pub(super) fn fails_in_sqlite3(sql: &str, error: &str) -> bool {
         || error.starts_with("no such ") && words(sql).next().is_some_and(|word| word.is("drop"))
 }
 
+/// A pragma that is given a value.
+pub(super) struct Assignment {
+    /// In lower case.
+    pub(super) name: String,
+    pub(super) is_off: bool,
+}
+
+/// What a statement assigns, if it is a pragma. The argument of one that only reports, such as `table_info`, is no value.
+pub(super) fn pragma_assignment(sql: &str) -> Option<Assignment> {
+    let words: Vec<Word<'_>> = words(sql.trim_start_matches(BOM)).take(6).collect();
+    let at = words.iter().position(|word| matches!(word, Word::Symbol(b'=' | b'(')))?;
+    let name = words.get(at.checked_sub(1)?).filter(|_| words[0].is("pragma"))?.name().to_ascii_lowercase();
+    let is_off = words.get(at + 1).is_some_and(|value| is_any(*value, &["off", "no", "false", "0"]));
+    let reports = ["info", "_list", "_check"].iter().any(|suffix| name.ends_with(suffix));
+    (!reports).then_some(Assignment { name, is_off })
+}
+
 /// The setting of [`WRITE_SETTINGS`] that a statement turns on or off, if any.
 pub(super) fn write_setting(sql: &str) -> Option<&'static str> {
-    let words: Vec<Word<'_>> = words(sql).take(5).collect();
-    let at = words.iter().position(|word| matches!(word, Word::Symbol(b'=' | b'(')))?;
-    let name = words.get(at.checked_sub(1)?).filter(|_| words[0].is("pragma"))?.name();
-    WRITE_SETTINGS.into_iter().find(|setting| name.eq_ignore_ascii_case(setting))
+    let name = pragma_assignment(sql)?.name;
+    WRITE_SETTINGS.into_iter().find(|setting| name == *setting)
 }
 
 /// The state that a statement creates in its connection, if any.
@@ -131,13 +146,9 @@ pub(super) fn connection_scoped(sql: &str) -> Option<ConnectionState> {
     if is(0, &["create"]) && (is(1, &["temp", "temporary"]) || words.windows(2).any(is_in_temp)) {
         return Some(ConnectionState { what: "a temporary object", affects_writes: true });
     }
-    let at = if words.get(2) == Some(&Word::Symbol(b'.')) { 3 } else { 1 };
     // Turning a setting off needs no warning, as off is the default.
-    let sets = is(0, &["pragma"])
-        && matches!(words.get(at + 1), Some(Word::Symbol(b'=' | b'(')))
-        && !is(at + 2, &["off", "no", "false", "0"]);
-    let state = ConnectionState { what: "a setting", affects_writes: write_setting(sql).is_some() };
-    (sets && words.get(at).is_some_and(|name| is_setting_pragma(&name.name()))).then_some(state)
+    pragma_assignment(sql).filter(|set| !set.is_off && is_setting_pragma(&set.name))?;
+    Some(ConnectionState { what: "a setting", affects_writes: write_setting(sql).is_some() })
 }
 
 fn is_any(word: Word<'_>, keywords: &[&str]) -> bool {
@@ -170,6 +181,7 @@ mod tests {
             ("Create Table t(a)", StatementKind::Schema),
             ("PRAGMA table_info(t)", StatementKind::Read),
             ("PRAGMA user_version = 7", StatementKind::Write),
+            ("PRAGMA main.user_version(7)", StatementKind::Write),
             ("begins", StatementKind::Write),
             ("\u{e9}", StatementKind::Write),
             ("'begin'", StatementKind::Write),
