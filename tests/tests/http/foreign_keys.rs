@@ -64,6 +64,7 @@ fn foreign_keys_are_set_or_refused(enforced: bool) {
     for path in ["/db/execute", "/db/request"] {
         let reply = errors(path, &[&turn]);
         assert!(reply[0].starts_with("PRAGMA foreign_keys ends with its request"), "{reply:?}");
+        assert_eq!(reply[0].contains("--foreign-keys"), !enforced, "{reply:?}");
         assert_eq!(errors(path, &[&same]), [""], "nothing changes");
     }
     assert!(errors("/db/query", &[&turn])[0].contains("can't be set here"));

@@ -10,7 +10,9 @@ use super::error::ShellError;
 use super::nodes::{NodeRequest, Nodes, Server, describe_error, error_message, version_of, was_not_sent};
 use super::pinned::PinnedState;
 use super::reply::{self, CollectedRows, ReplyError, ReplySummary, Rows};
-use super::statement::{StatementKind, changes_rows, history_function, kind, unexpected_word};
+use super::statement::{
+    StatementKind, changes_rows, history_function, kind, pragma_assignment, unexpected_word,
+};
 use crate::cli::backup::escape;
 use crate::cli::client::{Client, error_and_body};
 use crate::cli::database::{self, DatabaseList, LIST_PATH, MAIN};
@@ -28,6 +30,7 @@ const TRANSACTION_LIMITS: &str = "timeout=1h&idle=60s";
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 const NEEDS_TRANSACTION: &str =
     "savepoints only work inside a transaction; BEGIN opens a transaction, and COMMIT or ROLLBACK ends it";
+const FOREIGN_KEYS_OFF: &str = "PRAGMA foreign_keys=OFF;";
 
 pub(super) const LEVELS: [&str; 5] = ["none", "weak", "linearizable", "strong", "auto"];
 
@@ -60,6 +63,8 @@ pub(in crate::cli) struct ShellSession {
     transaction: Transaction,
     /// Whether a statement that sets `changes()` has been sent since the last `BEGIN`.
     has_written: bool,
+    /// Whether the user has turned off the foreign keys that the nodes enforce. Each new connection is told again.
+    ignores_foreign_keys: bool,
 }
 
 impl ShellSession {
@@ -80,6 +85,7 @@ impl ShellSession {
             has_timings: false,
             transaction: Transaction::None,
             has_written: false,
+            ignores_foreign_keys: false,
         }
     }
 
@@ -229,7 +235,24 @@ impl ShellSession {
             }
             _ => self.resolve(kind == StatementKind::Read && self.level == "none")?,
         }
-        let statement: Vec<Value> = std::iter::once(json!(sql)).chain(params.iter().cloned()).collect();
+        if let Some(set) = pragma_assignment(sql).filter(|set| set.name == "foreign_keys")
+            && !self.is_in_transaction()
+            && *self.nodes.detect_server()? == Server::Quire
+        {
+            self.ignores_foreign_keys = set.is_off
+                && !self.rows("SELECT 1 FROM pragma_foreign_keys WHERE foreign_keys", &[])?.0.is_empty();
+            if self.ignores_foreign_keys {
+                return Ok(ReplySummary::default());
+            }
+        }
+        let may_cascade = kind == StatementKind::Schema || kind == StatementKind::Write && changes_rows(sql);
+        let prefix = if self.ignores_foreign_keys && may_cascade && !self.is_in_transaction() {
+            FOREIGN_KEYS_OFF
+        } else {
+            ""
+        };
+        let statement: Vec<Value> =
+            std::iter::once(json!(format!("{prefix}{sql}"))).chain(params.iter().cloned()).collect();
         let body = json!([statement]).to_string();
         // A node would close the connection while the body is being sent.
         if body.len() > MAX_BODY {
@@ -465,6 +488,9 @@ impl ShellSession {
             id.ok_or_else(|| ShellError::message("BEGIN: the node's response has no valid transaction id"))?;
         self.transaction = Transaction::Open { id, address: self.nodes.client().address().to_owned() };
         self.has_written = false;
+        if self.ignores_foreign_keys {
+            self.rows(FOREIGN_KEYS_OFF, &[]).inspect_err(|why| self.abort(&why.to_string()))?;
+        }
         Ok(())
     }
 

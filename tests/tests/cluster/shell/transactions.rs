@@ -101,3 +101,17 @@ fn a_proxys_response_never_chooses_the_database() {
         assert!(!file.exists() && (why.contains("--db NAME") || status == 200), "{status}: {why}");
     }
 }
+
+/// Regression: the first line of a dump was refused, and nothing was loaded.
+#[test]
+fn a_script_can_turn_off_the_foreign_keys_of_the_nodes() {
+    let test = TestCluster::start(1, &["--foreign-keys"]);
+    let address = &test.node(1).http;
+    let dump = "PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;
+        CREATE TABLE t(p REFERENCES p ON DELETE CASCADE);\nINSERT INTO t VALUES(1), (2), (3);
+        CREATE TABLE p(id INTEGER PRIMARY KEY);\nINSERT INTO p VALUES(1), (2), (3);\nCOMMIT;\n";
+    let deletes = "DELETE FROM p WHERE id = 1 RETURNING id;\nBEGIN; DELETE FROM p WHERE id = 2; COMMIT;
+        PRAGMA foreign_keys=ON;\nDELETE FROM p;\nSELECT p FROM t;";
+    let ran = shell(address, &[], &format!("{dump}{deletes}"));
+    assert_eq!((ran.status, &*ran.out), (0, "1\n1\n2\n"), "{ran:?}");
+}

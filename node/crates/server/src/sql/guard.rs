@@ -152,8 +152,8 @@ impl Guard {
     /// the end of a request, when no statement is left for the pragma to affect.
     pub(crate) fn ineffective_pragma(&self) -> Option<String> {
         let last_switch = lock(&self.0.last_switch).take();
-        let (name, _) = last_switch.filter(|(name, on)| *on != self.default_value(name))?;
-        let hint = if name == FOREIGN_KEYS { FOREIGN_KEYS_HINT } else { "" };
+        let (name, on) = last_switch.filter(|(name, on)| *on != self.default_value(name))?;
+        let hint = flag_hint(&name, on);
         Some(format!(
             "PRAGMA {name} ends with its request: send it in one request with the statements that it is for{hint}"
         ))
@@ -237,8 +237,8 @@ impl Guard {
         if mode == SqlOrigin::Shared && is_no_op() {
             return Authorization::Ignore;
         }
-        let verdict = if requested.is_some() {
-            Err(Denial::ForeignKeysInTransaction)
+        let verdict = if let Some((name, on)) = requested {
+            Err(Denial::ForeignKeysInTransaction(flag_hint(name, *on)))
         } else {
             check_action(&context.action, mode)
         };
@@ -258,10 +258,18 @@ impl Guard {
 }
 
 const FOREIGN_KEYS: &str = "foreign_keys";
-const FOREIGN_KEYS_HINT: &str = ", or start the nodes with --foreign-keys";
 /// Switches: boolean pragmas that change what later statements do to data.
 const SWITCHES: [&str; 4] =
     [FOREIGN_KEYS, "case_sensitive_like", "ignore_check_constraints", "recursive_triggers"];
+
+/// The node's flag that replaces a pragma, if any, as the end of a message.
+fn flag_hint(name: &str, is_on: bool) -> &'static str {
+    if is_on && name.eq_ignore_ascii_case(FOREIGN_KEYS) {
+        ", or start the nodes with --foreign-keys"
+    } else {
+        ""
+    }
+}
 
 /// The switch that `action` sets, with its new value.
 fn switch_set_by(action: &AuthAction<'_>) -> Option<(String, bool)> {
@@ -285,9 +293,9 @@ enum Denial {
     UnbalancedTransaction,
     #[error(
         "PRAGMA foreign_keys has no effect within a transaction: send it before BEGIN and before any \
-         statement that changes keys, or start the nodes with --foreign-keys"
+         statement that changes keys{0}"
     )]
-    ForeignKeysInTransaction,
+    ForeignKeysInTransaction(&'static str),
     #[error(
         "VACUUM INTO would write a file on the node, and databases can't be attached over HTTP: take a \
          backup with `quire backup FILE`, GET /db/backup, or .backup FILE in the shell"
@@ -442,8 +450,7 @@ fn check_pragma(name: &str, value: Option<&str>, exclusive: bool) -> Result<Auth
     if !is_listed_in(&SETTINGS) {
         return Err(Denial::Pragma(name.to_owned()));
     }
-    let hint = if name.eq_ignore_ascii_case(FOREIGN_KEYS) { FOREIGN_KEYS_HINT } else { "" };
-    Err(Denial::SharedSetting { name: name.to_owned(), hint })
+    Err(Denial::SharedSetting { name: name.to_owned(), hint: flag_hint(name, is_on(value)) })
 }
 
 /// Whether `name` is a pragma that changes how the connection works.
