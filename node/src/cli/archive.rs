@@ -70,9 +70,7 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
     }
     let databases = match args.all {
         Some(_) => source.existing(all()?)?,
-        None => {
-            vec![source.choose(args.db.clone().or_else(|| cluster_default(args, url)).as_deref(), all()?)?]
-        }
+        None => vec![source.choose(args, url, all()?)?],
     };
     ensure!(!databases.is_empty(), "{url}: this archive has no database at {point}");
     let mut replaces = args.force;
@@ -239,17 +237,18 @@ fn request_upload(node: &ClientArgs, url: &str, database: &str, point: PointInTi
     let _ = client.post_json(&path, &json!(["SELECT 1"]));
 }
 
-/// The setting `default-db` of the given node, if `url` is its archive. The archive itself has no settings.
-fn cluster_default(args: &RestoreArgs, url: &str) -> Option<String> {
-    let client = Client::with(&args.client).ok().filter(|_| args.client.has_custom_address() || args.into)?;
-    let store = client.get("/status?key=store").ok().filter(|store| store["archive"]["url"] == *url)?;
-    Some(store["settings"]["default-db"].as_str()?.to_owned())
+/// The settings of the node, if `url` is its archive. The archive itself has none.
+fn cluster_settings(node: &ClientArgs, url: &str) -> Option<Value> {
+    let store = Client::with(node).ok()?.get("/status?key=store").ok()?;
+    (store["archive"]["url"] == *url).then(|| store["settings"].clone())
 }
 
 impl ArchiveSource {
-    /// The given database, or else the default among the archive's databases.
-    fn choose(&self, given: Option<&str>, mut all: Vec<String>) -> anyhow::Result<String> {
-        if let Some(name) = given {
+    /// The given database, or else the cluster's `default-db`, or else the default among the archive's databases.
+    fn choose(&self, args: &RestoreArgs, url: &str, mut all: Vec<String>) -> anyhow::Result<String> {
+        let asks_node = args.db.is_none() && (all.len() > 1 || args.client.has_custom_address() || args.into);
+        let settings = asks_node.then(|| cluster_settings(&args.client, url)).flatten();
+        if let Some(name) = args.db.as_deref().or_else(|| settings.as_ref()?["default-db"].as_str()) {
             quire_node_util::name::check(name)?;
             return Ok(name.to_owned());
         }
@@ -267,7 +266,13 @@ impl ArchiveSource {
         let main =
             || self.runtime.block_on(HistoricalView::find(&self.archive.of(database::MAIN), self.point));
         listing.check_main(|| main().is_ok_and(|view| view.pages() == 1))?;
-        listing.choice().map(str::to_owned)
+        let name = listing.choice()?;
+        if settings.is_none() && name == database::MAIN && !listing.others().is_empty() {
+            eprintln!(
+                "quire: warning: assuming {name}, as no node has told its default-db; choose with --db NAME"
+            );
+        }
+        Ok(name.to_owned())
     }
 
     /// The databases that existed at the point in time.

@@ -83,7 +83,7 @@ impl DatabaseList {
     }
 
     /// The names that may be the default, except for `main`, for a message.
-    fn others(&self) -> Vec<String> {
+    pub(super) fn others(&self) -> Vec<String> {
         self.names()
             .filter(|name| *name != MAIN && !name.ends_with(FILES_SUFFIX))
             .map(str::to_owned)

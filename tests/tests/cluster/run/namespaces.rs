@@ -3,7 +3,7 @@
 use super::{Machine, printed};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use quire_tests::hosts::{Program, skip};
+use quire_tests::hosts::{Program, skip, stock};
 use quire_tests::toolchains::require_with_args;
 use quire_tests::{programs, wait};
 use std::path::Path;
@@ -72,4 +72,29 @@ fn a_sandbox_may_mount_directories_at_other_paths() {
         return;
     };
     assert_eq!(printed(&command.output().unwrap()), "b.db\n1");
+}
+
+/// Regression: a node at the default address wasn't asked, so `main` was restored.
+#[test]
+fn a_restore_from_the_archive_asks_the_node_for_its_default_database() {
+    if let Err(why) = require_with_args("unshare", &["--net", "ip", "link", "set", "lo", "up"]) {
+        return skip(&format!("no network namespace: {why}"));
+    }
+    let script = r#"ip link set lo up; unset QUIRE_HTTP_ADDR QUIRE_RAFT_ADDR
+        "$0" run --archive "$PWD/archive" --db shop.db -- sh -ec '
+            sqlite3 shop.db "CREATE TABLE shop(a)"
+            "$0" shell --db main "CREATE TABLE main(a)"
+            "$0" config set default-db shop
+            "$0" verify --archive
+            env -u QUIRE_ARCHIVE "$0" restore --archive "$PWD/archive" asked.db' "$0"
+        "$0" restore --archive "$PWD/archive" assumed.db 2>&1"#;
+    let machine = Machine::new();
+    let (dir, quire) = (machine.app_dir("app"), programs().quire.to_str().unwrap());
+    let mut command = machine.command(Path::new("unshare"), &dir, &["--net", "sh", "-ec", script, quire]);
+    let text = printed(&command.output().unwrap());
+    assert!(text.contains("warning: assuming main"), "{text}");
+    assert_eq!(
+        ["asked.db", "assumed.db"].map(|file| stock(&dir.join(file), ".tables").unwrap()),
+        ["shop", "main"]
+    );
 }
