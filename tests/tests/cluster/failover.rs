@@ -238,7 +238,7 @@ fn with_distant_replica(flags: &[&str], delay: Duration) -> Option<Fixture> {
 #[test]
 fn a_distant_read_replica_keeps_its_lease_while_another_writer_waits() {
     let flags = [QUICK_ELECTIONS, "--leader manual"];
-    let Some(mut fixture) = with_distant_replica(&flags, Duration::from_millis(375)) else { return };
+    let Some(mut fixture) = with_distant_replica(&flags, Duration::from_millis(280)) else { return };
     let round = Round::new(&mut fixture, Change::Transfer);
     let mut app = round.app(REPLICA);
     let status = || round.fixture.test.node(round.leader).database_status(DATABASE);
