@@ -2,7 +2,11 @@
 // be changed. Names are quoted, values are parameters.
 
 import { identifier } from './sql.js';
-import { guess, isSameRow, plain } from './value.js';
+import { guess, isSame, isSameRow, plain } from './value.js';
+
+/** Of a longer BLOB, `rowCheck` compares only the length. */
+const MAX_COMPARED_BYTES = 1024;
+const MAX_SHOWN_CHARS = 40;
 
 /** @typedef {import('./value.js').Value} Value */
 /** @typedef {import('./schema.js').Relation} Relation */
@@ -259,19 +263,45 @@ export function matchRows(relation, rows) {
 }
 
 /**
- * Fails unless rows are still exactly as the user saw them. Their identity proves nothing: a migration renumbers rows, and
- * a new row may get the number of a deleted one.
- * @param {import('./references.js').Query} query
+ * Returns a check that fails if rows are no longer as the user saw them. Their identity proves nothing: a migration renumbers
+ * rows, and a new row may get the number of a deleted one. But an app may also keep updating a column, so the check fails
+ * only once for each column, and shows its new value.
  * @param {Relation} relation
  * @param {Value[][]} rows as `page` has read them
+ * @returns {(query: import('./references.js').Query) => Promise<void>}
  */
-export async function requireSameRows(query, relation, rows) {
+export function rowCheck(relation, rows) {
   const keys = identity(relation);
   const { sql, params } = matchRows(relation, rows.map((row) => row.slice(0, keys.length)));
-  const columns = [...keys, ...relation.columns.map(({ name }) => identifier(name))];
-  const found = await query(`SELECT ${columns.join(', ')} FROM ${identifier(relation.name)} WHERE ${sql}`, params);
-  if (!rows.every((row) => found.some((now) => isSameRow(row, now))))
-    throw new Error('Nothing was saved: another client changed or deleted one of these rows. Reload the table and try again.');
+  const names = [...keys, ...relation.columns.map(({ name }) => identifier(name))];
+  // Writers wait while the rows are read.
+  const columns = names.map((name, at) =>
+    at < keys.length ? name : `iif(typeof(${name}) = 'blob' AND length(${name}) > ${MAX_COMPARED_BYTES}, length(${name}), ${name})`,
+  );
+  const abridged = (/** @type {Value} */ value) =>
+    value instanceof Uint8Array && value.length > MAX_COMPARED_BYTES ? BigInt(value.length) : value;
+  /** @type {Set<string>} */
+  const reported = new Set();
+  return async (query) => {
+    const found = await query(`SELECT ${columns.join(', ')} FROM ${identifier(relation.name)} WHERE ${sql}`, params);
+    /** @type {Map<string, string>} */
+    const changed = new Map();
+    for (const row of rows) {
+      const now = found.find((other) => isSameRow(row.slice(0, keys.length), other.slice(0, keys.length)));
+      if (!now) throw new Error('Nothing was saved: another client deleted one of these rows. Reload the table, or discard its changes.');
+      for (const [at, name] of names.entries()) {
+        const value = now[at] ?? null;
+        if (at >= keys.length && !reported.has(name) && !isSame(abridged(row[at] ?? null), value))
+          changed.set(name, `${name} is now ${plain(value).slice(0, MAX_SHOWN_CHARS)}`);
+      }
+    }
+    for (const name of changed.keys()) reported.add(name);
+    if (changed.size > 0)
+      throw new Error(
+        `Nothing was saved: another client changed or replaced these rows (${[...changed.values()].join(', ')}). ` +
+          'If they are still the right ones, confirm again.',
+      );
+  };
 }
 
 /**

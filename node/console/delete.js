@@ -1,7 +1,7 @@
 // Deletes rows of a table with foreign keys enforced, after showing every row that this affects.
 
 import { reason } from './api.js';
-import { identity, remove, requireSameRows } from './browse.js';
+import { identity, remove, rowCheck } from './browse.js';
 import { openDialog, setReady } from './dialog.js';
 import { fill, h } from './dom.js';
 import { deleteEffects, effectList, requireSameEffects } from './references.js';
@@ -21,16 +21,16 @@ export async function deleteRows(app, relation, rows, ondeleted) {
   const identities = rows.map((row) => row.slice(0, identity(relation).length));
   /** @type {Effect[]} */
   let effects = [];
-  const find = async (/** @type {import('./references.js').Query} */ query) => {
-    await requireSameRows(query, relation, rows);
-    return deleteEffects(query, app.schema, relation, identities);
-  };
+  const checkRows = rowCheck(relation, rows);
+  const find = (/** @type {import('./references.js').Query} */ query) => deleteEffects(query, app.schema, relation, identities);
   const dialog = openDialog(`Delete ${count(rows.length, 'row')}?`, [preview], {
     text: 'Delete',
     isDangerous: true,
     run: async () => {
-      const verify = async (/** @type {import('./references.js').Query} */ query) =>
+      const verify = async (/** @type {import('./references.js').Query} */ query) => {
+        await checkRows(query);
         requireSameEffects(effects, await find(query));
+      };
       const { index } = await api.transaction(database, [remove(relation, identities)], verify);
       const deleted = effects.filter(({ kind }) => kind === 'selected' || kind === 'deleted');
       await ondeleted(`Deleted ${deleted.map((one) => `${count(one.rows, 'row')} of ${one.table}`).join(', ')}.`, index);

@@ -1,7 +1,7 @@
 // Changes of a table's cells that are yet to be saved. They go all in one transaction, or none of them does.
 
 import { reason } from './api.js';
-import { identity, requireSameRows, typeWarning, update } from './browse.js';
+import { identity, rowCheck, typeWarning, update } from './browse.js';
 import { fill, h } from './dom.js';
 import { notify, openDialog, setReady } from './dialog.js';
 import { shown } from './grid.js';
@@ -141,9 +141,10 @@ export class Edits {
     let effects = [];
     const find = (/** @type {import('./references.js').Query} */ query) =>
       updateEffects(query, app.schema, this.relation, [...this.all.values()]);
+    const checkRows = rowCheck(this.relation, [...new Set([...this.all.values()].map(({ row }) => row))]);
     const save = async () => {
       const verify = async (/** @type {import('./references.js').Query} */ query) => {
-        await requireSameRows(query, this.relation, [...new Set([...this.all.values()].map(({ row }) => row))]);
+        await checkRows(query);
         requireSameEffects(effects, await find(query));
       };
       await onsaved((await api.transaction(database, this.statements, verify)).index);

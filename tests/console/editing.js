@@ -206,7 +206,7 @@ function migrations({ browser }) {
 /** Regression: an edit or a delete hit the row that had since got the rowid of the one on the page. */
 function replacedRows({ browser }) {
   // No value may keep an unchanged row from being saved, not even text that isn't UTF-8.
-  const insert = (name) => `INSERT INTO t VALUES(1, '${name}', 'Leeds', x'00ff', 0.1 + 0.2, CAST(x'ff' AS TEXT))`;
+  const insert = (name) => `INSERT INTO t VALUES(1, '${name}', 'Leeds', zeroblob(2000), 0.1 + 0.2, CAST(x'ff' AS TEXT))`;
   const setup = ['CREATE TABLE t(id INTEGER PRIMARY KEY, name COLLATE NOCASE, city, b, r, odd)', insert('ann')];
   return inDatabase(browser, 'replaced', setup, '#table/replaced/t', async (page, values) => {
     const replace = async (name) => {
@@ -215,7 +215,7 @@ function replacedRows({ browser }) {
     };
     const isRefused = async () => {
       await page.locator('dialog [type=submit]').click();
-      await shows(page, 'dialog .message', 'another client changed or deleted');
+      await shows(page, 'dialog .message', 'another client changed or replaced');
       await page.keyboard.press('Escape');
       assert.deepEqual(await values('SELECT city FROM t'), [['Leeds']]);
     };
@@ -244,7 +244,12 @@ function replacedRows({ browser }) {
     await isDiscarded('its definition has changed: city to Rome');
     await type(page, 0, 2, 'York');
     await reload(page);
+    // Regression: a row that an app kept updating could never be saved.
+    await values('UPDATE t SET r = 1');
     await click(page, 'Save…');
+    await page.locator('dialog [type=submit]').click();
+    await shows(page, 'dialog .message', '(r is now 1)');
+    await values('UPDATE t SET r = 2');
     await submit(page);
     assert.deepEqual(await values('SELECT name, town FROM t'), [['bob', 'York']]);
   });
