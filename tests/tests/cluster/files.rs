@@ -13,7 +13,6 @@ use std::fs;
 use std::net::{IpAddr, TcpStream};
 use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 /// Runs the Python code that is posted to it, in the directory `data`.
 const APP: &str = "
@@ -297,10 +296,18 @@ fn a_name_near_the_path_limit_is_set_aside() {
 
 /// Regression: in a new cluster, an empty machine could be the first, and the real files were set aside.
 #[test]
-fn a_machine_without_files_leaves_time_for_another_to_import() {
-    let (mut site, began) = (Site::new(1, &[]), Instant::now());
+fn the_first_import_belongs_to_the_machine_that_has_files() {
+    let mut site = Site::new(2, &[]);
+    site.put(1, "upload", "content");
+    // This start gets no further than the import of its databases.
+    fs::write(site.data(1).with_file_name("app.db"), "not a database").unwrap();
+    site.start(1);
+    assert!(!site.commands.remove(&1).unwrap().child.wait().unwrap().success());
+    site.start(2);
+    site.wait("the refusal", || site.commands[&2].stderr_text().contains("can't start: another machine"));
+    fs::remove_file(site.data(1).with_file_name("app.db")).unwrap();
     site.start_active(1);
-    assert!(began.elapsed() >= Duration::from_secs(2));
+    assert_eq!((site.stored("upload"), site.set_aside(1)), (json!("content"), vec![]));
 }
 
 #[test]
@@ -520,6 +527,10 @@ fn a_standby_is_not_ready_if_a_file_has_replaced_a_database() {
     site.start(2);
     site.run(1, &upload_database("restored"));
     site.wait("the report", || site.status().contains("shop.db is a database's link here"));
+    // Regression: the file was never written if `--dir` removed the link later.
+    let [original, copy] = [1, 2].map(|node| site.data(node).join("shop.db"));
+    fs::remove_file(&copy).unwrap();
+    site.wait("the copy", || fs::read(&copy).ok() == fs::read(&original).ok());
 }
 
 #[test]

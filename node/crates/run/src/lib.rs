@@ -195,7 +195,7 @@ async fn prepare(
         let how =
             Eject { name: args.name.as_deref(), is_local: args.no_leader, is_listed: false, stop: &stop };
         let app = process::app::name(&args);
-        let guard = ImportGuard { args: &args, app: &app, data_dir: &data_dir, databases: &databases };
+        let guard = ImportGuard::new(&args, &app, &data_dir)?;
         for file in &args.db {
             let done = match args.eject {
                 true => databases.eject(file, how),

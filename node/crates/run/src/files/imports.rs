@@ -1,23 +1,32 @@
-//! Keeps a command that starts from importing a standby's copy of a file as a database. The app may still be changing the
-//! original, on another machine.
+//! What a command may import at its start. The first import of files belongs to a machine that has them. And a standby's
+//! copy of a file doesn't become a database: the app may still be changing the original.
 
-use super::replica::is_last_owner;
+use super::replica::{Replica, is_last_owner};
 use super::root::Root;
 use super::rules::Rules;
 use super::table::FileTable;
 use crate::config::RunConfig;
 use crate::databases::Databases;
 use crate::databases::directory::FileOrigin;
-use anyhow::ensure;
-use quire_node_util::name::FILES_SUFFIX;
+use anyhow::{Context as _, ensure};
+use quire_node_util::name::{self, FILES_SUFFIX};
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
+use walkdir::{DirEntry, WalkDir};
+
+/// How long a machine without files waits for one that has them to reserve the first import. Commands that have waited for
+/// a new cluster's quorum all go on at the same moment, whichever was started first.
+const RESERVATION_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) struct ImportGuard<'a> {
-    pub args: &'a RunConfig,
-    pub app: &'a str,
-    pub data_dir: &'a Path,
-    pub databases: &'a Databases,
+    args: &'a RunConfig,
+    app: &'a str,
+    data_dir: &'a Path,
+    databases: Databases,
+    /// Whether the cluster may have completed the first import of the app's files.
+    is_imported: bool,
 }
 
 /// A directory of `--files` that another machine has changed last.
@@ -26,27 +35,68 @@ struct FollowedDirectory {
     table: FileTable,
 }
 
-impl ImportGuard<'_> {
+impl<'a> ImportGuard<'a> {
+    /// If the cluster has no files of the app, reserves their import, as that of the databases may take long.
+    pub(crate) fn new(args: &'a RunConfig, app: &'a str, data_dir: &'a Path) -> anyhow::Result<Self> {
+        let databases = Databases::new(data_dir)?;
+        let mut guard = ImportGuard { args, app, data_dir, databases, is_imported: false };
+        if args.files.is_empty() || args.eject {
+            return Ok(guard);
+        }
+        if guard.databases.path(&guard.database()).exists() {
+            let owners = guard.table().and_then(|table| table.map_or(Ok(HashMap::new()), |it| it.owners()));
+            guard.is_imported = owners.map_or(true, |owners| owners.values().any(|it| it.is_complete));
+        } else if !args.no_leader {
+            guard.reserve()?;
+        }
+        Ok(guard)
+    }
+
+    fn reserve(&self) -> anyhow::Result<()> {
+        name::check(&self.database()).context("name the app with --single=NAME")?;
+        let roots = super::open_roots(self.args, self.app, &self.rules()?)?;
+        let has_files = |root: &Root| {
+            let is_stored = |entry: &DirEntry| {
+                entry.path().strip_prefix(&root.path).is_ok_and(|name| root.exclusion(name).is_none())
+            };
+            WalkDir::new(&root.path)
+                .into_iter()
+                .filter_entry(is_stored)
+                .flatten()
+                .any(|it| it.file_type().is_file())
+        };
+        if !roots.iter().any(has_files) {
+            std::thread::sleep(RESERVATION_DELAY);
+            return Ok(());
+        }
+        let databases = Databases::new(self.data_dir)?;
+        Replica::new(self.database(), databases, roots, Arc::default()).reserve_import().context("--files")
+    }
+
     fn database(&self) -> String {
         format!("{}{FILES_SUFFIX}", self.app)
+    }
+
+    fn rules(&self) -> anyhow::Result<Arc<Rules>> {
+        let RunConfig { files, ignore, archive, .. } = self.args;
+        Rules::new(files, ignore, archive.as_ref(), self.data_dir).map(Arc::new)
+    }
+
+    fn table(&self) -> anyhow::Result<Option<FileTable>> {
+        self.databases.connect_if_exists(&self.database())?.map_or(Ok(None), |it| FileTable::new(it, false))
     }
 
     /// The innermost `--files` directory above a canonical path, if the cluster has the app's files.
     fn directory(&self, path: &Path) -> Option<&PathBuf> {
         let above = self.args.files.iter().filter_map(|given| Some((given.canonicalize().ok()?, given)));
         let innermost = above.filter(|(top, _)| path.starts_with(top)).max()?;
-        self.databases.path(&self.database()).exists().then_some(innermost.1)
+        self.is_imported.then_some(innermost.1)
     }
 
     fn followed(&self, path: &Path) -> anyhow::Result<Option<FollowedDirectory>> {
         let Some(directory) = self.directory(path) else { return Ok(None) };
-        let connection = self.databases.connect_if_exists(&self.database())?;
-        let Some(table) = connection.map_or(Ok(None), |it| FileTable::new(it, false))? else {
-            return Ok(None);
-        };
-        let RunConfig { files, ignore, archive, .. } = self.args;
-        let rules = Arc::new(Rules::new(files, ignore, archive.as_ref(), self.data_dir)?);
-        let root = Root::open(super::label(directory, self.app), directory, rules)?;
+        let Some(table) = self.table()? else { return Ok(None) };
+        let root = Root::open(super::label(directory, self.app), directory, self.rules()?)?;
         let follows = table.owners()?.get(&root.label).is_some_and(|owner| !is_last_owner(&root, owner));
         Ok(follows.then_some(FollowedDirectory { root, table }))
     }

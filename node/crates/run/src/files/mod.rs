@@ -13,7 +13,7 @@
 //! | `table`, `chunks`, `legacy` | the database: its names, its content, and format 1 |
 //! | `version`, `index` | what is replicated of a file, and what this machine knows to be in the database |
 //! | `root`, `tree`, `attributes`, `rules` | a directory, safe access to it, and what is skipped |
-//! | `imports` | keeps copies of files from being imported as databases |
+//! | `imports` | at a start: which machine imports the files, and which of them may become databases |
 //! | `progress` | tells slow work from stalled work |
 //! | `unreplicated` | reports the files that the app changes on this machine only |
 
@@ -58,7 +58,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
-use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard, watch};
+use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 use transaction::Diverged;
@@ -71,9 +71,6 @@ pub(crate) const RETRY_BACKOFF: Duration = Duration::from_secs(3);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// A standby that writes for longer than this isn't ready to take over.
 const MAX_READY_DELAY: Duration = Duration::from_secs(2);
-/// How long a machine without files lets one that has them make the first import. Commands that have waited for a new
-/// cluster's quorum all go on at the same moment, whichever was started first.
-const FIRST_IMPORT_DELAY: Duration = Duration::from_secs(2);
 /// How often a takeover that stores files reports its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const COPYING: &str = "it is still copying files";
@@ -94,7 +91,6 @@ pub(crate) struct Files {
     has_taken_over: AtomicBool,
     /// Whether the app has ended, and all its changes are committed.
     has_ended_cleanly: AtomicBool,
-    first_import_delay: OnceCell<()>,
 }
 
 /// Serves the node's requests for a flush, until this is dropped.
@@ -132,6 +128,31 @@ fn label(directory: &Path, app: &str) -> String {
     directory.file_name().map_or_else(|| app.to_owned(), |name| name.to_string_lossy().into_owned())
 }
 
+fn open_roots(args: &RunConfig, app: &str, rules: &Arc<Rules>) -> anyhow::Result<Vec<Root>> {
+    let mut roots: Vec<Root> = Vec::new();
+    for directory in &args.files {
+        let root = Root::open(label(directory, app), directory, rules.clone());
+        let root = root.with_context(|| format!("--files {}", directory.display()))?;
+        for other in &roots {
+            let both = format!("--files {} and {}", other.path.display(), root.path.display());
+            ensure!(
+                other.label != root.label,
+                "{both} have the same name; give one through a link of another name"
+            );
+            let is_reachable = |outer: &Root, inner: &Root| {
+                let name = inner.path.strip_prefix(&outer.path);
+                name.is_ok_and(|name| outer.tree.resolve(name, nix::fcntl::OFlag::O_PATH).is_ok())
+            };
+            ensure!(
+                !is_reachable(other, &root) && !is_reachable(&root, other),
+                "{both} overlap; give only the outer one"
+            );
+        }
+        roots.push(root);
+    }
+    Ok(roots)
+}
+
 /// Cancels the current work on the blocking thread, if it is dropped before it is cleared.
 struct CancelGuard<'a>(Option<&'a WorkProgress>);
 
@@ -156,30 +177,10 @@ impl Files {
         name::check(&name).context("name the app with --single=NAME")?;
         let databases = Databases::new(data_dir)?;
         let rules = Arc::new(Rules::new(&args.files, &args.ignore, args.archive.as_ref(), data_dir)?);
-        let mut roots: Vec<Root> = Vec::new();
-        for directory in &args.files {
-            let root = Root::open(label(directory, app), directory, rules.clone());
-            let root = root.with_context(|| format!("--files {}", directory.display()))?;
-            for other in &roots {
-                let both = format!("--files {} and {}", other.path.display(), root.path.display());
-                ensure!(
-                    other.label != root.label,
-                    "{both} have the same name; give one through a link of another name"
-                );
-                let is_reachable = |outer: &Root, inner: &Root| {
-                    let name = inner.path.strip_prefix(&outer.path);
-                    name.is_ok_and(|name| outer.tree.resolve(name, nix::fcntl::OFlag::O_PATH).is_ok())
-                };
-                ensure!(
-                    !is_reachable(other, &root) && !is_reachable(&root, other),
-                    "{both} overlap; give only the outer one"
-                );
-            }
-            roots.push(root);
-        }
+        let roots = open_roots(args, app, &rules)?;
         let (progress, socket) = (Arc::<WorkProgress>::default(), databases.directory().join(SOCKET));
         let replica = Arc::new(Mutex::new(Replica::new(name.clone(), databases, roots, progress.clone())));
-        let (divergence, has_taken_over, has_ended_cleanly, first_import_delay) = Default::default();
+        let (divergence, has_taken_over, has_ended_cleanly) = Default::default();
         let files = Arc::new(Files {
             name,
             replica,
@@ -190,7 +191,6 @@ impl Files {
             divergence,
             has_taken_over,
             has_ended_cleanly,
-            first_import_delay,
         });
         files.set_problem(Some(COPYING.into()));
         tokio::spawn(files.clone().run_in_background());
@@ -263,12 +263,6 @@ impl Files {
 
     /// Waits until this standby has written the changes that it is busy with.
     pub(crate) async fn wait_idle(&self) {
-        let delay = || async {
-            if self.replica.lock().await.would_import_nothing() {
-                sleep(FIRST_IMPORT_DELAY).await;
-            }
-        };
-        self.first_import_delay.get_or_init(delay).await;
         drop(self.replica.lock().await);
     }
 

@@ -16,7 +16,6 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use walkdir::{DirEntry, WalkDir};
 
 pub(super) struct Replica {
     /// The database's name.
@@ -62,13 +61,22 @@ impl Replica {
         matches!(self.role, Role::Active(..))
     }
 
-    /// Whether neither the cluster nor this machine has any file of the app.
-    pub(super) fn would_import_nothing(&self) -> bool {
-        let is_empty = |root: &Root| {
-            let is_directory_or_link = |entry: DirEntry| !entry.file_type().is_file();
-            WalkDir::new(&root.path).into_iter().all(|entry| entry.is_ok_and(is_directory_or_link))
-        };
-        !self.databases.path(&self.name).exists() && self.roots.iter().all(is_empty)
+    /// Records that this machine makes the first import, unless another one has begun. No other can take over until then.
+    pub(super) fn reserve_import(&mut self) -> anyhow::Result<()> {
+        self.with_locks(|replica| {
+            let connection = replica.databases.connect(&replica.name)?;
+            let table = FileTable::new(connection, true)?.context("the database is empty")?;
+            table.execute("BEGIN IMMEDIATE")?;
+            if !table.owners()?.is_empty() {
+                return table.execute("ROLLBACK");
+            }
+            let owner = |root: &Root| {
+                advance_index(root, &table, true)?;
+                Ok(Owner { claim: 0, machine: root.index.id(), boot: root.boot.clone(), is_complete: false })
+            };
+            let owners = replica.roots.iter().map(owner).collect::<anyhow::Result<Vec<_>>>()?;
+            commit_takeover(&replica.roots, &table, &owners)
+        })
     }
 
     /// Runs `work` while no other command changes the directories.
@@ -132,6 +140,10 @@ impl Replica {
     /// As a standby, writes the changes that this node has applied.
     pub(super) fn follow(&mut self) -> anyhow::Result<()> {
         self.with_locks(|replica| {
+            // `--dir` removes links on its own schedule.
+            if replica.roots.first().is_some_and(|root| root.rules.forget_removed_links()) {
+                replica.role = Role::Standby(None);
+            }
             let table = match replica.table.take().filter(FileTable::is_current) {
                 Some(table) => Some(table),
                 // Until an app has run, there is nothing to follow.

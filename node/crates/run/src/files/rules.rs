@@ -145,6 +145,14 @@ impl Rules {
         first.map(|(path, skip)| (path.clone(), *skip))
     }
 
+    /// Forgets the links that no longer hide a file. Returns whether there were any.
+    pub(super) fn forget_removed_links(&self) -> bool {
+        let mut skipped = lock(&self.skipped);
+        let before = skipped.len();
+        skipped.retain(|path, skip| *skip != Skip::Linked || path.is_symlink());
+        skipped.len() < before
+    }
+
     /// Forgets the skipped paths that no longer exist.
     pub(super) fn forget_missing(&self) {
         lock(&self.skipped).retain(|path, _| !path.symlink_metadata().is_err_and(|error| is_missing(&error)));
