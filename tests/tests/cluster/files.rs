@@ -501,9 +501,9 @@ fn a_standby_does_not_import_its_copy_of_a_file() {
 
     site.flags = vec!["--db", "data/shop.db"];
     site.start(2);
-    let mut refused = site.commands.remove(&2).unwrap();
-    assert!(!refused.child.wait().unwrap().success() && !copy.is_symlink());
-    assert!(refused.stderr_text().contains("this copy may be outdated"), "{}", refused.stderr_text());
+    site.wait("the wait", || site.commands[&2].stderr_text().contains("is a copy by --files"));
+    site.stop(2);
+    assert!(!copy.is_symlink());
 
     site.flags = vec!["--dir", "data"];
     site.run(1, &upload_database("second"));
@@ -516,6 +516,23 @@ fn a_standby_does_not_import_its_copy_of_a_file() {
     site.start(2);
     site.wait("the link", || copy.is_symlink());
     assert_eq!((original.is_symlink(), site.set_aside(2)), (true, vec![]));
+}
+
+/// Regression: the standby exited, and advised restoring its outdated copy over the database.
+#[test]
+fn a_replicated_file_can_become_a_database() {
+    let mut site = Site::new(2, &[]);
+    site.start_active(1);
+    site.run(1, &upload_database("first"));
+    site.start(2);
+    let copy = site.data(2).join("shop.db");
+    site.wait("the copy", || copy.exists());
+    [2, 1].into_iter().for_each(|node| site.stop(node));
+    site.flags = vec!["--db", "data/shop.db"];
+    site.start(2);
+    site.start_active(1);
+    site.wait("the link", || copy.is_symlink());
+    assert!(!copy.with_extension("db.before-quire").exists() && site.set_aside(2).is_empty());
 }
 
 /// Regression: the standbys were ready, and had the database that the app had replaced.

@@ -200,7 +200,7 @@ async fn prepare(
             let done = match args.eject {
                 true => databases.eject(file, how),
                 false => guard
-                    .check(file)
+                    .remove_copy(file, &stop)
                     .and_then(|()| databases.adopt(file, args.name.as_deref(), has_extension, &stop)),
             };
             done.with_context(|| file.display().to_string())?;

@@ -8,7 +8,8 @@ use super::table::FileTable;
 use crate::config::RunConfig;
 use crate::databases::Databases;
 use crate::databases::directory::FileOrigin;
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow};
+use quire_node_server::backup::stop::Stop;
 use quire_node_util::name::{self, FILES_SUFFIX};
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,7 @@ use walkdir::{DirEntry, WalkDir};
 /// How long a machine without files waits for one that has them to reserve the first import. Commands that have waited for
 /// a new cluster's quorum all go on at the same moment, whichever was started first.
 const RESERVATION_DELAY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct ImportGuard<'a> {
     args: &'a RunConfig,
@@ -53,8 +55,7 @@ impl<'a> ImportGuard<'a> {
     }
 
     fn reserve(&self) -> anyhow::Result<()> {
-        name::check(&self.database()).context("name the app with --single=NAME")?;
-        let roots = super::open_roots(self.args, self.app, &self.rules()?)?;
+        let mut replica = self.replica()?;
         let has_files = |root: &Root| {
             let is_stored = |entry: &DirEntry| {
                 entry.path().strip_prefix(&root.path).is_ok_and(|name| root.exclusion(name).is_none())
@@ -65,12 +66,17 @@ impl<'a> ImportGuard<'a> {
                 .flatten()
                 .any(|it| it.file_type().is_file())
         };
-        if !roots.iter().any(has_files) {
+        if !replica.roots.iter().any(has_files) {
             std::thread::sleep(RESERVATION_DELAY);
             return Ok(());
         }
-        let databases = Databases::new(self.data_dir)?;
-        Replica::new(self.database(), databases, roots, Arc::default()).reserve_import().context("--files")
+        replica.reserve_import().context("--files")
+    }
+
+    fn replica(&self) -> anyhow::Result<Replica> {
+        name::check(&self.database()).context("name the app with --single=NAME")?;
+        let roots = super::open_roots(self.args, self.app, &self.rules()?)?;
+        Ok(Replica::new(self.database(), Databases::new(self.data_dir)?, roots, Arc::default()))
     }
 
     fn database(&self) -> String {
@@ -101,15 +107,24 @@ impl<'a> ImportGuard<'a> {
         Ok(follows.then_some(FollowedDirectory { root, table }))
     }
 
-    /// Fails if the file of a `--db` is such a copy.
-    pub(crate) fn check(&self, file: &Path) -> anyhow::Result<()> {
-        let Ok(path) = file.canonicalize() else { return Ok(()) };
-        let Some(FollowedDirectory { root, table }) = self.followed(&path)? else { return Ok(()) };
-        ensure!(
-            !table.files(&root.label)?.contains_key(path.strip_prefix(&root.path)?),
-            "--files replicates this file, and this copy may be outdated. Run the app without this --db, stop it on all \
-             machines, the active one last, and add --db there first"
-        );
+    /// If the file of a `--db` is such a copy, waits until the original has been imported, and removes it.
+    pub(crate) fn remove_copy(&self, file: &Path, stop: &Stop) -> anyhow::Result<()> {
+        let (Ok(path), mut is_reported) = (file.canonicalize(), false) else { return Ok(()) };
+        while let Some(FollowedDirectory { root, table }) = self.followed(&path)? {
+            let name = path.strip_prefix(&root.path)?;
+            if !table.files(&root.label)?.contains_key(name) {
+                return root.index.get(name).map_or(Ok(()), |_| self.replica()?.follow());
+            }
+            if !std::mem::replace(&mut is_reported, true) {
+                note!(
+                    "{} is a copy by --files, which may be outdated. Waiting until the app has been stopped, and started with \
+                     this --db where it ran last",
+                    file.display()
+                );
+            }
+            stop.reason().map_or(Ok(()), |why| Err(anyhow!(why)))?;
+            std::thread::sleep(POLL_INTERVAL);
+        }
         Ok(())
     }
 }
