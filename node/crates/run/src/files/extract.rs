@@ -146,6 +146,9 @@ impl Extraction {
             !path.is_symlink() || !file.attributes.is_regular() && replicated(path).is_none(),
             "this is a link; remove it, or name its target"
         );
+        let is_special =
+            |found: std::fs::Metadata| !found.is_file() && !found.is_symlink() && !found.is_dir();
+        ensure!(!path.symlink_metadata().is_ok_and(is_special), "this is a device or a pipe; name a file");
         let temporary = path.with_file_name(format!("{TEMPORARY_NAME}{}", std::process::id()));
         let mut write = || {
             let new = tree::create(&temporary, file, &self.table, &WorkProgress::default())?;

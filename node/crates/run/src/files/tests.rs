@@ -457,6 +457,8 @@ fn an_extraction_replaces_no_link_and_keeps_no_wal() {
     let extraction = Extraction::from_backup(&path("files.db"), Path::new("uploads/a.db")).unwrap();
     symlink("out.db", path("link")).unwrap();
     assert!(format!("{:#}", extraction.write(&path("link"), true).unwrap_err()).contains("this is a link"));
+    nix::unistd::mkfifo(&path("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+    assert!(format!("{:#}", extraction.write(&path("pipe"), true).unwrap_err()).contains("a pipe"));
     fs::write(path("out.db-wal"), "commits").unwrap();
     extraction.write(&path("out.db"), true).unwrap();
     assert_eq!(
