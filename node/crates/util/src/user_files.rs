@@ -12,7 +12,7 @@ use crate::escape::{line, quoted};
 use crate::files::{beside, remove_if_there};
 use crate::header::has_sqlite_header;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
-use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::fs::{CWD, RenameFlags, XattrFlags, fremovexattr, fsetxattr, getxattr, renameat_with};
 use rustix::io::Errno;
 use std::fs::{File, Metadata, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -20,6 +20,8 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown, sym
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+const ACL_ATTRIBUTE: &str = "system.posix_acl_access";
+const MAX_ACL_BYTES: usize = 64 << 10;
 /// Suffixes of the files that SQLite keeps beside a database.
 pub const JOURNAL_SUFFIXES: [&str; 3] = ["-journal", "-wal", "-shm"];
 /// The suffix of a file that was at a path before Quire changed that.
@@ -250,8 +252,9 @@ pub fn replace(file: &Path, new: &File) -> io::Result<()> {
 
 /// Syncs a complete file, with the mode and the owner of `original` if that is a regular file.
 pub fn seal(new: &File, original: &Path) -> io::Result<()> {
-    if let Some(original) = find(original)?.filter(Metadata::is_file) {
-        copy_access(new, &original)?;
+    if let Some(found) = find(original)?.filter(Metadata::is_file) {
+        copy_access(new, &found)?;
+        copy_acl(new, original)?;
     }
     step("sync a file")?;
     new.sync_all()
@@ -275,6 +278,20 @@ fn copy_access(new: &File, original: &Metadata) -> io::Result<()> {
         mode &= !0o070 | mode << 3;
     }
     new.set_permissions(Permissions::from_mode(mode))
+}
+
+/// With an ACL, the group's bits of a mode are the ACL's mask. Alone, they would open the file to its group.
+fn copy_acl(new: &File, original: &Path) -> io::Result<()> {
+    let mut acl = vec![0; MAX_ACL_BYTES];
+    match getxattr(original, ACL_ATTRIBUTE, &mut acl[..]) {
+        Ok(size) => Ok(fsetxattr(new, ACL_ATTRIBUTE, &acl[..size], XattrFlags::empty())?),
+        // The new file may have inherited one from its directory.
+        Err(Errno::NODATA | Errno::NOTSUP) => match fremovexattr(new, ACL_ATTRIBUTE) {
+            Err(Errno::NODATA | Errno::NOTSUP | Errno::PERM) => Ok(()),
+            removed => Ok(removed?),
+        },
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Whether a database may be incomplete without the file beside it that has this suffix.
@@ -366,6 +383,22 @@ mod tests {
         app.execute_batch("PRAGMA wal_checkpoint(TRUNCATE); INSERT INTO old VALUES (1)").unwrap();
         std::fs::copy(&other, file).unwrap();
         std::fs::copy(beside(&other, "-wal"), beside(file, "-wal")).unwrap();
+    }
+
+    /// Regression: the ACL's user lost its access, and the file's group gained it.
+    #[test]
+    fn a_file_that_is_replaced_keeps_its_acl() {
+        let dir = tempfile::tempdir().unwrap();
+        let [old, new] = ["old", "new"].map(|name| File::create(dir.path().join(name)).unwrap());
+        // The tag, permissions and id of: the owner, user 33, the group, the mask and others.
+        let entries = [(1, 6, !0), (2, 6, 33), (4, 0, !0), (16, 6, !0), (32, 0, !0)];
+        let words = entries.into_iter().flat_map(|(tag, permissions, id)| [tag | permissions << 16, id]);
+        let acl = Vec::from_iter([2].into_iter().chain(words).flat_map(u32::to_le_bytes));
+        fsetxattr(&old, ACL_ATTRIBUTE, &acl, XattrFlags::empty()).unwrap();
+        seal(&new, &dir.path().join("old")).unwrap();
+        let mut found = [0; 100];
+        let size = getxattr(dir.path().join("new"), ACL_ATTRIBUTE, &mut found[..]).unwrap();
+        assert_eq!(found[..size], acl);
     }
 
     fn tables(file: &Path) -> String {
