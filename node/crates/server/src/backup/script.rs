@@ -74,10 +74,8 @@ pub enum ScriptError {
         /// The line of the `BEGIN` or `SAVEPOINT`.
         line: u64,
     },
-    /// The script's last transaction is rolled back.
-    #[error(
-        "line {line}: the script's last transaction ends in ROLLBACK, as the dump of a damaged database does"
-    )]
+    /// The script's last transaction, or that of a failed dump, is rolled back.
+    #[error("line {line}: the transaction ends in ROLLBACK, as the dump of a damaged database does")]
     RolledBack {
         /// The line of the `ROLLBACK`.
         line: u64,
@@ -189,6 +187,12 @@ impl Runner<'_> {
 
     /// Runs the buffered statement.
     fn run_buffered_statement(&mut self) -> Result<(), ScriptError> {
+        // One of several dumps may have failed.
+        if let Some((TxnEffect::Rollback, line)) = self.end
+            && self.text.trim_ascii_start().starts_with(b"-- due to errors")
+        {
+            return Err(ScriptError::RolledBack { line });
+        }
         // A short statement may end before SQLite calls the progress handler.
         if let Some(why) = self.stop.reason() {
             return Err(self.stopped(why));
@@ -344,6 +348,14 @@ mod tests {
 
     fn run_any(connection: &mut Connection, script: impl Read) -> Result<(), ScriptError> {
         super::run(connection, script, &Stop::after(Duration::from_secs(600))).map(drop)
+    }
+
+    #[test]
+    fn a_failed_dump_among_others_is_refused() {
+        let script =
+            b"BEGIN;\nCREATE TABLE t(a);\nROLLBACK; -- due to errors\nBEGIN;\nCREATE TABLE u(a);\nCOMMIT;";
+        let result = run(&mut Connection::open_in_memory().unwrap(), script);
+        assert!(matches!(result, Err(ScriptError::RolledBack { line: 3 })), "{result:?}");
     }
 
     fn run(connection: &mut Connection, script: &[u8]) -> Result<(), ScriptError> {
