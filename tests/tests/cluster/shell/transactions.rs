@@ -107,7 +107,7 @@ fn a_proxys_response_never_chooses_the_database() {
 fn a_script_can_turn_off_the_foreign_keys_of_the_nodes() {
     let test = TestCluster::start(1, &["--foreign-keys"]);
     let address = &test.node(1).http;
-    let dump = "PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;
+    let dump = "PRAGMA foreign_keys=OFF;\nDROP TABLE IF EXISTS missing;\nBEGIN TRANSACTION;
         CREATE TABLE t(p REFERENCES p ON DELETE CASCADE);\nINSERT INTO t VALUES(1), (2), (3);
         CREATE TABLE p(id INTEGER PRIMARY KEY);\nINSERT INTO p VALUES(1), (2), (3);\nCOMMIT;\n";
     let deletes = "DELETE FROM p WHERE id = 1 RETURNING id;\nBEGIN; DELETE FROM p WHERE id = 2; COMMIT;

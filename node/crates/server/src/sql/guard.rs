@@ -148,6 +148,17 @@ impl Guard {
         *lock(&self.0.last_switch) = Some((FOREIGN_KEYS.into(), on));
     }
 
+    /// Prepares and runs a statement with `run`, which returns whether there was one. SQLite calls no authorizer for some
+    /// statements that do nothing, yet an earlier pragma is no longer the last statement.
+    pub(crate) fn track_statement<E>(&self, run: impl FnOnce() -> Result<bool, E>) -> Result<(), E> {
+        let earlier = lock(&self.0.last_switch).take();
+        if !run()? {
+            let last_switch = &mut *lock(&self.0.last_switch);
+            *last_switch = last_switch.take().or(earlier);
+        }
+        Ok(())
+    }
+
     /// Returns an error message if the last statement set a pragma from `SWITCHES` to a non-default value. Called at
     /// the end of a request, when no statement is left for the pragma to affect.
     pub(crate) fn ineffective_pragma(&self) -> Option<String> {

@@ -248,21 +248,25 @@ impl Runner<'_> {
                 continue;
             }
             let _scope = self.scope(out.json).inspect_err(|_| out.json.reset(start))?;
-            let mut batch = Batch::new(self.connection, part);
-            while let Some(mut prepared) = match batch.next() {
-                Err(_) if self.try_switch_foreign_keys() => None,
-                next => next.map_err(|error| {
+            self.guard.track_statement(|| {
+                let (mut batch, mut has_run) = (Batch::new(self.connection, part), false);
+                while let Some(mut prepared) = match batch.next() {
+                    Err(_) if self.try_switch_foreign_keys() => None,
+                    next => next.map_err(|error| {
+                        out.json.reset(start);
+                        self.failure(error)
+                    })?,
+                } {
                     out.json.reset(start);
-                    self.failure(error)
-                })?,
-            } {
-                out.json.reset(start);
-                if self.guard.should_interrupt() {
-                    return Err(self.timeout_failure());
+                    if self.guard.should_interrupt() {
+                        return Err(self.timeout_failure());
+                    }
+                    bind(&mut prepared, &statement.params, &mut used, false)?;
+                    self.run_prepared(&mut prepared, out)?;
+                    has_run = true;
                 }
-                bind(&mut prepared, &statement.params, &mut used, false)?;
-                self.run_prepared(&mut prepared, out)?;
-            }
+                Ok(has_run)
+            })?;
         }
         Ok(())
     }
