@@ -14,6 +14,7 @@ use quire_node_server::backup::import::{
 };
 use quire_node_server::backup::input::Input;
 use quire_node_server::sql::keywords::quoted;
+use quire_node_util::header::has_sqlite_header;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::ExitCode;
@@ -28,25 +29,24 @@ pub(super) fn run(args: &ImportArgs) -> anyhow::Result<ExitCode> {
     if is_table(args, &input, encoding)? {
         return table(args, &input, encoding);
     }
-    // A redirection passes a file without its journals.
-    if args.file == Path::new("-")
-        && let Ok(file) = Path::new("/dev/stdin").canonicalize()
-    {
-        quire_node_util::user_files::check_self_contained(&file).context("standard input")?;
-    }
+    // A redirection passes a database without its locks and journals, so SQLite opens it by its name.
+    let path = if args.file == Path::new("-") { Path::new("/dev/stdin") } else { &args.file };
+    let database = path.canonicalize().ok().filter(|file| file.is_file() && has_sqlite_header(file));
     let client = Client::with(&args.client)?;
     let name = database::choose_to_load(&client, args.db.as_deref(), args.force, args.confirm)?;
     if args.force {
         restore::confirm_replace(args.confirm, &client, [&name].into_iter())?;
     }
-    let source = match encoding {
-        Some(encoding) => restore::StableFile::copied(Input::copy_of(input.text(encoding)?, &input.name)?)?,
-        None if input.is_copy => restore::StableFile::copied(input)?,
-        None => {
+    let source = match (database, encoding) {
+        (None, Some(encoding)) => {
+            restore::StableFile::copied(Input::copy_of(input.text(encoding)?, &input.name)?)?
+        }
+        (None, None) if input.is_copy => restore::StableFile::copied(input)?,
+        (database, _) => {
             // Close the input before SQLite opens the file, as closing a file drops all locks that the process has on
             // it.
             drop(input);
-            restore::StableFile::open(&args.file)?
+            restore::StableFile::open(database.as_deref().unwrap_or(path))?
         }
     };
     let done = restore::load(&client, source, &name, args.force)?;

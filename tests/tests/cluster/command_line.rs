@@ -568,6 +568,7 @@ fn a_file_is_never_loaded_without_its_journal() {
             "restore FILE --db app --force",
             "db import FILE --db app --force",
             "db import - --db app --force <FILE",
+            "db import FILE --db app --force --encoding utf-8",
             "shell --db app '.restore --force FILE'",
             "db extract uploads --backup FILE",
         ] {
