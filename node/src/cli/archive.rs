@@ -64,10 +64,8 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
     if args.list {
         return source.print_states(&all()?, args.client.json);
     }
-    if args.client.has_custom_address() || args.into {
-        let any_database = args.db.clone().or(all()?.into_iter().next());
-        request_upload(&args.client, url, any_database.as_deref().unwrap_or(database::MAIN), point);
-    }
+    let any_database = args.db.clone().or(all()?.into_iter().next());
+    request_upload(&args.client, url, any_database.as_deref().unwrap_or(database::MAIN), point);
     let databases = match args.all {
         Some(_) => source.existing(all()?)?,
         None => vec![source.choose(args, url, all()?)?],
