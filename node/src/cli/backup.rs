@@ -249,7 +249,7 @@ pub(super) fn download(
 }
 
 /// Like `download`. With `keeps_content`, an empty backup replaces no file that has content.
-fn save(
+pub(super) fn save(
     client: &Client,
     path: &str,
     name: &str,

@@ -210,7 +210,7 @@ fn random_scripts_keep_the_rows_that_sqlite3_keeps() {
     }
 }
 
-/// Regressions, which random scripts found.
+/// Regressions, most of which random scripts found.
 #[test]
 fn a_script_writes_nothing_that_relies_on_a_failed_statement() {
     let pair = Pair::start();
@@ -243,6 +243,12 @@ fn a_script_writes_nothing_that_relies_on_a_failed_statement() {
             Input::Pipe,
         ),
         ("UPDATE t SET id = id;\nSELECT changes();", Input::Pipe),
+        (
+            "CREATE TABLE extra(id REFERENCES t ON DELETE CASCADE, tag);\nINSERT INTO extra SELECT * FROM t;
+             BEGIN; PRAGMA foreign_keys = ON; DELETE FROM t; COMMIT;",
+            Input::Pipe,
+        ),
+        ("BEGIN; INSERT INTO archive SELECT * FROM t;\n.dump\nDELETE FROM t; COMMIT;", Input::Pipe),
         (
             "UPDATE t SET id = id;\nBEGIN; PRAGMA defer_foreign_keys = ON; DELETE FROM t WHERE changes() = 0; COMMIT;",
             Input::Pipe,
@@ -301,6 +307,29 @@ fn a_script_continues_where_it_can_do_what_sqlite3_does() {
         let Outcome { shell, actual, expected } = pair.compare(&[script.into()], Input::Pipe);
         assert_eq!((shell.status.code(), actual), (Some(status), expected), "{script}: {shell:?}");
     }
+}
+
+/// Regression: only `quire backup` refused that.
+#[test]
+fn an_empty_default_database_replaces_no_backup() {
+    let pair = Pair::start();
+    stock(&pair.plain, "CREATE TABLE kept(a)").unwrap();
+    let command = format!(".backup --force {}", pair.plain.display());
+    let output =
+        Command::new(&programs().quire).args(["shell", &pair.test.node(1).http, &command]).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("empty"), "{output:?}");
+    assert_eq!(stock(&pair.plain, ".tables").unwrap().trim(), "kept");
+}
+
+/// Regression: it ended the shell, with status 0.
+#[test]
+fn quit_ends_only_the_file_that_is_read() {
+    let pair = Pair::start();
+    let file = pair.test.dir.path().join("clear.sql");
+    std::fs::write(&file, "DELETE FROM keep;\n.quit\nDELETE FROM t;").unwrap();
+    let script = format!(".read {}\nINSERT INTO keep VALUES (7);", file.display());
+    let Outcome { shell, actual, expected } = pair.compare(&[script], Input::Pipe);
+    assert_eq!((shell.status.code(), actual), (Some(0), expected));
 }
 
 #[test]

@@ -29,6 +29,7 @@ fn interrupted(shell: &Shell, error: anyhow::Error) -> ShellError {
 pub(super) fn backup(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let (is_forced, operands) = extract_flag(args, "--force");
     let [file] = operands.as_slice() else { return usage_error() };
+    shell.session.check_no_changes(".backup")?;
     fetch(shell, "fmt=delete", file, is_forced)
 }
 
@@ -51,7 +52,8 @@ fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Re
     let state = shell.session.database_parameters()?;
     let client = shell.session.nodes.reachable_client()?;
     let name = shell.session.database()?;
-    let done = backup::download(&client, &format!("/db/backup?{state}&{parameters}"), &name, true, &target);
+    let path = format!("/db/backup?{state}&{parameters}");
+    let done = backup::save(&client, &path, &name, true, &target, !shell.session.is_named);
     let done = done.map_err(|error| interrupted(shell, error))?;
     if target.is_file() {
         shell.output.line(&format!("{name}: {} bytes in {file}", done.bytes))?;
@@ -62,6 +64,7 @@ fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Re
 pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     const FIND_TABLE: &str = "SELECT 1 FROM sqlite_schema WHERE name LIKE ?";
     let (is_forced, operands) = extract_flag(args, "--force");
+    shell.session.check_no_changes(".dump")?;
     let mut parameters = String::from("fmt=sql");
     parameters += &backup::tables(operands.get(1..).unwrap_or_default());
     match operands.first().map(String::as_str) {
@@ -144,7 +147,8 @@ pub(super) fn read(shell: &mut Shell, args: &[String]) -> Result<Flow, ShellErro
     shell.scripts.push(name.into());
     let flow = shell.run_input(&mut BufReader::new(quire_node_util::text::Utf8::new(file)), Some(name));
     shell.scripts.pop();
-    Ok(flow)
+    // As in `sqlite3`, `.quit` ends only this file.
+    Ok(if matches!(flow, Flow::Quit(0)) { Flow::Continue } else { flow })
 }
 
 pub(super) fn output(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {

@@ -51,6 +51,8 @@ pub(in crate::cli) struct ShellSession {
     database: String,
     /// Whether `database` has been chosen. The default is chosen on first use, as cluster commands need no database.
     is_chosen: bool,
+    /// Whether the user has named it.
+    pub(super) is_named: bool,
     /// Whether a node that may lag has named the default. That is good enough only for reads at the level `none`.
     is_stale: bool,
     pub(super) level: String,
@@ -63,6 +65,8 @@ pub(in crate::cli) struct ShellSession {
     transaction: Transaction,
     /// Whether a statement that sets `changes()` has been sent since the last `BEGIN`.
     has_written: bool,
+    /// Whether anything but reads has been sent since then.
+    may_have_changed: bool,
     /// Whether the user has turned off the foreign keys that the nodes enforce. Each new connection is told again.
     ignores_foreign_keys: bool,
 }
@@ -78,6 +82,7 @@ impl ShellSession {
             nodes,
             database: database.unwrap_or(MAIN).to_owned(),
             is_chosen: database.is_some(),
+            is_named: database.is_some(),
             is_stale: false,
             level: level.to_owned(),
             pinned,
@@ -85,6 +90,7 @@ impl ShellSession {
             has_timings: false,
             transaction: Transaction::None,
             has_written: false,
+            may_have_changed: false,
             ignores_foreign_keys: false,
         }
     }
@@ -146,6 +152,7 @@ impl ShellSession {
         self.check_no_transaction(".db")?;
         self.check_quire_server(".db")?;
         (self.database, self.is_chosen, self.is_stale) = (name.to_owned(), true, false);
+        self.is_named = true;
         Ok(())
     }
 
@@ -173,6 +180,11 @@ impl ShellSession {
                 "{command}: a transaction is open; COMMIT or ROLLBACK first"
             ))),
         }
+    }
+
+    /// Fails if a command that reads through another connection would miss the open transaction's changes.
+    pub(super) fn check_no_changes(&self, command: &str) -> Result<(), ShellError> {
+        if self.may_have_changed { self.check_no_transaction(command) } else { Ok(()) }
     }
 
     /// The point in time, as given to `--at`.
@@ -236,13 +248,20 @@ impl ShellSession {
             _ => self.resolve(kind == StatementKind::Read && self.level == "none")?,
         }
         if let Some(set) = pragma_assignment(sql).filter(|set| set.name == "foreign_keys")
-            && !self.is_in_transaction()
             && *self.nodes.detect_server()? == Server::Quire
         {
-            self.ignores_foreign_keys = set.is_off
-                && !self.rows("SELECT 1 FROM pragma_foreign_keys WHERE foreign_keys", &[])?.0.is_empty();
-            if self.ignores_foreign_keys {
-                return Ok(ReplySummary::default());
+            let are_enforced =
+                !self.rows("SELECT 1 FROM pragma_foreign_keys WHERE foreign_keys", &[])?.0.is_empty();
+            if !self.is_in_transaction() {
+                self.ignores_foreign_keys = set.is_off && are_enforced;
+                if self.ignores_foreign_keys {
+                    return Ok(ReplySummary::default());
+                }
+            } else if !set.is_off && !are_enforced {
+                // The node would apply it, and cascade deletions that `sqlite3` doesn't.
+                return Err(ShellError::message(
+                    "PRAGMA foreign_keys has no effect within a transaction; start the nodes with --foreign-keys",
+                ));
             }
         }
         let may_cascade = kind == StatementKind::Schema || kind == StatementKind::Write && changes_rows(sql);
@@ -274,6 +293,7 @@ impl ShellSession {
                 self.request(&parameters, &body, kind == StatementKind::Read)?
             }
         };
+        self.may_have_changed |= kind != StatementKind::Read;
         self.has_written |= kind == StatementKind::Write && changes_rows(sql);
         self.read(response, kind, rows)
     }
@@ -491,6 +511,7 @@ impl ShellSession {
         if self.ignores_foreign_keys {
             self.rows(FOREIGN_KEYS_OFF, &[]).inspect_err(|why| self.abort(&why.to_string()))?;
         }
+        self.may_have_changed = false;
         Ok(())
     }
 
