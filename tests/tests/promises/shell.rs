@@ -4,6 +4,7 @@
 //! restored completely, or changes nothing. `QUIRE_SHELL=long` runs more scripts.
 
 use quire_raft::rng::{Rng, seed};
+use quire_tests::admin::quire;
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Program, stock};
 use quire_tests::http::post;
@@ -313,6 +314,7 @@ fn a_script_continues_where_it_can_do_what_sqlite3_does() {
 #[test]
 fn an_empty_default_database_replaces_no_backup() {
     let pair = Pair::start();
+    assert!(quire(&["db", "create", "main", "--http-addr", &pair.test.node(1).http]).status.success());
     stock(&pair.plain, "CREATE TABLE kept(a)").unwrap();
     let command = format!(".backup --force {}", pair.plain.display());
     let output =
