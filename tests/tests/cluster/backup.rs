@@ -522,7 +522,7 @@ fn invalid_input_is_refused_and_changes_nothing() {
         // Regression: these dumps emptied the database.
         (
             b"BEGIN;\nCREATE TABLE t(a);\nROLLBACK; -- due to errors\n",
-            "line 3: the script's last transaction",
+            "line 3: the transaction ends in ROLLBACK",
         ),
         (
             b"BEGIN; CREATE TABLE t(a); ROLLBACK; PRAGMA user_version=3; CREATE TABLE u(a);",
