@@ -25,7 +25,9 @@ pub use bench::{
     BenchAllArgs, BenchArgs, BenchCommand, BenchHttpArgs, BenchLargeArgs, BenchReadsArgs, BenchRecoveryArgs,
     BenchWritersArgs, DemoArgs, HostArgs,
 };
-pub use client::{ClientArgs, ConfigAction, LeaderArgs, RemoveArgs, ShellArgs, TxArgs, VerifyArgs};
+pub use client::{
+    AppAction, ClientArgs, ConfigAction, LeaderArgs, RemoveArgs, ShellArgs, TxArgs, VerifyArgs,
+};
 pub use common::{ConfirmArgs, DatabaseArgs, RequiredDatabaseArgs};
 pub use data::{
     BackupArgs, BackupFormat, ChangesArgs, Db, DiffArgs, ExtractArgs, ForkArgs, ImportArgs, Inspect,
@@ -102,6 +104,9 @@ pub enum CliCommand {
         Signals are passed on, and the exit status is the app's."
     )]
     Run(Box<RunArgs>),
+    /// Move an app to another node, or forget one.
+    #[command(subcommand)]
+    App(AppAction),
     /// Print the command that adds a node to the cluster.
     Invite(InviteArgs),
     /// Give all members a new cluster key, and revoke the old one and its invitations.
@@ -233,7 +238,7 @@ pub enum CliCommand {
     },
     /// Start the app for `quire run`, so that the app exits when that command does.
     #[command(hide = true)]
-    App {
+    ExecApp {
         /// The app and its arguments.
         #[arg(last = true, required = true)]
         app: Vec<OsString>,

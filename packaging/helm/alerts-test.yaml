@@ -253,3 +253,55 @@ tests:
             exp_annotations:
               summary: a was removed from its cluster, and still runs.
               runbook_url: docs/alerts.md#quirenoderemoved
+  - interval: 1m
+    input_series:
+      - {series: 'quire_app_running{job="quire",instance="a",app="shop"}', values: 0x30}
+      - {series: 'quire_app_running{job="quire",instance="a",app="blog"}', values: 1x30}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireAppDown}
+      - eval_time: 15m
+        alertname: QuireAppDown
+        exp_alerts:
+          - exp_labels: {job: quire, app: shop, severity: critical, owner: application}
+            exp_annotations:
+              summary: shop works on no node.
+              runbook_url: docs/alerts.md#quireappdown
+  - interval: 1m
+    input_series:
+      - {series: 'quire_app_degraded{job="quire",instance="a",app="shop"}', values: 1x30}
+      - {series: 'quire_app_degraded{job="quire",instance="a",app="blog"}', values: 0x30}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireAppDegraded}
+      - eval_time: 15m
+        alertname: QuireAppDegraded
+        exp_alerts:
+          - exp_labels: {job: quire, app: shop, severity: warning, owner: application}
+            exp_annotations:
+              summary: shop has a fault.
+              runbook_url: docs/alerts.md#quireappdegraded
+  - interval: 1m
+    input_series:
+      - {series: 'quire_app_ready_standbys{job="quire",instance="a",app="shop"}', values: 0x30}
+      - {series: 'quire_app_ready_standbys{job="quire",instance="a",app="blog"}', values: 1x30}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireAppNoStandby}
+      - eval_time: 15m
+        alertname: QuireAppNoStandby
+        exp_alerts:
+          - exp_labels: {job: quire, app: shop, severity: warning, owner: application}
+            exp_annotations:
+              summary: No node can take shop over.
+              runbook_url: docs/alerts.md#quireappnostandby
+  - interval: 1m
+    input_series:
+      - {series: 'quire_app_stopped{job="quire",instance="a",app="shop"}', values: 1x30}
+      - {series: 'quire_app_stopped{job="quire",instance="a",app="blog"}', values: 0x30}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireAppInstanceMissing}
+      - eval_time: 15m
+        alertname: QuireAppInstanceMissing
+        exp_alerts:
+          - exp_labels: {job: quire, app: shop, severity: warning, owner: application}
+            exp_annotations:
+              summary: shop is stopped on some nodes.
+              runbook_url: docs/alerts.md#quireappinstancemissing

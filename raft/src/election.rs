@@ -78,6 +78,30 @@ struct LeaderContact {
     last_tick: Instant,
     /// When the last stall ended.
     awake_since: Instant,
+    terms: TermContacts,
+}
+
+/// Upper bounds for when this node last helped a leader to a quorum, as that leader or as a follower.
+struct TermContacts {
+    /// The highest such term, and its last contact.
+    newest: (u64, Instant),
+    /// The last contact in any other term; initially, when this node started.
+    earlier: Instant,
+}
+
+impl TermContacts {
+    fn record(&mut self, term: u64, at: Instant) {
+        if term < self.newest.0 {
+            self.earlier = self.earlier.max(at);
+        } else {
+            self.earlier = self.before(term);
+            self.newest = (term, at);
+        }
+    }
+
+    fn before(&self, term: u64) -> Instant {
+        if self.newest.0 < term { self.earlier.max(self.newest.1) } else { self.earlier }
+    }
 }
 
 impl LeaderContact {
@@ -104,6 +128,7 @@ impl Elections {
             last_led: now,
             last_tick: now,
             awake_since: now,
+            terms: TermContacts { newest: (0, now), earlier: now },
         });
         Elections { node, core, links, timing, status, history, contact, reschedule: Notify::new() }
     }
@@ -119,6 +144,7 @@ impl Elections {
 
     /// Records a message from the leader of `term`.
     pub(crate) fn record_leader_message(&self, term: u64, from: SocketAddr) {
+        self.contact().terms.record(term, Instant::now());
         if term < self.status.borrow().term {
             return;
         }
@@ -127,6 +153,11 @@ impl Elections {
         contact.from = Some(from);
         contact.dead_term = contact.dead_term.filter(|dead_term| *dead_term != term);
         contact.forfeited_slots = 0;
+    }
+
+    /// See [`crate::Raft::silence_before`].
+    pub(crate) fn silence_before(&self, term: u64) -> Duration {
+        self.contact().terms.before(term).elapsed()
     }
 
     /// Records a pre-vote request from a candidate whose log is shorter than this node's.
@@ -234,6 +265,8 @@ impl Elections {
             if let Some(at) = Instant::now().checked_sub(silence) {
                 self.contact().last_led = at;
             }
+            // This node may lead until the next tick.
+            self.contact().terms.record(status.term, Instant::now() + self.timing.heartbeat);
             let _ = self.core.trigger().heartbeat().await;
             return self.timing.heartbeat;
         }
@@ -374,6 +407,17 @@ fn jitter(time: Duration) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn contacts_with_the_current_leader_do_not_hide_those_with_earlier_ones() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut terms = TermContacts { newest: (0, start), earlier: start };
+        [(1, 1), (1, 2), (3, 4), (3, 5)].into_iter().for_each(|(term, time)| terms.record(term, at(time)));
+        assert_eq!([3, 4].map(|term| terms.before(term)), [at(2), at(5)]);
+        terms.record(2, at(6));
+        assert_eq!(terms.before(3), at(6));
+    }
 
     const SLOT: Duration = Duration::from_millis(200);
 

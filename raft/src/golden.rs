@@ -144,8 +144,14 @@ fn split(bytes: &[u8]) -> Vec<Bytes> {
 
 #[test]
 fn golden_frames() {
-    let names: [&[u8]; 5] =
-        [b"quire-raft/5", b"quire-raft/4", b"quire-raft/3", b"quire-raft/2", b"quire-raft/1"];
+    let names: [&[u8]; 6] = [
+        b"quire-raft/6",
+        b"quire-raft/5",
+        b"quire-raft/4",
+        b"quire-raft/3",
+        b"quire-raft/2",
+        b"quire-raft/1",
+    ];
     assert_eq!(crate::net::tls::ALPN, names, "a new frame format needs a new ALPN name");
     let hellos: Vec<u8> =
         [StreamKind::Call, StreamKind::Append, StreamKind::Request, StreamKind::Bulk, StreamKind::Snapshot]

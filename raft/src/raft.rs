@@ -532,6 +532,11 @@ impl Raft {
         self.inner.elections.leader()
     }
 
+    /// For at least this long, this node has been in no quorum of a term before `term`.
+    pub fn silence_before(&self, term: u64) -> Duration {
+        self.inner.elections.silence_before(term)
+    }
+
     /// How long ago this node last heard from a leader, or voted. `None` if it never did, or the core doesn't respond.
     pub async fn time_since_leader_or_vote(&self) -> Option<Duration> {
         let modified = read_core_state(&self.inner.core, |state| state.vote_last_modified());

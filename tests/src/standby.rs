@@ -34,10 +34,16 @@ impl Standby {
 
     /// The same with another version of `quire`.
     pub fn start_program(quire: &Path, node: &LocalNode, arguments: &[&str], app: &[&str]) -> Standby {
+        let flags = [&["--single=counter", "--db", "app.db", "--stop-timeout", "1"], arguments].concat();
+        Standby::with_flags(quire, node, &flags, app)
+    }
+
+    /// Starts any `quire run`, with this program and only these flags.
+    pub fn with_flags(quire: &Path, node: &LocalNode, arguments: &[&str], app: &[&str]) -> Standby {
         let dir = node.dir.with_extension("app");
         std::fs::create_dir_all(&dir).unwrap();
         let mut command = Command::new(quire);
-        command.args(["run", "--single=counter", "--db", "app.db", "--stop-timeout", "1", "--data-dir"]);
+        command.args(["run", "--data-dir"]);
         command.arg(&node.dir).args(arguments).arg("--").args(app).current_dir(&dir).stdin(Stdio::null());
         command.env("XDG_CACHE_HOME", node.dir.parent().unwrap_or(Path::new("/")).join("cache"));
         let errors = File::options().create(true).append(true).open(dir.join("errors")).unwrap();

@@ -106,6 +106,38 @@ pub struct LeaderArgs {
     pub client: ClientArgs,
 }
 
+/// Subcommands of `quire app`.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum AppAction {
+    /// Move a --single app to a standby, as to rehearse a failover.
+    #[command(
+        long_about = "Move a --single app to a standby, as to rehearse a failover. The app finishes its requests and \
+        stops, while new connections wait. If it fails on the new node, or isn't healthy there in time, it moves back, and \
+        this command exits 1."
+    )]
+    Move {
+        /// The app, as `quire status` names it.
+        #[arg(value_name = "APP")]
+        app: String,
+        /// The new node's id or name [default: the next standby that is ready].
+        #[arg(long, value_name = "NODE")]
+        to: Option<String>,
+        /// Seconds to wait until the app is healthy there.
+        #[arg(long, default_value_t = 300, value_name = "S")]
+        timeout: u64,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Stop expecting an app where it no longer runs. Its data stays.
+    Remove {
+        /// The app, as `quire status` names it.
+        #[arg(value_name = "APP")]
+        app: String,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+}
+
 /// Flags of `quire tx`.
 #[derive(Clone, Debug, Args)]
 pub struct TxArgs {

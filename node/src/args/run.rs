@@ -13,6 +13,7 @@ const SINGLE: &str = "On one node at a time";
 /// Flags of `quire run`.
 #[derive(Clone, Debug, Args)]
 #[command(group = ArgGroup::new("databases").args(["db", "dir"]).multiple(true))]
+#[command(group = ArgGroup::new("app_clients").args(["listen", "health"]).multiple(true))]
 pub struct RunArgs {
     /// The app's database: import it, and link its path to the replicated database. May be given several times.
     #[arg(long, value_name = "FILE")]
@@ -46,6 +47,14 @@ pub struct RunArgs {
     /// Restart the app and the node when they fail.
     #[arg(long)]
     pub restart: bool,
+    /// Name of the app in the cluster, which then reports it when it doesn't run [default: the database's name, or else the
+    /// program's].
+    #[arg(long = "app", value_name = "NAME", value_parser = parse_app_name, conflicts_with = "undo")]
+    pub app_name: Option<String>,
+    /// Request this path from --app-addr every 2 s. Once the app has responded with a status below 500, 30 s without such a
+    /// response count as a crash.
+    #[arg(long, value_name = "PATH", value_parser = parse_path, requires = "app_addr", conflicts_with = "undo")]
+    pub health: Option<String>,
     /// Print no summary at the start, and no unreplicated files other than databases. For cron jobs.
     #[arg(long, short)]
     pub quiet: bool,
@@ -72,8 +81,8 @@ pub struct RunArgs {
     #[arg(long, value_name = "ADDR", value_parser = quire_node_engine::config::args::parse_listen_addr, help_heading = SINGLE)]
     #[arg(requires_all = ["single", "app_addr"])]
     pub listen: Option<SocketAddr>,
-    /// Where the app itself listens for HTTP.
-    #[arg(long, value_name = "HOST:PORT", requires = "listen", help_heading = SINGLE)]
+    /// Where the app itself listens for HTTP, for --listen and --health.
+    #[arg(long, value_name = "HOST:PORT", requires = "app_clients")]
     pub app_addr: Option<String>,
     /// How the app learns the addresses of the clients of --listen.
     #[arg(long, value_enum, default_value_t, value_name = "MODE", requires = "listen", help_heading = SINGLE)]
@@ -88,6 +97,16 @@ pub struct RunArgs {
     pub node: NodeArgs,
     #[arg(skip)]
     pub raw: RawNodeArgs,
+}
+
+fn parse_app_name(name: &str) -> Result<String, &'static str> {
+    let advice = "use 1 to 64 letters, digits, '_', '-' or '.', not starting with '.' or '-'";
+    quire_node_util::name::check(name).map(|()| name.to_owned()).map_err(|_| advice)
+}
+
+fn parse_path(path: &str) -> Result<String, &'static str> {
+    let is_valid = path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic());
+    is_valid.then(|| path.to_owned()).ok_or("give a URL's path, such as /health")
 }
 
 /// The node's settings as they were given, for the node that `quire run` starts.

@@ -1,6 +1,7 @@
 //! The command line.
 
 pub(crate) mod app;
+mod apps;
 mod archive;
 pub(crate) mod backup;
 pub(crate) mod bench;
@@ -107,12 +108,13 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     // be closed.
     let is_output_only = |command: &CliCommand| {
         use CliCommand::{
-            Changes, Completions, Config, Db, History, Inspect, Invite, Leader, Remove, Status, Tx, Undo,
-            Verify,
+            App, Changes, Completions, Config, Db, History, Inspect, Invite, Leader, Remove, Status, Tx,
+            Undo, Verify,
         };
         matches!(
             command,
             Status(_)
+                | App(_)
                 | Config(_)
                 | Verify(_)
                 | Inspect(_)
@@ -131,7 +133,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         end_on_broken_pipe();
     }
     // Other commands in a node's container know its directory only from the environment.
-    if !matches!(cli.command, CliCommand::Node(_) | CliCommand::Run(_) | CliCommand::App { .. })
+    if !matches!(cli.command, CliCommand::Node(_) | CliCommand::Run(_) | CliCommand::ExecApp { .. })
         && let Some(data_dir) = directory_from_env("QUIRE_DATA_DIR")
     {
         temp_dir::fall_back_to(&data_dir);
@@ -142,7 +144,8 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
             node::node(*args)
         }
         CliCommand::Run(args) => run::run(*args),
-        CliCommand::App { app } => quire_node_run::exec_app(&app),
+        CliCommand::ExecApp { app } => quire_node_run::exec_app(&app),
+        CliCommand::App(action) => apps::run(&action),
         CliCommand::Invite(args) => invite::run(&args),
         CliCommand::Extension(args) => extension::run(&args),
         CliCommand::Demo(args) => handle_broken_pipe(demo::run(&args)),

@@ -21,6 +21,8 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
         quiet: args.quiet,
         stop_timeout: args.stop_timeout,
         single: args.single,
+        app_name: args.app_name,
+        health: args.health,
         files: args.files,
         on_active: args.on_active,
         on_standby: args.on_standby,

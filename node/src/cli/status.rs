@@ -79,6 +79,7 @@ fn assess_for_earlier_version(
         not_serving: (store.removed.as_ref().map(|why| format!("is out of service: {why}")))
             .or_else(|| Some(format!("has no cluster yet: {}", store.restoring.as_ref()?))),
         change: store.membership_change.clone(),
+        ..RaftView::default()
     };
     let needs_http =
         nodes.iter().any(|node| node.error.as_ref().is_some_and(|why| why.starts_with("HTTP at")));

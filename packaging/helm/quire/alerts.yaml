@@ -114,6 +114,34 @@ groups:
         annotations:
           summary: "An open transaction blocks all writers of {{ $labels.db }}."
           runbook_url: docs/alerts.md#quirewritersblocked
+      - alert: QuireAppDown
+        expr: max by (namespace, job, app) (quire_app_running) == 0
+        for: 1m
+        labels: {severity: critical, owner: application}
+        annotations:
+          summary: "{{ $labels.app }} works on no node."
+          runbook_url: docs/alerts.md#quireappdown
+      - alert: QuireAppDegraded
+        expr: max by (namespace, job, app) (quire_app_degraded) > 0
+        for: 1m
+        labels: {severity: warning, owner: application}
+        annotations:
+          summary: "{{ $labels.app }} has a fault."
+          runbook_url: docs/alerts.md#quireappdegraded
+      - alert: QuireAppNoStandby
+        expr: max by (namespace, job, app) (quire_app_ready_standbys) == 0
+        for: 10m
+        labels: {severity: warning, owner: application}
+        annotations:
+          summary: "No node can take {{ $labels.app }} over."
+          runbook_url: docs/alerts.md#quireappnostandby
+      - alert: QuireAppInstanceMissing
+        expr: max by (namespace, job, app) (quire_app_stopped) > 0
+        for: 10m
+        labels: {severity: warning, owner: application}
+        annotations:
+          summary: "{{ $labels.app }} is stopped on some nodes."
+          runbook_url: docs/alerts.md#quireappinstancemissing
       - alert: QuireAppStopped
         expr: quire_db_lagging == 1
         for: 1m

@@ -51,6 +51,8 @@ const RULES: &[(&str, &str, &[&str])] = &[
     ("GET", "/leader", &["status or leader-ops"]),
     ("POST", "/leader", &["leader-ops"]),
     ("DELETE", "/remove", &["remove"]),
+    ("POST", "/apps/move", &["leader-ops"]),
+    ("POST", "/apps/remove", &["remove"]),
     ("GET", "/config", &["status"]),
     ("POST", "/config", &["all"]),
     ("POST", "/rotate-key", &["all"]),

@@ -2,6 +2,7 @@
 //! startups and catch-up.
 
 mod any_node;
+mod apps;
 mod archive;
 mod archive_health;
 mod archive_history;

@@ -4,6 +4,7 @@
 use crate::archive_history::write;
 use quire_tests::cluster::TestCluster;
 use quire_tests::http::get;
+use quire_tests::standby::Standby;
 use serde_json::Value;
 
 fn metric(test: &TestCluster, node: u64, name: &str) -> Option<f64> {
@@ -71,7 +72,10 @@ fn every_node_keeps_the_history_of_the_whole_cluster() {
 fn each_alert_has_its_metrics_and_a_runbook() {
     let test = TestCluster::start(2, &[]);
     write(&test, "main", 1);
-    let metrics = get(&test.node(1).http, "/metrics").body;
+    let _app = Standby::start(test.node(1), &[], &["sleep", "600"]);
+    let scrape = || get(&test.node(1).http, "/metrics").body;
+    test.wait("the app's metrics", || scrape().contains("\nquire_app_running{"));
+    let metrics = scrape();
     let read = |name| std::fs::read_to_string(quire_tests::package_file(name)).unwrap();
     let (rules, runbook) = (read("../packaging/helm/quire/alerts.yaml"), read("../docs/alerts.md"));
     let alerts: Vec<_> = rules.split("- alert: ").skip(1).collect();

@@ -1,22 +1,26 @@
-//! What `quire run` and its node report to each other, and the status of the cluster's apps, derived from those
-//! reports.
+//! What `quire run` and its node report to each other. [`record`] says what should run, and [`statuses`] compares the two.
 //!
-//! Each `quire run` owns its [`RunReport`], and sends it to its node over the gate. The node keeps the report for as
-//! long as the connection lasts, and shares it with the other nodes. Nothing is in the log or on the leader, so a
-//! leader change loses nothing, and a restarted node has the reports again within a second.
+//! Each `quire run` owns its [`RunReport`], and sends it to its node over the gate each second. The node shares it with
+//! the other nodes, and keeps the last one of a command that has departed. No report is in the log or on the leader, so
+//! a leader change loses nothing, and a restarted node has the reports again within a second.
 //!
 //! All types are JSON on the wire. Unknown keys are ignored and missing ones have defaults, so versions can differ.
 //! Times are milliseconds since 1970, and are only compared with times of the same machine.
 
+pub mod record;
+mod status;
+
+pub use status::{AppFault, AppState, AppStatus, OnNode, statuses};
+
+use crate::app::AppPhase;
+use quire_node_util::name::CATALOG_SUFFIX;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// This many failures within `FAILURE_WINDOW` count as a crash loop.
 pub const CRASH_LOOP_FAILURES: usize = 3;
 pub(crate) const FAILURE_WINDOW: Duration = Duration::from_secs(300);
-/// A crash loop is over once the app has run this long.
-const STABLE_UPTIME: Duration = Duration::from_secs(60);
 /// Maximum number of exits that are kept per `quire run`, and shown per app.
 const MAX_EXITS: usize = 5;
 
@@ -36,6 +40,111 @@ pub struct RunReport {
     pub unreplicated: Unreplicated,
     /// The state of the directories of `--files`.
     pub files: Option<FilesReport>,
+    /// The command's version. Up to 0.3.0, commands send neither this nor the following keys, and nodes drop them.
+    pub version: Option<String>,
+    /// Whether the command is meant to keep running, so that the app gets a record.
+    pub is_service: bool,
+    /// Whether the app is named after its program, for lack of anything else.
+    pub has_program_name: bool,
+    /// A hash of the app's arguments and working directory.
+    pub command: String,
+    /// The names of the databases of `--db`, and of the catalog of `--dir`.
+    pub data: BTreeSet<String>,
+    /// The absolute paths of `--files`.
+    pub directories: Vec<String>,
+    /// What the command is doing.
+    pub phase: Option<AppPhase>,
+    /// Whether the command has `--health`.
+    pub has_health: bool,
+    /// Why the app fails that check.
+    pub health_error: Option<String>,
+    /// Why the last hook has failed, if that still matters.
+    pub hook_error: Option<String>,
+    /// How many starts have failed under this command.
+    pub failures: u64,
+    /// The last claim whose app has ended. A node that was restarted can release it only by this number.
+    pub ended_claim: Option<u64>,
+    /// Set in the command's last report.
+    pub ending: Option<Ending>,
+    /// Set if this isn't a report, but asks whether a command with this name may start.
+    pub name_check: Option<NameCheck>,
+    /// Set by the node: the command has stopped reporting.
+    pub is_silent: bool,
+    /// Set by the node: it can't serve one of the app's databases.
+    pub lacks_database: bool,
+}
+
+/// Why a command has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Ending {
+    /// The app has exited with 0, or was interrupted: it is no longer expected on this node.
+    Retired,
+    /// The command was stopped, as by a service manager.
+    Stopped,
+    /// The app or the command has failed, or has vanished. Also stands for reasons that this version doesn't know.
+    #[serde(other)]
+    Failed,
+}
+
+/// What a node needs to know to tell a new app from a known one whose derived name has changed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NameCheck {
+    /// Whether all the command's paths are replicated already.
+    pub is_linked: bool,
+    /// The names that its other paths would give the app.
+    pub other_names: Vec<String>,
+}
+
+/// A node, relative to the one that asks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Whereabouts {
+    /// No node.
+    #[default]
+    Nowhere,
+    /// The one that asks.
+    Here,
+    /// Another one.
+    Elsewhere,
+}
+
+impl Whereabouts {
+    /// How `node` relates to `asker`.
+    pub fn of(node: Option<u64>, asker: u64) -> Whereabouts {
+        node.map_or(Whereabouts::Nowhere, |id| {
+            if id == asker { Whereabouts::Here } else { Whereabouts::Elsewhere }
+        })
+    }
+}
+
+/// The leader's view of an app.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Placement {
+    /// Who has the claim.
+    pub holder: Whereabouts,
+    /// The holder's address of `--listen`, or empty.
+    pub address: String,
+    /// Where a move takes the app.
+    pub target: Whereabouts,
+    /// Whether a node other than the last holder requests the claim.
+    pub has_standby: bool,
+    /// Whether a long transaction holds one of the app's databases.
+    pub is_blocked: bool,
+}
+
+/// A `--single` command on the same node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NeighborApp {
+    /// The app's name.
+    pub app: String,
+    /// Whether it runs the app, or is about to.
+    pub is_active: bool,
+    /// See [`RunReport::directories`].
+    pub directories: Vec<String>,
 }
 
 /// The state of an app's replicated files on one machine.
@@ -82,7 +191,7 @@ pub struct ExitRecord {
     pub time: u64,
     /// How long the process had run, in milliseconds.
     pub uptime_ms: u64,
-    /// Whether the app failed. False if Quire stopped the app because its claim was lost.
+    /// Whether the app failed. False if Quire stopped the app to move it, or because its claim was lost.
     pub failed: bool,
     /// Why the process exited, as shown to the user.
     pub reason: String,
@@ -123,6 +232,10 @@ pub struct NodeApps {
     pub runs: Vec<RunReport>,
     /// The claims that the node holds or has requested.
     pub claims: Vec<ClaimReport>,
+    /// The last reports of commands that have ended, until they are started again.
+    pub departed: Vec<RunReport>,
+    /// The node's version; `None` up to 0.3.0.
+    pub version: Option<String>,
 }
 
 /// A node's response to a [`RunReport`].
@@ -144,6 +257,14 @@ pub struct NodeSummary {
     /// Secrets that authenticate connections forwarded between machines. The first key is used to sign; all keys are
     /// accepted.
     pub forwarding_keys: Vec<String>,
+    /// For an app with `--single` or `--health`. `None` without a leader, or if that or this node is of 0.3.0 or earlier.
+    pub placement: Option<Placement>,
+    /// Whether no leader has responded to the request for that.
+    pub lacks_leader: bool,
+    /// The node's `--single` commands.
+    pub neighbors: Vec<NeighborApp>,
+    /// The response to a [`NameCheck`]: why the command must not start.
+    pub conflict: Option<String>,
 }
 
 /// A node's progress in catching up, before `quire run` starts an app.
@@ -158,56 +279,31 @@ pub struct CatchUpStatus {
     pub may_start: bool,
 }
 
-/// An app in the cluster. An app without `--single` is listed once per `quire run`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct AppStatus {
-    /// The app's name.
-    pub name: String,
-    pub(crate) single: bool,
-    /// The app's health.
-    pub state: AppState,
-    /// The node that runs the app.
-    pub node: Option<String>,
-    /// When the app was started, by its node's clock; `None` if it isn't running or the time is unknown.
-    pub since: Option<u64>,
-    /// The other nodes on which a `quire run` stands by for the app.
-    pub standby: Vec<String>,
-    /// The app's recent exits, newest first.
-    pub exits: Vec<OnNode<ExitRecord>>,
-    /// The paths that the app has changed on one machine only, by node.
-    pub unreplicated: Vec<OnNode<Unreplicated>>,
-    /// The state of the app's replicated files, by node. Empty without `--files`.
-    pub files: Vec<OnNode<FilesReport>>,
-}
-
-/// The health of an app.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum AppState {
-    /// The app runs on some node.
-    Running,
-    /// The app has failed repeatedly in the last minutes, and hasn't recovered.
-    CrashLooping,
-    /// The app isn't running. Also stands for states that this version doesn't know.
-    #[default]
-    #[serde(other)]
-    Down,
-}
-
-/// An item with the node that reported it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OnNode<T> {
-    /// The node's id.
-    pub node: String,
-    /// The item. In JSON, its keys are beside `node`.
-    #[serde(flatten)]
-    pub item: T,
+/// Whether a database is among an app's [`RunReport::data`], or in its directory.
+pub fn uses_database(data: &BTreeSet<String>, database: &str) -> bool {
+    let mut directories = data.iter().filter_map(|name| name.strip_suffix(CATALOG_SUFFIX));
+    data.contains(database)
+        || directories.any(|name| database.strip_prefix(name).is_some_and(|rest| rest.starts_with('.')))
 }
 
 impl RunReport {
+    /// Whether the command could take its app over now.
+    pub fn is_ready_standby(&self) -> bool {
+        let stands_by = self.phase.map_or(self.since.is_none(), AppPhase::stands_by);
+        let has_files = self.files.as_ref().is_none_or(|files| files.problem.is_none());
+        self.single && stands_by && has_files && !self.is_silent && !self.lacks_database
+    }
+
+    /// Appends the exits of an earlier command.
+    pub fn inherit(&mut self, exits: &[ExitRecord]) {
+        let missing: Vec<_> = exits.iter().filter(|exit| !self.exits.contains(exit)).cloned().collect();
+        self.exits.extend(missing);
+        self.exits.truncate(MAX_EXITS);
+    }
+
     /// Adds an exit as the newest one, and drops the oldest beyond the limit.
     pub fn record_exit(&mut self, exit: ExitRecord) {
+        self.failures += u64::from(exit.failed);
         self.exits.insert(0, exit);
         self.exits.truncate(MAX_EXITS);
     }
@@ -220,82 +316,6 @@ impl RunReport {
 
 fn elapsed(since: u64, now: u64) -> Duration {
     Duration::from_millis(now.saturating_sub(since))
-}
-
-/// A node's id, its current time, and the report of one of its `quire run` processes.
-type Run<'a> = (u64, u64, &'a RunReport);
-
-/// Derives the status of each app from the nodes' reports. The result is sorted by name.
-pub fn statuses(nodes: &BTreeMap<u64, NodeApps>) -> Vec<AppStatus> {
-    let runs = || nodes.iter().flat_map(|(id, node)| node.runs.iter().map(|run| (*id, node.time, run)));
-    let claims = || nodes.iter().flat_map(|(id, node)| node.claims.iter().map(|claim| (*id, claim)));
-    let singles = runs().filter(|(.., run)| run.single).map(|(.., run)| &run.app);
-    let singles: BTreeSet<&String> = singles.chain(claims().map(|(_, claim)| &claim.app)).collect();
-    let single = |name: &String| {
-        let runs: Vec<Run<'_>> = runs().filter(|(.., run)| run.single && run.app == *name).collect();
-        let claims = || claims().filter(|(_, claim)| claim.app == *name);
-        // Prefer a `RunReport` to a claim: `quire run` also holds the claim while the app is down between restarts.
-        let held_claims = claims().filter(|(id, _)| runs.iter().all(|(other, ..)| other != id));
-        let held_claims = held_claims.filter_map(|(id, claim)| Some((id, Some(claim.since?))));
-        let unreported_holders =
-            claims().filter_map(|(_, claim)| claim.holder).filter(|id| !nodes.contains_key(id));
-        let holder = held_claims.chain(unreported_holders.map(|id| (id, None))).next();
-        let mut status = status(name, &runs, holder);
-        let ids: BTreeSet<u64> = runs.iter().map(|(id, ..)| *id).chain(claims().map(|(id, _)| id)).collect();
-        let ids = ids.iter().map(u64::to_string);
-        status.standby = ids.filter(|id| status.node.as_ref() != Some(id)).collect();
-        AppStatus { single: true, ..status }
-    };
-    // Skip a `quire run` that is about to start its app, or to exit after it: that is not an outage.
-    let multi_instance =
-        runs().filter(|(.., run)| !run.single && (run.since.is_some() || !run.exits.is_empty()));
-    let multi_instance = multi_instance.map(|run| status(&run.2.app, &[run], None));
-    let mut all: Vec<AppStatus> = singles.into_iter().map(single).chain(multi_instance).collect();
-    all.sort_by(|one, other| one.name.cmp(&other.name));
-    all
-}
-
-/// The status of one app. `holder` gives the app's node and start time if none of `runs` is running it.
-fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> AppStatus {
-    let active = runs.iter().filter(|(.., run)| run.since.is_some()).max_by_key(|(.., run)| run.since);
-    let location = active.map(|(id, _, run)| (*id, run.since)).or(holder);
-    let failures: usize = runs.iter().map(|(_, now, run)| run.recent_failures(*now)).sum();
-    // An app that has moved to a machine where it hasn't failed has recovered.
-    let has_recovered = active.map_or(holder.is_some(), |(_, now, run)| {
-        run.recent_failures(*now) == 0 || run.since.is_some_and(|since| elapsed(since, *now) >= STABLE_UPTIME)
-    });
-    let state = match location {
-        _ if failures >= CRASH_LOOP_FAILURES && !has_recovered => AppState::CrashLooping,
-        Some(_) => AppState::Running,
-        None => AppState::Down,
-    };
-    let mut exits = Vec::new();
-    let mut unreplicated = Vec::new();
-    for (id, _, run) in runs {
-        exits.extend(run.exits.iter().map(|exit| OnNode { node: id.to_string(), item: exit.clone() }));
-        if run.unreplicated != Unreplicated::default() {
-            unreplicated.push(OnNode { node: id.to_string(), item: run.unreplicated.clone() });
-        }
-    }
-    let lacks_flag =
-        || FilesReport { problem: Some("its command has no --files".into()), ..FilesReport::default() };
-    let has_files = runs.iter().any(|(.., run)| run.files.is_some());
-    let files = runs.iter().filter(|_| has_files).map(|(id, _, run)| OnNode {
-        node: id.to_string(),
-        item: run.files.clone().unwrap_or_else(lacks_flag),
-    });
-    exits.sort_by_key(|exit| std::cmp::Reverse(exit.item.time));
-    exits.truncate(MAX_EXITS);
-    AppStatus {
-        name: name.to_owned(),
-        state,
-        node: location.map(|(id, _)| id.to_string()),
-        since: location.and_then(|(_, since)| since),
-        exits,
-        unreplicated,
-        files: files.collect(),
-        ..AppStatus::default()
-    }
 }
 
 /// Escapes control characters, so that a name can't add lines or send commands to a terminal.
@@ -312,51 +332,6 @@ pub fn printable(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const NOW: u64 = 1_000_000;
-
-    /// A node with one `quire run`. Times are seconds ago.
-    fn node(started: Option<u64>, failures: &[u64]) -> NodeApps {
-        let exit = |ago: &u64| ExitRecord { time: NOW - ago * 1000, failed: true, ..ExitRecord::default() };
-        let run = RunReport {
-            app: "shop".into(),
-            single: true,
-            since: started.map(|ago| NOW - ago * 1000),
-            exits: failures.iter().map(exit).collect(),
-            ..RunReport::default()
-        };
-        NodeApps { time: NOW, runs: vec![run], claims: Vec::new() }
-    }
-
-    fn app<const N: usize>(nodes: [NodeApps; N]) -> AppStatus {
-        let [app] = statuses(&(1..).zip(nodes).collect()).try_into().unwrap();
-        app
-    }
-
-    #[test]
-    fn an_app_is_crash_looping_until_it_has_moved_or_stays_up() {
-        assert_eq!(app([node(None, &[])]).state, AppState::Down);
-        assert_eq!(app([node(Some(1), &[2, 3])]).state, AppState::Running);
-        assert_eq!(app([node(Some(1), &[2, 3, 4])]).state, AppState::CrashLooping);
-        assert_eq!(app([node(None, &[2, 3, 4])]).state, AppState::CrashLooping);
-        assert_eq!(app([node(Some(60), &[62, 63, 64])]).state, AppState::Running);
-        assert_eq!(app([node(Some(1), &[2, 3, 300])]).state, AppState::Running);
-        assert_eq!(app([node(Some(1), &[4]), node(None, &[2, 6])]).state, AppState::CrashLooping);
-        let moved = app([node(None, &[2, 3, 4]), node(Some(1), &[])]);
-        assert_eq!((moved.state, moved.node.as_deref()), (AppState::Running, Some("2")));
-        assert_eq!((moved.standby, moved.exits.len()), (vec!["1".to_owned()], 3));
-    }
-
-    #[test]
-    fn claims_locate_an_app_whose_command_or_node_is_older() {
-        let claims = |holder, since| vec![ClaimReport { app: "shop".into(), holder: Some(holder), since }];
-        let old_command = app([NodeApps { claims: claims(1, Some(7)), ..NodeApps::default() }]);
-        assert_eq!((old_command.state, old_command.since), (AppState::Running, Some(7)));
-        let old_node = app([NodeApps { claims: claims(2, None), ..node(None, &[]) }]);
-        assert_eq!((old_node.state, old_node.node.as_deref()), (AppState::Running, Some("2")));
-        let backoff = app([NodeApps { claims: claims(1, Some(7)), ..node(None, &[1]) }]);
-        assert_eq!(backoff.state, AppState::Down);
-    }
 
     #[test]
     fn control_characters_are_escaped() {

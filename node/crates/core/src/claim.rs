@@ -11,9 +11,12 @@
 //!  └───────────── released by its holder, or not renewed for `EXPIRY` ◄──────────────────┘
 //! ```
 //!
-//! The table is in memory, and belongs to one term. Holders renew their claims with the next leader at once; that
-//! leader gives no claim to another node before `EXPIRY` has passed. A holder whose machine was stalled for longer may
-//! renew late. If an earlier holder renews first, the holder with the higher number takes the claim back.
+//! The table is in memory, and belongs to one term. Holders renew their claims with the next leader at once. A holder
+//! whose machine was stalled may renew late; if an earlier holder renews first, the higher number takes the claim back.
+//!
+//! A new leader grants a claim that it doesn't know only once its holder, if any, has stopped: `EXPIRY` after the last
+//! contact that a majority has had with an earlier leader. Each grant and each renewal needed a quorum, so none is later.
+//! Until a majority has reported that time, the leader counts from the start of its term.
 
 use super::lease::Who;
 use std::collections::BTreeMap;
@@ -21,6 +24,8 @@ use std::time::{Duration, Instant};
 
 /// A claim that wasn't renewed for this long is free.
 pub const EXPIRY: Duration = Duration::from_secs(5);
+/// A standby counts for this long after its last request. It sends two a second.
+const STANDBY_TIMEOUT: Duration = Duration::from_millis(1500);
 
 #[derive(Debug)]
 struct Claim {
@@ -33,6 +38,8 @@ struct Claim {
     address: String,
     /// The node of the previous holder, if it may still have leases.
     before: Option<u64>,
+    /// When another node last requested the claim.
+    wanted: Option<Instant>,
 }
 
 /// The table's response to a request for a claim.
@@ -74,13 +81,15 @@ pub struct ClaimTable {
     /// The current term, and the deadline for holders from the previous term to renew their claims.
     term: Option<(u64, Instant)>,
     claims: BTreeMap<String, Claim>,
+    /// When all claims of earlier terms have expired, according to a majority.
+    all_expired: Option<Instant>,
 }
 
 impl ClaimTable {
     /// Begins a term that this node leads. Until `grace_end`, claims are kept for their holders from the previous term.
     pub fn begin(&mut self, term: u64, grace_end: Instant) {
         if self.term.is_none_or(|(last, _)| last < term) {
-            *self = ClaimTable { term: Some((term, grace_end)), claims: BTreeMap::new() };
+            *self = ClaimTable { term: Some((term, grace_end)), ..ClaimTable::default() };
         }
     }
 
@@ -89,9 +98,29 @@ impl ClaimTable {
         self.term.is_none_or(|(_, grace_end)| now < grace_end)
     }
 
+    /// Records that a majority of the voters had heard from no earlier leader for `silence`.
+    pub fn record_silence(&mut self, term: u64, silence: Duration, now: Instant) {
+        if self.term.is_some_and(|(current, _)| current == term) {
+            self.all_expired = Some(now + EXPIRY.saturating_sub(silence));
+        }
+    }
+
+    /// The node that holds an app's claim, and the app's address there.
+    pub fn holder(&self, app: &str, now: Instant) -> Option<(u64, String)> {
+        let claim = self.claims.get(app).filter(|claim| claim.number.is_some())?;
+        (now.saturating_duration_since(claim.renewed?) < EXPIRY)
+            .then(|| (claim.who.node, claim.address.clone()))
+    }
+
+    /// Whether a node other than the last holder requests an app's claim.
+    pub fn has_standby(&self, app: &str, now: Instant) -> bool {
+        let wanted = self.claims.get(app).and_then(|claim| claim.wanted);
+        wanted.is_some_and(|at| now.saturating_duration_since(at) < STANDBY_TIMEOUT)
+    }
+
     /// Handles a node's request to run an app, and reserves the claim if it is free.
     pub fn request(&mut self, app: &str, who: Who, address: &str, now: Instant) -> ClaimResponse {
-        let in_grace_period = self.in_grace_period(now);
+        let may_run = self.in_grace_period(now) && self.all_expired.is_none_or(|expired| now < expired);
         let before = match self.claims.get_mut(app) {
             Some(claim) if claim.who == who && claim.renewed.is_some() => {
                 claim.renewed = Some(now);
@@ -102,15 +131,25 @@ impl ClaimTable {
             Some(claim)
                 if claim.renewed.is_some_and(|renewed| now.saturating_duration_since(renewed) < EXPIRY) =>
             {
+                if claim.who.node != who.node {
+                    claim.wanted = Some(now);
+                }
                 return ClaimResponse::Taken { node: claim.who.node, address: claim.address.clone() };
             }
             // A node whose reservation was never granted has had no leases.
             Some(claim) if claim.number.is_none() && claim.renewed.is_some() => claim.before,
             Some(claim) => Some(claim.who.node),
-            None if in_grace_period => return ClaimResponse::Early,
+            None if may_run => return ClaimResponse::Early,
             None => None,
         };
-        let claim = Claim { who, number: None, renewed: Some(now), address: address.to_owned(), before };
+        let claim = Claim {
+            who,
+            number: None,
+            renewed: Some(now),
+            address: address.to_owned(),
+            before,
+            wanted: None,
+        };
         self.claims.insert(app.to_owned(), claim);
         ClaimResponse::Reserved { before }
     }
@@ -143,7 +182,7 @@ impl ClaimTable {
             _ => return Renewal::Lost,
         };
         let (number, renewed) = (Some(number), Some(now));
-        let claim = Claim { who, number, renewed, address: address.to_owned(), before: None };
+        let claim = Claim { who, number, renewed, address: address.to_owned(), before: None, wanted: None };
         self.claims.insert(app.to_owned(), claim);
         Renewal::Held { evicted }
     }
@@ -156,6 +195,15 @@ impl ClaimTable {
                 claim.who.node = before;
             }
             (claim.number, claim.renewed, claim.before) = (None, None, None);
+        }
+    }
+
+    /// Releases a claim by its number, whichever session of this node holds it.
+    pub fn release_number(&mut self, app: &str, node: u64, number: u64) {
+        let claim =
+            self.claims.get(app).filter(|claim| claim.who.node == node && claim.number == Some(number));
+        if let Some(who) = claim.map(|claim| claim.who) {
+            self.release(app, who);
         }
     }
 
@@ -245,6 +293,34 @@ mod tests {
         table.begin(3, now + EXPIRY);
         assert_eq!(request(&mut table, 2, now + EXPIRY), ClaimResponse::Reserved { before: None });
         assert_eq!(table.renew(APP, who(1), 9, "1", now + EXPIRY), Renewal::Lost);
+    }
+
+    #[test]
+    fn a_new_leader_counts_from_the_last_contact_with_its_predecessor() {
+        let now = Instant::now();
+        let first_grant_ms = |term, silence_ms| {
+            let mut table = table(now + EXPIRY);
+            table.record_silence(term, Duration::from_millis(silence_ms), now);
+            // Other apps' holders may still renew.
+            assert_eq!(table.renew("other", who(3), 7, "", now), Renewal::Held { evicted: None });
+            (0..).find(|ms| request(&mut table, 2, now + Duration::from_millis(*ms)) != ClaimResponse::Early)
+        };
+        assert_eq!(first_grant_ms(1, 1500), Some(3500));
+        assert_eq!(first_grant_ms(1, 9000), Some(0));
+        assert_eq!(first_grant_ms(0, 9000), Some(5000), "of an earlier term");
+    }
+
+    #[test]
+    fn a_restarted_node_releases_only_its_own_claim() {
+        let now = Instant::now();
+        let mut table = table(now);
+        request(&mut table, 1, now);
+        table.grant(APP, who(1), 7, now);
+        table.release_number(APP, 2, 7);
+        table.release_number(APP, 1, 6);
+        assert_eq!(table.holder(APP, now), Some((1, "1".into())));
+        table.release_number(APP, 1, 7);
+        assert_eq!(table.holder(APP, now), None);
     }
 
     proptest! {

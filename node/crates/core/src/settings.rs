@@ -8,6 +8,7 @@
 //! A restored cluster continues the log at the next multiple of [`EPOCH_SPAN`]. So it never reuses the index of a lost
 //! entry, and a plain index, such as a session token or a feed position, identifies its epoch.
 
+use crate::apps::record::KEY_PREFIX;
 use quire_raft::Incarnation;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -87,6 +88,10 @@ impl ClusterSettings {
         }
         self.index = index;
         match change {
+            // No flag supplies an app's record, so its removal needn't be remembered.
+            SettingChange::Set { key, value: None } if key.starts_with(KEY_PREFIX) => {
+                _ = self.values.remove(&key)
+            }
             SettingChange::Set { key, value } => _ = self.values.insert(key, value),
             SettingChange::Default { key, value } => _ = self.values.entry(key).or_insert(Some(value)),
             SettingChange::Epoch { id, recovered } if self.needs_epoch(recovered) => {

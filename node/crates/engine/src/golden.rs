@@ -422,6 +422,40 @@ fn golden_request_for_lease_holders() {
 }
 
 #[test]
+fn golden_requests_about_apps() {
+    use crate::cluster::apps::AppRequest;
+    use quire_node_core::apps::record::{AppDeclaration, AppMove, AppRecord, MoveEnd, MoveStage};
+    use quire_node_core::apps::{Placement, Whereabouts};
+    let data = || ["app".to_owned()].into();
+    let declared =
+        AppDeclaration { single: true, multiple: false, data: data(), commands: ["c0ffee".into()].into() };
+    let requests = [
+        AppRequest::Declare(Some(declared.clone())),
+        AppRequest::Locate { ended_claim: Some(7), data: data() },
+        AppRequest::Move { id: 9, to: Some(3), timeout_ms: 1000 },
+        AppRequest::Remove,
+        AppRequest::Forget,
+    ];
+    let requests = requests.map(|request| PeerRequest::App { node_id: 2, app: "shop".into(), request });
+    let placement =
+        Placement { holder: Whereabouts::Here, target: Whereabouts::Elsewhere, ..Placement::default() };
+    let responses =
+        [PeerResponse::Placement(placement), PeerResponse::Silence(std::time::Duration::from_millis(800))];
+    let dialogue = (requests, [PeerRequest::Apps, PeerRequest::Silence { term: 3 }], responses);
+    let kept = golden("peers-6-apps.json", &serde_json::to_vec(&dialogue).unwrap());
+    let read: ([PeerRequest; 5], [PeerRequest; 2], [PeerResponse; 2]) =
+        serde_json::from_slice(&kept).unwrap();
+    assert_eq!(format!("{read:?}"), format!("{dialogue:?}"));
+
+    let [from, to] = [2, 3].map(|node| MoveEnd { node, failures: 1 });
+    let last_move =
+        AppMove { id: 9, from, to, timeout_ms: 1000, stage: MoveStage::Back, error: Some("why".into()) };
+    let record = AppRecord { nodes: [(2, declared)].into(), last_move: Some(last_move) };
+    let kept = golden("app-record-1.json", &serde_json::to_vec(&record).unwrap());
+    assert_eq!(serde_json::from_slice::<AppRecord>(&kept).unwrap(), record);
+}
+
+#[test]
 fn golden_request_for_counters() {
     let counters = crate::node::time_series::Counters {
         incarnation: 7,

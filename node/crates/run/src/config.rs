@@ -33,6 +33,10 @@ pub struct RunConfig {
     pub stop_timeout: u64,
     /// The name of an app that runs on one node at a time; empty for the default name.
     pub single: Option<String>,
+    /// The app's name in the cluster, with or without `single`.
+    pub app_name: Option<String>,
+    /// The path that is probed at `app_addr`.
+    pub health: Option<String>,
     /// Directories whose files are replicated.
     pub files: Vec<PathBuf>,
     /// A command to run before the app starts here.

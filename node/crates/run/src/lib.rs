@@ -35,7 +35,7 @@ pub use databases::paths;
 pub use files::{extract, sqlar};
 pub use process::state::exit_code;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use cluster::catch_up::CatchUpWaiter;
 use cluster::node_process::NodeProcess;
 use databases::Databases;
@@ -45,15 +45,15 @@ use databases::eject::Eject;
 use databases::link_monitor::LinkMonitor;
 use files::imports::ImportGuard;
 use nix::sys::signal::Signal;
-use process::app::{App, AppExit, Restarts};
 use process::hooks::{self, WriteMode};
 use process::launcher::Launcher;
 use process::signals::Signals;
-use process::single;
 use quire_node_engine::config::Config;
 use quire_node_server::backup::stop::Stop;
 use quire_node_supervisor as supervisor;
-use quire_vfs::gate::client::CLAIM_VARIABLE;
+use quire_vfs::gate::client::{CLAIM_VARIABLE, ClientError};
+use quire_vfs::gate::proto::RefusalCode;
+use quire_vfs::shim::vfs::OpenError;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
@@ -68,12 +68,19 @@ use tokio::task::spawn_blocking;
 
 /// Timeout for an interrupted import to roll back.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay before the paths are linked again, while the node can't serve one of their databases.
+const LINK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs the app, or ejects its databases. `config` is that of its node.
 pub fn run(args: &RunConfig, config: &Config) -> anyhow::Result<ExitCode> {
     // Checked before a node is started.
     let program = args.app.first().map(|program| hooks::find(program)).transpose()?;
     ensure!(args.name.is_none() || args.db.len() <= 1, "--name can't be used with more than one --db");
+    let names = args.app_name.as_ref().zip(args.single.as_ref().filter(|name| !name.is_empty()));
+    ensure!(
+        names.is_none_or(|(one, other)| one == other),
+        "--app and --single give different names; give only one"
+    );
     ignore::Ignored::new(&args.ignore)?;
     files::create_directories(args)?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
@@ -124,8 +131,11 @@ async fn run_with_node(args: &RunConfig, config: &Config, program: Option<PathBu
         (Ok(Err(code)), _) => Ok(code),
         (Ok(Ok(_)), None) => Ok(0),
         (Ok(Ok(directory)), Some((program, write_mode))) => {
-            match app(args, config, (program, write_mode), directory, waiter) {
-                Ok(app) => run_app(args, config, &app, &mut node, &mut signals).await,
+            tokio::spawn(LinkMonitor::new(&args.db).run());
+            match launcher(args, config, program, write_mode, directory) {
+                Ok(launcher) => {
+                    process::app::run(args, &config.data_dir, launcher, waiter, &mut node, &mut signals).await
+                }
                 Err(why) => Err(why),
             }
         }
@@ -142,25 +152,6 @@ async fn run_with_node(args: &RunConfig, config: &Config, program: Option<PathBu
     }
     node.stop().await;
     code
-}
-
-async fn run_app(
-    args: &RunConfig,
-    config: &Config,
-    app: &App<'_>,
-    node: &mut NodeProcess,
-    signals: &mut Signals,
-) -> anyhow::Result<u8> {
-    tokio::spawn(LinkMonitor::new(&args.db).run());
-    let summaries = app.start_reporting(args, config).await;
-    if args.single.is_some() {
-        return single::run(args, config, app, summaries, node, signals).await;
-    }
-    match app.run(node, signals, None, &mut Restarts::default()).await? {
-        AppExit::Ended(code) => Ok(code),
-        AppExit::Moved(why) => bail!(why),
-        AppExit::Failed { .. } => bail!("the app has failed"),
-    }
 }
 
 /// Starts or finds the node, and links the databases' paths.
@@ -181,11 +172,51 @@ async fn prepare(
             flags.join(", ")
         );
     }
-    // What is imported or linked depends on what the cluster has.
-    if !args.no_leader {
-        waiter.wait(node).await?;
+    let mut last_error = None;
+    loop {
+        // What is imported or linked depends on what the cluster has.
+        let caught_up = async {
+            if last_error.is_some() {
+                tokio::time::sleep(LINK_RETRY_DELAY).await;
+            }
+            if !args.no_leader {
+                waiter.wait().await;
+            }
+            cluster::identity::check(args, &config.data_dir).await
+        };
+        tokio::select! {
+            why = node.keep_running() => return Err(why),
+            checked = caught_up => checked?,
+        }
+        node.set_served();
+        match link(args, config, has_extension).await {
+            // An exit would stop the node, which alone can repair a fenced database.
+            Err(error) if !args.eject && is_unavailable(&error) => {
+                let text = format!("{error:#}");
+                if last_error.replace(text.clone()).as_ref() != Some(&text) {
+                    note!("the app waits for its database: {}", quire_node_core::apps::printable(&text));
+                }
+            }
+            linked => return linked,
+        }
     }
-    node.set_served();
+}
+
+/// Whether the node has refused to open a database for now.
+fn is_unavailable(error: &anyhow::Error) -> bool {
+    let opened = match error.downcast_ref() {
+        Some(OpenError::Node(error)) => Some(error),
+        _ => error.downcast_ref(),
+    };
+    matches!(opened, Some(ClientError::Refused(it)) if matches!(it.code, RefusalCode::Unavailable | RefusalCode::Fenced))
+}
+
+/// Imports and links the databases, or ejects them.
+async fn link(
+    args: &RunConfig,
+    config: &Config,
+    has_extension: bool,
+) -> anyhow::Result<Option<Arc<AppDirectory>>> {
     let stop = Stop::after(IMPORT_TIMEOUT);
     // A signal drops this future, and with it the import.
     let _cancel = stop.cancel_on_drop();
@@ -194,7 +225,7 @@ async fn prepare(
         let databases = Databases::new(&data_dir)?;
         let how =
             Eject { name: args.name.as_deref(), is_local: args.no_leader, is_listed: false, stop: &stop };
-        let app = process::app::name(&args);
+        let app = cluster::identity::describe(&args).app;
         let guard = ImportGuard::new(&args, &app, &data_dir)?;
         for file in &args.db {
             let done = match args.eject {
@@ -218,17 +249,17 @@ async fn prepare(
     .await?
 }
 
-fn app<'a>(
+fn launcher<'a>(
     args: &'a RunConfig,
     config: &Config,
-    (program, write_mode): (PathBuf, WriteMode),
+    program: PathBuf,
+    write_mode: WriteMode,
     directory: Option<Arc<AppDirectory>>,
-    waiter: CatchUpWaiter<'a>,
-) -> anyhow::Result<App<'a>> {
+) -> anyhow::Result<Launcher<'a>> {
     let mut launcher = Launcher::new(args, config, program, write_mode, directory)?;
     if let Some(relay) = Relay::new()? {
         launcher.set_variable(relay.variable());
         tokio::spawn(relay.run());
     }
-    App::new(args, config, launcher, waiter)
+    Ok(launcher)
 }

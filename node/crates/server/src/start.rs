@@ -13,7 +13,7 @@ use crate::uploader::resolver::ViewResolver;
 use crate::uploader::{bootstrap, shutdown, task as archive_task};
 use quire_node_archive::ArchiveError;
 use quire_node_archive::store::{Archive, abort_unfinished};
-use quire_node_engine::cluster::{sampler, vote_lending};
+use quire_node_engine::cluster::{apps, claims, moves, sampler, vote_lending};
 use quire_node_engine::config::Config;
 use quire_node_engine::gate::server::{self, SocketError};
 use quire_node_engine::maintenance::checkpointer::{self, checkpoint};
@@ -166,6 +166,9 @@ pub async fn start(config: Config, http: Http) -> Result<NodeServer, NodeError> 
     peers.attach(&node);
     running.spawn(archive_task::run(node.clone()));
     running.spawn(sampler::run(node.clone()));
+    running.spawn(apps::withdraw_retired(node.clone()));
+    running.spawn(moves::run(node.clone()));
+    running.spawn(claims::shorten_grace_periods(node.clone()));
     let config = node.config();
     if node.context().feed_watermark.get().is_none() {
         store::remove_all(&config.data_dir);

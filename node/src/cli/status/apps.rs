@@ -1,6 +1,6 @@
 //! The apps in `quire status`.
 
-use quire_node_core::apps::{AppState, AppStatus, OnNode, printable};
+use quire_node_core::apps::{AppStatus, OnNode, printable};
 use quire_node_engine::runtime::clock;
 use quire_node_server::health::responses::{Member, label_of};
 use quire_node_util::escape::quoted;
@@ -17,11 +17,7 @@ pub(super) fn lines(apps: &[AppStatus], members: &[Member]) -> Vec<String> {
     };
     let mut lines = vec![String::new(), row("app", "state", "node", "since", "standby")];
     for app in apps {
-        let state = match app.state {
-            AppState::Running => "running",
-            AppState::CrashLooping => "crash-looping",
-            AppState::Down => "down",
-        };
+        let state = app.state.as_str();
         let since = app.since.map_or_else(|| "-".into(), time);
         let standby = if app.standby.is_empty() {
             "-".into()

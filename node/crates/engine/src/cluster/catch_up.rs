@@ -44,6 +44,9 @@ impl CatchUpStep {
             CatchUpStep::Log(index) => describe_snapshot(node)
                 .unwrap_or_else(|| format!("this node has entry {} of {index}", node.dispatched_index())),
             CatchUpStep::Database(name) => match registry.id_of(name).and_then(|id| registry.get(id)) {
+                Some(database) if database.fenced().is_some() => {
+                    format!("{name} is fenced until it is repaired; `quire status` shows why")
+                }
                 Some(database) if database.has_stalled_app() => format!(
                     "{name} is blocked by an app that has stopped in the middle of a transaction; resume or end that app"
                 ),

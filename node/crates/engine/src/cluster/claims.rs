@@ -2,15 +2,17 @@
 //! ([`quire_node_core::claim`]).
 
 use super::catch_up;
-use super::client::{ATTEMPT_TIMEOUT, attempt};
+use super::client::{ATTEMPT_TIMEOUT, attempt, call};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::nonce;
 use crate::node::Node;
+use futures_util::future::join_all;
 use quire_node_core::claim::{ClaimResponse, EXPIRY, Renewal};
 use quire_node_core::command::Command;
 use quire_node_core::lease::{SessionId, Who};
-use quire_raft::NodeId;
+use quire_raft::{NodeId, ServerState};
 use quire_vfs::gate::proto::ClaimState;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,8 +26,10 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between attempts of a standby node.
 const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between attempts while another `quire run` on the same node holds the claim.
-const HOLDER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between attempts while the claim is about to change hands.
+const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Timeout for a voter to report its silence, in addition to two round trips.
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay after a failed attempt.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A node gives up a claim that it couldn't renew for this long, before the claim expires on the leader.
@@ -35,6 +39,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a writer waits for a new leader to learn of its app's claim.
 const FIRST_RENEWAL_TIMEOUT: Duration = Duration::from_millis(500);
 const FIRST_RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+const SILENT_COMMAND: &str = "its `quire run` has stopped responding";
 
 /// The error message for a connection that may not write because its claim is invalid.
 pub(crate) const NO_VALID_CLAIM: &str =
@@ -82,9 +88,19 @@ pub(super) async fn serve(
         }
         return Ok(claim(Some(number)));
     }
+    if node.app_record(app).and_then(|record| record.target()).is_some_and(|target| target != who.node) {
+        let (node_id, address) = node.claims.table(term).holder(app, now).unzip();
+        return Ok(PeerResponse::Claim { number: None, node_id, address: address.unwrap_or_default() });
+    }
     let response = node.claims.table(term).request(app, who, address, now);
     let before = match response {
-        ClaimResponse::Held(number) => return Ok(claim(Some(number))),
+        // The requester counts this as a renewal.
+        ClaimResponse::Held(number) => {
+            node.raft().read_barrier(RENEW_TIMEOUT).await?;
+            return Ok(claim(
+                node.claims.table(term).allows(node.leadership().leading()?, number).then_some(number),
+            ));
+        }
         ClaimResponse::Taken { node, address } => {
             return Ok(PeerResponse::Claim { number: None, node_id: Some(node), address });
         }
@@ -105,6 +121,42 @@ pub(super) async fn serve(
     }
     info!(app, node = who.node, name = node.names.get(who.node), "granted the claim to run the app");
     Ok(claim(Some(number)))
+}
+
+/// Whenever this node begins to lead, asks the voters when they last heard from an earlier leader. So the claims' expiry
+/// doesn't start over.
+pub async fn shorten_grace_periods(node: Arc<Node>) {
+    let (mut status, mut term) = (node.raft().watch(), 0);
+    loop {
+        let elected = status.wait_for(|now| now.state == ServerState::Leader && now.term > term);
+        let Ok((new_term, voters)) = elected.await.map(|now| (now.term, now.voters.clone())) else { return };
+        term = new_term;
+        collect_silences(&node, term, voters).await;
+    }
+}
+
+async fn collect_silences(node: &Arc<Node>, term: u64, voters: BTreeSet<NodeId>) {
+    // A majority of one half of a joint configuration may have no member in common with an earlier leader's quorum.
+    if node.raft().joint_voters().is_some() {
+        return;
+    }
+    let ask = |id: NodeId| async move {
+        let limit = SILENCE_TIMEOUT + node.raft().round_trip_allowance(id);
+        let response = match id == node.id() {
+            true => PeerResponse::Silence(node.raft().silence_before(term)),
+            false => call(node, id, &PeerRequest::Silence { term }, limit).await,
+        };
+        let PeerResponse::Silence(silence) = response else { return None };
+        Some((silence, Instant::now()))
+    };
+    let responses = join_all(voters.iter().copied().map(ask)).await;
+    // The silences have lasted while a dead voter was awaited.
+    let silences = responses.into_iter().flatten().map(|(silence, at)| silence.saturating_add(at.elapsed()));
+    let silences: Vec<_> = silences.collect();
+    let is_valid = 2 * silences.len() > voters.len() && node.raft_status().term == term;
+    if let Some(shortest) = silences.iter().min().filter(|_| is_valid) {
+        node.claims.table(term).record_silence(term, *shortest, crate::runtime::clock::now());
+    }
 }
 
 /// On the leader: revokes the leases of a node's apps. Transactions that have reached Raft when this returns may still
@@ -184,7 +236,11 @@ impl Claim {
             // Bound the attempt, so that the claim is given up in time even without a response.
             let left = LOCAL_EXPIRY.saturating_sub(renewed_at.elapsed());
             let limit = if self.number.is_some() { left.min(RENEW_TIMEOUT) } else { ATTEMPT_TIMEOUT };
-            let response = attempt(&self.node, &request, limit, limit).await;
+            let is_silent = self.node.apps.is_silent(&self.app);
+            let response = match is_silent {
+                true => PeerResponse::Unavailable(SILENT_COMMAND.into()),
+                false => attempt(&self.node, &request, limit, limit).await,
+            };
             let holder = match response {
                 PeerResponse::Claim { node_id, .. } => node_id,
                 _ => None,
@@ -216,7 +272,9 @@ impl Claim {
                     self.set(ClaimState::StandsBy { node: node_id, address });
                     // When `quire run` restarts its app, this node's old claim is about to end. Poll faster than the
                     // other nodes, so that the app stays here.
-                    if node_id == Some(self.node.id()) { HOLDER_POLL_INTERVAL } else { STANDBY_POLL_INTERVAL }
+                    let is_due = node_id.is_none_or(|id| id == self.node.id())
+                        || self.node.app_record(&self.app).is_some_and(|record| record.target().is_some());
+                    if is_due { HANDOVER_POLL_INTERVAL } else { STANDBY_POLL_INTERVAL }
                 }
                 PeerResponse::Refused(why) => return self.refuse(&why),
                 other => {
@@ -225,7 +283,7 @@ impl Claim {
                 }
             };
             if self.number.is_some() && renewed_at.elapsed() >= LOCAL_EXPIRY {
-                return self.lose("no leader could be reached");
+                return self.lose(if is_silent { SILENT_COMMAND } else { "no leader could be reached" });
             }
             // Wake up on a change of leader, so that the new leader learns of the claim at once.
             let changed = status.wait_for(|now| (now.term, now.leader) != leader);
@@ -255,7 +313,7 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.node.apps.remove(self.session);
+        self.node.apps.remove_claim(self.session);
         if let Some(number) = self.number {
             self.node.claims.lose(number);
         }

@@ -69,6 +69,9 @@ impl Attempts {
             | PeerResponse::Holders(_)
             | PeerResponse::Fitness(_)
             | PeerResponse::Counters(_)
+            | PeerResponse::Apps(_)
+            | PeerResponse::Placement(_)
+            | PeerResponse::Silence(_)
             | PeerResponse::Claim { .. } => Some("malformed response from the leader".into()),
         };
         None

@@ -1,10 +1,12 @@
 //! Requests between nodes, and their responses, in JSON that older versions can read.
 
+use super::apps::AppRequest;
 use super::holders::LeaseHolder;
 use super::rotation::RotationStep;
 use crate::node::names::Profile;
 use crate::node::time_series::Counters;
 use bytes::Bytes;
+use quire_node_core::apps::{NodeApps, Placement};
 use quire_node_core::leadership::Fitness;
 use quire_node_core::settings::SettingChange;
 use quire_raft::{Message, NodeId, RaftError};
@@ -141,6 +143,22 @@ pub enum PeerRequest {
         /// The app's name.
         app: String,
     },
+    /// Asks how long ago a node last heard from an earlier leader. For any node; returns [`PeerResponse::Silence`].
+    Silence {
+        /// The sender's term.
+        term: u64,
+    },
+    /// A request about an app.
+    App {
+        /// The sender's id.
+        node_id: NodeId,
+        /// The app's name.
+        app: String,
+        /// What to do.
+        request: AppRequest,
+    },
+    /// Requests a node's `quire run` commands. For any node; returns [`PeerResponse::Apps`].
+    Apps,
     /// Appends a change of the cluster's settings. For the leader; returns the entry's index.
     Configure(SettingChange),
     /// Checks whether a node can read log entries with settings. For any node; returns a dummy index.
@@ -241,6 +259,12 @@ pub enum PeerResponse {
     Fitness(Fitness),
     /// The response to [`PeerRequest::Counters`].
     Counters(Counters),
+    /// The response to [`PeerRequest::Apps`].
+    Apps(Box<NodeApps>),
+    /// The response to [`AppRequest::Locate`].
+    Placement(Placement),
+    /// The response to [`PeerRequest::Silence`].
+    Silence(std::time::Duration),
     /// The response to [`PeerRequest::Claim`].
     Claim {
         /// The claim's number, if the requesting node holds the claim.
@@ -261,6 +285,7 @@ impl PeerRequest {
             | PeerRequest::Announce { node_id, .. }
             | PeerRequest::CheckAddress { node_id, .. }
             | PeerRequest::LendVote { node_id }
+            | PeerRequest::App { node_id, .. }
             | PeerRequest::Claim { node_id, .. }
             | PeerRequest::GiveUp { node_id, .. } => Some(*node_id),
             _ => None,
@@ -287,6 +312,7 @@ impl PeerRequest {
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
+            PeerRequest::App { .. } | PeerRequest::Apps | PeerRequest::Silence { .. } => 6,
             PeerRequest::CheckAddress { .. }
             | PeerRequest::Counters
             | PeerRequest::DropEmptyDatabase { .. }

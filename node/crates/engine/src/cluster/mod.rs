@@ -14,7 +14,8 @@
 //! | [`catalog`] | the cluster's databases: created, opened, dropped, verified |
 //! | [`catch_up`] | when a node has everything that is committed |
 //! | `settings` | the settings that all nodes share |
-//! | `claims` | apps that run on one node at a time |
+//! | [`claims`] | apps that run on one node at a time |
+//! | [`apps`], [`moves`] | the records of the apps that should run; `quire app move` |
 //! | [`leases`] | leases and proposals, for the writers of this node |
 //! | `holders` | a new leader lets the writers that had leases go first |
 //! | `replacement` | on the leader: a node with a new disk replaces its old member |
@@ -28,9 +29,10 @@
 //! | `announce` | a node's requests about its own entry in the membership |
 
 pub(crate) mod announce;
+pub mod apps;
 pub mod catalog;
 pub mod catch_up;
-pub(crate) mod claims;
+pub mod claims;
 mod client;
 pub mod clocks;
 mod discovery;
@@ -41,6 +43,7 @@ pub mod leases;
 pub mod lifecycle;
 pub mod membership;
 mod message;
+pub mod moves;
 pub mod names;
 pub mod outcome;
 mod replacement;

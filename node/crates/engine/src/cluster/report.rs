@@ -126,7 +126,7 @@ pub(crate) fn progress(node: &Node) -> Value {
         awaited,
         has_leader: Some(leader::current(node).is_some()),
         pipeline: Some(node.settings().get(|shared| shared.pipeline)),
-        apps: Some(node.apps.report()),
+        apps: Some(node.app_report()),
         database_count: total,
         databases: databases.collect(),
     })

@@ -1,5 +1,6 @@
 //! Handles requests of other nodes, and this node's own requests while it leads.
 
+use super::apps;
 use super::claims;
 use super::client::ATTEMPT_TIMEOUT;
 use super::fitness;
@@ -136,6 +137,11 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             node.claims.table(term).release(&app, Who { node: node_id, session });
             return Ok(PeerResponse::Index(0));
         }
+        PeerRequest::Silence { term } => return Ok(PeerResponse::Silence(node.raft().silence_before(term))),
+        PeerRequest::App { node_id, app, request } => {
+            return apps::handle(node, node_id, &app, request).boxed().await;
+        }
+        PeerRequest::Apps => return Ok(PeerResponse::Apps(node.app_report().into())),
         PeerRequest::Archive => {
             return Ok(PeerResponse::Report(json!(node.archive().status().filter(|_| leads(node)))));
         }

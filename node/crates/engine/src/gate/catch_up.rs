@@ -2,13 +2,15 @@
 
 use super::session::{Session, SessionError};
 use crate::cluster::catch_up::{CatchUpStep, catch_up, describe_snapshot, wait_applied};
+use crate::db::database::Database;
 use crate::node::Node;
 use crate::node::confirmed::ConfirmError;
 use quire_node_core::apps::CatchUpStatus;
 use quire_vfs::gate::proto::Response;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Interval between two reports of the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -19,7 +21,23 @@ impl Session {
     pub(super) async fn serve_catch_up(&mut self, databases: &str) -> Result<(), SessionError> {
         let (node, step) = (self.node.clone(), watch::Sender::default());
         let is_needed = |name: &str| databases.split(' ').any(|needed| needed == name);
-        let mut catching_up = Box::pin(catch_up(&node, Instant::now(), is_needed, &step));
+        let mut catching_up = Box::pin(async {
+            loop {
+                catch_up(&node, Instant::now(), is_needed, &step).await?;
+                // The app couldn't open a fenced database, and would fail again and again.
+                let is_fenced =
+                    |database: &Arc<Database>| is_needed(&database.name) && database.fenced().is_some();
+                let Some(fenced) = node.registry().open_databases().into_iter().find(is_fenced) else {
+                    return Ok::<_, ConfirmError>(());
+                };
+                let name = fenced.name.clone();
+                drop(fenced);
+                step.send_replace(CatchUpStep::Database(name.clone()));
+                while node.registry().faults().iter().any(|(faulty, _)| *faulty == name) {
+                    sleep(PROGRESS_INTERVAL).await;
+                }
+            }
+        });
         let mut leader_commit = LeaderCommit::default();
         loop {
             let result = self.while_app_waits(timeout(PROGRESS_INTERVAL, &mut catching_up)).await?;

@@ -1,21 +1,32 @@
 //! The connection on which `quire run` reports its app, and gets a summary of the node ([`quire_node_core::apps`]).
 
 use super::session::{Session, SessionError};
+use crate::cluster::apps;
 use crate::node::Node;
-use quire_node_core::apps::NodeSummary;
+use quire_node_core::app::AppPhase;
+use quire_node_core::apps::{NeighborApp, NodeSummary, RunReport};
+use quire_node_core::lease::SessionId;
 use quire_node_util::lock::lock;
 use quire_vfs::gate::proto::{MAX_REPORT, Request, Response};
+use std::sync::Arc;
+
+/// Maximum bytes of names and paths of the neighbors, so that a summary fits into a message.
+const MAX_NEIGHBOR_BYTES: usize = 4096;
 
 impl Session {
     /// Responds to each report until the connection ends.
     pub(super) async fn serve_reports(&mut self, mut json: String) -> Result<(), SessionError> {
         self.inbox.max = MAX_REPORT;
         loop {
-            if !json.is_empty() {
-                let report = serde_json::from_str(&json).map_err(SessionError::Report)?;
-                self.node.apps.set_run(self.id, report);
-            }
-            let summary = serde_json::to_string(&summary(&self.node)).map_err(SessionError::Report)?;
+            let (node, session) = (self.node.clone(), self.id);
+            let summary = match json.is_empty() {
+                true => summary(&node),
+                false => {
+                    let report = serde_json::from_str(&json).map_err(SessionError::Report)?;
+                    self.while_app_waits(Box::pin(respond(&node, session, report))).await?
+                }
+            };
+            let summary = serde_json::to_string(&summary).map_err(SessionError::Report)?;
             self.send(&Response::Summary(summary)).await?;
             let Some(message) = self.inbox.next().await? else { return Ok(()) };
             let Request::Report(next) = Request::decode(&message)? else {
@@ -24,6 +35,39 @@ impl Session {
             json = next;
         }
     }
+}
+
+async fn respond(node: &Arc<Node>, session: SessionId, report: RunReport) -> NodeSummary {
+    if let Some(check) = &report.name_check {
+        return NodeSummary { conflict: apps::find_conflict(node, &report, check).await, ..summary(node) };
+    }
+    let has_replaced = node.apps.set_run(session, report.clone());
+    let has_departed = report.ending.is_some() && node.apps.depart(session);
+    if has_replaced || has_departed {
+        apps::store(node).await;
+    }
+    if report.is_service {
+        apps::declare(node, &report.app).await;
+    }
+    let asks = report.version.is_some() && (report.single || report.has_health) && report.ending.is_none();
+    let placement = if asks { apps::locate(node, &report).await } else { Ok(None) };
+    NodeSummary { lacks_leader: placement.is_err(), placement: placement.ok().flatten(), ..summary(node) }
+}
+
+fn neighbors(node: &Node) -> Vec<NeighborApp> {
+    let mut bytes = 0;
+    let runs = node.apps.connected(|run| run.single).into_iter().take_while(|run| {
+        bytes +=
+            size_of::<NeighborApp>() + run.app.len() + run.directories.iter().map(String::len).sum::<usize>();
+        bytes <= MAX_NEIGHBOR_BYTES
+    });
+    let is_active = |phase: AppPhase| !phase.stands_by() && !phase.observes();
+    let neighbor = |run: RunReport| NeighborApp {
+        is_active: run.phase.map_or(run.since.is_some(), is_active),
+        app: run.app,
+        directories: run.directories,
+    };
+    runs.map(neighbor).collect()
 }
 
 fn summary(node: &Node) -> NodeSummary {
@@ -42,5 +86,7 @@ fn summary(node: &Node) -> NodeSummary {
         archive: node.archive().url().is_some(),
         archive_fails: node.archive().fault().is_some(),
         forwarding_keys: node.forwarding_keys(),
+        neighbors: neighbors(node),
+        ..NodeSummary::default()
     }
 }

@@ -231,8 +231,10 @@ pub(crate) async fn run(
         Ok(Request::Files { claim, database }) => return session.serve_flushes(claim, database).await,
         Ok(Request::CatchUp { databases }) => return session.serve_catch_up(&databases).await,
         Ok(Request::Report(json)) => {
-            let result = session.serve_reports(json).await;
-            session.node.apps.remove(id);
+            let result = Box::pin(session.serve_reports(json)).await;
+            if session.node.apps.depart(id) {
+                crate::cluster::apps::store(&session.node).await;
+            }
             return result;
         }
         Ok(Request::Historical { wait_ms, name, at }) => {

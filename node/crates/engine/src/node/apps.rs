@@ -1,50 +1,203 @@
-//! The reports and claims of the `quire run` commands that are connected to this node ([`quire_node_core::apps`]).
+//! The `quire run` commands of this node: their reports and claims ([`quire_node_core::apps`]).
+//!
+//! The last report of a command that has departed stays until the next command takes its place, and inherits its
+//! exits. So the status sees a crash loop that a service manager drives. `DIR/apps` has those reports as a JSON array.
+//! If it can't be read, the node starts without them.
 
 use super::Node;
 use crate::runtime::clock;
-use quire_node_core::apps::{self, AppStatus, ClaimReport, NodeApps, RunReport};
+use quire_node_core::apps::record::{AppDeclaration, AppRecord, AppRecords};
+use quire_node_core::apps::{
+    self, AppStatus, ClaimReport, Ending, ExitRecord, NodeApps, RunReport, uses_database,
+};
 use quire_node_core::lease::SessionId;
+use quire_node_util::files::replace_file;
 use quire_node_util::lock::lock;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
-/// Maximum number of commands that a node's report lists. Those with `--single` come first.
+/// Maximum number of commands that a node's report lists, and of departed ones. Services come first.
 const MAX_LISTED: usize = 100;
+/// A command reports each second. After this long without a report it counts as frozen.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+struct Connected {
+    report: RunReport,
+    reported_at: Instant,
+    /// The exits of the command that this one has replaced.
+    inherited: Vec<ExitRecord>,
+}
+
+impl Connected {
+    /// Commands of 0.3.0 and earlier are never silent, so that they keep their claims as before.
+    fn is_silent(&self) -> bool {
+        self.report.version.is_some() && clock::since(self.reported_at) >= SILENCE_TIMEOUT
+    }
+
+    fn full_report(&self) -> RunReport {
+        let mut report = RunReport { is_silent: self.is_silent(), ..self.report.clone() };
+        report.inherit(&self.inherited);
+        report
+    }
+}
 
 #[derive(Debug, Default)]
+struct Commands {
+    connected: BTreeMap<SessionId, Connected>,
+    /// Oldest first.
+    departed: Vec<RunReport>,
+}
+
+#[derive(Debug)]
 pub(crate) struct LocalApps {
-    runs: Mutex<BTreeMap<SessionId, RunReport>>,
+    path: PathBuf,
+    commands: Mutex<Commands>,
     claims: Mutex<BTreeMap<SessionId, ClaimReport>>,
+    /// Held while the file is written.
+    storing: Mutex<()>,
+    /// Held while this node sends a declaration, so that they arrive in order.
+    pub(crate) declaring: tokio::sync::Mutex<()>,
+    /// On the leader: held from reading a record until its change is applied.
+    pub(crate) writing: tokio::sync::Mutex<()>,
 }
 
 impl LocalApps {
-    pub(crate) fn set_run(&self, session: SessionId, report: RunReport) {
-        lock(&self.runs).insert(session, report);
+    pub(crate) fn load(directory: &Path) -> LocalApps {
+        let path = directory.join("apps");
+        let departed = std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let commands = Mutex::new(Commands { departed: departed.unwrap_or_default(), ..Commands::default() });
+        let (claims, storing, declaring, writing) = Default::default();
+        LocalApps { path, commands, claims, storing, declaring, writing }
+    }
+
+    /// Writes the file. Blocks.
+    pub(crate) fn store(&self) -> io::Result<()> {
+        let _guard = lock(&self.storing);
+        let departed = serde_json::to_vec(&lock(&self.commands).departed)?;
+        replace_file(&self.path, &departed)
+    }
+
+    /// Records a report. Returns whether the file must be written.
+    pub(crate) fn set_run(&self, session: SessionId, report: RunReport) -> bool {
+        let Commands { connected, departed } = &mut *lock(&self.commands);
+        if let Some(known) = connected.get_mut(&session) {
+            (known.report, known.reported_at) = (report, clock::now());
+            return false;
+        }
+        // A deployment may change a service's command.
+        let is_like = |old: &RunReport| old.app == report.app && old.is_service == report.is_service;
+        let same = departed.iter().position(|old| is_like(old) && old.command == report.command);
+        let replaced = same.or_else(|| departed.iter().position(is_like).filter(|_| report.is_service));
+        let inherited = replaced.map(|at| departed.remove(at).exits).unwrap_or_default();
+        connected.insert(session, Connected { report, reported_at: clock::now(), inherited });
+        replaced.is_some()
+    }
+
+    /// Records the end of a command. Returns whether the file must be written.
+    pub(crate) fn depart(&self, session: SessionId) -> bool {
+        let Commands { connected, departed } = &mut *lock(&self.commands);
+        let Some(mut last) = connected.remove(&session).map(|it| it.full_report()) else { return false };
+        let now = clock::unix_millis();
+        if last.is_service && last.ending.is_none() {
+            let uptime_ms = last.since.map_or(0, |since| now.saturating_sub(since));
+            last.record_exit(ExitRecord { time: now, uptime_ms, failed: true, reason: "vanished".into() });
+            last.ending = Some(Ending::Failed);
+        }
+        if !last.is_service && last.ending != Some(Ending::Failed) {
+            return false;
+        }
+        departed.retain(|old| old.is_service || old.recent_failures(now) > 0);
+        if departed.len() >= MAX_LISTED {
+            departed.remove(departed.iter().position(|old| !old.is_service).unwrap_or(0));
+        }
+        departed.push(RunReport { since: None, files: None, unreplicated: Default::default(), ..last });
+        true
+    }
+
+    /// Drops the departed commands that `is_obsolete` selects. Returns whether the file must be written.
+    pub(crate) fn forget(&self, is_obsolete: impl Fn(&RunReport) -> bool) -> bool {
+        let departed = &mut lock(&self.commands).departed;
+        let before = departed.len();
+        departed.retain(|old| !is_obsolete(old));
+        departed.len() < before
+    }
+
+    /// The reports of the connected commands that `is_selected` accepts.
+    pub(crate) fn connected(&self, is_selected: impl Fn(&RunReport) -> bool) -> Vec<RunReport> {
+        let commands = lock(&self.commands);
+        commands.connected.values().map(|it| &it.report).filter(|it| is_selected(it)).cloned().collect()
+    }
+
+    /// The apps with a service that has retired, which the leader may not know yet.
+    pub(crate) fn retired(&self) -> BTreeSet<String> {
+        let commands = lock(&self.commands);
+        let retired = commands.departed.iter().filter(|old| old.ending == Some(Ending::Retired));
+        retired.map(|old| old.app.clone()).collect()
+    }
+
+    /// What an app's record should say of this node.
+    pub(crate) fn declaration(&self, app: &str) -> Option<AppDeclaration> {
+        let Commands { connected, departed } = &*lock(&self.commands);
+        let expected = departed.iter().filter(|old| old.ending != Some(Ending::Retired));
+        let all = connected.values().map(|it| &it.report).chain(expected);
+        let services = all.filter(|run| run.is_service && run.app == app);
+        services
+            .fold(None, |declared: Option<AppDeclaration>, run| Some(declared.unwrap_or_default().with(run)))
+    }
+
+    /// Whether all commands that could use an app's claim have stopped reporting.
+    pub(crate) fn is_silent(&self, app: &str) -> bool {
+        let commands = lock(&self.commands);
+        let mut own =
+            commands.connected.values().filter(|it| it.report.single && it.report.app == app).peekable();
+        own.peek().is_some() && own.all(Connected::is_silent)
     }
 
     pub(crate) fn update_claim(&self, session: SessionId, update: impl FnOnce(&mut ClaimReport)) {
         update(lock(&self.claims).entry(session).or_default());
     }
 
-    pub(crate) fn remove(&self, session: SessionId) {
-        lock(&self.runs).remove(&session);
+    pub(crate) fn remove_claim(&self, session: SessionId) {
         lock(&self.claims).remove(&session);
-    }
-
-    pub(crate) fn report(&self) -> NodeApps {
-        let claims = lock(&self.claims).values().take(MAX_LISTED).cloned().collect();
-        let all = lock(&self.runs);
-        let runs = all.values().filter(|run| run.single).chain(all.values().filter(|run| !run.single));
-        NodeApps { time: clock::unix_millis(), runs: runs.take(MAX_LISTED).cloned().collect(), claims }
     }
 }
 
 impl Node {
+    /// The record of an app, as far as this node has applied the log.
+    pub fn app_record(&self, app: &str) -> Option<AppRecord> {
+        AppRecord::find(&self.settings().cluster().borrow(), app)
+    }
+
+    /// The records of all apps.
+    pub fn app_records(&self) -> AppRecords {
+        AppRecord::all(&self.settings().cluster().borrow())
+    }
+
+    /// This node's commands.
+    pub(crate) fn app_report(&self) -> NodeApps {
+        let claims = lock(&self.apps.claims).values().take(MAX_LISTED).cloned().collect();
+        let (mut runs, departed): (Vec<_>, _) = {
+            let commands = lock(&self.apps.commands);
+            (commands.connected.values().map(Connected::full_report).collect(), commands.departed.clone())
+        };
+        runs.sort_by_key(|run| (!run.single, !run.is_service));
+        runs.truncate(MAX_LISTED);
+        let faults = if runs.is_empty() { Vec::new() } else { self.registry().faults() };
+        for run in &mut runs {
+            run.lacks_database = faults.iter().any(|(name, _)| uses_database(&run.data, name));
+        }
+        let version = Some(env!("CARGO_PKG_VERSION").into());
+        NodeApps { time: clock::unix_millis(), runs, claims, departed, version }
+    }
+
     /// The status of the apps that must run on this node, which are those without `--single`.
     pub fn local_apps(&self) -> Vec<AppStatus> {
-        let mut report = self.apps.report();
-        report.runs.retain(|run| !run.single);
-        report.claims.clear();
-        apps::statuses(&BTreeMap::from([(self.id(), report)]))
+        let runs = self.apps.connected(|run| !run.single);
+        let report = NodeApps { time: clock::unix_millis(), runs, ..NodeApps::default() };
+        apps::statuses(&BTreeMap::from([(self.id(), report)]), &AppRecords::new())
     }
 }

@@ -10,6 +10,7 @@
 //! If it is unreadable, the node warns, counts all flags as new, and writes it again.
 
 use crate::config::shared::{SettingValues, SharedSettings};
+use quire_node_core::apps::record::KEY_PREFIX;
 use quire_node_core::settings::{ClusterSettings, SettingChange};
 use quire_node_util::files::replace_file;
 use quire_node_util::lock::lock;
@@ -81,10 +82,12 @@ impl NodeSettings {
         self.cluster.clone()
     }
 
-    /// The values in effect.
+    /// The values in effect, without the apps' records.
     pub fn values(&self) -> SettingValues {
         let mut values = self.flags.clone();
-        for (key, value) in &self.cluster.borrow().values {
+        for (key, value) in
+            self.cluster.borrow().values.iter().filter(|(key, _)| !key.starts_with(KEY_PREFIX))
+        {
             match value {
                 Some(value) => values.insert(key.clone(), value.clone()),
                 None => values.remove(key),

@@ -87,6 +87,7 @@ raft_interface! {
         fn status(&self) -> RaftStatus;
         fn watch(&self) -> watch::Receiver<RaftStatus>;
         fn leader(&self) -> Result<NodeId, Duration>;
+        fn silence_before(&self, term: u64) -> Duration;
         fn announced_commit(&self) -> u64;
         fn leader_commit(&self) -> u64;
         fn notify_eagerly(&self, member: NodeId);

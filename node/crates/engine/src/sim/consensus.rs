@@ -110,6 +110,10 @@ impl RaftLeadership for RaftHandle {
         Duration::ZERO
     }
 
+    fn silence_before(&self, _: u64) -> Duration {
+        Duration::ZERO
+    }
+
     fn sent_bytes(&self) -> u64 {
         0
     }

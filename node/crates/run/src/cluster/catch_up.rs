@@ -5,7 +5,7 @@
 //! node that has caught up at some time before. The same holds for a node that can't catch up, as it was removed or its
 //! disk is full. Otherwise the wait has no limit.
 
-use super::node_process::{NodeProcess, WAIT_NOTICE_DELAY};
+use super::node_process::WAIT_NOTICE_DELAY;
 use crate::channel::GateChannel;
 use crate::config::RunConfig;
 use crate::databases::paths;
@@ -42,8 +42,8 @@ impl<'a> CatchUpWaiter<'a> {
         CatchUpWaiter { args, directory: data_dir.join("db"), gave_up_at: Cell::new(None) }
     }
 
-    /// Waits until the app may start, and keeps the node running meanwhile.
-    pub(crate) async fn wait(&self, node: &mut NodeProcess) -> anyhow::Result<()> {
+    /// Waits until the app may start.
+    pub(crate) async fn wait(&self) {
         // The node's last status; `None` while it doesn't respond.
         let status = watch::Sender::new(None);
         let caught_up = async {
@@ -58,9 +58,8 @@ impl<'a> CatchUpWaiter<'a> {
             }
         };
         tokio::select! {
-            why = node.keep_running() => Err(why),
-            () = caught_up => Ok(()),
-            () = self.report_until_timeout(&status) => Ok(()),
+            () = caught_up => {}
+            () = self.report_until_timeout(&status) => {}
         }
     }
 

@@ -1,7 +1,11 @@
 //! `--listen`: a proxy on every node that forwards to the app, wherever the app runs. The active `quire run` connects
 //! clients to the app, and passes the clients' addresses to it. A standby forwards connections to the active `quire
 //! run` ([`hop`]), which never forwards them again, so no connection can loop while the app moves.
+//!
+//! While the app runs nowhere, new connections wait. With `--client-address headers` the proxy sees requests, and closes
+//! a connection between two of them when its app is about to stop, or this command is ([`drain`]).
 
+pub(crate) mod drain;
 mod hop;
 mod http;
 
@@ -9,6 +13,7 @@ use super::report::SummaryReceiver;
 use crate::config::ClientAddress;
 use crate::files::Files;
 use anyhow::{Context as _, bail};
+use drain::{ProxyDrain, UntilMoved};
 use hop::{Endpoints, Nonce, PREAMBLE_1, PREAMBLE_2};
 use std::io;
 use std::net::SocketAddr;
@@ -22,7 +27,11 @@ use tokio::time::{sleep, timeout};
 const MAX_CONNECTIONS: usize = 4096;
 /// How long to wait for a client's first bytes.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a connection waits while the app moves or starts.
+/// The same once the command is about to exit.
+const LAST_BYTES_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long data from the app's last node may still arrive after a move.
+const MOVED_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a connection waits while the app fails over or starts, or after `quire app move` has ended.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for connecting to the app or another node, and for sending a 503 response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -57,8 +66,17 @@ struct Target {
     location: watch::Receiver<AppLocation>,
     summaries: SummaryReceiver,
     files: Option<Arc<Files>>,
+    drain: Arc<ProxyDrain>,
     /// The address that the app sees its connections come from, for messages.
     seen_as: &'static str,
+}
+
+/// A connection towards the app.
+enum NextHop {
+    /// To the app, with a receiver of [`ProxyDrain::delivered`].
+    App(TcpStream, watch::Receiver<()>),
+    /// To the active `quire run`, at this location.
+    Active(TcpStream, AppLocation),
 }
 
 /// The kind of peer that has connected.
@@ -91,12 +109,16 @@ impl Forwarder {
         let is_loopback =
             resolved.iter().any(|resolved| resolved.ip().is_loopback() || resolved.ip().is_unspecified());
         let seen_as = if is_loopback { "loopback" } else { "this machine" };
-        let target = Target { app, mode, location, summaries, files, seen_as };
+        let target = Target { app, mode, location, summaries, files, drain: Arc::default(), seen_as };
         Ok(Forwarder { listener, target: Arc::new(target) })
     }
 
     pub(crate) fn address(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
+    }
+
+    pub(crate) fn drain(&self) -> Arc<ProxyDrain> {
+        self.target.drain.clone()
     }
 
     /// A warning for the user if the app doesn't see its clients' real addresses.
@@ -112,51 +134,110 @@ impl Forwarder {
         ))
     }
 
-    /// Accepts and forwards connections.
-    pub(crate) async fn serve(self) {
-        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-        loop {
-            let Ok(permit) = permits.clone().acquire_owned().await else { return };
-            match self.listener.accept().await {
-                Ok((client, _)) => {
-                    let target = self.target.clone();
-                    tokio::spawn(async move {
-                        // Either end may disconnect at any time.
-                        let _ = target.forward(client).await;
-                        drop(permit);
-                    });
+    /// Accepts and forwards connections, until the command is about to exit.
+    pub(crate) fn serve(self) -> impl Future<Output = ()> {
+        let Forwarder { listener, target } = self;
+        let open = target.drain.open.subscribe();
+        async move {
+            let spawn = |client, permit| {
+                let (target, open) = (target.clone(), open.clone());
+                tokio::spawn(async move {
+                    // Either end may disconnect at any time.
+                    let _ = target.forward(client).await;
+                    drop((permit, open));
+                });
+            };
+            let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+            let accept = async {
+                while let Ok(permit) = permits.clone().acquire_owned().await {
+                    match listener.accept().await {
+                        Ok((client, _)) => spawn(client, Some(permit)),
+                        // For example, too many files are open.
+                        Err(_) => sleep(RETRY_BACKOFF).await,
+                    }
                 }
-                // For example, too many files are open.
-                Err(_) => sleep(RETRY_BACKOFF).await,
+            };
+            tokio::select! {
+                () = accept => {}
+                () = target.drain.wait_closed() => {}
             }
+            // Closing the listener would reset the connections that the kernel has accepted.
+            let Ok(listener) = listener.into_std() else { return };
+            let queued: Vec<_> = listener.incoming().map_while(Result::ok).take(MAX_CONNECTIONS).collect();
+            drop(listener);
+            let register =
+                |client: std::net::TcpStream| client.set_nonblocking(true).and(TcpStream::from_std(client));
+            queued.into_iter().flat_map(register).for_each(|client| spawn(client, None));
         }
     }
 }
 
 impl Target {
-    async fn forward(&self, mut client: TcpStream) -> io::Result<()> {
+    async fn forward(self: Arc<Self>, mut client: TcpStream) -> io::Result<()> {
         client.set_nodelay(true)?;
         let mut endpoints = Endpoints::of(&client)?;
-        let caller = timeout(FIRST_BYTES_TIMEOUT, identify(&mut client)).await??;
-        let Ok((mut next, location)) = timeout(MOVE_TIMEOUT, self.connect(caller, endpoints)).await else {
+        let caller = tokio::select! {
+            biased;
+            caller = timeout(FIRST_BYTES_TIMEOUT, identify(&mut client)) => caller??,
+            () = async { self.drain.wait_closed().await; sleep(LAST_BYTES_TIMEOUT).await } => return Ok(()),
+        };
+        let next = tokio::select! {
+            biased;
+            next = self.connect(caller, endpoints) => next,
+            // A standby sends nothing before it gets a nonce, so it has left, as when the app has moved.
+            _ = peek(&client), if caller == Caller::Standby => return Ok(()),
             // A standby that gets no nonce sends the 503 response to its client itself.
-            return if caller == Caller::Standby { Ok(()) } else { refuse(client).await };
+            () = self.give_up() => return if caller == Caller::Standby { Ok(()) } else { refuse(client).await },
         };
         if caller == Caller::Standby {
             let signed = timeout(FIRST_BYTES_TIMEOUT, hop::challenge(&mut client, &self.keys())).await??;
             endpoints = signed.unwrap_or(endpoints);
         }
-        let relay = async {
-            match location {
-                AppLocation::Here => Box::pin(self.deliver(client, endpoints, next)).await,
-                _ => copy_bidirectional(&mut client, &mut next).await.map(drop),
+        match next {
+            NextHop::App(app, _delivered) => Box::pin(self.deliver(client, endpoints, app)).await,
+            NextHop::Active(active, location) => {
+                Box::pin(self.relay(client, endpoints, active, location)).await
+            }
+        }
+    }
+
+    /// Returns when a connection has waited long enough for the app.
+    async fn give_up(&self) {
+        let (mut is_moving, mut location) = (self.drain.is_moving.subscribe(), self.location.clone());
+        let timed_out = async {
+            while timeout(MOVE_TIMEOUT, async { _ = is_moving.wait_for(|is| *is).await }).await.is_ok() {
+                _ = is_moving.wait_for(|is| !*is).await;
             }
         };
+        let closed = async {
+            self.drain.wait_closed().await;
+            _ = location.wait_for(|now| *now == AppLocation::Nowhere).await;
+        };
         tokio::select! {
-            relayed = relay => relayed,
-            // A machine that loses power doesn't close its connections. So close this side when the app moves, which
-            // lets the client reconnect.
-            () = self.wait_moved(&location) => Ok(()),
+            () = timed_out => {}
+            () = closed => {}
+        }
+    }
+
+    /// Connects a client to the active `quire run`, until the app has moved. The client can then reconnect.
+    async fn relay(
+        self: &Arc<Self>,
+        mut client: TcpStream,
+        endpoints: Endpoints,
+        active: TcpStream,
+        location: AppLocation,
+    ) -> io::Result<()> {
+        let (target, (stream, writer)) = (self.clone(), active.into_split());
+        let moved = async move {
+            target.wait_moved(&location).await;
+            sleep(MOVED_TIMEOUT).await;
+        };
+        let mut active = tokio::io::join(UntilMoved { stream, moved: Some(Box::pin(moved)) }, writer);
+        match self.mode {
+            ClientAddress::Headers => {
+                http::proxy(client, endpoints.source.ip(), active, self.drain.wait_closed()).await
+            }
+            _ => copy_bidirectional(&mut client, &mut active).await.map(drop),
         }
     }
 
@@ -208,7 +289,15 @@ impl Target {
         match self.mode {
             ClientAddress::None => {}
             ClientAddress::ProxyProtocol => app.write_all(endpoints.proxy_header().as_bytes()).await?,
-            ClientAddress::Headers => return Box::pin(http::proxy(client, endpoints.source.ip(), app)).await,
+            ClientAddress::Headers => {
+                let mut location = self.location.clone();
+                let draining = async move {
+                    if location.wait_for(|now| *now != AppLocation::Here).await.is_err() {
+                        std::future::pending().await
+                    }
+                };
+                return Box::pin(http::proxy(client, endpoints.source.ip(), app, draining)).await;
+            }
         }
         copy_bidirectional(&mut client, &mut app).await.map(drop)
     }
@@ -226,15 +315,19 @@ impl Target {
     }
 
     /// Connects to the app, or to the active `quire run`. Retries until it succeeds.
-    async fn connect(&self, caller: Caller, endpoints: Endpoints) -> (TcpStream, AppLocation) {
+    async fn connect(&self, caller: Caller, endpoints: Endpoints) -> NextHop {
         loop {
             let location = self.location.borrow().clone();
             let attempt = async {
                 let stream = match &location {
-                    AppLocation::Here => dial(&self.app).await,
-                    AppLocation::There(address) if caller == Caller::Client => {
-                        self.hop(address, endpoints).await
+                    AppLocation::Here => {
+                        let delivered = self.drain.delivered.subscribe();
+                        dial(&self.app).await.map(|app| NextHop::App(app, delivered))
                     }
+                    AppLocation::There(address) if caller == Caller::Client => self
+                        .hop(address, endpoints)
+                        .await
+                        .map(|active| NextHop::Active(active, location.clone())),
                     AppLocation::There(_) | AppLocation::Nowhere => std::future::pending().await,
                 };
                 if stream.is_err() {
@@ -244,7 +337,7 @@ impl Target {
             };
             tokio::select! {
                 stream = attempt => if let Ok(stream) = stream {
-                    return (stream, location);
+                    return stream;
                 },
                 () = self.wait_moved(&location) => {}
             }
@@ -264,6 +357,12 @@ impl Target {
         }
         Ok(stream)
     }
+}
+
+/// The header of the PROXY protocol for a connection that this process has opened.
+pub(crate) fn proxy_header(stream: &TcpStream) -> io::Result<String> {
+    let Endpoints { source, destination } = Endpoints::of(stream)?;
+    Ok(Endpoints { source: destination, destination: source }.proxy_header())
 }
 
 async fn dial(address: &str) -> io::Result<TcpStream> {

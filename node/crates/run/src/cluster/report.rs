@@ -1,22 +1,34 @@
-//! Sends the app's state to the node, and receives the node's summary ([`quire_node_core::apps`]). The app never
-//! depends on this exchange: the node may be restarting, or of a version that refuses reports.
+//! Sends the app's state to the node, and receives the node's summary ([`quire_node_core::apps`]). The node may be
+//! restarting, or of a version that refuses reports; the app runs anyway.
 
 use super::banner::Banner;
 use crate::channel::GateChannel;
+use quire_node_core::app::AppPhase;
 use quire_node_core::apps::{NodeSummary, RunReport};
 use quire_vfs::gate::proto::{Request, Response};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
 
 /// How often the summary is refreshed, or the connection retried, while the report doesn't change.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The same while only the summary shows where the app runs.
+const OBSERVE_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the app's start waits for the first response. A late response still prints the banner.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the command's exit waits for the response to its last report.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The node's last summary, if it has sent one.
 pub(crate) type SummaryReceiver = watch::Receiver<Option<NodeSummary>>;
+
+/// The exchange of reports and summaries. It ends with a report that has an ending.
+pub(crate) struct Reporting {
+    pub summaries: SummaryReceiver,
+    task: JoinHandle<()>,
+}
 
 struct Reporter {
     socket: PathBuf,
@@ -25,26 +37,66 @@ struct Reporter {
     banner: Banner,
 }
 
-/// Sends `report` to the node at `socket`, until the sending half of `report` is dropped.
-pub(crate) async fn start(
-    socket: PathBuf,
-    report: watch::Receiver<RunReport>,
-    banner: Banner,
-) -> SummaryReceiver {
-    let (summary, mut summaries) = watch::channel(None);
-    tokio::spawn(Reporter { socket, report, summary, banner }.run());
-    let _ = timeout(START_TIMEOUT, summaries.changed()).await;
-    summaries
+impl Reporting {
+    /// Sends `report` to the node at `socket` from now on.
+    pub(crate) async fn start(
+        socket: PathBuf,
+        report: watch::Receiver<RunReport>,
+        banner: Banner,
+    ) -> Reporting {
+        let (summary, mut summaries) = watch::channel(None);
+        let task = tokio::spawn(Reporter { socket, report, summary, banner }.run());
+        let _ = timeout(START_TIMEOUT, summaries.changed()).await;
+        Reporting { summaries, task }
+    }
+
+    /// Waits until the node has the last report.
+    pub(crate) async fn finish(self) {
+        let _ = timeout(FINISH_TIMEOUT, self.task).await;
+    }
+}
+
+/// Connects with an empty report, as a connection's first message must be short.
+async fn open(socket: &Path) -> std::io::Result<GateChannel> {
+    GateChannel::open(socket, &Request::Report(String::new())).await
+}
+
+/// The response to a report; `None` if the node refuses reports.
+async fn receive(channel: &mut GateChannel) -> anyhow::Result<Option<NodeSummary>> {
+    match channel.receive().await? {
+        Response::Summary(json) => Ok(Some(serde_json::from_str(&json)?)),
+        _ => Ok(None),
+    }
+}
+
+/// Sends one report, until the node responds.
+pub(super) async fn ask(socket: &Path, report: &RunReport) -> Option<NodeSummary> {
+    let attempt = async || {
+        let mut channel = open(socket).await?;
+        if receive(&mut channel).await?.is_none() {
+            return Ok(None);
+        }
+        channel.send(&Request::Report(serde_json::to_string(report)?)).await?;
+        receive(&mut channel).await
+    };
+    loop {
+        match attempt().await {
+            Ok(summary) => return summary,
+            Err(_) => sleep(OBSERVE_INTERVAL).await,
+        }
+    }
 }
 
 impl Reporter {
     async fn run(mut self) {
         loop {
             if self.exchange().await.is_err() {
-                // Wake `start`, so that an unreachable node doesn't delay the app's start.
-                self.summary.send_modify(|_| {});
+                // This also wakes `start`, so that an unreachable node doesn't delay the app's start.
+                self.summary.send_modify(|summary| {
+                    summary.iter_mut().for_each(|it| (it.placement, it.lacks_leader) = (None, true));
+                });
             }
-            if !self.wait().await {
+            if self.report.borrow().ending.is_some() || !self.wait().await {
                 return;
             }
         }
@@ -52,27 +104,26 @@ impl Reporter {
 
     /// Serves one connection.
     async fn exchange(&mut self) -> anyhow::Result<()> {
-        // The first report is empty, as a connection's first message must be short.
-        let mut channel = GateChannel::open(&self.socket, &Request::Report(String::new())).await?;
-        let mut is_first = true;
+        let mut channel = open(&self.socket).await?;
+        let (mut is_first, mut is_last) = (true, false);
         loop {
-            let summary: Option<NodeSummary> = match channel.receive().await? {
-                Response::Summary(json) => Some(serde_json::from_str(&json)?),
-                _ => None,
-            };
+            let summary = receive(&mut channel).await?;
             self.banner.update(summary.as_ref()).iter().for_each(|line| note!("{line}"));
             let is_refused = summary.is_none();
             self.summary.send_replace(summary);
-            if is_refused || !std::mem::take(&mut is_first) && !self.wait().await {
+            if is_refused || is_last || !std::mem::take(&mut is_first) && !self.wait().await {
                 return Ok(());
             }
-            let json = serde_json::to_string(&*self.report.borrow_and_update())?;
-            channel.send(&Request::Report(json)).await?;
+            let report = self.report.borrow_and_update().clone();
+            is_last = report.ending.is_some();
+            channel.send(&Request::Report(serde_json::to_string(&report)?)).await?;
         }
     }
 
     /// Waits until the next report is due. Returns false if the report's sender was dropped.
     async fn wait(&mut self) -> bool {
-        !matches!(timeout(POLL_INTERVAL, self.report.changed()).await, Ok(Err(_)))
+        let observes = self.report.borrow().phase.is_some_and(AppPhase::observes);
+        let interval = if observes { OBSERVE_INTERVAL } else { POLL_INTERVAL };
+        !matches!(timeout(interval, self.report.changed()).await, Ok(Err(_)))
     }
 }

@@ -145,7 +145,7 @@ impl Diagnosis {
     }
 
     /// Runs a final check after the app has exited, as it may have exited before any inspection.
-    pub(crate) fn conclude(mut self, status: ExitStatus) {
+    pub(crate) fn conclude(&mut self, status: ExitStatus) {
         self.read_events();
         let Some(expectation) = self.expectation.clone() else { return };
         let has_failed = status.code().is_some_and(|code| code != 0);

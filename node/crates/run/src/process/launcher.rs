@@ -118,7 +118,7 @@ impl<'a> Launcher<'a> {
     /// Starts the app, through [`crate::exec_app`].
     pub(crate) fn spawn(&self, claim: Option<u64>) -> anyhow::Result<Child> {
         let mut command = Command::new("/proc/self/exe");
-        command.args(["app", "--"]).args(&self.args.app).envs(self.environment.iter().cloned());
+        command.args(["exec-app", "--"]).args(&self.args.app).envs(self.environment.iter().cloned());
         // Only the node may see the invitation.
         command.env_remove("QUIRE_JOIN").env(PARENT_PID_VARIABLE, std::process::id().to_string());
         // The claim of an outer `quire run` isn't this app's.

@@ -2,17 +2,21 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `single` | runs the app on one node of the cluster at a time |
-//! | `app`, `signals` | runs and restarts it |
+//! | `driver`, `app` | perform the effects of [`quire_node_core::app`], which decides when the app starts and stops |
+//! | `role_hooks`, `probe` | `--on-active` and `--on-standby`; `--health` |
+//! | `child`, `signals` | one run of the app |
 //! | `state`, `orphans` | why a run ends, and the processes that the app leaves behind |
 //! | `launcher`, `diagnosis` | start the app, and explain why it can't write |
 //! | `hooks` | makes the app's runtime load the extension, or decides that the app needs a supervisor |
 
 pub(crate) mod app;
+mod child;
 mod diagnosis;
+mod driver;
 pub(crate) mod hooks;
 pub(crate) mod launcher;
 mod orphans;
+mod probe;
+mod role_hooks;
 pub(crate) mod signals;
-pub(crate) mod single;
 pub(crate) mod state;

@@ -27,10 +27,8 @@ struct StopRequest {
 pub(crate) struct RunState {
     /// The app's exit status, once it has ended.
     pub status: Option<ExitStatus>,
-    /// Why the node can't run.
-    pub node_error: Option<anyhow::Error>,
-    /// Why the claim is lost.
-    pub claim_loss: Option<String>,
+    /// Whether this command has sent SIGTERM.
+    pub is_terminated: bool,
     /// When the remaining processes are killed.
     pub deadline: Option<Instant>,
     /// When the remaining processes are reported to the user.
@@ -71,8 +69,8 @@ impl RunState {
     /// The signal for the orphans, if they must stop.
     pub(crate) fn orphan_signal(&self, timeout: Duration, is_at_terminal: bool) -> Option<Signal> {
         let has_failed = !self.status?.success() && !is_at_terminal;
-        let must_stop = has_failed || self.node_error.is_some() || self.claim_loss.is_some();
-        self.stop_request(timeout).or(must_stop.then_some(Signal::SIGTERM))
+        let request = self.stop_request(timeout).filter(|_| !self.is_terminated);
+        request.or((has_failed || self.is_terminated).then_some(Signal::SIGTERM))
     }
 }
 
@@ -100,7 +98,7 @@ mod tests {
         assert_eq!(ended(0).orphan_signal(STOP_TIMEOUT, false), None);
         assert_eq!(ended(3).orphan_signal(STOP_TIMEOUT, false), Some(Signal::SIGTERM));
         assert_eq!(ended(3).orphan_signal(STOP_TIMEOUT, true), None);
-        let moved = RunState { claim_loss: Some("another node runs it".into()), ..ended(0) };
+        let moved = RunState { is_terminated: true, ..ended(0) };
         assert_eq!(moved.orphan_signal(STOP_TIMEOUT, true), Some(Signal::SIGTERM));
         let mut stopped = ended(0);
         assert!(

@@ -7,7 +7,9 @@ use axum::http::{Method, StatusCode};
 use std::net::IpAddr;
 use tracing::info;
 
-const PATHS: [&str; 11] = [
+const PATHS: [&str; 13] = [
+    "/apps/move",
+    "/apps/remove",
     "/boot",
     "/config",
     "/db/drop",

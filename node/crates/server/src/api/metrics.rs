@@ -9,7 +9,8 @@ use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use quire_node_archive::url::without_credentials;
-use quire_node_engine::cluster::sampler;
+use quire_node_core::apps::{AppState, AppStatus};
+use quire_node_engine::cluster::{apps, sampler};
 use quire_node_engine::config::invitation::Invitation;
 use quire_node_engine::db::database::DatabaseStatus;
 use quire_node_engine::node::{Node, leader};
@@ -17,6 +18,7 @@ use quire_node_util::allocator::allocations;
 use quire_node_util::lock::lock;
 use quire_raft::{Histogram, ServerState};
 use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -32,7 +34,7 @@ struct Family {
 
 pub(super) async fn metrics(State(api): ApiState) -> Response {
     let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
-    (kind, render(&collect(&api))).into_response()
+    (kind, render(&collect_all(&api).await)).into_response()
 }
 
 pub(super) async fn history(State(api): ApiState, params: Params) -> HttpResult {
@@ -42,7 +44,7 @@ pub(super) async fn history(State(api): ApiState, params: Params) -> HttpResult 
 
 pub(super) async fn vars(State(api): ApiState, params: Params) -> Response {
     let mut all = Map::new();
-    for Family { name, samples, .. } in collect(&api) {
+    for Family { name, samples, .. } in collect_all(&api).await {
         let value = match samples.as_slice() {
             [("", labels, value)] if labels.is_empty() => json!(value),
             samples => {
@@ -150,6 +152,46 @@ fn changes(node: &Node, feeds: &Feeds) -> Vec<Family> {
         }),
         Family { kind: "counter", ..each("quire_changes_gaps_total", gaps, |feed| Some(feed.gaps as f64)) },
     ]
+}
+
+/// The state of the whole cluster's apps, apart from one-off commands.
+fn app_gauges(statuses: &[AppStatus]) -> Vec<Family> {
+    let each = |name, help, of: fn(&AppStatus) -> Option<usize>| {
+        let mut sums = BTreeMap::<String, f64>::new();
+        for (app, value) in statuses.iter().filter(|app| app.service).filter_map(|app| Some((app, of(app)?)))
+        {
+            let escaped = app.name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+            *sums.entry(escaped).or_default() += value as f64;
+        }
+        gauges(name, help, "app", sums)
+    };
+    vec![
+        each(
+            "quire_app_running",
+            "Instances that run, and pass their health check; on the leader only.",
+            |app| Some((app.state == AppState::Running).into()),
+        ),
+        each("quire_app_degraded", "Above 0 if the app degrades the verdict; on the leader only.", |app| {
+            Some(crate::health::apps::is_degraded(app).into())
+        }),
+        each("quire_app_stopped", "Nodes whose command for the app is stopped; on the leader only.", |app| {
+            Some(app.stopped.len())
+        }),
+        each("quire_app_ready_standbys", "Nodes that could take the app over; on the leader only.", |app| {
+            app.single.then_some(app.ready.len())
+        }),
+        each("quire_app_recent_failures", "Failures in the last five minutes; on the leader only.", |app| {
+            Some(app.recent_failures)
+        }),
+    ]
+}
+
+async fn collect_all(api: &Api) -> Vec<Family> {
+    let mut all = collect(api);
+    // Without apps, a scrape costs no request to other members.
+    let asks = api.node.raft_status().state == ServerState::Leader && !api.node.app_records().is_empty();
+    all.extend(app_gauges(&if asks { apps::statuses(&api.node).await } else { Vec::new() }));
+    all
 }
 
 fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {

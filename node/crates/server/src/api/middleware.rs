@@ -130,7 +130,8 @@ impl Middleware {
 
     async fn dispatch(&self, request: Request) -> Response {
         // These routes have deadlines of their own, as a write must not be cancelled before its outcome is known.
-        let has_deadline = ["/db/", "/tx", "/boot"].iter().any(|path| request.uri().path().starts_with(path));
+        let has_deadline =
+            ["/db/", "/tx", "/boot", "/apps/"].iter().any(|path| request.uri().path().starts_with(path));
         let call = self.routes.call(request);
         let result = match has_deadline {
             true => call.await,

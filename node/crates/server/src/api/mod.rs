@@ -13,6 +13,7 @@
 //! | `/leader` | POST | makes the leader step down; body `{"id":"2"}` names a successor; `wait`, `timeout=10s` |
 //! | `/remove` | DELETE | removes the member of the body, `{"id":"2"}`; `timeout=30s` |
 //! | `/rotate-key` | POST | gives all members a new cluster key |
+//! | `/apps/move`, `/apps/remove` | POST | moves the app `app=NAME` to another node; forgets it |
 //! | `/config` | GET, POST | the cluster's settings, see `settings` |
 //! | `/metrics`, `/debug/vars` | GET | metrics, for Prometheus and as JSON |
 //! | `/metrics/history` | GET | the cluster's commits, latency and lag over the last `range=1h`, at most 24 hours |
@@ -33,6 +34,7 @@
 //! | `/db/create` | POST | creates the database `db=NAME`, with `page_size=N` |
 //! | `/db/drop` | POST | drops the database `db=NAME` |
 
+mod apps;
 mod audit;
 pub mod auth;
 pub(crate) mod backup;
@@ -106,6 +108,8 @@ fn routes(api: Arc<Api>) -> Router {
         .route("/leader", get(members::leader).post(members::step_down))
         .route("/remove", delete(members::remove))
         .route("/rotate-key", post(members::rotate_key))
+        .route("/apps/move", post(apps::move_app))
+        .route("/apps/remove", post(apps::remove))
         .route("/config", get(settings::get).post(settings::set))
         .route("/metrics", get(metrics::metrics))
         .route("/metrics/history", get(metrics::history))

@@ -130,11 +130,9 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
             line("app", Some("has not started".to_owned()));
         }
         for app in local {
-            let fault = match app.state {
-                AppState::Running => None,
-                AppState::CrashLooping => Some("is crash-looping".to_owned()),
-                AppState::Down => Some("is down".to_owned()),
-            };
+            // A one-off command says nothing about the app that clients reach.
+            let is_ready = matches!(app.state, AppState::Running | AppState::Failing);
+            let fault = (!is_ready).then(|| format!("is {}", app.state.as_str()));
             line(&format!("app {}", apps::printable(&app.name)), fault);
         }
     }
@@ -335,8 +333,9 @@ pub(super) async fn nodes(State(api): ApiState, params: Params) -> HttpResult {
         let serves = is_confirmed && node.lifecycle().grants_leases();
         let restoring = node.restoring.borrow().as_ref().map(|what| format!("has no cluster yet: {what}"));
         let not_serving = restoring.or_else(|| node.not_member_reason()).filter(|_| !serves);
-        let mut list =
-            health::assess(&RaftView { is_confirmed, not_serving, change: voter_change(node) }, members);
+        let view =
+            RaftView { is_confirmed, not_serving, change: voter_change(node), records: node.app_records() };
+        let mut list = health::assess(&view, members);
         list.nodes.retain(is_listed);
         json!(list)
     } else if is_list {

@@ -5,11 +5,13 @@
 //! long for its commit: heartbeats may pass where entries don't. Silence is never health: a member that
 //! doesn't respond is down, and one that reports too little is a warning.
 
+pub(crate) mod apps;
 pub mod responses;
 #[cfg(test)]
 mod tests;
 
-use quire_node_core::apps::{self, AppState, AppStatus, printable};
+use quire_node_core::apps::record::AppRecords;
+use quire_node_core::apps::{AppStatus, printable, statuses};
 use quire_node_engine::cluster::report::MemberReport;
 use quire_raft::{NodeId, RequestError};
 use responses::{Member, MemberList, VoterChange, label_of};
@@ -31,6 +33,8 @@ pub struct RaftView {
     pub not_serving: Option<String>,
     /// The change of voters that is under way.
     pub change: Option<VoterChange>,
+    /// The apps that should run.
+    pub records: AppRecords,
 }
 
 /// The cluster's health, as one node sees it.
@@ -107,7 +111,7 @@ pub fn assess(view: &RaftView, mut nodes: Vec<Member>) -> MemberList {
     }
     let apps = reports(&nodes)
         .filter_map(|(member, report)| member.id.parse::<NodeId>().ok().zip(report.apps.clone()));
-    let apps = apps::statuses(&apps.collect());
+    let apps = statuses(&apps.collect(), &view.records);
     MemberList { verdict: Some(verdict(view, &nodes, &apps)), nodes, apps }
 }
 
@@ -123,7 +127,7 @@ fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVer
     let lagging = check_lags(leader, members, &mut findings);
     let cut_links = check_links(members, &mut findings);
     check_checksums(members, &mut findings);
-    check_apps(apps, members, &mut findings);
+    apps.iter().for_each(|app| apps::check(app, members, &mut findings));
     check_archive(members, &mut findings);
     check_profiles(members, &mut findings);
     hints(view, members, &mut findings);
@@ -149,6 +153,7 @@ fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVer
         let db = report.databases.iter().find(|db| db.blocked.is_some())?;
         Some(format!("writes to {} fail on node {}", printable(&db.name), member.label()))
     });
+    let blocked = blocked.or_else(|| apps.iter().find_map(apps::failing_writes));
     let (writes, outlook) = match (spare, blocked) {
         _ if level == Severity::Down => ("unavailable", "writes fail".into()),
         (Some(_), Some(outlook)) if !is_leader_impaired => ("limited", outlook),
@@ -375,36 +380,6 @@ fn check_checksums(members: &[Member], findings: &mut Vec<Finding>) {
     for ((name, _, index), _) in checksums.iter().filter(|(_, found)| found.len() > 1) {
         let message = format!("the replicas of {name} differ at entry {index}");
         findings.push(Finding::new(Severity::Degraded, "replica", &message).advise("Run `quire verify`"));
-    }
-}
-
-fn check_apps(apps: &[AppStatus], members: &[Member], findings: &mut Vec<Finding>) {
-    for app in apps {
-        let fault = |what: &str| Finding::new(Severity::Degraded, "app", &format!("app {} {what}", app.name));
-        let advice = app.exits.first().map_or("See the output of its `quire run`".into(), |exit| {
-            let (node, why) = (label_of(members, &exit.node), &exit.item.reason);
-            format!("See its output on node {node}, where it last exited ({why})")
-        });
-        match app.state {
-            AppState::Running => {}
-            AppState::CrashLooping => findings.push(fault("is crash-looping").advise(&advice)),
-            AppState::Down => findings.push(fault("is down").advise(&advice)),
-        }
-        if app.unreplicated.iter().any(|paths| !paths.item.databases.is_empty()) {
-            let finding =
-                Finding { level: Severity::Warning, ..fault("writes databases that aren't replicated") };
-            findings.push(finding.advise("Name them with --db or --dir"));
-        }
-        for files in &app.files {
-            let node = label_of(members, &files.node);
-            let problem = files.item.problem.as_ref();
-            findings
-                .extend(problem.map(|why| fault(&format!("has a fault in its files on node {node}: {why}"))));
-            findings.extend(files.item.skipped.first().map(|file| {
-                fault(&format!("has skipped the file {}, which is {}", printable(&file.path), file.reason))
-                    .advise("Fix that, or add --ignore if the file needn't fail over")
-            }));
-        }
     }
 }
 

@@ -12,14 +12,19 @@ use std::io;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep_until};
 
 /// Timeout for a request's head, which includes the idle time before it. It exceeds the idle timeouts of load
 /// balancers.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(620);
+/// A drain closes a connection only if it has been idle this long. A busier client might be sending a request at that
+/// moment, so it gets `Connection: close` with its next response instead.
+const DRAIN_IDLE_TIME: Duration = Duration::from_secs(1);
 /// Maximum number of headers in a request or a response.
 const MAX_HEADERS: usize = 1000;
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -30,13 +35,17 @@ struct Upstream {
     sender: SendRequest<Incoming>,
     /// Both ends of a connection that has switched protocols, such as a WebSocket.
     upgrade: Option<(OnUpgrade, OnUpgrade)>,
+    /// When the last response began; initially, when the client connected.
+    responded_at: Instant,
 }
 
-/// Serves a client until it or the app closes its connection.
+/// Serves a client until it or the app closes its connection. Once `draining` is ready, the connection ends between
+/// two requests.
 pub(super) async fn proxy(
     client: TcpStream,
     source: IpAddr,
     app: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    draining: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let mut builder = client::Builder::new();
     builder.preserve_header_case(true).title_case_headers(true).max_headers(MAX_HEADERS);
@@ -46,12 +55,19 @@ pub(super) async fn proxy(
     let (sender, app) = builder.handshake(TokioIo::new(app)).await.map_err(io::Error::other)?;
     // This task also ends when the sender and the last response are dropped.
     let app = tokio::spawn(app.with_upgrades());
-    let upstream = Arc::new(Mutex::new(Upstream { sender, upgrade: None }));
-    let shared = upstream.clone();
+    let upstream = Arc::new(Mutex::new(Upstream { sender, upgrade: None, responded_at: Instant::now() }));
+    let is_draining = Arc::new(AtomicBool::new(false));
+    let shared = (upstream.clone(), is_draining.clone());
     // An error means that the app has closed its connection, and closes the client's connection too.
     let service = service_fn(move |request| {
-        let upstream = shared.clone();
-        async move { upstream.lock().await.send(request, source).await }
+        let (upstream, is_draining) = shared.clone();
+        async move {
+            let mut response = upstream.lock().await.send(request, source).await?;
+            if is_draining.load(Relaxed) && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            Ok::<_, io::Error>(response)
+        }
     });
     let mut builder = server::Builder::new();
     // A half-close by the client counts as a disconnect: it closes the app's connection too, which ends a long poll.
@@ -62,9 +78,22 @@ pub(super) async fn proxy(
         let _ = app.await;
         upstream.lock().await.upgrade.is_none()
     };
+    let is_drained = async {
+        draining.await;
+        is_draining.store(true, Relaxed);
+        let responded_at = upstream.lock().await.responded_at;
+        sleep_until(responded_at + DRAIN_IDLE_TIME).await;
+        upstream.lock().await.upgrade.is_none()
+    };
     let served = tokio::select! {
-        served = &mut connection => served,
-        true = is_closed => {
+        biased;
+        served = &mut connection => Some(served),
+        true = is_closed => None,
+        true = is_drained => None,
+    };
+    let served = match served {
+        Some(served) => served,
+        None => {
             connection.as_mut().graceful_shutdown();
             connection.await
         }
@@ -89,6 +118,7 @@ impl Upstream {
         let client = hyper::upgrade::on(&mut request);
         self.sender.ready().await.map_err(io::Error::other)?;
         let mut response = self.sender.send_request(request).await.map_err(io::Error::other)?;
+        self.responded_at = Instant::now();
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             self.upgrade = Some((client, hyper::upgrade::on(&mut response)));
         }

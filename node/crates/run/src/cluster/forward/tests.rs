@@ -260,3 +260,56 @@ async fn a_standby_reaches_a_command_of_an_earlier_version() {
     let (standby, _) = forwarder(echo("").await, ClientAddress::None, AppLocation::There(old.await)).await;
     assert_eq!(round_trip(&standby, REQUEST).await, REQUEST);
 }
+
+/// Reads a response of [`web`], and returns its head.
+async fn exchange(stream: &mut TcpStream) -> String {
+    stream.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+    let head = read_head(stream).await.unwrap();
+    read_head(stream).await.unwrap();
+    head.to_lowercase()
+}
+
+#[tokio::test]
+async fn a_drain_closes_connections_between_requests() {
+    let app = web().await;
+    let (active, location) = forwarder(app.clone(), ClientAddress::Headers, AppLocation::Here).await;
+    let (standby, _) = forwarder(app, ClientAddress::Headers, AppLocation::There(active.clone())).await;
+    for address in [active, standby] {
+        location.send_replace(AppLocation::Here);
+        let (mut idle, mut busy) = (connect(&address).await, connect(&address).await);
+        assert!(!exchange(&mut idle).await.contains("close") && !exchange(&mut busy).await.contains("close"));
+        location.send_replace(AppLocation::Nowhere);
+        assert!(exchange(&mut busy).await.contains("connection: close"));
+        assert_eq!((read_head(&mut busy).await, read_head(&mut idle).await), (None, None));
+    }
+}
+
+#[tokio::test]
+async fn a_connection_to_a_lost_machine_ends_when_the_app_moves() {
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let app = silent.local_addr().unwrap().to_string();
+    let (active, _) = forwarder(app.clone(), ClientAddress::None, AppLocation::Here).await;
+    let (standby, location) = forwarder(app, ClientAddress::None, AppLocation::There(active)).await;
+    let mut client = connect(&standby).await;
+    client.write_all(b"GET ").await.unwrap();
+    let (mut served, _) = silent.accept().await.unwrap();
+    served.read_u8().await.unwrap();
+    location.send_replace(AppLocation::Here);
+    timeout(Duration::from_secs(120), client.read_u8()).await.unwrap().unwrap_err();
+}
+
+/// Regression: such connections delayed the exit of a stopped command until `--stop-timeout`.
+#[tokio::test]
+async fn a_waiting_connection_ends_when_its_standby_leaves() {
+    let (listen, target) = ("127.0.0.1:0".parse().unwrap(), (echo("").await, ClientAddress::None));
+    let location = watch::Sender::new(AppLocation::There("127.0.0.1:1".into()));
+    let forwarder =
+        Forwarder::bind(listen, target, location.subscribe(), watch::channel(None).1, None).await.unwrap();
+    let mut standby = TcpStream::connect(forwarder.address().unwrap()).await.unwrap();
+    let (accepted, _) = forwarder.listener.accept().await.unwrap();
+    standby.write_all(PREAMBLE_2).await.unwrap();
+    drop(standby);
+    // The connection would time out only after the move.
+    forwarder.drain().set_moving(true);
+    timeout(Duration::from_secs(120), forwarder.target.forward(accepted)).await.unwrap().unwrap();
+}

@@ -1,0 +1,391 @@
+//! An exhaustive check of [`AppMachine`] and [`AppMove`] on three nodes, with stateright. The leader's table, the
+//! processes and the hooks are models. A claim can expire without its holder's knowledge, and a command's view of the
+//! leader can be arbitrarily old.
+//!
+//! Safety is checked for all orders of events. That the app comes to rest depends on time, so those scenarios let
+//! timers, which take seconds, expire only when no message or task is pending.
+
+use super::{AppEffect, AppEvent, AppExit, AppMachine, AppPhase, RestartPolicy};
+use crate::apps::record::{AppMove, MoveEnd, MoveStage};
+use crate::apps::{Ending, RunReport, Whereabouts};
+use stateright::{Checker, HasDiscoveries, Model, Property};
+use std::time::Duration;
+
+const NODES: usize = 3;
+/// How often the app may change nodes in a timed scenario.
+const MAX_MOVES: u8 = 14;
+
+/// What is wrong with the app on a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Defect {
+    None,
+    Hook,
+    Files,
+    Crashes,
+    Freezes,
+    NeverHealthy,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Claim {
+    None,
+    Requested,
+    Held,
+    /// The leader has freed it, and the command doesn't know yet.
+    Expired,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Host {
+    machine: AppMachine,
+    claim: Claim,
+    task: Option<AppEffect>,
+    is_running: bool,
+    has_marker: bool,
+    /// Whether `--on-active` has begun, and `--on-standby` hasn't ended since.
+    has_address: bool,
+    has_round: bool,
+    /// Up to a crash loop.
+    failures: u8,
+    has_failed_since_move: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct World {
+    hosts: [Host; NODES],
+    last_move: Option<AppMove>,
+    last_holder: usize,
+    moves: u8,
+    faults: u8,
+    violation: Option<&'static str>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Action {
+    Grant,
+    NoticeExpiry,
+    FinishTask,
+    ExitOnSignal,
+    Observe,
+    AdvanceMove,
+    // Timers.
+    FinishDelay,
+    ObserveVacancy,
+    ShowDefect,
+    TimeOutMove,
+    // Faults.
+    Kill,
+    Stop,
+    Interrupt,
+    Crash,
+    Expire,
+    EndRound,
+    MoveHere,
+}
+
+use Action::*;
+const PROMPT: [Action; 6] = [Grant, NoticeExpiry, FinishTask, ExitOnSignal, Observe, AdvanceMove];
+const TIMERS: [Action; 4] = [FinishDelay, ObserveVacancy, ShowDefect, TimeOutMove];
+const FAULTS: [Action; 7] = [Kill, Stop, Interrupt, Crash, Expire, EndRound, MoveHere];
+
+#[derive(Clone, Copy, Debug)]
+struct Scenario {
+    policy: RestartPolicy,
+    defects: [Defect; NODES],
+    max_faults: u8,
+    is_timed: bool,
+    /// Whether a restarted command heeds the marker.
+    has_markers: bool,
+}
+
+impl World {
+    fn holder(&self) -> Option<usize> {
+        self.hosts.iter().position(|host| host.claim == Claim::Held)
+    }
+
+    fn target(&self) -> Option<usize> {
+        Some(self.last_move.as_ref()?.target()?.node as usize)
+    }
+
+    fn require(&mut self, holds: bool, invariant: &'static str) {
+        self.violation = self.violation.or((!holds).then_some(invariant));
+    }
+
+    fn step(&mut self, n: usize, event: AppEvent) {
+        let effects = self.hosts[n].machine.step(event);
+        self.perform(n, effects);
+    }
+
+    fn perform(&mut self, n: usize, effects: Vec<AppEffect>) {
+        for effect in effects {
+            let mut host = self.hosts[n];
+            let has_claim = matches!(host.claim, Claim::Held | Claim::Expired);
+            let is_protected = matches!(
+                host.task,
+                Some(AppEffect::Activate | AppEffect::Deactivate | AppEffect::Flush { .. })
+            );
+            self.require(!is_protected, "hooks and flushes aren't interrupted");
+            match effect {
+                AppEffect::RequestClaim => {
+                    self.require(host.claim == Claim::None, "each start has a claim of its own");
+                    host.claim = Claim::Requested;
+                }
+                AppEffect::ReleaseClaim => {
+                    self.require(!host.is_running && !host.has_address, "the claim is released last");
+                    host.claim = Claim::None;
+                }
+                AppEffect::Activate => {
+                    self.require(has_claim && !host.has_address, "hooks alternate");
+                    (host.has_marker, host.has_address) = (true, true);
+                }
+                AppEffect::Deactivate => {
+                    self.require(host.has_address && !host.is_running, "hooks alternate")
+                }
+                AppEffect::Spawn => {
+                    self.require(
+                        has_claim && host.has_address && !host.is_running,
+                        "a start needs the claim",
+                    );
+                    host.is_running = true;
+                }
+                AppEffect::RecordExit { failed: true } => {
+                    host.failures = 2.min(host.failures + 1);
+                    host.has_failed_since_move = self.target().is_some();
+                }
+                AppEffect::StartRound => host.has_round = true,
+                _ => {}
+            }
+            host.task = match effect {
+                AppEffect::RequestClaim
+                | AppEffect::ReleaseClaim
+                | AppEffect::RecordExit { .. }
+                | AppEffect::StartRound => host.task,
+                task => Some(task),
+            };
+            self.hosts[n] = host;
+        }
+    }
+
+    fn observe(&mut self, n: usize, is_vacant: bool) {
+        let relative = |node: Option<usize>| Whereabouts::of(node.map(|id| id as u64), n as u64);
+        let has_standby = (0..NODES).any(|other| other != n && self.hosts[other].claim == Claim::Requested);
+        let (holder, target) = (relative(self.holder()), relative(self.target()));
+        self.step(n, AppEvent::Observed { holder, is_vacant, target, has_standby });
+    }
+
+    fn exit(&mut self, n: usize, is_success: bool) {
+        (self.hosts[n].is_running, self.hosts[n].task) = (false, None);
+        self.step(
+            n,
+            AppEvent::Exited(AppExit::Ended { is_success, is_looping: self.hosts[n].failures == 2 }),
+        );
+    }
+
+    fn advance_move(&mut self, n: usize, elapsed: Duration) -> Option<()> {
+        let host = self.hosts[self.target().filter(|target| *target == n)?];
+        let (phase, failures) = (Some(host.machine.phase()), host.has_failed_since_move.into());
+        let run = RunReport { phase, failures, ..RunReport::default() };
+        let next = self.last_move.as_ref()?.advance(Some(&run), elapsed)?;
+        if next.stage == MoveStage::Done && next.error.is_none() {
+            self.require(host.is_running, "a successful move has started the app");
+        }
+        self.last_move = Some(AppMove { error: next.error.as_ref().map(|_| String::new()), ..next });
+        self.last_move.take_if(|last| last.stage == MoveStage::Done);
+        if self.last_move.is_none() {
+            self.hosts.iter_mut().for_each(|host| host.has_failed_since_move = false);
+        }
+        Some(())
+    }
+}
+
+impl Scenario {
+    /// Starts a command in place of the one that has ended.
+    fn restart(&self, world: &mut World, n: usize) {
+        let Host { has_marker, has_address, .. } = world.hosts[n];
+        let (machine, effects) = AppMachine::start(self.policy, has_marker && self.has_markers);
+        world.hosts[n] = Host { has_marker, has_address, ..Scenario::host(machine) };
+        world.perform(n, effects);
+    }
+
+    fn host(machine: AppMachine) -> Host {
+        Host {
+            machine,
+            claim: Claim::None,
+            task: None,
+            is_running: false,
+            has_marker: false,
+            has_address: false,
+            has_round: false,
+            failures: 0,
+            has_failed_since_move: false,
+        }
+    }
+
+    /// The state after an action, if that is possible and changes anything.
+    fn apply(&self, before: &World, n: usize, action: Action) -> Option<World> {
+        let (mut world, host, defect) = (before.clone(), before.hosts[n], self.defects[n]);
+        let phase = host.machine.phase();
+        let is_delay = matches!(
+            host.task,
+            Some(AppEffect::AwaitRestart | AppEffect::AwaitOffer | AppEffect::AwaitHandover)
+        );
+        match action {
+            Grant if host.claim == Claim::Requested && world.holder().is_none() => {
+                world.target().is_none_or(|target| target == n).then_some(())?;
+                world.hosts[n].claim = Claim::Held;
+                if self.is_timed {
+                    world.moves += u8::from(std::mem::replace(&mut world.last_holder, n) != n);
+                }
+                world.step(n, AppEvent::Granted);
+            }
+            NoticeExpiry if host.claim == Claim::Expired => world.step(n, AppEvent::Evicted),
+            ExitOnSignal if host.task == Some(AppEffect::Terminate) => world.exit(n, true),
+            FinishTask | FinishDelay if is_delay == (action == FinishDelay) => {
+                let is_ok = match world.hosts[n].task.take()? {
+                    AppEffect::Terminate => return None,
+                    AppEffect::Spawn if matches!(defect, Defect::NeverHealthy | Defect::Crashes) => {
+                        return None;
+                    }
+                    AppEffect::Activate => defect != Defect::Hook,
+                    AppEffect::Prepare => defect != Defect::Files,
+                    AppEffect::Deactivate => {
+                        (world.hosts[n].has_marker, world.hosts[n].has_address) = (false, false);
+                        true
+                    }
+                    _ => true,
+                };
+                world.step(n, AppEvent::Finished { is_ok });
+            }
+            Observe => world.observe(n, false),
+            ObserveVacancy if world.holder().is_none() => world.observe(n, true),
+            AdvanceMove => world.advance_move(n, Duration::ZERO)?,
+            TimeOutMove => world.advance_move(n, Duration::MAX)?,
+            ShowDefect if defect == Defect::Freezes && phase == AppPhase::Healthy => {
+                world.step(n, AppEvent::Unresponsive);
+            }
+            ShowDefect if defect == Defect::Crashes && host.is_running => world.exit(n, false),
+            Kill => self.restart(&mut world, n),
+            Stop => world.step(n, AppEvent::Stop(Ending::Stopped)),
+            Interrupt => world.step(n, AppEvent::Stop(Ending::Retired)),
+            Crash if host.is_running => world.exit(n, false),
+            Expire if host.claim == Claim::Held => world.hosts[n].claim = Claim::Expired,
+            EndRound if host.has_round => {
+                world.hosts[n].has_round = false;
+                world.step(n, AppEvent::RoundOver);
+            }
+            MoveHere if phase.stands_by() && world.last_move.is_none() => {
+                let [from, to] = [world.holder()?, n].map(|node| MoveEnd { node: node as u64, failures: 0 });
+                world.last_move =
+                    Some(AppMove { id: 0, from, to, timeout_ms: 1, stage: MoveStage::Out, error: None });
+            }
+            _ => return None,
+        }
+        let host = world.hosts[n];
+        if host.machine.phase() == AppPhase::Ended {
+            world.require(
+                !host.is_running && !host.has_address && host.claim == Claim::None,
+                "a command cleans up",
+            );
+            let is_asked = matches!(host.machine.ending(), Some(Ending::Stopped | Ending::Retired));
+            world.require(is_asked && world.faults > 0, "a failing app doesn't end its command");
+            self.restart(&mut world, n);
+        }
+        let is_unfenced = |host: &&Host| (host.is_running || host.has_address) && host.claim == Claim::Held;
+        world.require(world.hosts.iter().filter(is_unfenced).count() <= 1, "one active instance");
+        let has_claim = |host: &Host| matches!(host.claim, Claim::Held | Claim::Expired);
+        world.require(
+            world.hosts.iter().all(|host| !host.is_running || has_claim(host)),
+            "one active instance",
+        );
+        world.require(world.moves <= MAX_MOVES, "moves are bounded");
+        (world != *before).then_some(world)
+    }
+
+    fn enabled(&self, world: &World, actions: &[Action]) -> Vec<(usize, Action)> {
+        let all = actions.iter().flat_map(|action| (0..NODES).map(|n| (n, *action)));
+        all.filter(|(n, action)| self.apply(world, *n, *action).is_some()).collect()
+    }
+
+    fn is_at_rest(&self, world: &World) -> bool {
+        self.enabled(world, &PROMPT).is_empty() && self.enabled(world, &TIMERS).is_empty()
+    }
+
+    /// The violated invariant, if any.
+    fn check(self) -> Option<&'static str> {
+        let checker = self.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
+        println!("{self:?}: {} states", checker.unique_state_count());
+        let path = checker.discoveries().into_values().next()?;
+        let violation = path.last_state().violation.unwrap_or("at rest, the app runs once");
+        println!("{violation}: {:?}", path.into_actions());
+        Some(violation)
+    }
+}
+
+impl Model for Scenario {
+    type State = World;
+    type Action = (usize, Action);
+
+    fn init_states(&self) -> Vec<World> {
+        let hosts = [Scenario::host(AppMachine::start(self.policy, false).0); NODES];
+        let mut world =
+            World { hosts, last_move: None, last_holder: 0, moves: 0, faults: 0, violation: None };
+        (0..NODES).for_each(|n| self.restart(&mut world, n));
+        vec![world]
+    }
+
+    fn actions(&self, world: &World, actions: &mut Vec<Self::Action>) {
+        actions.extend(self.enabled(world, &PROMPT));
+        if !self.is_timed || actions.is_empty() {
+            actions.extend(self.enabled(world, &TIMERS));
+        }
+        if world.faults < self.max_faults {
+            actions.extend(FAULTS.iter().flat_map(|fault| (0..NODES).map(|n| (n, *fault))));
+        }
+    }
+
+    fn next_state(&self, world: &World, (n, action): Self::Action) -> Option<World> {
+        let faults = world.faults + u8::from(FAULTS.contains(&action));
+        self.apply(&World { faults, ..world.clone() }, n, action)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        vec![Property::always("the invariants hold", |scenario: &Scenario, world: &World| {
+            let count = |is: fn(&Host) -> bool| world.hosts.iter().filter(|host| is(host)).count();
+            let runs_once = count(|host| host.is_running) == 1 && count(|host| host.has_address) == 1;
+            world.violation.is_none()
+                && (runs_once && world.last_move.is_none() || !scenario.is_at_rest(world))
+        })]
+    }
+}
+
+fn scenario(defects: [Defect; NODES], restarts: bool, max_faults: u8, is_timed: bool) -> Scenario {
+    let policy = RestartPolicy { single: true, restarts, has_health: true };
+    let is_long = std::env::var_os("QUIRE_LONG").is_some_and(|value| !value.is_empty() && value != "0");
+    Scenario { policy, defects, max_faults: max_faults + u8::from(is_long), is_timed, has_markers: true }
+}
+
+#[test]
+fn one_instance_is_active_and_hooks_are_paired_in_any_order_of_events() {
+    use Defect::{Files, Freezes, Hook, NeverHealthy};
+    assert_eq!(scenario([Defect::None; NODES], true, 2, false).check(), None);
+    assert_eq!(scenario([Defect::None, Hook, NeverHealthy], false, 1, false).check(), None);
+    assert_eq!(scenario([Defect::None, Files, Freezes], false, 1, false).check(), None);
+}
+
+#[test]
+fn an_app_that_is_broken_everywhere_comes_to_rest() {
+    for defect in [Defect::Hook, Defect::Crashes, Defect::Freezes, Defect::NeverHealthy] {
+        for restarts in [false, true] {
+            assert_eq!(scenario([defect; NODES], restarts, u8::from(!restarts), true).check(), None);
+        }
+    }
+}
+
+#[test]
+fn removed_safeguards_have_counterexamples() {
+    let without_markers = Scenario { has_markers: false, ..scenario([Defect::None; NODES], true, 1, false) };
+    assert_eq!(without_markers.check(), Some("hooks alternate"));
+    let mut without_rounds = scenario([Defect::Crashes; NODES], false, 0, true);
+    without_rounds.policy.has_health = false;
+    assert_eq!(without_rounds.check(), Some("moves are bounded"));
+}

@@ -1,0 +1,186 @@
+//! What should run: the cluster setting `app/NAME`, whose value is an [`AppRecord`] in JSON. Only the leader writes it.
+//! Version 0.3.0 stores such a setting, and warns that it doesn't know it.
+//!
+//! A record changes when a command first appears on a node, changes or retires, and during a move. Starts and failures
+//! are only in the nodes' reports, so a crash loop doesn't write to the log.
+
+use super::RunReport;
+use crate::app::AppPhase;
+use crate::settings::ClusterSettings;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// The key of a record is this prefix and the app's name.
+pub const KEY_PREFIX: &str = "app/";
+/// The least time that an app gets to return after a failed move.
+const MIN_RETURN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Records by the app's name.
+pub type AppRecords = BTreeMap<String, AppRecord>;
+
+/// An app that should run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AppRecord {
+    /// The nodes on which a command is expected.
+    pub nodes: BTreeMap<u64, AppDeclaration>,
+    /// The current move, or else the last one.
+    pub last_move: Option<AppMove>,
+}
+
+/// The commands that one node has under an app's name. There may be several, as names derive from databases.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AppDeclaration {
+    /// Whether one of them has `--single`.
+    pub single: bool,
+    /// Whether one of them hasn't.
+    pub multiple: bool,
+    /// See [`RunReport::data`].
+    pub data: BTreeSet<String>,
+    /// See [`RunReport::command`].
+    pub commands: BTreeSet<String>,
+}
+
+/// A move of an app. Until it is done, only [`AppMove::target`] gets the claim.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct AppMove {
+    /// A random number that identifies the request.
+    pub id: u64,
+    /// Where the app ran.
+    pub from: MoveEnd,
+    /// Where it should run.
+    pub to: MoveEnd,
+    /// How long the app may take to become healthy.
+    pub timeout_ms: u64,
+    /// How far the move is.
+    pub stage: MoveStage,
+    /// Why it has failed.
+    pub error: Option<String>,
+}
+
+/// A node of a move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct MoveEnd {
+    /// The node's id.
+    pub node: u64,
+    /// Its command's [`RunReport::failures`] when the move began.
+    pub failures: u64,
+}
+
+/// The stages of a move, in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MoveStage {
+    /// The app goes to the new node.
+    Out,
+    /// It has failed there, and returns.
+    Back,
+    /// The move has ended. Also stands for stages that this version doesn't know.
+    #[serde(other)]
+    Done,
+}
+
+impl AppRecord {
+    /// The record of one app. One that this version can't read counts as missing.
+    pub fn find(settings: &ClusterSettings, app: &str) -> Option<AppRecord> {
+        serde_json::from_str(settings.values.get(&format!("{KEY_PREFIX}{app}"))?.as_ref()?).ok()
+    }
+
+    /// All records.
+    pub fn all(settings: &ClusterSettings) -> AppRecords {
+        let names = settings.values.keys().filter_map(|key| key.strip_prefix(KEY_PREFIX));
+        names.filter_map(|app| Some((app.to_owned(), AppRecord::find(settings, app)?))).collect()
+    }
+
+    /// The only node that may get the claim, during a move.
+    pub fn target(&self) -> Option<u64> {
+        Some(self.last_move.as_ref()?.target()?.node)
+    }
+
+    /// Whether a `--single` command of another name is probably this app's, with changed flags. Apps that share a
+    /// database have different programs, and the older of their command lines find their databases linked.
+    pub fn resembles(&self, run: &RunReport, is_linked: bool) -> bool {
+        self.nodes.values().filter(|declared| declared.single).any(|declared| {
+            let shares_data = !declared.data.is_disjoint(&run.data);
+            let has_command = declared.commands.contains(&run.command);
+            shares_data && !is_linked || has_command && (shares_data || declared.data.is_empty())
+        })
+    }
+}
+
+impl AppDeclaration {
+    /// Adds a command.
+    pub fn with(mut self, run: &RunReport) -> AppDeclaration {
+        self.single |= run.single;
+        self.multiple |= !run.single;
+        self.data.extend(run.data.iter().cloned());
+        self.commands.insert(run.command.clone());
+        self
+    }
+
+    /// Whether there is a command with, or without, `--single`.
+    pub fn has(&self, single: bool) -> bool {
+        if single { self.single } else { self.multiple }
+    }
+}
+
+impl AppMove {
+    /// Where the app goes in the current stage.
+    pub fn target(&self) -> Option<MoveEnd> {
+        match self.stage {
+            MoveStage::Out => Some(self.to),
+            MoveStage::Back => Some(self.from),
+            MoveStage::Done => None,
+        }
+    }
+
+    /// The next stage, if the current one is over after this time. `run` is the target's command, or `None` if that is
+    /// gone.
+    pub fn advance(&self, run: Option<&RunReport>, elapsed: Duration) -> Option<AppMove> {
+        let (target, is_out) = (self.target()?, self.stage == MoveStage::Out);
+        let timeout = Duration::from_millis(self.timeout_ms);
+        let timeout = if is_out { timeout } else { timeout.max(MIN_RETURN_TIMEOUT) };
+        let error = match run {
+            None => Some("its `quire run` has stopped or doesn't respond".to_owned()),
+            Some(run) if run.failures != target.failures => {
+                let exit = run.exits.iter().find(|exit| exit.failed);
+                Some(exit.map_or("its `quire run` was restarted".into(), |exit| exit.reason.clone()))
+            }
+            Some(run) if run.phase == Some(AppPhase::Healthy) => None,
+            Some(_) if elapsed >= timeout => Some(format!("it wasn't healthy within {timeout:?}")),
+            Some(_) => return None,
+        };
+        Some(match error {
+            Some(_) if is_out => AppMove { stage: MoveStage::Back, error, ..self.clone() },
+            _ => AppMove { stage: MoveStage::Done, ..self.clone() },
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run(command: &str, data: &[&str]) -> RunReport {
+        let data = data.iter().map(ToString::to_string).collect();
+        RunReport { single: true, command: command.into(), data, ..RunReport::default() }
+    }
+
+    fn record(run: &RunReport) -> AppRecord {
+        AppRecord { nodes: [(1, AppDeclaration::default().with(run))].into(), last_move: None }
+    }
+
+    #[test]
+    fn changed_flags_are_told_from_a_second_app() {
+        let shop = record(&run("shop", &["a", "b"]));
+        assert!(shop.resembles(&run("shop 2", &["new", "a", "b"]), false), "an added database");
+        assert!(shop.resembles(&run("shop", &["b"]), true), "a removed one");
+        assert!(!shop.resembles(&run("worker", &["b"]), true), "an app that has shared one before");
+        assert!(!shop.resembles(&run("shop", &["tenant"]), false), "the same program on other data");
+        assert!(record(&run("shop", &[])).resembles(&run("shop", &["a"]), false), "the first database");
+        let everywhere = record(&RunReport { single: false, ..run("shop", &["a"]) });
+        assert!(!everywhere.resembles(&run("shop", &["new", "a"]), false));
+    }
+}

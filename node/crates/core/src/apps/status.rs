@@ -1,0 +1,396 @@
+//! The status of the cluster's apps: what their records expect, against what the nodes report.
+
+use super::record::{AppRecord, AppRecords};
+use super::{
+    CRASH_LOOP_FAILURES, Ending, ExitRecord, FilesReport, MAX_EXITS, NodeApps, RunReport, Unreplicated,
+    elapsed,
+};
+use crate::app::AppPhase;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A crash loop is over once the app has run this long.
+const STABLE_UPTIME: Duration = Duration::from_secs(60);
+
+/// An app in the cluster. An app without `--single` is listed once per `quire run`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AppStatus {
+    /// The app's name.
+    pub name: String,
+    /// Whether it runs on one node at a time.
+    pub single: bool,
+    /// Whether it is meant to keep running, unlike a one-off command.
+    pub service: bool,
+    /// The app's health.
+    pub state: AppState,
+    /// The node that runs the app.
+    pub node: Option<String>,
+    /// When the app was started, by its node's clock; `None` if it isn't running or the time is unknown.
+    pub since: Option<u64>,
+    /// The other nodes on which a `quire run` stands by for the app.
+    pub standby: Vec<String>,
+    /// Those of them that could take over now.
+    pub ready: Vec<String>,
+    /// The nodes on which its command is expected, but was stopped.
+    pub stopped: Vec<String>,
+    /// The nodes whose version differs from that of the app's command.
+    pub outdated: Vec<String>,
+    /// The node that it is moving to.
+    pub moving_to: Option<String>,
+    /// Failed commands, hooks and health checks.
+    pub faults: Vec<OnNode<AppFault>>,
+    /// How often it has failed in the last five minutes, up to five times per command.
+    pub recent_failures: usize,
+    /// The app's recent exits, newest first.
+    pub exits: Vec<OnNode<ExitRecord>>,
+    /// The paths that the app has changed on one machine only, by node.
+    pub unreplicated: Vec<OnNode<Unreplicated>>,
+    /// The state of the app's replicated files, by node. Empty without `--files`.
+    pub files: Vec<OnNode<FilesReport>>,
+}
+
+/// The health of an app.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum AppState {
+    /// The app runs on some node.
+    Running,
+    /// It hasn't passed its health check yet.
+    Starting,
+    /// It is between two nodes.
+    Moving,
+    /// It fails its health check.
+    Unhealthy,
+    /// A one-off command has failed repeatedly in the last minutes.
+    Failing,
+    /// The app has failed repeatedly in the last minutes, and hasn't recovered.
+    CrashLooping,
+    /// The app isn't running. Also stands for states that this version doesn't know.
+    #[default]
+    #[serde(other)]
+    Down,
+}
+
+impl AppState {
+    /// The state's name, as in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            AppState::Running => "running",
+            AppState::Starting => "starting",
+            AppState::Moving => "moving",
+            AppState::Unhealthy => "unhealthy",
+            AppState::Failing => "failing",
+            AppState::CrashLooping => "crash-looping",
+            AppState::Down => "down",
+        }
+    }
+}
+
+/// Something that has failed on one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AppFault {
+    /// As shown to the user.
+    pub problem: String,
+}
+
+/// An item with the node that reported it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OnNode<T> {
+    /// The node's id.
+    pub node: String,
+    /// The item. In JSON, its keys are beside `node`.
+    #[serde(flatten)]
+    pub item: T,
+}
+
+/// A command, connected or departed, with its node.
+#[derive(Clone, Copy)]
+struct Run<'a> {
+    id: u64,
+    node: &'a NodeApps,
+    report: &'a RunReport,
+}
+
+impl Run<'_> {
+    fn on_node<T>(&self, item: T) -> OnNode<T> {
+        OnNode { node: self.id.to_string(), item }
+    }
+
+    fn recent_failures(&self) -> usize {
+        self.report.recent_failures(self.node.time)
+    }
+
+    /// A command of 0.3.0 or earlier may be a service.
+    fn is_one_off(&self) -> bool {
+        !self.report.is_service && self.report.version.is_some()
+    }
+
+    fn has_departed(&self) -> bool {
+        self.report.ending.is_some()
+    }
+
+    fn problems(&self) -> impl Iterator<Item = String> {
+        let RunReport { ending, exits, is_silent, hook_error, health_error, .. } = self.report;
+        let reason = exits.first().map_or(String::new(), |exit| format!(" ({})", exit.reason));
+        let problems = match ending {
+            _ if self.is_one_off() => Vec::new(),
+            Some(Ending::Failed) => vec![Some(format!("its `quire run` has failed{reason}"))],
+            Some(_) => Vec::new(),
+            None if *is_silent => vec![Some("its `quire run` doesn't respond".into())],
+            None => vec![hook_error.clone(), health_error.clone()],
+        };
+        problems.into_iter().flatten()
+    }
+}
+
+/// Derives the status of each app. The result is sorted by name.
+pub fn statuses(nodes: &BTreeMap<u64, NodeApps>, records: &AppRecords) -> Vec<AppStatus> {
+    let runs = nodes.iter().flat_map(|(&id, node)| {
+        node.runs.iter().chain(&node.departed).map(move |report| Run { id, node, report })
+    });
+    let is_expected =
+        |run: &Run<'_>| records.get(&run.report.app).is_some_and(|it| it.nodes.contains_key(&run.id));
+    let (one_offs, services): (Vec<_>, Vec<_>) = runs.partition(Run::is_one_off);
+    let claimed = || nodes.values().flat_map(|node| &node.claims).map(|claim| &claim.app);
+    let names: BTreeSet<&String> =
+        services.iter().map(|run| &run.report.app).chain(claimed()).chain(records.keys()).collect();
+    let mut all = Vec::new();
+    for (name, single) in names.into_iter().flat_map(|name| [(name, true), (name, false)]) {
+        let is_part = |run: &&Run<'_>| {
+            run.report.app == *name
+                && run.report.single == single
+                && (!run.has_departed() || is_expected(run))
+        };
+        let runs: Vec<Run<'_>> = services.iter().filter(is_part).copied().collect();
+        let declared = records.get(name).into_iter().flat_map(|record| &record.nodes);
+        let expected: Vec<u64> = declared.filter(|(_, it)| it.has(single)).map(|(id, _)| *id).collect();
+        let mut rows = match single {
+            false => instances(name, &runs, !expected.is_empty()),
+            true if runs.is_empty() && expected.is_empty() && claimed().all(|app| app != name) => continue,
+            true => vec![single_status(name, &runs, nodes, records.get(name).and_then(AppRecord::target))],
+        };
+        // A node that doesn't respond is reported as such.
+        let is_stopped = |id: &&u64| {
+            let is_accounted_for =
+                |run: &Run<'_>| run.id == **id && matches!(run.report.ending, None | Some(Ending::Failed));
+            let has_claim = |node: &NodeApps| single && node.claims.iter().any(|claim| claim.app == *name);
+            nodes.get(*id).is_some_and(|node| !has_claim(node)) && !runs.iter().any(is_accounted_for)
+        };
+        if let Some(first) = rows.first_mut() {
+            first.stopped = expected.iter().filter(is_stopped).map(u64::to_string).collect();
+        }
+        all.extend(rows);
+    }
+    for run in one_offs {
+        let status = status(&run.report.app, &[run], None);
+        match status.state {
+            AppState::CrashLooping => all.push(AppStatus { state: AppState::Failing, ..status }),
+            // It is about to start its app, or to exit after it.
+            AppState::Down => {}
+            _ => all.push(status),
+        }
+    }
+    all.sort_by(|one, other| one.name.cmp(&other.name));
+    all
+}
+
+/// The status of an app with `--single`.
+fn single_status(
+    name: &str,
+    runs: &[Run<'_>],
+    nodes: &BTreeMap<u64, NodeApps>,
+    target: Option<u64>,
+) -> AppStatus {
+    let claims = nodes.iter().flat_map(|(id, node)| node.claims.iter().map(move |claim| (*id, claim)));
+    let claims: Vec<_> = claims.filter(|(_, claim)| claim.app == name).collect();
+    let connected = || runs.iter().filter(|run| !run.has_departed());
+    // Prefer a `RunReport` to a claim: `quire run` also holds the claim while the app is down between restarts.
+    let held_claims = claims.iter().filter(|(id, _)| connected().all(|run| run.id != *id));
+    let held_claims = held_claims.filter_map(|(id, claim)| Some((*id, Some(claim.since?))));
+    let unreported_holders =
+        claims.iter().filter_map(|(_, claim)| claim.holder).filter(|id| !nodes.contains_key(id));
+    let mut status = status(name, runs, held_claims.chain(unreported_holders.map(|id| (id, None))).next());
+    let ids: BTreeSet<u64> = connected().map(|run| run.id).chain(claims.iter().map(|(id, _)| *id)).collect();
+    for id in ids.into_iter().filter(|id| status.node != Some(id.to_string())) {
+        status.standby.push(id.to_string());
+        let mut own = connected().filter(|run| run.id == id).peekable();
+        if own.peek().is_none() || own.any(|run| run.report.is_ready_standby()) {
+            status.ready.push(id.to_string());
+        }
+    }
+    if target.is_some() && matches!(status.state, AppState::Down | AppState::Starting) {
+        status.state = AppState::Moving;
+    }
+    AppStatus { single: true, service: true, moving_to: target.map(|id| id.to_string()), ..status }
+}
+
+/// The statuses of an app without `--single`. The first one also has the commands that have departed.
+fn instances(name: &str, runs: &[Run<'_>], is_expected: bool) -> Vec<AppStatus> {
+    // Skip a `quire run` that is about to start its app: that is not an outage.
+    let has_started = |run: &&Run<'_>| run.report.since.is_some() || !run.report.exits.is_empty();
+    let mut connected = runs.iter().filter(|run| !run.has_departed()).filter(has_started).copied();
+    let first = connected.next();
+    let with_departed: Vec<_> =
+        first.into_iter().chain(runs.iter().copied().filter(Run::has_departed)).collect();
+    let first = (first.is_some() || is_expected).then(|| status(name, &with_departed, None));
+    let all = first.into_iter().chain(connected.map(|run| status(name, &[run], None)));
+    all.map(|status| AppStatus { service: is_expected, ..status }).collect()
+}
+
+/// The status of one app. `holder` gives the app's node and start time if none of `runs` is running it.
+fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> AppStatus {
+    let connected = || runs.iter().filter(|run| !run.has_departed());
+    // A silent command loses its claim.
+    let running =
+        connected().filter(|run| run.report.since.is_some() && !(run.report.single && run.report.is_silent));
+    let active = running.max_by_key(|run| run.report.since);
+    let location = active.map(|run| (run.id, run.report.since)).or(holder);
+    let failures: usize = runs.iter().map(Run::recent_failures).sum();
+    // An app that has moved to a machine where it hasn't failed has recovered.
+    let has_recovered = active.map_or(holder.is_some(), |run| {
+        let is_stable = |since| elapsed(since, run.node.time) >= STABLE_UPTIME;
+        run.recent_failures() == 0 || run.report.since.is_some_and(is_stable)
+    });
+    let state = match active.map(|run| run.report) {
+        _ if failures >= CRASH_LOOP_FAILURES && !has_recovered => AppState::CrashLooping,
+        Some(run) if run.health_error.is_some() => AppState::Unhealthy,
+        Some(run) if run.has_health && run.phase == Some(AppPhase::Starting) => AppState::Starting,
+        _ if location.is_some() => AppState::Running,
+        _ => AppState::Down,
+    };
+    let mut exits: Vec<_> =
+        runs.iter().flat_map(|run| run.report.exits.iter().map(|exit| run.on_node(exit.clone()))).collect();
+    exits.sort_by_key(|exit| std::cmp::Reverse(exit.item.time));
+    exits.truncate(MAX_EXITS);
+    let faults = runs.iter().flat_map(|run| run.problems().map(|problem| run.on_node(AppFault { problem })));
+    let outdated =
+        connected().filter(|run| run.node.version.is_some() && run.node.version != run.report.version);
+    let unreplicated = connected().filter(|run| run.report.unreplicated != Unreplicated::default());
+    let lacks_flag =
+        || FilesReport { problem: Some("its command has no --files".into()), ..FilesReport::default() };
+    let has_files = connected().any(|run| run.report.files.is_some());
+    let files = connected().filter(|_| has_files);
+    AppStatus {
+        name: name.to_owned(),
+        state,
+        node: location.map(|(id, _)| id.to_string()),
+        since: location.and_then(|(_, since)| since),
+        outdated: outdated.map(|run| run.id.to_string()).collect(),
+        faults: faults.collect(),
+        recent_failures: failures,
+        exits,
+        unreplicated: unreplicated.map(|run| run.on_node(run.report.unreplicated.clone())).collect(),
+        files: files.map(|run| run.on_node(run.report.files.clone().unwrap_or_else(lacks_flag))).collect(),
+        ..AppStatus::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::ClaimReport;
+    use super::super::record::AppDeclaration;
+    use super::*;
+
+    const NOW: u64 = 1_000_000;
+
+    /// A node with one `quire run`. Times are seconds ago.
+    fn node(started: Option<u64>, failures: &[u64]) -> NodeApps {
+        let exit = |ago: &u64| ExitRecord { time: NOW - ago * 1000, failed: true, ..ExitRecord::default() };
+        let run = RunReport {
+            app: "shop".into(),
+            single: true,
+            since: started.map(|ago| NOW - ago * 1000),
+            exits: failures.iter().map(exit).collect(),
+            ..RunReport::default()
+        };
+        NodeApps { time: NOW, runs: vec![run], ..NodeApps::default() }
+    }
+
+    fn app<const N: usize>(nodes: [NodeApps; N]) -> AppStatus {
+        let [app] = statuses(&(1..).zip(nodes).collect(), &AppRecords::new()).try_into().unwrap();
+        app
+    }
+
+    #[test]
+    fn an_app_is_crash_looping_until_it_has_moved_or_stays_up() {
+        assert_eq!(app([node(None, &[])]).state, AppState::Down);
+        assert_eq!(app([node(Some(1), &[2, 3])]).state, AppState::Running);
+        assert_eq!(app([node(Some(1), &[2, 3, 4])]).state, AppState::CrashLooping);
+        assert_eq!(app([node(None, &[2, 3, 4])]).state, AppState::CrashLooping);
+        assert_eq!(app([node(Some(60), &[62, 63, 64])]).state, AppState::Running);
+        assert_eq!(app([node(Some(1), &[2, 3, 300])]).state, AppState::Running);
+        assert_eq!(app([node(Some(1), &[4]), node(None, &[2, 6])]).state, AppState::CrashLooping);
+        let moved = app([node(None, &[2, 3, 4]), node(Some(1), &[])]);
+        assert_eq!((moved.state, moved.node.as_deref()), (AppState::Running, Some("2")));
+        assert_eq!((moved.standby, moved.exits.len()), (vec!["1".to_owned()], 3));
+    }
+
+    #[test]
+    fn claims_locate_an_app_whose_command_or_node_is_older() {
+        let claims = |holder, since| vec![ClaimReport { app: "shop".into(), holder: Some(holder), since }];
+        let old_command = app([NodeApps { claims: claims(1, Some(7)), ..NodeApps::default() }]);
+        assert_eq!((old_command.state, old_command.since), (AppState::Running, Some(7)));
+        let old_node = app([NodeApps { claims: claims(2, None), ..node(None, &[]) }]);
+        assert_eq!((old_node.state, old_node.node.as_deref()), (AppState::Running, Some("2")));
+        let backoff = app([NodeApps { claims: claims(1, Some(7)), ..node(None, &[1]) }]);
+        assert_eq!(backoff.state, AppState::Down);
+    }
+
+    /// A node of this version with a service, in the state that `change` gives it.
+    fn service(single: bool, change: impl Fn(&mut RunReport)) -> NodeApps {
+        let mut node = NodeApps { version: Some("9".into()), ..node(Some(1), &[]) };
+        let run = &mut node.runs[0];
+        (run.single, run.is_service, run.version) = (single, true, Some("9".into()));
+        run.phase = Some(AppPhase::Healthy);
+        change(run);
+        if run.ending.is_some() {
+            run.since = None;
+            std::mem::swap(&mut node.runs, &mut node.departed);
+        }
+        node
+    }
+
+    fn recorded<const N: usize>(nodes: [NodeApps; N]) -> AppStatus {
+        let nodes: BTreeMap<u64, NodeApps> = (1..).zip(nodes).collect();
+        let declare = |node: &NodeApps| {
+            node.runs.iter().chain(&node.departed).fold(Default::default(), AppDeclaration::with)
+        };
+        let declared = nodes.iter().map(|(id, node)| (*id, declare(node))).collect();
+        let records = [("shop".into(), AppRecord { nodes: declared, last_move: None })].into();
+        let [app] = statuses(&nodes, &records).try_into().unwrap();
+        app
+    }
+
+    #[test]
+    fn a_recorded_app_is_missed() {
+        for single in [false, true] {
+            let ended = |ending| service(single, move |run| run.ending = Some(ending));
+            let stopped = recorded([service(single, |_| ()), ended(Ending::Stopped)]);
+            assert_eq!((stopped.state, stopped.faults), (AppState::Running, vec![]));
+            assert_eq!(stopped.stopped, ["2"]);
+            let failed = recorded([service(single, |_| ()), ended(Ending::Failed)]);
+            assert_eq!((failed.state, failed.faults[0].node.as_str()), (AppState::Running, "2"));
+            assert!(failed.stopped.is_empty());
+            assert_eq!(recorded([ended(Ending::Stopped), ended(Ending::Stopped)]).state, AppState::Down);
+            // `quire app remove` has deleted the record.
+            assert_eq!(statuses(&[(1, ended(Ending::Failed))].into(), &AppRecords::new()), []);
+        }
+    }
+
+    #[test]
+    fn a_running_process_is_not_enough() {
+        let problems = |change: fn(&mut RunReport)| {
+            Vec::from_iter(recorded([service(true, change)]).faults.into_iter().map(|it| it.item.problem))
+        };
+        assert_eq!(problems(|_| ()), [""; 0]);
+        assert_eq!(problems(|run| run.is_silent = true), ["its `quire run` doesn't respond"]);
+        assert_eq!(problems(|run| run.hook_error = Some("x".into())), ["x"]);
+        let frozen = recorded([service(false, |run| run.health_error = Some("x".into()))]);
+        assert_eq!((frozen.state, frozen.faults.len()), (AppState::Unhealthy, 1));
+        let starting = |run: &mut RunReport| (run.has_health, run.phase) = (true, Some(AppPhase::Starting));
+        assert_eq!(recorded([service(true, starting)]).state, AppState::Starting);
+        assert_eq!(recorded([service(true, |run| run.version = None)]).outdated, ["1"]);
+    }
+}

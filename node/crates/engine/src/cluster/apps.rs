@@ -1,0 +1,284 @@
+//! Keeps the apps' records ([`quire_node_core::apps::record`]). Each node declares its own commands to the leader,
+//! whenever their reports differ from the record. A leader of 0.3.0 or earlier refuses that, so nothing is recorded.
+
+use super::client::{LeaderError, attempt, call, call_leader};
+use super::message::{PeerRequest, PeerResponse};
+use super::{moves, report, serve};
+use crate::node::Node;
+use crate::runtime::clock;
+use futures_util::future::join_all;
+use quire_node_core::apps::record::{AppDeclaration, AppRecord, KEY_PREFIX};
+use quire_node_core::apps::{
+    self, AppStatus, Ending, NameCheck, NodeApps, Placement, RunReport, Whereabouts, uses_database,
+};
+use quire_node_core::command::Command;
+use quire_node_core::settings::SettingChange;
+use quire_node_util::name::FILES_SUFFIX;
+use quire_raft::NodeId;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, warn};
+
+/// Timeout of what a report waits for, in addition to two round trips. It is short, as the next report tries again.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for the leader to serve an operator's request.
+pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval between attempts to withdraw a retired command.
+const RETIRE_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of records. Each manifest and snapshot has them all.
+const MAX_RECORDS: usize = 1000;
+
+/// A request about one app. All but the last are for the leader.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum AppRequest {
+    /// Sets the sender's part of the record; returns the index to wait for.
+    Declare(Option<AppDeclaration>),
+    /// Returns [`PeerResponse::Placement`].
+    Locate {
+        /// A claim of the sender to release first.
+        ended_claim: Option<u64>,
+        /// The app's databases; empty for all.
+        data: BTreeSet<String>,
+    },
+    /// Begins a move, unless it has begun; returns the index to wait for.
+    Move {
+        /// The move's id.
+        id: u64,
+        /// The new node, if the caller chooses one.
+        to: Option<NodeId>,
+        /// How long the app may take to become healthy.
+        timeout_ms: u64,
+    },
+    /// Deletes the record; returns the index to wait for.
+    Remove,
+    /// Has any node forget the departed commands; returns the number of the others as an index.
+    Forget,
+}
+
+pub(super) fn request(node: &Node, app: &str, request: AppRequest) -> PeerRequest {
+    PeerRequest::App { node_id: node.id(), app: app.to_owned(), request }
+}
+
+fn request_timeout(node: &Node, member: Option<NodeId>) -> Duration {
+    REQUEST_TIMEOUT + member.map(|id| node.raft().round_trip_allowance(id)).unwrap_or_default()
+}
+
+/// Serves a request of the node `from`.
+pub(super) async fn handle(
+    node: &Arc<Node>,
+    from: NodeId,
+    app: &str,
+    request: AppRequest,
+) -> Result<PeerResponse, PeerResponse> {
+    match request {
+        AppRequest::Declare(declared) => {
+            update(node, app, |record| {
+                match declared {
+                    Some(declared) => record.nodes.insert(from, declared),
+                    None => record.nodes.remove(&from),
+                };
+                let members = node.raft_status().peers;
+                record.nodes.retain(|id, _| members.contains_key(id));
+                Ok(())
+            })
+            .await
+        }
+        AppRequest::Locate { ended_claim, data } => {
+            let (term, now) = (node.leadership().leading()?, clock::now());
+            let is_used = |name: &str| data.is_empty() || uses_database(&data, name);
+            let mut databases = node.registry().open_databases().into_iter().filter(|it| is_used(&it.name));
+            let is_blocked =
+                databases.any(|database| database.write_path(|path| path.long_writer()).is_some());
+            let target = Whereabouts::of(node.app_record(app).and_then(|record| record.target()), from);
+            let mut table = node.claims.table(term);
+            ended_claim.into_iter().for_each(|number| table.release_number(app, from, number));
+            let (holder, address) = table.holder(app, now).unzip();
+            let (holder, address) = (Whereabouts::of(holder, from), address.unwrap_or_default());
+            let has_standby = table.has_standby(app, now);
+            Ok(PeerResponse::Placement(Placement { holder, address, target, has_standby, is_blocked }))
+        }
+        AppRequest::Move { id, to, timeout_ms } => moves::begin(node, app, id, to, timeout_ms).await,
+        AppRequest::Remove => {
+            update(node, app, |record| match record.target() {
+                Some(_) => Err(format!("{app} is moving; wait until that has ended")),
+                None => {
+                    record.nodes.clear();
+                    Ok(())
+                }
+            })
+            .await
+        }
+        AppRequest::Forget => {
+            if node.apps.forget(|old| old.app == app) {
+                store(node).await;
+            }
+            Ok(PeerResponse::Index(node.apps.connected(|run| run.is_service && run.app == app).len() as u64))
+        }
+    }
+}
+
+/// On the leader: changes a record. One without nodes is deleted. `change` may refuse, with a reason.
+pub(super) async fn update(
+    node: &Arc<Node>,
+    app: &str,
+    change: impl FnOnce(&mut AppRecord) -> Result<(), String>,
+) -> Result<PeerResponse, PeerResponse> {
+    let _guard = node.apps.writing.lock().await;
+    let term = node.leadership().leading()?;
+    let before = node.app_record(app);
+    let mut record = before.clone().unwrap_or_default();
+    change(&mut record).map_err(PeerResponse::Refused)?;
+    let record = Some(record).filter(|record| !record.nodes.is_empty());
+    if record == before {
+        return Ok(PeerResponse::Index(node.dispatched_index()));
+    }
+    // The first entry with settings proves that all members can read them.
+    if node.settings().cluster().borrow().index == 0 {
+        return Err(PeerResponse::Refused("this cluster has no settings yet".into()));
+    }
+    if before.is_none() && node.app_records().len() >= MAX_RECORDS {
+        return Err(PeerResponse::Refused(format!("this cluster has {MAX_RECORDS} apps already")));
+    }
+    let value = record.and_then(|record| serde_json::to_string(&record).ok());
+    let command = Command::Configure(SettingChange::Set { key: format!("{KEY_PREFIX}{app}"), value });
+    let proposed = node.raft().propose_in_term(command.encode(), term).await;
+    let index = proposed.map_err(|error| PeerResponse::Unavailable(error.to_string()))?.index;
+    node.wait_dispatched(index).await;
+    Ok(PeerResponse::Index(index))
+}
+
+/// Writes this node's departed commands to its disk. A stalled disk doesn't delay the caller for long.
+pub(crate) async fn store(node: &Arc<Node>) {
+    let task_node = node.clone();
+    let stored = node.context().on_thread(move || task_node.apps.store());
+    if let Ok(Ok(Err(error))) = timeout(REQUEST_TIMEOUT, stored).await {
+        warn!("can't store the apps' exits, so a restart of this node forgets them: {error}");
+    }
+}
+
+/// Tells the leader of this node's commands of an app, if the record differs. Makes one attempt.
+pub(crate) async fn declare(node: &Arc<Node>, app: &str) {
+    let limit = request_timeout(node, node.raft_status().leader);
+    let declared = async {
+        let _guard = node.apps.declaring.lock().await;
+        let (declared, has_retired) = (node.apps.declaration(app), node.apps.retired().contains(app));
+        // A node that lags may not know yet that it is in the record.
+        if has_retired || node.app_record(app).and_then(|mut it| it.nodes.remove(&node.id())) != declared {
+            match attempt(node, &request(node, app, AppRequest::Declare(declared)), limit, limit).await {
+                PeerResponse::Index(index) => node.wait_dispatched(index).await,
+                PeerResponse::Refused(why) => debug!(app, "the app isn't recorded: {why}"),
+                _ => return false,
+            }
+        }
+        has_retired && node.apps.forget(|old| old.app == app && old.ending == Some(Ending::Retired))
+    };
+    if timeout(limit, declared).await == Ok(true) {
+        store(node).await;
+    }
+}
+
+/// Withdraws the commands that have retired while no leader responded, for as long as the node runs.
+pub async fn withdraw_retired(node: Arc<Node>) {
+    loop {
+        sleep(RETIRE_INTERVAL).await;
+        for app in node.apps.retired() {
+            declare(&node, &app).await;
+        }
+    }
+}
+
+/// Asks the leader where an app runs, in one attempt. `None` if the leader is too old to say.
+pub(crate) async fn locate(node: &Arc<Node>, run: &RunReport) -> Result<Option<Placement>, LeaderError> {
+    let locate = AppRequest::Locate { ended_claim: run.ended_claim, data: run.data.clone() };
+    let limit = request_timeout(node, node.raft_status().leader);
+    match attempt(node, &request(node, &run.app, locate), limit, limit).await {
+        PeerResponse::Placement(placement) => Ok(Some(placement)),
+        PeerResponse::Refused(_) => Ok(None),
+        other => Err(LeaderError::Unavailable(format!("{other:?}"))),
+    }
+}
+
+/// Why a `--single` command must not start under the name that it has derived.
+pub(crate) async fn find_conflict(node: &Arc<Node>, run: &RunReport, check: &NameCheck) -> Option<String> {
+    let app = &run.app;
+    let is_rival = |other: &RunReport| {
+        other.single && other.has_program_name && other.app == *app && other.command != run.command
+    };
+    if run.has_program_name && !node.apps.connected(is_rival).is_empty() {
+        return Some(format!(
+            "another command on this node is also named {app}, after its program, so only one of the two would run. \
+             Give this one a name with --single=NAME, on all machines"
+        ));
+    }
+    let records = node.app_records();
+    let is_recorded = |name: &str| records.get(name).is_some_and(|it| it.nodes.values().any(|it| it.single));
+    if is_recorded(app) || has_traces(node, app).await {
+        return None;
+    }
+    let mut known = records.iter().find(|(_, it)| it.resembles(run, check.is_linked)).map(|(name, _)| name);
+    for name in check.other_names.iter().filter(|name| !check.is_linked && !is_recorded(name)) {
+        if known.is_none() && has_traces(node, name).await {
+            known = Some(name);
+        }
+    }
+    Some(format!(
+        "this command looks like that of the app {0}, but its flags would name it {app}, so both would run at once. If \
+         it is the same app, add --single={0}. If it is another one, add --single={app}",
+        known?
+    ))
+}
+
+/// Whether an app has a claim or files, as it may without a record: under 0.3.0, or after a restore.
+async fn has_traces(node: &Arc<Node>, app: &str) -> bool {
+    let run = RunReport { app: app.to_owned(), ..RunReport::default() };
+    node.registry().id_of(&format!("{app}{FILES_SUFFIX}")).is_some()
+        || node.app_report().claims.iter().any(|claim| claim.app == app)
+        || matches!(locate(node, &run).await, Ok(Some(placement)) if placement.holder != Whereabouts::Nowhere)
+}
+
+/// Sends a request to any member, including this one.
+async fn ask(node: &Arc<Node>, id: NodeId, request: PeerRequest) -> PeerResponse {
+    match id == node.id() {
+        true => Box::pin(serve::serve(node, request)).await,
+        false => call(node, id, &request, request_timeout(node, Some(id))).await,
+    }
+}
+
+/// The commands of a member, if it responds.
+pub(super) async fn fetch(node: &Arc<Node>, id: NodeId) -> Option<NodeApps> {
+    if id == node.id() {
+        return Some(node.app_report());
+    }
+    match call(node, id, &PeerRequest::Apps, request_timeout(node, Some(id))).await {
+        PeerResponse::Apps(apps) => Some(*apps),
+        // An earlier version has them in its report.
+        PeerResponse::Refused(_) => {
+            let mut report = report::fetch(node, id, None, request_timeout(node, Some(id))).await.ok()?;
+            serde_json::from_value(report.get_mut("apps")?.take()).ok()
+        }
+        _ => None,
+    }
+}
+
+/// On the leader: the status of all apps, from the members that respond to heartbeats.
+pub async fn statuses(node: &Arc<Node>) -> Vec<AppStatus> {
+    let members = node.raft_status().peers.into_keys();
+    let members = members.filter(|id| *id == node.id() || node.raft().is_responsive(*id));
+    let reports = join_all(members.map(|id| async move { Some((id, fetch(node, id).await?)) })).await;
+    apps::statuses(&reports.into_iter().flatten().collect(), &node.app_records())
+}
+
+/// Deletes an app's record, and has the members forget its departed commands. Returns the members whose commands
+/// still run, and so record the app again.
+pub async fn remove(node: &Arc<Node>, app: &str) -> Result<Vec<NodeId>, LeaderError> {
+    let members = node.raft_status().peers.into_keys();
+    let forget = |id| async move { (id, ask(node, id, request(node, app, AppRequest::Forget)).await) };
+    let responses = join_all(members.map(forget)).await;
+    let index = call_leader(node, request(node, app, AppRequest::Remove), CHANGE_TIMEOUT).await?;
+    let _ = timeout(CHANGE_TIMEOUT, node.wait_dispatched(index)).await;
+    let running = responses.into_iter().filter(|(_, response)| matches!(response, PeerResponse::Index(1..)));
+    Ok(running.map(|(id, _)| id).collect())
+}

@@ -1,0 +1,180 @@
+//! `quire app move`. The leader checks the target and records the move ([`AppMove`]). The holder's command learns of it
+//! with its next report and leaves, and only the target gets the claim. Whichever node leads then watches the target,
+//! so a move ends even if its caller or the leader is lost. A new leader restarts its timeout.
+
+use super::apps::{AppRequest, CHANGE_TIMEOUT, fetch, request, update};
+use super::client::{LeaderError, call_leader};
+use super::message::PeerResponse;
+use super::serve::nonce;
+use crate::node::Node;
+use crate::runtime::clock;
+use futures_util::future::join_all;
+use quire_node_core::apps::RunReport;
+use quire_node_core::apps::record::{AppMove, AppRecord, MoveEnd, MoveStage};
+use quire_raft::NodeId;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::info;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A target counts as gone after this long without a report. That covers a restart of its node.
+const GONE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How much longer than the timeouts of both stages the caller waits.
+const OUTCOME_MARGIN: Duration = Duration::from_secs(120);
+
+/// A member's command for a `--single` app; the active one if there are several.
+async fn command_on(node: &Arc<Node>, id: NodeId, app: &str) -> Option<RunReport> {
+    let runs = fetch(node, id).await?.runs.into_iter();
+    runs.filter(|run| run.single && run.app == app && !run.is_silent).max_by_key(|run| run.since)
+}
+
+/// Why a member's command can't take an app over.
+fn obstacle(run: Option<&RunReport>) -> Option<String> {
+    let Some(run) = run else { return Some("no `quire run` stands by there".into()) };
+    let files = run.files.as_ref().and_then(|files| files.problem.as_ref());
+    match files {
+        _ if run.version.is_none() => Some("its node or its `quire run` is of an earlier version".into()),
+        _ if run.is_ready_standby() => None,
+        Some(why) => Some(format!("its files aren't ready: {why}")),
+        None if run.lacks_database => Some("it can't serve one of the app's databases".into()),
+        None => Some("its `quire run` is starting or stopping".into()),
+    }
+}
+
+/// On the leader: records a move. Obstacles count as temporary, so that the caller tries again for some seconds.
+pub(super) async fn begin(
+    node: &Arc<Node>,
+    app: &str,
+    id: u64,
+    to: Option<NodeId>,
+    timeout_ms: u64,
+) -> Result<PeerResponse, PeerResponse> {
+    let term = node.leadership().leading()?;
+    let record = node.app_record(app).filter(|record| record.nodes.values().any(|it| it.single));
+    let record = record.ok_or_else(|| {
+        PeerResponse::Refused(format!(
+            "no app with --single is recorded as {app}; `quire status` lists the apps"
+        ))
+    })?;
+    let is_repeated = |record: &AppRecord| record.last_move.as_ref().is_some_and(|last| last.id == id);
+    if is_repeated(&record) {
+        return Ok(PeerResponse::Index(node.dispatched_index()));
+    }
+    let refusal = format!("{app} is moving already; wait until that has ended");
+    if record.target().is_some() {
+        return Err(PeerResponse::Refused(refusal));
+    }
+    let holder = node.claims.table(term).holder(app, clock::now());
+    let (from, _) = holder.ok_or_else(|| PeerResponse::Unavailable(format!("{app} runs on no node")))?;
+    let ids = record.nodes.keys().copied().filter(|id| to.is_none() && node.raft().is_responsive(*id));
+    let own = record.nodes.contains_key(&node.id()).then(|| node.id()).filter(|_| to.is_none());
+    let mut candidates: Vec<NodeId> = ids.chain(own).filter(|id| *id != from).chain(to).collect();
+    // Repeated moves visit every standby.
+    candidates.sort_by_key(|id| (*id < from, *id));
+    candidates.dedup();
+    let runs = join_all(candidates.iter().chain([&from]).map(|id| command_on(node, *id, app))).await;
+    let source = runs.last().and_then(Option::as_ref).filter(|run| run.version.is_some()).ok_or_else(|| {
+        let holder = node.label(from);
+        PeerResponse::Unavailable(format!(
+            "{app} runs on node {holder}, whose node or `quire run` doesn't respond, or is of an earlier version"
+        ))
+    })?;
+    let (mut chosen, mut obstacles) = (None, Vec::new());
+    for (&id, run) in candidates.iter().zip(&runs) {
+        match obstacle(run.as_ref()).filter(|_| id != from) {
+            Some(why) => obstacles.push(format!("node {}: {why}", node.label(id))),
+            None => chosen = chosen.or(run.as_ref().map(|run| MoveEnd { node: id, failures: run.failures })),
+        }
+    }
+    let to = chosen.ok_or_else(|| {
+        let why = if obstacles.is_empty() { "it has no standby".into() } else { obstacles.join("; ") };
+        PeerResponse::Unavailable(format!("{app} can't move: {why}"))
+    })?;
+    let from = MoveEnd { node: from, failures: source.failures };
+    info!(app, from = from.node, to = to.node, "moving the app");
+    update(node, app, |record| {
+        if !is_repeated(record) {
+            record.target().map_or(Ok(()), |_| Err(refusal))?;
+            record.last_move = Some(AppMove { id, from, to, timeout_ms, stage: MoveStage::Out, error: None });
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// A stage of a move, as this leader has watched it.
+struct Watched {
+    current: AppMove,
+    began: Instant,
+    /// When the target's command last reported.
+    seen: Instant,
+}
+
+/// Takes the moves through their stages while this node leads, for as long as it runs.
+pub async fn run(node: Arc<Node>) {
+    let (mut settings, mut watched) = (node.settings().cluster(), BTreeMap::<String, Watched>::new());
+    loop {
+        settings.mark_unchanged();
+        let moves = node.app_records().into_iter().filter_map(|(app, record)| Some((app, record.last_move?)));
+        let moves: BTreeMap<_, _> = moves.filter(|(_, last)| last.target().is_some()).collect();
+        let leads = node.leadership().leading().is_ok();
+        watched.retain(|app, it| leads && moves.get(app) == Some(&it.current));
+        if moves.is_empty() && settings.changed().await.is_err() {
+            return;
+        }
+        for (app, current) in moves.into_iter().filter(|_| leads) {
+            watched.entry(app).or_insert(Watched { current, began: Instant::now(), seen: Instant::now() });
+        }
+        join_all(watched.iter_mut().map(|(app, watched)| advance(&node, app, watched))).await;
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn advance(node: &Arc<Node>, app: &str, Watched { current, began, seen }: &mut Watched) -> Option<()> {
+    let run = command_on(node, current.target()?.node, app).await;
+    if run.is_some() {
+        *seen = Instant::now();
+    } else if seen.elapsed() < GONE_TIMEOUT {
+        return None;
+    }
+    let next = current.advance(run.as_ref(), began.elapsed())?;
+    info!(app, stage = ?next.stage, error = next.error, "the app's move has advanced");
+    let updated = update(node, app, |record| {
+        record.last_move.iter_mut().filter(|last| *last == current).for_each(|last| last.clone_from(&next));
+        Ok(())
+    });
+    timeout(CHANGE_TIMEOUT, updated).await.ok().map(drop)
+}
+
+/// Moves an app, and waits until it is healthy on its new node or has moved back.
+pub async fn move_app(
+    node: &Arc<Node>,
+    app: &str,
+    to: Option<NodeId>,
+    limit: Duration,
+) -> Result<AppMove, LeaderError> {
+    let (id, timeout_ms) = (nonce(), u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
+    let index =
+        call_leader(node, request(node, app, AppRequest::Move { id, to, timeout_ms }), CHANGE_TIMEOUT)
+            .await?;
+    let ended = async {
+        node.wait_dispatched(index).await;
+        let mut settings = node.settings().cluster();
+        loop {
+            settings.mark_unchanged();
+            let last = node.app_record(app)?.last_move.filter(|last| last.id == id)?;
+            if last.stage == MoveStage::Done {
+                return Some(last);
+            }
+            settings.changed().await.ok()?;
+        }
+    };
+    let ended = timeout(limit.saturating_mul(2).saturating_add(OUTCOME_MARGIN), ended).await.ok().flatten();
+    ended.ok_or_else(|| {
+        LeaderError::Unavailable(format!(
+            "the move has begun, but its outcome is unknown; `quire status` shows {app}"
+        ))
+    })
+}

@@ -1,0 +1,105 @@
+//! An app's name in the cluster, and the checks that it neither changes by accident nor is another app's. Without a
+//! flag, the name derives from the command line as in all earlier versions, so that old and new commands contend for the
+//! same claim.
+
+use super::report;
+use crate::config::RunConfig;
+use crate::databases::paths::{self, sanitize};
+use crate::system::systemd::NOTIFY_SOCKET;
+use anyhow::{bail, ensure};
+use quire_node_core::apps::{NameCheck, RunReport, printable};
+use quire_node_util::name::CATALOG_SUFFIX;
+use quire_node_util::text::hex;
+use quire_node_util::user_files;
+use quire_vfs::shim::vfs::SOCKET;
+use ring::digest::{Context, SHA256};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+
+/// Maximum number of databases, and of directories, in a report.
+const MAX_LISTED: usize = 16;
+
+fn given_name(args: &RunConfig) -> Option<String> {
+    args.app_name.clone().or(args.single.clone().filter(|name| !name.is_empty()))
+}
+
+/// The names that the command's databases can give the app. The first one counts.
+fn data_names(args: &RunConfig) -> impl Iterator<Item = Option<String>> {
+    let stem = |path: &Path| path.file_stem().map(|stem| stem.to_string_lossy().into_owned());
+    args.name.clone().map(Some).into_iter().chain(args.db.iter().chain(&args.dir).map(move |path| stem(path)))
+}
+
+/// The name of the catalog of `--dir`.
+fn catalog(args: &RunConfig) -> Option<String> {
+    let root = args.dir.as_ref()?;
+    let root = root.canonicalize().unwrap_or_else(|_| root.clone());
+    let own =
+        || sanitize(&root.file_name().unwrap_or_default().to_string_lossy()).trim_matches(['.', '-']).into();
+    Some(args.name.clone().filter(|_| args.db.is_empty()).unwrap_or_else(own) + CATALOG_SUFFIX)
+}
+
+/// The parts of the command's report that don't change.
+pub(crate) fn describe(args: &RunConfig) -> RunReport {
+    let name = given_name(args).or_else(|| data_names(args).next().flatten());
+    let program = || Path::new(args.app.first()?).file_name().map(|name| name.to_string_lossy().into_owned());
+    let mut command = Context::new(&SHA256);
+    for word in args.app.iter().chain([&std::env::current_dir().unwrap_or_default().into_os_string()]) {
+        command.update(word.as_bytes());
+        command.update(&[0]);
+    }
+    let database =
+        |file: &Path| paths::replicated(file).or(args.name.clone()).or_else(|| paths::name_of(file).ok());
+    let directories = args.files.iter().filter_map(|directory| directory.canonicalize().ok());
+    let has_health = args.health.is_some();
+    let is_managed = args.restart || has_health || std::env::var_os(NOTIFY_SOCKET).is_some();
+    RunReport {
+        has_program_name: name.is_none(),
+        app: name.or_else(program).unwrap_or_default(),
+        single: args.single.is_some(),
+        version: Some(env!("CARGO_PKG_VERSION").into()),
+        is_service: args.single.is_some() || args.app_name.is_some() || is_managed,
+        command: hex(&command.finish().as_ref()[..8]),
+        data: args
+            .db
+            .iter()
+            .filter_map(|file| database(file))
+            .take(MAX_LISTED)
+            .chain(catalog(args))
+            .collect(),
+        directories: directories.map(|path| path.to_string_lossy().into_owned()).take(MAX_LISTED).collect(),
+        has_health,
+        ..RunReport::default()
+    }
+}
+
+/// Fails if a `--single` command has derived a name that would run its app twice, or that another app has.
+pub(crate) async fn check(args: &RunConfig, data_dir: &Path) -> anyhow::Result<()> {
+    if args.single.is_none() || given_name(args).is_some() {
+        return Ok(());
+    }
+    let directory = data_dir.join("db");
+    let is_linked = args.db.iter().all(|file| paths::replicated(file).is_some())
+        && catalog(args).is_none_or(|name| directory.join(format!("{name}.db")).exists());
+    let other_names = data_names(args).skip(1).flatten().take(MAX_LISTED).collect();
+    let run = RunReport { name_check: Some(NameCheck { is_linked, other_names }), ..describe(args) };
+    if let Some(why) = report::ask(&directory.join(SOCKET), &run).await.and_then(|summary| summary.conflict) {
+        bail!("{}", printable(&why));
+    }
+    // Two apps with one program, and directories of one name, would overwrite each other's files.
+    for (given, path) in args.files.iter().zip(&run.directories).filter(|_| run.has_program_name) {
+        let label = given.file_name().unwrap_or_default().to_string_lossy();
+        let record = directory.join(sanitize(&format!(".{}.{label}.files-of", run.app)));
+        match record.canonicalize() {
+            Ok(other) => ensure!(
+                other == Path::new(path),
+                "an app that is named {0}, after its program, already replicates {1}. Give this one another name with \
+                 --single=NAME, on all machines. If it is the same app, add --single={0}",
+                run.app,
+                other.display()
+            ),
+            // The app runs even if the record can't be written.
+            Err(_) => drop(user_files::link(Path::new(path), &record)),
+        }
+    }
+    Ok(())
+}

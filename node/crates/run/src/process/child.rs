@@ -1,0 +1,143 @@
+//! One run of the app: its process and its orphans, until all have exited.
+
+use super::diagnosis::Diagnosis;
+use super::launcher::Launcher;
+use super::orphans::Orphans;
+use super::signals::{as_stop_signal, forward, is_from_terminal};
+use super::state::RunState;
+use crate::config::RunConfig;
+use crate::system::procfs::with_descendants;
+use nix::sys::signal::Signal;
+use quire_node_util::process::is_stopped;
+use std::io::{self, IsTerminal};
+use std::process::ExitStatus;
+use std::time::Duration;
+use tokio::process::Child;
+use tokio::time::{Instant, sleep_until};
+
+pub(super) struct RunningApp {
+    child: Child,
+    orphans: Orphans,
+    state: RunState,
+    diagnosis: Diagnosis,
+    stop_timeout: Duration,
+    has_terminal: bool,
+    /// Whether the orphans of a failed app keep running.
+    is_interactive: bool,
+    pub began: Instant,
+}
+
+/// Awaits a future if there is one, and otherwise never returns.
+pub(super) async fn if_some<T>(future: Option<impl Future<Output = T>>) -> T {
+    match future {
+        Some(future) => future.await,
+        None => std::future::pending().await,
+    }
+}
+
+impl RunningApp {
+    pub(super) fn spawn(
+        args: &RunConfig,
+        launcher: &Launcher<'_>,
+        claim: Option<u64>,
+    ) -> anyhow::Result<RunningApp> {
+        let (orphans, diagnosis, has_terminal) =
+            (Orphans::new()?, launcher.diagnosis(), io::stdin().is_terminal());
+        Ok(RunningApp {
+            child: launcher.spawn(claim)?,
+            orphans,
+            state: RunState::default(),
+            diagnosis,
+            stop_timeout: Duration::from_secs(args.stop_timeout),
+            has_terminal,
+            is_interactive: has_terminal && !args.restart && claim.is_none(),
+            began: Instant::now(),
+        })
+    }
+
+    fn pids(&self) -> Vec<u32> {
+        self.child.id().into_iter().chain(self.orphans.pids()).collect()
+    }
+
+    /// Whether one of the app's processes is stopped by a signal, or frozen.
+    pub(super) fn is_frozen(&self) -> bool {
+        with_descendants(&self.pids()).into_iter().any(is_stopped)
+    }
+
+    /// Sends SIGTERM, and SIGKILL after the timeout.
+    pub(super) fn terminate(&mut self) {
+        self.child.id().into_iter().for_each(|pid| forward(Signal::SIGTERM as i32, pid));
+        self.state.is_terminated = true;
+        self.state.set_deadline(self.stop_timeout);
+        self.orphans.forget_signals();
+    }
+
+    /// Passes on a signal other than SIGTERM.
+    pub(super) fn forward(&mut self, number: i32) {
+        let app = self.child.id();
+        let Some(signal) = as_stop_signal(number) else {
+            let orphans = self.orphans.pids().filter(|_| app.is_none());
+            return app.into_iter().chain(orphans).for_each(|pid| forward(number, pid));
+        };
+        app.filter(|_| !is_from_terminal(signal)).into_iter().for_each(|pid| forward(number, pid));
+        if self.state.record_signal(signal) {
+            self.orphans.forget_signals();
+        } else if app.is_none() && !(signal == Signal::SIGHUP && self.has_terminal) {
+            // Background processes outlive their terminal.
+            self.orphans.signal_all(signal);
+        }
+    }
+
+    /// The forwarded signal that has asked the app to stop.
+    pub(super) fn stop_request(&self) -> Option<Signal> {
+        self.state.stop_request(self.stop_timeout)
+    }
+
+    /// Returns when [`RunningApp::poll_exit`] is due. Cancel safe.
+    pub(super) async fn changed(&mut self) -> io::Result<()> {
+        tokio::select! {
+            status = self.child.wait(), if self.state.status.is_none() => self.state.record_exit(status?),
+            () = self.orphans.changed() => {}
+            () = if_some(self.state.deadline.map(sleep_until)) => {
+                let app = self.child.id();
+                let processes = app.map_or_else(|| self.orphans.names(), |_| "the app".into());
+                note!("{processes} did not end within {:?} after SIGTERM, and is killed", self.stop_timeout);
+                self.state.deadline = None;
+                match app {
+                    Some(_) => self.child.start_kill()?,
+                    None => self.orphans.signal_all(Signal::SIGKILL),
+                }
+            }
+            () = if_some(self.state.orphan_notice_at.map(sleep_until)) => {
+                self.state.orphan_notice_at = None;
+                note!(
+                    "the app has ended, and has left {} in the background. The node stays until that has ended, too; SIGTERM \
+                     or Ctrl-C ends all",
+                    self.orphans.names()
+                );
+            }
+            () = self.diagnosis.due() => {
+                let pids = self.pids();
+                self.diagnosis.inspect(&pids);
+            }
+        }
+        Ok(())
+    }
+
+    /// Reaps and signals the orphans. Returns the app's status once all have exited. `node` is this command's other child.
+    pub(super) fn poll_exit(&mut self, node: Option<u32>) -> Option<ExitStatus> {
+        self.orphans.update(&[self.child.id(), node]);
+        if let Some(status) = self.state.status.filter(|_| self.orphans.is_empty()) {
+            self.diagnosis.conclude(status);
+            return Some(status);
+        }
+        let signal = self.state.orphan_signal(self.stop_timeout, self.is_interactive)?;
+        self.orphans.signal_new(signal, is_from_terminal(signal));
+        // A process that ignores SIGHUP is meant to keep running.
+        if signal != Signal::SIGHUP {
+            self.state.orphan_notice_at = None;
+            self.state.set_deadline(self.stop_timeout);
+        }
+        None
+    }
+}

@@ -1,0 +1,484 @@
+//! Connects [`AppMachine`] to the world: turns signals, exits, the claim's states and the node's summaries into its
+//! events, and performs its effects. The machine decides; this module keeps the timers, the messages and the report.
+
+use super::app::App;
+use super::child::{RunningApp, if_some};
+use super::probe::{self, HealthError};
+use super::signals::{Signals, as_stop_signal};
+use super::state::exit_code;
+use crate::cluster::claim::ClaimRequest;
+use crate::cluster::forward::AppLocation;
+use crate::cluster::neighbors;
+use crate::cluster::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF, NodeProcess};
+use crate::files::{self, FlushServer};
+use crate::system::systemd;
+use nix::sys::signal::Signal;
+use quire_node_core::app::health::{PROBE_INTERVAL, ProbeHistory, ProbeVerdict};
+use quire_node_core::app::{AppEffect, AppEvent, AppExit, AppMachine, AppPhase, RestartPolicy};
+use quire_node_core::apps::{
+    CRASH_LOOP_FAILURES, Ending, ExitRecord, Placement, RunReport, Whereabouts, printable,
+};
+use quire_node_engine::runtime::clock::unix_millis;
+use quire_vfs::gate::proto::ClaimState;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::process::ExitStatus;
+use std::task::Poll;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// After this uptime, the restart backoff is reset.
+const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(10);
+/// How long the standbys get to take a free claim. They request it twice a second.
+const HANDOVER_DELAY: Duration = Duration::from_secs(2);
+/// The length of the first round. It doubles for as long as rounds follow each other.
+const FIRST_ROUND: Duration = Duration::from_secs(600);
+const MAX_ROUND: Duration = Duration::from_secs(86_400);
+
+type Task<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
+
+/// The result of a task.
+enum TaskResult {
+    Activated(Result<(), String>),
+    Deactivated(Result<(), String>),
+    Prepared(anyhow::Result<Option<FlushServer>>),
+    Probed(Result<(), HealthError>),
+    Flushed(anyhow::Result<()>),
+    Waited,
+}
+
+/// What belongs to one start of the app, from the claim on.
+#[derive(Default)]
+struct Start<'a> {
+    claim: Option<u64>,
+    flush_server: Option<FlushServer>,
+    process: Option<RunningApp>,
+    probes: ProbeHistory,
+    /// The search for unreplicated files, which finishes once the sender is dropped.
+    scan: Option<(oneshot::Sender<()>, Task<'a, ()>)>,
+    is_evicted: bool,
+    /// Why it ends, unless the app's status says so.
+    reason: Option<String>,
+    status: Option<ExitStatus>,
+    uptime: Duration,
+}
+
+pub(super) struct Driver<'a> {
+    app: &'a App<'a>,
+    machine: AppMachine,
+    claim: Option<ClaimRequest>,
+    task: Option<Task<'a, TaskResult>>,
+    start: Start<'a>,
+    /// The last delay after a failure.
+    backoff: Duration,
+    /// The length of the last round, and its end.
+    round: Option<(Duration, Instant)>,
+    is_in_round: bool,
+    /// When a node last had the claim, as far as this command knows.
+    held_at: Instant,
+    /// The holder that the user was told of.
+    reported_holder: Option<u64>,
+    has_failed_to_deactivate: bool,
+    code: Option<u8>,
+    error: Option<anyhow::Error>,
+}
+
+fn ending_of(signal: Signal) -> Ending {
+    if signal == Signal::SIGINT { Ending::Retired } else { Ending::Stopped }
+}
+
+impl<'a> Driver<'a> {
+    /// Runs the app until the command has to end. Returns why, and the exit status.
+    pub(super) async fn run(
+        app: &'a App<'a>,
+        node: &mut NodeProcess,
+        signals: &mut Signals,
+    ) -> anyhow::Result<(Ending, u8)> {
+        let (single, has_health) = (app.args.single.is_some(), app.args.health.is_some());
+        let was_active = app.hooks.was_active() && !neighbors::is_active(&app.summaries, &app.name);
+        let (machine, effects) =
+            AppMachine::start(RestartPolicy { single, restarts: app.args.restart, has_health }, was_active);
+        let mut this = Driver {
+            app,
+            machine,
+            claim: None,
+            task: None,
+            start: Start::default(),
+            backoff: Duration::ZERO,
+            round: None,
+            is_in_round: false,
+            held_at: Instant::now(),
+            reported_holder: None,
+            has_failed_to_deactivate: false,
+            code: None,
+            error: None,
+        };
+        this.perform(effects);
+        let mut summaries = app.summaries.clone();
+        while this.machine.phase() != AppPhase::Ended {
+            let files = app.files.as_ref().filter(|_| this.start.process.is_some() && !this.start.is_evicted);
+            let round_end = this.round.filter(|_| this.is_in_round).map(|(_, end)| end);
+            tokio::select! {
+                biased;
+                number = signals.next() => this.on_signal(number),
+                error = node.keep_running(), if this.error.is_none() => this.fail(error),
+                state = if_some(this.claim.as_mut().map(ClaimRequest::next)) => this.on_claim(state),
+                why = if_some(files.map(|files| files.wait_diverged())) => this.evict(why),
+                changed = if_some(this.start.process.as_mut().map(RunningApp::changed)) => {
+                    changed?;
+                }
+                result = if_some(this.task.as_mut()) => this.on_result(result),
+                Ok(()) = summaries.changed() => this.on_summary(),
+                () = if_some(round_end.map(sleep_until)) => this.end_round(),
+                () = if_some(this.start.scan.as_mut().map(|(_, scan)| scan)) => {}
+            }
+            if let Some(status) =
+                this.start.process.as_mut().and_then(|process| process.poll_exit(node.pid()))
+            {
+                this.on_exit(status);
+            }
+            if this.machine.phase() == AppPhase::Starting && this.start.process.is_none() {
+                this.spawn().await;
+            }
+        }
+        let ending = this.machine.ending().unwrap_or(Ending::Failed);
+        this.error.map_or(Ok((ending, this.code.unwrap_or(1))), Err)
+    }
+
+    fn step(&mut self, event: AppEvent) {
+        let effects = self.machine.step(event);
+        self.perform(effects);
+    }
+
+    fn update_report(&self, update: impl FnOnce(&mut RunReport)) {
+        self.app.report.send_if_modified(|report| {
+            let before = report.clone();
+            update(report);
+            *report != before
+        });
+    }
+
+    fn set_location(&self, location: AppLocation) {
+        self.app.location.send_if_modified(|last| std::mem::replace(last, location.clone()) != location);
+    }
+
+    fn set_task(&mut self, task: impl Future<Output = TaskResult> + 'a) {
+        self.task = Some(Box::pin(task));
+    }
+
+    fn wait_for(&mut self, task: impl Future<Output = ()> + 'a) {
+        self.set_task(async move {
+            task.await;
+            TaskResult::Waited
+        });
+    }
+
+    fn perform(&mut self, effects: Vec<AppEffect>) {
+        let (app, phase) = (self.app, self.machine.phase());
+        if phase.serves() {
+            self.set_location(AppLocation::Here);
+        } else if *app.location.borrow() == AppLocation::Here {
+            self.set_location(AppLocation::Nowhere);
+        }
+        self.update_report(|report| report.phase = Some(phase));
+        for effect in effects {
+            match effect {
+                AppEffect::RequestClaim => {
+                    (self.claim, self.reported_holder) = (Some(app.request_claim()), None)
+                }
+                AppEffect::ReleaseClaim => {
+                    let ended = self.start.claim.take();
+                    self.update_report(|report| report.ended_claim = ended.or(report.ended_claim));
+                    (self.claim, self.held_at) = (None, Instant::now());
+                }
+                AppEffect::Activate => {
+                    note!("{} runs here now", app.name);
+                    self.set_task(async move { TaskResult::Activated(app.hooks.activate().await) });
+                }
+                AppEffect::Deactivate => {
+                    self.set_task(async move { TaskResult::Deactivated(app.hooks.deactivate().await) });
+                }
+                AppEffect::Prepare => {
+                    let claim = self.start.claim;
+                    self.start = Start { claim, ..Start::default() };
+                    self.set_task(async move { TaskResult::Prepared(app.prepare(claim).await) });
+                }
+                // The loop calls `spawn`, which has to await.
+                AppEffect::Spawn => {}
+                AppEffect::Drain => self.wait_for(app.drain()),
+                AppEffect::Terminate => {
+                    self.task = None;
+                    self.start.process.iter_mut().for_each(RunningApp::terminate);
+                }
+                AppEffect::Flush { has_claim } => {
+                    let scan = self.start.scan.take().map(|(_, scan)| scan);
+                    self.set_task(async move {
+                        if let Some(scan) = scan {
+                            scan.await;
+                        }
+                        TaskResult::Flushed(match &app.files {
+                            Some(files) => files.stand_by(has_claim).await,
+                            None => Ok(()),
+                        })
+                    });
+                }
+                AppEffect::RecordExit { failed } => self.record_exit(failed),
+                AppEffect::AwaitRestart => {
+                    note!(
+                        "the app has ended ({}), and is started again in {:?}",
+                        self.exit_reason(),
+                        self.backoff
+                    );
+                    self.wait_for(sleep(self.backoff));
+                }
+                AppEffect::AwaitOffer => {
+                    self.backoff = self.backoff.max(HANDOVER_DELAY);
+                    let (why, delay) = (self.exit_reason(), self.backoff);
+                    note!(
+                        "the app has failed ({why}); unless another node takes it over, it restarts in {delay:?}"
+                    );
+                    self.wait_for(sleep(delay));
+                }
+                AppEffect::AwaitHandover => self.wait_for(sleep(HANDOVER_DELAY)),
+                AppEffect::StartRound => {
+                    let last = self.round.filter(|(length, end)| end.elapsed() < *length);
+                    let length = last.map_or(FIRST_ROUND, |(length, _)| MAX_ROUND.min(2 * length));
+                    (self.round, self.is_in_round) = (Some((length, Instant::now() + length)), true);
+                }
+                AppEffect::Close => self.wait_for(app.close()),
+            }
+        }
+    }
+
+    async fn spawn(&mut self) {
+        let app = self.app;
+        let (end, ended) = oneshot::channel();
+        let mut scan: Task<'a, ()> =
+            Box::pin(app.monitor.observe(app.report, async move { _ = ended.await }));
+        // The scan reads the clock when it is first polled.
+        poll_fn(|context| Poll::Ready(_ = scan.as_mut().poll(context))).await;
+        self.start.scan = Some((end, scan));
+        match RunningApp::spawn(app.args, &app.launcher, self.start.claim) {
+            Ok(process) => {
+                self.start.process = Some(process);
+                self.update_report(|report| report.since = Some(unix_millis()));
+                self.probe(Duration::ZERO);
+            }
+            Err(error) => {
+                self.fail(error);
+                self.step(AppEvent::Exited(AppExit::Stopped(Ending::Failed)));
+            }
+        }
+    }
+
+    fn probe(&mut self, delay: Duration) {
+        let app = self.app;
+        match app.args.app_addr.as_ref().zip(app.args.health.as_ref()) {
+            Some((address, path)) => self.set_task(async move {
+                sleep(delay).await;
+                TaskResult::Probed(probe::request(address, path, app.args.client_address).await)
+            }),
+            None => self.wait_for(probe::settle(app.args, &app.summaries)),
+        }
+    }
+
+    fn exit_reason(&self) -> String {
+        let status = || self.start.status.map(|status| status.to_string());
+        printable(&self.start.reason.clone().or_else(status).unwrap_or_default())
+    }
+
+    fn record_exit(&mut self, failed: bool) {
+        let uptime = self.start.uptime;
+        if !failed {
+            self.start.reason.get_or_insert("moved to another node".into());
+            note!("{} was stopped on this node: {}", self.app.name, self.exit_reason());
+        } else if self.start.status.is_none() {
+            // Another attempt to take the files over may write much.
+            self.backoff = files::RETRY_BACKOFF;
+        } else {
+            let last = if uptime >= BACKOFF_RESET_UPTIME { Duration::ZERO } else { self.backoff };
+            self.backoff = (2 * last).clamp(MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF);
+        }
+        let (uptime_ms, reason) = (uptime.as_millis() as u64, self.exit_reason());
+        self.update_report(|report| {
+            report.record_exit(ExitRecord { time: unix_millis(), uptime_ms, failed, reason })
+        });
+    }
+
+    /// Ends the command with an error.
+    fn fail(&mut self, error: anyhow::Error) {
+        self.error.get_or_insert(error);
+        self.step(AppEvent::Stop(Ending::Failed));
+    }
+
+    fn evict(&mut self, why: String) {
+        self.start.is_evicted = true;
+        if self.start.status.is_none() {
+            self.start.reason.get_or_insert(format!("lost its claim: {why}"));
+        }
+        self.step(AppEvent::Evicted);
+    }
+
+    fn on_signal(&mut self, number: i32) {
+        match (&mut self.start.process, as_stop_signal(number)) {
+            // Only the app knows whether other signals stop it.
+            (Some(process), signal) if signal != Some(Signal::SIGTERM) => process.forward(number),
+            (process, Some(signal)) => {
+                if process.is_none() {
+                    self.code.get_or_insert(128 + signal as u8);
+                }
+                self.step(AppEvent::Stop(ending_of(signal)));
+            }
+            (_, None) => {}
+        }
+    }
+
+    fn on_claim(&mut self, state: anyhow::Result<ClaimState>) {
+        match state {
+            Ok(ClaimState::Holds(number)) => {
+                self.start = Start { claim: Some(number), ..Start::default() };
+                self.set_location(AppLocation::Nowhere);
+                self.step(AppEvent::Granted);
+            }
+            Ok(ClaimState::StandsBy { node, address }) => {
+                self.follow(address);
+                if let Some(node) = node.filter(|_| self.reported_holder != node) {
+                    note!("{} runs on node {node}; standing by", self.app.name);
+                    self.reported_holder = Some(node);
+                    notify_standby();
+                }
+            }
+            Ok(ClaimState::Lost(why)) => {
+                self.claim = None;
+                self.evict(why);
+            }
+            Err(error) => {
+                self.claim = None;
+                self.fail(error);
+            }
+        }
+    }
+
+    /// Forwards connections to the holder's address, if it has one.
+    fn follow(&self, address: String) {
+        if !address.is_empty() {
+            self.set_location(AppLocation::There(address));
+        }
+    }
+
+    fn on_summary(&mut self) {
+        let placement = self.app.summaries.borrow().as_ref().and_then(|summary| summary.placement.clone());
+        let Placement { holder, address, target, has_standby, .. } = placement.unwrap_or_default();
+        self.app.proxy.set_moving(target != Whereabouts::Nowhere);
+        if holder != Whereabouts::Nowhere {
+            self.held_at = Instant::now();
+        }
+        if holder == Whereabouts::Elsewhere && self.machine.phase().observes() {
+            self.follow(address);
+            if self.machine.ending().is_none() {
+                notify_standby();
+            }
+        }
+        let is_vacant = self.held_at.elapsed() >= HANDOVER_DELAY;
+        self.step(AppEvent::Observed { holder, is_vacant, target, has_standby });
+    }
+
+    fn end_round(&mut self) {
+        self.is_in_round = false;
+        if self.machine.phase().stands_by() && !self.has_failed_to_deactivate {
+            self.update_report(|report| report.hook_error = None);
+        }
+        self.step(AppEvent::RoundOver);
+    }
+
+    fn on_result(&mut self, result: TaskResult) {
+        self.task = None;
+        let is_ok = match result {
+            TaskResult::Probed(result) => return self.on_probe(result),
+            TaskResult::Waited => true,
+            TaskResult::Activated(result) => {
+                (self.start.reason, self.has_failed_to_deactivate) = (result.clone().err(), false);
+                self.update_report(|report| report.hook_error = result.clone().err());
+                result.is_ok()
+            }
+            TaskResult::Deactivated(result) => {
+                // A failure of `--on-active` stays in the report, as it would fail the next takeover.
+                if std::mem::replace(&mut self.has_failed_to_deactivate, result.is_err()) || result.is_err() {
+                    self.update_report(|report| report.hook_error = result.err());
+                }
+                true
+            }
+            TaskResult::Prepared(Ok(server)) => {
+                self.start.flush_server = server;
+                true
+            }
+            TaskResult::Prepared(Err(error)) => {
+                self.start.reason = Some(format!("can't start: {}", files::describe(&error)));
+                false
+            }
+            TaskResult::Flushed(result) => {
+                self.start.flush_server = None;
+                match result {
+                    Err(error) if self.machine.ending().is_some() => drop(self.error.get_or_insert(error)),
+                    Err(error) => note!("warning: {error:#}"),
+                    Ok(()) => {}
+                }
+                true
+            }
+        };
+        self.step(AppEvent::Finished { is_ok });
+    }
+
+    fn on_probe(&mut self, result: Result<(), HealthError>) {
+        let Some(process) = &self.start.process else { return };
+        let uptime = process.began.elapsed();
+        let Err(why) = result else {
+            self.start.probes.pass(uptime);
+            self.update_report(|report| report.health_error = None);
+            self.probe(PROBE_INTERVAL);
+            return self.step(AppEvent::Finished { is_ok: true });
+        };
+        let is_excused = self.app.summaries.borrow().as_ref().is_some_and(|summary| {
+            // An app that is frozen within a transaction holds the database itself.
+            summary.lacks_leader
+                || summary.placement.as_ref().is_some_and(|it| it.is_blocked) && !process.is_frozen()
+        });
+        let verdict = self.start.probes.fail(uptime, is_excused);
+        let is_early = self.machine.phase() == AppPhase::Starting && matches!(why, HealthError::Connect(_));
+        self.probe(if is_early { probe::CONNECT_INTERVAL } else { PROBE_INTERVAL });
+        let problem = format!("it fails its health check: {why}");
+        if verdict != ProbeVerdict::Tolerated {
+            if self.app.report.borrow().health_error.is_none() {
+                note!("warning: {}: {problem}", self.app.name);
+            }
+            self.update_report(|report| report.health_error = Some(problem.clone()));
+        }
+        if verdict == ProbeVerdict::Unresponsive {
+            self.step(AppEvent::Unresponsive);
+            if self.machine.phase() == AppPhase::Stopping {
+                self.start.reason = Some(problem);
+            }
+        }
+    }
+
+    fn on_exit(&mut self, status: ExitStatus) {
+        let Some(process) = self.start.process.take() else { return };
+        (self.start.status, self.start.uptime) = (Some(status), process.began.elapsed());
+        self.update_report(|report| (report.since, report.health_error) = (None, None));
+        let is_looping = self.app.report.borrow().recent_failures(unix_millis()) + 1 >= CRASH_LOOP_FAILURES;
+        self.step(AppEvent::Exited(match process.stop_request() {
+            Some(signal) => AppExit::Stopped(ending_of(signal)),
+            None => AppExit::Ended { is_success: status.success(), is_looping },
+        }));
+        if let Some(ending) = self.machine.ending() {
+            // An unresponsive app may exit with 0 at SIGTERM.
+            self.code = Some(exit_code(status).max((ending == Ending::Failed).into()));
+        }
+    }
+}
+
+/// Otherwise a service manager would time out a service that stands by.
+fn notify_standby() {
+    let _ = systemd::notify(b"READY=1\nSTATUS=standing by");
+}

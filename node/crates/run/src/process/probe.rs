@@ -1,0 +1,112 @@
+//! Asks the app whether it works.
+
+use crate::cluster::forward::proxy_header;
+use crate::cluster::report::SummaryReceiver;
+use crate::config::{ClientAddress, RunConfig};
+use quire_node_core::app::health::PROBE_TIMEOUT;
+use quire_node_core::apps::Whereabouts;
+use std::io;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// Without `--health`, an app counts as started after this long.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
+/// The delay between attempts while the app doesn't listen yet.
+pub(super) const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
+/// How much of a response is read.
+const MAX_RESPONSE_BYTES: u64 = 1 << 20;
+
+/// Why a probe has failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HealthError {
+    #[error("can't connect: {0}")]
+    Connect(io::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("no response within {PROBE_TIMEOUT:?}")]
+    TimedOut,
+    #[error("the response isn't HTTP")]
+    Malformed,
+    #[error("status {0}")]
+    Status(u16),
+}
+
+/// Requests the path of `--health`. Any status below 500 passes, as Django responds to an unknown host with 400.
+pub(super) async fn request(address: &str, path: &str, mode: ClientAddress) -> Result<(), HealthError> {
+    let deadline = Instant::now() + PROBE_TIMEOUT;
+    let exchange = async {
+        let mut stream = TcpStream::connect(address).await.map_err(HealthError::Connect)?;
+        let header =
+            if mode == ClientAddress::ProxyProtocol { proxy_header(&stream)? } else { String::new() };
+        let head = format!(
+            "GET {path} HTTP/1.1\r\nHost: {address}\r\nUser-Agent: quire\r\nConnection: close\r\n\r\n"
+        );
+        stream.write_all((header + &head).as_bytes()).await?;
+        let (mut response, mut line) = (BufReader::new(stream.take(MAX_RESPONSE_BYTES)), Vec::new());
+        response.read_until(b'\n', &mut line).await?;
+        Ok::<_, HealthError>((response, line))
+    };
+    let (mut rest, line) = timeout_at(deadline, exchange).await.map_err(|_| HealthError::TimedOut)??;
+    // Apps log an error if their client leaves early.
+    tokio::spawn(timeout_at(
+        deadline,
+        async move { tokio::io::copy(&mut rest, &mut tokio::io::sink()).await },
+    ));
+    let line = String::from_utf8_lossy(&line);
+    let status =
+        line.strip_prefix("HTTP/").and_then(|rest| rest.split_ascii_whitespace().nth(1)?.parse().ok());
+    match status.ok_or(HealthError::Malformed)? {
+        ..500 => Ok(()),
+        status => Err(HealthError::Status(status)),
+    }
+}
+
+/// Stands in for a probe without `--health`. Only a move waits for that, so only then does the app get a connection.
+pub(super) async fn settle(args: &RunConfig, summaries: &SummaryReceiver) {
+    sleep(SETTLE_TIME).await;
+    let is_target = || {
+        let summary = summaries.borrow();
+        summary.as_ref().and_then(|it| it.placement.as_ref()).is_some_and(|it| it.target == Whereabouts::Here)
+    };
+    while let Some(address) = args.app_addr.as_ref().filter(|_| is_target())
+        && TcpStream::connect(address).await.is_err()
+    {
+        sleep(CONNECT_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::net::TcpListener;
+
+    /// The result of a probe that gets this response, and what the app has received.
+    async fn probe(mode: ClientAddress, response: &'static str) -> (Result<(), String>, String) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let app = async {
+            let (mut stream, mut head) = (listener.accept().await.unwrap().0, String::new());
+            while !head.ends_with("\r\n\r\n") {
+                head.push(stream.read_u8().await.unwrap().into());
+            }
+            stream.write_all(response.as_bytes()).await.unwrap();
+            head
+        };
+        let (result, head) = tokio::join!(request(&address, "/up?x", mode), app);
+        (result.map_err(|why| why.to_string()), head)
+    }
+
+    #[tokio::test]
+    async fn any_status_below_500_passes() {
+        let (result, head) = probe(ClientAddress::None, "HTTP/1.0 400 Bad Request\r\n\r\n").await;
+        assert!(result.is_ok() && head.starts_with("GET /up?x HTTP/1.1\r\nHost: 127.0.0.1:"), "{head}");
+        let (result, head) = probe(ClientAddress::ProxyProtocol, "HTTP/1.1 500\r\n\r\n").await;
+        assert_eq!(result, Err("status 500".into()));
+        assert!(head.starts_with("PROXY TCP4 127.0.0.1 127.0.0.1 "), "{head}");
+        for response in ["", "SSH-2.0 200\r\n"] {
+            assert_eq!(probe(ClientAddress::None, response).await.0, Err("the response isn't HTTP".into()));
+        }
+    }
+}

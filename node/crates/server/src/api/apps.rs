@@ -1,0 +1,52 @@
+//! `/apps/move` and `/apps/remove`. Any node serves them, and forwards to the leader.
+
+use super::common::ApiState;
+use super::refused::{HttpResult, Refused};
+use super::{Params, body};
+use axum::extract::State;
+use axum::http::StatusCode;
+use quire_node_engine::cluster::{apps, catalog, moves, names};
+use serde_json::json;
+use std::time::Duration;
+
+/// Default timeout for an app to become healthy on its new node.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(300);
+const MAX_MOVE_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
+/// Timeout for this node to learn the current records.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+
+fn app(params: &Params) -> Result<&str, Refused> {
+    params.get("app").ok_or_else(|| "name the app with app=NAME".into())
+}
+
+pub(super) async fn move_app(State(api): ApiState, params: Params) -> HttpResult {
+    let (node, app) = (&api.node, app(&params)?);
+    let timeout = params.duration("timeout")?.unwrap_or(MOVE_TIMEOUT);
+    if timeout.is_zero() || timeout > MAX_MOVE_TIMEOUT {
+        return Err("the timeout must be positive, and at most two hours".into());
+    }
+    let to = match params.get("to") {
+        Some(to) => Some(names::resolve(node, to).await.map_err(|error| error.to_string())?),
+        None => None,
+    };
+    let ended = moves::move_app(node, app, to, timeout).await?;
+    let [from, to] = [ended.from, ended.to].map(|end| node.label(end.node));
+    if let Some(why) = ended.error {
+        let message = format!("{app} has failed on node {to}, and was sent back to node {from}: {why}");
+        return Err(Refused(StatusCode::CONFLICT, message));
+    }
+    Ok(body(&json!({ "app": app, "from": from, "to": to }), false))
+}
+
+pub(super) async fn remove(State(api): ApiState, params: Params) -> HttpResult {
+    let (node, app) = (&api.node, app(&params)?);
+    if !catalog::try_catch_up(node, CATCH_UP_TIMEOUT).await {
+        return Err(Refused::unavailable("there is no leader, or this node lags"));
+    }
+    if node.app_record(app).is_none() {
+        let message = format!("no app is recorded as {app}; `quire status` lists the apps");
+        return Err(Refused(StatusCode::NOT_FOUND, message));
+    }
+    let running: Vec<_> = apps::remove(node, app).await?.into_iter().map(|id| node.label(id)).collect();
+    Ok(body(&json!({ "app": app, "running": running }), false))
+}

@@ -1,0 +1,32 @@
+//! `quire app`: moves an app, or has the cluster forget it.
+
+use super::client::{Client, list, print, text};
+use crate::args::AppAction;
+use quire_node_core::apps::printable;
+use quire_node_util::files::uri_path;
+use std::path::Path;
+use std::process::ExitCode;
+
+pub(super) fn run(action: &AppAction) -> anyhow::Result<ExitCode> {
+    let encode = |text: &str| uri_path(Path::new(text));
+    match action {
+        AppAction::Move { app, to, timeout, client: args } => {
+            let to = to.as_ref().map(|to| format!("&to={}", encode(to))).unwrap_or_default();
+            let path = format!("/apps/move?app={}&timeout={timeout}s{to}", encode(app));
+            let moved = Client::with(args)?.post_long(&path)?;
+            let message = format!("{app} runs on node {}", text(&moved["to"]));
+            print(args.json, &moved, format_args!("{}", printable(&message)));
+        }
+        AppAction::Remove { app, client: args } => {
+            let removed = Client::with(args)?.post_long(&format!("/apps/remove?app={}", encode(app)))?;
+            let message = match Vec::from_iter(list(&removed["running"]).map(text)).join(", ") {
+                nodes if nodes.is_empty() => format!("{app} is no longer expected to run; its data stays"),
+                nodes => format!(
+                    "{app} is now expected only on node {nodes}, where its `quire run` is still running"
+                ),
+            };
+            print(args.json, &removed, format_args!("{}", printable(&message)));
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,45 @@
+"""A web app that counts POST requests in app.db, and responds with its node's number and its process id.
+
+While a file exists in its directory, it exits at its start (`broken`), or responds with status 500 (`sick`).
+"""
+
+import http.server
+import os
+import sqlite3
+import sys
+import threading
+
+node, address = sys.argv[1:]
+if os.path.exists("broken"):
+    sys.exit(3)
+db = sqlite3.connect("app.db", timeout=60, isolation_level=None, check_same_thread=False)
+db.execute("CREATE TABLE IF NOT EXISTS requests(node)")
+lock = threading.Lock()
+
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+    def do_GET(self) -> None:
+        body = f"{node} {os.getpid()}\n".encode()
+        self.send_response(500 if os.path.exists("sick") else 200)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def do_POST(self) -> None:
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        with lock:
+            db.execute("INSERT INTO requests VALUES (?)", [node])
+        self.do_GET()
+
+
+class Server(http.server.ThreadingHTTPServer):
+    request_queue_size = 128
+
+
+host, port = address.rsplit(":", 1)
+Server((host, int(port)), Handler).serve_forever()

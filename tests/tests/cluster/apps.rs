@@ -1,0 +1,485 @@
+//! The cluster knows its apps: their records, health checks, hooks and moves.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
+
+use anyhow::{Context as _, ensure};
+use nix::sys::signal::{Signal, kill};
+use quire_tests::admin::{quire, quire_fails, quire_json};
+use quire_tests::cluster::{TestCluster, unique_loopback_address};
+use quire_tests::crash::have_app;
+use quire_tests::http::{self, get};
+use quire_tests::standby::Standby;
+use quire_tests::toolchains::ProgramGroup;
+use quire_tests::{Programs, StopOnDrop, for_each_release, is_long, programs, retry, scaled_timeout};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::{Duration, Instant};
+
+const IDLE: &[&str] = &["sleep", "600"];
+/// A proxy that drains closes connections that have been idle for this long.
+const DRAIN_IDLE_TIME: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_millis(10);
+
+struct Site {
+    commands: BTreeMap<u64, Standby>,
+    test: TestCluster,
+    ip: IpAddr,
+}
+
+impl Site {
+    fn new(nodes: u64) -> Site {
+        Site {
+            commands: BTreeMap::new(),
+            test: TestCluster::start(nodes, &[]),
+            ip: unique_loopback_address(),
+        }
+    }
+
+    /// A path in the app's directory on a node.
+    fn file(&self, node: u64, name: &str) -> PathBuf {
+        let dir = self.test.node(node).dir.with_extension("app");
+        fs::create_dir_all(&dir).unwrap();
+        dir.join(name)
+    }
+
+    fn listen(&self, node: u64) -> String {
+        format!("{}:{}", self.ip, 9000 + node)
+    }
+
+    fn spawn(&self, node: u64, flags: &[&str], app: &[&str]) -> Standby {
+        Standby::with_flags(&programs().quire, self.test.node(node), flags, app)
+    }
+
+    fn start(&mut self, node: u64, flags: &[&str], app: &[&str]) {
+        self.commands.insert(node, self.spawn(node, flags, app));
+    }
+
+    /// Starts `tests/apps/python/web.py` as the app `web`.
+    fn start_web(&mut self, node: u64, flags: &[&str]) {
+        let (listen, address) = (self.listen(node), format!("{}:{}", self.ip, 8000 + node));
+        let own =
+            ["--single", "--app", "web", "--db", "app.db", "--health", "/", "--client-address", "headers"];
+        let flags = [&own, &["--listen", &listen, "--app-addr", &address][..], flags].concat();
+        let script = ProgramGroup("apps").source("python/web.py");
+        self.start(
+            node,
+            &flags,
+            &["/usr/bin/python3", script.to_str().unwrap(), &node.to_string(), &address],
+        );
+    }
+
+    fn end(&mut self, node: u64, signal: Signal) {
+        let mut command = self.commands.remove(&node).unwrap();
+        kill(command.pid(), signal).unwrap();
+        command.child.wait().unwrap();
+    }
+
+    fn printed(&self) -> String {
+        self.commands.values().map(Standby::stderr_text).collect::<Vec<_>>().join("\n")
+    }
+
+    fn wait(&self, what: &str, condition: impl FnMut() -> bool) {
+        quire_tests::wait(what, condition).unwrap_or_else(|error| panic!("{error}\n{}", self.printed()));
+    }
+
+    /// Waits for a status of this level, whose summary has this text, and whose first app has these values.
+    #[track_caller]
+    fn expect(&self, level: &str, text: &str, app: Value) -> Value {
+        let status = retry(|| {
+            let output = quire(&["status", "--json", "--http-addr", &self.test.node(1).http]);
+            let status: Value = serde_json::from_slice(&output.stdout)?;
+            let (verdict, found) = (&status["verdict"], &status["apps"][0]);
+            let has_values = app.as_object().unwrap().iter().all(|(key, value)| found[key] == *value);
+            let has_text = verdict["summary"].as_str().context("no summary")?.contains(text);
+            ensure!(
+                verdict["level"] == level && has_text && has_values,
+                "{verdict}\n{found}\n{}",
+                self.printed()
+            );
+            assert_eq!(output.status.success(), level != "degraded");
+            Ok(found.clone())
+        });
+        status.unwrap()
+    }
+
+    fn wait_metric(&self, sample: &str) {
+        let metrics = || get(&self.test.node(self.test.leader()).http, "/metrics").body;
+        self.wait(sample, || metrics().lines().any(|line| line == sample));
+    }
+
+    fn app_command<'a>(&'a self, words: &[&'a str]) -> Vec<&'a str> {
+        [&["app"], words, &["--http-addr", &self.test.node(1).http]].concat()
+    }
+
+    /// The node and the process that respond through the first node's proxy.
+    fn responder(&self) -> String {
+        get(&self.listen(1), "/").body
+    }
+
+    /// Three nodes with `web`, which runs on the first.
+    fn with_web() -> Site {
+        let mut site = Site::new(3);
+        site.start_web(1, &[]);
+        site.expect("ok", "", json!({ "state": "running", "node": "1" }));
+        site.start_web(2, &[]);
+        site.start_web(3, &[]);
+        site.expect("ok", "", json!({ "ready": ["2", "3"] }));
+        site
+    }
+}
+
+/// Regression: the status was healthy as soon as the last `quire run` had gone.
+#[test]
+fn a_service_is_missed_until_it_retires_or_is_removed() {
+    let mut site = Site::new(3);
+    let flags = ["--app", "shop"];
+    for node in [1, 2] {
+        site.start(node, &flags, IDLE);
+    }
+    site.wait_metric("quire_app_running{app=\"shop\"} 2");
+    site.end(2, Signal::SIGTERM);
+    site.expect("warning", "app shop is stopped on node 2", json!({ "state": "running" }));
+    site.wait_metric("quire_app_stopped{app=\"shop\"} 1");
+    site.end(1, Signal::SIGTERM);
+    site.expect("degraded", "quire app remove shop", json!({ "state": "down", "stopped": ["1", "2"] }));
+    site.wait_metric("quire_app_running{app=\"shop\"} 0");
+
+    // A bad deployment on one machine, under a service manager. Its node remembers.
+    site.start(1, &flags, IDLE);
+    for _ in 0..3 {
+        assert_eq!(site.spawn(2, &flags, &["sh", "-c", "exit 7"]).child.wait().unwrap().code(), Some(7));
+    }
+    site.test.stop(2);
+    site.test.start_node(2);
+    let failed = "on node 2: its `quire run` has failed (exit status: 7)";
+    site.expect("degraded", failed, json!({ "node": "1", "recent_failures": 3 }));
+    site.wait_metric("quire_app_degraded{app=\"shop\"} 1");
+    assert_eq!(quire_json(&site.app_command(&["remove", "shop"]))["running"], json!(["1"]));
+    site.expect("ok", "", json!({ "state": "running", "service": true }));
+
+    site.end(1, Signal::SIGKILL);
+    site.expect("degraded", "vanished", json!({ "state": "down" }));
+    site.start(1, &flags, IDLE);
+    site.expect("ok", "", json!({ "state": "running" }));
+    site.end(1, Signal::SIGINT);
+    site.expect("ok", "", json!({ "name": null }));
+    assert!(quire_fails(&site.app_command(&["remove", "shop"])).contains("no app is recorded as shop"));
+}
+
+#[test]
+fn a_one_off_command_only_warns_and_only_if_it_keeps_failing() {
+    let site = Site::new(1);
+    let run = || site.spawn(1, &[], &["test", "-e", "fixed"]).child.wait().unwrap().success();
+    assert!(!run() && !run());
+    site.expect("ok", "", json!({ "name": null }));
+    assert!(!run());
+    site.expect("warning", "app test has failed repeatedly", json!({ "state": "failing" }));
+    fs::write(site.file(1, "fixed"), "").unwrap();
+    assert!(run());
+    site.expect("ok", "", json!({ "name": null }));
+}
+
+/// Regression: an added `--db` renamed the app, which then ran twice.
+#[test]
+fn a_name_neither_changes_by_accident_nor_is_shared() {
+    let mut site = Site::new(2);
+    let refusal = |site: &Site, node, flags: &[&str], app: &[&str]| {
+        let mut command = site.spawn(node, flags, app);
+        assert_eq!(command.child.wait().unwrap().code(), Some(1));
+        command.stderr_text().lines().last().unwrap().to_owned()
+    };
+    site.start(1, &["--single", "--db", "shop.db"], IDLE);
+    site.expect("ok", "", json!({ "name": "shop", "state": "running" }));
+    let changed = ["--single", "--db", "sessions.db", "--db", "shop.db"];
+    assert!(refusal(&site, 2, &changed, IDLE).contains("same app, add --single=shop"));
+    assert!(!site.file(2, "sessions.db").is_symlink(), "nothing is imported");
+    site.start(2, &[&["--single=shop"], &changed[1..]].concat(), IDLE);
+    site.expect("ok", "", json!({ "name": "shop", "node": "1", "ready": ["2"] }));
+
+    // Another program has shared these databases before.
+    let worker = site.spawn(2, &changed, &["sh", "-c", "touch working; exec sleep 600"]);
+    site.wait("the worker", || worker.dir.join("working").exists());
+
+    let mut first =
+        site.spawn(1, &["--single", "--files", "a/data"], &["sh", "-c", "touch up; exec sleep 600"]);
+    site.wait("the first script", || first.dir.join("up").exists());
+    assert!(refusal(&site, 1, &["--single"], &["sh", "-c", "true"]).contains("also named sh"));
+    kill(first.pid(), Signal::SIGTERM).unwrap();
+    first.child.wait().unwrap();
+    let other_files = ["--single", "--files", "b/data"];
+    assert!(refusal(&site, 1, &other_files, &["sh", "-c", "true"]).contains("already replicates"));
+}
+
+/// Regression: a killed command kept its floating address, and a failed `--on-active` went unnoticed.
+#[test]
+fn hooks_are_paired_and_their_failures_are_reported() {
+    let mut site = Site::new(3);
+    let flags =
+        ["--single=ip", "--on-active", "test ! -e broken && touch address", "--on-standby", "rm -f address"];
+    site.start(1, &flags, IDLE);
+    site.expect("ok", "", json!({ "state": "running" }));
+    site.start(2, &flags, IDLE);
+    site.end(1, Signal::SIGKILL);
+    site.wait("the takeover", || site.file(2, "address").exists());
+    assert!(site.file(1, "address").exists());
+    site.start(1, &flags, IDLE);
+    site.expect("ok", "", json!({ "node": "2", "ready": ["1"] }));
+    assert!(!site.file(1, "address").exists());
+
+    // A second command on the active machine leaves the address alone.
+    let before = site.commands[&2].stderr_text().matches("standing by").count();
+    let mut second = site.spawn(2, &flags, IDLE);
+    site.wait("the second command", || second.stderr_text().matches("standing by").count() > before);
+    kill(second.pid(), Signal::SIGINT).unwrap();
+    second.child.wait().unwrap();
+    assert!(site.file(2, "address").exists());
+
+    // No other node does better.
+    fs::write(site.file(1, "broken"), "").unwrap();
+    site.end(2, Signal::SIGINT);
+    site.expect(
+        "degraded",
+        "--on-active has failed (exit status: 1)",
+        json!({ "state": "running", "node": "1" }),
+    );
+    assert_eq!(site.commands[&1].stderr_text().matches("unless another node takes it over").count(), 1);
+}
+
+/// Regression: the app stayed "running", and kept its claim.
+#[test]
+fn a_frozen_command_loses_its_app() {
+    let mut site = Site::new(3);
+    site.start(1, &["--single"], IDLE);
+    site.expect("ok", "", json!({ "state": "running" }));
+    site.start(2, &["--single"], IDLE);
+    kill(site.commands[&1].pid(), Signal::SIGSTOP).unwrap();
+    site.expect(
+        "degraded",
+        "on node 1: its `quire run` doesn't respond",
+        json!({ "node": "2", "ready": [] }),
+    );
+    site.wait_metric("quire_app_ready_standbys{app=\"sleep\"} 0");
+    kill(site.commands[&1].pid(), Signal::SIGCONT).unwrap();
+    site.expect("ok", "", json!({ "node": "2", "ready": ["1"] }));
+    assert_eq!(site.commands[&1].app(), []);
+}
+
+#[test]
+fn a_frozen_app_is_restarted_but_one_that_is_starting_is_not() {
+    if !have_app() {
+        return;
+    }
+    let (mut frozen, mut starting) = (Site::new(1), Site::new(1));
+    fs::write(starting.file(1, "sick"), "").unwrap();
+    let (address, script) = (format!("{}:7000", frozen.ip), ProgramGroup("apps").source("python/web.py"));
+    let flags = ["--restart", "--db", "app.db", "--health", "/", "--app-addr", &address];
+    starting.start(1, &flags, &["/usr/bin/python3", script.to_str().unwrap(), "1", &address]);
+    let since = starting.expect("warning", "health check", json!({ "state": "starting" }))["since"].clone();
+    assert!(get(&starting.test.node(1).http, "/readyz?app").body.contains("[-]app app is starting"));
+
+    frozen.start_web(1, &["--restart", "--stop-timeout", "1"]);
+    frozen.expect("ok", "", json!({ "state": "running" }));
+    let before = frozen.responder();
+    kill(frozen.commands[&1].app()[0], Signal::SIGSTOP).unwrap();
+    frozen.expect("degraded", "fails its health check: no response", json!({ "state": "unhealthy" }));
+    frozen.wait_metric("quire_app_running{app=\"web\"} 0");
+    let app = frozen.expect("ok", "", json!({ "state": "running", "recent_failures": 1 }));
+    assert!(app["exits"][0]["reason"].as_str().unwrap().contains("health check"), "{app}");
+    assert_ne!(frozen.responder(), before);
+
+    // This app has failed its probes for longer.
+    fs::remove_file(starting.file(1, "sick")).unwrap();
+    starting.expect("ok", "", json!({ "state": "running", "since": since, "exits": [] }));
+}
+
+#[test]
+fn a_failed_move_returns_the_app() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::with_web();
+    fs::write(site.file(2, "broken"), "").unwrap();
+    fs::write(site.file(3, "sick"), "").unwrap();
+    for (flags, why) in [(["2", "300"], "exit status: 3"), (["3", "2"], "wasn't healthy within 2s")] {
+        let error = quire_fails(&site.app_command(&["move", "web", "--to", flags[0], "--timeout", flags[1]]));
+        assert!(error.contains("sent back to node 1") && error.contains(why), "{error}");
+        assert!(site.responder().starts_with("1 "));
+    }
+    // The node that has failed takes the app only on request.
+    site.end(3, Signal::SIGINT);
+    fs::remove_file(site.file(2, "broken")).unwrap();
+    assert_eq!(
+        quire_json(&site.app_command(&["move", "web"])),
+        json!({ "app": "web", "from": "1", "to": "2" })
+    );
+    assert!(site.responder().starts_with("2 "));
+
+    let before = site.responder();
+    assert!(
+        quire_fails(&site.app_command(&["move", "web", "--to", "3"])).contains("no `quire run` stands by")
+    );
+    assert!(quire_fails(&site.app_command(&["move", "other"])).contains("no app with --single"));
+    assert_eq!(site.responder(), before);
+}
+
+#[test]
+fn a_move_ends_without_its_caller_and_its_leader() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::with_web();
+    site.test.make_leader(3);
+    fs::write(site.file(2, "sick"), "").unwrap();
+    let mut caller = http::connect(&site.test.node(3).http, scaled_timeout()).unwrap();
+    http::send(&mut caller, "POST", "/apps/move?app=web&to=2", &[], b"").unwrap();
+    site.expect("warning", "is moving to node 2", json!({ "state": "moving", "node": "2" }));
+    assert!(quire_fails(&site.app_command(&["move", "web"])).contains("moving already"));
+    site.test.stop(3);
+    site.test.start_node(3);
+    fs::remove_file(site.file(2, "sick")).unwrap();
+    site.expect("ok", "", json!({ "state": "running", "node": "2", "moving_to": null }));
+}
+
+/// Sends requests over one connection until the proxy asks to close it. Like a load balancer, it retries only if the
+/// connection is refused, or was closed while it was idle: a busy machine may stall this thread.
+fn send_requests(address: &str, count: &AtomicU64, stop: &AtomicBool) -> anyhow::Result<()> {
+    let Ok(stream) = http::connect(address, scaled_timeout()) else {
+        std::thread::sleep(RECONNECT_DELAY);
+        return Ok(());
+    };
+    let (mut stream, mut last_began) = (BufReader::new(stream), None::<Instant>);
+    while !stop.load(SeqCst) {
+        let began = Instant::now();
+        let sent = stream.get_mut().write_all(b"POST / HTTP/1.1\r\nHost: web\r\nContent-Length: 0\r\n\r\n");
+        let may_be_idle = last_began.replace(began).is_some_and(|at| at.elapsed() >= DRAIN_IDLE_TIME);
+        if may_be_idle && (sent.is_err() || !stream.fill_buf().is_ok_and(|bytes| !bytes.is_empty())) {
+            break;
+        }
+        sent?;
+        let mut response = String::new();
+        // The body is one line.
+        while !response.split_once("\r\n\r\n").is_some_and(|(_, body)| body.ends_with('\n')) {
+            ensure!(stream.read_line(&mut response)? > 0, "closed after {response:?}");
+        }
+        ensure!(response.starts_with("HTTP/1.1 200 "), "{response}");
+        count.fetch_add(1, SeqCst);
+        if response.to_lowercase().contains("connection: close") {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// The app doesn't stop gracefully, so each request that it has at SIGTERM would fail.
+#[test]
+fn moves_and_rolling_restarts_fail_no_request() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::with_web();
+    let (count, stop) = (AtomicU64::new(0), AtomicBool::new(false));
+    let (moves, restarts) = if is_long("QUIRE_MOVES") { (100, 60) } else { (4, 4) };
+    std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&stop);
+        let (count, stop) = (&count, &stop);
+        let clients = [1, 2, 3].map(|node| site.listen(node)).map(|address| {
+            scope.spawn(move || {
+                while !stop.load(SeqCst) {
+                    send_requests(&address, count, stop).with_context(|| address.clone()).unwrap();
+                }
+            })
+        });
+        let wait_requests = |site: &Site| {
+            let before = count.load(SeqCst);
+            site.wait("requests", || count.load(SeqCst) > before + 5);
+            assert!(!clients.iter().any(|client| client.is_finished()), "{}", site.printed());
+        };
+        for round in 1..=moves {
+            wait_requests(&site);
+            let to = (round % 3 + 1).to_string();
+            assert_eq!(quire_json(&site.app_command(&["move", "web", "--to", &to]))["to"], to);
+        }
+        for node in (1..=3).cycle().take(restarts) {
+            site.end(node, Signal::SIGTERM);
+            site.start_web(node, &[]);
+            site.expect("ok", "", json!({ "state": "running" }));
+            wait_requests(&site);
+        }
+    });
+    let rows =
+        get(&site.test.node(1).http, "/db/query?db=app&level=strong&q=SELECT%20count(*)%20FROM%20requests");
+    assert_eq!(rows.json()["results"][0]["values"][0][0], count.load(SeqCst));
+}
+
+/// Regression: the command exited, and with it the node that had to repair the database.
+#[test]
+fn a_command_waits_for_a_fenced_database() {
+    let mut site = Site::new(1);
+    let (http, backup) = (site.test.node(1).http.clone(), site.file(1, "backup.db"));
+    let database = [backup.to_str().unwrap(), "--db", "app", "--http-addr", &http];
+    let tables = json!(["CREATE TABLE t AS SELECT randomblob(100000) AS x"]);
+    quire_tests::cluster::create(&site.test.cluster, "app", &tables).unwrap();
+    quire_json(&[&["backup"], &database[..]].concat());
+    assert!(site.spawn(1, &["--db", "app.db"], &["true"]).child.wait().unwrap().success());
+    http::snapshot(&http, "");
+    site.test.stop(1);
+    fs::File::options().write(true).open(site.test.node(1).database("app")).unwrap().set_len(4096).unwrap();
+    site.test.start_node(1);
+
+    // One path is linked already, and the other isn't.
+    let mut commands =
+        ["app.db", "app.sqlite"].map(|file| site.spawn(1, &["--db", file, "--name", "app"], &["true"]));
+    for note in ["catch up: app is fenced", "the app waits for its database"] {
+        site.wait(note, || commands[0].stderr_text().contains(note));
+    }
+    quire_json(&[&["restore", "--force"], &database[..]].concat());
+    for command in &mut commands {
+        assert!(command.child.wait().unwrap().success(), "{}", command.stderr_text());
+    }
+}
+
+/// Regression: an admin command got the same warning on the active machine as on a standby.
+#[test]
+fn a_one_off_command_is_told_whether_its_files_count() {
+    let mut site = Site::new(2);
+    for node in [1, 2] {
+        site.start(node, &["--single=site", "--files", "data"], IDLE);
+        site.expect(
+            "ok",
+            "",
+            json!({ "node": "1", "ready": if node == 1 { json!([]) } else { json!(["2"]) } }),
+        );
+    }
+    let [active, standby] = [1, 2].map(|node| {
+        let mut command = site.spawn(node, &[], &["sh", "-c", &format!("echo x >data/from{node}")]);
+        assert!(command.child.wait().unwrap().success());
+        command.stderr_text()
+    });
+    assert!(!active.contains("this machine only") && !active.contains("is a standby"), "{active}");
+    assert!(standby.contains("this machine is a standby of site"), "{standby}");
+    site.wait("the active machine's file", || site.file(2, "data/from1").exists());
+}
+
+for_each_release!(from_5fdd0aa = "5fdd0aa": an_earlier_command_contends_for_the_claim_and_is_reported);
+
+fn an_earlier_command_contends_for_the_claim_and_is_reported(released: &Programs) {
+    let mut site = Site::new(3);
+    let flags = ["--single", "--db", "shop.sqlite"];
+    site.commands.insert(1, Standby::with_flags(&released.quire, site.test.node(1), &flags, IDLE));
+    site.expect(
+        "warning",
+        "another version of Quire than its node 1",
+        json!({ "name": "shop", "node": "1" }),
+    );
+    let mut changed = site.spawn(2, &["--single", "--db", "new.db", "--db", "shop.sqlite"], IDLE);
+    assert!(!changed.child.wait().unwrap().success() && changed.stderr_text().contains("add --single=shop"));
+    site.start(2, &flags, IDLE);
+    site.expect("warning", "", json!({ "node": "1", "ready": ["2"] }));
+    assert!(quire_fails(&site.app_command(&["move", "shop"])).contains("earlier version"));
+    site.end(1, Signal::SIGTERM);
+    site.expect("ok", "", json!({ "state": "running", "node": "2" }));
+}
