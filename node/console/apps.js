@@ -1,16 +1,21 @@
 // The apps that `quire run` runs on the cluster: where each runs, since when, its last exits, and what it changes on one
-// machine only.
+// machine only. A `--single` app can be moved from here.
 
-import { dot, h } from './dom.js';
+import { openDialog } from './dialog.js';
+import { button, dot, h } from './dom.js';
 import { nodeName } from './members.js';
 
 /**
  * @typedef {object} AppStatus as `/nodes` has it; times are in milliseconds since 1970
  * @property {string} name
- * @property {'running' | 'crash-looping' | 'down'} state
+ * @property {'running' | 'starting' | 'moving' | 'unhealthy' | 'failing' | 'crash-looping' | 'down'} state
  * @property {string | null} node
  * @property {number | null} since
  * @property {string[]} standby
+ * @property {string[]} [ready] the standbys that could take over now
+ * @property {string[]} [stopped]
+ * @property {string | null} [moving_to]
+ * @property {{ node: string, problem: string }[]} [faults]
  * @property {{ node: string, time: number, uptime_ms: number, reason: string }[]} exits
  * @property {{ node: string, databases: string[], files: string[], truncated: boolean }[]} unreplicated
  * @property {FilesReport[]} [files]
@@ -35,10 +40,14 @@ const when = (time) => new Date(time).toLocaleString();
  * @param {AppStatus} app
  * @param {import('./members.js').Names} names
  */
-export function describeApp({ name, state, node, since, standby, exits, unreplicated, files: replicated = [] }, names) {
+export function describeApp(app, names) {
+  const { name, state, node, since, standby, exits, unreplicated, files: replicated = [], faults = [], stopped = [] } = app;
   const on = (/** @type {string} */ id) => nodeName(names, id);
   const where = node === null ? '' : ` on ${on(node)}${since === null ? '' : ` since ${when(since)}`}`;
   const others = standby.length > 0 ? ` Standby: ${standby.map(on).join(', ')}.` : '';
+  const missing = stopped.length > 0 ? ` Stopped: ${stopped.map(on).join(', ')}.` : '';
+  const target = app.moving_to ? ` Destination: ${on(app.moving_to)}.` : '';
+  const problems = faults.map(({ node: id, problem }) => `On ${on(id)}, ${problem}`);
   const exited = exits.map(
     (exit) =>
       `Exited on ${on(exit.node)} at ${when(exit.time)}, after ${(exit.uptime_ms / 1000).toFixed(1)} s: ${exit.reason}`,
@@ -59,20 +68,55 @@ export function describeApp({ name, state, node, since, standby, exits, unreplic
       ...aside.map((path) => `Local differences on ${on(id)} were set aside in ${path}`),
     ];
   });
-  return { text: `${name} is ${state}${where}.${others}`, details: [...exited, ...copies, ...paths] };
+  return { text: `${name} is ${state}${where}.${target}${others}${missing}`, details: [...problems, ...exited, ...copies, ...paths] };
+}
+
+/**
+ * @param {AppStatus} app
+ * @returns {import('./members.js').Severity}
+ */
+export function appSeverity({ state, unreplicated, faults = [], files = [], stopped = [] }) {
+  const hasFault = faults.length > 0 || files.some(({ problem, skipped }) => problem !== null || skipped.length > 0);
+  if (hasFault || !['running', 'starting', 'moving', 'failing'].includes(state)) return 'bad';
+  const hasUnreplicated = unreplicated.some(({ databases }) => databases.length > 0);
+  return state !== 'running' || stopped.length > 0 || hasUnreplicated ? 'busy' : 'good';
 }
 
 /**
  * @param {AppStatus} app
  * @param {import('./members.js').Names} names
+ * @param {import('./api.js').Api} api
  */
-export function appElement(app, names) {
+function askToMove({ name, ready = [] }, names, api) {
+  const to = h('select', {}, ...ready.map((id) => h('option', { value: id }, nodeName(names, id))));
+  openDialog(
+    `Move ${name}`,
+    [
+      h('p', {}, 'The app finishes its requests and restarts on a standby. If it isn’t healthy there, it moves back.'),
+      h('label', { class: 'field' }, h('span', {}, 'New node'), to),
+    ],
+    {
+      text: 'Move',
+      run: (report, signal) => {
+        report('Moving… The move continues if you close this dialog.');
+        return api.request(`/apps/move?${new URLSearchParams({ app: name, to: to.value })}`, { method: 'POST', signal });
+      },
+    },
+  );
+}
+
+/**
+ * @param {AppStatus} app
+ * @param {import('./members.js').Names} names
+ * @param {import('./api.js').Api} api
+ */
+export function appElement(app, names, api) {
   const { text, details } = describeApp(app, names);
-  const hasUnreplicated = app.unreplicated.some(({ databases }) => databases.length > 0);
+  const canMove = api.may('leader-ops') && app.node !== null && !app.moving_to && (app.ready ?? []).length > 0;
   return h(
     'div',
     {},
-    h('p', {}, dot(app.state !== 'running' ? 'bad' : hasUnreplicated ? 'busy' : 'good'), text),
+    h('p', {}, dot(appSeverity(app)), text, ' ', canMove && button(null, 'Move', () => askToMove(app, names, api))),
     details.length > 0 && h('ul', { class: 'faint details' }, ...details.map((line) => h('li', {}, line))),
   );
 }

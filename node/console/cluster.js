@@ -104,7 +104,8 @@ export class ClusterView {
     const cards = members.map((member) => this.card(member, clusterStatus));
     if (this.isNew('nodes', cards.map(({ outerHTML }) => outerHTML))) fill(this.nodes, ...cards);
     this.apps.hidden = apps.length === 0;
-    if (this.isNew('apps', [apps, names])) fill(this.apps, h('h2', {}, 'Apps'), ...apps.map((one) => appElement(one, names)));
+    if (this.isNew('apps', [apps, names]))
+      fill(this.apps, h('h2', {}, 'Apps'), ...apps.map((one) => appElement(one, names, api)));
     // These come and go, so they are below the plots, which they would move.
     const hints = clusterStatus.verdict.findings.filter(({ level }) => level === 'ok');
     const lines = [...work(members), ...hints.map(({ message, advice }) => (advice ? `${message}. ${advice}` : message))];

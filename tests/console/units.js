@@ -287,7 +287,7 @@ async function descriptions() {
   assert.match(describeArchive([member('1', {}, archive)]), /^2.9 MiB, back to .*2026.*, with 2 gaps\.$/);
   assert.equal(describeArchive([member('1')]), '');
 
-  const { describeApp } = await load('apps.js');
+  const { appSeverity, describeApp } = await load('apps.js');
   const exits = [{ node: '1', time: 0, uptime_ms: 1500, reason: 'exit status: 3' }];
   const unreplicated = [{ node: '1', databases: ['/a.db'], files: [], truncated: false }];
   const app = { name: 'shop', state: 'running', node: '2', since: 0, standby: ['1'], exits, unreplicated };
@@ -298,6 +298,12 @@ async function descriptions() {
   const files = [{ node: '1', problem: 'its disk is full', skipped: [], more_skipped: 0, set_aside: [] }];
   assert.equal(describeApp({ ...app, files }, {}).details[1], "Files on node 1: can't take over: its disk is full");
   assert.equal(describeApp({ ...app, state: 'down', node: null, standby: [] }, {}).text, 'shop is down.');
+  const sound = { ...app, unreplicated: [] };
+  const faulty = { ...sound, faults: [{ node: '1', problem: 'it fails' }] };
+  assert.equal(describeApp(faulty, {}).details[0], 'On node 1, it fails');
+  const others = [{ ...sound, stopped: ['3'] }, { ...sound, files }, { ...sound, state: 'unknown' }];
+  assert.equal(appSeverity({ ...sound, files: [{ ...files[0], problem: null, skipped: [{ path: '/a', reason: 'unreadable' }] }] }), 'bad');
+  assert.deepEqual([sound, faulty, ...others].map(appSeverity), ['good', 'bad', 'busy', 'bad', 'bad']);
 }
 
 /** A line neither crosses a gap nor falls to zero in it. */
