@@ -1,7 +1,8 @@
 """An app that can run once only: it reads its last number when it starts, counts on in memory, and writes each number down.
 
 It logs each successful commit to a journal outside the database: NODE RUN N BEGAN ENDED, in nanoseconds. Over
-HTTP it reports which run it is. It ends by force only. Before each commit but its first, it changes files.
+HTTP it reports which run it is. It ends by force, or while a file says that it is broken.
+Before each commit but its first, it changes files.
 """
 
 import os
@@ -17,6 +18,8 @@ from app_files import Files
 journal, logs, seed, pipeline, node, address = sys.argv[1:]
 run = f"{node}-{time.time_ns()}"
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
+if os.path.exists("broken") or os.path.exists("cannot-start"):
+    sys.exit(3)
 
 
 def serve():
@@ -65,6 +68,8 @@ n = persist(last) + 1
 while True:
     began = persist(write)
     os.write(log, f"{node} {run} {n} {began} {time.time_ns()}\n".encode())
+    if os.path.exists("broken"):
+        os._exit(3)
     time.sleep(0.005)
     n += 1
     files.change(n)

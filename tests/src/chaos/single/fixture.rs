@@ -9,12 +9,13 @@ use super::plan::{Fault, FaultDuration, Part, Step, Target};
 use super::power::{Snapshot, with_boot_id};
 use crate::hosts::skip;
 use crate::standby::{Standby, files_state};
-use crate::wait;
+use crate::{http, wait};
 use anyhow::{Context as _, ensure};
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quire_raft::rng::Rng;
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::net::UnixStream;
@@ -25,6 +26,11 @@ const SCRIPTS: [(&str, &str); 2] =
     [("app.py", include_str!("app.py")), ("app_files.py", include_str!("app_files.py"))];
 /// The writes before and after the first write-back, so that even the first fault finds synced and unsynced files.
 const FIRST_WRITES: usize = 12;
+/// The files that make the app exit: at any time, and at its start.
+const BROKEN: &str = "broken";
+const CANNOT_START: &str = "cannot-start";
+/// How long the caller of a move that must fail waits.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The directory with each run's log of file operations.
 pub const LOGS: &str = "runs";
 
@@ -123,7 +129,8 @@ impl Fixture {
         let (logs, seed) = (text(LOGS), self.seed.to_string());
         let pipeline = if is_pipelined(self.seed) { "on" } else { "off" };
         let app = ["/usr/bin/python3", &script, &journal, &logs, &seed, pipeline, &id_text, &address];
-        let arguments = ["--restart", "--files", "data", "--listen", &listen, "--app-addr", &address];
+        let arguments =
+            ["--restart", "--files", "data", "--listen", &listen, "--app-addr", &address, "--health", "/"];
         let start = || Standby::start(node, &arguments, &app);
         let before = std::fs::read_to_string(node.dir.with_extension("app").join("errors"));
         let before = before.map_or(0, |output| output.len());
@@ -178,7 +185,7 @@ impl Fixture {
             let mut response = String::new();
             let journal = &mut self.journal;
             wait("an address to lead to the app", || {
-                response = crate::http::request(&listen, "GET", "/", &[], b"")
+                response = http::request(&listen, "GET", "/", &[], b"")
                     .map_or_else(|error| error.to_string(), |response| response.body);
                 journal.acks().last().is_some_and(|ack| ack.write.run == response)
             })
@@ -262,6 +269,61 @@ impl Fixture {
                 let disk = self.nodes.disk(resolve(target)?).context("clocks can't be set here")?;
                 disk.set_clock_offset(seconds)?;
             }
+            Fault::Move(ms) => drop(self.move_app(active, "", Duration::from_millis(ms))?),
+            Fault::FailingMove(target) => {
+                let id = resolve(target)?;
+                std::fs::write(self.app_file(id, CANNOT_START)?, "")?;
+                let moved = self.move_app(active, &format!("&to={id}"), MOVE_TIMEOUT)?;
+                // The app may have been there already.
+                if let Some(moved) = moved.filter(|moved| moved["from"] != moved["to"]) {
+                    self.nodes.violations.push(format!("a move to a broken node has succeeded: {moved}"));
+                }
+            }
+            Fault::Break(target) => std::fs::write(self.app_file(resolve(target)?, BROKEN)?, "")?,
+            Fault::Freeze => self.freeze()?,
+        }
+        Ok(())
+    }
+
+    fn app_file(&self, id: u64, name: &str) -> anyhow::Result<PathBuf> {
+        Ok(self.nodes.cluster.node(id)?.dir.with_extension("app").join(name))
+    }
+
+    /// Requests a move from a node. Returns the response if the app has moved in time, and fails if it hasn't begun to.
+    fn move_app(&self, id: u64, query: &str, limit: Duration) -> anyhow::Result<Option<Value>> {
+        let path = format!("/apps/move?app=counter&timeout=15s{query}");
+        let mut stream = http::connect(&self.nodes.cluster.node(id)?.http, limit)?;
+        http::send(&mut stream, "POST", &path, &[], b"")?;
+        let Ok(response) = http::read(&mut stream) else { return Ok(None) };
+        ensure!([200, 409].contains(&response.status), "the move was refused");
+        Ok((response.status == 200).then(|| response.json()))
+    }
+
+    /// Stops a healthy app, and waits until it runs again.
+    fn freeze(&mut self) -> anyhow::Result<()> {
+        // An app that has failed everywhere stays put, until a command is restarted.
+        let active = self.last()?.node;
+        let standby =
+            self.nodes.cluster.ids().into_iter().find(|id| *id != active).context("no node stands by")?;
+        self.commands.remove(&standby);
+        self.start_command(standby)?;
+        let mut node = None;
+        wait("a healthy app", || {
+            let list = self.nodes.request(standby, "GET", "/nodes?ver=2&details", "", MOVE_TIMEOUT);
+            let app = list.map_or(Value::Null, |list| list.json()["apps"][0].take());
+            node = app["node"].as_str().and_then(|id| id.parse().ok());
+            app["moving_to"].is_null() && app["since"].is_u64() && app["state"] != "starting"
+        })?;
+        let run = self.last()?.write.run;
+        self.wait_addresses()?;
+        // A crash loop hides whether the app has passed a probe.
+        self.wait_write("a write", now() + Duration::from_secs(3), None)?;
+        ensure!(self.last()?.write.run == run, "the app has restarted meanwhile");
+        self.pause(node.context("the app runs nowhere")?, Part::App)?;
+        let journal = &mut self.journal;
+        let has_restarted = || journal.acks().last().is_some_and(|ack| ack.write.run != run);
+        if let Err(why) = wait("a frozen app to be replaced", has_restarted) {
+            self.nodes.violations.push(format!("{why}\n{}", self.logs()));
         }
         Ok(())
     }
@@ -346,6 +408,11 @@ impl Fixture {
         for process in self.paused.drain(..) {
             // It may have been killed meanwhile.
             let _ = kill(process, Signal::SIGCONT);
+        }
+        for id in self.nodes.cluster.ids() {
+            for name in [BROKEN, CANNOT_START] {
+                let _ = std::fs::remove_file(self.app_file(id, name)?);
+            }
         }
         self.nodes.heal()?;
         for id in std::mem::take(&mut self.stopping) {

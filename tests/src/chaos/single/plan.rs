@@ -56,6 +56,14 @@ pub enum Fault {
     Transfer,
     /// Shifts a node's wall clock by this many seconds.
     Clock(Target, i64),
+    /// `quire app move`, whose caller leaves after this many milliseconds.
+    Move(u64),
+    /// A move to a node on which the app can't start.
+    FailingMove(Target),
+    /// The app exits on a node, and at each start there.
+    Break(Target),
+    /// SIGSTOP of the app, until its health check has ended it.
+    Freeze,
 }
 
 impl Fault {
@@ -81,6 +89,10 @@ impl Fault {
             Fault::Delay(_) => "delay and jitter",
             Fault::Transfer => "leader transfer",
             Fault::Clock(..) => "clock step",
+            Fault::Move(_) => "move",
+            Fault::FailingMove(_) => "move that fails",
+            Fault::Break(_) => "broken app",
+            Fault::Freeze => "frozen app",
         }
     }
 
@@ -91,12 +103,15 @@ impl Fault {
             | Fault::Stop(Target::Active, _)
             | Fault::Pause(Target::Active, _)
             | Fault::PowerCut(Target::Active)
+            | Fault::Freeze
             | Fault::PowerCutOfAll => 0,
             Fault::PowerCut(_) | Fault::Kill(..) | Fault::Stop(..) | Fault::Pause(..) => 1,
             Fault::Cut(_) | Fault::OneWay(..) | Fault::Flap(_) => 2,
             Fault::Loss(_) | Fault::Delay(_) => 3,
             Fault::Transfer => 4,
             Fault::Clock(..) => 5,
+            Fault::Move(_) | Fault::FailingMove(_) => 6,
+            Fault::Break(_) => 7,
         }
     }
 
@@ -134,7 +149,9 @@ pub type Step = plan::Step<Fault, FaultDuration>;
 pub fn plan(seed: u64) -> impl Iterator<Item = Step> {
     let (mut rng, mut bag) = (Rng::new(seed), Bag::default());
     std::iter::repeat_with(move || {
-        let faults = bag.draw(&mut rng, all_kinds, Fault::lane);
+        let mut faults = bag.draw(&mut rng, all_kinds, Fault::lane);
+        // Other faults could excuse the app's failed probes, so they follow its restart.
+        faults.sort_by_key(|fault| *fault != Fault::Freeze);
         let (least, most) = rng.pick(&[(100, 1000), (1000, 5000), (5000, 15_000)]);
         let duration = FaultDuration::Fixed(rng.millis(least, most));
         let moves = faults.len() == 1 && faults[0].moves();
@@ -179,6 +196,13 @@ fn all_kinds(rng: &mut Rng) -> Vec<Fault> {
         Fault::Delay(pick() % 60 + 2),
         Fault::Transfer,
         Fault::Transfer,
+        Fault::Move(pick() % 1500 + 20),
+        Fault::Move(pick() % 1500 + 20),
+        Fault::Move(20_000),
+        Fault::FailingMove(Target::Standby(pick())),
+        Fault::Break(Target::Active),
+        Fault::Break(target(pick())),
+        Fault::Freeze,
         Fault::Clock(Target::Active, pick() as i64 % 200_000 - 100_000),
         Fault::Clock(target(pick()), pick() as i64 % 200_000 - 100_000),
     ]);
@@ -197,7 +221,7 @@ mod tests {
         assert_ne!(steps(1), steps(2));
         let steps = steps(1);
         let kinds: BTreeSet<_> = steps.iter().flat_map(|step| &step.faults).map(Fault::kind).collect();
-        assert_eq!(kinds.len(), 19, "{kinds:?}");
+        assert_eq!(kinds.len(), 23, "{kinds:?}");
         assert!(steps.iter().any(|step| step.duration == FaultDuration::UntilMoved));
     }
 }
