@@ -524,6 +524,7 @@ fn a_replicated_file_can_become_a_database() {
     let mut site = Site::new(2, &[]);
     site.start_active(1);
     site.run(1, &upload_database("first"));
+    site.run(1, "put('shop.db-shm', 'stale'); commit()");
     site.start(2);
     let copy = site.data(2).join("shop.db");
     site.wait("the copy", || copy.exists());
@@ -533,6 +534,8 @@ fn a_replicated_file_can_become_a_database() {
     site.start_active(1);
     site.wait("the link", || copy.is_symlink());
     assert!(!copy.with_extension("db.before-quire").exists() && site.set_aside(2).is_empty());
+    // Regression: the takeover wrote the journals again that the import had removed.
+    assert_eq!(site.stored("shop.db-shm"), Value::Null);
 }
 
 /// Regression: the standbys were ready, and had the database that the app had replaced.
@@ -548,6 +551,59 @@ fn a_standby_is_not_ready_if_a_file_has_replaced_a_database() {
     let [original, copy] = [1, 2].map(|node| site.data(node).join("shop.db"));
     fs::remove_file(&copy).unwrap();
     site.wait("the copy", || fs::read(&copy).ok() == fs::read(&original).ok());
+}
+
+/// Regression: the standby deleted the only other copy of that file when it took over.
+#[test]
+fn a_file_that_has_replaced_a_database_is_set_aside_at_a_takeover() {
+    let mut site = Site::new(2, &[]);
+    site.flags = vec!["--db", "data/shop.db"];
+    site.start_active(1);
+    site.start(2);
+    site.run(1, "put('new', 'replacement'); os.rename('new', 'shop.db'); commit()");
+    site.stop(1);
+    site.wait_active(2);
+    assert_eq!(
+        (site.data(2).join("shop.db").is_symlink(), site.set_aside(2)),
+        (true, vec!["replacement".into()])
+    );
+}
+
+/// Regression: standbys were ready without a database that had left `--dir`, or whose flag they lacked.
+#[test]
+fn a_link_to_a_database_fails_over_without_its_flag() {
+    let mut site = Site::new(2, &[]);
+    site.flags = vec!["--dir", "data/live"];
+    site.start_active(1);
+    site.flags.clear();
+    site.start(2);
+    site.run(
+        1,
+        "for name in 'ann', 'bob': sqlite3.connect(f'live/{name}.db').execute(f'CREATE TABLE {name}(x)').connection.close()\n\
+         os.mkdir('old'); os.rename('live/ann.db', 'old/ann.db'); commit()",
+    );
+    site.stop(1);
+    site.wait_active(2);
+    site.run(2, "sqlite3.connect('old/ann.db').execute('SELECT * FROM ann')");
+    site.run(2, "with sqlite3.connect('live/bob.db') as bob: bob.execute('INSERT INTO bob VALUES (7)')");
+    let query = post(&site.test.node(1).http, "/db/query?db=live.bob", r#"["SELECT x FROM bob"]"#);
+    assert_eq!(query.json()["results"][0]["values"], json!([[7]]));
+    let databases = site.test.node(2).dir.join("db").canonicalize().unwrap();
+    assert_eq!(fs::read_link(site.data(2).join("old/ann.db")).unwrap(), databases.join("live.ann.db"));
+    assert!(!site.data(2).join("live/ann.db").is_symlink() && site.set_aside(2).is_empty());
+}
+
+/// Regression: the app was stopped while its rename waited for the directory's successor.
+#[test]
+fn a_directory_with_databases_is_not_renamed() {
+    let mut site = Site::new(1, &[]);
+    site.flags = vec!["--dir", "data"];
+    site.start_active(1);
+    site.run(1, "sqlite3.connect('shop.db').execute('CREATE TABLE t(x)').connection.close()");
+    let refusal = post(&site.addresses(1)[0], "/", "os.rename('../data', '../old')").body;
+    assert!(refusal.contains("Device or resource busy"), "{refusal}");
+    site.run(1, "put('later', 'stored'); commit()");
+    assert_eq!(site.stored("later"), "stored");
 }
 
 #[test]

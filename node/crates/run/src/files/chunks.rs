@@ -11,12 +11,16 @@
 
 use super::progress::WorkProgress;
 use super::table::FileTable;
-use super::version::{BLOCK_BYTES, Sha256, StoredFile, sha256};
+use super::version::{BLOCK_BYTES, DATABASE_PREFIX, Sha256, StoredFile, sha256};
 use anyhow::{Context as _, ensure};
+use nix::libc::{PATH_MAX, S_IFLNK};
 use ring::digest::{Context, SHA256};
 use rusqlite::blob::Blob;
 use rusqlite::{MAIN_DB, OptionalExtension as _};
 use std::collections::HashSet;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::PathBuf;
 
 /// The limits for deleting chunks in one transaction.
 const MAX_COLLECTED_BYTES: i64 = 16 << 20;
@@ -91,6 +95,24 @@ impl FileTable {
             Some(chunk) => Ok(chunk),
             None => self.open_blob("sqlar", member, hash)?.context("its stored content is incomplete"),
         }
+    }
+
+    /// The stored target, if a file is a symbolic link.
+    pub(super) fn link_target(&self, file: &StoredFile) -> anyhow::Result<Option<Vec<u8>>> {
+        if file.attributes.kind() != S_IFLNK || file.content.size > PATH_MAX as u64 {
+            return Ok(None);
+        }
+        let mut target = Vec::new();
+        self.read(file, 0, &WorkProgress::default(), |_, bytes| {
+            std::io::Write::write_all(&mut target, bytes)
+        })?;
+        Ok(Some(target))
+    }
+
+    /// The name of the database's file, if a file is a link to a replicated database.
+    pub(super) fn linked_database(&self, file: &StoredFile) -> anyhow::Result<Option<PathBuf>> {
+        let target = self.link_target(file)?.unwrap_or_default();
+        Ok(target.strip_prefix(DATABASE_PREFIX).map(|name| OsStr::from_bytes(name).into()))
     }
 
     /// Passes the offsets and bytes of a file that were written after the change `seq` to `write`, in order. After an

@@ -147,9 +147,7 @@ impl<'a> Cut<'a> {
             let others = self.outdated_links(&name, &found, accounts)?;
             due.extend(others.into_iter().map(|name| (name, ContentChange::Metadata)));
             let entry = match found {
-                Found::Missing | Found::Skipped(Skip::Special | Skip::Socket | Skip::DatabaseLink) => {
-                    CutEntry::Absent
-                }
+                Found::Missing | Found::Skipped(Skip::Special | Skip::Socket) => CutEntry::Absent,
                 Found::Skipped(_) => CutEntry::Hidden,
                 Found::Present(file) => {
                     let seen = self
@@ -252,7 +250,7 @@ impl<'a> Cut<'a> {
                 (Fingerprint::of(&unread.file.metadata), Fingerprint::of(&unread.file.handle.metadata()?));
             let has_changed =
                 unread.bytes.is_none() && !before.has_same_data(after) && after.size <= before.size;
-            if has_changed || seen.content.size < before.size {
+            if has_changed || seen.content.size < unread.file.size() {
                 seen.fingerprint = before.unverified();
                 self.watcher.mark(name, ContentChange::Replaced);
                 is_overwritten = true;

@@ -8,7 +8,7 @@ use super::table::FileTable;
 use super::tree::{self, TEMPORARY_NAME, Tree};
 use super::version::StoredFile;
 use crate::databases::paths::replicated;
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use nix::fcntl::OFlag;
 use quire_node_engine::db::sql;
 use quire_node_util::files::{beside, uri_path};
@@ -77,6 +77,15 @@ impl Extraction {
             "there was no file {} at that time",
             path.display()
         );
+        if let Some(file) = files.get(&below)
+            && let Some(database) = table.linked_database(file)?
+        {
+            let name = database.file_stem().unwrap_or_default().display();
+            bail!(
+                "{} was a link to the database {name}; get that with quire restore or quire backup",
+                path.display()
+            );
+        }
         Ok(Extraction { table, below, files })
     }
 
@@ -92,7 +101,7 @@ impl Extraction {
         let (mut extracted, mut directories, mut journals) =
             (Extracted::default(), Vec::new(), HashSet::new());
         for (name, file) in at_and_below(&self.files, &self.below) {
-            if journals.contains(name) {
+            if journals.contains(name) || self.table.linked_database(file)?.is_some() {
                 continue;
             }
             let target: PathBuf =

@@ -84,8 +84,7 @@ impl<'a> ImportGuard<'a> {
     }
 
     fn rules(&self) -> anyhow::Result<Arc<Rules>> {
-        let RunConfig { files, ignore, archive, .. } = self.args;
-        Rules::new(files, ignore, archive.as_ref(), self.data_dir).map(Arc::new)
+        Rules::from_args(self.args, self.data_dir).map(Arc::new)
     }
 
     fn table(&self) -> anyhow::Result<Option<FileTable>> {
@@ -112,7 +111,7 @@ impl<'a> ImportGuard<'a> {
         let (Ok(path), mut is_reported) = (file.canonicalize(), false) else { return Ok(()) };
         while let Some(FollowedDirectory { root, table }) = self.followed(&path)? {
             let name = path.strip_prefix(&root.path)?;
-            if !table.files(&root.label)?.contains_key(name) {
+            if !table.files(&root.label)?.get(name).is_some_and(|file| file.attributes.is_regular()) {
                 return root.index.get(name).map_or(Ok(()), |_| self.replica()?.follow());
             }
             if !std::mem::replace(&mut is_reported, true) {

@@ -176,7 +176,7 @@ impl Files {
         }
         name::check(&name).context("name the app with --single=NAME")?;
         let databases = Databases::new(data_dir)?;
-        let rules = Arc::new(Rules::new(&args.files, &args.ignore, args.archive.as_ref(), data_dir)?);
+        let rules = Arc::new(Rules::from_args(args, data_dir)?);
         let roots = open_roots(args, app, &rules)?;
         let (progress, socket) = (Arc::<WorkProgress>::default(), databases.directory().join(SOCKET));
         let replica = Arc::new(Mutex::new(Replica::new(name.clone(), databases, roots, progress.clone())));

@@ -212,6 +212,7 @@ impl Replica {
                 advance_index(root, &table, last.is_none())?;
                 let keeps_changes = !is_complete || last.is_some_and(|last| is_last_owner(root, last));
                 Restore::new(root, &table, keeps_changes, &replica.progress).all()?;
+                Restore::new(root, &table, keeps_changes, &replica.progress).set_hidden_files_aside()?;
                 owners.push(Owner { claim, machine: root.index.id(), boot: root.boot.clone(), is_complete });
             }
             table.execute("COMMIT; BEGIN IMMEDIATE")?;

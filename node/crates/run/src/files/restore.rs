@@ -7,6 +7,9 @@
 //! | is missing | writes it | writes it |
 //! | has any other content | keeps it, to store it | sets it aside |
 //!
+//! A link to a database is a file like any other, except at the paths of `--db` and `--dir`. Those flags alone create and
+//! remove it there.
+//!
 //! Files are written in a temporary directory, and renamed. One that has been changed or renamed moves there to get its
 //! new extents. So after a kill, no file is half written, and all in that directory is redundant.
 
@@ -19,6 +22,7 @@ use super::rules::Skip;
 use super::table::{FileChanges, FileTable};
 use super::tree::{self, TEMPORARY_NAME, is_missing, path_of};
 use super::version::{Fingerprint, StoredFile};
+use crate::databases::paths::replicated;
 use anyhow::{Context as _, bail};
 use nix::fcntl::OFlag;
 use nix::libc::S_IFMT;
@@ -139,6 +143,30 @@ impl<'a> Restore<'a> {
         self.apply(&wanted)
     }
 
+    /// Sets the stored files aside that a link to a database hides here, as the first flush replaces them.
+    pub(super) fn set_hidden_files_aside(self) -> anyhow::Result<()> {
+        let root = self.root;
+        for path in root.rules.hiding_links(&root.path) {
+            let name = path.strip_prefix(&root.path)?;
+            let Some(Indexed { file, .. }) =
+                root.index.get(name).filter(|it| it.file.attributes.is_regular())
+            else {
+                continue;
+            };
+            let aside = self.aside.join(name);
+            user_files::create_parents(&aside)?;
+            tree::create(&aside, &file, self.table, self.progress)?.sync_all()?;
+            user_files::sync_parent(&aside)?;
+            let message = format!(
+                "a file had replaced the link {}. The app uses the database, and the file is set aside as {}",
+                path.display(),
+                aside.display()
+            );
+            note!("warning: {}", printable(&message));
+        }
+        Ok(())
+    }
+
     /// Gives these names their files.
     pub(super) fn apply(mut self, wanted: &FileChanges) -> anyhow::Result<()> {
         let applied = self.apply_in_order(wanted);
@@ -198,14 +226,31 @@ impl<'a> Restore<'a> {
     fn clear(&mut self, name: &Path, wanted: Option<&StoredFile>) -> anyhow::Result<Remaining> {
         let root = self.root;
         self.directories.extend(name.parent().filter(|_| !self.keeps_changes).map(Path::to_owned));
-        let local = match root.inspect(name)? {
+        let found = root.inspect(name)?;
+        if root.rules.is_database_path(&root.path.join(name)) {
+            let wants_link = wanted.map_or(Ok(None), |file| self.table.linked_database(file))?.is_some();
+            match &found {
+                Found::Present(local) if local.is_database_link() => {
+                    if wanted.is_some() && !wants_link && !self.keeps_changes {
+                        root.record(name, Some(Skip::Linked));
+                    }
+                    if !wants_link || local.matches([wanted.map(|it| it.content)], self.progress)? == [false]
+                    {
+                        return Ok(self.leave(name, wanted));
+                    }
+                }
+                _ if wants_link => return self.clear(name, None).map(|_| self.leave(name, wanted)),
+                _ => {}
+            }
+        }
+        let local = match found {
             Found::Present(local) => local,
-            Found::Missing => return Ok(self.vacate(name)),
-            Found::Skipped(skip) if self.keeps_changes || wanted.is_none() || skip >= Skip::Ignored => {
+            // This machine has imported its database, with the journal's commits.
+            Found::Missing if self.keeps_changes && is_journal_of_link(&root.path.join(name)) => {
                 return Ok(self.leave(name, wanted));
             }
-            Found::Skipped(Skip::DatabaseLink) => {
-                root.record(name, Some(Skip::Linked));
+            Found::Missing => return Ok(self.vacate(name)),
+            Found::Skipped(skip) if self.keeps_changes || wanted.is_none() || skip >= Skip::Ignored => {
                 return Ok(self.leave(name, wanted));
             }
             Found::Skipped(skip @ Skip::MountPoint) => bail!("it is {}", skip.reason()),
@@ -263,6 +308,8 @@ impl<'a> Restore<'a> {
     /// Whether a file that was never replicated is to be stored, rather than set aside.
     fn is_newer(&self, name: &Path, local: &LocalFile, wanted: Option<&StoredFile>) -> anyhow::Result<bool> {
         Ok(self.keeps_changes
+            // Another command's `--db` may have made it.
+            || wanted.is_none() && local.is_database_link()
             || wanted.is_none()
                 && self.table.is_legacy()?
                 && legacy::was_skipped(&self.root.path, name, local.size()))
@@ -332,7 +379,10 @@ impl<'a> Restore<'a> {
             Some((seq, new)) => tree::update(&new, file, seq, self.table, self.progress).map(|()| new)?,
             None => {
                 user_files::remove(&temporary)?;
-                tree::create(&temporary, file, self.table, self.progress)?
+                match self.table.linked_database(file)? {
+                    Some(database) => tree::create_link(&temporary, &root.rules.databases.join(database))?,
+                    None => tree::create(&temporary, file, self.table, self.progress)?,
+                }
             }
         };
         self.accounts.set(&new, &file.attributes)?;
@@ -397,6 +447,14 @@ impl<'a> Restore<'a> {
         self.moved.push(name.to_owned());
         Ok(self.vacate(name))
     }
+}
+
+fn is_journal_of_link(path: &Path) -> bool {
+    let database = |suffix| path.to_str()?.strip_suffix(suffix);
+    user_files::JOURNAL_SUFFIXES
+        .into_iter()
+        .filter_map(database)
+        .any(|it| replicated(Path::new(it)).is_some())
 }
 
 /// Opens a file for writing, even if it is read-only.

@@ -8,7 +8,7 @@ use super::legacy;
 use super::progress::WorkProgress;
 use super::rules::{Rules, Skip};
 use super::tree::{TEMPORARY_NAME, Tree, is_missing, path_of};
-use super::version::{BLOCK_BYTES, FileContent, sha256};
+use super::version::{BLOCK_BYTES, DATABASE_PREFIX, FileContent, sha256};
 use crate::ignore::STATE_DIRECTORY;
 use crate::system::procfs::is_same;
 use anyhow::{Context as _, bail, ensure};
@@ -19,7 +19,7 @@ use quire_node_util::user_files;
 use ring::digest::{Context, SHA256};
 use std::fs::{DirBuilder, File, Metadata};
 use std::io;
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -59,13 +59,19 @@ pub(super) struct LocalFile {
     /// It reads a regular file.
     pub handle: File,
     pub metadata: Metadata,
+    /// A link's target, as it is stored.
+    target: Option<Vec<u8>>,
 }
 
 impl LocalFile {
+    pub(super) fn is_database_link(&self) -> bool {
+        self.target.as_ref().is_some_and(|target| target.starts_with(DATABASE_PREFIX))
+    }
+
     /// The block that begins at `start`, up to the size in `metadata`. It is shorter if the file has shrunk since.
     pub(super) fn block(&self, start: u64) -> io::Result<Vec<u8>> {
-        if self.metadata.is_symlink() {
-            return Ok(readlinkat(&self.handle, "")?.into_vec());
+        if let Some(target) = &self.target {
+            return Ok(target.clone());
         }
         let (mut block, mut size) = (vec![0; self.size().saturating_sub(start).min(BLOCK_BYTES) as usize], 0);
         while size < block.len() {
@@ -78,7 +84,11 @@ impl LocalFile {
     }
 
     pub(super) fn size(&self) -> u64 {
-        if self.metadata.is_dir() { 0 } else { self.metadata.len() }
+        match &self.target {
+            Some(target) => target.len() as u64,
+            None if self.metadata.is_dir() => 0,
+            None => self.metadata.len(),
+        }
     }
 
     /// Which of these contents the file has. It is read only if a size matches.
@@ -228,16 +238,20 @@ impl Root {
             return Ok(Found::Skipped(Skip::Reserved));
         }
         let metadata = handle.metadata()?;
-        let handle = match metadata.file_type() {
-            kind if kind.is_file() || kind.is_dir() => File::open(path_of(&handle))?,
+        let (handle, target) = match metadata.file_type() {
+            kind if kind.is_file() || kind.is_dir() => (File::open(path_of(&handle))?, None),
             kind if kind.is_socket() => return Ok(Found::Skipped(Skip::Socket)),
             kind if !kind.is_symlink() => return Ok(Found::Skipped(Skip::Special)),
-            _ if Path::new(&readlinkat(&handle, "")?).starts_with(&self.rules.databases) => {
-                return Ok(Found::Skipped(Skip::DatabaseLink));
+            _ => {
+                let target = readlinkat(&handle, "")?;
+                let stored = match Path::new(&target).strip_prefix(&self.rules.databases) {
+                    Ok(database) => [DATABASE_PREFIX, database.as_os_str().as_bytes()].concat(),
+                    Err(_) => target.as_bytes().to_vec(),
+                };
+                (handle, Some(stored))
             }
-            _ => handle,
         };
-        Ok(Found::Present(Box::new(LocalFile { handle, metadata })))
+        Ok(Found::Present(Box::new(LocalFile { handle, metadata, target })))
     }
 
     /// Passes each name below `top` to `visit`, with its metadata if that can be read. `watch` gets each directory before

@@ -2,6 +2,7 @@
 
 use super::index::at_and_below;
 use super::tree::is_missing;
+use crate::config::RunConfig;
 use crate::databases::paths::{AppPath, database_of_own_file, follow};
 use crate::ignore::Ignored;
 use quire_node_core::apps::{SkippedFile, printable};
@@ -30,8 +31,7 @@ pub(super) enum Skip {
     Special,
     /// Standbys use its name for themselves.
     Reserved,
-    /// The link to a replicated database. This and the following aren't reported.
-    DatabaseLink,
+    /// This and the following aren't reported.
     Socket,
     /// It matches `--ignore`, or is a cache that Python rebuilds.
     Ignored,
@@ -49,7 +49,7 @@ impl Skip {
             Skip::MountPoint => "a mount point, which needs its own --files",
             Skip::Special | Skip::Socket => "a pipe or a device",
             Skip::Reserved => "named like Quire's own files",
-            Skip::DatabaseLink | Skip::Ignored | Skip::Separate => "excluded",
+            Skip::Ignored | Skip::Separate => "excluded",
         }
     }
 }
@@ -63,10 +63,30 @@ pub(super) struct Rules {
     /// The node's directory, those of `--files`, and those that the node may archive to. Replicating an archive would
     /// archive it again, without end.
     separate: Vec<PathBuf>,
+    /// The paths of `--db`, and the directory of `--dir`.
+    linked: Vec<PathBuf>,
+    directory: Option<PathBuf>,
     skipped: Mutex<BTreeMap<PathBuf, Skip>>,
 }
 
+/// The canonical form of a path, or the absolute one if it doesn't exist yet.
+fn resolve(path: &Path) -> Option<PathBuf> {
+    path.canonicalize().or_else(|_| std::path::absolute(path)).ok()
+}
+
 impl Rules {
+    pub(super) fn from_args(args: &RunConfig, data_dir: &Path) -> anyhow::Result<Rules> {
+        let link = |file: &PathBuf| match follow(file).ok()? {
+            AppPath::Ordinary(link) | AppPath::Interrupted { link, .. } => Some(link),
+            AppPath::Replicated { link, .. } => link,
+        };
+        Ok(Rules {
+            linked: args.db.iter().filter_map(link).collect(),
+            directory: args.dir.as_deref().and_then(resolve),
+            ..Rules::new(&args.files, &args.ignore, args.archive.as_ref(), data_dir)?
+        })
+    }
+
     /// The arguments are those of `--files`, `--ignore`, `--archive` and `--data-dir`.
     pub(super) fn new(
         files: &[PathBuf],
@@ -77,12 +97,26 @@ impl Rules {
         let (data_dir, databases) = (data_dir.canonicalize()?, data_dir.join("db").canonicalize()?);
         let last_archive = std::fs::read_to_string(data_dir.join("archive")).ok();
         let archives = archive.into_iter().chain(&last_archive).filter_map(|url| {
-            let path = Path::new(url.trim_end().strip_prefix("file://").unwrap_or(url.trim_end()));
-            path.canonicalize().or_else(|_| std::path::absolute(path)).ok()
+            resolve(Path::new(url.trim_end().strip_prefix("file://").unwrap_or(url.trim_end())))
         });
         let roots = files.iter().filter_map(|directory| directory.canonicalize().ok());
         let separate = archives.chain(roots).chain([data_dir.clone()]).collect();
-        Ok(Rules { ignored: Ignored::new(ignore)?, data_dir, databases, separate, skipped: Mutex::default() })
+        let (linked, directory, skipped) = Default::default();
+        Ok(Rules {
+            ignored: Ignored::new(ignore)?,
+            data_dir,
+            databases,
+            separate,
+            linked,
+            directory,
+            skipped,
+        })
+    }
+
+    /// Whether `--db` or `--dir` decides if a path is a link to a database.
+    pub(super) fn is_database_path(&self, path: &Path) -> bool {
+        let covers = |top: &PathBuf| path.starts_with(top) && !self.ignored.matches(top, path);
+        self.linked.iter().any(|link| link == path) || self.directory.as_ref().is_some_and(covers)
     }
 
     /// Whether a name below `root` is excluded, if its parent isn't.
@@ -104,7 +138,7 @@ impl Rules {
     /// Records whether a path is skipped.
     pub(super) fn record(&self, path: PathBuf, skip: Option<Skip>) {
         let mut skipped = lock(&self.skipped);
-        let Some(skip) = skip.filter(|skip| *skip < Skip::DatabaseLink) else {
+        let Some(skip) = skip.filter(|skip| *skip < Skip::Socket) else {
             // Only `set_mapped` knows whether a mapping has ended.
             if skipped.get(&path) != Some(&Skip::Mapped) {
                 skipped.remove(&path);
@@ -143,6 +177,15 @@ impl Rules {
         let skipped = lock(&self.skipped);
         let first = skipped.iter().find(|(_, skip)| matches!(skip, Skip::Owner | Skip::Linked));
         first.map(|(path, skip)| (path.clone(), *skip))
+    }
+
+    /// The links at and below a path that hide a file.
+    pub(super) fn hiding_links(&self, top: &Path) -> Vec<PathBuf> {
+        let skipped = lock(&self.skipped);
+        at_and_below(&skipped, top)
+            .filter(|(_, skip)| **skip == Skip::Linked)
+            .map(|(path, _)| path.clone())
+            .collect()
     }
 
     /// Forgets the links that no longer hide a file. Returns whether there were any.

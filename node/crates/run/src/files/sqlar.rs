@@ -40,7 +40,10 @@ pub fn add_archive(backup: &Path) -> anyhow::Result<()> {
     let mut members = Vec::new();
     for label in table.owners()?.keys() {
         for (name, file) in table.files(label)? {
-            if name.parent().is_some() && file.content.size <= MAX_FILE_BYTES {
+            if name.parent().is_some()
+                && file.content.size <= MAX_FILE_BYTES
+                && table.linked_database(&file)?.is_none()
+            {
                 let name = member_name(label, &name);
                 members.push((move_to_archive(&table, &name, &file)?, name, file));
             }

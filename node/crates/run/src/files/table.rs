@@ -2,6 +2,7 @@
 //!
 //! - `nodes` has a row for each file, directory and link, so a rename changes one row. The top of a `--files` directory
 //!   has no parent, and its label as its name. `seq` numbers the transactions that change rows; standbys follow it.
+//!   A link's content is its target, with a [prefix](super::version::DATABASE_PREFIX) if that is a replicated database.
 //! - `removed` has the nodes that the last [`MAX_LAG`] of those transactions have deleted.
 //! - `extents`, `chunks`, `candidates` and `members` hold the content: see [`chunks`](super::chunks).
 //! - `roots` has the last [`Owner`] of each label.

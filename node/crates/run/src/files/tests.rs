@@ -57,7 +57,11 @@ fn listing(top: &Path) -> BTreeMap<PathBuf, (String, Vec<u8>)> {
         let (it, path) = (entry.metadata().unwrap(), entry.path());
         let attributes =
             format!("{:o} {}:{} {}.{}", it.mode(), it.uid(), it.gid(), it.mtime(), it.mtime_nsec());
-        let target = fs::read_link(path).map(|target| target.into_os_string().into_encoded_bytes());
+        // Each machine's databases are beside its files.
+        let databases = top.with_extension("").join("db");
+        let target = fs::read_link(path)
+            .map(|to| to.strip_prefix(databases).map_or(to.clone(), |it| Path::new("DB").join(it)));
+        let target = target.map(|target| target.into_os_string().into_encoded_bytes());
         (
             path.strip_prefix(top).unwrap().to_owned(),
             (attributes, target.or_else(|_| fs::read(path)).unwrap_or_default()),
@@ -191,7 +195,8 @@ fn change_at_random(pair: &mut Pair, rng: &mut Rng, open: &mut Vec<File>) -> Str
             let _ = lchown(&path, user, user);
             utimensat(AT_FDCWD, &path, &time, &time, UtimensatFlags::NoFollowSymlink).map_err(Into::into)
         }
-        13 if rng.chance(500) => symlink("nowhere/at all", &path),
+        13 if rng.chance(300) => symlink("nowhere/at all", &path),
+        13 if rng.chance(400) => symlink(pair.active[0].rules.databases.join(format!("{size}.db")), &path),
         13 => fs::rename(&path, pair.path("swapped"))
             .and_then(|()| fs::rename(&to, &path))
             .and_then(|()| fs::rename(pair.path("swapped"), &to)),
@@ -538,6 +543,7 @@ fn golden_files() {
     fs::create_dir(pair.path("a")).unwrap();
     ["a/file", "deleted"].iter().for_each(|name| fs::write(pair.path(name), name).unwrap());
     symlink("file", pair.path("a/link")).unwrap();
+    symlink(pair.active[0].rules.databases.join("shop.db"), pair.path("app.db")).unwrap();
     for name in ["", "a", "a/file"] {
         fs::set_permissions(pair.path(name), Permissions::from_mode(0o750)).unwrap();
     }
@@ -558,6 +564,7 @@ fn golden_files() {
         .unwrap();
     let pair = Pair::open(dir);
     assert_eq!(fs::read(pair.path("a/link")).unwrap(), b"a/file, appended");
+    assert_eq!(fs::read_link(pair.path("app.db")).unwrap(), pair.active[0].rules.databases.join("shop.db"));
     let file = Accounts::new().attributes(&pair.path("a/file").metadata().unwrap()).unwrap();
     assert_eq!((file.mode, file.modified), (0o100_750, 1_777_630_830_000_000_001));
 }

@@ -7,7 +7,6 @@ use super::version::{Fingerprint, StoredFile};
 use anyhow::ensure;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
-use nix::libc::{PATH_MAX, S_IFLNK};
 use std::ffi::OsStr;
 use std::fs::{File, Permissions};
 use std::io;
@@ -36,18 +35,21 @@ pub(super) fn create(
     table: &FileTable,
     progress: &WorkProgress,
 ) -> anyhow::Result<File> {
-    if file.attributes.kind() == S_IFLNK && file.content.size <= PATH_MAX as u64 {
-        let mut target = Vec::new();
-        table.read(file, 0, progress, |_, bytes| io::Write::write_all(&mut target, bytes))?;
-        #[expect(clippy::disallowed_methods, reason = "a temporary name")]
-        symlink(OsStr::from_bytes(&target), path)?;
-        let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-        return Ok(nix::fcntl::open(path, flags, nix::sys::stat::Mode::empty())?.into());
+    if let Some(target) = table.link_target(file)? {
+        return Ok(create_link(path, Path::new(OsStr::from_bytes(&target)))?);
     }
     ensure!(file.attributes.is_regular(), "its stored mode is invalid");
     let new = File::options().write(true).create_new(true).mode(0o600).open(path)?;
     update(&new, file, 0, table, progress)?;
     Ok(new)
+}
+
+/// Creates a link, and returns a descriptor for setting its attributes.
+pub(super) fn create_link(path: &Path, target: &Path) -> io::Result<File> {
+    #[expect(clippy::disallowed_methods, reason = "a temporary name")]
+    symlink(target, path)?;
+    let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+    Ok(nix::fcntl::open(path, flags, nix::sys::stat::Mode::empty())?.into())
 }
 
 /// Gives a file that is complete as of the change `seq` a stored file's content.

@@ -7,6 +7,9 @@ use std::os::unix::fs::MetadataExt as _;
 
 /// Content is stored in blocks of this size.
 pub(super) const BLOCK_BYTES: u64 = 256 << 10;
+/// Each machine keeps its databases elsewhere. So the target of a link to one is stored as this byte, which no path has,
+/// and the file's name.
+pub(super) const DATABASE_PREFIX: &[u8] = &[0];
 pub(super) const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
 pub(super) type Sha256 = [u8; 32];
