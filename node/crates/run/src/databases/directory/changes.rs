@@ -44,6 +44,16 @@ impl AppDirectory {
         claim: Option<u64>,
         operation: &mut dyn FnMut() -> io::Result<()>,
     ) -> anyhow::Result<io::Result<()>> {
+        // The catalog's commit would wait for the directory's successor, which the blocked app can't put in its place.
+        if let [from, _] = paths
+            && self.files.iter().any(|directory| directory.starts_with(from))
+        {
+            note!(
+                "refused to rename {}, as it has both --files and databases of --dir; replace its entries instead",
+                from.display()
+            );
+            return Ok(Err(nix::errno::Errno::EBUSY.into()));
+        }
         let (catalog, links) = (self.catalog(claim)?, &mut *lock(&self.links));
         let (from, to) = match paths {
             [from, to] if has_sqlite_header(from) && self.covers(to) => (from, to),
