@@ -6,9 +6,9 @@
 use nix::errno::Errno;
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{AccessFlags, Gid, Group, access, chown, geteuid};
-use std::fs::DirBuilder;
+use std::fs::{DirBuilder, DirEntry, File};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 /// The node's own files in its data directory, beside the databases.
@@ -208,12 +208,20 @@ impl Access {
         Ok(())
     }
 
-    /// Gives the group access to the databases: its members may traverse `data_dir`, and new files in `db_dir` belong
-    /// to the group.
+    /// Gives the group access to the databases: its members may traverse `data_dir`, and the files in `db_dir` belong
+    /// to the group. No database may be open, as closing a file releases its locks.
     pub fn share(&self, data_dir: &Path, db_dir: &Path) -> Result<(), AccessError> {
         let Some(gid) = self.group else { return Ok(()) };
         if !Access::is_group_volume(data_dir) {
             set_mode(data_dir, 0o711)?;
+        }
+        let before = std::fs::metadata(db_dir).map_err(failed(db_dir))?;
+        // The directory comes last, so an interrupted change is repeated.
+        if (before.gid(), before.mode() & 0o7777) != (gid.as_raw(), 0o2770) {
+            for entry in std::fs::read_dir(db_dir).map_err(failed(db_dir))? {
+                let entry = entry.map_err(failed(db_dir))?;
+                share_file(&entry, gid).map_err(failed(&entry.path()))?;
+            }
         }
         chown(db_dir, None, Some(gid)).map_err(failed(db_dir))?;
         set_mode(db_dir, 0o2770)
@@ -226,6 +234,24 @@ impl Access {
         }
         set_mode(socket, if self.group.is_some() { 0o660 } else { 0o600 })
     }
+}
+
+/// Gives a group the owner's rights to a database's file, if that is the node's.
+fn share_file(entry: &DirEntry, gid: Gid) -> io::Result<()> {
+    let open = || {
+        let found = entry.metadata()?;
+        let is_wanted = found.is_file() && found.uid() == geteuid().as_raw();
+        let open = || File::options().read(true).custom_flags(nix::libc::O_NOFOLLOW).open(entry.path());
+        is_wanted.then(open).transpose()
+    };
+    let file = match open() {
+        Ok(Some(file)) => file,
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => return Ok(()),
+    };
+    let mode = file.metadata()?.mode() & 0o700;
+    fchown(&file, None, Some(gid.as_raw()))?;
+    file.set_permissions(std::fs::Permissions::from_mode(mode | mode >> 3))
 }
 
 fn set_mode(path: &Path, mode: u32) -> Result<(), AccessError> {
@@ -259,6 +285,30 @@ mod tests {
         was.iter().for_each(|(name, open)| set_mode(&data.join(name), *open).unwrap());
         Access::restrict_node_files(&data).unwrap();
         assert_eq!(was.map(|(name, _)| mode(&data.join(name))), [0o700, 0o600, 0o2770]);
+    }
+
+    /// Regression: an app of the group couldn't open the databases from before `--socket-group`.
+    #[test]
+    fn a_new_group_gets_the_existing_databases() {
+        let dir = tempfile::tempdir().unwrap();
+        let (db, private) = (dir.path().join("db"), dir.path().join("private"));
+        Access::create_dir(&db).unwrap();
+        for file in [&db.join("app.db"), &private] {
+            std::fs::write(file, "").unwrap();
+            set_mode(file, 0o600).unwrap();
+        }
+        std::os::unix::fs::symlink(&private, db.join("link.db")).unwrap();
+        let gid = if geteuid().is_root() { Gid::from_raw(61_234) } else { nix::unistd::getegid() };
+        let share = || {
+            Access { group: Some(gid) }.share(dir.path(), &db).unwrap();
+            let found = db.join("app.db").metadata().unwrap();
+            (found.gid(), found.mode() & 0o777)
+        };
+        assert_eq!(share(), (gid.as_raw(), 0o660));
+        assert_eq!(private.metadata().unwrap().mode() & 0o777, 0o600);
+        // A mode that the user sets afterwards stays.
+        set_mode(&db.join("app.db"), 0o640).unwrap();
+        assert_eq!(share(), (gid.as_raw(), 0o640));
     }
 
     #[test]
