@@ -524,7 +524,7 @@ fn a_replicated_file_can_become_a_database() {
     let mut site = Site::new(2, &[]);
     site.start_active(1);
     site.run(1, &upload_database("first"));
-    site.run(1, "put('shop.db-shm', 'stale'); commit()");
+    site.run(1, "shop = sqlite3.connect('shop.db'); shop.executescript('PRAGMA journal_mode = WAL; CREATE TABLE u(x)')");
     site.start(2);
     let copy = site.data(2).join("shop.db");
     site.wait("the copy", || copy.exists());
@@ -535,7 +535,7 @@ fn a_replicated_file_can_become_a_database() {
     site.wait("the link", || copy.is_symlink());
     assert!(!copy.with_extension("db.before-quire").exists() && site.set_aside(2).is_empty());
     // Regression: the takeover wrote the journals again that the import had removed.
-    assert_eq!(site.stored("shop.db-shm"), Value::Null);
+    assert_eq!(["shop.db-wal", "shop.db-shm"].map(|name| site.data(1).join(name).exists()), [false; 2]);
 }
 
 /// Regression: the standbys were ready, and had the database that the app had replaced.

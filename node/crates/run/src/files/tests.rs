@@ -367,7 +367,7 @@ fn only_what_is_ignored_or_quires_own_is_skipped() {
     }
     nix::unistd::mkfifo(&pair.path("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
     pair.flush();
-    let stored = Vec::from_iter(pair.table.files("uploads").unwrap().into_keys().skip(2));
+    let stored = Vec::from_iter(pair.table.files("uploads").unwrap().into_keys().skip(3));
     assert_eq!(stored, names.map(PathBuf::from));
     let (skipped, _) = pair.active[0].rules.skipped();
     assert_eq!(
