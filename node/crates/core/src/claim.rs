@@ -87,9 +87,12 @@ pub struct ClaimTable {
 
 impl ClaimTable {
     /// Begins a term that this node leads. Until `grace_end`, claims are kept for their holders from the previous term.
+    /// Of several calls for one term, the earliest `grace_end` counts.
     pub fn begin(&mut self, term: u64, grace_end: Instant) {
-        if self.term.is_none_or(|(last, _)| last < term) {
-            *self = ClaimTable { term: Some((term, grace_end)), ..ClaimTable::default() };
+        match &mut self.term {
+            Some((last, end)) if *last == term => *end = grace_end.min(*end),
+            Some((last, _)) if *last > term => {}
+            _ => *self = ClaimTable { term: Some((term, grace_end)), ..ClaimTable::default() },
         }
     }
 
@@ -217,6 +220,14 @@ impl ClaimTable {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Regression: a lone node waited for `EXPIRY` if another task had used the table first.
+    #[test]
+    fn the_shortest_grace_period_counts() {
+        let (mut table, now) = (ClaimTable::default(), Instant::now());
+        [now + EXPIRY, now, now + EXPIRY].into_iter().for_each(|end| table.begin(1, end));
+        assert!(!table.in_grace_period(now));
+    }
     use proptest::prelude::*;
 
     const APP: &str = "app";
