@@ -13,7 +13,7 @@ use super::report::SummaryReceiver;
 use crate::config::ClientAddress;
 use crate::files::Files;
 use anyhow::{Context as _, bail};
-use drain::{ProxyDrain, UntilMoved};
+use drain::{DrainGuards, ProxyDrain, UntilMoved};
 use hop::{Endpoints, Nonce, PREAMBLE_1, PREAMBLE_2};
 use std::io;
 use std::net::SocketAddr;
@@ -143,8 +143,8 @@ impl Forwarder {
                 let (target, open) = (target.clone(), open.clone());
                 tokio::spawn(async move {
                     // Either end may disconnect at any time.
-                    let _ = target.forward(client).await;
-                    drop((permit, open));
+                    let _ = target.forward(client, vec![open]).await;
+                    drop(permit);
                 });
             };
             let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
@@ -173,7 +173,7 @@ impl Forwarder {
 }
 
 impl Target {
-    async fn forward(self: Arc<Self>, mut client: TcpStream) -> io::Result<()> {
+    async fn forward(self: Arc<Self>, mut client: TcpStream, mut guards: DrainGuards) -> io::Result<()> {
         client.set_nodelay(true)?;
         let mut endpoints = Endpoints::of(&client)?;
         let caller = tokio::select! {
@@ -194,9 +194,12 @@ impl Target {
             endpoints = signed.unwrap_or(endpoints);
         }
         match next {
-            NextHop::App(app, _delivered) => Box::pin(self.deliver(client, endpoints, app)).await,
+            NextHop::App(app, delivered) => {
+                guards.push(delivered);
+                Box::pin(self.deliver(client, endpoints, app, guards)).await
+            }
             NextHop::Active(active, location) => {
-                Box::pin(self.relay(client, endpoints, active, location)).await
+                Box::pin(self.relay(client, endpoints, active, location, guards)).await
             }
         }
     }
@@ -226,6 +229,7 @@ impl Target {
         endpoints: Endpoints,
         active: TcpStream,
         location: AppLocation,
+        guards: DrainGuards,
     ) -> io::Result<()> {
         let (target, (stream, writer)) = (self.clone(), active.into_split());
         let moved = async move {
@@ -235,15 +239,21 @@ impl Target {
         let mut active = tokio::io::join(UntilMoved { stream, moved: Some(Box::pin(moved)) }, writer);
         match self.mode {
             ClientAddress::Headers => {
-                http::proxy(client, endpoints.source.ip(), active, self.drain.wait_closed()).await
+                http::proxy(client, endpoints.source.ip(), active, self.drain.wait_closed(), guards).await
             }
             _ => copy_bidirectional(&mut client, &mut active).await.map(drop),
         }
     }
 
     /// Connects a client to the app on this machine.
-    async fn deliver(&self, client: TcpStream, endpoints: Endpoints, app: TcpStream) -> io::Result<()> {
-        let Some(files) = &self.files else { return self.proxy(client, endpoints, app).await };
+    async fn deliver(
+        &self,
+        client: TcpStream,
+        endpoints: Endpoints,
+        app: TcpStream,
+        guards: DrainGuards,
+    ) -> io::Result<()> {
+        let Some(files) = &self.files else { return self.proxy(client, endpoints, app, guards).await };
         let (outer, inner) = tokio::io::duplex(BUFFER_BYTES);
         let ((mut from_client, mut to_client), (mut from_app, mut to_app)) =
             (tokio::io::split(inner), app.into_split());
@@ -274,7 +284,7 @@ impl Target {
             std::future::pending().await
         };
         tokio::select! {
-            result = self.proxy(client, endpoints, outer) => result,
+            result = self.proxy(client, endpoints, outer, guards) => result,
             result = requests => result,
             result = responses => result,
         }
@@ -285,6 +295,7 @@ impl Target {
         mut client: TcpStream,
         endpoints: Endpoints,
         mut app: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        guards: DrainGuards,
     ) -> io::Result<()> {
         match self.mode {
             ClientAddress::None => {}
@@ -296,7 +307,7 @@ impl Target {
                         std::future::pending().await
                     }
                 };
-                return Box::pin(http::proxy(client, endpoints.source.ip(), app, draining)).await;
+                return Box::pin(http::proxy(client, endpoints.source.ip(), app, draining, guards)).await;
             }
         }
         copy_bidirectional(&mut client, &mut app).await.map(drop)

@@ -147,13 +147,18 @@ impl App<'_> {
     /// Waits until the app may be stopped. New connections are held already.
     pub(super) async fn drain(&self) {
         let sees_requests = self.args.client_address == ClientAddress::Headers;
-        let stop_timeout = Duration::from_secs(self.args.stop_timeout);
-        self.proxy.wait_delivered(if sees_requests { stop_timeout } else { ACCEPT_TIMEOUT }).await;
+        self.proxy.wait_delivered(if sees_requests { self.drain_timeout() } else { ACCEPT_TIMEOUT }).await;
+    }
+
+    /// A container's runtime kills the command after the same 10 s as the default of `--stop-timeout`, and the app needs
+    /// some of them.
+    fn drain_timeout(&self) -> Duration {
+        Duration::from_secs(self.args.stop_timeout) / 2
     }
 
     /// Stops listening, and lets the proxy finish its connections.
     pub(super) async fn close(&self) {
-        self.proxy.close(Duration::from_secs(self.args.stop_timeout)).await;
+        self.proxy.close(self.drain_timeout()).await;
         self.location.send_replace(AppLocation::Nowhere);
         self.proxy.close(REFUSE_TIMEOUT).await;
     }

@@ -9,6 +9,9 @@ use tokio::net::tcp::OwnedReadHalf;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+/// The receivers by which a connection delays a drain.
+pub(super) type DrainGuards = Vec<watch::Receiver<()>>;
+
 /// The state that a proxy shares with its command. Each connection holds receivers, so the senders count them.
 #[derive(Debug, Default)]
 pub(crate) struct ProxyDrain {

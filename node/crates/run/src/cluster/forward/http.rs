@@ -1,8 +1,11 @@
 //! Proxies an HTTP/1 connection to the app, and adds the client's address to the headers of every request.
 
+use super::drain::DrainGuards;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self as client, SendRequest};
-use hyper::header::{CONNECTION, FORWARDED, HeaderMap, HeaderName, HeaderValue, TRAILER, UPGRADE};
+use hyper::header::{
+    CONNECTION, CONTENT_TYPE, FORWARDED, HeaderMap, HeaderName, HeaderValue, TRAILER, UPGRADE,
+};
 use hyper::server::conn::http1 as server;
 use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
@@ -37,6 +40,8 @@ struct Upstream {
     upgrade: Option<(OnUpgrade, OnUpgrade)>,
     /// When the last response began; initially, when the client connected.
     responded_at: Instant,
+    /// Dropped at a response that never ends. Its client reconnects once the app has stopped.
+    guards: DrainGuards,
 }
 
 /// Serves a client until it or the app closes its connection. Once `draining` is ready, the connection ends between
@@ -46,6 +51,7 @@ pub(super) async fn proxy(
     source: IpAddr,
     app: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     draining: impl Future<Output = ()>,
+    guards: DrainGuards,
 ) -> io::Result<()> {
     let mut builder = client::Builder::new();
     builder.preserve_header_case(true).title_case_headers(true).max_headers(MAX_HEADERS);
@@ -55,7 +61,8 @@ pub(super) async fn proxy(
     let (sender, app) = builder.handshake(TokioIo::new(app)).await.map_err(io::Error::other)?;
     // This task also ends when the sender and the last response are dropped.
     let app = tokio::spawn(app.with_upgrades());
-    let upstream = Arc::new(Mutex::new(Upstream { sender, upgrade: None, responded_at: Instant::now() }));
+    let upstream =
+        Arc::new(Mutex::new(Upstream { sender, upgrade: None, responded_at: Instant::now(), guards }));
     let is_draining = Arc::new(AtomicBool::new(false));
     let shared = (upstream.clone(), is_draining.clone());
     // An error means that the app has closed its connection, and closes the client's connection too.
@@ -121,6 +128,11 @@ impl Upstream {
         self.responded_at = Instant::now();
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             self.upgrade = Some((client, hyper::upgrade::on(&mut response)));
+        }
+        let content_type =
+            response.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
+        if self.upgrade.is_some() || content_type.starts_with(b"text/event-stream") {
+            self.guards.clear();
         }
         Ok(response)
     }

@@ -284,6 +284,38 @@ async fn a_drain_closes_connections_between_requests() {
     }
 }
 
+/// Regression: one such client kept all requests waiting until `--stop-timeout`.
+#[tokio::test]
+async fn a_drain_does_not_wait_for_streams() {
+    for response in
+        ["200 OK\r\nContent-Type: text/event-stream", "101 OK\r\nConnection: upgrade\r\nUpgrade: websocket"]
+    {
+        let app = serve(move |mut stream| async move {
+            read_head(&mut stream).await.unwrap();
+            stream.write_all(format!("HTTP/1.1 {response}\r\n\r\n").as_bytes()).await.unwrap();
+            std::future::pending().await
+        });
+        let (listen, target) = ("127.0.0.1:0".parse().unwrap(), (app.await, ClientAddress::Headers));
+        let location = watch::Sender::new(AppLocation::Here);
+        let forwarder = Forwarder::bind(listen, target, location.subscribe(), watch::channel(None).1, None)
+            .await
+            .unwrap();
+        let (mut client, drain) =
+            (connect(&forwarder.address().unwrap().to_string()).await, forwarder.drain());
+        tokio::spawn(forwarder.serve());
+        client
+            .write_all(b"GET / HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n")
+            .await
+            .unwrap();
+        assert!(read_head(&mut client).await.unwrap().contains(&response[..3]));
+        assert_eq!(
+            (drain.delivered.receiver_count(), drain.open.receiver_count()),
+            (0, 1),
+            "only the listener"
+        );
+    }
+}
+
 #[tokio::test]
 async fn a_connection_to_a_lost_machine_ends_when_the_app_moves() {
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -311,5 +343,5 @@ async fn a_waiting_connection_ends_when_its_standby_leaves() {
     drop(standby);
     // The connection would time out only after the move.
     forwarder.drain().set_moving(true);
-    timeout(Duration::from_secs(120), forwarder.target.forward(accepted)).await.unwrap().unwrap();
+    timeout(Duration::from_secs(120), forwarder.target.forward(accepted, Vec::new())).await.unwrap().unwrap();
 }
