@@ -10,7 +10,7 @@ use super::rules::{Rules, Skip};
 use super::tree::{TEMPORARY_NAME, Tree, is_missing, path_of};
 use super::version::{BLOCK_BYTES, DATABASE_PREFIX, FileContent, sha256};
 use crate::ignore::STATE_DIRECTORY;
-use crate::system::procfs::is_same;
+use crate::system::procfs::{boot_id, is_same};
 use anyhow::{Context as _, bail, ensure};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, readlinkat};
@@ -24,7 +24,6 @@ use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, FileTypeExt as _, Meta
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 const ASIDE: &str = "aside";
 const INDEX: &str = "index";
 /// Below `PATH_MAX`, with room for a suffix.
@@ -140,7 +139,7 @@ impl Root {
         let state = DirBuilder::new().recursive(true).mode(0o700).create(&state_path);
         let state =
             state.and_then(|()| File::open(&state_path)).with_context(|| state_path.display().to_string())?;
-        let boot = std::fs::read_to_string(BOOT_ID).context(BOOT_ID)?.trim().to_owned();
+        let boot = boot_id()?;
         let index = Index::open(state_path.join(INDEX), &boot);
         Ok(Root { label, given, path, tree, opened, index, rules, state_path, state, boot })
     }

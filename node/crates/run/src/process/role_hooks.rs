@@ -1,9 +1,12 @@
 //! `--on-active` and `--on-standby`. The link `DIR/db/.APP.active` exists from before the first until the second has
-//! succeeded. So a command that was killed in between runs `--on-standby` at its next start.
+//! succeeded. So a command that was killed in between runs `--on-standby` at its next start, once. The link's target is the
+//! boot's id: after a reboot there is usually nothing to undo, so a failure is only printed.
 
 use crate::config::RunConfig;
 use crate::databases::paths::sanitize;
+use crate::system::procfs::boot_id;
 use quire_node_util::user_files;
+use std::cell::Cell;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -16,12 +19,13 @@ pub(super) struct RoleHooks<'a> {
     args: &'a RunConfig,
     app: String,
     marker: PathBuf,
+    has_activated: Cell<bool>,
 }
 
 impl<'a> RoleHooks<'a> {
     pub(super) fn new(args: &'a RunConfig, app: &str, data_dir: &Path) -> RoleHooks<'a> {
         let marker = data_dir.join("db").join(format!(".{:.200}.active", sanitize(app)));
-        RoleHooks { args, app: app.to_owned(), marker }
+        RoleHooks { args, app: app.to_owned(), marker, has_activated: Cell::new(false) }
     }
 
     /// Whether `--on-standby` is due. It is if that can't be told.
@@ -30,14 +34,20 @@ impl<'a> RoleHooks<'a> {
     }
 
     pub(super) async fn activate(&self) -> Result<(), String> {
-        self.change_marker(|marker| user_files::link(Path::new("active"), marker)).await;
+        self.has_activated.set(true);
+        let link = |marker: &Path| user_files::link(Path::new(&boot_id().map_err(io::Error::other)?), marker);
+        self.change_marker(link).await;
         self.run("--on-active", self.args.on_active.as_deref()).await
     }
 
     pub(super) async fn deactivate(&self) -> Result<(), String> {
-        self.run("--on-standby", self.args.on_standby.as_deref()).await?;
-        self.change_marker(user_files::remove).await;
-        Ok(())
+        let boots = self.marker.read_link().ok().zip(boot_id().ok());
+        let has_rebooted = boots.is_some_and(|(then, now)| then != Path::new(&now));
+        let result = self.run("--on-standby", self.args.on_standby.as_deref()).await;
+        if result.is_ok() || !self.has_activated.get() {
+            self.change_marker(user_files::remove).await;
+        }
+        if has_rebooted { Ok(()) } else { result }
     }
 
     async fn change_marker(&self, change: fn(&Path) -> io::Result<()>) {

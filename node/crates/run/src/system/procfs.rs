@@ -1,5 +1,6 @@
 //! Processes and their open files, from `/proc`.
 
+use anyhow::Context as _;
 use nix::libc;
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -8,6 +9,12 @@ use std::fs::Metadata;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+/// Identifies the kernel's current boot.
+pub(crate) fn boot_id() -> anyhow::Result<String> {
+    const PATH: &str = "/proc/sys/kernel/random/boot_id";
+    Ok(std::fs::read_to_string(PATH).context(PATH)?.trim().to_owned())
+}
 
 /// A process that has a file open.
 #[derive(Clone, Debug, PartialEq, Eq)]
