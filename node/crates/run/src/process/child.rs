@@ -67,7 +67,7 @@ impl RunningApp {
     /// Sends SIGTERM, and SIGKILL after the timeout.
     pub(super) fn terminate(&mut self) {
         self.child.id().into_iter().for_each(|pid| forward(Signal::SIGTERM as i32, pid));
-        self.state.is_terminated = true;
+        self.state.record_termination();
         self.state.set_deadline(self.stop_timeout);
         self.orphans.forget_signals();
     }

@@ -28,7 +28,7 @@ pub(crate) struct RunState {
     /// The app's exit status, once it has ended.
     pub status: Option<ExitStatus>,
     /// Whether this command has sent SIGTERM.
-    pub is_terminated: bool,
+    is_terminated: bool,
     /// When the remaining processes are killed.
     pub deadline: Option<Instant>,
     /// When the remaining processes are reported to the user.
@@ -45,6 +45,13 @@ impl RunState {
             self.stop_request = Some(StopRequest { signal, at: Instant::now() });
         }
         is_stop
+    }
+
+    /// Records that this command has sent SIGTERM. An app that has survived SIGHUP or SIGQUIT until then wasn't asked to
+    /// stop: it has reloaded, or printed its threads.
+    pub(crate) fn record_termination(&mut self) {
+        self.is_terminated = true;
+        self.stop_request.take_if(|request| self.status.is_none() && request.signal != Signal::SIGINT);
     }
 
     pub(crate) fn record_exit(&mut self, status: ExitStatus) {
@@ -106,6 +113,19 @@ mod tests {
         );
         assert!(stopped.record_signal(Signal::SIGINT));
         assert_eq!(stopped.orphan_signal(STOP_TIMEOUT, true), Some(Signal::SIGINT));
+    }
+
+    /// Regression: after a reload, a move ended the command, and with it the node.
+    #[test]
+    fn a_signal_that_the_app_survives_until_sigterm_is_not_a_stop_request() {
+        for (signal, is_request) in
+            [(Signal::SIGHUP, false), (Signal::SIGQUIT, false), (Signal::SIGINT, true)]
+        {
+            let mut state = RunState::default();
+            state.record_signal(signal);
+            state.record_termination();
+            assert_eq!(state.stop_request(Duration::MAX).is_some(), is_request);
+        }
     }
 
     /// Regression: Gunicorn and others reload on SIGHUP. If one failed days later, it wasn't restarted.
