@@ -13,6 +13,7 @@ import { nodeName } from './members.js';
  * @property {number | null} since
  * @property {string[]} standby
  * @property {string[]} [ready] the standbys that could take over now
+ * @property {string[]} [failed_starts] the standbys on which its last start has failed
  * @property {string[]} [stopped]
  * @property {string | null} [moving_to]
  * @property {{ node: string, problem: string }[]} [faults]
@@ -48,6 +49,7 @@ export function describeApp(app, names) {
   const missing = stopped.length > 0 ? ` Stopped: ${stopped.map(on).join(', ')}.` : '';
   const target = app.moving_to ? ` Destination: ${on(app.moving_to)}.` : '';
   const problems = faults.map(({ node: id, problem }) => `On ${on(id)}, ${problem}`);
+  problems.push(...(app.failed_starts ?? []).map((id) => `On ${on(id)}, its last start has failed`));
   const exited = exits.map(
     (exit) =>
       `Exited on ${on(exit.node)} at ${when(exit.time)}, after ${(exit.uptime_ms / 1000).toFixed(1)} s: ${exit.reason}`,
@@ -75,11 +77,11 @@ export function describeApp(app, names) {
  * @param {AppStatus} app
  * @returns {import('./members.js').Severity}
  */
-export function appSeverity({ state, unreplicated, faults = [], files = [], stopped = [] }) {
+export function appSeverity({ state, unreplicated, faults = [], files = [], stopped = [], failed_starts: failed = [] }) {
   const hasFault = faults.length > 0 || files.some(({ problem, skipped }) => problem !== null || skipped.length > 0);
   if (hasFault || !['running', 'starting', 'moving', 'failing'].includes(state)) return 'bad';
   const hasUnreplicated = unreplicated.some(({ databases }) => databases.length > 0);
-  return state !== 'running' || stopped.length > 0 || hasUnreplicated ? 'busy' : 'good';
+  return state !== 'running' || stopped.length + failed.length > 0 || hasUnreplicated ? 'busy' : 'good';
 }
 
 /**
@@ -87,8 +89,8 @@ export function appSeverity({ state, unreplicated, faults = [], files = [], stop
  * @param {import('./members.js').Names} names
  * @param {import('./api.js').Api} api
  */
-function askToMove({ name, ready = [] }, names, api) {
-  const to = h('select', {}, ...ready.map((id) => h('option', { value: id }, nodeName(names, id))));
+function askToMove({ name, ready = [], failed_starts: failed = [] }, names, api) {
+  const to = h('select', {}, ...[...ready, ...failed].map((id) => h('option', { value: id }, nodeName(names, id))));
   openDialog(
     `Move ${name}`,
     [
@@ -112,7 +114,8 @@ function askToMove({ name, ready = [] }, names, api) {
  */
 export function appElement(app, names, api) {
   const { text, details } = describeApp(app, names);
-  const canMove = api.may('leader-ops') && app.node !== null && !app.moving_to && (app.ready ?? []).length > 0;
+  const hasTarget = (app.ready ?? []).length + (app.failed_starts ?? []).length > 0;
+  const canMove = api.may('leader-ops') && app.node !== null && !app.moving_to && hasTarget;
   return h(
     'div',
     {},

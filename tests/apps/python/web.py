@@ -1,6 +1,7 @@
 """A web app that counts POST requests in app.db, and responds with its node's number and its process id.
 
-While a file exists in its directory, it exits at its start (`broken`), or responds with status 500 (`sick`).
+While a file exists in its directory, it exits at its start (`broken`), doesn't listen yet (`slow`), or responds with
+status 500 (`sick`).
 """
 
 import http.server
@@ -8,10 +9,13 @@ import os
 import sqlite3
 import sys
 import threading
+import time
 
 node, address = sys.argv[1:]
 if os.path.exists("broken"):
     sys.exit(3)
+while os.path.exists("slow"):
+    time.sleep(0.05)
 db = sqlite3.connect("app.db", timeout=60, isolation_level=None, check_same_thread=False)
 db.execute("CREATE TABLE IF NOT EXISTS requests(node)")
 lock = threading.Lock()

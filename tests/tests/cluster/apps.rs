@@ -195,8 +195,11 @@ fn a_name_neither_changes_by_accident_nor_is_shared() {
     site.start(1, &["--single", "--db", "shop.db"], IDLE);
     site.expect("ok", "", json!({ "name": "shop", "state": "running" }));
     let changed = ["--single", "--db", "sessions.db", "--db", "shop.db"];
-    assert!(refusal(&site, 2, &changed, IDLE).contains("same app, add --single=shop"));
+    assert!(refusal(&site, 2, &changed, IDLE).contains("same app, name it with --single=shop"));
     assert!(!site.file(2, "sessions.db").is_symlink(), "nothing is imported");
+    // Regression: so did a name that was added.
+    let named = ["--single", "--app", "store", "--db", "shop.db"];
+    assert!(refusal(&site, 1, &named, IDLE).contains("same app, name it with --single=shop"));
     site.start(2, &[&["--single=shop"], &changed[1..]].concat(), IDLE);
     site.expect("ok", "", json!({ "name": "shop", "node": "1", "ready": ["2"] }));
 
@@ -212,6 +215,25 @@ fn a_name_neither_changes_by_accident_nor_is_shared() {
     first.child.wait().unwrap();
     let other_files = ["--single", "--files", "b/data"];
     assert!(refusal(&site, 1, &other_files, &["sh", "-c", "true"]).contains("already replicates"));
+
+    // Regression: so did a new program, on the same files.
+    assert!(refusal(&site, 1, &["--single", "--files", "a/data"], &["true"]).contains("the app sh,"));
+    let confirmed = ["--single=store", "--app", "store", "--db", "shop.db"];
+    let second = site.spawn(1, &confirmed, IDLE);
+    site.wait("the second app", || second.stderr_text().contains("store runs here now"));
+}
+
+/// Regression: the second was refused in a new directory, which has no links yet.
+#[test]
+fn two_apps_keep_sharing_a_database() {
+    let mut site = Site::new(1);
+    for name in ["shop", "jobs"] {
+        quire_tests::cluster::create(&site.test.cluster, name, &json!(["CREATE TABLE t(x)"])).unwrap();
+    }
+    site.start(1, &["--single", "--db", "shop.db"], IDLE);
+    site.expect("ok", "", json!({ "name": "shop", "state": "running" }));
+    let _worker = site.spawn(1, &["--single", "--db", "jobs.db", "--db", "shop.db"], &["sleep", "601"]);
+    site.expect("ok", "", json!({ "name": "jobs", "state": "running" }));
 }
 
 /// Regression: a killed command kept its floating address, and a failed `--on-active` went unnoticed.
@@ -249,6 +271,25 @@ fn hooks_are_paired_and_their_failures_are_reported() {
     assert_eq!(site.commands[&1].stderr_text().matches("unless another node takes it over").count(), 1);
 }
 
+/// Regression: after a reboot, there was no address to remove, and the status stayed degraded for good.
+#[test]
+fn a_late_hook_that_fails_is_not_a_lasting_fault() {
+    let mut site = Site::new(2);
+    let flags = ["--single=ip", "--on-standby", "false"];
+    site.start(1, &["--single=ip"], IDLE);
+    site.expect("ok", "", json!({ "state": "running" }));
+    let marker = site.test.node(2).dir.join("db/.ip.active");
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
+    for (boot, level) in [(Some("earlier"), "ok"), (Some(boot.trim()), "degraded"), (None, "ok")] {
+        boot.iter().for_each(|boot| std::os::unix::fs::symlink(boot, &marker).unwrap());
+        site.start(2, &flags, IDLE);
+        site.expect(level, "", json!({ "ready": ["2"] }));
+        assert!(!marker.is_symlink());
+        site.end(2, Signal::SIGTERM);
+        site.expect("warning", "is stopped on node 2", json!({}));
+    }
+}
+
 /// Regression: the app stayed "running", and kept its claim.
 #[test]
 fn a_frozen_command_loses_its_app() {
@@ -274,7 +315,7 @@ fn a_frozen_app_is_restarted_but_one_that_is_starting_is_not() {
         return;
     }
     let (mut frozen, mut starting) = (Site::new(1), Site::new(1));
-    fs::write(starting.file(1, "sick"), "").unwrap();
+    fs::write(starting.file(1, "slow"), "").unwrap();
     let (address, script) = (format!("{}:7000", frozen.ip), ProgramGroup("apps").source("python/web.py"));
     let flags = ["--restart", "--db", "app.db", "--health", "/", "--app-addr", &address];
     starting.start(1, &flags, &["/usr/bin/python3", script.to_str().unwrap(), "1", &address]);
@@ -292,7 +333,7 @@ fn a_frozen_app_is_restarted_but_one_that_is_starting_is_not() {
     assert_ne!(frozen.responder(), before);
 
     // This app has failed its probes for longer.
-    fs::remove_file(starting.file(1, "sick")).unwrap();
+    fs::remove_file(starting.file(1, "slow")).unwrap();
     starting.expect("ok", "", json!({ "state": "running", "since": since, "exits": [] }));
 }
 
@@ -303,12 +344,14 @@ fn a_failed_move_returns_the_app() {
     }
     let mut site = Site::with_web();
     fs::write(site.file(2, "broken"), "").unwrap();
-    fs::write(site.file(3, "sick"), "").unwrap();
+    fs::write(site.file(3, "slow"), "").unwrap();
     for (flags, why) in [(["2", "300"], "exit status: 3"), (["3", "2"], "wasn't healthy within 2s")] {
         let error = quire_fails(&site.app_command(&["move", "web", "--to", flags[0], "--timeout", flags[1]]));
         assert!(error.contains("sent back to node 1") && error.contains(why), "{error}");
         assert!(site.responder().starts_with("1 "));
     }
+    // Regression: they still counted as ready.
+    site.expect("warning", "has failed to start on node 2, 3", json!({ "ready": [] }));
     // The node that has failed takes the app only on request.
     site.end(3, Signal::SIGINT);
     fs::remove_file(site.file(2, "broken")).unwrap();
@@ -317,6 +360,7 @@ fn a_failed_move_returns_the_app() {
         json!({ "app": "web", "from": "1", "to": "2" })
     );
     assert!(site.responder().starts_with("2 "));
+    site.expect("ok", "", json!({ "node": "2", "ready": ["1"] }));
 
     let before = site.responder();
     assert!(
@@ -333,14 +377,14 @@ fn a_move_ends_without_its_caller_and_its_leader() {
     }
     let mut site = Site::with_web();
     site.test.make_leader(3);
-    fs::write(site.file(2, "sick"), "").unwrap();
+    fs::write(site.file(2, "slow"), "").unwrap();
     let mut caller = http::connect(&site.test.node(3).http, scaled_timeout()).unwrap();
     http::send(&mut caller, "POST", "/apps/move?app=web&to=2", &[], b"").unwrap();
     site.expect("warning", "is moving to node 2", json!({ "state": "moving", "node": "2" }));
     assert!(quire_fails(&site.app_command(&["move", "web"])).contains("moving already"));
     site.test.stop(3);
     site.test.start_node(3);
-    fs::remove_file(site.file(2, "sick")).unwrap();
+    fs::remove_file(site.file(2, "slow")).unwrap();
     site.expect("ok", "", json!({ "state": "running", "node": "2", "moving_to": null }));
 }
 
@@ -476,7 +520,7 @@ fn an_earlier_command_contends_for_the_claim_and_is_reported(released: &Programs
         json!({ "name": "shop", "node": "1" }),
     );
     let mut changed = site.spawn(2, &["--single", "--db", "new.db", "--db", "shop.sqlite"], IDLE);
-    assert!(!changed.child.wait().unwrap().success() && changed.stderr_text().contains("add --single=shop"));
+    assert!(!changed.child.wait().unwrap().success() && changed.stderr_text().contains("with --single=shop"));
     site.start(2, &flags, IDLE);
     site.expect("warning", "", json!({ "node": "1", "ready": ["2"] }));
     assert!(quire_fails(&site.app_command(&["move", "shop"])).contains("earlier version"));

@@ -92,6 +92,8 @@ pub struct RestartPolicy {
     pub restarts: bool,
     /// `--health`.
     pub has_health: bool,
+    /// Whether the app isn't meant to finish, as it has an address, or a service manager waits for it.
+    pub is_server: bool,
 }
 
 /// How the app's process has ended.
@@ -359,22 +361,25 @@ impl AppMachine {
     }
 
     fn exit(&mut self, exit: AppExit) -> Vec<AppEffect> {
-        let RestartPolicy { single, restarts, has_health } = self.policy;
+        let RestartPolicy { single, restarts, has_health, is_server } = self.policy;
         let is_unresponsive = std::mem::take(&mut self.is_unresponsive);
         let mut effects = Vec::new();
         match (self.next, exit) {
             (Some(Next::End(_)), _) => {}
             (_, AppExit::Stopped(ending)) => self.next = Some(Next::End(ending)),
             (Some(_), _) => effects.push(AppEffect::RecordExit { failed: is_unresponsive }),
-            (None, AppExit::Ended { is_success: true, .. }) if !is_unresponsive => {
-                self.next = Some(Next::End(Ending::Retired));
+            // Some servers exit with 0 after an error.
+            (None, AppExit::Ended { is_success: true, .. }) if !has_health => {
+                self.next = Some(Next::End(if is_server { Ending::Stopped } else { Ending::Retired }));
             }
             (None, AppExit::Ended { is_looping, .. }) => {
                 let next = match single {
+                    // If the cause is this machine, a restart would never pass a probe, and so never be stopped.
+                    true if is_unresponsive && self.has_standby => Next::Offer,
                     true if self.stays_put() || restarts && !is_looping => Next::Restart,
                     // The command keeps running, as the cluster needs its node.
                     true => Next::Offer,
-                    false if restarts => Next::Restart,
+                    false if restarts || is_unresponsive => Next::Restart,
                     false => Next::End(Ending::Failed),
                 };
                 effects = self.fail(next, has_health && next == Next::Offer);

@@ -46,6 +46,8 @@ pub struct RunReport {
     pub is_service: bool,
     /// Whether the app is named after its program, for lack of anything else.
     pub has_program_name: bool,
+    /// Whether a flag gives the app's name.
+    pub is_named: bool,
     /// A hash of the app's arguments and working directory.
     pub command: String,
     /// The names of the databases of `--db`, and of the catalog of `--dir`.
@@ -60,6 +62,8 @@ pub struct RunReport {
     pub health_error: Option<String>,
     /// Why the last hook has failed, if that still matters.
     pub hook_error: Option<String>,
+    /// Whether the app's last start under this command has ended before it was healthy.
+    pub has_failed_to_start: bool,
     /// How many starts have failed under this command.
     pub failures: u64,
     /// The last claim whose app has ended. A node that was restarted can release it only by this number.
@@ -78,23 +82,25 @@ pub struct RunReport {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Ending {
-    /// The app has exited with 0, or was interrupted: it is no longer expected on this node.
+    /// The app has finished, or was interrupted: it is no longer expected on this node.
     Retired,
-    /// The command was stopped, as by a service manager.
+    /// The command was stopped, as by a service manager, or a server has exited with 0.
     Stopped,
     /// The app or the command has failed, or has vanished. Also stands for reasons that this version doesn't know.
     #[serde(other)]
     Failed,
 }
 
-/// What a node needs to know to tell a new app from a known one whose derived name has changed.
+/// What a node needs to know to tell a new app from a known one whose name has changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NameCheck {
-    /// Whether all the command's paths are replicated already.
+    /// Whether all the command's databases are replicated already.
     pub is_linked: bool,
     /// The names that its other paths would give the app.
     pub other_names: Vec<String>,
+    /// The name that the app would have if no flag gave one.
+    pub default_name: String,
 }
 
 /// A node, relative to the one that asks.
@@ -292,6 +298,12 @@ impl RunReport {
         let stands_by = self.phase.map_or(self.since.is_none(), AppPhase::stands_by);
         let has_files = self.files.as_ref().is_none_or(|files| files.problem.is_none());
         self.single && stands_by && has_files && !self.is_silent && !self.lacks_database
+    }
+
+    /// Why this standby's command can't stand in for the active one.
+    pub fn mismatch(&self, active: &RunReport) -> Option<String> {
+        let name = active.data.difference(&self.data).next().filter(|_| self.version.is_some())?;
+        Some(format!("its command has no --db or --dir for the database {name}"))
     }
 
     /// Appends the exits of an earlier command.

@@ -427,8 +427,13 @@ fn golden_requests_about_apps() {
     use quire_node_core::apps::record::{AppDeclaration, AppMove, AppRecord, MoveEnd, MoveStage};
     use quire_node_core::apps::{Placement, Whereabouts};
     let data = || ["app".to_owned()].into();
-    let declared =
-        AppDeclaration { single: true, multiple: false, data: data(), commands: ["c0ffee".into()].into() };
+    let declared = AppDeclaration {
+        single: true,
+        multiple: false,
+        data: data(),
+        commands: ["c0ffee".into()].into(),
+        directories: ["/srv/up".into()].into(),
+    };
     let requests = [
         AppRequest::Declare(Some(declared.clone())),
         AppRequest::Locate { ended_claim: Some(7), data: data() },

@@ -31,12 +31,19 @@ pub struct ProbeHistory {
     last_probe: Duration,
     /// How long the app has failed since its last pass, without an excuse.
     failed_for: Duration,
+    /// When the app first responded with an error.
+    first_error: Option<Duration>,
 }
 
 impl ProbeHistory {
     /// Records a probe that the app has passed.
     pub fn pass(&mut self, uptime: Duration) {
-        *self = ProbeHistory { last_pass: Some(uptime), last_probe: uptime, failed_for: Duration::ZERO };
+        *self = ProbeHistory { last_pass: Some(uptime), last_probe: uptime, ..ProbeHistory::default() };
+    }
+
+    /// Records that the app has responded with an error, unlike one that isn't listening yet.
+    pub fn record_error(&mut self, uptime: Duration) {
+        self.first_error.get_or_insert(uptime);
     }
 
     /// Records a failed probe. It `is_excused` if a restart can't help, as the app's database is unavailable.
@@ -46,10 +53,13 @@ impl ProbeHistory {
             // A longer gap means that the machine was paused.
             self.failed_for += gap.min(PROBE_INTERVAL + PROBE_TIMEOUT);
         }
+        let is_lasting = |since: Duration| uptime.saturating_sub(since) >= REPORT_AFTER;
         match self.last_pass {
             Some(_) if !is_excused && self.failed_for >= RESTART_AFTER => ProbeVerdict::Unresponsive,
-            Some(pass) if uptime.saturating_sub(pass) >= REPORT_AFTER => ProbeVerdict::Failing,
-            None if uptime >= START_TIMEOUT => ProbeVerdict::Failing,
+            Some(pass) if is_lasting(pass) => ProbeVerdict::Failing,
+            None if uptime >= START_TIMEOUT || self.first_error.is_some_and(is_lasting) => {
+                ProbeVerdict::Failing
+            }
             _ => ProbeVerdict::Tolerated,
         }
     }
@@ -75,6 +85,14 @@ mod tests {
         history.pass(Duration::from_secs(6000));
         let expected = [(6002, Tolerated), (6008, Failing), (6030, Unresponsive)];
         assert_eq!(changes(&mut history, 6002, 6100, false), expected);
+    }
+
+    /// Regression: a deployment that failed every request was a mere warning for five minutes.
+    #[test]
+    fn errors_from_the_start_are_reported_soon() {
+        let mut history = ProbeHistory::default();
+        history.record_error(Duration::from_secs(4));
+        assert_eq!(changes(&mut history, 4, 6000, false), [(4, Tolerated), (12, Failing)]);
     }
 
     #[test]

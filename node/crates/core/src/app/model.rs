@@ -267,7 +267,7 @@ impl Scenario {
             Kill => self.restart(&mut world, n),
             Stop => world.step(n, AppEvent::Stop(Ending::Stopped)),
             Interrupt => world.step(n, AppEvent::Stop(Ending::Retired)),
-            Crash if host.is_running => world.exit(n, false),
+            Crash if host.is_running => world.exit(n, self.policy.has_health),
             Expire if host.claim == Claim::Held => world.hosts[n].claim = Claim::Expired,
             EndRound if host.has_round => {
                 world.hosts[n].has_round = false;
@@ -359,7 +359,7 @@ impl Model for Scenario {
 }
 
 fn scenario(defects: [Defect; NODES], restarts: bool, max_faults: u8, is_timed: bool) -> Scenario {
-    let policy = RestartPolicy { single: true, restarts, has_health: true };
+    let policy = RestartPolicy { single: true, restarts, has_health: true, is_server: true };
     let is_long = std::env::var_os("QUIRE_LONG").is_some_and(|value| !value.is_empty() && value != "0");
     Scenario { policy, defects, max_faults: max_faults + u8::from(is_long), is_timed, has_markers: true }
 }
@@ -379,6 +379,46 @@ fn an_app_that_is_broken_everywhere_comes_to_rest() {
             assert_eq!(scenario([defect; NODES], restarts, u8::from(!restarts), true).check(), None);
         }
     }
+}
+
+/// The effects of these events on a command whose app has passed a probe.
+fn after(policy: RestartPolicy, events: &[AppEvent]) -> (AppMachine, Vec<AppEffect>) {
+    let mut machine = AppMachine::start(policy, false).0;
+    machine.step(AppEvent::Granted);
+    while machine.phase() != AppPhase::Healthy {
+        machine.step(AppEvent::Finished { is_ok: true });
+    }
+    let effects = events.iter().flat_map(|event| machine.step(*event)).collect();
+    (machine, effects)
+}
+
+const EXIT_0: AppEvent = AppEvent::Exited(AppExit::Ended { is_success: true, is_looping: false });
+
+/// Regression: PocketBase exits with 0 if a migration fails, and its record was deleted.
+#[test]
+fn a_server_that_exits_with_0_is_missed() {
+    let ending = |has_health, is_server| {
+        after(RestartPolicy { single: true, restarts: true, has_health, is_server }, &[EXIT_0]).0.ending()
+    };
+    assert_eq!(ending(false, false), Some(Ending::Retired));
+    assert_eq!(ending(false, true), Some(Ending::Stopped));
+    assert_eq!(ending(true, true), None);
+}
+
+/// Regression: it was restarted beside ready standbys, or ended its command, and with it the node.
+#[test]
+fn an_unresponsive_app_moves_if_it_can_and_is_restarted_otherwise() {
+    let is_restarted = |single, has_standby| {
+        let (holder, target) = (Whereabouts::Here, Whereabouts::Nowhere);
+        let observed = AppEvent::Observed { holder, is_vacant: false, target, has_standby };
+        let policy = RestartPolicy { single, restarts: single, has_health: true, is_server: true };
+        let events = [observed, AppEvent::Unresponsive, EXIT_0, AppEvent::Finished { is_ok: true }];
+        after(policy, &events).1.contains(&AppEffect::AwaitRestart)
+    };
+    assert_eq!(
+        [is_restarted(true, true), is_restarted(true, false), is_restarted(false, false)],
+        [false, true, true]
+    );
 }
 
 #[test]

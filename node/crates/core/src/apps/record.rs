@@ -4,7 +4,7 @@
 //! A record changes when a command first appears on a node, changes or retires, and during a move. Starts and failures
 //! are only in the nodes' reports, so a crash loop doesn't write to the log.
 
-use super::RunReport;
+use super::{NameCheck, RunReport};
 use crate::app::AppPhase;
 use crate::settings::ClusterSettings;
 use serde::{Deserialize, Serialize};
@@ -41,6 +41,8 @@ pub struct AppDeclaration {
     pub data: BTreeSet<String>,
     /// See [`RunReport::command`].
     pub commands: BTreeSet<String>,
+    /// See [`RunReport::directories`].
+    pub directories: BTreeSet<String>,
 }
 
 /// A move of an app. Until it is done, only [`AppMove::target`] gets the claim.
@@ -100,12 +102,20 @@ impl AppRecord {
     }
 
     /// Whether a `--single` command of another name is probably this app's, with changed flags. Apps that share a
-    /// database have different programs, and the older of their command lines find their databases linked.
-    pub fn resembles(&self, run: &RunReport, is_linked: bool) -> bool {
+    /// database have different programs, and the older of their command lines find their databases linked. With
+    /// given names, they may have the same program. But no two apps share a directory of `--files`.
+    pub fn resembles(&self, name: &str, run: &RunReport, check: &NameCheck) -> bool {
         self.nodes.values().filter(|declared| declared.single).any(|declared| {
             let shares_data = !declared.data.is_disjoint(&run.data);
             let has_command = declared.commands.contains(&run.command);
-            shares_data && !is_linked || has_command && (shares_data || declared.data.is_empty())
+            let has_changed = match run.is_named {
+                true => has_command && name == check.default_name,
+                false => {
+                    shares_data && !check.is_linked
+                        || has_command && (shares_data || declared.data.is_empty())
+                }
+            };
+            has_changed || run.directories.iter().any(|path| declared.directories.contains(path))
         })
     }
 }
@@ -117,6 +127,7 @@ impl AppDeclaration {
         self.multiple |= !run.single;
         self.data.extend(run.data.iter().cloned());
         self.commands.insert(run.command.clone());
+        self.directories.extend(run.directories.iter().cloned());
         self
     }
 
@@ -172,15 +183,29 @@ mod tests {
         AppRecord { nodes: [(1, AppDeclaration::default().with(run))].into(), last_move: None }
     }
 
+    /// Whether `new` resembles the app `a` with the command `old`.
+    fn resembles(old: &RunReport, new: &RunReport, is_linked: bool) -> bool {
+        let default_name = new.data.first().cloned().unwrap_or_default();
+        record(old).resembles("a", new, &NameCheck { is_linked, default_name, ..NameCheck::default() })
+    }
+
     #[test]
     fn changed_flags_are_told_from_a_second_app() {
-        let shop = record(&run("shop", &["a", "b"]));
-        assert!(shop.resembles(&run("shop 2", &["new", "a", "b"]), false), "an added database");
-        assert!(shop.resembles(&run("shop", &["b"]), true), "a removed one");
-        assert!(!shop.resembles(&run("worker", &["b"]), true), "an app that has shared one before");
-        assert!(!shop.resembles(&run("shop", &["tenant"]), false), "the same program on other data");
-        assert!(record(&run("shop", &[])).resembles(&run("shop", &["a"]), false), "the first database");
-        let everywhere = record(&RunReport { single: false, ..run("shop", &["a"]) });
-        assert!(!everywhere.resembles(&run("shop", &["new", "a"]), false));
+        let shop = run("shop", &["a", "b"]);
+        assert!(resembles(&shop, &run("shop 2", &["new", "a", "b"]), false), "an added database");
+        assert!(resembles(&shop, &run("shop", &["b"]), true), "a removed one");
+        assert!(!resembles(&shop, &run("worker", &["b"]), true), "an app that has shared one before");
+        assert!(!resembles(&shop, &run("shop", &["tenant"]), false), "the same program on other data");
+        assert!(resembles(&run("shop", &[]), &run("shop", &["a"]), false), "the first database");
+        let everywhere = RunReport { single: false, ..run("shop", &["a"]) };
+        assert!(!resembles(&everywhere, &run("shop", &["new", "a"]), false));
+
+        let named = |run| RunReport { is_named: true, ..run };
+        assert!(resembles(&shop, &named(shop.clone()), true), "an added name");
+        assert!(!resembles(&shop, &named(run("worker", &["a", "new"])), false), "a second app with a name");
+        assert!(!resembles(&shop, &named(run("shop", &["b"])), true), "a second name for one program");
+        let with_files = |command| RunReport { directories: vec!["/srv/up".into()], ..run(command, &[]) };
+        assert!(resembles(&with_files("server-1"), &with_files("server-2"), true), "a new program");
+        assert!(resembles(&with_files("server-1"), &named(with_files("server-2")), true));
     }
 }

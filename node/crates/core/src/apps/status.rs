@@ -33,6 +33,8 @@ pub struct AppStatus {
     pub standby: Vec<String>,
     /// Those of them that could take over now.
     pub ready: Vec<String>,
+    /// Those of them on which its last start has failed.
+    pub failed_starts: Vec<String>,
     /// The nodes on which its command is expected, but was stopped.
     pub stopped: Vec<String>,
     /// The nodes whose version differs from that of the app's command.
@@ -176,7 +178,15 @@ pub fn statuses(nodes: &BTreeMap<u64, NodeApps>, records: &AppRecords) -> Vec<Ap
             let is_accounted_for =
                 |run: &Run<'_>| run.id == **id && matches!(run.report.ending, None | Some(Ending::Failed));
             let has_claim = |node: &NodeApps| single && node.claims.iter().any(|claim| claim.app == *name);
+            // Commands with a default name may be different programs, such as a server and its worker.
+            let is_missing = |run: &Run<'_>| {
+                run.id == **id
+                    && !single
+                    && !run.report.is_named
+                    && run.report.ending == Some(Ending::Stopped)
+            };
             nodes.get(*id).is_some_and(|node| !has_claim(node)) && !runs.iter().any(is_accounted_for)
+                || runs.iter().any(is_missing)
         };
         if let Some(first) = rows.first_mut() {
             first.stopped = expected.iter().filter(is_stopped).map(u64::to_string).collect();
@@ -213,10 +223,29 @@ fn single_status(
         claims.iter().filter_map(|(_, claim)| claim.holder).filter(|id| !nodes.contains_key(id));
     let mut status = status(name, runs, held_claims.chain(unreported_holders.map(|id| (id, None))).next());
     let ids: BTreeSet<u64> = connected().map(|run| run.id).chain(claims.iter().map(|(id, _)| *id)).collect();
+    let active =
+        connected().find(|run| run.report.since.is_some() && status.node == Some(run.id.to_string()));
+    let mismatch = |run: &Run<'_>| run.report.mismatch(active?.report);
+    for run in connected().filter(|run| run.report.since.is_none()) {
+        let is_rival = |other: &Run<'_>| {
+            let has_default_name = |run: &Run<'_>| run.report.version.is_some() && !run.report.is_named;
+            other.id == run.id
+                && other.report.command != run.report.command
+                && [run, other].into_iter().all(has_default_name)
+        };
+        let rivalry = "two different commands have this name, so only one runs; name one with --single=NAME";
+        let problem = connected().any(is_rival).then(|| rivalry.into()).or_else(|| mismatch(run));
+        status.faults.extend(problem.map(|problem| run.on_node(AppFault { problem })));
+    }
+    status.faults.dedup();
     for id in ids.into_iter().filter(|id| status.node != Some(id.to_string())) {
         status.standby.push(id.to_string());
         let mut own = connected().filter(|run| run.id == id).peekable();
-        if own.peek().is_none() || own.any(|run| run.report.is_ready_standby()) {
+        if own.peek().is_some_and(|run| run.report.has_failed_to_start) {
+            status.failed_starts.push(id.to_string());
+        } else if own.peek().is_none()
+            || own.any(|run| run.report.is_ready_standby() && mismatch(run).is_none())
+        {
             status.ready.push(id.to_string());
         }
     }
@@ -377,6 +406,35 @@ mod tests {
             // `quire app remove` has deleted the record.
             assert_eq!(statuses(&[(1, ended(Ending::Failed))].into(), &AppRecords::new()), []);
         }
+    }
+
+    /// Regression: a worker on the same database hid that the server was stopped.
+    #[test]
+    fn each_command_with_a_default_name_is_missed() {
+        let stopped = |is_named| {
+            let departed =
+                service(false, |run| (run.is_named, run.ending) = (is_named, Some(Ending::Stopped)));
+            recorded([NodeApps { departed: departed.departed, ..service(false, |_| ()) }]).stopped.len()
+        };
+        assert_eq!([stopped(false), stopped(true)], [1, 0]);
+    }
+
+    /// Regression: such a standby was ready, and a second app waited for ever.
+    #[test]
+    fn a_standby_must_be_the_same_app() {
+        let active = || service(true, |run| run.data = ["orders".into()].into());
+        let standby = |command: &str, data: &str| {
+            service(true, |run| {
+                (run.since, run.phase) = (None, Some(AppPhase::Standby));
+                (run.command, run.data) = (command.into(), [data.into()].into());
+            })
+        };
+        let same = recorded([active(), standby("other release", "orders")]);
+        assert_eq!((same.ready.len(), same.faults.len()), (1, 0));
+        let lacking = recorded([active(), standby("", "other")]);
+        assert!(lacking.ready.is_empty() && lacking.faults[0].item.problem.ends_with("database orders"));
+        let runs = [active().runs, standby("worker", "orders").runs].concat();
+        assert!(recorded([NodeApps { runs, ..active() }]).faults[0].item.problem.contains("only one runs"));
     }
 
     #[test]

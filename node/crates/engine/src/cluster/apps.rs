@@ -201,7 +201,7 @@ pub(crate) async fn locate(node: &Arc<Node>, run: &RunReport) -> Result<Option<P
     }
 }
 
-/// Why a `--single` command must not start under the name that it has derived.
+/// Why a `--single` command must not start under its name.
 pub(crate) async fn find_conflict(node: &Arc<Node>, run: &RunReport, check: &NameCheck) -> Option<String> {
     let app = &run.app;
     let is_rival = |other: &RunReport| {
@@ -218,15 +218,23 @@ pub(crate) async fn find_conflict(node: &Arc<Node>, run: &RunReport, check: &Nam
     if is_recorded(app) || has_traces(node, app).await {
         return None;
     }
-    let mut known = records.iter().find(|(_, it)| it.resembles(run, check.is_linked)).map(|(name, _)| name);
-    for name in check.other_names.iter().filter(|name| !check.is_linked && !is_recorded(name)) {
+    let mut known =
+        records.iter().find(|(name, it)| it.resembles(name, run, check)).map(|(name, _)| name.clone());
+    let is_predecessor = |old: &RunReport| !run.is_named && old.single && !old.data.is_disjoint(&run.data);
+    known = known.or_else(|| node.apps.find_departed(is_predecessor).map(|old| old.app));
+    let former_names = match run.is_named {
+        true if !run.directories.is_empty() => std::slice::from_ref(&check.default_name),
+        false if !check.is_linked => &check.other_names,
+        _ => &[],
+    };
+    for name in former_names.iter().filter(|name| !is_recorded(name)) {
         if known.is_none() && has_traces(node, name).await {
-            known = Some(name);
+            known = Some(name.clone());
         }
     }
     Some(format!(
         "this command looks like that of the app {0}, but its flags would name it {app}, so both would run at once. If \
-         it is the same app, add --single={0}. If it is another one, add --single={app}",
+         it is the same app, name it with --single={0}. If it is another one, give both --single={app} and --app {app}",
         known?
     ))
 }

@@ -31,12 +31,12 @@ async fn command_on(node: &Arc<Node>, id: NodeId, app: &str) -> Option<RunReport
 }
 
 /// Why a member's command can't take an app over.
-fn obstacle(run: Option<&RunReport>) -> Option<String> {
+fn obstacle(run: Option<&RunReport>, source: &RunReport) -> Option<String> {
     let Some(run) = run else { return Some("no `quire run` stands by there".into()) };
     let files = run.files.as_ref().and_then(|files| files.problem.as_ref());
     match files {
         _ if run.version.is_none() => Some("its node or its `quire run` is of an earlier version".into()),
-        _ if run.is_ready_standby() => None,
+        _ if run.is_ready_standby() => run.mismatch(source),
         Some(why) => Some(format!("its files aren't ready: {why}")),
         None if run.lacks_database => Some("it can't serve one of the app's databases".into()),
         None => Some("its `quire run` is starting or stopping".into()),
@@ -83,7 +83,7 @@ pub(super) async fn begin(
     })?;
     let (mut chosen, mut obstacles) = (None, Vec::new());
     for (&id, run) in candidates.iter().zip(&runs) {
-        match obstacle(run.as_ref()).filter(|_| id != from) {
+        match obstacle(run.as_ref(), source).filter(|_| id != from) {
             Some(why) => obstacles.push(format!("node {}: {why}", node.label(id))),
             None => chosen = chosen.or(run.as_ref().map(|run| MoveEnd { node: id, failures: run.failures })),
         }

@@ -91,7 +91,8 @@ impl LocalApps {
         // A deployment may change a service's command.
         let is_like = |old: &RunReport| old.app == report.app && old.is_service == report.is_service;
         let same = departed.iter().position(|old| is_like(old) && old.command == report.command);
-        let replaced = same.or_else(|| departed.iter().position(is_like).filter(|_| report.is_service));
+        let is_successor = |old: &RunReport| report.is_service && is_like(old) && old.single == report.single;
+        let replaced = same.or_else(|| departed.iter().position(is_successor));
         let inherited = replaced.map(|at| departed.remove(at).exits).unwrap_or_default();
         connected.insert(session, Connected { report, reported_at: clock::now(), inherited });
         replaced.is_some()
@@ -107,7 +108,13 @@ impl LocalApps {
             last.record_exit(ExitRecord { time: now, uptime_ms, failed: true, reason: "vanished".into() });
             last.ending = Some(Ending::Failed);
         }
-        if !last.is_service && last.ending != Some(Ending::Failed) {
+        // The same command a second time, as by hand beside the service, adds nothing that could be missed.
+        let is_same = |it: &Connected| {
+            it.report.single && it.report.app == last.app && it.report.command == last.command
+        };
+        if !last.is_service && last.ending != Some(Ending::Failed)
+            || last.single && connected.values().any(is_same)
+        {
             return false;
         }
         departed.retain(|old| old.is_service || old.recent_failures(now) > 0);
@@ -130,6 +137,11 @@ impl LocalApps {
     pub(crate) fn connected(&self, is_selected: impl Fn(&RunReport) -> bool) -> Vec<RunReport> {
         let commands = lock(&self.commands);
         commands.connected.values().map(|it| &it.report).filter(|it| is_selected(it)).cloned().collect()
+    }
+
+    /// The first departed command that `is_selected` accepts.
+    pub(crate) fn find_departed(&self, is_selected: impl Fn(&RunReport) -> bool) -> Option<RunReport> {
+        lock(&self.commands).departed.iter().find(|old| is_selected(old)).cloned()
     }
 
     /// The apps with a service that has retired, which the leader may not know yet.
@@ -199,5 +211,36 @@ impl Node {
         let runs = self.apps.connected(|run| !run.single);
         let report = NodeApps { time: clock::unix_millis(), runs, ..NodeApps::default() };
         apps::statuses(&BTreeMap::from([(self.id(), report)]), &AppRecords::new())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn service(single: bool, command: &str) -> RunReport {
+        RunReport {
+            app: "shop".into(),
+            single,
+            is_service: true,
+            command: command.into(),
+            ..RunReport::default()
+        }
+    }
+
+    /// Regression: a script of the same name erased the failure of a standby, and a duplicate left one behind.
+    #[test]
+    fn only_its_successor_replaces_a_failed_command() {
+        let dir = tempfile::tempdir().unwrap();
+        let apps = LocalApps::load(dir.path());
+        let has_failed = || apps.find_departed(|old| old.single).is_some();
+        [1, 2].into_iter().for_each(|session| _ = apps.set_run(session, service(true, "server")));
+        apps.depart(2);
+        assert!(!has_failed());
+        apps.depart(1);
+        apps.set_run(3, service(false, "script"));
+        assert!(has_failed());
+        apps.set_run(4, service(true, "new server"));
+        assert!(!has_failed());
     }
 }

@@ -29,6 +29,12 @@ fn data_names(args: &RunConfig) -> impl Iterator<Item = Option<String>> {
     args.name.clone().map(Some).into_iter().chain(args.db.iter().chain(&args.dir).map(move |path| stem(path)))
 }
 
+/// The app's name if no flag gives one: that of its first database, or else of its program.
+fn default_name(args: &RunConfig) -> String {
+    let program = || Path::new(args.app.first()?).file_name().map(|name| name.to_string_lossy().into_owned());
+    data_names(args).next().flatten().or_else(program).unwrap_or_default()
+}
+
 /// The name of the catalog of `--dir`.
 fn catalog(args: &RunConfig) -> Option<String> {
     let root = args.dir.as_ref()?;
@@ -40,8 +46,7 @@ fn catalog(args: &RunConfig) -> Option<String> {
 
 /// The parts of the command's report that don't change.
 pub(crate) fn describe(args: &RunConfig) -> RunReport {
-    let name = given_name(args).or_else(|| data_names(args).next().flatten());
-    let program = || Path::new(args.app.first()?).file_name().map(|name| name.to_string_lossy().into_owned());
+    let name = given_name(args);
     let mut command = Context::new(&SHA256);
     for word in args.app.iter().chain([&std::env::current_dir().unwrap_or_default().into_os_string()]) {
         command.update(word.as_bytes());
@@ -53,8 +58,9 @@ pub(crate) fn describe(args: &RunConfig) -> RunReport {
     let has_health = args.health.is_some();
     let is_managed = args.restart || has_health || std::env::var_os(NOTIFY_SOCKET).is_some();
     RunReport {
-        has_program_name: name.is_none(),
-        app: name.or_else(program).unwrap_or_default(),
+        has_program_name: name.is_none() && data_names(args).next().flatten().is_none(),
+        is_named: name.is_some(),
+        app: name.unwrap_or_else(|| default_name(args)),
         single: args.single.is_some(),
         version: Some(env!("CARGO_PKG_VERSION").into()),
         is_service: args.single.is_some() || args.app_name.is_some() || is_managed,
@@ -72,16 +78,20 @@ pub(crate) fn describe(args: &RunConfig) -> RunReport {
     }
 }
 
-/// Fails if a `--single` command has derived a name that would run its app twice, or that another app has.
+/// Fails if a `--single` command has a name that would run its app twice, or that another app has.
 pub(crate) async fn check(args: &RunConfig, data_dir: &Path) -> anyhow::Result<()> {
-    if args.single.is_none() || given_name(args).is_some() {
+    // Giving the name twice confirms it.
+    if args.single.is_none() || args.single == args.app_name {
         return Ok(());
     }
     let directory = data_dir.join("db");
-    let is_linked = args.db.iter().all(|file| paths::replicated(file).is_some())
-        && catalog(args).is_none_or(|name| directory.join(format!("{name}.db")).exists());
+    let exists = |name: &String| directory.join(format!("{name}.db")).exists();
+    let is_linked = describe(args).data.iter().all(exists)
+        || args.db.iter().all(|file| paths::replicated(file).is_some())
+            && catalog(args).as_ref().is_none_or(exists);
     let other_names = data_names(args).skip(1).flatten().take(MAX_LISTED).collect();
-    let run = RunReport { name_check: Some(NameCheck { is_linked, other_names }), ..describe(args) };
+    let check = NameCheck { is_linked, other_names, default_name: default_name(args) };
+    let run = RunReport { name_check: Some(check), ..describe(args) };
     if let Some(why) = report::ask(&directory.join(SOCKET), &run).await.and_then(|summary| summary.conflict) {
         bail!("{}", printable(&why));
     }

@@ -58,6 +58,7 @@ struct Start<'a> {
     /// The search for unreplicated files, which finishes once the sender is dropped.
     scan: Option<(oneshot::Sender<()>, Task<'a, ()>)>,
     is_evicted: bool,
+    was_healthy: bool,
     /// Why it ends, unless the app's status says so.
     reason: Option<String>,
     status: Option<ExitStatus>,
@@ -97,8 +98,9 @@ impl<'a> Driver<'a> {
     ) -> anyhow::Result<(Ending, u8)> {
         let (single, has_health) = (app.args.single.is_some(), app.args.health.is_some());
         let was_active = app.hooks.was_active() && !neighbors::is_active(&app.summaries, &app.name);
-        let (machine, effects) =
-            AppMachine::start(RestartPolicy { single, restarts: app.args.restart, has_health }, was_active);
+        let is_server = app.args.app_addr.is_some() || std::env::var_os(systemd::NOTIFY_SOCKET).is_some();
+        let policy = RestartPolicy { single, restarts: app.args.restart, has_health, is_server };
+        let (machine, effects) = AppMachine::start(policy, was_active);
         let mut this = Driver {
             app,
             machine,
@@ -181,7 +183,11 @@ impl<'a> Driver<'a> {
         } else if *app.location.borrow() == AppLocation::Here {
             self.set_location(AppLocation::Nowhere);
         }
-        self.update_report(|report| report.phase = Some(phase));
+        self.start.was_healthy |= phase == AppPhase::Healthy;
+        self.update_report(|report| {
+            report.phase = Some(phase);
+            report.has_failed_to_start &= phase != AppPhase::Healthy;
+        });
         for effect in effects {
             match effect {
                 AppEffect::RequestClaim => {
@@ -301,7 +307,11 @@ impl<'a> Driver<'a> {
             self.backoff = (2 * last).clamp(MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF);
         }
         let (uptime_ms, reason) = (uptime.as_millis() as u64, self.exit_reason());
+        // A move gives up on an app that doesn't pass its health check.
+        let is_at_fault = failed || self.app.args.health.is_some() && !self.start.is_evicted;
+        let has_failed_to_start = is_at_fault && self.start.status.is_some() && !self.start.was_healthy;
         self.update_report(|report| {
+            report.has_failed_to_start |= has_failed_to_start;
             report.record_exit(ExitRecord { time: unix_millis(), uptime_ms, failed, reason })
         });
     }
@@ -434,6 +444,10 @@ impl<'a> Driver<'a> {
         let Some(process) = &self.start.process else { return };
         let uptime = process.began.elapsed();
         let Err(why) = result else {
+            // Another program may respond at that address, while the app is about to fail for that reason.
+            if uptime < probe::SETTLE_TIME && probe::is_target(&self.app.summaries) {
+                return self.probe(probe::SETTLE_TIME - uptime);
+            }
             self.start.probes.pass(uptime);
             self.update_report(|report| report.health_error = None);
             self.probe(PROBE_INTERVAL);
@@ -444,6 +458,9 @@ impl<'a> Driver<'a> {
             summary.lacks_leader
                 || summary.placement.as_ref().is_some_and(|it| it.is_blocked) && !process.is_frozen()
         });
+        if matches!(why, HealthError::Status(_)) {
+            self.start.probes.record_error(uptime);
+        }
         let verdict = self.start.probes.fail(uptime, is_excused);
         let is_early = self.machine.phase() == AppPhase::Starting && matches!(why, HealthError::Connect(_));
         self.probe(if is_early { probe::CONNECT_INTERVAL } else { PROBE_INTERVAL });

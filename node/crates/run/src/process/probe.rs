@@ -11,8 +11,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Without `--health`, an app counts as started after this long.
-const SETTLE_TIME: Duration = Duration::from_secs(3);
+/// Without `--health`, an app counts as started after this long. A move never ends sooner.
+pub(super) const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// The delay between attempts while the app doesn't listen yet.
 pub(super) const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 /// How much of a response is read.
@@ -63,14 +63,16 @@ pub(super) async fn request(address: &str, path: &str, mode: ClientAddress) -> R
     }
 }
 
+/// Whether a move takes the app to this node.
+pub(super) fn is_target(summaries: &SummaryReceiver) -> bool {
+    let summary = summaries.borrow();
+    summary.as_ref().and_then(|it| it.placement.as_ref()).is_some_and(|it| it.target == Whereabouts::Here)
+}
+
 /// Stands in for a probe without `--health`. Only a move waits for that, so only then does the app get a connection.
 pub(super) async fn settle(args: &RunConfig, summaries: &SummaryReceiver) {
     sleep(SETTLE_TIME).await;
-    let is_target = || {
-        let summary = summaries.borrow();
-        summary.as_ref().and_then(|it| it.placement.as_ref()).is_some_and(|it| it.target == Whereabouts::Here)
-    };
-    while let Some(address) = args.app_addr.as_ref().filter(|_| is_target())
+    while let Some(address) = args.app_addr.as_ref().filter(|_| is_target(summaries))
         && TcpStream::connect(address).await.is_err()
     {
         sleep(CONNECT_INTERVAL).await;

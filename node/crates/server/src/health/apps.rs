@@ -30,7 +30,13 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
     }
     for it in &app.faults {
         let what = format!("has a fault on node {}: {}", label_of(members, &it.node), it.item.problem);
-        findings.push(fault(&what).advise("See the output of its `quire run` there"));
+        findings.push(fault(&what).advise("See the output of its `quire run` there, then restart that"));
+    }
+    if !app.failed_starts.is_empty() {
+        let advice = format!("Fix that, then try `quire app move {name} --to NODE`");
+        findings.push(
+            warning(&format!("has failed to start on node {}", labels(&app.failed_starts))).advise(&advice),
+        );
     }
     findings.extend(
         app.moving_to.iter().map(|to| warning(&format!("is moving to node {}", label_of(members, to)))),
