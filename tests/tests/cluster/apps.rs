@@ -170,6 +170,16 @@ fn a_service_is_missed_until_it_retires_or_is_removed() {
     assert!(quire_fails(&site.app_command(&["remove", "shop"])).contains("no app is recorded as shop"));
 }
 
+/// Regression: its record was deleted, as its first process had exited with 0.
+#[test]
+fn a_daemon_is_missed() {
+    let mut site = Site::new(1);
+    site.start(1, &["--app", "shop"], &["sh", "-c", "until test -e crash; do sleep 0.1; done &"]);
+    site.wait("the daemon", || site.printed().contains("in the background"));
+    fs::write(site.file(1, "crash"), "").unwrap();
+    site.expect("degraded", "app shop is down", json!({ "stopped": ["1"] }));
+}
+
 #[test]
 fn a_one_off_command_only_warns_and_only_if_it_keeps_failing() {
     let site = Site::new(1);
@@ -199,7 +209,11 @@ fn a_name_neither_changes_by_accident_nor_is_shared() {
     assert!(!site.file(2, "sessions.db").is_symlink(), "nothing is imported");
     // Regression: so did a name that was added.
     let named = ["--single", "--app", "store", "--db", "shop.db"];
-    assert!(refusal(&site, 1, &named, IDLE).contains("same app, name it with --single=shop"));
+    assert!(refusal(&site, 2, &named, IDLE).contains("same app, name it with --single=shop"));
+    site.start(2, &["--single", "--db", "shop.db"], IDLE);
+    site.expect("ok", "", json!({ "ready": ["2"] }));
+    site.end(2, Signal::SIGTERM);
+    assert!(refusal(&site, 2, &named, &["sleep", "601"]).contains("name it with --single=shop"));
     site.start(2, &[&["--single=shop"], &changed[1..]].concat(), IDLE);
     site.expect("ok", "", json!({ "name": "shop", "node": "1", "ready": ["2"] }));
 
@@ -218,9 +232,11 @@ fn a_name_neither_changes_by_accident_nor_is_shared() {
 
     // Regression: so did a new program, on the same files.
     assert!(refusal(&site, 1, &["--single", "--files", "a/data"], &["true"]).contains("the app sh,"));
-    let confirmed = ["--single=store", "--app", "store", "--db", "shop.db"];
-    let second = site.spawn(1, &confirmed, IDLE);
-    site.wait("the second app", || second.stderr_text().contains("store runs here now"));
+    let _confirmed = site.spawn(1, &["--single=store", "--app", "store", "--files", "a/data"], IDLE);
+    let twin = site.spawn(1, &["--single=twin", "--db", "shop.db"], IDLE);
+    for note in ["store runs here now", "twin runs here now"] {
+        site.wait(note, || twin.stderr_text().contains(note));
+    }
 }
 
 /// Regression: the second was refused in a new directory, which has no links yet.
@@ -335,6 +351,25 @@ fn a_frozen_app_is_restarted_but_one_that_is_starting_is_not() {
     // This app has failed its probes for longer.
     fs::remove_file(starting.file(1, "slow")).unwrap();
     starting.expect("ok", "", json!({ "state": "running", "since": since, "exits": [] }));
+}
+
+/// Regression: on a full disk, the proxy closed each connection, while the app passed its probes.
+#[test]
+fn an_app_whose_files_can_not_be_stored_fails_its_health_check() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::new(1);
+    site.start_web(1, &["--files", "data", "--restart"]);
+    site.expect("ok", "", json!({ "state": "running" }));
+    let lock = "import sqlite3, sys, time\n\
+                db = sqlite3.connect(sys.argv[1], 600); db.execute('BEGIN IMMEDIATE'); open('locked', 'w')\n\
+                while True: db.execute('UPDATE roots SET claim = claim'); time.sleep(0.1)";
+    let files = site.test.node(1).database("web.files");
+    let _holder = site.spawn(1, &[], &["/usr/bin/python3", "-c", lock, files.to_str().unwrap()]);
+    site.wait("the lock", || site.file(1, "locked").exists());
+    fs::write(site.file(1, "data/upload"), "x").unwrap();
+    site.wait("the report", || site.printed().contains("health check: --listen forwards no response"));
 }
 
 #[test]

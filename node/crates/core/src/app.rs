@@ -92,8 +92,6 @@ pub struct RestartPolicy {
     pub restarts: bool,
     /// `--health`.
     pub has_health: bool,
-    /// Whether the app isn't meant to finish, as it has an address, or a service manager waits for it.
-    pub is_server: bool,
 }
 
 /// How the app's process has ended.
@@ -105,6 +103,9 @@ pub enum AppExit {
         is_success: bool,
         /// Whether a failure would complete a crash loop.
         is_looping: bool,
+        /// Whether it isn't meant to finish, as it has an address, has told a service manager that it is ready, or is a
+        /// daemon.
+        is_server: bool,
     },
     /// After a stop signal that was forwarded to it.
     Stopped(Ending),
@@ -277,7 +278,9 @@ impl AppMachine {
                     Deferring if is_vacant || self.is_target => self.enter(Standby, AppEffect::RequestClaim),
                     HandingOver if is_elsewhere => self.enter(Closing, AppEffect::Close),
                     _ if target == Whereabouts::Elsewhere && self.has_claim && !self.is_unresponsive => {
-                        self.leave(Next::StandBy, true)
+                        // A move has given up on this start. The app must not fail over to here by preference.
+                        let round = self.defer(phase == Starting && self.policy.has_health);
+                        round.into_iter().chain(self.leave(Next::StandBy, true)).collect()
                     }
                     _ => Vec::new(),
                 }
@@ -361,7 +364,7 @@ impl AppMachine {
     }
 
     fn exit(&mut self, exit: AppExit) -> Vec<AppEffect> {
-        let RestartPolicy { single, restarts, has_health, is_server } = self.policy;
+        let RestartPolicy { single, restarts, has_health } = self.policy;
         let is_unresponsive = std::mem::take(&mut self.is_unresponsive);
         let mut effects = Vec::new();
         match (self.next, exit) {
@@ -369,7 +372,7 @@ impl AppMachine {
             (_, AppExit::Stopped(ending)) => self.next = Some(Next::End(ending)),
             (Some(_), _) => effects.push(AppEffect::RecordExit { failed: is_unresponsive }),
             // Some servers exit with 0 after an error.
-            (None, AppExit::Ended { is_success: true, .. }) if !has_health => {
+            (None, AppExit::Ended { is_success: true, is_server, .. }) if !has_health => {
                 self.next = Some(Next::End(if is_server { Ending::Stopped } else { Ending::Retired }));
             }
             (None, AppExit::Ended { is_looping, .. }) => {
@@ -391,8 +394,11 @@ impl AppMachine {
 
     fn fail(&mut self, next: Next, defers: bool) -> Vec<AppEffect> {
         self.next = Some(next);
-        let round = (defers && !std::mem::replace(&mut self.defers, true)).then_some(AppEffect::StartRound);
-        [AppEffect::RecordExit { failed: true }].into_iter().chain(round).collect()
+        [AppEffect::RecordExit { failed: true }].into_iter().chain(self.defer(defers)).collect()
+    }
+
+    fn defer(&mut self, defers: bool) -> Option<AppEffect> {
+        (defers && !std::mem::replace(&mut self.defers, true)).then_some(AppEffect::StartRound)
     }
 
     fn deactivate(&mut self) -> Vec<AppEffect> {

@@ -50,6 +50,8 @@ pub struct RunReport {
     pub is_named: bool,
     /// A hash of the app's arguments and working directory.
     pub command: String,
+    /// A hash of the arguments without their directories, which a deployment may change.
+    pub arguments: String,
     /// The names of the databases of `--db`, and of the catalog of `--dir`.
     pub data: BTreeSet<String>,
     /// The absolute paths of `--files`.

@@ -3,6 +3,8 @@
 use super::{APPS, Machine, refused};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use quire_tests::admin::quire;
+use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Program, skip, stock};
 use quire_tests::toolchains::require_with_args;
 use quire_tests::{KillOnDrop, scaled_timeout};
@@ -45,6 +47,34 @@ fn readiness_notifications_are_forwarded_to_systemd() {
     assert_eq!(closed, "b''\n");
     manager.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
     assert!(manager.recv(&mut message).is_err(), "the node's own notifications aren't forwarded");
+}
+
+/// Regression: a job with the service's socket counted as a server that had stopped.
+#[test]
+fn only_an_app_that_was_ready_is_missed_after_it_has_finished() {
+    if let Err(why) = require_with_args("/usr/bin/python3", &["-c", "import socket; socket.send_fds"]) {
+        return skip(&why.to_string());
+    }
+    let (machine, test) = (Machine::new(), TestCluster::start(1, &[]));
+    let (dir, node) = (machine.app_dir("app"), test.node(1));
+    let manager = UnixDatagram::bind(dir.join("notify")).unwrap();
+    manager.set_read_timeout(Some(scaled_timeout())).unwrap();
+    for (code, is_missed) in [("pass", false), (READY, true)] {
+        let data_dir = node.dir.to_str().unwrap();
+        let mut command =
+            machine.quire(&dir, &["run", "--data-dir", data_dir, "--", "/usr/bin/python3", "-c", code]);
+        let mut app = KillOnDrop(
+            command.env("NOTIFY_SOCKET", dir.join("notify")).stdout(Stdio::null()).spawn().unwrap(),
+        );
+        if is_missed {
+            manager.recv(&mut [0; 100]).unwrap();
+        }
+        assert!(app.0.wait().unwrap().success());
+        let is_down = || {
+            String::from_utf8_lossy(&quire(&["status", "--http-addr", &node.http]).stdout).contains("is down")
+        };
+        quire_tests::wait("the verdict", || is_down() == is_missed).unwrap();
+    }
 }
 
 /// Regression: the sockets were addressed to another process id, and the node kept them open after the app had exited.

@@ -177,7 +177,11 @@ impl World {
         (self.hosts[n].is_running, self.hosts[n].task) = (false, None);
         self.step(
             n,
-            AppEvent::Exited(AppExit::Ended { is_success, is_looping: self.hosts[n].failures == 2 }),
+            AppEvent::Exited(AppExit::Ended {
+                is_success,
+                is_looping: self.hosts[n].failures == 2,
+                is_server: true,
+            }),
         );
     }
 
@@ -359,7 +363,7 @@ impl Model for Scenario {
 }
 
 fn scenario(defects: [Defect; NODES], restarts: bool, max_faults: u8, is_timed: bool) -> Scenario {
-    let policy = RestartPolicy { single: true, restarts, has_health: true, is_server: true };
+    let policy = RestartPolicy { single: true, restarts, has_health: true };
     let is_long = std::env::var_os("QUIRE_LONG").is_some_and(|value| !value.is_empty() && value != "0");
     Scenario { policy, defects, max_faults: max_faults + u8::from(is_long), is_timed, has_markers: true }
 }
@@ -392,13 +396,15 @@ fn after(policy: RestartPolicy, events: &[AppEvent]) -> (AppMachine, Vec<AppEffe
     (machine, effects)
 }
 
-const EXIT_0: AppEvent = AppEvent::Exited(AppExit::Ended { is_success: true, is_looping: false });
+fn exit_0(is_server: bool) -> AppEvent {
+    AppEvent::Exited(AppExit::Ended { is_success: true, is_looping: false, is_server })
+}
 
 /// Regression: PocketBase exits with 0 if a migration fails, and its record was deleted.
 #[test]
 fn a_server_that_exits_with_0_is_missed() {
     let ending = |has_health, is_server| {
-        after(RestartPolicy { single: true, restarts: true, has_health, is_server }, &[EXIT_0]).0.ending()
+        after(RestartPolicy { single: true, restarts: true, has_health }, &[exit_0(is_server)]).0.ending()
     };
     assert_eq!(ending(false, false), Some(Ending::Retired));
     assert_eq!(ending(false, true), Some(Ending::Stopped));
@@ -411,14 +417,28 @@ fn an_unresponsive_app_moves_if_it_can_and_is_restarted_otherwise() {
     let is_restarted = |single, has_standby| {
         let (holder, target) = (Whereabouts::Here, Whereabouts::Nowhere);
         let observed = AppEvent::Observed { holder, is_vacant: false, target, has_standby };
-        let policy = RestartPolicy { single, restarts: single, has_health: true, is_server: true };
-        let events = [observed, AppEvent::Unresponsive, EXIT_0, AppEvent::Finished { is_ok: true }];
+        let policy = RestartPolicy { single, restarts: single, has_health: true };
+        let events = [observed, AppEvent::Unresponsive, exit_0(true), AppEvent::Finished { is_ok: true }];
         after(policy, &events).1.contains(&AppEffect::AwaitRestart)
     };
     assert_eq!(
         [is_restarted(true, true), is_restarted(true, false), is_restarted(false, false)],
         [false, true, true]
     );
+}
+
+/// Regression: it won the next failover, and kept an app that never became healthy.
+#[test]
+fn a_node_defers_after_a_move_has_given_up_on_it() {
+    let mut machine =
+        AppMachine::start(RestartPolicy { single: true, restarts: true, has_health: true }, false).0;
+    let (holder, target, done) =
+        (Whereabouts::Here, Whereabouts::Elsewhere, AppEvent::Finished { is_ok: true });
+    let moved_back = AppEvent::Observed { holder, is_vacant: false, target, has_standby: true };
+    for event in [AppEvent::Granted, done, done, moved_back, done, exit_0(true), done, done] {
+        machine.step(event);
+    }
+    assert_eq!(machine.phase(), AppPhase::Deferring);
 }
 
 #[test]

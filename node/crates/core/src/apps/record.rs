@@ -9,6 +9,7 @@ use crate::app::AppPhase;
 use crate::settings::ClusterSettings;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::time::Duration;
 
 /// The key of a record is this prefix and the app's name.
@@ -102,20 +103,24 @@ impl AppRecord {
     }
 
     /// Whether a `--single` command of another name is probably this app's, with changed flags. Apps that share a
-    /// database have different programs, and the older of their command lines find their databases linked. With
-    /// given names, they may have the same program. But no two apps share a directory of `--files`.
+    /// database have different programs, and the older of their command lines find their databases linked. A
+    /// command with a given name can only be that of the app with its default name.
     pub fn resembles(&self, name: &str, run: &RunReport, check: &NameCheck) -> bool {
         self.nodes.values().filter(|declared| declared.single).any(|declared| {
             let shares_data = !declared.data.is_disjoint(&run.data);
             let has_command = declared.commands.contains(&run.command);
-            let has_changed = match run.is_named {
-                true => has_command && name == check.default_name,
+            let shares_files = run.directories.iter().any(|path| declared.directories.contains(path));
+            let has_label = |path| {
+                declared.directories.iter().any(|it| Path::new(it).file_name() == Path::new(path).file_name())
+            };
+            match run.is_named {
+                true => name == check.default_name && (has_command || run.directories.iter().any(has_label)),
                 false => {
-                    shares_data && !check.is_linked
+                    shares_files
+                        || shares_data && !check.is_linked
                         || has_command && (shares_data || declared.data.is_empty())
                 }
-            };
-            has_changed || run.directories.iter().any(|path| declared.directories.contains(path))
+            }
         })
     }
 }
@@ -206,6 +211,8 @@ mod tests {
         assert!(!resembles(&shop, &named(run("shop", &["b"])), true), "a second name for one program");
         let with_files = |command| RunReport { directories: vec!["/srv/up".into()], ..run(command, &[]) };
         assert!(resembles(&with_files("server-1"), &with_files("server-2"), true), "a new program");
-        assert!(resembles(&with_files("server-1"), &named(with_files("server-2")), true));
+        let elsewhere = RunReport { directories: vec!["/home/up".into()], ..run("server-2", &["a"]) };
+        assert!(resembles(&with_files("server-1"), &named(elsewhere), true), "a name, on a new machine");
+        assert!(!resembles(&with_files("blog"), &named(with_files("wiki")), true), "another container");
     }
 }

@@ -13,6 +13,7 @@ use quire_node_core::apps::{
 use quire_node_core::lease::SessionId;
 use quire_node_util::files::replace_file;
 use quire_node_util::lock::lock;
+use quire_node_util::name::FILES_SUFFIX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -108,13 +109,14 @@ impl LocalApps {
             last.record_exit(ExitRecord { time: now, uptime_ms, failed: true, reason: "vanished".into() });
             last.ending = Some(Ending::Failed);
         }
-        // The same command a second time, as by hand beside the service, adds nothing that could be missed.
+        // Nothing is missing if the same command runs on, as after a deployment that has started the new one first.
         let is_same = |it: &Connected| {
-            it.report.single && it.report.app == last.app && it.report.command == last.command
+            let RunReport { app, single, is_service, arguments, .. } = &it.report;
+            *is_service && (app, *single, arguments) == (&last.app, last.single, &last.arguments)
         };
-        if !last.is_service && last.ending != Some(Ending::Failed)
-            || last.single && connected.values().any(is_same)
-        {
+        let is_replaced =
+            (last.single || last.ending == Some(Ending::Stopped)) && connected.values().any(is_same);
+        if is_replaced || !last.is_service && last.ending != Some(Ending::Failed) {
             return false;
         }
         departed.retain(|old| old.is_service || old.recent_failures(now) > 0);
@@ -200,7 +202,10 @@ impl Node {
         runs.truncate(MAX_LISTED);
         let faults = if runs.is_empty() { Vec::new() } else { self.registry().faults() };
         for run in &mut runs {
-            run.lacks_database = faults.iter().any(|(name, _)| uses_database(&run.data, name));
+            let is_used = |name: &str| {
+                uses_database(&run.data, name) || name.strip_suffix(FILES_SUFFIX) == Some(&run.app)
+            };
+            run.lacks_database = self.disk_fault().is_some() || faults.iter().any(|(name, _)| is_used(name));
         }
         let version = Some(env!("CARGO_PKG_VERSION").into());
         NodeApps { time: clock::unix_millis(), runs, claims, departed, version }
@@ -224,6 +229,7 @@ mod tests {
             single,
             is_service: true,
             command: command.into(),
+            arguments: command.into(),
             ..RunReport::default()
         }
     }
@@ -242,5 +248,18 @@ mod tests {
         assert!(has_failed());
         apps.set_run(4, service(true, "new server"));
         assert!(!has_failed());
+    }
+
+    /// Regression: after a deployment that started the new release first, the app counted as stopped for good.
+    #[test]
+    fn a_stopped_command_is_missed_unless_its_like_runs_on() {
+        for (arguments, is_missed) in [("server", false), ("worker", true)] {
+            let dir = tempfile::tempdir().unwrap();
+            let apps = LocalApps::load(dir.path());
+            apps.set_run(1, RunReport { ending: Some(Ending::Stopped), ..service(false, "server") });
+            apps.set_run(2, RunReport { command: "new release".into(), ..service(false, arguments) });
+            apps.depart(1);
+            assert_eq!(apps.find_departed(|_| true).is_some(), is_missed);
+        }
     }
 }

@@ -5,7 +5,7 @@
 use super::report;
 use crate::config::RunConfig;
 use crate::databases::paths::{self, sanitize};
-use crate::system::systemd::NOTIFY_SOCKET;
+use crate::system::systemd;
 use anyhow::{bail, ensure};
 use quire_node_core::apps::{NameCheck, RunReport, printable};
 use quire_node_util::name::CATALOG_SUFFIX;
@@ -13,6 +13,7 @@ use quire_node_util::text::hex;
 use quire_node_util::user_files;
 use quire_vfs::shim::vfs::SOCKET;
 use ring::digest::{Context, SHA256};
+use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
@@ -44,19 +45,25 @@ fn catalog(args: &RunConfig) -> Option<String> {
     Some(args.name.clone().filter(|_| args.db.is_empty()).unwrap_or_else(own) + CATALOG_SUFFIX)
 }
 
+fn hash<'a>(words: impl Iterator<Item = &'a OsStr>) -> String {
+    let mut hash = Context::new(&SHA256);
+    for word in words {
+        hash.update(word.as_bytes());
+        hash.update(&[0]);
+    }
+    hex(&hash.finish().as_ref()[..8])
+}
+
 /// The parts of the command's report that don't change.
 pub(crate) fn describe(args: &RunConfig) -> RunReport {
     let name = given_name(args);
-    let mut command = Context::new(&SHA256);
-    for word in args.app.iter().chain([&std::env::current_dir().unwrap_or_default().into_os_string()]) {
-        command.update(word.as_bytes());
-        command.update(&[0]);
-    }
+    let cwd = std::env::current_dir().unwrap_or_default();
+    let words = || args.app.iter().map(Path::new);
     let database =
         |file: &Path| paths::replicated(file).or(args.name.clone()).or_else(|| paths::name_of(file).ok());
     let directories = args.files.iter().filter_map(|directory| directory.canonicalize().ok());
     let has_health = args.health.is_some();
-    let is_managed = args.restart || has_health || std::env::var_os(NOTIFY_SOCKET).is_some();
+    let is_managed = args.restart || has_health || systemd::is_service();
     RunReport {
         has_program_name: name.is_none() && data_names(args).next().flatten().is_none(),
         is_named: name.is_some(),
@@ -64,7 +71,8 @@ pub(crate) fn describe(args: &RunConfig) -> RunReport {
         single: args.single.is_some(),
         version: Some(env!("CARGO_PKG_VERSION").into()),
         is_service: args.single.is_some() || args.app_name.is_some() || is_managed,
-        command: hex(&command.finish().as_ref()[..8]),
+        command: hash(words().chain([&*cwd]).map(Path::as_os_str)),
+        arguments: hash(words().map(|word| word.file_name().unwrap_or_default())),
         data: args
             .db
             .iter()

@@ -88,6 +88,11 @@ impl RunningApp {
         }
     }
 
+    /// Whether the app's background processes have outlived it.
+    pub(super) fn was_daemon(&self) -> bool {
+        self.state.status.is_some() && self.state.orphan_notice_at.is_none()
+    }
+
     /// The forwarded signal that has asked the app to stop.
     pub(super) fn stop_request(&self) -> Option<Signal> {
         self.state.stop_request(self.stop_timeout)

@@ -98,8 +98,7 @@ impl<'a> Driver<'a> {
     ) -> anyhow::Result<(Ending, u8)> {
         let (single, has_health) = (app.args.single.is_some(), app.args.health.is_some());
         let was_active = app.hooks.was_active() && !neighbors::is_active(&app.summaries, &app.name);
-        let is_server = app.args.app_addr.is_some() || std::env::var_os(systemd::NOTIFY_SOCKET).is_some();
-        let policy = RestartPolicy { single, restarts: app.args.restart, has_health, is_server };
+        let policy = RestartPolicy { single, restarts: app.args.restart, has_health };
         let (machine, effects) = AppMachine::start(policy, was_active);
         let mut this = Driver {
             app,
@@ -395,6 +394,10 @@ impl<'a> Driver<'a> {
     }
 
     fn end_round(&mut self) {
+        // Until the app has started here, a standby on which it hasn't failed is the better choice.
+        if self.app.report.borrow().has_failed_to_start {
+            return self.round.iter_mut().for_each(|(length, end)| *end = Instant::now() + *length);
+        }
         self.is_in_round = false;
         if self.machine.phase().stands_by() && !self.has_failed_to_deactivate {
             self.update_report(|report| report.hook_error = None);
@@ -443,7 +446,9 @@ impl<'a> Driver<'a> {
     fn on_probe(&mut self, result: Result<(), HealthError>) {
         let Some(process) = &self.start.process else { return };
         let uptime = process.began.elapsed();
-        let Err(why) = result else {
+        let has_problem = self.app.report.borrow().files.as_ref().is_some_and(|it| it.problem.is_some());
+        let is_cut_off = has_problem && self.app.args.listen.is_some();
+        let Err(why) = result.and(if is_cut_off { Err(HealthError::Files) } else { Ok(()) }) else {
             // Another program may respond at that address, while the app is about to fail for that reason.
             if uptime < probe::SETTLE_TIME && probe::is_target(&self.app.summaries) {
                 return self.probe(probe::SETTLE_TIME - uptime);
@@ -484,9 +489,10 @@ impl<'a> Driver<'a> {
         (self.start.status, self.start.uptime) = (Some(status), process.began.elapsed());
         self.update_report(|report| (report.since, report.health_error) = (None, None));
         let is_looping = self.app.report.borrow().recent_failures(unix_millis()) + 1 >= CRASH_LOOP_FAILURES;
+        let is_server = self.app.args.app_addr.is_some() || systemd::was_app_ready() || process.was_daemon();
         self.step(AppEvent::Exited(match process.stop_request() {
             Some(signal) => AppExit::Stopped(ending_of(signal)),
-            None => AppExit::Ended { is_success: status.success(), is_looping },
+            None => AppExit::Ended { is_success: status.success(), is_looping, is_server },
         }));
         if let Some(ending) = self.machine.ending() {
             // An unresponsive app may exit with 0 at SIGTERM.

@@ -31,6 +31,8 @@ pub(super) enum HealthError {
     Malformed,
     #[error("status {0}")]
     Status(u16),
+    #[error("--listen forwards no response while its files can't be stored")]
+    Files,
 }
 
 /// Requests the path of `--health`. Any status below 500 passes, as Django responds to an unknown host with 400.

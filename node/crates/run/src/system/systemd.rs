@@ -27,11 +27,14 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram as StdDatagram};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use tokio::io::Interest;
 use tokio::net::UnixDatagram;
 
 /// The variable that names the notification socket.
 pub(crate) const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
+/// The start of a relay's name.
+const RELAY_PREFIX: &str = "quire-app-";
 /// Variables that name the process for which the sockets or the watchdog are meant.
 const PID_VARIABLES: [&str; 2] = ["LISTEN_PID", "WATCHDOG_PID"];
 /// The first descriptor that a service manager passes (`SD_LISTEN_FDS_START`).
@@ -40,6 +43,19 @@ const FIRST_FD: RawFd = 3;
 /// (`SCM_MAX_FD`).
 const MAX_MESSAGE: usize = 4096;
 const MAX_FILES: usize = 253;
+
+static IS_APP_READY: AtomicBool = AtomicBool::new(false);
+
+/// Whether a service manager waits for this command. A job that another command's app starts has that one's relay.
+pub(crate) fn is_service() -> bool {
+    let relay = format!("@{RELAY_PREFIX}");
+    std::env::var_os(NOTIFY_SOCKET).is_some_and(|to| !to.as_bytes().starts_with(relay.as_bytes()))
+}
+
+/// Whether the app has told the service manager that it is ready, as a server does, unlike an `ExecStartPre`.
+pub(crate) fn was_app_ready() -> bool {
+    IS_APP_READY.load(Relaxed)
+}
 
 /// Whether a service manager has passed sockets or a watchdog to the `quire run` that started this process.
 fn is_addressed_to_parent(variable: &str) -> bool {
@@ -91,7 +107,7 @@ pub fn notify(state: &[u8]) -> io::Result<()> {
 /// containers may share a network namespace and have equal process ids.
 fn listen() -> io::Result<(String, StdDatagram)> {
     let own = std::process::id();
-    let name = format!("quire-app-{own}-{:x}", RandomState::new().hash_one(own));
+    let name = format!("{RELAY_PREFIX}{own}-{:x}", RandomState::new().hash_one(own));
     let socket = StdDatagram::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
     socket.set_nonblocking(true)?;
     Ok((name, socket))
@@ -166,6 +182,8 @@ impl Relay {
         let sent = match sender {
             // Any process on this machine may write to the socket.
             Some(sender) if is_from_app(&sender) && !state.is_empty() => {
+                IS_APP_READY
+                    .fetch_or(state.split(|byte| *byte == b'\n').any(|line| line == b"READY=1"), Relaxed);
                 send(&self.socket, &self.to, &state, &files)
             }
             _ => Ok(()),

@@ -40,7 +40,7 @@ struct Upstream {
     upgrade: Option<(OnUpgrade, OnUpgrade)>,
     /// When the last response began; initially, when the client connected.
     responded_at: Instant,
-    /// Dropped at a response that never ends. Its client reconnects once the app has stopped.
+    /// Dropped at a response that may never end. Its client reconnects once the app has stopped.
     guards: DrainGuards,
 }
 
@@ -131,7 +131,12 @@ impl Upstream {
         }
         let content_type =
             response.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
-        if self.upgrade.is_some() || content_type.starts_with(b"text/event-stream") {
+        let is_event_stream = content_type.starts_with(b"text/event-stream");
+        if is_event_stream {
+            // If it does end, a drain wouldn't wait for this connection's next request.
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        if is_event_stream || self.upgrade.is_some() {
             self.guards.clear();
         }
         Ok(response)

@@ -307,7 +307,11 @@ async fn a_drain_does_not_wait_for_streams() {
             .write_all(b"GET / HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n")
             .await
             .unwrap();
-        assert!(read_head(&mut client).await.unwrap().contains(&response[..3]));
+        let head = read_head(&mut client).await.unwrap().to_lowercase();
+        assert!(
+            head.contains("101 ") || head.contains("200 ") && head.contains("connection: close"),
+            "{head}"
+        );
         assert_eq!(
             (drain.delivered.receiver_count(), drain.open.receiver_count()),
             (0, 1),
