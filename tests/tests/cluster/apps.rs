@@ -405,6 +405,25 @@ fn a_failed_move_returns_the_app() {
     assert_eq!(site.responder(), before);
 }
 
+/// Regression: the time without a leader counted as a vacancy, so the broken standby competed for the claim.
+#[test]
+fn a_standby_that_has_failed_its_rehearsal_is_passed_over() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::with_web();
+    quire_json(&site.app_command(&["move", "web", "--to", "3"]));
+    fs::write(site.file(2, "slow"), "").unwrap();
+    quire_fails(&site.app_command(&["move", "web", "--to", "2", "--timeout", "4"]));
+    site.test.make_leader(3);
+    site.expect("warning", "has failed to start on node 2", json!({ "node": "3", "ready": ["1"] }));
+    let command = site.commands[&3].pid();
+    kill(command, Signal::SIGSTOP).unwrap();
+    site.test.kill(3);
+    site.end(3, Signal::SIGKILL);
+    site.expect("degraded", "", json!({ "state": "running", "node": "1" }));
+}
+
 #[test]
 fn a_move_ends_without_its_caller_and_its_leader() {
     if !have_app() {

@@ -50,7 +50,7 @@ pub struct RunReport {
     pub is_named: bool,
     /// A hash of the app's arguments and working directory.
     pub command: String,
-    /// A hash of the arguments without their directories, which a deployment may change.
+    /// A hash of the arguments, without the directories of absolute paths, which a deployment may change.
     pub arguments: String,
     /// The names of the databases of `--db`, and of the catalog of `--dir`.
     pub data: BTreeSet<String>,
@@ -141,6 +141,8 @@ pub struct Placement {
     pub has_standby: bool,
     /// Whether a long transaction holds one of the app's databases.
     pub is_blocked: bool,
+    /// Whether the leader is new, and grants no claim yet.
+    pub is_early: bool,
 }
 
 /// A `--single` command on the same node.

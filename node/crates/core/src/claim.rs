@@ -101,6 +101,11 @@ impl ClaimTable {
         self.term.is_none_or(|(_, grace_end)| now < grace_end)
     }
 
+    /// Whether an app that isn't in this table may still run under a claim from an earlier term.
+    pub fn may_have_unknown_holders(&self, now: Instant) -> bool {
+        self.in_grace_period(now) && self.all_expired.is_none_or(|expired| now < expired)
+    }
+
     /// Records that a majority of the voters had heard from no earlier leader for `silence`.
     pub fn record_silence(&mut self, term: u64, silence: Duration, now: Instant) {
         if self.term.is_some_and(|(current, _)| current == term) {
@@ -123,7 +128,7 @@ impl ClaimTable {
 
     /// Handles a node's request to run an app, and reserves the claim if it is free.
     pub fn request(&mut self, app: &str, who: Who, address: &str, now: Instant) -> ClaimResponse {
-        let may_run = self.in_grace_period(now) && self.all_expired.is_none_or(|expired| now < expired);
+        let may_run = self.may_have_unknown_holders(now);
         let before = match self.claims.get_mut(app) {
             Some(claim) if claim.who == who && claim.renewed.is_some() => {
                 claim.renewed = Some(now);

@@ -102,25 +102,29 @@ impl AppRecord {
         Some(self.last_move.as_ref()?.target()?.node)
     }
 
-    /// Whether a `--single` command of another name is probably this app's, with changed flags. Apps that share a
-    /// database have different programs, and the older of their command lines find their databases linked. A
-    /// command with a given name can only be that of the app with its default name.
-    pub fn resembles(&self, name: &str, run: &RunReport, check: &NameCheck) -> bool {
+    /// Whether a `--single` command of another name is probably that of this app, `name`, with changed flags.
+    /// `runs_beside` means that this app's command still runs on the same node.
+    pub fn resembles(&self, name: &str, run: &RunReport, check: &NameCheck, runs_beside: bool) -> bool {
         self.nodes.values().filter(|declared| declared.single).any(|declared| {
             let shares_data = !declared.data.is_disjoint(&run.data);
             let has_command = declared.commands.contains(&run.command);
-            let shares_files = run.directories.iter().any(|path| declared.directories.contains(path));
+            // Equal paths alone may be in different containers.
+            let has_path = run.directories.iter().any(|path| declared.directories.contains(path));
             let has_label = |path| {
                 declared.directories.iter().any(|it| Path::new(it).file_name() == Path::new(path).file_name())
             };
-            match run.is_named {
-                true => name == check.default_name && (has_command || run.directories.iter().any(has_label)),
+            let has_files = shares_data && run.directories.iter().any(has_label) || has_path && has_command;
+            let is_renamed = match run.is_named {
+                // One program may run twice, in roles that its environment gives it.
+                true => name == check.default_name && (has_path || has_command && !runs_beside),
+                // Apps that have always shared a database have different programs, and find it replicated.
                 false => {
-                    shares_files
+                    has_path
                         || shares_data && !check.is_linked
                         || has_command && (shares_data || declared.data.is_empty())
                 }
-            }
+            };
+            has_files || is_renamed
         })
     }
 }
@@ -191,7 +195,7 @@ mod tests {
     /// Whether `new` resembles the app `a` with the command `old`.
     fn resembles(old: &RunReport, new: &RunReport, is_linked: bool) -> bool {
         let default_name = new.data.first().cloned().unwrap_or_default();
-        record(old).resembles("a", new, &NameCheck { is_linked, default_name, ..NameCheck::default() })
+        record(old).resembles("a", new, &NameCheck { is_linked, default_name, ..NameCheck::default() }, false)
     }
 
     #[test]
@@ -212,7 +216,15 @@ mod tests {
         let with_files = |command| RunReport { directories: vec!["/srv/up".into()], ..run(command, &[]) };
         assert!(resembles(&with_files("server-1"), &with_files("server-2"), true), "a new program");
         let elsewhere = RunReport { directories: vec!["/home/up".into()], ..run("server-2", &["a"]) };
-        assert!(resembles(&with_files("server-1"), &named(elsewhere), true), "a name, on a new machine");
+        let server = RunReport { data: shop.data.clone(), ..with_files("server-1") };
+        assert!(resembles(&server, &named(elsewhere), true), "a name, on a new machine");
+        let check = NameCheck::default();
+        let both = |command| named(RunReport { data: shop.data.clone(), ..with_files(command) });
+        assert!(
+            record(&both("old")).resembles("shop", &both("new"), &check, true),
+            "another name, started first"
+        );
+        assert!(record(&with_files("x")).resembles("shop", &named(with_files("x")), &check, false));
         assert!(!resembles(&with_files("blog"), &named(with_files("wiki")), true), "another container");
     }
 }

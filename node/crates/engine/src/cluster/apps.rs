@@ -97,8 +97,15 @@ pub(super) async fn handle(
             ended_claim.into_iter().for_each(|number| table.release_number(app, from, number));
             let (holder, address) = table.holder(app, now).unzip();
             let (holder, address) = (Whereabouts::of(holder, from), address.unwrap_or_default());
-            let has_standby = table.has_standby(app, now);
-            Ok(PeerResponse::Placement(Placement { holder, address, target, has_standby, is_blocked }))
+            let (has_standby, is_early) = (table.has_standby(app, now), table.may_have_unknown_holders(now));
+            Ok(PeerResponse::Placement(Placement {
+                holder,
+                address,
+                target,
+                has_standby,
+                is_blocked,
+                is_early,
+            }))
         }
         AppRequest::Move { id, to, timeout_ms } => moves::begin(node, app, id, to, timeout_ms).await,
         AppRequest::Remove => {
@@ -218,10 +225,8 @@ pub(crate) async fn find_conflict(node: &Arc<Node>, run: &RunReport, check: &Nam
     if is_recorded(app) || has_traces(node, app).await {
         return None;
     }
-    // Whoever adds a name stops the old command first.
-    let runs_beside =
-        |name: &str| run.is_named && !node.apps.connected(|it| it.single && it.app == name).is_empty();
-    let similar = records.iter().find(|(name, it)| it.resembles(name, run, check) && !runs_beside(name));
+    let runs_beside = |name: &str| !node.apps.connected(|it| it.single && it.app == name).is_empty();
+    let similar = records.iter().find(|(name, it)| it.resembles(name, run, check, runs_beside(name)));
     let mut known = similar.map(|(name, _)| name.clone());
     let is_predecessor = |old: &RunReport| {
         let is_renamed = if run.is_named {

@@ -24,10 +24,13 @@ use std::time::{Duration, Instant};
 const MAX_LISTED: usize = 100;
 /// A command reports each second. After this long without a report it counts as frozen.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A command that is stopped within this time after the start of its like has been replaced by that.
+const OVERLAP_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
 struct Connected {
     report: RunReport,
+    connected_at: Instant,
     reported_at: Instant,
     /// The exits of the command that this one has replaced.
     inherited: Vec<ExitRecord>,
@@ -95,7 +98,10 @@ impl LocalApps {
         let is_successor = |old: &RunReport| report.is_service && is_like(old) && old.single == report.single;
         let replaced = same.or_else(|| departed.iter().position(is_successor));
         let inherited = replaced.map(|at| departed.remove(at).exits).unwrap_or_default();
-        connected.insert(session, Connected { report, reported_at: clock::now(), inherited });
+        connected.insert(
+            session,
+            Connected { report, connected_at: clock::now(), reported_at: clock::now(), inherited },
+        );
         replaced.is_some()
     }
 
@@ -114,8 +120,11 @@ impl LocalApps {
             let RunReport { app, single, is_service, arguments, .. } = &it.report;
             *is_service && (app, *single, arguments) == (&last.app, last.single, &last.arguments)
         };
-        let is_replaced =
-            (last.single || last.ending == Some(Ending::Stopped)) && connected.values().any(is_same);
+        let is_successor = |(id, it): (&SessionId, &Connected)| {
+            let is_new = *id > session && clock::since(it.connected_at) < OVERLAP_TIMEOUT;
+            is_same(it) && (last.single || is_new && last.ending == Some(Ending::Stopped))
+        };
+        let is_replaced = connected.iter().any(is_successor);
         if is_replaced || !last.is_service && last.ending != Some(Ending::Failed) {
             return false;
         }
@@ -253,11 +262,13 @@ mod tests {
     /// Regression: after a deployment that started the new release first, the app counted as stopped for good.
     #[test]
     fn a_stopped_command_is_missed_unless_its_like_runs_on() {
-        for (arguments, is_missed) in [("server", false), ("worker", true)] {
+        for (session, arguments, is_missed) in
+            [(2, "server", false), (2, "worker", true), (0, "server", true)]
+        {
             let dir = tempfile::tempdir().unwrap();
             let apps = LocalApps::load(dir.path());
             apps.set_run(1, RunReport { ending: Some(Ending::Stopped), ..service(false, "server") });
-            apps.set_run(2, RunReport { command: "new release".into(), ..service(false, arguments) });
+            apps.set_run(session, RunReport { command: "new release".into(), ..service(false, arguments) });
             apps.depart(1);
             assert_eq!(apps.find_departed(|_| true).is_some(), is_missed);
         }

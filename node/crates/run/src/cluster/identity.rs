@@ -72,7 +72,9 @@ pub(crate) fn describe(args: &RunConfig) -> RunReport {
         version: Some(env!("CARGO_PKG_VERSION").into()),
         is_service: args.single.is_some() || args.app_name.is_some() || is_managed,
         command: hash(words().chain([&*cwd]).map(Path::as_os_str)),
-        arguments: hash(words().map(|word| word.file_name().unwrap_or_default())),
+        arguments: hash(
+            words().map(|word| word.file_name().filter(|_| word.is_absolute()).unwrap_or(word.as_os_str())),
+        ),
         data: args
             .db
             .iter()

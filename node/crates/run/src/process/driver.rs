@@ -377,10 +377,12 @@ impl<'a> Driver<'a> {
     }
 
     fn on_summary(&mut self) {
-        let placement = self.app.summaries.borrow().as_ref().and_then(|summary| summary.placement.clone());
-        let Placement { holder, address, target, has_standby, .. } = placement.unwrap_or_default();
+        let summary = self.app.summaries.borrow().as_ref().map(|it| (it.placement.clone(), it.lacks_leader));
+        let (placement, lacks_leader) = summary.unwrap_or_default();
+        let Placement { holder, address, target, has_standby, is_early, .. } = placement.unwrap_or_default();
         self.app.proxy.set_moving(target != Whereabouts::Nowhere);
-        if holder != Whereabouts::Nowhere {
+        // The claim is vacant only while a standby could have taken it.
+        if holder != Whereabouts::Nowhere || lacks_leader || is_early {
             self.held_at = Instant::now();
         }
         if holder == Whereabouts::Elsewhere && self.machine.phase().observes() {
