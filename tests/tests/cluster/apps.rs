@@ -174,7 +174,11 @@ fn a_service_is_missed_until_it_retires_or_is_removed() {
 #[test]
 fn a_daemon_is_missed() {
     let mut site = Site::new(1);
-    site.start(1, &["--app", "shop"], &["sh", "-c", "until test -e crash; do sleep 0.1; done &"]);
+    site.start(
+        1,
+        &["--app", "shop", "--restart"],
+        &["sh", "-c", "until test -e crash; do sleep 0.1; done &"],
+    );
     site.wait("the daemon", || site.printed().contains("in the background"));
     fs::write(site.file(1, "crash"), "").unwrap();
     site.expect("degraded", "app shop is down", json!({ "stopped": ["1"] }));
@@ -210,10 +214,7 @@ fn a_name_neither_changes_by_accident_nor_is_shared() {
     assert!(!site.file(2, "sessions.db").is_symlink(), "nothing is imported");
     // Regression: so did a name that was added.
     let named = ["--single", "--app", "store", "--db", "shop.db"];
-    site.start(2, &["--single", "--db", "shop.db"], IDLE);
-    site.expect("ok", "", json!({ "ready": ["2"] }));
-    site.end(2, Signal::SIGTERM);
-    assert!(refusal(&site, 2, &named, &["sleep", "601"]).contains("name it with --single=shop"));
+    assert!(refusal(&site, 2, &named, IDLE).contains("same app, name it with --single=shop"));
     site.start(2, &[&["--single=shop"], &changed[1..]].concat(), IDLE);
     site.expect("ok", "", json!({ "name": "shop", "node": "1", "ready": ["2"] }));
 
@@ -405,7 +406,7 @@ fn a_failed_move_returns_the_app() {
     assert_eq!(site.responder(), before);
 }
 
-/// Regression: the time without a leader counted as a vacancy, so the broken standby competed for the claim.
+/// Regression: it competed for the claim, and an app that is starting is never stopped.
 #[test]
 fn a_standby_that_has_failed_its_rehearsal_is_passed_over() {
     if !have_app() {

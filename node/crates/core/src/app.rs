@@ -278,9 +278,7 @@ impl AppMachine {
                     Deferring if is_vacant || self.is_target => self.enter(Standby, AppEffect::RequestClaim),
                     HandingOver if is_elsewhere => self.enter(Closing, AppEffect::Close),
                     _ if target == Whereabouts::Elsewhere && self.has_claim && !self.is_unresponsive => {
-                        // A move has given up on this start. The app must not fail over to here by preference.
-                        let round = self.defer(phase == Starting && self.policy.has_health);
-                        round.into_iter().chain(self.leave(Next::StandBy, true)).collect()
+                        self.leave(Next::StandBy, true)
                     }
                     _ => Vec::new(),
                 }
@@ -394,11 +392,8 @@ impl AppMachine {
 
     fn fail(&mut self, next: Next, defers: bool) -> Vec<AppEffect> {
         self.next = Some(next);
-        [AppEffect::RecordExit { failed: true }].into_iter().chain(self.defer(defers)).collect()
-    }
-
-    fn defer(&mut self, defers: bool) -> Option<AppEffect> {
-        (defers && !std::mem::replace(&mut self.defers, true)).then_some(AppEffect::StartRound)
+        let round = (defers && !std::mem::replace(&mut self.defers, true)).then_some(AppEffect::StartRound);
+        [AppEffect::RecordExit { failed: true }].into_iter().chain(round).collect()
     }
 
     fn deactivate(&mut self) -> Vec<AppEffect> {

@@ -300,8 +300,12 @@ impl RunReport {
     /// Whether the command could take its app over now.
     pub fn is_ready_standby(&self) -> bool {
         let stands_by = self.phase.map_or(self.since.is_none(), AppPhase::stands_by);
-        let has_files = self.files.as_ref().is_none_or(|files| files.problem.is_none());
-        self.single && stands_by && has_files && !self.is_silent && !self.lacks_database
+        self.single && stands_by && !self.is_silent && !self.lacks_data()
+    }
+
+    /// Whether one of the app's databases, or its files, can't be used on this node.
+    pub fn lacks_data(&self) -> bool {
+        self.lacks_database || self.files.as_ref().is_some_and(|files| files.problem.is_some())
     }
 
     /// Why this standby's command can't stand in for the active one.

@@ -83,6 +83,8 @@ pub struct ClaimTable {
     claims: BTreeMap<String, Claim>,
     /// When all claims of earlier terms have expired, according to a majority.
     all_expired: Option<Instant>,
+    /// By app: when a node without a known fault last requested the claim.
+    preferred: BTreeMap<String, Instant>,
 }
 
 impl ClaimTable {
@@ -124,6 +126,19 @@ impl ClaimTable {
     pub fn has_standby(&self, app: &str, now: Instant) -> bool {
         let wanted = self.claims.get(app).and_then(|claim| claim.wanted);
         wanted.is_some_and(|at| now.saturating_duration_since(at) < STANDBY_TIMEOUT)
+    }
+
+    /// Records a request, and returns whether it must leave a free claim to another node. That is so if it `is_impaired`,
+    /// and another requester isn't. The last holder may still restart its app.
+    pub fn must_yield(&mut self, app: &str, node: u64, is_impaired: bool, now: Instant) -> bool {
+        self.preferred.retain(|_, at| now.saturating_duration_since(*at) < STANDBY_TIMEOUT);
+        if !is_impaired {
+            self.preferred.insert(app.to_owned(), now);
+        }
+        is_impaired
+            && self.preferred.contains_key(app)
+            && self.holder(app, now).is_none()
+            && self.claims.get(app).is_none_or(|claim| claim.who.node != node)
     }
 
     /// Handles a node's request to run an app, and reserves the claim if it is free.
@@ -275,6 +290,20 @@ mod tests {
         assert_eq!(request(&mut table, 2, late), ClaimResponse::Reserved { before: Some(1) });
         assert!(table.grant(APP, who(2), 9, late));
         assert_eq!(request(&mut table, 2, late), ClaimResponse::Held(9));
+    }
+
+    /// Regression: a standby on which the app had failed to start won the next failover.
+    #[test]
+    fn an_impaired_node_yields_while_another_one_requests_the_claim() {
+        let now = Instant::now();
+        let mut table = table(now);
+        request(&mut table, 1, now);
+        table.grant(APP, who(1), 7, now);
+        assert!(!table.must_yield(APP, 3, false, now));
+        assert!(!table.must_yield(APP, 2, true, now), "it has to count as a standby");
+        table.release(APP, who(1));
+        assert!(table.must_yield(APP, 2, true, now) && !table.must_yield(APP, 1, true, now));
+        assert!(!table.must_yield(APP, 2, true, now + STANDBY_TIMEOUT));
     }
 
     #[test]

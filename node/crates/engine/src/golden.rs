@@ -491,8 +491,14 @@ fn golden_request_for_the_fitness() {
 #[test]
 fn golden_requests_of_claims() {
     let (app, address) = (|| "app".to_owned(), || "10.0.0.2:80".to_owned());
-    let claim =
-        |number| PeerRequest::Claim { node_id: 2, session: 5, app: app(), address: address(), number };
+    let claim = |number| PeerRequest::Claim {
+        node_id: 2,
+        session: 5,
+        app: app(),
+        address: address(),
+        number,
+        is_impaired: false,
+    };
     let requests = [claim(None), claim(Some(77)), PeerRequest::GiveUp { node_id: 2, session: 5, app: app() }];
     let responses = [
         PeerResponse::Claim { number: Some(77), node_id: None, address: String::new() },

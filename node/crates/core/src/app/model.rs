@@ -427,20 +427,6 @@ fn an_unresponsive_app_moves_if_it_can_and_is_restarted_otherwise() {
     );
 }
 
-/// Regression: it won the next failover, and kept an app that never became healthy.
-#[test]
-fn a_node_defers_after_a_move_has_given_up_on_it() {
-    let mut machine =
-        AppMachine::start(RestartPolicy { single: true, restarts: true, has_health: true }, false).0;
-    let (holder, target, done) =
-        (Whereabouts::Here, Whereabouts::Elsewhere, AppEvent::Finished { is_ok: true });
-    let moved_back = AppEvent::Observed { holder, is_vacant: false, target, has_standby: true };
-    for event in [AppEvent::Granted, done, done, moved_back, done, exit_0(true), done, done] {
-        machine.step(event);
-    }
-    assert_eq!(machine.phase(), AppPhase::Deferring);
-}
-
 #[test]
 fn removed_safeguards_have_counterexamples() {
     let without_markers = Scenario { has_markers: false, ..scenario([Defect::None; NODES], true, 1, false) };

@@ -40,7 +40,7 @@ pub struct AppDeclaration {
     pub multiple: bool,
     /// See [`RunReport::data`].
     pub data: BTreeSet<String>,
-    /// See [`RunReport::command`].
+    /// See [`RunReport::command`] and [`RunReport::arguments`].
     pub commands: BTreeSet<String>,
     /// See [`RunReport::directories`].
     pub directories: BTreeSet<String>,
@@ -103,7 +103,8 @@ impl AppRecord {
     }
 
     /// Whether a `--single` command of another name is probably that of this app, `name`, with changed flags.
-    /// `runs_beside` means that this app's command still runs on the same node.
+    /// `runs_beside` means that this app's command runs on the same node, and that one of the two has a given name: one
+    /// program may run twice, in roles that its environment gives it.
     pub fn resembles(&self, name: &str, run: &RunReport, check: &NameCheck, runs_beside: bool) -> bool {
         self.nodes.values().filter(|declared| declared.single).any(|declared| {
             let shares_data = !declared.data.is_disjoint(&run.data);
@@ -115,13 +116,15 @@ impl AppRecord {
             };
             let has_files = shares_data && run.directories.iter().any(has_label) || has_path && has_command;
             let is_renamed = match run.is_named {
-                // One program may run twice, in roles that its environment gives it.
-                true => name == check.default_name && (has_path || has_command && !runs_beside),
+                true => {
+                    name == check.default_name
+                        && (has_path || declared.commands.contains(&run.arguments) && !runs_beside)
+                }
                 // Apps that have always shared a database have different programs, and find it replicated.
                 false => {
                     has_path
                         || shares_data && !check.is_linked
-                        || has_command && (shares_data || declared.data.is_empty())
+                        || has_command && !runs_beside && (shares_data || declared.data.is_empty())
                 }
             };
             has_files || is_renamed
@@ -135,7 +138,7 @@ impl AppDeclaration {
         self.single |= run.single;
         self.multiple |= !run.single;
         self.data.extend(run.data.iter().cloned());
-        self.commands.insert(run.command.clone());
+        self.commands.extend([run.command.clone(), run.arguments.clone()]);
         self.directories.extend(run.directories.iter().cloned());
         self
     }
@@ -185,7 +188,13 @@ mod tests {
 
     fn run(command: &str, data: &[&str]) -> RunReport {
         let data = data.iter().map(ToString::to_string).collect();
-        RunReport { single: true, command: command.into(), data, ..RunReport::default() }
+        RunReport {
+            single: true,
+            command: command.into(),
+            arguments: command.into(),
+            data,
+            ..RunReport::default()
+        }
     }
 
     fn record(run: &RunReport) -> AppRecord {

@@ -225,15 +225,13 @@ pub(crate) async fn find_conflict(node: &Arc<Node>, run: &RunReport, check: &Nam
     if is_recorded(app) || has_traces(node, app).await {
         return None;
     }
-    let runs_beside = |name: &str| !node.apps.connected(|it| it.single && it.app == name).is_empty();
+    let runs_beside = |name: &str| {
+        !node.apps.connected(|it| it.single && it.app == name && (it.is_named || run.is_named)).is_empty()
+    };
     let similar = records.iter().find(|(name, it)| it.resembles(name, run, check, runs_beside(name)));
     let mut known = similar.map(|(name, _)| name.clone());
     let is_predecessor = |old: &RunReport| {
-        let is_renamed = if run.is_named {
-            !old.is_named && old.app == check.default_name
-        } else {
-            !old.data.is_disjoint(&run.data)
-        };
+        let is_renamed = !run.is_named && !old.is_named && !old.data.is_disjoint(&run.data);
         old.single && (is_renamed || old.directories.iter().any(|path| run.directories.contains(path)))
     };
     known = known.or_else(|| node.apps.find_departed(is_predecessor).map(|old| old.app));

@@ -72,6 +72,7 @@ pub(super) async fn serve(
     app: &str,
     address: &str,
     number: Option<u64>,
+    is_impaired: bool,
 ) -> Result<PeerResponse, PeerResponse> {
     // A leader that doesn't know yet that it was deposed must not renew claims.
     if number.is_some() {
@@ -88,7 +89,11 @@ pub(super) async fn serve(
         }
         return Ok(claim(Some(number)));
     }
-    if node.app_record(app).and_then(|record| record.target()).is_some_and(|target| target != who.node) {
+    let must_wait = match node.app_record(app).and_then(|record| record.target()) {
+        Some(target) => target != who.node,
+        None => node.claims.table(term).must_yield(app, who.node, is_impaired, now),
+    };
+    if must_wait {
         let (node_id, address) = node.claims.table(term).holder(app, now).unzip();
         return Ok(PeerResponse::Claim { number: None, node_id, address: address.unwrap_or_default() });
     }
@@ -232,6 +237,7 @@ impl Claim {
                 app: self.app.clone(),
                 address: self.address.clone(),
                 number: self.number,
+                is_impaired: self.number.is_none() && self.is_impaired(),
             };
             // Bound the attempt, so that the claim is given up in time even without a response.
             let left = LOCAL_EXPIRY.saturating_sub(renewed_at.elapsed());
@@ -291,6 +297,13 @@ impl Claim {
                 return self.lose("the node is stopping");
             }
         }
+    }
+
+    /// Whether this node's command is known to be unable to run the app.
+    fn is_impaired(&self) -> bool {
+        let runs = self.node.app_report().runs;
+        runs.iter()
+            .any(|run| run.single && run.app == self.app && (run.has_failed_to_start || run.lacks_data()))
     }
 
     /// Records that the claim is lost. If `quire run` is still on standby, it never learned that it held the claim, so

@@ -133,6 +133,9 @@ pub enum PeerRequest {
         address: String,
         /// The number of the claim to renew; `None` requests a new claim.
         number: Option<u64>,
+        /// Whether the sender should get a new claim only if no other node wants it. Versions up to 0.3.0 lack this field.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_impaired: bool,
     },
     /// Releases an app's claim. For the leader; returns a dummy index.
     GiveUp {

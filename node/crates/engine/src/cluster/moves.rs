@@ -82,7 +82,9 @@ pub(super) async fn begin(
         ))
     })?;
     let (mut chosen, mut obstacles) = (None, Vec::new());
-    for (&id, run) in candidates.iter().zip(&runs) {
+    let mut ranked = Vec::from_iter(candidates.iter().zip(&runs));
+    ranked.sort_by_key(|(_, run)| run.as_ref().is_some_and(|run| run.has_failed_to_start));
+    for (&id, run) in ranked {
         match obstacle(run.as_ref(), source).filter(|_| id != from) {
             Some(why) => obstacles.push(format!("node {}: {why}", node.label(id))),
             None => chosen = chosen.or(run.as_ref().map(|run| MoveEnd { node: id, failures: run.failures })),

@@ -59,6 +59,8 @@ struct Start<'a> {
     scan: Option<(oneshot::Sender<()>, Task<'a, ()>)>,
     is_evicted: bool,
     was_healthy: bool,
+    /// Whether a move has brought the app here.
+    was_target: bool,
     /// Why it ends, unless the app's status says so.
     reason: Option<String>,
     status: Option<ExitStatus>,
@@ -306,8 +308,8 @@ impl<'a> Driver<'a> {
             self.backoff = (2 * last).clamp(MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF);
         }
         let (uptime_ms, reason) = (uptime.as_millis() as u64, self.exit_reason());
-        // A move gives up on an app that doesn't pass its health check.
-        let is_at_fault = failed || self.app.args.health.is_some() && !self.start.is_evicted;
+        // A move gives up on an app that doesn't become healthy.
+        let is_at_fault = failed || self.start.was_target && !self.start.is_evicted;
         let has_failed_to_start = is_at_fault && self.start.status.is_some() && !self.start.was_healthy;
         self.update_report(|report| {
             report.has_failed_to_start |= has_failed_to_start;
@@ -381,6 +383,7 @@ impl<'a> Driver<'a> {
         let (placement, lacks_leader) = summary.unwrap_or_default();
         let Placement { holder, address, target, has_standby, is_early, .. } = placement.unwrap_or_default();
         self.app.proxy.set_moving(target != Whereabouts::Nowhere);
+        self.start.was_target |= target == Whereabouts::Here;
         // The claim is vacant only while a standby could have taken it.
         if holder != Whereabouts::Nowhere || lacks_leader || is_early {
             self.held_at = Instant::now();
@@ -396,10 +399,6 @@ impl<'a> Driver<'a> {
     }
 
     fn end_round(&mut self) {
-        // Until the app has started here, a standby on which it hasn't failed is the better choice.
-        if self.app.report.borrow().has_failed_to_start {
-            return self.round.iter_mut().for_each(|(length, end)| *end = Instant::now() + *length);
-        }
         self.is_in_round = false;
         if self.machine.phase().stands_by() && !self.has_failed_to_deactivate {
             self.update_report(|report| report.hook_error = None);
@@ -491,7 +490,9 @@ impl<'a> Driver<'a> {
         (self.start.status, self.start.uptime) = (Some(status), process.began.elapsed());
         self.update_report(|report| (report.since, report.health_error) = (None, None));
         let is_looping = self.app.report.borrow().recent_failures(unix_millis()) + 1 >= CRASH_LOOP_FAILURES;
-        let is_server = self.app.args.app_addr.is_some() || systemd::was_app_ready() || process.was_daemon();
+        let is_server = self.app.args.app_addr.is_some()
+            || systemd::was_app_ready()
+            || self.app.args.restart && process.was_daemon();
         self.step(AppEvent::Exited(match process.stop_request() {
             Some(signal) => AppExit::Stopped(ending_of(signal)),
             None => AppExit::Ended { is_success: status.success(), is_looping, is_server },
