@@ -76,6 +76,7 @@ fn assess_for_earlier_version(
     let ready = client.fetch("/readyz", READY_TIMEOUT).map(error_message);
     let view = RaftView {
         is_confirmed: nodes.iter().any(|node| node.leader) && ready.is_ok_and(|it| !it.contains("[-]leader")),
+        intended_voters: 0,
         not_serving: (store.removed.as_ref().map(|why| format!("is out of service: {why}")))
             .or_else(|| Some(format!("has no cluster yet: {}", store.restoring.as_ref()?))),
         change: store.membership_change.clone(),

@@ -3,9 +3,9 @@
 
 use crate::archive_history::{Site, write};
 use nix::sys::signal::Signal;
-use quire_tests::admin::quire_json;
+use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::cluster::{Members as _, NodeState as _, QUICK_ELECTIONS, TestCluster};
-use quire_tests::http::{get, post, request};
+use quire_tests::http::{get, post, request, snapshot};
 use quire_tests::programs;
 use quire_tests::released::released;
 use serde_json::{Value, json};
@@ -199,6 +199,7 @@ fn a_founder_acknowledges_no_commit_until_a_majority_has_joined() {
     wait_ready(&test, 1);
     write(&test, "main", 1);
     assert_eq!(rows(&test, 2), "1");
+    wait_intended_voters(&test, 2, "3");
 }
 
 /// Regression: the clone elected itself before it was refused, and the replica stopped as diverged.
@@ -239,6 +240,88 @@ fn one_of_two_voters_that_stops_right_after_its_start_leaves_the_other_writable(
         write(&test, "main", row);
         assert_eq!(test.node(1).voters(), Some(vec![1]));
     }
+}
+
+fn wait_intended_voters(test: &TestCluster, id: u64, count: &str) {
+    let intended = || get(&test.node(id).http, "/config").json()["settings"]["voters"] == count;
+    test.wait(&format!("{count} intended voters"), || test.node(id).is_responding() && intended());
+}
+
+/// Three voters, of which the third was replaced by a node that was removed before it could vote.
+fn with_vacancy() -> TestCluster {
+    let mut test = TestCluster::start(3, &["--leader manual"]);
+    // The fault point is in the installation of a snapshot.
+    write(&test, "main", 1);
+    test.wait("a purge", || {
+        snapshot(&test.node(1).http, "");
+        test.node(1).raft()["purged_index"].as_u64() > Some(0)
+    });
+    let address = test.node(3).raft.clone();
+    test.cluster.forget(3).unwrap();
+    let new = test.cluster.add().unwrap();
+    test.node_mut(new).set_flags(&[]);
+    test.node_mut(new).raft = address;
+    test.start_with_fault(new, Some("install.stored"));
+    test.wait_killed(new);
+    quire_json(&["remove", &new.to_string(), "--http-addr", &test.node(1).http]);
+    test.cluster.forget(new).unwrap();
+    test.wait_voters(&[1, 2]);
+    test
+}
+
+/// Regression: one of the two remaining voters lent its vote, and the other acknowledged commits alone.
+#[test]
+fn a_cluster_of_three_with_a_vacancy_commits_nothing_with_one_copy() {
+    let mut test = with_vacancy();
+    let http = test.node(1).http.clone();
+    let status = quire(&["status", "--http-addr", &http]);
+    let verdict = String::from_utf8(status.stdout).unwrap();
+    assert!(verdict.starts_with("the cluster has 2 of its 3 voters"), "{verdict}");
+    assert_eq!(status.status.code(), Some(1));
+    test.stop(2);
+    assert_eq!(test.node(1).voters(), Some(vec![1, 2]));
+    assert!(test.node(2).log().contains("is meant to have 3 voters"), "{}", test.node(2).log());
+
+    test.start_node(2);
+    (1..=2).for_each(|id| wait_ready(&test, id));
+    write(&test, "main", 2);
+    let why = quire_fails(&["config", "set", "voters", "1", "--http-addr", &http]);
+    assert!(why.contains("the cluster has 2 voters"), "{why}");
+    quire_json(&["config", "set", "voters", "2", "--http-addr", &http]);
+    wait_intended_voters(&test, 2, "2");
+    test.stop(2);
+    write(&test, "main", 3);
+    assert_eq!(rows(&test, 1), "1,2,3");
+}
+
+#[test]
+fn a_recovery_leaves_no_vacancy() {
+    let mut test = with_vacancy();
+    wait_intended_voters(&test, 1, "3");
+    (1..=2).for_each(|id| test.kill(id));
+    let dir = test.node(1).dir.display().to_string();
+    quire_json(&["recover", "--data-dir", &dir, "--yes-i-know-what-may-be-lost"]);
+    test.start_node(1);
+    wait_intended_voters(&test, 1, "1");
+    let new = test.cluster.add().unwrap();
+    test.start_node(new);
+    wait_intended_voters(&test, new, "2");
+}
+
+/// Regression: they started a second cluster, beside a member that had later commits.
+#[test]
+fn three_empty_founders_do_not_restore_a_cluster_of_four() {
+    let site = Site::new();
+    let mut test = founders(&["--archive", &site.path()]);
+    start_all(&mut test);
+    let fourth = test.cluster.add().unwrap();
+    test.start_node(fourth);
+    test.wait("the manifest to count four", || site.record()["writer"]["voters"] == 4);
+    test.kill(fourth);
+    (1..=3).for_each(|id| unmount(&mut test, id));
+    (1..=3).for_each(|id| test.start_node(id));
+    let reason = || test.node(1).store()["restoring"].to_string();
+    test.wait("the founder to wait", || reason().contains("its cluster has 4 voters"));
 }
 
 /// Regression: a member took the nodes that its outdated `--join` named for its own voters, and exited.

@@ -3,6 +3,7 @@
 //! | module | what it decides |
 //! |---|---|
 //! | [`lifecycle`] | whether a node votes, campaigns, serves or is ready |
+//! | [`voters`] | how many voters the cluster should have |
 //! | [`leadership`] | when the leadership moves, and to which voter |
 //! | [`lease`] | who may write a database next |
 //! | [`claim`] | which node runs a single-instance app |
@@ -36,3 +37,4 @@ pub mod rule;
 pub mod run;
 pub mod settings;
 pub mod uncertain;
+pub mod voters;

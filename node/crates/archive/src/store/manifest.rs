@@ -85,29 +85,15 @@ pub struct ArchiveWriter {
     pub host: String,
     /// The writer's instance id. Two processes share an id only if they can't run at the same time.
     pub instance: String,
-    /// The number of voters in the writer's cluster, including those that have lent their vote or have yet to join.
+    /// The intended number of voters in the writer's cluster ([`quire_node_core::voters`]).
     pub voters: usize,
-    /// The members that have been voters. Earlier versions lack this field.
+    /// The members that count towards it. Only version 0.3.0 reads this field, and earlier ones lack it.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub voter_ids: BTreeSet<u64>,
     /// When the writer wrote the manifest, in milliseconds since 1970.
     pub time: u64,
     /// Whether the writer was shutting down at that time.
     pub stopped: bool,
-}
-
-impl ArchiveWriter {
-    /// Adds the voters that the previous writer counted, except for those that were removed from the `members`. A voter
-    /// that has merely lent its vote may return with an empty disk, and must not restore the archive alone.
-    pub fn succeeding(mut self, previous: &ArchiveWriter, members: &BTreeSet<u64>) -> ArchiveWriter {
-        let remaining = match previous.voter_ids.is_empty() {
-            true => previous.voters.min(members.len()),
-            false => previous.voters.saturating_sub(previous.voter_ids.difference(members).count()),
-        };
-        self.voter_ids.extend(previous.voter_ids.intersection(members));
-        self.voters = remaining.max(self.voter_ids.len());
-        self
-    }
 }
 
 impl std::fmt::Display for ArchiveWriter {
@@ -358,26 +344,6 @@ impl Archive {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn with_voters(voters: usize, ids: &[u64]) -> ArchiveWriter {
-        ArchiveWriter { voters, voter_ids: ids.iter().copied().collect(), ..ArchiveWriter::default() }
-    }
-
-    #[test]
-    fn the_number_of_voters_falls_only_with_a_removal() {
-        let next = |previous: ArchiveWriter, voters: &[u64], members: &[u64]| {
-            with_voters(voters.len(), voters).succeeding(&previous, &members.iter().copied().collect())
-        };
-        // A lent vote, a removal, a promotion, and the removal of a read replica.
-        assert_eq!(next(with_voters(2, &[1, 2]), &[2], &[1, 2]), with_voters(2, &[1, 2]));
-        assert_eq!(next(with_voters(2, &[1, 2]), &[2], &[2, 3]), with_voters(1, &[2]));
-        assert_eq!(next(with_voters(1, &[1]), &[1, 2], &[1, 2]), with_voters(2, &[1, 2]));
-        assert_eq!(next(with_voters(2, &[1, 2]), &[1, 2], &[1, 2]), with_voters(2, &[1, 2]));
-        // The first of three nodes, before the others have joined.
-        assert_eq!(next(with_voters(3, &[1]), &[1], &[1]), with_voters(3, &[1]));
-        // An earlier version has recorded no ids.
-        assert_eq!(next(with_voters(3, &[]), &[1], &[1, 2]), with_voters(2, &[1]));
-    }
 
     #[test]
     fn a_manifest_without_voter_ids_is_read_and_written_unchanged() {

@@ -3,7 +3,7 @@
 use super::client::{Attempts, LeaderError, attempt, call, call_address};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::nonce;
-use super::{handover, replacement, settings};
+use super::{handover, replacement, settings, voters};
 use crate::node::Node;
 use quire_node_core::command::Command;
 use quire_raft::{LogPosition, NodeId, Peer, RaftError, RaftStatus, ServerState};
@@ -41,7 +41,10 @@ pub(crate) async fn join(node: &Arc<Node>, id: NodeId, peer: Peer, voter: bool) 
 async fn promote(node: &Arc<Node>, id: NodeId) -> Result<(), RaftError> {
     let _guard = node.changing_voters.lock().await;
     match call(node, id, &PeerRequest::Hello, PROBE_TIMEOUT).await {
-        PeerResponse::Hello { stopping: None | Some(false), .. } => node.raft().promote(id).await,
+        PeerResponse::Hello { stopping: None | Some(false), .. } => {
+            voters::update(node, |intended| intended.add(id)).await?;
+            node.raft().promote(id).await
+        }
         _ => {
             Err(RaftError::TimedOut(format!("node {id} is stopping or doesn't respond, so it gets no vote")))
         }
@@ -211,17 +214,32 @@ pub(crate) async fn serve_remove(node: &Arc<Node>, id: NodeId) -> Result<PeerRes
         })?;
         return Ok(PeerResponse::NotLeader(None));
     }
-    remove_other(node, id).await?;
+    remove_other(node, id, Removal::Shrink).await?;
     info!(node = id, name = node.names.get(id), "removed from the cluster");
     Ok(PeerResponse::Index(0))
 }
 
+/// What a removal does to the intended number of voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Removal {
+    /// It falls, if the member has voted.
+    Shrink,
+    /// It stays, as another node is joining in the member's place.
+    Replace,
+}
+
 /// On the leader: removes another member, unless that would cost the quorum.
-pub(crate) async fn remove_other(node: &Node, id: NodeId) -> Result<(), RaftError> {
+pub(crate) async fn remove_other(node: &Node, id: NodeId, removal: Removal) -> Result<(), RaftError> {
     // The quorum check is valid only for the current set of voters.
     let _guard = node.changing_voters.lock().await;
     node.raft().leave_joint().await?;
     check_quorum_without(node, id).await?;
+    voters::update(node, |intended| {
+        if removal == Removal::Replace {
+            intended.vacate(id);
+        }
+    })
+    .await?;
     node.raft().remove(id).await
 }
 

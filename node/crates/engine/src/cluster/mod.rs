@@ -26,6 +26,7 @@
 //! | [`sampler`] | polls the members' counters, for the console's plots |
 //! | `outcome` | finds the outcome of a transaction |
 //! | `vote_lending` | one of two voters lends its vote before it stops |
+//! | [`voters`] | the intended number of voters |
 //! | `announce` | a node's requests about its own entry in the membership |
 
 pub(crate) mod announce;
@@ -53,6 +54,7 @@ pub mod sampler;
 pub mod serve;
 pub mod settings;
 pub mod vote_lending;
+pub mod voters;
 
 pub use client::LeaderError;
 pub use client::{call, call_leader, read_index};

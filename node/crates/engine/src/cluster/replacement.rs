@@ -5,7 +5,7 @@
 //! the member learns that it was removed when it returns.
 
 use super::client::{call, call_address};
-use super::membership::{PROBE_TIMEOUT, remove_other};
+use super::membership::{PROBE_TIMEOUT, Removal, remove_other};
 use super::message::{PeerRequest, PeerResponse};
 use crate::node::Node;
 use quire_raft::{NodeId, Peer, RaftError};
@@ -47,7 +47,7 @@ pub(super) async fn remove_predecessor(
         return Ok(());
     }
     let retry = |why| RaftError::NoQuorum(format!("node {old} can't be replaced yet: {why}"));
-    remove_other(node, old).await.map_err(retry)?;
+    remove_other(node, old, Removal::Replace).await.map_err(retry)?;
     warn!(node = old, by = id, name, "replaced an unresponsive member");
     Ok(())
 }

@@ -6,6 +6,7 @@
 
 use super::client::{ATTEMPT_TIMEOUT, LeaderError, call, call_address, call_leader, read_index};
 use super::message::{PeerRequest, PeerResponse};
+use super::voters;
 use crate::config::ConfigError;
 use crate::config::shared::{SharedSettings, check_key};
 use crate::node::Node;
@@ -13,9 +14,11 @@ use crate::node::confirmed;
 use futures_util::future::join_all;
 use quire_node_core::command::Command;
 use quire_node_core::settings::SettingChange;
+use quire_node_core::voters::VOTERS;
 use quire_node_util::text::hex;
 use quire_raft::{Peer, RaftError, RequestError};
 use quire_vfs::fault;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -38,6 +41,13 @@ pub async fn change(node: &Arc<Node>, change: SettingChange) -> Result<(), Leade
     Ok(())
 }
 
+/// The values in effect on this node, with the intended number of voters.
+pub fn values(node: &Node) -> BTreeMap<String, String> {
+    let mut values = node.settings().values();
+    values.insert(VOTERS.into(), voters::intended(node).count.to_string());
+    values
+}
+
 /// A setting's key or value is invalid. The message names the setting without the dashes of its flag.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", .0.to_string().trim_start_matches("--"))]
@@ -51,6 +61,11 @@ pub fn check(key: &str, value: Option<&str>) -> Result<(), InvalidSetting> {
 
 /// On the leader: appends a change.
 pub(super) async fn serve(node: &Arc<Node>, change: SettingChange) -> Result<PeerResponse, PeerResponse> {
+    if let SettingChange::Set { key, value } = &change
+        && key == VOTERS
+    {
+        return Ok(PeerResponse::Index(voters::set(node, value.as_deref()).await?));
+    }
     let mut join_guard = None;
     if node.settings().cluster().borrow().index == 0 {
         join_guard = Some(node.settings().first_entry.write().await);

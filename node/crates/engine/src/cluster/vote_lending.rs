@@ -1,6 +1,6 @@
 //! Lets one of two voters stop, although the other one alone is not a majority. The stopping node lends its vote (it
 //! is demoted to a learner), and asks for it again when it returns. Until then, only the remaining voter has everything
-//! that was committed.
+//! that was committed. So only a cluster that is meant to have two voters allows it ([`super::voters`]).
 //!
 //! The leader serves this request under the same lock as a promotion, and promotes no node that is stopping
 //! (`membership.rs`). So a promotion either ends before the request is served, or doesn't take place.
@@ -8,6 +8,7 @@
 use super::client::call_leader;
 use super::lifecycle::observe;
 use super::message::PeerRequest;
+use super::voters;
 use crate::node::Node;
 use quire_node_core::lifecycle::LifecycleEvent;
 use quire_raft::{NodeId, RaftError};
@@ -47,11 +48,13 @@ pub async fn lend_vote(node: &Arc<Node>) {
 pub(super) async fn serve(node: &Arc<Node>, id: NodeId) -> Result<(), RaftError> {
     let _guard = node.changing_voters.lock().await;
     node.raft().confirm_member(id).await?;
+    let intended = voters::update(node, |_| ()).await?;
     let voters = node.raft_status().voters;
-    if voters.contains(&id) && (voters.len() != 2 || id == node.id()) {
-        return Err(RaftError::Refused(
-            "only a follower in a cluster of exactly two voters lends its vote".into(),
-        ));
+    if voters.contains(&id) && (voters.len() != 2 || !intended.allows_lending() || id == node.id()) {
+        return Err(RaftError::Refused(format!(
+            "only a follower in a cluster of two lends its vote, and this one is meant to have {} voters",
+            intended.count
+        )));
     }
     node.raft().demote(id).await
 }

@@ -1,11 +1,12 @@
 //! The settings that all nodes of a cluster share: their keys, and what their values mean. The log has them as
-//! text ([`quire_node_core::settings`]), and each has a flag of the same name.
+//! text ([`quire_node_core::settings`]), and each but `voters` has a flag of the same name.
 
 use super::args::NodeArgs;
 use super::leader::LeaderPolicy;
 use super::{ConfigError, bad, within};
 use object_store::ObjectStoreScheme;
 use quire_node_archive::url::{URL_HELP, archive_url, url_problem};
+use quire_node_core::voters::VOTERS;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use url::Url;
 
 /// A cluster setting.
 struct Setting {
-    /// Its flag: two dashes and its key.
+    /// Its flag: two dashes and its key. Only the key, if it has no flag.
     flag: &'static str,
     /// Describes what applies while it is unset.
     default: &'static str,
@@ -125,6 +126,12 @@ const SETTINGS: &[Setting] = &[
             settings.remove_dead_after = Some(Duration::from_secs(value.number(10..=u32::MAX.into())?));
             Ok(())
         },
+    },
+    Setting {
+        flag: VOTERS,
+        default: "as founded and changed since",
+        from_args: |_| None,
+        parse: |_, value| value.number(1..=99).map(drop),
     },
 ];
 
@@ -256,7 +263,7 @@ mod tests {
             ("pipeline", "on"),
             ("remove-dead-after-s", "3600"),
         ];
-        assert!(keys().eq(examples.map(|(key, _)| key)));
+        assert!(keys().filter(|key| *key != VOTERS).eq(examples.map(|(key, _)| key)));
         let line =
             ["node".to_owned()].into_iter().chain(examples.map(|(key, value)| format!("--{key}={value}")));
         let matches = NodeArgs::augment_args(Command::new("node")).try_get_matches_from(line).unwrap();

@@ -1,6 +1,6 @@
 //! On the leader: monitors how far the other members are behind, and removes dead ones if the cluster is configured to.
 
-use crate::cluster::membership::remove_other;
+use crate::cluster::membership::{Removal, remove_other};
 use crate::node::Node;
 use crate::node::log_times::LogTimes;
 use crate::runtime::clock;
@@ -50,7 +50,7 @@ pub async fn remove_dead(node: Arc<Node>) {
             .collect();
         let is_removable = |id| status.voters.iter().filter(|voter| *voter != id).count() >= MIN_VOTERS;
         if let Some((&id, _)) = silent.iter().find(|(id, time)| **time >= limit && is_removable(*id)) {
-            match remove_other(&node, id).await {
+            match remove_other(&node, id, Removal::Shrink).await {
                 Ok(()) => warn!(
                     node = id,
                     name = node.names.get(id),

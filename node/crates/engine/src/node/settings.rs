@@ -12,6 +12,7 @@
 use crate::config::shared::{SettingValues, SharedSettings};
 use quire_node_core::apps::record::KEY_PREFIX;
 use quire_node_core::settings::{ClusterSettings, SettingChange};
+use quire_node_core::voters::VOTERS;
 use quire_node_util::files::replace_file;
 use quire_node_util::lock::lock;
 use std::io;
@@ -94,6 +95,8 @@ impl NodeSettings {
             };
         }
         values.extend(lock(&self.changed).clone());
+        // Its value also depends on the membership (`cluster/voters.rs`).
+        values.remove(VOTERS);
         values
     }
 

@@ -48,7 +48,7 @@ pub(super) async fn set(State(api): ApiState, params: Params, request: Bytes) ->
 }
 
 fn describe(node: &Node) -> Value {
-    let values = node.settings().values();
+    let values = settings::values(node);
     let settings: Value = keys().map(|key| (key, json!(values.get(key)))).collect();
     json!({ "settings": settings, "ignored_flags": node.settings().ignored() })
 }

@@ -13,7 +13,7 @@ use quire_node_core::apps::{self, AppState};
 use quire_node_core::head::UNVERIFIED;
 use quire_node_engine::cluster::catch_up::{CatchUpStep, catch_up};
 use quire_node_engine::cluster::report::{self, ReportError};
-use quire_node_engine::cluster::{names, read_index};
+use quire_node_engine::cluster::{names, read_index, settings, voters};
 use quire_node_engine::node::Node;
 use quire_node_engine::node::confirmed::{self, ConfirmError};
 use quire_node_engine::node::leader;
@@ -221,7 +221,7 @@ fn describe(Api { node, sql, feeds, .. }: &Api) -> Value {
         "disk_full": node.disk_full(),
         "disk_stalled": node.disk_stalled(),
         "changes": node.context().feed_watermark.get().map(|_| feeds.status(node.registry())),
-        "settings": node.settings().values(),
+        "settings": settings::values(node),
         "ignored_flags": node.settings().ignored(),
         "epochs": node.settings().cluster().borrow().epochs,
         "arriving": arriving,
@@ -333,8 +333,9 @@ pub(super) async fn nodes(State(api): ApiState, params: Params) -> HttpResult {
         let serves = is_confirmed && node.lifecycle().grants_leases();
         let restoring = node.restoring.borrow().as_ref().map(|what| format!("has no cluster yet: {what}"));
         let not_serving = restoring.or_else(|| node.not_member_reason()).filter(|_| !serves);
-        let view =
-            RaftView { is_confirmed, not_serving, change: voter_change(node), records: node.app_records() };
+        let intended_voters = voters::intended(node).count;
+        let (change, records) = (voter_change(node), node.app_records());
+        let view = RaftView { is_confirmed, intended_voters, not_serving, change, records };
         let mut list = health::assess(&view, members);
         list.nodes.retain(is_listed);
         json!(list)

@@ -29,6 +29,8 @@ const MAX_SUMMARY_CHARS: usize = 160;
 pub struct RaftView {
     /// Whether a quorum has just confirmed the leader.
     pub is_confirmed: bool,
+    /// How many voters the cluster should have; 0 if that isn't known.
+    pub intended_voters: usize,
     /// What the node does instead of serving a cluster, such as "has no cluster yet".
     pub not_serving: Option<String>,
     /// The change of voters that is under way.
@@ -118,6 +120,7 @@ pub fn assess(view: &RaftView, mut nodes: Vec<Member>) -> MemberList {
 fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVerdict {
     let mut findings = Vec::from_iter(quorum(view, members));
     findings.extend(unreachable(view, members));
+    findings.extend(missing_voters(view, members));
     members
         .iter()
         .filter(|member| member.reachable)
@@ -263,6 +266,16 @@ fn unreachable(view: &RaftView, members: &[Member]) -> Option<Finding> {
     // A replacement can't join without a quorum.
     let action = if view.is_confirmed { "Start or replace" } else { "Start" };
     (!down.is_empty()).then(|| finding.advise(&format!("{action} {them}, or check the network (UDP)")))
+}
+
+fn missing_voters(view: &RaftView, members: &[Member]) -> Option<Finding> {
+    let (voters, intended) = (members.iter().filter(|member| member.voter).count(), view.intended_voters);
+    let message = format!("the cluster has {voters} of its {intended} voters");
+    let advice = format!(
+        "Let a node join or catch up, or keep the cluster smaller with `quire config set voters {voters}`"
+    );
+    (view.is_confirmed && voters < intended)
+        .then(|| Finding::new(Severity::Degraded, "quorum", &message).advise(&advice))
 }
 
 fn check_member(member: &Member, members: &[Member], view: &RaftView, findings: &mut Vec<Finding>) {
@@ -434,7 +447,7 @@ fn hints(view: &RaftView, members: &[Member], findings: &mut Vec<Finding>) {
         let message = format!("the voters are changing from {} to {}", from.join(", "), to.join(", "));
         let advice = "Until that ends, writes need a majority of both: start those that are down";
         findings.push(Finding::new(Severity::Degraded, "quorum", &message).advise(advice));
-    } else if members.iter().filter(|member| member.voter).count() == 2 {
+    } else if members.iter().filter(|member| member.voter).count() == 2 && view.intended_voters <= 2 {
         let message = "both voters are needed to write, unless one is stopped cleanly";
         findings.push(hint(message).advise("With a third, any one may fail"));
     }

@@ -76,6 +76,17 @@ fn a_database_that_one_node_cannot_write_limits_the_writes() {
 }
 
 #[test]
+fn fewer_voters_than_intended_are_degraded() {
+    let mut members = cluster(3);
+    let view = RaftView { intended_voters: 3, ..confirmed() };
+    assert_eq!(judge(&view, &members).level, Severity::Ok);
+    members[2]["voter"] = json!(false);
+    let verdict = judge(&view, &members);
+    assert_eq!((verdict.level, verdict.findings.len()), (Severity::Degraded, 1), "{verdict:#?}");
+    assert!(verdict.summary.starts_with("the cluster has 2 of its 3 voters; writes work"), "{verdict:#?}");
+}
+
+#[test]
 fn a_joint_configuration_needs_both_majorities() {
     let change = Some(VoterChange { from: [1, 2, 3].into(), to: [1, 2].into() });
     let verdict = judge(&RaftView { change, ..confirmed() }, &cluster(3));

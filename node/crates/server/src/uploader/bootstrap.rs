@@ -308,16 +308,13 @@ fn check_lease(node: &Node, manifest: &ArchiveManifest, voters: usize) -> Result
     if node.config().archive_takeover {
         return Ok(());
     }
-    if let Some(old_voters) = manifest
-        .writer
-        .as_ref()
-        .map(|writer| writer.voters)
-        .filter(|old_voters| voters == 1 && *old_voters > 1)
+    if let Some(old_voters) =
+        manifest.writer.as_ref().map(|writer| writer.voters).filter(|old_voters| voters < *old_voters)
     {
         return Err(ArchiveError::Node(format!(
             "its cluster has {old_voters} voters, and the others may still have their disks. Start this node \
-             on an empty directory, with --join and a new --node-id. If all disks are lost, use --archive-takeover, or --bootstrap-expect on \
-             all nodes"
+             on an empty directory, with --join and a new --node-id. If all disks are lost, use --archive-takeover, or \
+             --bootstrap-expect {old_voters} on that many nodes"
         )));
     }
     let is_own = manifest.writer.as_ref().is_some_and(|other| other.instance == writer(node).instance);

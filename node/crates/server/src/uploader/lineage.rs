@@ -14,6 +14,7 @@ use quire_node_archive::history::point_in_time::{now, rfc3339};
 use quire_node_archive::store::{Archive, ArchiveManifest, ArchiveWriter, Folder};
 use quire_node_core::command::Command;
 use quire_node_core::settings::{ClusterSettings, Epoch};
+use quire_node_engine::cluster::voters;
 use quire_node_engine::node::Node;
 use quire_raft::{Payload, ServerState};
 use quire_vfs::format::checksum::DbChecksum;
@@ -33,25 +34,15 @@ pub(super) fn writer(node: &Node) -> ArchiveWriter {
     // The lock file's identity and the boot id identify this process, as only one process can hold the lock.
     let (device, inode) =
         node.config().data_dir.join("lock").metadata().map_or((0, 0), |found| (found.dev(), found.ino()));
-    let voter_ids = node.raft_status().voters;
+    let intended = voters::intended(node);
     ArchiveWriter {
         node: node.id(),
         host: read("hostname").trim().to_owned(),
         instance: format!("{}/{device}/{inode}", read("random/boot_id").trim()),
-        voters: voter_ids.len(),
-        voter_ids,
+        voters: intended.count,
+        voter_ids: intended.ids,
         time: now(),
         stopped: false,
-    }
-}
-
-/// Describes this process as the writer that follows the one in `previous`.
-pub(super) fn next_writer(node: &Node, previous: Option<&ArchiveManifest>) -> ArchiveWriter {
-    let own = writer(node);
-    match previous.and_then(|manifest| manifest.writer.as_ref()) {
-        Some(previous) => own.succeeding(previous, &node.raft_status().peers.into_keys().collect()),
-        // A new cluster's first node is its only voter until the others have joined.
-        None => ArchiveWriter { voters: own.voters.max(node.config().bootstrap_expect.unwrap_or(1)), ..own },
     }
 }
 

@@ -7,6 +7,7 @@ use quire_node_archive::compaction::survey::{DatabaseSurvey, Survey, survey};
 use quire_node_archive::store::{ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL};
 use quire_node_archive::{ArchiveError, compaction};
 use quire_node_core::command::DbId;
+use quire_node_engine::cluster::voters;
 use quire_node_engine::node::archived::{ArchiveStatus, ShutdownPhase};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -89,9 +90,10 @@ impl Uploader<'_> {
         let max_bytes = MANIFEST_AFTER_BYTES.min(self.node.config().archive_log_bytes / 4);
         let is_urgent =
             || self.node.archive().awaited() > written || self.node.raft().bytes_after(written) > max_bytes;
-        // The number of voters keeps an empty node from restoring the archive alone.
+        // The number of voters keeps too few empty nodes from restoring the archive. A manifest has it only with an epoch.
+        let has_epoch = !self.node.settings().cluster().borrow().epochs.is_empty();
         let writer = self.written.as_ref().and_then(|manifest| manifest.writer.as_ref());
-        writer.is_some_and(|writer| !self.node.raft_status().voters.is_subset(&writer.voter_ids))
+        writer.map(|writer| writer.voters) != has_epoch.then(|| voters::intended(self.node).count)
             || elapsed >= self.interval.max(MANIFEST_INTERVAL)
             || elapsed >= MANIFEST_INTERVAL && is_urgent()
     }
@@ -181,10 +183,7 @@ impl Uploader<'_> {
         };
         let stopped = self.node.archive().shutdown_phase() == ShutdownPhase::FinalUpload;
         let epochs = self.node.settings().cluster().borrow().epochs.clone();
-        manifest.claim(
-            epochs,
-            ArchiveWriter { stopped, ..lineage::next_writer(self.node, self.written.as_ref()) },
-        );
+        manifest.claim(epochs, ArchiveWriter { stopped, ..lineage::writer(self.node) });
         manifest
     }
 

@@ -293,7 +293,7 @@ impl<'a> Uploader<'a> {
                 // Claim the archive at once, to fence a previous writer.
                 let mut claimed = ArchiveManifest { overwritten_at: None, ..manifest.clone() };
                 let epochs = node.settings().cluster().borrow().epochs.clone();
-                claimed.claim(epochs, lineage::next_writer(node, Some(&manifest)));
+                claimed.claim(epochs, lineage::writer(node));
                 if claimed.without_times() == manifest.without_times() {
                     claimed.clone_from(&manifest);
                 } else {
