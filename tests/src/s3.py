@@ -19,6 +19,7 @@ import threading
 import time
 from collections import Counter
 from dataclasses import dataclass, field
+from email.utils import formatdate
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import parse_qs, quote, unquote, urlsplit
@@ -48,6 +49,9 @@ class Upload:
 
 
 objects: dict[str, bytes] = {}
+# When each object was written. Those from `/load` are as old as the server.
+modified: dict[str, float] = {}
+STARTED = time.time()
 uploads: dict[str, Upload] = {}
 made_of: dict[str, list[int]] = {}
 faults: dict[str, int] = {}
@@ -180,13 +184,14 @@ class Handler(BaseHTTPRequestHandler):
             else:
                 objects.pop(key, None)
             return self.reply(204)
-        return self.read(objects.get(key))
+        return self.read(key)
 
-    def read(self, found: bytes | None) -> None:
+    def read(self, key: str) -> None:
+        found = objects.get(key)
         if found is None:
             return self.refuse(404, "NoSuchKey")
         wanted = re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("range", ""))
-        headers = {"etag": etag(found), "last_modified": "Thu, 01 Jan 2026 00:00:00 GMT"}
+        headers = {"etag": etag(found), "last_modified": formatdate(modified.get(key, STARTED), usegmt=True)}
         if self.headers.get("if-none-match") == headers["etag"]:
             return self.reply(304, b"", **headers)
         if not wanted:
@@ -210,7 +215,7 @@ class Handler(BaseHTTPRequestHandler):
             objection = self.objection(key)
             if objection:
                 return self.refuse(*objection)
-            objects[key] = body
+            modified[key], objects[key] = time.time(), body
         if happens("deaf"):
             self.close_connection = True
             return None
@@ -262,10 +267,11 @@ class Handler(BaseHTTPRequestHandler):
             if name in folders:
                 parts.append(f"<CommonPrefixes><Prefix>{escape(name)}</Prefix></CommonPrefixes>")
                 continue
-            size = len(objects[f"{bucket}/{name}"])
+            size = len(objects.get(f"{bucket}/{name}", b""))
+            written = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(modified.get(f"{bucket}/{name}", STARTED)))
             parts.append(
                 f"<Contents><Key>{escape(name)}</Key><Size>{size}</Size><ETag>{quote(name)}</ETag>"
-                "<LastModified>2026-01-01T00:00:00.000Z</LastModified></Contents>"
+                f"<LastModified>{written}.000Z</LastModified></Contents>"
             )
         self.reply(200, f"<ListBucketResult>{''.join(parts)}</ListBucketResult>".encode())
 

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, SystemTime};
 
 const ROWS: &str = "SELECT coalesce(group_concat(n), '') FROM t";
 const TAKEOVER: &str = "--archive-takeover";
@@ -52,10 +53,16 @@ impl Site {
         });
     }
 
-    /// Backdates the record's writer lease by an hour.
+    /// Backdates the manifest by an hour.
     fn expire_lease(&self) {
+        let file = std::fs::File::open(self.record_path()).unwrap();
+        file.set_modified(SystemTime::now() - Duration::from_secs(3600)).unwrap();
+    }
+
+    /// Makes the lease outlast a slow machine, and the writer's clock seem far behind. The writer must not be running.
+    fn extend_lease(&self) {
         let mut record = self.record();
-        record["writer"]["time"] = (record["writer"]["time"].as_u64().unwrap() - 3_600_000).into();
+        (record["interval"], record["writer"]["time"]) = (600_000.into(), 0.into());
         std::fs::write(self.record_path(), record.to_string()).unwrap();
     }
 
@@ -517,16 +524,52 @@ fn a_clone_of_a_lone_node_leaves_the_archive_to_the_original() {
     original.node(1).signal(Signal::SIGSTOP).unwrap();
     copy(&original.node(1).dir, &clone.node(1).dir);
     copy(&original.dir.path().join("cluster.key"), &clone.dir.path().join("cluster.key"));
-    // The lease outlasts a slow machine.
-    let mut record = site.record();
-    record["interval"] = 3_600_000.into();
-    std::fs::write(site.record_path(), record.to_string()).unwrap();
+    site.extend_lease();
     clone.start_node(1);
     write(&clone, "main", 8);
     wait_status(&clone, 1, "/archive/error", "this node is a clone");
     original.node(1).signal(Signal::SIGCONT).unwrap();
     site.wait_recorded(&original, write(&original, "main", 3));
     assert_eq!(site.rows(&[]), "1,2,3");
+}
+
+/// Regression: a rehearsal of `quire recover` took the archive from the running cluster.
+#[test]
+fn a_recovered_copy_takes_the_archive_only_once_its_writer_is_silent() {
+    rehearse_recovery(|_| ());
+}
+
+/// A new cluster writes its first manifest before it has an epoch.
+#[test]
+fn a_recovered_copy_waits_for_a_manifest_that_names_no_writer() {
+    rehearse_recovery(|record| {
+        (record["version"], record["epochs"], record["writer"]) = (1.into(), json!([]), Value::Null);
+    });
+}
+
+fn rehearse_recovery(change_manifest: fn(&mut Value)) {
+    let site = Site::new();
+    let mut original = TestCluster::start(2, &["--archive", &site.path()]);
+    site.wait_recorded(&original, write(&original, "main", 1));
+    original.wait_applied("main");
+    (1..=2).for_each(|id| original.kill(id));
+    site.extend_lease();
+    let mut rehearsal = TestCluster::prepare(2, &[]);
+    copy(&original.node(2).dir, &rehearsal.node(2).dir);
+    copy(&original.dir.path().join("cluster.key"), &rehearsal.dir.path().join("cluster.key"));
+    let dir = rehearsal.node(2).dir.display().to_string();
+    quire_json(&["recover", "--data-dir", &dir, "--yes-i-know-what-may-be-lost"]);
+    let mut before = site.record();
+    change_manifest(&mut before);
+    std::fs::write(site.record_path(), before.to_string()).unwrap();
+    rehearsal.start_node(2);
+    let entry = write(&rehearsal, "main", 8);
+    wait_status(&rehearsal, 2, "/archive/error", "may still be writing it");
+    assert_eq!((site.record(), site.rows(&[])), (before, "1".to_owned()));
+
+    site.expire_lease();
+    site.wait_recorded(&rehearsal, entry);
+    assert_eq!(site.rows(&[]), "1,8");
 }
 
 /// Regression: the node restored the archive alone, and the other two then ran as a second cluster.
@@ -649,7 +692,7 @@ fn a_late_manifest_does_not_undo_a_takeover() {
 
     new.kill(1);
     write_late();
-    site.expire_lease();
+    site.extend_lease();
     assert_eq!(site.rows(&[]), "1,2,3,4");
     old.start_node(1);
     wait_status(&old, 1, "/archive/error", "has taken it over");

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`lifecycle`] | whether a node votes, campaigns, serves or is ready |
 //! | [`voters`] | how many voters the cluster should have |
+//! | [`owner_lease`] | when an archive's owner may change |
 //! | [`leadership`] | when the leadership moves, and to which voter |
 //! | [`lease`] | who may write a database next |
 //! | [`claim`] | which node runs a single-instance app |
@@ -32,6 +33,7 @@ pub mod heads;
 pub mod leadership;
 pub mod lease;
 pub mod lifecycle;
+pub mod owner_lease;
 pub mod recovery;
 pub mod rule;
 pub mod run;

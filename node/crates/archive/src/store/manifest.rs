@@ -142,7 +142,7 @@ impl ArchiveManifest {
         2 * (MANIFEST_REFRESH_INTERVAL + Duration::from_millis(self.interval))
     }
 
-    /// When the writer's lease expires, in milliseconds since 1970.
+    /// When the writer's lease expires by its own clock, in milliseconds since 1970. This is only a hint.
     pub fn lease_end(&self) -> u64 {
         let written = self.writer.as_ref().map(|writer| writer.time).or(self.time).max(self.overwritten_at);
         written.map_or(0, |time| time.saturating_add(self.lease().as_millis() as u64))
@@ -189,15 +189,6 @@ impl Archive {
     /// Reads the manifest; `None` for a new archive. If `quire.json` is stale, returns the owner's takeover record.
     pub async fn manifest(&self) -> Result<Option<ArchiveManifest>, ArchiveError> {
         self.retry(|| self.read_manifest()).await
-    }
-
-    /// Whether the archive has a manifest. It isn't downloaded.
-    pub async fn has_manifest(&self) -> Result<bool, ArchiveError> {
-        let path = self.manifest_path();
-        match self.request(|| self.store.head(&path)).await {
-            Err(ArchiveError::Store(Error::NotFound { .. })) => Ok(false),
-            found => found.map(|_| true),
-        }
     }
 
     /// Tests that the archive can be read and written, with small files of this node. Returns the manifest's index.

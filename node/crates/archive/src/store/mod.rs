@@ -2,7 +2,7 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `manifest`, `takeover` | the manifest, and the records that decide who owns the archive |
+//! | `manifest`, `takeover`, `lease` | the manifest, the records that decide who owns the archive, and the owner's lease |
 //! | `client`, `listing` | the clients of object stores, and resumable listings |
 //! | `multipart`, `open_uploads`, `retry` | uploads to an object store, their cleanup, and retries |
 //! | `directory` | durable writes to a directory |
@@ -11,6 +11,7 @@
 mod client;
 mod directory;
 pub(super) mod download;
+mod lease;
 mod listing;
 mod manifest;
 mod multipart;
@@ -19,6 +20,7 @@ pub(super) mod reader;
 mod retry;
 mod takeover;
 
+pub use lease::LeaseWatch;
 #[cfg(test)]
 pub(crate) use manifest::VERSION;
 pub use manifest::{ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL};

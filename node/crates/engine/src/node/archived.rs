@@ -3,6 +3,7 @@
 //! The leader uploads, and the other nodes poll its state every few seconds, so that all nodes report the same status.
 
 use crate::runtime::clock::{rfc3339, unix_millis};
+use quire_node_archive::store::LeaseWatch;
 use quire_node_core::uncertain::UncertainPeriod;
 use quire_node_util::files::replace_file;
 use quire_node_util::lock::lock;
@@ -270,6 +271,8 @@ pub enum FinalUploadError {
 /// The state of a node's archive, if it has one.
 #[derive(Debug, Default)]
 pub struct ArchiveState {
+    /// The manifest of another writer, while this node waits for its lease.
+    pub lease: LeaseWatch,
     node: u64,
     /// The data directory. A file in it names the archive that this node has seen, so that the node notices after a
     /// restart if that archive is gone.

@@ -12,13 +12,13 @@
 //! [`stage`] runs steps 1 to 5, and [`install`] step 6. The data directory counts as empty until then, so a restart
 //! after a crash repeats the steps. `--restore-from` skips the steps that write to the archive.
 
-use super::lineage::writer;
+use super::lineage::{may_take_over, writer};
 use super::upload::Batch;
 use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
 use quire_node_archive::format::journal::JournalRecord;
 use quire_node_archive::history::locate::History;
-use quire_node_archive::history::point_in_time::{PointInTime, now, rfc3339};
+use quire_node_archive::history::point_in_time::{PointInTime, now};
 use quire_node_archive::history::restore::{RestoreProgress, restore};
 use quire_node_archive::store::{
     Archive, ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL, Takeover,
@@ -222,7 +222,13 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
     };
     if takes_over {
         check_not_superseded(url, &old)?;
-        check_lease(node, &old, voters)?;
+        check_founders(node, &old, voters)?;
+        // Files alone have no owner.
+        if stored_manifest.is_some() || takeovers.owner.is_some() {
+            let advice = "If that node's cluster runs, use --join; for a copy, use --restore-from; if it is gone for \
+                          good, --archive-takeover ends the wait";
+            may_take_over(node, &archive, &old, advice).await?;
+        }
     }
     // Check that every database is restorable before writing anything.
     for name in archive.existing_databases().await? {
@@ -303,29 +309,16 @@ fn check_not_superseded(url: &str, manifest: &ArchiveManifest) -> Result<(), Arc
     )))
 }
 
-/// Fails while another process may still write the archive, or other members of its cluster may return.
-fn check_lease(node: &Node, manifest: &ArchiveManifest, voters: usize) -> Result<(), ArchiveError> {
-    if node.config().archive_takeover {
+/// Fails while other members of the archive's cluster may return.
+fn check_founders(node: &Node, manifest: &ArchiveManifest, founders: usize) -> Result<(), ArchiveError> {
+    let voters = manifest.writer.as_ref().map_or(1, |writer| writer.voters);
+    if founders >= voters || node.config().archive_takeover {
         return Ok(());
     }
-    if let Some(old_voters) =
-        manifest.writer.as_ref().map(|writer| writer.voters).filter(|old_voters| voters < *old_voters)
-    {
-        return Err(ArchiveError::Node(format!(
-            "its cluster has {old_voters} voters, and the others may still have their disks. Start this node \
-             on an empty directory, with --join and a new --node-id. If all disks are lost, use --archive-takeover, or \
-             --bootstrap-expect {old_voters} on that many nodes"
-        )));
-    }
-    let is_own = manifest.writer.as_ref().is_some_and(|other| other.instance == writer(node).instance);
-    if is_own || now() >= manifest.lease_end() {
-        return Ok(());
-    }
-    let other = manifest.writer.as_ref().map_or("another node".to_owned(), ToString::to_string);
     Err(ArchiveError::Node(format!(
-        "{other} may still be writing it. This node restores it at {}, unless it is written again. If that node's \
-         cluster runs, use --join; for a copy, use --restore-from; if it is gone for good, --archive-takeover ends the wait",
-        rfc3339(manifest.lease_end())
+        "its cluster has {voters} voters, and the others may still have their disks. Start this node on an empty \
+         directory, with --join and a new --node-id. If all disks are lost, use --archive-takeover, or \
+         --bootstrap-expect {voters} on that many nodes"
     )))
 }
 

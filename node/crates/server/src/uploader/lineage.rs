@@ -5,12 +5,12 @@
 //! | the archive's epoch is one of the cluster's ([`quire_node_core::settings`]) | another cluster, and one that has taken the archive over |
 //! | nothing in it is beyond the entry at which the cluster left that epoch | commits that a recovery has lost |
 //! | the log has the term of its last entry, and the checksum of each database's newest state | a disk that went back in time; any other history in an archive without epochs |
-//! | no other process writes it under this lone node's id | a clone |
+//! | after a recovery, and on a lone node: the last writer's lease has expired | a copy of a running cluster |
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quire_node_archive::ArchiveError;
 use quire_node_archive::format::chain::{File, JOURNAL, header, records};
-use quire_node_archive::history::point_in_time::{now, rfc3339};
+use quire_node_archive::history::point_in_time::now;
 use quire_node_archive::store::{Archive, ArchiveManifest, ArchiveWriter, Folder};
 use quire_node_core::command::Command;
 use quire_node_core::settings::{ClusterSettings, Epoch};
@@ -46,28 +46,76 @@ pub(super) fn writer(node: &Node) -> ArchiveWriter {
     }
 }
 
+/// The check before any change of the archive's owner: fails while the writer of `manifest` may still be running.
+/// `advice` completes the error.
+pub(super) async fn may_take_over(
+    node: &Node,
+    archive: &Archive,
+    manifest: &ArchiveManifest,
+    advice: &str,
+) -> Result<(), ArchiveError> {
+    let other = manifest.writer.as_ref();
+    if node.config().archive_takeover || other.is_some_and(|other| other.instance == writer(node).instance) {
+        return Ok(());
+    }
+    let Some(left) = remaining_lease(node, archive, manifest).await? else { return Ok(()) };
+    Err(ArchiveError::Node(format!(
+        "{} may still be writing it. This node takes it over in {} s, unless it is written again. {advice}",
+        other.map_or("another node".to_owned(), ToString::to_string),
+        left.as_secs() + 1
+    )))
+}
+
+async fn remaining_lease(
+    node: &Node,
+    archive: &Archive,
+    manifest: &ArchiveManifest,
+) -> Result<Option<Duration>, ArchiveError> {
+    archive.remaining_lease(manifest, &node.archive().lease, node.id()).await
+}
+
 /// Fails unless this node may continue the archive.
 pub(super) async fn verify(
     node: &Node,
     archive: &Archive,
     manifest: &ArchiveManifest,
 ) -> Result<(), ArchiveError> {
-    let mut manifest = manifest.clone();
-    // A restore that was abandoned before it appended anything has only claimed the archive.
-    let (index, is_abandoned) = (manifest.index, now() >= manifest.lease_end());
-    manifest.epochs.pop_if(|last| is_abandoned && last.is_restored() && index < last.first);
-    let manifest = &manifest;
-    match check(node, archive, manifest).await {
+    let mut history = manifest.clone();
+    // A restore that was abandoned before it appended anything has only claimed the archive. `--archive-takeover`
+    // doesn't end that lease: if this node still had the flag, no restore could ever take over from it.
+    let is_claimed =
+        manifest.epochs.last().is_some_and(|last| last.is_restored() && manifest.index < last.first);
+    if is_claimed && remaining_lease(node, archive, manifest).await?.is_none() {
+        history.epochs.pop();
+    }
+    match check(node, archive, &history).await {
         Err(ArchiveError::Diverged(_)) if is_leader(node) => {
             // A new leader may not have applied all that is committed.
             let index = node.raft().read_barrier(BARRIER_TIMEOUT).await;
             let unconfirmed =
                 |why| ArchiveError::Node(format!("the archive can't be compared with the log now: {why}"));
             node.wait_dispatched(index.map_err(unconfirmed)?).await;
-            check(node, archive, manifest).await
+            check(node, archive, &history).await
         }
         checked => checked,
+    }?;
+    if may_be_copy(node, &history) {
+        let advice = "If it is, this node is a clone, and needs an archive of its own";
+        may_take_over(node, archive, manifest, advice).await?;
     }
+    Ok(())
+}
+
+/// Whether the manifest's writer may be running outside this cluster, where Raft doesn't depose it: the cluster was
+/// recovered since, or it is a lone node that hasn't stopped cleanly.
+fn may_be_copy(node: &Node, manifest: &ArchiveManifest) -> bool {
+    let has_new_epoch = manifest.epochs != node.settings().cluster().borrow().epochs;
+    let Some(other) = &manifest.writer else {
+        // A cluster's first epoch is no sign of a recovery. Version 0 stands for files without a manifest.
+        return has_new_epoch && manifest.version > 0 && node.raft().recovered_at() > 0;
+    };
+    has_new_epoch
+        || other.node == node.id() && !other.stopped && node.raft_status().voters == [node.id()].into()
 }
 
 /// Like [`verify`], for an archive without a manifest.
@@ -110,9 +158,6 @@ async fn check(node: &Node, archive: &Archive, manifest: &ArchiveManifest) -> Re
     let limit = branch_point(&settings, manifest)?;
     if manifest.index > limit.min(node.dispatched_index()) || has_other_term(node, manifest) {
         return Err(lost_transactions(manifest.index));
-    }
-    if manifest.epochs == settings.epochs {
-        check_writer(node, manifest)?;
     }
     let mut newest = Vec::new();
     archive.list_all(|name, files| newest.extend(files.last_file().map(|file| (name, file)))).await?;
@@ -174,24 +219,6 @@ fn branch_point(settings: &ClusterSettings, manifest: &ArchiveManifest) -> Resul
         "a restored or recovered copy of this cluster has taken it over{by}. If that copy replaces this cluster, stop \
          this one; otherwise {NEW_ARCHIVE_ADVICE}"
     )))
-}
-
-/// In a single-node cluster, fails while another process with this node's id may be writing the archive.
-fn check_writer(node: &Node, manifest: &ArchiveManifest) -> Result<(), ArchiveError> {
-    let is_only_voter = node.raft_status().voters == [node.id()].into();
-    let is_other_process = |other: &&ArchiveWriter| {
-        other.node == node.id() && !other.stopped && other.instance != writer(node).instance
-    };
-    match manifest.writer.as_ref().filter(is_other_process) {
-        Some(other) if is_only_voter && now() < manifest.lease_end() && !node.config().archive_takeover => {
-            Err(ArchiveError::Node(format!(
-                "{other} has written the archive from another directory or before a reboot. Uploads resume at {}. If the archive is \
-                 written again before then, this node is a clone, and needs an archive of its own",
-                rfc3339(manifest.lease_end())
-            )))
-        }
-        _ => Ok(()),
-    }
 }
 
 /// Fails if one of these files ends with a state that the cluster never had.

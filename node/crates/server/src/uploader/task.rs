@@ -217,7 +217,7 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
             read_manifest(node, archive).await?;
             reached_at = Instant::now();
         } else if reached_at.elapsed() >= MANIFEST_REFRESH_INTERVAL {
-            if !archive.has_manifest().await? {
+            if archive.manifest_modified().await?.is_none() {
                 read_manifest(node, archive).await?;
             }
             reached_at = Instant::now();

@@ -1,0 +1,113 @@
+//! Measures the owner's lease ([`quire_node_core::owner_lease`]), and reads the store's clock.
+
+use super::{Archive, ArchiveManifest};
+use crate::ArchiveError;
+use object_store::path::Path;
+use object_store::{Error, ObjectStoreExt as _, PutPayload};
+use quire_node_core::owner_lease::OwnerLease;
+use quire_node_util::lock::lock;
+use std::sync::Mutex;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Remembers since when a process has seen the same manifest.
+#[derive(Debug, Default)]
+pub struct LeaseWatch(Mutex<Option<Sighting>>);
+
+#[derive(Debug)]
+struct Sighting {
+    manifest: ArchiveManifest,
+    modified: Option<u64>,
+    since: Instant,
+}
+
+impl LeaseWatch {
+    /// For how long the manifest had been unchanged at `now`.
+    fn observe(&self, manifest: &ArchiveManifest, modified: Option<u64>, now: Instant) -> Duration {
+        let mut last = lock(&self.0);
+        last.take_if(|last| last.manifest != *manifest || last.modified != modified);
+        let first = || Sighting { manifest: manifest.clone(), modified, since: Instant::now() };
+        now.saturating_duration_since(last.get_or_insert_with(first).since)
+    }
+}
+
+impl Archive {
+    /// How long the lease of the writer of `manifest` still lasts; `None` if it has expired. Writes and removes a probe
+    /// file of this node.
+    pub async fn remaining_lease(
+        &self,
+        manifest: &ArchiveManifest,
+        watch: &LeaseWatch,
+        node: u64,
+    ) -> Result<Option<Duration>, ArchiveError> {
+        let probe = self.root.clone().join(format!("quire.probe-{node}-clock"));
+        self.request(|| self.store.put(&probe, PutPayload::from_static(b"\n"))).await?;
+        let (store_time, now) = (self.modified(&probe).await?, Instant::now());
+        // Readers ignore the file, and the next probe replaces it.
+        let _ = super::with_timeout(self.store.delete(&probe)).await;
+        // Last, so that any write until now counts.
+        let modified = self.manifest_modified().await?;
+        let age = store_time.zip(modified).map_or(0, |(time, modified)| time.saturating_sub(modified));
+        let (age, unchanged_for) = (Duration::from_millis(age), watch.observe(manifest, modified, now));
+        Ok(OwnerLease { duration: manifest.lease(), age, unchanged_for }.remaining())
+    }
+
+    /// When the manifest was written by the store's clock, in milliseconds since 1970; `None` if there is none.
+    pub async fn manifest_modified(&self) -> Result<Option<u64>, ArchiveError> {
+        self.modified(&self.manifest_path()).await
+    }
+
+    async fn modified(&self, path: &Path) -> Result<Option<u64>, ArchiveError> {
+        match self.request(|| self.store.head(path)).await {
+            Err(ArchiveError::Store(Error::NotFound { .. })) => Ok(None),
+            found => Ok(Some(found?.last_modified.timestamp_millis().max(0) as u64)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::ArchiveWriter;
+    use std::time::SystemTime;
+
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    /// A manifest whose writer's clock showed this time.
+    fn written_at(time: u64) -> ArchiveManifest {
+        let writer = Some(ArchiveWriter { time, ..ArchiveWriter::default() });
+        ArchiveManifest { version: 2, writer, ..ArchiveManifest::default() }
+    }
+
+    #[tokio::test]
+    async fn the_age_comes_from_the_store_whatever_the_writers_clock_showed() {
+        for time in [0, u64::MAX] {
+            let dir = tempfile::tempdir().unwrap();
+            let archive = Archive::open(dir.path().to_str().unwrap(), false).unwrap();
+            let (manifest, watch) = (written_at(time), LeaseWatch::default());
+            archive.create_manifest(&manifest).await.unwrap();
+            assert!(archive.remaining_lease(&manifest, &watch, 1).await.unwrap().is_some());
+            let file = std::fs::File::open(dir.path().join(crate::MANIFEST)).unwrap();
+            file.set_modified(SystemTime::now() - 2 * MINUTE).unwrap();
+            assert_eq!(archive.remaining_lease(&manifest, &watch, 1).await.unwrap(), None);
+            assert_eq!(dir.path().read_dir().unwrap().count(), 1, "the probe is removed");
+        }
+    }
+
+    /// The store's clock hardly moves in this test.
+    #[tokio::test(start_paused = true)]
+    async fn a_manifest_that_stays_unchanged_for_a_lease_has_expired() {
+        let (archive, watch) = (Archive::in_memory(), LeaseWatch::default());
+        let is_held =
+            async |time| archive.remaining_lease(&written_at(time), &watch, 1).await.unwrap().is_some();
+        archive.create_manifest(&written_at(1)).await.unwrap();
+        assert!(is_held(1).await);
+        tokio::time::advance(MINUTE).await;
+        archive.replace_manifest(&written_at(1), &written_at(2)).await.unwrap();
+        assert!(is_held(2).await, "a renewal restarts the wait");
+        tokio::time::advance(MINUTE / 2).await;
+        assert!(is_held(2).await);
+        tokio::time::advance(MINUTE / 2).await;
+        assert!(!is_held(2).await);
+    }
+}
