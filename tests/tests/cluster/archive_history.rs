@@ -377,6 +377,60 @@ fn a_cluster_of_empty_nodes_restores_its_archive() {
     assert_eq!(site.rows(&[]), "1,2,3");
 }
 
+/// Makes a node's wall clock run 40 days ahead from its next start on.
+fn set_clock_ahead(site: &Site, test: &mut TestCluster, node: u64) {
+    let clock = Disk::create(site.0.path().join("control")).unwrap();
+    clock.set_clock_offset(40 * 86_400).unwrap();
+    test.node_mut(node).env = clock.environment(&disk::build(site.0.path()).unwrap(), &test.node(node).dir);
+}
+
+/// Regression: a dropped database was deleted at once, although the archive keeps 30 days.
+#[test]
+fn a_clock_that_is_ahead_of_the_stores_expires_nothing() {
+    let site = Site::new();
+    let mut test = site.start(&["--archive-keep-days 30"]);
+    for name in ["expired", "recent"] {
+        site.wait_recorded(&test, write(&test, name, 7));
+        assert!(post(&test.node(1).http, &format!("/db/drop?db={name}"), "").is_done());
+    }
+    site.wait_recorded(&test, write(&test, "main", 3));
+    test.stop(1);
+    // Databases are compacted in the order of their names, so one of these follows `recent`.
+    let path = |name: &str| Path::new(&site.path()).join(name);
+    copy(&path("expired"), &path("zz-expired"));
+    let backdate = "find expired zz-expired -type f -exec touch -d '35 days ago' {} +";
+    assert!(Command::new("sh").args(["-c", backdate]).current_dir(site.path()).status().unwrap().success());
+    set_clock_ahead(&site, &mut test, 1);
+    test.start_node(1);
+    test.wait("old files to expire", || {
+        // A commit moves the log's time ahead, too.
+        write(&test, "main", 4);
+        ["expired", "zz-expired"].iter().all(|name| !path(name).exists())
+    });
+    assert_eq!(site.rows(&["--db", "recent"]), "7");
+}
+
+/// Regression: the restore and all later commits were stamped 40 days ahead.
+#[test]
+fn a_restorers_wrong_clock_is_outvoted_by_the_other_founders() {
+    let site = Site::new();
+    site.start(&[]).kill(1);
+    let mut test = TestCluster::prepare(3, &[]);
+    let all: Vec<_> = test.cluster.nodes.iter().map(|node| node.raft.clone()).collect();
+    set_clock_ahead(&site, &mut test, 1);
+    for id in 1..=3 {
+        let flags = ["--archive", &site.path(), TAKEOVER, "--bootstrap-expect 3 --join", &all.join(",")];
+        test.node_mut(id).set_flags(&flags);
+        test.start_node(id);
+    }
+    assert_eq!(read(&test, 2, "main"), "1,2");
+    site.wait_recorded(&test, write(&test, "main", 3));
+    let list = quire_json(&["restore", "--from", &site.path(), "--list"]);
+    let (newest, tomorrow) = (list["archive"][0]["newest"]["time"].as_str().unwrap(), now() + 86_400_000);
+    assert!(newest < rfc3339(tomorrow).as_str(), "{list}");
+    assert!(site.record()["uncertain"][0]["to"].as_u64().unwrap() < tomorrow, "{}", site.record());
+}
+
 #[test]
 fn a_takeover_stops_the_previous_writer() {
     let site = Site::new();

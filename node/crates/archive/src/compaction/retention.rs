@@ -37,6 +37,11 @@ impl Retention {
         Retention { period: period.as_millis() as u64, now }
     }
 
+    /// The same, at `time` if that is earlier.
+    pub fn not_after(self, time: u64) -> Retention {
+        Retention { now: self.now.min(time), ..self }
+    }
+
     /// The oldest time that must stay restorable.
     fn oldest(&self) -> u64 {
         self.now.saturating_sub(self.period + READER_GRACE_MS)

@@ -3,12 +3,15 @@
 //! all clocks.
 
 use super::client::call;
+use super::discovery::{greet, seeds};
 use super::message::{PeerRequest, PeerResponse};
 use crate::node::Node;
 use crate::node::commit_clock::SteadyClock;
 use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use quire_node_core::command::timestamp_of;
+use quire_node_core::lifecycle::Entrance;
 use quire_raft::Payload;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -71,6 +74,9 @@ async fn last_commit_time(node: &Node) -> Option<u64> {
 /// Compares this node's clock with those of the other voters, as their responses arrive. `stored` is the time of the
 /// log's last transaction at startup.
 async fn compare(node: &Arc<Node>, stored: Option<u64>) {
+    if node.lifecycle().record().entering == Some(Entrance::Founder) && !node.config().join.is_empty() {
+        return compare_founders(node).await;
+    }
     let commit_clock = node.machine().commit_clock();
     let own = SteadyClock::read();
     let voters = node.raft_status().voters;
@@ -88,6 +94,21 @@ async fn compare(node: &Arc<Node>, stored: Option<u64>) {
         if let Some(correction) = correction(&differences, before, log.map(|time| own.until(time))) {
             commit_clock.correct(own, correction);
         }
+    }
+}
+
+/// Compares a founder's clock with those of the other founders. They aren't voters yet, but a restore and the first
+/// commits already get timestamps.
+pub(super) async fn compare_founders(node: &Arc<Node>) {
+    let (commit_clock, own) = (node.machine().commit_clock(), SteadyClock::read());
+    let measure = async |address: String| {
+        let sent_at = Instant::now();
+        offset(node, greet(node, &address).await.ok()?, sent_at, own)
+    };
+    let others =
+        Vec::from_iter(join_all(seeds(node).await.into_iter().map(measure)).await.into_iter().flatten());
+    if let Some(correction) = correction(&others, commit_clock.correction(own), None) {
+        commit_clock.correct(own, correction);
     }
 }
 
@@ -112,11 +133,15 @@ fn correction(others: &[Difference], before: Option<i64>, log: Option<i64>) -> O
 /// Measures the offset of another node's clock. Earlier versions don't report their time.
 async fn difference(node: &Arc<Node>, id: u64, own: SteadyClock) -> Option<Difference> {
     let sent_at = Instant::now();
-    let response = call(node, id, &PeerRequest::Hello, PROBE_TIMEOUT).await;
-    let PeerResponse::Hello { time: Some(time), .. } = response else { return None };
+    offset(node, call(node, id, &PeerRequest::Hello, PROBE_TIMEOUT).await, sent_at, own)
+}
+
+/// The offset in a response that has just arrived, unless it is from this node.
+fn offset(node: &Node, response: PeerResponse, sent_at: Instant, own: SteadyClock) -> Option<Difference> {
+    let PeerResponse::Hello { node_id, time: Some(time), .. } = response else { return None };
     let one_way = sent_at.elapsed().as_millis() as i64 / 2;
     // Each of the times is truncated to milliseconds.
-    Some(Difference { ahead: own.until(time) + one_way, margin: one_way + 3 })
+    (node_id != node.id()).then(|| Difference { ahead: own.until(time) + one_way, margin: one_way + 3 })
 }
 
 /// The correction that sets this node's clock to the median of all clocks.

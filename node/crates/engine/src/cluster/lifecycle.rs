@@ -3,6 +3,7 @@
 
 use super::announce::{self, Explained};
 use super::client::RETRY_DELAY;
+use super::clocks;
 use super::discovery::{self, Founders};
 use crate::node::{Node, state};
 use futures_util::FutureExt as _;
@@ -309,6 +310,7 @@ impl Driver {
                     discovery::poll_founders(&node).await.map(Finished::Discovery).map_err(text)
                 }
                 Task::Restore => {
+                    clocks::compare_founders(&node).await;
                     let voters = node.lifecycle().plan().founders.unwrap_or(1);
                     restorer(node.clone(), voters, archive, recheck(node)).await.map(Finished::Restore)
                 }

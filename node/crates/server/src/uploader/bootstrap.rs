@@ -269,18 +269,19 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
     };
     let databases = with_lease(&archive, &takeover, &manifest, Box::pin(restored)).await?;
     APPENDED_AT.store(first, Ordering::SeqCst);
+    let clock = || node.machine().commit_clock().clock();
     let appended = async {
         for (database, file) in &databases {
-            append_noop(&archive, database, file, first).await?;
+            append_noop(&archive, database, file, first, clock()).await?;
         }
         Ok(())
     };
     with_lease(&archive, &takeover, &manifest, appended).await?;
     fault::point("restore.appended");
     let archived = databases.iter().map(|(db, _)| (db.id.0, Archived { name: db.name.clone(), last: first }));
-    let (cluster, open, time) = (node.cluster_id(), BTreeMap::new(), Some(now()));
+    let (cluster, open, time) = (node.cluster_id(), BTreeMap::new(), Some(clock()));
     let mut uncertain = old.uncertain;
-    uncertain.extend(old.time.map(|from| UncertainPeriod { from, to: now(), cause: Uncertainty::Restore }));
+    uncertain.extend(old.time.map(|from| UncertainPeriod { from, to: clock(), cause: Uncertainty::Restore }));
     let manifest = ArchiveManifest {
         uncertain,
         cluster,
@@ -402,6 +403,7 @@ async fn append_noop(
     database: &DbDescriptor,
     file: &RestoredFile,
     first: u64,
+    now: u64,
 ) -> Result<(), ArchiveError> {
     let (last, time) = file.archived;
     let mut body = Vec::new();
@@ -414,7 +416,7 @@ async fn append_noop(
         0,
     );
     body.extend_from_slice(&file.first_page);
-    let record = JournalRecord { index: first, time: now().max(time), checksum: file.checksum, pieces: 1 };
+    let record = JournalRecord { index: first, time: now.max(time), checksum: file.checksum, pieces: 1 };
     let batch =
         Batch { name: database.name.clone(), min: last + 1, transactions: vec![(record, body.into())] };
     batch.upload(archive).await.map(drop)

@@ -4,7 +4,9 @@ use super::monitor::record_manifest;
 use super::{MANIFEST_INTERVAL, POLL_INTERVAL, Uploader, lineage};
 use quire_node_archive::compaction::retention::Retention;
 use quire_node_archive::compaction::survey::{DatabaseSurvey, Survey, survey};
-use quire_node_archive::store::{ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL};
+use quire_node_archive::store::{
+    Archive, ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL,
+};
 use quire_node_archive::{ArchiveError, compaction};
 use quire_node_core::command::DbId;
 use quire_node_engine::cluster::voters;
@@ -28,7 +30,8 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 const SURVEY_INTERVAL_FACTOR: u32 = 20;
 /// The manifest is written early after this many bytes of log.
 const MANIFEST_AFTER_BYTES: u64 = 16 << 20;
-/// While the node runs, retention ignores forward clock jumps larger than this, as they would expire states too early.
+/// While the node runs, retention ignores forward clock jumps larger than this. The store's clock doesn't catch those if
+/// the archive is a local directory.
 const MAX_CLOCK_STEP_MS: u64 = 3_600_000;
 
 impl Uploader<'_> {
@@ -210,6 +213,7 @@ impl Uploader<'_> {
                 if archive.takeovers().await?.owner.is_some_and(|owner| !owner.is_in(&epochs)) {
                     return Err(ArchiveError::ManifestChanged);
                 }
+                let policy = limit_to_store_time(policy, &archive).await?;
                 compaction::compact(&archive.of(&name), policy.as_ref()).await
             };
             let has_more = done.await.unwrap_or_else(|why| {
@@ -271,6 +275,7 @@ impl Uploader<'_> {
             // Without a size, a snapshot only comes sooner.
             let size_of =
                 |name: &str| directory.join(format!("{name}.db")).metadata().map_or(0, |it| it.len());
+            let policy = limit_to_store_time(policy, &archive).await?;
             Ok((survey(&archive, &expected, size_of, policy.as_ref()).await?, began.elapsed()))
         });
         Ok(())
@@ -345,4 +350,14 @@ impl Uploader<'_> {
         }
         Ok(())
     }
+}
+
+/// Keeps a policy's time from running ahead of the store's clock, so that no single wrong clock expires history. The
+/// manifest is rewritten regularly, so its modification time is recent enough.
+async fn limit_to_store_time(
+    policy: Option<Retention>,
+    archive: &Archive,
+) -> Result<Option<Retention>, ArchiveError> {
+    let Some(policy) = policy else { return Ok(None) };
+    Ok(Some(policy.not_after(archive.manifest_modified().await?.ok_or(ArchiveError::ManifestMissing)?)))
 }
