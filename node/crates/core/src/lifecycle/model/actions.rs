@@ -40,6 +40,7 @@ pub(super) enum Action {
     Exit(Address),
     Heal,
     Write(Address),
+    Upload(Address),
     DeliverLateManifest,
     Inject(Fault, Address),
 }
@@ -123,7 +124,9 @@ impl Scenario {
             Fault::Wipe => world.id(at) != 0,
             Fault::WipeWithNewId => world.id(at) != 0 && world.ids(|_| true) & NEW_ID == 0,
             Fault::ReturnVolume { .. } => at == 2 && world.returned_late.is_none(),
-            Fault::Clone | Fault::Move => at != COPY && world.log(at).is_some() && world.id(COPY) == 0,
+            Fault::Clone | Fault::Move | Fault::RecoverCopy => {
+                at != COPY && world.log(at).is_some() && world.id(COPY) == 0
+            }
             Fault::RemoveLast => {
                 let is_idle = world.leader(at).is_some_and(|leader| !leader.is_promoting);
                 at != 2 && is_idle && world.log(at).is_some_and(|log| log.is_committed && log.listed[2] != 0)
@@ -137,7 +140,7 @@ impl Scenario {
             Fault::Crash => return world.machines[at].process = None,
             Fault::Stop => return world.process(at).stop = Some(Stop::Begun),
             Fault::Isolate => return world.isolated = Some(at),
-            Fault::RemoveLast => return self.remove(world, at, 2),
+            Fault::RemoveLast => return self.remove(world, at, 2, false),
             Fault::Timeout => {
                 let process = world.process(at);
                 process.response = Some(match process.lifecycle.task() {
@@ -149,6 +152,15 @@ impl Scenario {
             }
             Fault::Clone => return world.machines[COPY].disk = world.machines[at].disk,
             Fault::Move => return world.machines[COPY].disk = std::mem::take(&mut world.machines[at]).disk,
+            Fault::RecoverCopy => {
+                // It gets a number of its own, for its epoch, and as it exchanges no messages with the others.
+                world.clusters += 1;
+                let (mut disk, cluster) = (world.machines[at].disk, world.clusters);
+                let (listed, voters) = ([0, 0, 0, disk.id], disk.id);
+                disk.log = disk.log.map(|log| Log { cluster, listed, voters, ..log });
+                disk.record.incarnation = Incarnation::decode(cluster.into());
+                return world.machines[COPY].disk = disk;
+            }
             Fault::Wipe => Disk { id: world.id(at), ..Disk::default() },
             Fault::WipeWithNewId => Disk { id: NEW_ID, ..Disk::default() },
             Fault::ReturnVolume { is_only_voter } => {
@@ -192,6 +204,7 @@ impl Scenario {
                 world.has_proposed = true;
                 world.append(at, |log| log.has_write = true);
             }
+            Action::Upload(at) => self.upload(world, at),
             Action::DeliverLateManifest => {
                 world.archive.manifest = std::mem::take(&mut world.archive.late_manifest)
             }
@@ -227,6 +240,7 @@ impl Scenario {
             Some(Process { lifecycle, stop, .. }) => {
                 let is_listed = lifecycle.observed.listing == MemberListing::Current;
                 matches!(lifecycle.phase(), Phase::Refused(_) | Phase::Removed)
+                    || lifecycle.phase() == Phase::Restoring && self.has_too_few_founders(lifecycle.plan())
                     || lifecycle.is_ready() && is_listed && !lifecycle.lacks_vote() && stop.is_none()
             }
         };
@@ -306,6 +320,9 @@ impl Model for Scenario {
         }
         self.progress(world, actions);
         actions.extend((world.archive.late_manifest != 0).then_some(Action::DeliverLateManifest));
+        if world.leader(COPY).is_some() && self.has_archive && world.archive.manifest == 1 {
+            actions.push(Action::Upload(COPY));
+        }
         for at in 0..4 {
             if self.has_write && !world.has_proposed && self.takes_writes(world, at) {
                 actions.push(Action::Write(at));

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | Raft (`world.rs`) | An election is one step, and so is copying the leader's whole log to a follower. So a log is only its last entry. Voters change one at a time, without a joint configuration. A node observes its log at once |
 //! | tasks (`tasks.rs`) | Serving a request and taking its response are separate steps, so evidence can be stale. One poll reads all founders at the same instant |
-//! | archive (`tasks.rs`) | It has an owner, but no data and no lease. One manifest of the former owner can arrive at any time |
+//! | archive (`tasks.rs`) | It has an owner, but no data. The lease can expire whenever the owner has no leader with a quorum. One manifest of the former owner can arrive at any time |
 //! | time | There is none: whatever waits for a timeout can happen at any moment |
 //!
 //! A [`Scenario`] has up to three nodes, one old volume, one copy of a disk, one write, and a bounded number of faults
@@ -42,6 +42,10 @@ enum Invariant {
     NoSecondCluster,
     /// A completed takeover is never undone.
     TakeoverIsFinal,
+    /// Whichever nodes stop, a cluster of three acknowledges no write that has one copy.
+    ThreeNodesMakeTwoCopies,
+    /// No restored or recovered cluster takes the archive from one that is running.
+    LiveOwnerKeepsArchive,
     /// A clean stop with a reachable leader leaves the other of two voters writable.
     StopKeepsWrites,
     /// Once the faults end, each node can get to serve, or to report a refusal.
@@ -67,12 +71,17 @@ enum Safeguard {
     StoppingNodeIsNotPromoted,
     LearnerLendsItsVote,
     JoinIsRepeated,
+    OnlyAClusterOfTwoLends,
+    ReplacementLeavesAVacancy,
+    RestoreNeedsAllVoters,
+    RecoveredNodeAwaitsTheLease,
+    LeaseHasOneClock,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
     Crash,
-    /// A clean stop, of one of two nodes.
+    /// A clean stop.
     Stop,
     /// A node reaches no other, until the network heals.
     Isolate,
@@ -89,6 +98,8 @@ enum Fault {
     Clone,
     /// The disk itself does.
     Move,
+    /// `quire recover` runs on a copy of a disk, at another address.
+    RecoverCopy,
     /// The leader removes the third node.
     RemoveLast,
 }
@@ -194,6 +205,26 @@ fn two_voters() -> Scenario {
     Scenario { nodes: 2, has_write: true, ..Scenario::new(2, 2, &[Fault::Stop], goal) }
 }
 
+/// One of three voters stops while another is replaced.
+fn replacement() -> Scenario {
+    let goal = |world: &World| world.faults > 1 && world.lost_disks == 1 && world.acknowledged != 0;
+    let scenario = Scenario::new(3, 2, &[Fault::WipeWithNewId, Fault::Stop], goal);
+    Scenario { bootstraps: true, has_write: true, ..scenario }
+}
+
+/// The first of three voters, which has no `--join`, loses its disk and finds the archive.
+fn lone_restorer() -> Scenario {
+    let goal = |world: &World| world.phase(0) == Some(super::Phase::Restoring);
+    Scenario { has_archive: true, ..Scenario::new(3, 1, &[Fault::Wipe], goal) }
+}
+
+/// A copy of one of two voters is recovered, and has the same archive.
+fn recovered_copy() -> Scenario {
+    let faults = [Fault::RecoverCopy, Fault::Crash];
+    let scenario = Scenario::new(2, 2, &faults, |world| world.archive.manifest > 1);
+    Scenario { nodes: 2, has_archive: true, ..scenario }
+}
+
 fn is_long() -> bool {
     let all = std::env::var_os("QUIRE_LONG").is_some_and(|value| !value.is_empty() && value != "0");
     all || std::env::var_os("QUIRE_MODEL").is_some_and(|form| form == "long")
@@ -225,6 +256,9 @@ fn the_invariants_hold() {
         ("clone or move", clone_or_move(), 3),
         ("only voter", only_voter(), 5),
         ("two voters", two_voters(), 4),
+        ("replacement", replacement(), 2),
+        ("lone restorer", lone_restorer(), 2),
+        ("recovered copy", recovered_copy(), 3),
     ] {
         if is_long() {
             let common = [Fault::Crash, Fault::Isolate, Fault::Timeout];
@@ -256,6 +290,11 @@ fn each_removed_safeguard_has_a_counterexample() {
         (StoppingNodeIsNotPromoted, two_voters(), StopKeepsWrites),
         (LearnerLendsItsVote, two_voters(), StopKeepsWrites),
         (JoinIsRepeated, join(), ClusterRecovers),
+        (OnlyAClusterOfTwoLends, replacement(), ThreeNodesMakeTwoCopies),
+        (ReplacementLeavesAVacancy, replacement(), ThreeNodesMakeTwoCopies),
+        (RestoreNeedsAllVoters, lone_restorer(), NoSecondCluster),
+        (RecoveredNodeAwaitsTheLease, recovered_copy(), LiveOwnerKeepsArchive),
+        (LeaseHasOneClock, recovered_copy(), LiveOwnerKeepsArchive),
     ] {
         let (result, _) = check(Scenario { without: Some(safeguard), only: Some(invariant), ..scenario });
         println!("without {safeguard:?}: {result:?}");

@@ -3,9 +3,11 @@
 
 use super::world::{Address, Log, Stop, World};
 use super::{Invariant, Safeguard, Scenario};
-use crate::lifecycle::{Founder, LifecycleEvent, Outcome, Task};
+use crate::lifecycle::{Founder, LifecycleEvent, Outcome, StartupPlan, Task};
+use crate::owner_lease::OwnerLease;
 use quire_raft::NodeId;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 const ACCEPTED: Outcome = Outcome::Accepted(None);
 
@@ -57,7 +59,7 @@ impl Scenario {
         peers.filter_map(|peer| Some((world.id(peer).into(), response(peer)?))).collect()
     }
 
-    /// Claims the archive in one step, and records the takeover in the next. The owner's lease may end at any time.
+    /// Claims the archive in one step, and records the takeover in the next.
     fn restore(&self, world: &mut World, at: Address) -> Option<Outcome> {
         if world.archive.manifest == 0 {
             return Some(ACCEPTED);
@@ -67,6 +69,10 @@ impl Scenario {
             return Some(Outcome::Failed);
         }
         if claim == 0 {
+            if self.has_too_few_founders(plan) || !self.may_take_over(world) {
+                return Some(Outcome::Failed);
+            }
+            world.require(Invariant::LiveOwnerKeepsArchive, !self.has_live_owner(world));
             world.clusters += 1;
             (world.process(at).claim, world.archive.manifest) = (world.clusters, world.clusters);
             return None;
@@ -76,6 +82,34 @@ impl Scenario {
         }
         (world.archive.manifest, world.archive.completed) = (claim, claim);
         Some(ACCEPTED)
+    }
+
+    /// Whether the manifest of the scenario's running cluster counts more voters than there are founders.
+    pub(super) fn has_too_few_founders(&self, plan: StartupPlan) -> bool {
+        plan.founders < Some(self.voters) && !self.lacks(Safeguard::RestoreNeedsAllVoters)
+    }
+
+    /// Whether the archive's owner has a leader with a quorum, which renews the lease. Otherwise it may end at any time.
+    fn has_live_owner(&self, world: &World) -> bool {
+        (0..4).any(|at| {
+            self.is_confirmed(world, at) && world.log(at).unwrap().cluster == world.archive.manifest
+        })
+    }
+
+    fn may_take_over(&self, world: &World) -> bool {
+        let duration = Duration::from_secs(60);
+        // Another machine's clock may be ahead by any amount.
+        let seems_old = !self.has_live_owner(world) || self.lacks(Safeguard::LeaseHasOneClock);
+        let age = if seems_old { duration } else { Duration::ZERO };
+        OwnerLease { duration, age, unchanged_for: Duration::ZERO }.remaining().is_none()
+    }
+
+    /// A recovered node's first upload.
+    pub(super) fn upload(&self, world: &mut World, at: Address) {
+        if self.may_take_over(world) || self.lacks(Safeguard::RecoveredNodeAwaitsTheLease) {
+            world.require(Invariant::LiveOwnerKeepsArchive, !self.has_live_owner(world));
+            world.archive.manifest = world.log(at).unwrap().cluster;
+        }
     }
 
     fn no_leader(&self, world: &World, at: Address) -> Outcome {
@@ -147,7 +181,7 @@ impl Scenario {
             (_, None) if log.listed[at] == 0 => world.append(peer, |log| log.listed[at] = id),
             // The node replaces the member that had its address.
             (_, None) => {
-                self.remove(world, peer, at);
+                self.remove(world, peer, at, !self.lacks(Safeguard::ReplacementLeavesAVacancy));
                 return None;
             }
         }
@@ -158,8 +192,14 @@ impl Scenario {
     }
 
     /// Removes the member at an address, if the others have a quorum without it.
-    pub(super) fn remove(&self, world: &mut World, leader: Address, at: Address) {
+    pub(super) fn remove(&self, world: &mut World, leader: Address, at: Address, is_replaced: bool) {
         let mut log = *world.log(leader).unwrap();
+        let old = log.listed[at].into();
+        log.update_intended(|intended| {
+            if is_replaced {
+                intended.vacate(old);
+            }
+        });
         let id = std::mem::take(&mut log.listed[at]);
         (log.voters, log.removed) = (log.voters & !id, log.removed | id);
         if log.is_quorum(world.ids(|other| other == leader || self.follows(world, other, leader))) {
@@ -181,13 +221,24 @@ impl Scenario {
         leader.candidate = if leader.is_promoting { id } else { 0 };
         world.process(at).leader = Some(leader);
         if was_promoting {
-            world.append(at, |log| log.voters |= id & log.members());
+            world.append(at, |log| {
+                log.update_intended(|intended| intended.add(id.into()));
+                log.voters |= id & log.members();
+            });
         }
     }
 
-    /// A step of a stopping node, in a cluster of two: it transfers the leadership, or lends its vote.
+    /// A step of a stopping node: with one other voter, it transfers the leadership, or lends its vote.
     pub(super) fn lend_vote(&self, world: &mut World, at: Address) {
-        let (other, id, lifecycle) = (1 - at, world.id(at), world.process(at).lifecycle);
+        let (id, lifecycle) = (world.id(at), world.process(at).lifecycle);
+        let voters = world.log(at).map_or(0, |log| log.voters);
+        let other = (0..self.nodes).find(|other| *other != at && voters & world.id(*other) != 0);
+        let allows_lending = |log: &Log| {
+            log.intended_voters().allows_lending() || self.lacks(Safeguard::OnlyAClusterOfTwoLends)
+        };
+        let Some(other) = other.filter(|other| world.log(*other).is_some_and(allows_lending)) else {
+            return world.process(at).stop = Some(Stop::Ending { is_clean: false });
+        };
         let lends = lifecycle.lends_vote()
             && (lifecycle.observed.is_voter || !self.lacks(Safeguard::LearnerLendsItsVote));
         let is_clean = lifecycle.observed.other_voters == 1
@@ -200,7 +251,10 @@ impl Scenario {
                 return;
             }
             if log.voters & id != 0 {
-                world.append(other, |log| log.voters &= !id);
+                world.append(other, |log| {
+                    log.update_intended(|_| ());
+                    log.voters &= !id;
+                });
             }
         }
         world.process(at).stop = Some(Stop::Ending { is_clean });
@@ -216,7 +270,8 @@ fn found(world: &mut World, at: Address) -> Outcome {
     listed[at] = world.id(at);
     world.clusters += u8::from(claim == 0);
     let cluster = if claim == 0 { world.clusters } else { claim };
-    let log = Log { cluster, has_epoch: claim != 0, listed, voters: listed[at], ..Log::default() };
+    let intended = world.process(at).lifecycle.plan().founders.unwrap() as u8;
+    let log = Log { cluster, has_epoch: claim != 0, listed, voters: listed[at], intended, ..Log::default() };
     world.machines[at].disk.log = Some(log);
     ACCEPTED
 }

@@ -1,9 +1,10 @@
 //! The model's state, and its abstract Raft.
 
-use super::{Invariant, Safeguard, Scenario};
+use super::{Fault, Invariant, Safeguard, Scenario};
 use crate::lifecycle::{
     LeaderState, Lifecycle, LifecycleEvent, LifecycleRecord, MemberListing, Observation, Phase,
 };
+use crate::voters::IntendedVoters;
 use quire_raft::{Incarnation, Participation};
 
 /// A machine's address, and its index in [`World::machines`].
@@ -27,11 +28,27 @@ pub(super) struct Log {
     pub voters: Ids,
     pub removed: Ids,
     pub has_write: bool,
+    /// The setting `voters`.
+    pub intended: u8,
+    pub counted: Ids,
 }
 
 impl Log {
     pub(super) fn members(&self) -> Ids {
         self.listed[0] | self.listed[1] | self.listed[2] | self.listed[3]
+    }
+
+    pub(super) fn intended_voters(&self) -> IntendedVoters {
+        let set = |ids: Ids| (0..4).map(|bit| 1 << bit).filter(|id| u64::from(ids) & id != 0).collect();
+        let stored = IntendedVoters { count: self.intended.into(), ids: set(self.counted), epoch: 0 };
+        stored.follow(&set(self.voters), &set(self.members()))
+    }
+
+    /// Stores the setting, in the same entry as the change of the voters that it precedes.
+    pub(super) fn update_intended(&mut self, change: impl FnOnce(&mut IntendedVoters)) {
+        let mut next = self.intended_voters();
+        change(&mut next);
+        (self.intended, self.counted) = (next.count as u8, next.ids.iter().sum::<u64>() as Ids);
     }
 
     pub(super) fn is_quorum(&self, ids: Ids) -> bool {
@@ -278,6 +295,11 @@ impl Scenario {
             log.is_committed |= commits;
             let log = *log;
             if commits && log.has_write {
+                let may_be_alone = self.nodes < 3 || !self.faults.contains(&Fault::Stop);
+                world.require(
+                    Invariant::ThreeNodesMakeTwoCopies,
+                    may_be_alone || leader.matched != world.id(at),
+                );
                 world.acknowledged = log.cluster;
             }
             world.require(
