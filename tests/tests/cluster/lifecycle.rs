@@ -308,6 +308,24 @@ fn a_recovery_leaves_no_vacancy() {
     wait_intended_voters(&test, new, "2");
 }
 
+/// Regression: it founded a cluster that none of the listed nodes knew of.
+#[test]
+fn a_node_that_join_does_not_name_only_joins() {
+    let mut test = TestCluster::prepare(4, &[]);
+    let listed: Vec<_> = (2..=4).map(|id| test.node(id).raft.clone()).collect();
+    // The harness adds the first address in its list to `--join`, except for node 1.
+    test.cluster.nodes.rotate_left(1);
+    for node in &mut test.cluster.nodes {
+        node.set_flags(&["--bootstrap-expect 3 --join", &listed.join(",")]);
+    }
+    [1, 3, 4].into_iter().for_each(|id| test.start_node(id));
+    let has_met = || get(&test.node(1).http, "/readyz").body.contains("met [3, 4, 1] of 3");
+    test.wait("node 1 to meet two others", || test.node(1).is_responding() && has_met());
+    test.start_node(2);
+    test.wait_voters(&[1, 2, 3, 4]);
+    assert!(!test.node(1).log().contains("starting a cluster"), "{}", test.node(1).log());
+}
+
 /// Regression: they started a second cluster, beside a member that had later commits.
 #[test]
 fn three_empty_founders_do_not_restore_a_cluster_of_four() {

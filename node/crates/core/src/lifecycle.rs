@@ -210,9 +210,9 @@ pub enum LifecycleEvent {
 
 impl StartupPlan {
     /// Whether this node starts the cluster, given the responses of the other founders. Silence proves nothing, so all
-    /// must have responded.
+    /// must have responded. A node that finds as many others isn't among the founders, who would never poll it.
     pub fn may_found(&self, others: &BTreeMap<NodeId, Founder>) -> bool {
-        self.founders.is_some_and(|founders| others.len() + 1 >= founders)
+        self.founders.is_some_and(|founders| others.len() + 1 == founders)
             && others.iter().all(|(id, founder)| *id > self.id && *founder == Founder::Empty)
     }
 }

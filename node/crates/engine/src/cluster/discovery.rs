@@ -93,8 +93,10 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
     let mut responses: FuturesUnordered<_> =
         addresses.into_iter().map(async |address| (greet(node, &address).await, address)).collect();
     let (mut founders, mut archives) = (Founders::default(), BTreeSet::from_iter(node.archive().url()));
+    let mut has_silent = false;
     while let Some((response, address)) = responses.next().await {
         let Ok(PeerResponse::Hello { node_id, initialized, raft_addr, archive, busy, .. }) = response else {
+            has_silent |= address != node.peer.raft_addr;
             founders.problem =
                 response.err().map(|error| describe_failure(&address, &error)).or(founders.problem);
             continue;
@@ -118,6 +120,13 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
         if initialized {
             break;
         }
+    }
+    if has_silent && plan.may_found(&founders.others) {
+        // The silent node may be the last founder instead of this one, and start a cluster with the others.
+        founders.others.values_mut().for_each(|founder| *founder = Founder::Busy);
+    }
+    if founders.others.len() >= expect {
+        founders.problem = Some("--join doesn't name this node, so it joins the others' cluster".into());
     }
     if archives.len() > 1 && plan.may_found(&founders.others) {
         return Err(DiscoveryError::DifferentArchives(archives));

@@ -38,9 +38,8 @@ impl Scenario {
         process.lifecycle.step(process.response.take().unwrap());
         let lifecycle = &mut process.lifecycle;
         if self.lacks(Safeguard::PollFollowsRestore) && lifecycle.is_restored {
-            lifecycle.step(LifecycleEvent::Discovered(
-                [(NodeId::MAX - 1, Founder::Empty), (NodeId::MAX, Founder::Empty)].into(),
-            ));
+            let others = (1..self.nodes as NodeId).map(|other| (NodeId::MAX - other, Founder::Empty));
+            lifecycle.step(LifecycleEvent::Discovered(others.collect()));
         }
         if !lifecycle.is_restored {
             process.claim = 0;
