@@ -460,6 +460,24 @@ fn a_staging_copy_never_writes_to_the_archive() {
     assert!(quire_fails(&both).contains("a copy must not write to it"));
 }
 
+/// Regression: the cluster started empty unless the node with the lowest id had the flag.
+#[test]
+fn any_founders_restore_from_counts_and_different_ones_are_refused() {
+    let (site, other) = (Site::new(), Site::new());
+    site.start(&[]).stop(1);
+    let mut test = TestCluster::prepare(2, &[]);
+    let founding = format!("--bootstrap-expect 2 --join {},{}", test.node(1).raft, test.node(2).raft);
+    for (id, site) in [(1, &other), (2, &site)] {
+        test.node_mut(id).set_flags(&[&founding, "--restore-from", &site.path()]);
+        test.start_node(id);
+    }
+    assert!(!test.wait_exit(1).success());
+    assert!(test.node(1).log().contains("give them the same --restore-from"), "{}", test.node(1).log());
+    test.node_mut(1).set_flags(&[&founding]);
+    test.start_node(1);
+    (1..=2).for_each(|id| assert_eq!(read(&test, id, "main"), "1,2"));
+}
+
 #[test]
 fn an_archive_that_cannot_be_read_or_restored_does_not_count_as_empty() {
     let site = Site::new();

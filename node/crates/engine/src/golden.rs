@@ -363,6 +363,7 @@ fn golden_requests_of_nodes() {
             time: None,
             stopping: None,
             archive: None,
+            restore_from: None,
             name: None,
             profile: None,
         },
@@ -384,6 +385,7 @@ fn golden_requests_of_nodes() {
                 time: None,
                 stopping: None,
                 archive: None,
+                restore_from: None,
                 name: None,
                 profile: None,
             }

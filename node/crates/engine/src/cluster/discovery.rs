@@ -18,13 +18,21 @@ use tracing::warn;
 /// How long a sole voter waits for its members at startup. It is short, as they are often down.
 const PEER_TIMEOUT: Duration = Duration::from_millis(700);
 
+/// The archives that any of the founders is configured with.
+#[derive(Clone, Debug, Default)]
+pub struct RestoreSources {
+    /// `--archive`.
+    pub archive: Option<String>,
+    /// `--restore-from`.
+    pub restore_from: Option<String>,
+}
+
 /// The responses of the nodes that are to start a cluster together.
 #[derive(Debug, Default)]
 pub(super) struct Founders {
     /// All that have responded, except this node.
     pub(super) others: BTreeMap<NodeId, Founder>,
-    /// The archive that any of them is configured with, this node included.
-    pub(super) archive: Option<String>,
+    pub(super) sources: RestoreSources,
     /// What keeps a node from counting.
     pub(super) problem: Option<String>,
 }
@@ -38,8 +46,8 @@ pub(super) enum DiscoveryError {
     TooManyAddresses { found: usize, expect: usize },
     #[error("another node, at {raft_addr}, has the node id {node_id}, too")]
     DuplicateId { node_id: NodeId, raft_addr: String },
-    #[error("the nodes have different archives, {0:?}: give them the same --archive")]
-    DifferentArchives(BTreeSet<String>),
+    #[error("the nodes have different archives, {urls:?}: give them the same {flag}")]
+    DifferentArchives { flag: &'static str, urls: BTreeSet<String> },
     #[error(
         "--join {0}: this node already has a cluster, and that address belongs to a different one. To join it, start \
          with an empty --data-dir; `quire backup --all DIR` saves the databases first. To stay, leave --join out"
@@ -93,9 +101,11 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
     let mut responses: FuturesUnordered<_> =
         addresses.into_iter().map(async |address| (greet(node, &address).await, address)).collect();
     let (mut founders, mut archives) = (Founders::default(), BTreeSet::from_iter(node.archive().url()));
-    let mut has_silent = false;
+    let (mut originals, mut has_silent) = (BTreeSet::from_iter(node.config().restore_from.clone()), false);
     while let Some((response, address)) = responses.next().await {
-        let Ok(PeerResponse::Hello { node_id, initialized, raft_addr, archive, busy, .. }) = response else {
+        let Ok(PeerResponse::Hello { node_id, initialized, raft_addr, archive, restore_from, busy, .. }) =
+            response
+        else {
             has_silent |= address != node.peer.raft_addr;
             founders.problem =
                 response.err().map(|error| describe_failure(&address, &error)).or(founders.problem);
@@ -116,6 +126,7 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
             _ => Founder::Empty,
         };
         archives.extend(archive);
+        originals.extend(restore_from);
         founders.others.insert(node_id, founder);
         if initialized {
             break;
@@ -128,10 +139,15 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
     if founders.others.len() >= expect {
         founders.problem = Some("--join doesn't name this node, so it joins the others' cluster".into());
     }
-    if archives.len() > 1 && plan.may_found(&founders.others) {
-        return Err(DiscoveryError::DifferentArchives(archives));
+    if plan.may_found(&founders.others) {
+        for (flag, urls) in [("--archive", &archives), ("--restore-from", &originals)] {
+            if urls.len() > 1 {
+                return Err(DiscoveryError::DifferentArchives { flag, urls: urls.clone() });
+            }
+        }
     }
-    Ok(Founders { archive: archives.pop_first(), ..founders })
+    let sources = RestoreSources { archive: archives.pop_first(), restore_from: originals.pop_first() };
+    Ok(Founders { sources, ..founders })
 }
 
 /// Explains that the nodes with these ids or addresses belong to another incarnation.

@@ -4,6 +4,7 @@
 use super::announce::{self, Explained};
 use super::client::RETRY_DELAY;
 use super::clocks;
+pub use super::discovery::RestoreSources;
 use super::discovery::{self, Founders};
 use crate::node::{Node, state};
 use futures_util::FutureExt as _;
@@ -36,9 +37,9 @@ const LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// Polls the other founders, and returns whether this node may still start the cluster. It can be awaited on any runtime.
 pub type Recheck = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
-/// Makes one attempt to restore a cluster of so many voters from the archive at a URL. An error is permanent.
+/// Makes one attempt to restore a cluster of so many voters from an archive. An error is permanent.
 pub type Restorer =
-    fn(Arc<Node>, usize, Option<String>, Recheck) -> BoxFuture<'static, Result<RestoreAttempt, String>>;
+    fn(Arc<Node>, usize, RestoreSources, Recheck) -> BoxFuture<'static, Result<RestoreAttempt, String>>;
 
 /// Starts the log with restored databases, and this node as the only voter.
 pub type Install = BoxFuture<'static, Result<(), String>>;
@@ -66,8 +67,7 @@ struct Driver {
     lifecycle: Lifecycle,
     /// What `DIR/state` has.
     stored: LifecycleRecord,
-    /// The founders' archive.
-    archive: Option<String>,
+    sources: RestoreSources,
     staged: Option<Install>,
     /// Why the last task has not succeeded.
     detail: String,
@@ -87,7 +87,7 @@ pub(crate) async fn run(node: Arc<Node>, restorer: Restorer) {
         restorer,
         lifecycle,
         stored,
-        archive: None,
+        sources: RestoreSources::default(),
         staged: None,
         detail,
         failures: None,
@@ -158,10 +158,10 @@ impl Driver {
     /// Passes a task's result to the state machine, and returns the backoff before the next task.
     fn finish(&mut self, task: Task, finished: Finished) -> Duration {
         let (outcome, detail) = match finished {
-            Finished::Discovery(Founders { others, archive, problem }) => {
+            Finished::Discovery(Founders { others, sources, problem }) => {
                 let met: Vec<_> = others.keys().copied().chain([self.node.id()]).collect();
                 let problem = problem.map(|problem| format!("; {problem}")).unwrap_or_default();
-                self.archive = archive;
+                self.sources = sources;
                 self.lifecycle.step(LifecycleEvent::Discovered(others));
                 if self.lifecycle.task() != Some(Task::Discover) {
                     return Duration::ZERO;
@@ -292,7 +292,7 @@ impl Driver {
 
     fn start(&mut self, task: Option<Task>, backoff: Duration) -> BoxFuture<'static, Finished> {
         let Some(task) = task else { return pending().boxed() };
-        let (node, restorer, archive) = (self.node.clone(), self.restorer, self.archive.clone());
+        let (node, restorer, sources) = (self.node.clone(), self.restorer, self.sources.clone());
         let staged = self.staged.take_if(|_| task == Task::Found);
         Box::pin(async move {
             if !backoff.is_zero() {
@@ -312,7 +312,7 @@ impl Driver {
                 Task::Restore => {
                     clocks::compare_founders(&node).await;
                     let voters = node.lifecycle().plan().founders.unwrap_or(1);
-                    restorer(node.clone(), voters, archive, recheck(node)).await.map(Finished::Restore)
+                    restorer(node.clone(), voters, sources, recheck(node)).await.map(Finished::Restore)
                 }
                 Task::Found => match staged {
                     Some(install) => install.await.map(accepted),

@@ -64,6 +64,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
                 time: Some(clock::unix_millis()),
                 stopping: node.is_stopping().then_some(true),
                 archive: node.archive().url(),
+                restore_from: node.config().restore_from.clone(),
                 name: Some(node.config().node_name.clone()),
                 profile: Some(node.own_profile().into()),
             });

@@ -27,7 +27,7 @@ use quire_node_archive::{ArchiveError, TAKEOVERS};
 use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_core::settings::{EPOCH_SPAN, Epoch};
 use quire_node_core::uncertain::{UncertainPeriod, Uncertainty};
-use quire_node_engine::cluster::lifecycle::{Recheck, RestoreAttempt};
+use quire_node_engine::cluster::lifecycle::{Recheck, RestoreAttempt, RestoreSources};
 use quire_node_engine::cluster::settings::epoch_id;
 use quire_node_engine::db::storage::creation::{RestoredFile, import_file};
 use quire_node_engine::db::storage::database_path;
@@ -96,26 +96,26 @@ struct Restoration {
 pub(crate) fn restorer(
     node: Arc<Node>,
     voters: usize,
-    archive: Option<String>,
+    sources: RestoreSources,
     peers_are_empty: Recheck,
 ) -> BoxFuture<'static, Result<RestoreAttempt, String>> {
     Box::pin(async move {
-        stage(&node, voters, archive, peers_are_empty).await.map_err(|error| error.to_string())
+        stage(&node, voters, sources, peers_are_empty).await.map_err(|error| error.to_string())
     })
 }
 
-/// Makes one attempt to restore `archive`, or else the archive in `--restore-from`, for a cluster of this many voters.
+/// Makes one attempt to restore `--archive`, or else `--restore-from`, for a cluster of this many voters.
 /// It writes only to the archive and to `DIR/restore`.
 ///
 /// Dropping the future doesn't stop the attempt, so the next one must not start before this one has returned.
 async fn stage(
     node: &Arc<Node>,
     voters: usize,
-    archive: Option<String>,
+    sources: RestoreSources,
     peers_are_empty: Recheck,
 ) -> Result<RestoreAttempt, BootstrapError> {
-    let own = archive.map(|url| (url, true));
-    let copied = node.config().restore_from.clone().map(|url| (url, false));
+    let own = sources.archive.map(|url| (url, true));
+    let copied = sources.restore_from.map(|url| (url, false));
     for (url, takes_over) in own.into_iter().chain(copied) {
         let source =
             Source { url: url.clone(), takes_over, voters, peers_are_empty: peers_are_empty.clone() };
