@@ -299,19 +299,8 @@ fn a_leader_that_cannot_reach_the_archive_hands_over() {
 #[test]
 fn a_new_member_that_leads_at_once_leaves_no_gap() {
     let site = Site::new();
-    let mut test = site.start(&[]);
-    let address = test.node(1).http.clone();
-    test.wait("a purge", || snapshot(&address, "").status == 204);
-    quire_json(&["config", "set", "archive-interval", "3600", "--http-addr", &address]);
-    let skipped = write(&test, "main", 3);
-    write(&test, "main", 4);
-    snapshot(&address, "");
-
-    let new = test.cluster.add().unwrap();
-    test.node_mut(new).set_flags(&[]);
-    test.start_node(new);
-    test.wait_voters(&[1, new]);
-    assert!(test.node(new).raft()["purged_index"].as_u64() > Some(skipped));
+    let (mut test, skipped) = with_short_log(&site);
+    let (address, new) = (test.node(1).http.clone(), 2);
     test.wait("a transfer to be refused", || {
         let response =
             post(&address, "/leader?wait&timeout=2s", &json!({ "id": new.to_string() }).to_string());
@@ -336,6 +325,62 @@ fn a_new_member_that_leads_at_once_leaves_no_gap() {
     std::fs::remove_dir(&obstacle).unwrap();
     test.wait("the archive", || quire(&["verify", "--archive", "--http-addr", &address]).status.success());
     assert_eq!(site.rows(&["--at", &skipped.to_string()]), "1,2,3");
+}
+
+/// Two voters. Only the log of the first has the returned entry, which added row 3 and isn't archived yet.
+fn with_short_log(site: &Site) -> (TestCluster, u64) {
+    let mut test = site.start(&[]);
+    let address = test.node(1).http.clone();
+    test.wait("a purge", || snapshot(&address, "").status == 204);
+    quire_json(&["config", "set", "archive-interval", "3600", "--http-addr", &address]);
+    let pending = write(&test, "main", 3);
+    write(&test, "main", 4);
+    snapshot(&address, "");
+    let new = test.cluster.add().unwrap();
+    test.node_mut(new).set_flags(&[]);
+    test.start_node(new);
+    test.wait_voters(&[1, new]);
+    assert_eq!(read(&test, new, "main"), "1,2,3,4");
+    assert!(test.node(new).raft()["purged_index"].as_u64() > Some(pending));
+    (test, pending)
+}
+
+fn assert_no_gap(site: &Site, test: &TestCluster, pending: u64) {
+    write(test, "main", 5);
+    let verify = || quire(&["verify", "--archive", "--http-addr", &test.node(2).http]).status.success();
+    test.wait("the archive", verify);
+    assert_eq!(site.rows(&["--at", &pending.to_string()]), "1,2,3");
+}
+
+/// Regression: the new node continued the archive with a snapshot.
+#[test]
+fn moving_a_single_node_leaves_no_gap() {
+    for fails_at_first in [false, true] {
+        let site = Site::new();
+        let (mut test, pending) = with_short_log(&site);
+        let remove = ["remove", "1", "--http-addr", &test.node(2).http];
+        if fails_at_first {
+            test.wait("the manifest to count both", || site.record()["writer"]["voters"] == 2);
+            let manifest = std::fs::read(site.record_path()).unwrap();
+            std::fs::write(site.record_path(), "{").unwrap();
+            let why = quire_fails(&remove);
+            assert!(why.contains("only in the log of node 1"), "{why}");
+            std::fs::write(site.record_path(), manifest).unwrap();
+        }
+        test.wait("the removal", || quire(&remove).status.success());
+        test.kill(1);
+        assert_no_gap(&site, &test, pending);
+    }
+}
+
+#[test]
+fn restarting_the_only_voter_with_the_unarchived_log_leaves_no_gap() {
+    let site = Site::new();
+    let (mut test, pending) = with_short_log(&site);
+    test.stop(1);
+    test.start_node(1);
+    test.wait_voters(&[1, 2]);
+    assert_no_gap(&site, &test, pending);
 }
 
 #[test]

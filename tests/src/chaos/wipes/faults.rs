@@ -114,10 +114,6 @@ impl Run<'_> {
         self.finish_join(round)?;
         if round.fault == Fault::StopOneOfTwo {
             self.clients.connect(&self.site);
-            // The archive gets a gap if the only node that has the log from before the new node's snapshot stops.
-            self.site.store.heal()?;
-            self.clients.wait_archived(&self.site)?;
-            round.store_fault.into_iter().try_for_each(|pick| self.site.store.fail(pick))?;
             let node = &mut self.site.nodes[self.rng.index(2)];
             for _ in 0..round.kills {
                 node.stop(SIGTERM)?;

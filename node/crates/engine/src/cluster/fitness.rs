@@ -104,7 +104,10 @@ pub(super) fn apply_setting(node: &Node, id: NodeId, fitness: Fitness) -> Fitnes
 
 /// Whether a voter of any version can read the archive; `None` unless its log continues the archive.
 pub(super) async fn reads_archive(node: &Arc<Node>, id: NodeId) -> Option<bool> {
-    let from = node.archive().status()?.index?.saturating_add(1);
+    let from = node.archive().status()?.recorded.saturating_add(1);
+    if id == node.id() {
+        return (node.raft_status().purged_index < Some(from)).then_some(true);
+    }
     match call(node, id, &PeerRequest::ReadsArchive { from }, REQUEST_TIMEOUT).await {
         PeerResponse::Index(age) => Some(age < u64::MAX),
         _ => None,

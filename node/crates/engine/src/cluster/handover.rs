@@ -9,7 +9,7 @@
 //!
 //! Each timeout below is in addition to [`quire_raft::Raft::round_trip_allowance`] for the member that is awaited.
 
-use super::{PeerRequest, call, fitness};
+use super::{PeerRequest, call, fitness, voters};
 use crate::node::Node;
 use futures_util::future::join_all;
 use quire_node_core::leadership::{Fitness, Motive, Rank, Successor};
@@ -28,6 +28,8 @@ const NOTICE_PERIOD: Duration = Duration::from_millis(120);
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long a successor may take to acknowledge the entries that the leader has already appended.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a leaving leader uploads entries that its successor lacks. Docker kills a process after 10 s.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Why the leadership was not transferred.
@@ -78,10 +80,16 @@ pub(crate) async fn resign(node: &Arc<Node>, why: &str) -> Result<(), HandoverEr
     transfer(node, fitness::with_rank(node, Rank::Leaving, why), Motive::Unfit { writer: None }).await
 }
 
-/// Whether another voter's log has the entries that the archive needs, even if that voter can't take over yet.
-pub async fn has_voter_with_log(node: &Arc<Node>) -> bool {
-    let others = node.raft_status().voters.into_iter().filter(|id| *id != node.id());
+/// Whether a voter other than `except` has the entries that the archive needs, even if it can't take over yet.
+pub(super) async fn has_voter_with_log(node: &Arc<Node>, except: NodeId) -> bool {
+    let others = node.raft_status().voters.into_iter().filter(|id| *id != except);
     join_all(others.map(|id| fitness::reads_archive(node, id))).await.iter().any(Option::is_some)
+}
+
+/// Whether another node may still upload the entries that this leader lacks: a voter that has them, or a member that has
+/// lent its vote for a restart.
+pub async fn may_get_successor_with_log(node: &Arc<Node>) -> bool {
+    voters::intended(node).ids != node.raft_status().voters || has_voter_with_log(node, node.id()).await
 }
 
 /// Transfers the leadership of this node, whose fitness is `own`, if there is a successor for this motive.
@@ -91,7 +99,10 @@ pub(crate) async fn transfer(
     motive: Motive,
 ) -> Result<(), HandoverError> {
     let _guard = node.transferring.lock().await;
-    let to = choose(node, &mut own, motive).await?;
+    let Successor { id: to, fitness, .. } = choose(node, &mut own, motive).await?;
+    if fitness.rank == Rank::ShortLog && own.rank == Rank::Leaving {
+        node.archive().wait_recorded(node.dispatched_index(), UPLOAD_TIMEOUT).await;
+    }
     announce(node).await;
     let pause = GrantPause::begin(node).await;
     // A move that only saves round trips isn't worth the risk to an open transaction.
@@ -129,7 +140,7 @@ pub(crate) async fn transfer(
 }
 
 /// Chooses the successor, and corrects `own` if a probe of the archive contradicts it.
-async fn choose(node: &Arc<Node>, own: &mut Fitness, motive: Motive) -> Result<NodeId, HandoverError> {
+async fn choose(node: &Arc<Node>, own: &mut Fitness, motive: Motive) -> Result<Successor, HandoverError> {
     let status = node.raft_status();
     if status.state != ServerState::Leader {
         return Err(not_leader());
@@ -178,7 +189,7 @@ async fn choose(node: &Arc<Node>, own: &mut Fitness, motive: Motive) -> Result<N
         *own = fitness::apply_setting(node, node.id(), fitness::probed(node).await);
     }
     if let Some(successor) = motive.choose(own.rank, &voters) {
-        return Ok(successor.id);
+        return Ok(successor.clone());
     }
     Err(match voters.into_iter().max_by_key(|it| it.fitness.rank) {
         Some(Successor { id, fitness, .. }) => HandoverError::Unfit { id, fitness },

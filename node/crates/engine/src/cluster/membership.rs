@@ -3,7 +3,7 @@
 use super::client::{Attempts, LeaderError, attempt, call, call_address};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::nonce;
-use super::{handover, replacement, settings, voters};
+use super::{fitness, handover, replacement, settings, voters};
 use crate::node::Node;
 use quire_node_core::command::Command;
 use quire_raft::{LogPosition, NodeId, Peer, RaftError, RaftStatus, ServerState};
@@ -15,6 +15,8 @@ use tracing::{debug, info, warn};
 
 /// How long a removal waits for the remaining voters to store an entry.
 const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a removal waits for the upload of entries that only the leaving member has.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a member has to be silent before its address is changed or it is replaced.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a leader checks for a joint configuration.
@@ -206,6 +208,7 @@ pub(crate) async fn serve_remove(node: &Arc<Node>, id: NodeId) -> Result<PeerRes
             "node {id} is the only voter, and a cluster needs one: let another node join first"
         )));
     }
+    check_archive_without(node, id).await?;
     if id == node.id() {
         check_quorum_without(node, id).await?;
         handover::resign(node, "it is being removed").await.map_err(|error| match error.into() {
@@ -217,6 +220,20 @@ pub(crate) async fn serve_remove(node: &Arc<Node>, id: NodeId) -> Result<PeerRes
     remove_other(node, id, Removal::Shrink).await?;
     info!(node = id, name = node.names.get(id), "removed from the cluster");
     Ok(PeerResponse::Index(0))
+}
+
+/// On the leader: fails if the archive needs entries that only node `id` has, and doesn't get them in time.
+async fn check_archive_without(node: &Arc<Node>, id: NodeId) -> Result<(), RaftError> {
+    if handover::has_voter_with_log(node, id).await
+        || fitness::reads_archive(node, id).await.is_none()
+        || node.archive().wait_recorded(node.dispatched_index(), UPLOAD_TIMEOUT).await
+    {
+        return Ok(());
+    }
+    Err(RaftError::Refused(format!(
+        "the archive lacks commits that are only in the log of node {id}: try again once `quire verify --archive` \
+         succeeds, or accept a gap by stopping that node first"
+    )))
 }
 
 /// What a removal does to the intended number of voters.

@@ -475,6 +475,12 @@ impl ArchiveState {
         self.wait_for(timeout, |status| status.index >= Some(index)).await
     }
 
+    /// Like [`Self::wait`], until the manifest has the entry, so that the next leader needs no earlier one.
+    pub(crate) async fn wait_recorded(&self, index: u64, timeout: Duration) -> bool {
+        self.request_upload(index);
+        self.wait_for(timeout, |status| status.recorded >= index).await
+    }
+
     /// Requests that everything up to an entry is uploaded at once.
     fn request_upload(&self, index: u64) {
         self.awaited.send_if_modified(|awaited| {

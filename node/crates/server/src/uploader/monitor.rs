@@ -105,7 +105,7 @@ pub(super) async fn await_successor(node: &Arc<Node>) -> bool {
     while node.raft_status().state == ServerState::Leader
         && node.archive().shutdown_phase() == ShutdownPhase::Running
         && Instant::now() < deadline
-        && handover::has_voter_with_log(node).await
+        && handover::may_get_successor_with_log(node).await
     {
         sleep(MANIFEST_INTERVAL).await;
     }
