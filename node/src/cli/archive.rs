@@ -64,6 +64,13 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
     if args.list {
         return source.print_states(&all()?, args.client.json);
     }
+    if point == PointInTime::Newest
+        && let Some(manifest) = source.runtime.block_on(source.archive.manifest())?
+        && let Some(why) = manifest.superseded_reason(url)
+    {
+        ensure!(!args.into || args.force, "{why}. To load it anyway, add --force");
+        eprintln!("Warning: {why}.");
+    }
     let any_database = args.db.clone().or(all()?.into_iter().next());
     request_upload(&args.client, url, any_database.as_deref().unwrap_or(database::MAIN), point);
     let databases = match args.all {

@@ -718,6 +718,15 @@ fn a_superseded_archive_is_not_restored() {
     assert!(!test.wait_exit(1).success());
     let printed = format!("now archives to file://{}", next.path());
     assert!(test.node(1).log().contains(&printed), "{}", test.node(1).log());
+
+    // Regression: `quire restore` didn't mention it.
+    let other = TestCluster::start(1, &[]);
+    let restore = ["restore", "--from", &site.path(), "--all", "--into", "--http-addr", &other.node(1).http];
+    let why = quire_fails(&restore);
+    assert!(why.contains(&printed), "{why}");
+    let forced = quire(&[&restore[..], &["--force"]].concat());
+    assert!(String::from_utf8_lossy(&forced.stderr).contains(&printed), "{forced:?}");
+    assert!(read(&other, 1, "main").as_str().unwrap().starts_with("1,2"));
 }
 
 /// Regression: the new cluster started, and never archived anything.

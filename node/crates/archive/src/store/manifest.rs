@@ -131,6 +131,15 @@ impl ArchiveManifest {
         (self.epochs, self.successor) = (epochs, None);
     }
 
+    /// Why the archive at `url` lacks its cluster's later commits, if the cluster has stopped using it.
+    pub fn superseded_reason(&self, url: &str) -> Option<String> {
+        let why = match self.successor.as_deref()? {
+            "" => "turned it off".to_owned(),
+            successor => format!("now archives to {}; pass that to --archive", successor.escape_debug()),
+        };
+        Some(format!("the archive {url} is out of date, as its cluster {why}"))
+    }
+
     /// A copy without the timestamps that every write updates.
     pub fn without_times(&self) -> ArchiveManifest {
         let writer = self.writer.clone().map(|writer| ArchiveWriter { time: 0, ..writer });

@@ -221,7 +221,11 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
         _ => stored_manifest.clone().unwrap_or_default(),
     };
     if takes_over {
-        check_not_superseded(url, &old)?;
+        if let Some(why) = old.superseded_reason(url) {
+            return Err(ArchiveError::Diverged(format!(
+                "{why}. To start from it anyway, use --restore-from {url}"
+            )));
+        }
         check_founders(node, &old, voters)?;
         // Files alone have no owner.
         if stored_manifest.is_some() || takeovers.owner.is_some() {
@@ -296,18 +300,6 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
     archive.complete_takeover(&takeover, &manifest).await?;
     fault::point("restore.recorded");
     Ok(Some(Restoration { url: url.clone(), epochs, position, databases }))
-}
-
-/// Fails if the cluster has stopped using this archive, which therefore lacks the cluster's later commits.
-fn check_not_superseded(url: &str, manifest: &ArchiveManifest) -> Result<(), ArchiveError> {
-    let Some(successor) = &manifest.successor else { return Ok(()) };
-    let why = match successor.as_str() {
-        "" => "turned it off".to_owned(),
-        successor => format!("now archives to {successor}; pass that to --archive"),
-    };
-    Err(ArchiveError::Diverged(format!(
-        "the archive {url} is out of date, as its cluster {why}. To start from it anyway, use --restore-from {url}"
-    )))
 }
 
 /// Fails while other members of the archive's cluster may return.
