@@ -383,6 +383,21 @@ fn restarting_the_only_voter_with_the_unarchived_log_leaves_no_gap() {
     assert_no_gap(&site, &test, pending);
 }
 
+/// Regression: a restored catalog named a database that wasn't archived yet, and the app got an empty one.
+#[test]
+fn a_catalog_is_archived_after_the_databases_of_its_directory() {
+    let site = Site::new();
+    let test = site.start(&[]);
+    let address = &test.node(1).http;
+    quire_json(&["config", "set", "archive-interval", "3600", "--http-addr", address]);
+    write(&test, "data.ann", 7);
+    write(&test, "data.dir", 1);
+    // A drop uploads the pending commits of that database alone.
+    assert!(post(address, "/db/drop?db=data.dir", "").is_done());
+    test.wait("the catalog's upload", || Path::new(&site.path()).join("data.dir").exists());
+    assert_eq!(site.rows(&["--db", "data.ann"]), "7");
+}
+
 #[test]
 fn an_interrupted_restore_is_retried() {
     let site = Site::new();

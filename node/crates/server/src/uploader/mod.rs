@@ -158,6 +158,8 @@ struct Uploader<'a> {
     states: BTreeMap<DbId, DatabaseState>,
     /// Databases with queued transactions, by the index of the first one.
     waiting: BTreeMap<u64, PendingUpload>,
+    /// Uploads of catalogs that wait for other databases, by the index of their first transaction.
+    catalogs: BTreeMap<u64, Batch>,
     /// The size of all queued transactions.
     queued_bytes: usize,
     uploads: JoinSet<Result<FinishedUpload, ArchiveError>>,
@@ -235,6 +237,7 @@ impl<'a> Uploader<'a> {
             next: node.dispatched_index() + 1,
             states: BTreeMap::new(),
             waiting: BTreeMap::new(),
+            catalogs: BTreeMap::new(),
             queued_bytes: 0,
             uploads: JoinSet::new(),
             began: (now, node.machine().commit_clock().clock()),

@@ -1,12 +1,17 @@
 //! Schedules uploads: one at a time per database, oldest first.
+//!
+//! The catalog of a directory (`quire run --dir`) follows the earlier transactions of that directory's databases. If it
+//! were ahead of them, a restore could replace a path's archived database with one that the archive lacks.
 
-use super::upload::LargeUpload;
+use super::upload::{Batch, LargeUpload};
 use super::{MAX_QUEUED_BYTES, Uploader};
 use bytes::Bytes;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::format::journal;
 use quire_node_archive::history::point_in_time::now;
+use quire_node_archive::store::Archive;
 use quire_node_core::command::{DbId, TransactionHead};
+use quire_node_util::name::CATALOG_SUFFIX;
 use tokio::task::JoinError;
 use tokio::time::Instant;
 
@@ -48,9 +53,38 @@ impl Uploader<'_> {
     /// Starts uploads, oldest first: those that are due, that a client waits for, or whose database `is_urgent`.
     /// Returns when the next upload is due, or `None` if there is none or all upload slots are taken.
     pub(super) fn start_uploads(&mut self, is_urgent: impl Fn(DbId) -> bool) -> Option<Instant> {
+        // A catalog that becomes due makes earlier transactions urgent.
+        let next = loop {
+            let catalogs = self.catalogs.len();
+            let next = self.start_due_uploads(&is_urgent);
+            if self.catalogs.len() == catalogs {
+                break next;
+            }
+        };
+        for (first, batch) in std::mem::take(&mut self.catalogs) {
+            match self.has_pending_databases(&batch) {
+                true => _ = self.catalogs.insert(first, batch),
+                false => _ = self.uploads.spawn(upload(self.archive.clone(), first, batch)),
+            }
+        }
+        next
+    }
+
+    /// Whether the directory of a catalog has a database with earlier transactions that aren't uploaded.
+    fn has_pending_databases(&self, catalog: &Batch) -> bool {
+        let directory = catalog.name.strip_suffix(CATALOG_SUFFIX).unwrap_or_default();
+        let earlier = self.waiting.range(..catalog.last());
+        let mut names = earlier.filter_map(|(_, waiting)| Some(&self.states.get(&waiting.database)?.name));
+        names.any(|name| {
+            *name != catalog.name && name.strip_prefix(directory).is_some_and(|rest| rest.starts_with('.'))
+        })
+    }
+
+    fn start_due_uploads(&mut self, is_urgent: impl Fn(DbId) -> bool) -> Option<Instant> {
         let max_uploads = if self.archive.is_directory() { MAX_DIRECTORY_UPLOADS } else { MAX_STORE_UPLOADS };
         let (now, is_full) = (Instant::now(), self.queued_bytes > MAX_QUEUED_BYTES);
-        let (mut next, awaited) = (None, self.node.archive().awaited());
+        let awaited = self.catalogs.values().map(Batch::last).fold(self.node.archive().awaited(), u64::max);
+        let mut next = None;
         for (first, waiting) in &self.waiting {
             if self.uploads.len() >= max_uploads {
                 return None;
@@ -64,12 +98,10 @@ impl Uploader<'_> {
             }
             let Some(batch) = state.take_batch() else { continue };
             state.is_uploading = true;
-            let (archive, first) = (self.archive.clone(), *first);
-            self.uploads.spawn(async move {
-                let bodies = batch.transactions.iter().map(|(_, body)| body.len());
-                let (queued, last) = (bodies.sum(), batch.last());
-                Ok(FinishedUpload { first, last, queued, files: batch.upload(&archive).await? })
-            });
+            match batch.name.ends_with(CATALOG_SUFFIX) {
+                true => _ = self.catalogs.insert(*first, batch),
+                false => _ = self.uploads.spawn(upload(self.archive.clone(), *first, batch)),
+            }
         }
         next
     }
@@ -114,7 +146,8 @@ impl Uploader<'_> {
         last: Bytes,
     ) -> Result<(), ArchiveError> {
         let index = record.index;
-        self.flush(|id| id == head.database).await?;
+        let is_catalog = self.states.get(&head.database).is_some_and(|it| it.name.ends_with(CATALOG_SUFFIX));
+        self.flush(|id| is_catalog || id == head.database).await?;
         let Some(state) = self.states.get_mut(&head.database) else { return Ok(()) };
         let min = std::mem::replace(&mut state.sent, index) + 1;
         state.is_uploading = true;
@@ -131,4 +164,9 @@ impl Uploader<'_> {
         });
         Ok(())
     }
+}
+
+async fn upload(archive: Archive, first: u64, batch: Batch) -> Result<FinishedUpload, ArchiveError> {
+    let (queued, last) = (batch.transactions.iter().map(|(_, body)| body.len()).sum(), batch.last());
+    Ok(FinishedUpload { first, last, queued, files: batch.upload(&archive).await? })
 }
