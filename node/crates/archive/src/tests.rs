@@ -181,3 +181,18 @@ impl Fixture {
         }
     }
 }
+
+/// Regression: the second restore found the header that the first had changed, and called the archive corrupt.
+#[tokio::test]
+async fn a_restore_that_fails_at_its_rename_can_be_repeated() {
+    let (mut fixture, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
+    fixture.write(5, 3).await;
+    let (folder, file) = (fixture.archive.of("app"), dir.path().join("app.db"));
+    std::fs::create_dir(&file).unwrap();
+    restore(&folder, PointInTime::Newest, &file, &NoProgress).await.unwrap_err();
+    let partial = std::fs::read(quire_node_util::user_files::partial(&file)).unwrap();
+    assert_eq!(partial[18..20], [1, 1], "it has failed after the change of the header");
+    std::fs::remove_dir(&file).unwrap();
+    let restored = restore(&folder, PointInTime::Newest, &file, &NoProgress).await.unwrap();
+    assert_eq!(restored.checksum, fixture.states[&5]);
+}

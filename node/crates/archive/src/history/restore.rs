@@ -171,13 +171,16 @@ impl Target {
                 ),
             });
         }
+        // With the header below, the file no longer has the checksum, so it can't be resumed.
+        user_files::remove(&self.progress_path)
+            .and_then(|()| user_files::sync_parent(&self.progress_path))
+            .map_err(failed(&self.progress_path))?;
         // Rollback journal mode lets the file be opened anywhere.
         let (mut head, failed) = ([0; 20], failed(&self.partial));
         self.file.read_exact_at(&mut head, 0).map_err(&failed)?;
         set_journal(&mut head, JournalMode::Delete);
         self.file.write_all_at(&head, 0).map_err(&failed)?;
         user_files::replace(&self.path, &self.file).map_err(self::failed(&self.path))?;
-        let _ = user_files::remove(&self.progress_path);
         Ok(state)
     }
 
