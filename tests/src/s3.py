@@ -38,6 +38,7 @@ FAULTS = {
     "plain": "doesn't know If-None-Match",
     "pages": "refuses files with pages",
     "stall": "refuses to complete an upload in parts, and to begin another one meanwhile",
+    "blocks": "breaks the connection when it completes an upload, and answers the repetition as Azure does",
     "slow": "takes a second for each MiB",
 }
 
@@ -208,7 +209,7 @@ class Handler(BaseHTTPRequestHandler):
                 return self.refuse(503, "SlowDown")
             upload = uploads.pop(query["uploadId"], None)
             if not upload:
-                return self.refuse(404, "NoSuchUpload")
+                return self.refuse(*((400, "InvalidBlockList") if "blocks" in faults else (404, "NoSuchUpload")))
             parts = [part for _, part in sorted(upload.parts.items())]
             body, made_of[key] = b"".join(parts), [len(part) for part in parts]
         with lock:
@@ -216,7 +217,7 @@ class Handler(BaseHTTPRequestHandler):
             if objection:
                 return self.refuse(*objection)
             modified[key], objects[key] = time.time(), body
-        if happens("deaf"):
+        if happens("deaf") or ("blocks" in faults and "uploadId" in query):
             self.close_connection = True
             return None
         text = "<CompleteMultipartUploadResult><ETag>whole</ETag></CompleteMultipartUploadResult>"

@@ -265,6 +265,16 @@ fn a_multipart_upload_survives_store_failures() {
     wait("no part to be left", || !store.has_uploads()).unwrap();
 }
 
+/// Regression: the completion was repeated for 15 minutes, although the file was complete.
+#[test]
+fn a_lost_response_to_a_block_list_does_not_stall_the_archive() {
+    let mut store = S3::start(&json!({ "blocks": 1 }));
+    store.start_node();
+    store.write(&rows(200));
+    store.await_archive();
+    assert_rows(&store.restore(), 200);
+}
+
 /// The store would keep their parts forever, and charge for them.
 #[test]
 fn uploads_that_a_node_did_not_finish_are_aborted() {

@@ -122,6 +122,12 @@ fn with_causes(error: &object_store::Error) -> String {
     text
 }
 
+/// Whether the store has responded with one of these error codes, which its client keeps only as text.
+fn has_code(error: &object_store::Error, codes: &[&str]) -> bool {
+    let text = error.to_string();
+    codes.iter().any(|code| text.contains(&format!("<Code>{code}")))
+}
+
 impl From<object_store::Error> for ArchiveError {
     fn from(error: object_store::Error) -> ArchiveError {
         ArchiveError::Store(error)

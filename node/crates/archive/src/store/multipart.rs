@@ -6,7 +6,7 @@
 
 use super::client::{StoreClient, UploadStore};
 use super::open_uploads::{OpenUpload, OpenUploads, UploadMarker};
-use super::retry::Retrier;
+use super::retry::{Retrier, lacks_parts};
 use crate::ArchiveError;
 use object_store::multipart::PartId;
 use object_store::path::Path;
@@ -199,7 +199,7 @@ impl StoreUpload {
         match retrier.retry_within(COMPLETE_TIMEOUT, 0, complete).await {
             Ok(_) => Ok(()),
             // The response to an earlier attempt may have been lost.
-            Err(lost @ Error::NotFound { .. }) => match retrier.retry(0, || store.head(&self.path)).await {
+            Err(lost) if lacks_parts(&lost) => match retrier.retry(0, || store.head(&self.path)).await {
                 Ok(file) if file.size == parts.bytes => Ok(()),
                 _ => Err(lost),
             },

@@ -3,7 +3,7 @@
 //! The kernel closes a connection on which nothing is acknowledged for 30 s. But a store may accept a request and
 //! never respond, which looks like a slow network. So after an attempt times out, the next one gets more time.
 
-use crate::with_causes;
+use crate::{has_code, with_causes};
 use object_store::{Error, Result};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -120,11 +120,16 @@ impl Retrier {
 /// Whether an error is permanent.
 fn is_permanent(error: &Error) -> bool {
     match error {
-        // The store has lost parts of an upload.
-        Error::Generic { source, .. } => source.to_string().contains("InvalidPart"),
+        _ if lacks_parts(error) => true,
+        Error::Generic { .. } => false,
         Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => false,
         _ => true,
     }
+}
+
+/// Whether the store has no such upload or parts: it has lost them, or has completed the upload already.
+pub(super) fn lacks_parts(error: &Error) -> bool {
+    matches!(error, Error::NotFound { .. }) || has_code(error, &["InvalidPart", "InvalidBlockList"])
 }
 
 /// Lists a request as failing until the guard is dropped.
@@ -193,9 +198,9 @@ mod tests {
         };
         retrier.retry(1, request).await.unwrap();
         assert_eq!(retrier.last_error(), None);
-        let lost = retrier.retry(1, || async { Err::<(), _>(refusal("InvalidPart")) }).await;
-        assert!(lost.is_err());
         let began = Instant::now();
+        let lost = retrier.retry(1, || async { Err::<(), _>(refusal("<Code>InvalidPart</Code>")) }).await;
+        assert!(lost.is_err() && began.elapsed().is_zero());
         retrier.retry(1, || async { Err::<(), _>(refusal("SlowDown")) }).await.unwrap_err();
         assert!((GIVE_UP_AFTER..2 * GIVE_UP_AFTER).contains(&began.elapsed()));
     }
