@@ -39,6 +39,7 @@ FAULTS = {
     "pages": "refuses files with pages",
     "stall": "refuses to complete an upload in parts, and to begin another one meanwhile",
     "blocks": "breaks the connection when it completes an upload, and answers the repetition as Azure does",
+    "cold": "refuses to read the files of the database `cold` that it has now, as if they were in Glacier",
     "slow": "takes a second for each MiB",
 }
 
@@ -55,6 +56,7 @@ modified: dict[str, float] = {}
 STARTED = time.time()
 uploads: dict[str, Upload] = {}
 made_of: dict[str, list[int]] = {}
+cold: set[str] = set()
 faults: dict[str, int] = {}
 counts = {name: itertools.count(1) for name in FAULTS}
 traffic: Counter[str] = Counter()
@@ -154,6 +156,8 @@ class Handler(BaseHTTPRequestHandler):
         if self.command == "PUT" and self.path == "/faults":
             faults.clear()
             faults.update(args)
+            cold.clear()
+            cold.update(key for key in list(objects) if "cold" in faults and "/cold/" in key)
         elif self.path == "/load":
             for file in Path(args["directory"]).rglob("*.*"):
                 objects[f"{args['bucket']}/{file.relative_to(args['directory'])}"] = file.read_bytes()
@@ -191,6 +195,8 @@ class Handler(BaseHTTPRequestHandler):
         found = objects.get(key)
         if found is None:
             return self.refuse(404, "NoSuchKey")
+        if key in cold and self.command == "GET":
+            return self.refuse(403, "InvalidObjectState")
         wanted = re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("range", ""))
         headers = {"etag": etag(found), "last_modified": formatdate(modified.get(key, STARTED), usegmt=True)}
         if self.headers.get("if-none-match") == headers["etag"]:

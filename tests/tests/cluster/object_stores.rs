@@ -5,7 +5,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quire_tests::cluster::{TestCluster, unique_loopback_address};
 use quire_tests::hosts::{skip, stock};
-use quire_tests::http::{get, request};
+use quire_tests::http::{get, post, request};
 use quire_tests::toolchains::litestream;
 use quire_tests::{KillOnDrop, programs, wait};
 use serde_json::{Value, json};
@@ -325,6 +325,27 @@ fn a_crash_between_two_uploads_leaves_no_gap() {
     let (_, printed) = store.quire(&["restore", "--from", URL, "--list", "--json"]);
     let list: Value = serde_json::from_str(&printed).unwrap();
     assert_eq!(list["archive"][0]["gaps"], json!([]), "{list}");
+}
+
+/// Regression: after a restart, no database was archived any more.
+#[test]
+fn files_in_cold_storage_stop_no_uploads() {
+    let mut store = S3::start(&json!({}));
+    store.start_node();
+    let write_cold = |store: &S3, sql: &str| {
+        let response = post(&store.http(), "/db/execute?db=cold", &json!([sql]).to_string());
+        assert!(response.is_done(), "{response:?}");
+    };
+    assert!(post(&store.http(), "/db/create?db=cold", "").is_done());
+    write_cold(&store, "CREATE TABLE t(x)");
+    store.end_node(Signal::SIGTERM);
+    store.control("/faults", &json!({ "cold": 1 }));
+    store.start_node();
+    store.write("INSERT INTO t(x) VALUES (1)");
+    store.await_archive();
+    // Its next commit makes the database restorable again.
+    write_cold(&store, "INSERT INTO t VALUES (1)");
+    wait("the archive", || store.quire(&["verify", "--archive", "--http-addr", &store.http()]).0).unwrap();
 }
 
 /// Like Backblaze B2, which responds with 501. The archive still belongs to only one cluster.

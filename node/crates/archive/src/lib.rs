@@ -104,6 +104,9 @@ pub enum ArchiveError {
 /// How rustls begins the message for a certificate that it doesn't accept. The error's type is hidden in an I/O error.
 const INVALID_CERTIFICATE: &str = "invalid peer certificate";
 
+/// The error codes of S3 and Azure for a file in a storage class that must be thawed before a read.
+const COLD_CODES: &[&str] = &["InvalidObjectState", "BlobArchived"];
+
 /// Formats a store error with the causes that its own text omits, such as a refused connection, and the
 /// remedy for an unknown CA.
 fn with_causes(error: &object_store::Error) -> String {
@@ -141,6 +144,11 @@ impl From<JoinError> for ArchiveError {
 }
 
 impl ArchiveError {
+    /// Whether a file is in cold storage, where it can't be read.
+    pub fn is_cold(&self) -> bool {
+        matches!(self, ArchiveError::Store(error) if has_code(error, COLD_CODES))
+    }
+
     /// Whether the requested state is permanently missing.
     pub fn is_absent(&self) -> bool {
         matches!(self, ArchiveError::Missing(_) | ArchiveError::Gap(_) | ArchiveError::Empty(_))

@@ -98,7 +98,10 @@ pub async fn survey(
         );
     }
     if let Some((_, name, files)) = first {
-        found.oldest = next_state(&archive.of(&name), &files, 0).await?.map(|(_, time)| time);
+        found.oldest = match next_state(&archive.of(&name), &files, 0).await {
+            Err(why) if why.is_cold() => files.all().map(|file| file.changed).min(),
+            state => state?.map(|(_, time)| time),
+        };
     }
     Ok(found)
 }

@@ -3,7 +3,7 @@
 //! The kernel closes a connection on which nothing is acknowledged for 30 s. But a store may accept a request and
 //! never respond, which looks like a slow network. So after an attempt times out, the next one gets more time.
 
-use crate::{has_code, with_causes};
+use crate::{COLD_CODES, has_code, with_causes};
 use object_store::{Error, Result};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -120,7 +120,7 @@ impl Retrier {
 /// Whether an error is permanent.
 fn is_permanent(error: &Error) -> bool {
     match error {
-        _ if lacks_parts(error) => true,
+        _ if lacks_parts(error) || has_code(error, COLD_CODES) => true,
         Error::Generic { .. } => false,
         Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => false,
         _ => true,

@@ -20,6 +20,7 @@ use quire_raft::{Payload, ServerState};
 use quire_vfs::format::checksum::DbChecksum;
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
+use tracing::warn;
 
 /// Timeout for a new leader to apply what earlier leaders have committed.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -249,6 +250,10 @@ async fn check_file(node: &Node, folder: Folder, file: File) -> Result<(), Archi
         // The survey handles files that are missing, and a restore refuses corrupt ones.
         Ok(_)
         | Err(ArchiveError::Corrupt { .. } | ArchiveError::Store(object_store::Error::NotFound { .. })) => {
+            Ok(())
+        }
+        Err(why) if why.is_cold() => {
+            warn!(database = folder.database, "its newest file is in cold storage, so restores fail: {why}");
             Ok(())
         }
         Err(error) => Err(error),
