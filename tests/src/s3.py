@@ -40,6 +40,8 @@ FAULTS = {
     "stall": "refuses to complete an upload in parts, and to begin another one meanwhile",
     "blocks": "breaks the connection when it completes an upload, and answers the repetition as Azure does",
     "cold": "refuses to read the files of the database `cold` that it has now, as if they were in Glacier",
+    "lock": "has Object Lock, and so requires a checksum with each file",
+    "whole": "responds to a request for a range with status 200",
     "slow": "takes a second for each MiB",
 }
 
@@ -205,7 +207,7 @@ class Handler(BaseHTTPRequestHandler):
             return self.reply(200, found, **headers)
         first, last = int(wanted[1]), min(int(wanted[2] or len(found)), len(found) - 1)
         headers["content_range"] = f"bytes {first}-{last}/{len(found)}"
-        return self.reply(206, found[first : last + 1], **headers)
+        return self.reply(200 if "whole" in faults else 206, found[first : last + 1], **headers)
 
     def write(self, key: str, query: dict[str, str], body: bytes) -> None:
         if "uploads" in query or "partNumber" in query:
@@ -232,6 +234,8 @@ class Handler(BaseHTTPRequestHandler):
     def objection(self, key: str) -> tuple[int, str] | None:
         """Why a file can't be written."""
         condition = self.headers.get("if-none-match")
+        if "lock" in faults and "x-amz-checksum-sha256" not in self.headers:
+            return 400, "Content-MD5 OR x-amz-checksum- HTTP header is required with Object Lock parameters"
         if "pages" in faults and key.endswith(".ltx"):
             return 503, "SlowDown"
         if "plain" in faults and condition:

@@ -142,6 +142,13 @@ pub(super) fn verify(flags: &ClientArgs, states: &[(&str, u64, &str)]) -> anyhow
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let mut source =
         ArchiveSource { runtime, archive: Archive::open(&url, false)?, point: PointInTime::Newest };
+    match source.runtime.block_on(source.archive.check_reads()) {
+        // The leader may be about to create the manifest.
+        Ok(()) | Err(ArchiveError::ManifestMissing) => {}
+        Err(why) => {
+            return Ok(ArchiveFaults { faults: vec![format!("the archive's store: {why}")], differs: false });
+        }
+    }
     states.first().into_iter().for_each(|(name, ..)| request_upload(flags, &url, name, PointInTime::Newest));
     let (mut problems, mut differs) = (Vec::new(), false);
     for &(name, last, checksum) in states {

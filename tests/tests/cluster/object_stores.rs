@@ -23,6 +23,8 @@ struct S3 {
     address: String,
     dir: tempfile::TempDir,
     node: Option<KillOnDrop>,
+    /// Further environment variables of all programs.
+    variables: Vec<(&'static str, &'static str)>,
 }
 
 impl S3 {
@@ -36,7 +38,14 @@ impl S3 {
         let mut server = command.spawn().unwrap();
         let mut ready = [0; 5];
         server.stdout.as_mut().unwrap().read_exact(&mut ready).unwrap();
-        S3 { _server: KillOnDrop(server), ip, address, dir: tempfile::tempdir().unwrap(), node: None }
+        S3 {
+            _server: KillOnDrop(server),
+            ip,
+            address,
+            dir: tempfile::tempdir().unwrap(),
+            node: None,
+            variables: Vec::new(),
+        }
     }
 
     /// Sends a control request to the server.
@@ -71,7 +80,7 @@ impl S3 {
         command.env("AWS_METADATA_ENDPOINT", &endpoint).env("AWS_ENDPOINT_URL", &endpoint);
         command.env("AWS_REGION", "us-east-1").env("LITESTREAM_S3_ENDPOINT", &endpoint);
         // Limits the wait for an unresponsive server.
-        command.env("AWS_READ_TIMEOUT", "3");
+        command.env("AWS_READ_TIMEOUT", "3").envs(self.variables.iter().copied());
         command
     }
 
@@ -346,6 +355,34 @@ fn files_in_cold_storage_stop_no_uploads() {
     // Its next commit makes the database restorable again.
     write_cold(&store, "INSERT INTO t VALUES (1)");
     wait("the archive", || store.quire(&["verify", "--archive", "--http-addr", &store.http()]).0).unwrap();
+}
+
+/// Regression: the store seemed to work until the node's first restart.
+#[test]
+fn a_store_without_ranges_is_reported_at_once() {
+    let mut store = S3::start(&json!({ "whole": 1 }));
+    store.start_node();
+    wait("the fault", || store.status("store.archive.error").to_string().contains("range")).unwrap();
+    store.control("/faults", &json!({}));
+    let verify = || store.quire(&["verify", "--archive", "--http-addr", &store.http()]);
+    wait("the archive", || verify().0).unwrap();
+    store.control("/faults", &json!({ "whole": 1 }));
+    let (done, printed) = verify();
+    assert!(!done && printed.contains("the archive's store: ") && printed.contains("range"), "{printed}");
+}
+
+#[test]
+fn a_bucket_with_object_lock_works_with_the_setting_that_its_error_names() {
+    let mut store = S3::start(&json!({ "lock": 1 }));
+    store.start_node();
+    let error = || store.status("store.archive.error").to_string();
+    wait("the remedy", || error().contains("set AWS_CHECKSUM_ALGORITHM=sha256")).unwrap();
+    store.end_node(Signal::SIGKILL);
+    store.variables.push(("AWS_CHECKSUM_ALGORITHM", "sha256"));
+    store.start_node();
+    store.write("INSERT INTO t(x) VALUES (1)");
+    store.await_archive();
+    assert_rows(&store.restore(), 1);
 }
 
 /// Like Backblaze B2, which responds with 501. The archive still belongs to only one cluster.

@@ -108,7 +108,7 @@ const INVALID_CERTIFICATE: &str = "invalid peer certificate";
 const COLD_CODES: &[&str] = &["InvalidObjectState", "BlobArchived"];
 
 /// Formats a store error with the causes that its own text omits, such as a refused connection, and the
-/// remedy for an unknown CA.
+/// remedy for an unknown CA or a missing checksum.
 fn with_causes(error: &object_store::Error) -> String {
     let (mut text, mut cause) = (error.to_string(), std::error::Error::source(error));
     while let Some(error) = cause {
@@ -121,6 +121,9 @@ fn with_causes(error: &object_store::Error) -> String {
     if text.contains(INVALID_CERTIFICATE) {
         text += "; if this machine lacks the store's CA, install the package ca-certificates, or name a file \
                  of CA certificates with SSL_CERT_FILE";
+    }
+    if text.contains("Content-MD5") {
+        text += "; set AWS_CHECKSUM_ALGORITHM=sha256";
     }
     text
 }

@@ -200,9 +200,21 @@ impl Archive {
         self.retry(|| self.read_manifest()).await
     }
 
+    /// Sends the kinds of reads that only a restart or a restore needs, so that a store which lacks one fails early.
+    pub async fn check_reads(&self) -> Result<(), ArchiveError> {
+        let (path, folder) = (self.manifest_path(), self.root.clone().join(TAKEOVERS));
+        let range = self.request(|| self.store.get_range(&path, 0..1));
+        let listing = self.request(|| self.store.list_with_delimiter(Some(&folder)));
+        match tokio::try_join!(range, listing, self.manifest_modified()) {
+            Err(ArchiveError::Store(Error::NotFound { .. })) => Err(ArchiveError::ManifestMissing),
+            checked => checked.map(drop),
+        }
+    }
+
     /// Tests that the archive can be read and written, with small files of this node. Returns the manifest's index.
     pub async fn probe(&self, node: u64) -> Result<u64, ArchiveError> {
         let manifest = self.manifest().await?.ok_or(ArchiveError::ManifestMissing)?;
+        self.check_reads().await?;
         // The directories that another node has created may have other permissions.
         let newest = manifest.databases.values().filter(|it| it.last > 0).max_by_key(|it| it.last);
         let journal = newest.map(|it| self.folder(&it.name, JOURNAL, false));

@@ -327,6 +327,7 @@ impl<'a> Uploader<'a> {
                 }
             }
         }
+        archive.check_reads().await?;
         let archived = uploader.next - 1;
         info!(archived, "started uploading to the archive");
         node.archive()
