@@ -8,14 +8,15 @@
 //!   voter may serve, as a cluster of its own.
 //! - Every member has every commit that was acknowledged since the last restore or recovery, and no foreign row. Nor
 //!   does the archive, so a takeover is never undone.
+//! - Neither the copy of a node nor a founder with a wrong clock takes or expires the archive of a running cluster.
 //! - A clean stop of one of two voters leaves the other writable.
 //! - Once a fault ends, all members vote and are ready. No node ever crashes.
 //! - A restored cluster has all commits before any `complete_until` that a node has reported.
 //! - No node reports a healthy archive while that lacks an old commit.
 //! - A restore by entry or time is correct, or refused. It isn't refused for a time before `complete_until`.
 //!
-//! No fault clones a volume, returns a quorum of lost ones, or wipes a founder before it has promoted the others: the
-//! guarantees exclude these.
+//! No fault starts a copy while its original is down, returns a quorum of lost volumes, or wipes a founder before it has
+//! promoted the others: the guarantees exclude these.
 
 mod faults;
 pub mod ledger;
@@ -54,9 +55,9 @@ const MAX_UNREPORTED_LAG_MS: u64 = 2 * 63_000 + 10_000;
 const CLOCK_TOLERANCE_MS: u64 = 600;
 
 /// Each run begins with these. Nodes have fixed ids until the lone one is wiped.
-const FIRST: [Fault; 11] = {
-    use Fault::{Grow, Recover, Return, Unmount, WipeAll, WipeLone, WipeOne};
-    [WipeOne, Return, Unmount, WipeAll, Return, Recover, Return, WipeLone, Grow, Return, WipeOne]
+const FIRST: [Fault; 13] = {
+    use Fault::{Copy, Grow, Recover, Return, Unmount, WipeAll, WipeLone, WipeOne};
+    [WipeOne, Return, Copy, Unmount, WipeAll, Return, Recover, Return, WipeLone, Copy, Grow, Return, WipeOne]
 };
 
 /// The result of a run that found nothing wrong.
@@ -238,7 +239,7 @@ pub fn run(config: &Config) -> anyhow::Result<Report> {
 
 impl Run<'_> {
     fn start(&mut self) -> anyhow::Result<()> {
-        self.site.found(MACHINES, true, false)?;
+        self.site.found(MACHINES, true, false, None)?;
         self.site.kill_at_steps(0, 2, &mut self.rng)?;
         self.site.wait_ready()?;
         let tables = json!([
@@ -280,6 +281,7 @@ impl Run<'_> {
             1 => vec![Fault::WipeLone, Fault::Grow, Fault::StopOneOfTwo, Fault::Restart],
             _ => vec![Fault::WipeOne, Fault::WipeAll, Fault::Unmount, Fault::Recover, Fault::Restart],
         };
+        faults.push(Fault::Copy);
         if !self.site.lost.is_empty() {
             faults.extend([Fault::Return; 2]);
         }
@@ -291,6 +293,7 @@ impl Run<'_> {
             has_fixed_ids: first.map_or_else(|| rng.chance(600), |fault| fault != Fault::WipeLone),
             takes_over: first.is_some() || rng.chance(850),
             returns_last: first.is_some(),
+            skew_days: if first.is_some() { 40 } else { rng.pick(&[0, 40, -40]) },
         }
     }
 

@@ -1,12 +1,14 @@
 //! The faults of a run with lost disks, and what must hold while each lasts.
 
 use super::node::Node;
-use super::site::{LostVolume, MACHINES};
+use super::site::{LostVolume, MACHINES, Skew};
 use super::{DATABASES, Run};
+use crate::admin::quire_json;
 use crate::poll;
 use anyhow::{Context as _, anyhow, ensure};
-use nix::sys::signal::Signal::{SIGKILL, SIGTERM};
+use nix::sys::signal::Signal::{SIGCONT, SIGKILL, SIGSTOP, SIGTERM};
 use serde_json::json;
+use std::process::Command;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -31,6 +33,8 @@ pub enum Fault {
     Return,
     /// Two of three nodes are lost, and the third one, which may lag, is recovered.
     Recover,
+    /// The copy of a member's volume runs on a spare machine, after a recovery unless the member is alone.
+    Copy,
     /// A lone node gets two members without flags.
     Grow,
     /// The same, but first one of two voters is restarted and stopped cleanly.
@@ -53,6 +57,8 @@ pub(super) struct Round {
     pub(super) takes_over: bool,
     /// Whether the volume that returns is the one lost last, to its own machine. Otherwise both are random.
     pub(super) returns_last: bool,
+    /// How far the clock of a copy, or of one of three founders, is ahead.
+    pub(super) skew_days: i64,
 }
 
 impl Run<'_> {
@@ -75,7 +81,7 @@ impl Run<'_> {
                     run.site.kill_at_steps(0, round.kills, &mut run.rng)
                 }
                 Fault::WipeAll | Fault::WipeLone | Fault::Recover | Fault::Unmount => run.site.kill_all(),
-                Fault::Return => Ok(()),
+                Fault::Return | Fault::Copy => Ok(()),
             }
         })?;
         match round.fault {
@@ -88,6 +94,7 @@ impl Run<'_> {
             }
             Fault::Unmount => self.mount_late(victim, round).and_then(|()| self.heal(round)),
             Fault::Return => self.return_volume(round).and_then(|()| self.heal(round)),
+            Fault::Copy => self.heal(round).and_then(|()| self.run_copy(victim, round)),
             _ => self.heal(round),
         }
     }
@@ -133,7 +140,9 @@ impl Run<'_> {
     fn restore_cluster(&mut self, round: Round) -> anyhow::Result<()> {
         let ended = self.end_era();
         self.last_id_of_earlier_incarnations = self.clients.last_id.load(Relaxed);
-        self.site.found(self.site.nodes.len(), round.has_fixed_ids, round.takes_over)?;
+        // With fixed ids, the first machine is the one that restores.
+        let skew = (round.fault == Fault::WipeAll).then_some(Skew { machine: 0, days: round.skew_days });
+        self.site.found(self.site.nodes.len(), round.has_fixed_ids, round.takes_over, skew)?;
         self.with_clients(|run| {
             if round.store_fault.is_some() {
                 run.site.kill_at_steps(0, 1, &mut run.rng)?;
@@ -141,9 +150,40 @@ impl Run<'_> {
                 run.site.store.heal()?;
             }
             run.site.kill_at_steps(0, round.kills, &mut run.rng)?;
-            run.site.wait_ready()
+            run.site.wait_ready()?;
+            run.clients.wait_commits()
         })?;
+        // A later fault may leave that node alone, with no clock to outvote its own.
+        self.site.wrong_clock.take().map_or(Ok(()), |clock| clock.set_clock_offset(0))?;
         self.begin_era(ended, false)
+    }
+
+    /// Runs a copy of a member while the cluster is idle, so that only the lease keeps it from the archive. It gets a
+    /// row that the ledgers don't allow.
+    fn run_copy(&mut self, index: usize, round: Round) -> anyhow::Result<()> {
+        self.with_clients(|run| run.clients.wait_archived(&run.site))?;
+        self.site.wait_ready()?;
+        let mut copy = self.site.empty_node(self.site.machine(MACHINES), None, "");
+        let original = &self.site.nodes[index];
+        original.restart(SIGSTOP);
+        let copied = Command::new("cp").arg("-a").args([&original.volume, &copy.volume]).status();
+        original.restart(SIGCONT);
+        ensure!(copied?.success(), "{original} was not copied");
+        if self.site.nodes.len() > 1 {
+            let dir = copy.volume.display().to_string();
+            quire_json(&["recover", "--data-dir", &dir, "--yes-i-know-what-may-be-lost"]);
+        }
+        self.site.set_clock(&mut copy, round.skew_days)?;
+        copy.start(&[])?;
+        let observed = self.site.wait(&format!("{copy} to leave the archive alone"), || {
+            let is_written =
+                copy.post("/db/execute?timeout=1s", &json!(["INSERT INTO t VALUES (0)"])).is_ok();
+            Ok(is_written && copy.store()["archive"]["error"].is_string())
+        });
+        observed.map_err(|why| anyhow!("{why:#}\n{}", copy.log_tail()))?;
+        println!("        the copy: {}", copy.store()["archive"]["error"]);
+        copy.stop(SIGKILL)?;
+        Ok(std::fs::remove_dir_all(&copy.volume)?)
     }
 
     /// Starts the killed nodes on empty volumes, while they can't restore the archive. Then mounts their volumes

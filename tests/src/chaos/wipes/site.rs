@@ -2,6 +2,7 @@
 
 use super::node::{Machine, Node};
 use crate::admin::quire_json;
+use crate::chaos::disk::{self, Disk};
 use crate::chaos::store::Store;
 use crate::cluster::unique_loopback_address;
 use crate::{poll, programs, retry, scaled_timeout};
@@ -11,7 +12,7 @@ use quire_raft::ClusterKey;
 use quire_raft::rng::Rng;
 use serde_json::{Value, json};
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Small logs, so that new members get snapshots.
@@ -32,6 +33,13 @@ pub(super) struct LostVolume {
     pub(super) was_alone: bool,
 }
 
+/// A machine whose wall clock is wrong.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Skew {
+    pub(super) machine: usize,
+    pub(super) days: i64,
+}
+
 /// A cluster and its archive. The key and the addresses never change.
 #[derive(Debug)]
 pub(super) struct Site<'a> {
@@ -48,6 +56,10 @@ pub(super) struct Site<'a> {
     dir: &'a Path,
     ip: IpAddr,
     volumes: u64,
+    /// The machine whose next volume gets a wrong clock, and the control of the last such clock.
+    skew: Option<Skew>,
+    pub(super) wrong_clock: Option<Disk>,
+    shim: PathBuf,
     /// The last `--node-id` of this incarnation, as with Compose. `None`: nodes choose their ids, as with Helm.
     last_id: Option<u64>,
 }
@@ -57,7 +69,21 @@ impl<'a> Site<'a> {
     pub(super) fn new(store: &'a Store, dir: &'a Path) -> anyhow::Result<Site<'a>> {
         ClusterKey::generate(dir.join("cluster.key"))?;
         let (nodes, lost, url, ip) = (Vec::new(), Vec::new(), store.url(), unique_loopback_address());
-        Ok(Site { nodes, lost, incarnation: 0, url, store, dir, ip, volumes: 0, last_id: None })
+        let shim = disk::build(dir)?;
+        Ok(Site {
+            nodes,
+            lost,
+            incarnation: 0,
+            url,
+            store,
+            dir,
+            ip,
+            volumes: 0,
+            skew: None,
+            wrong_clock: None,
+            shim,
+            last_id: None,
+        })
     }
 
     pub(super) fn machine(&self, number: usize) -> Machine {
@@ -73,7 +99,7 @@ impl<'a> Site<'a> {
     pub(super) fn founding_flags(&self, machine: Machine, count: usize) -> String {
         let flags = [
             (count > 1).then(|| format!("--bootstrap-expect {count} {}", self.join_flag())),
-            (machine.number + 1 == count).then(|| format!("--archive {}", self.url)),
+            (machine.number + 1 == count).then(|| format!("--archive-keep-days 30 --archive {}", self.url)),
         ];
         flags.map(Option::unwrap_or_default).join(" ")
     }
@@ -86,9 +112,20 @@ impl<'a> Site<'a> {
         Node { machine, volume, fixed_id, flags, env: self.store.environment(), service: None }
     }
 
+    /// Makes a node's clock wrong from its next start on, and returns its control.
+    pub(super) fn set_clock(&self, node: &mut Node, days: i64) -> anyhow::Result<Disk> {
+        let clock = Disk::create(node.volume.with_extension("clock"))?;
+        clock.set_clock_offset(days * 86_400)?;
+        node.env.extend(clock.environment(&self.shim, &node.volume));
+        Ok(clock)
+    }
+
     fn start_member(&mut self, machine: Machine, flags: &str, extra: &[&str]) -> anyhow::Result<()> {
         self.last_id = self.last_id.map(|id| id + 1);
         let mut node = self.empty_node(machine, self.last_id, flags);
+        if let Some(skew) = self.skew.take_if(|skew| skew.machine == machine.number) {
+            self.wrong_clock = Some(self.set_clock(&mut node, skew.days)?);
+        }
         node.start(extra)?;
         self.nodes.push(node);
         Ok(())
@@ -100,6 +137,7 @@ impl<'a> Site<'a> {
         count: usize,
         has_fixed_ids: bool,
         takes_over: bool,
+        skew: Option<Skew>,
     ) -> anyhow::Result<()> {
         let was_alone = self.nodes.len() == 1;
         // The volume that is lost last has the lowest id, which the new cluster is likely to use again.
@@ -108,6 +146,7 @@ impl<'a> Site<'a> {
             self.lose(node, was_alone)?;
         }
         (self.incarnation, self.last_id) = (self.incarnation + 1, has_fixed_ids.then_some(0));
+        self.skew = skew;
         let extra: &[&str] = if takes_over { &["--archive-takeover"] } else { &[] };
         for number in 0..count {
             let machine = self.machine(number);
