@@ -11,8 +11,8 @@ from pathlib import Path
 # For each directory, its modules from the top down.
 LAYERS = {
     "run/src": "process cluster files databases channel ignore config system",
-    "server/src": "recover start api health dispatch backup feed sql uploader",
-    "engine/src": "startup tasks gate maintenance cluster node transfer config db runtime",
+    "server/src": "recover start api health dispatch backup feed sql",
+    "engine/src": "startup tasks uploader gate maintenance cluster node transfer config db runtime",
     "engine/src/db": "registry database apply repair storage",
 }
 # The directory's own root file.

@@ -19,7 +19,7 @@
 //! | `history` | restore, historical views, diffs and row changes |
 //! | `url` | how users name an archive |
 //!
-//! Nothing in this crate needs a running node; the uploader is in `quire-node-server`.
+//! Nothing in this crate needs a running node; the uploader is in `quire-node-engine`.
 
 pub mod compaction;
 pub mod format;

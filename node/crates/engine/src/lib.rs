@@ -11,6 +11,7 @@
 //! |---|---|
 //! | [`startup`] | assembles a node, real or simulated |
 //! | [`tasks`] | a node's background tasks |
+//! | [`uploader`] | uploads the log to the archive, and restores a new cluster from it |
 //! | [`gate`] | the node's end of an app's connection |
 //! | [`maintenance`] | checkpoints, scrubs, repairs and log compaction; full and stalled disks; lagging and dead members |
 //! | [`cluster`] | requests between nodes: leases, proposals, membership, the catalog of databases |
@@ -37,3 +38,4 @@ mod sim;
 pub mod startup;
 pub mod tasks;
 pub mod transfer;
+pub mod uploader;

@@ -12,7 +12,6 @@
 //! | [`backup`] | dumps, loads and imports databases; undo and revert |
 //! | [`feed`] | the change feed: the rows that each transaction changes |
 //! | [`sql`] | SQL requests: group commit, reads, forwarding to the leader |
-//! | `uploader` | uploads the log to the archive, and restores a new cluster from it |
 
 pub mod api;
 pub mod backup;
@@ -24,4 +23,3 @@ pub mod health;
 pub mod recover;
 pub mod sql;
 pub mod start;
-mod uploader;

@@ -3,7 +3,6 @@
 use super::error::FeedError;
 use super::records::Events;
 use super::store::{FeedLog, FeedWriter, Feeds};
-use crate::uploader::log;
 use bytes::Bytes;
 use quire_node_archive::history::overlay::{NextPages, SharedPool};
 use quire_node_core::command::TransactionHead;
@@ -11,6 +10,7 @@ use quire_node_core::cursor::{Cursor, Effect};
 use quire_node_engine::db::database::Database;
 use quire_node_engine::db::pre_images::{FeedState, PreImages};
 use quire_node_engine::node::Node;
+use quire_node_engine::uploader::log;
 use quire_node_rowdiff::changed::ChangeTracker;
 use quire_raft::LogPosition;
 use quire_vfs::format::transaction::Transaction;

@@ -1,5 +1,5 @@
 //! The model of a node's tasks, and of the peers that serve them. It follows `engine/src/cluster` and
-//! `server/src/uploader/bootstrap.rs`.
+//! `engine/src/uploader/bootstrap.rs`.
 
 use super::world::{Address, Log, Stop, World};
 use super::{Invariant, Safeguard, Scenario};

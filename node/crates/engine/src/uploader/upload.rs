@@ -1,14 +1,14 @@
 //! Encodes and uploads transactions, as an LTX file and a journal, and full snapshots.
 
 use super::log;
+use crate::db::database::Database;
+use crate::db::database::view::View;
+use crate::node::Node;
 use bytes::Bytes;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::format::chain::{File, JOURNAL, SNAPSHOT};
 use quire_node_archive::format::{journal, ltx};
 use quire_node_archive::store::Archive;
-use quire_node_engine::db::database::Database;
-use quire_node_engine::db::database::view::View;
-use quire_node_engine::node::Node;
 use quire_vfs::format::FormatError;
 use quire_vfs::format::PageNo;
 use quire_vfs::format::transaction::Transaction;

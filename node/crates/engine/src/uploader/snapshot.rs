@@ -5,10 +5,10 @@
 
 use super::upload::upload_snapshot;
 use super::{DatabaseState, Uploader};
+use crate::db::database::Database;
+use crate::db::database::view::View;
 use quire_node_archive::{ArchiveError, compaction};
 use quire_node_core::command::DbId;
-use quire_node_engine::db::database::Database;
-use quire_node_engine::db::database::view::View;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;

@@ -2,6 +2,8 @@
 
 use super::monitor::record_manifest;
 use super::{MANIFEST_INTERVAL, POLL_INTERVAL, Uploader, lineage};
+use crate::cluster::voters;
+use crate::node::archived::{ArchiveStatus, ShutdownPhase};
 use quire_node_archive::compaction::retention::Retention;
 use quire_node_archive::compaction::survey::{DatabaseSurvey, Survey, survey};
 use quire_node_archive::store::{
@@ -9,8 +11,6 @@ use quire_node_archive::store::{
 };
 use quire_node_archive::{ArchiveError, compaction};
 use quire_node_core::command::DbId;
-use quire_node_engine::cluster::voters;
-use quire_node_engine::node::archived::{ArchiveStatus, ShutdownPhase};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};

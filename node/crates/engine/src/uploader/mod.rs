@@ -2,7 +2,7 @@
 //!
 //! The uploader reads committed entries from the node's log asynchronously, so commits never wait for it. Its
 //! progress is recorded in the archive (the manifest and the file names), so the next leader resumes from there.
-//! Nodes purge their logs only up to that point ([`quire_node_engine::maintenance::checkpointer`]).
+//! Nodes purge their logs only up to that point ([`crate::maintenance::checkpointer`]).
 //!
 //! | module | what it does |
 //! |---|---|
@@ -14,18 +14,20 @@
 //! | `shutdown` | lets the last node to stop upload what is left |
 //! | `resolver`, `log` | resolve a request to a historical view, with recent entries from the log |
 
-pub(crate) mod bootstrap;
+pub mod bootstrap;
 mod lineage;
-pub(crate) mod log;
+pub mod log;
 mod maintenance;
 mod monitor;
 mod queue;
-pub(crate) mod resolver;
-pub(crate) mod shutdown;
+pub mod resolver;
+pub mod shutdown;
 mod snapshot;
-pub(crate) mod task;
+pub mod task;
 mod upload;
 
+use crate::node::Node;
+use crate::node::archived::ShutdownPhase;
 use bytes::Bytes;
 use monitor::{await_successor, record_manifest};
 use queue::{FinishedUpload, PendingUpload};
@@ -36,8 +38,6 @@ use quire_node_archive::store::{Archive, ArchiveManifest};
 use quire_node_archive::{ArchiveError, compaction};
 use quire_node_core::command::{Command, DbId, timestamp_of};
 use quire_node_core::cursor::{Cursor, Effect};
-use quire_node_engine::node::Node;
-use quire_node_engine::node::archived::ShutdownPhase;
 use quire_raft::{Committed, Payload, ServerState};
 use quire_vfs::format::transaction::Transaction;
 use snapshot::{DeferredSnapshot, SnapshotUpload};

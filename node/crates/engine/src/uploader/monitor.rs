@@ -3,12 +3,12 @@
 //! The monitor runs independently of requests to the store, so that a request that hangs is also reported.
 
 use super::{MANIFEST_INTERVAL, STORE_UPLOAD_INTERVAL, is_uploader};
+use crate::cluster::handover;
+use crate::node::Node;
+use crate::node::archived::ShutdownPhase;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::store::{Archive, ArchiveManifest, MANIFEST_REFRESH_INTERVAL};
 use quire_node_core::uncertain::{UncertainPeriod, Uncertainty};
-use quire_node_engine::cluster::handover;
-use quire_node_engine::node::Node;
-use quire_node_engine::node::archived::ShutdownPhase;
 use quire_raft::ServerState;
 use std::sync::Arc;
 use std::time::Duration;

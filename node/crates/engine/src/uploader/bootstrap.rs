@@ -2,18 +2,23 @@
 //!
 //! 1. Wait until the archive is readable and its writer's lease has expired.
 //! 2. Ask the peers again, and claim the archive ([`Archive::claim`]). The manifest gets a new epoch, which fences any
-//!    previous writer ([`super::lineage`]).
+//!    previous writer (`lineage.rs`).
 //! 3. Restore the newest state of each database into `DIR/restore`.
 //! 4. Check the peers and the claim again. Append a no-op transaction to each database, at the epoch's first entry.
 //!    Files that the previous writer still had in flight end earlier, so no restore prefers them.
 //! 5. Write the takeover record and the manifest, with that entry as the archive's last one.
 //! 6. Install the files as a Raft snapshot at that entry. Other members fetch it as they do any snapshot.
 //!
-//! [`stage`] runs steps 1 to 5, and [`install`] step 6. The data directory counts as empty until then, so a restart
+//! `stage` runs steps 1 to 5, and `install` step 6. The data directory counts as empty until then, so a restart
 //! after a crash repeats the steps. `--restore-from` skips the steps that write to the archive.
 
 use super::lineage::{may_take_over, writer};
 use super::upload::Batch;
+use crate::cluster::lifecycle::{Recheck, RestoreAttempt, RestoreSources};
+use crate::cluster::settings::epoch_id;
+use crate::db::storage::creation::{RestoredFile, import_file};
+use crate::db::storage::database_path;
+use crate::node::Node;
 use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
 use quire_node_archive::format::journal::JournalRecord;
@@ -27,11 +32,6 @@ use quire_node_archive::{ArchiveError, TAKEOVERS};
 use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_core::settings::{EPOCH_SPAN, Epoch};
 use quire_node_core::uncertain::{UncertainPeriod, Uncertainty};
-use quire_node_engine::cluster::lifecycle::{Recheck, RestoreAttempt, RestoreSources};
-use quire_node_engine::cluster::settings::epoch_id;
-use quire_node_engine::db::storage::creation::{RestoredFile, import_file};
-use quire_node_engine::db::storage::database_path;
-use quire_node_engine::node::Node;
 use quire_raft::LogPosition;
 use quire_vfs::fault;
 use quire_vfs::format::PageNo;
@@ -92,8 +92,8 @@ struct Restoration {
     databases: Vec<(DbDescriptor, RestoredFile)>,
 }
 
-/// The engine's [`Restorer`](quire_node_engine::cluster::lifecycle::Restorer).
-pub(crate) fn restorer(
+/// The engine's [`Restorer`](crate::cluster::lifecycle::Restorer).
+pub fn restorer(
     node: Arc<Node>,
     voters: usize,
     sources: RestoreSources,

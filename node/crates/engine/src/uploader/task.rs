@@ -1,13 +1,13 @@
 //! The task that every node with an archive runs. It uploads while the node leads, and otherwise reads the
-//! manifest, so that [`super::monitor`] can compare it with the log.
+//! manifest, so that `monitor.rs` can compare it with the log.
 
 use super::monitor::{record_failure, record_manifest};
 use super::{MANIFEST_INTERVAL, interval, is_uploader, lineage, monitor, run_uploader};
+use crate::cluster::{self, PeerRequest, PeerResponse, read_index};
+use crate::node::archived::{ArchiveStatus, FinalUploadError, LeaderReport, ShutdownPhase};
+use crate::node::{Node, confirmed};
 use quire_node_archive::ArchiveError;
 use quire_node_archive::store::{Archive, MANIFEST_REFRESH_INTERVAL, abort_unfinished};
-use quire_node_engine::cluster::{self, PeerRequest, PeerResponse, read_index};
-use quire_node_engine::node::archived::{ArchiveStatus, FinalUploadError, LeaderReport, ShutdownPhase};
-use quire_node_engine::node::{Node, confirmed};
 use quire_raft::{NodeId, ServerState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Maintains the archive that the cluster's settings name, and follows changes of that setting, until the node stops.
-pub(crate) async fn run(node: Arc<Node>) {
+pub async fn run(node: Arc<Node>) {
     let mut settings = node.settings().watch();
     let mut superseding = BTreeMap::<String, JoinHandle<()>>::new();
     loop {

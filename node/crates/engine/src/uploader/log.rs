@@ -1,12 +1,12 @@
 //! Reads this node's log for the archive: the parts of a large transaction, and the entries of a historical view
 //! that aren't uploaded yet.
 
+use crate::node::Node;
 use bytes::Bytes;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::history::view::{HistoricalView, LocalPages, LocalReplica};
 use quire_node_core::command::{Command, timestamp_of};
 use quire_node_core::cursor::{Cursor, Effect};
-use quire_node_engine::node::Node;
 use quire_raft::{Committed, Payload};
 use quire_vfs::format::transaction::Transaction;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ fn failed(index: u64) -> impl Fn(&dyn std::fmt::Display) -> ArchiveError {
 }
 
 /// Reads the part of a large transaction that is in log entry `index`, and returns its pages.
-pub(crate) async fn read_part(node: &Node, index: u64) -> Result<Bytes, ArchiveError> {
+pub async fn read_part(node: &Node, index: u64) -> Result<Bytes, ArchiveError> {
     let failed = failed(index);
     let entries = node.raft().entries(index, index + 1).await.map_err(|error| failed(&error))?;
     let Some(Committed { payload: Payload::Command(bytes), .. }) = entries.first() else {

@@ -3,6 +3,9 @@
 
 use super::lineage::is_readable;
 use super::log::{add_recent, local_pages};
+use crate::cluster::{PeerRequest, call_leader, read_index};
+use crate::gate::historical::ViewSource;
+use crate::node::{Node, confirmed};
 use futures_util::future::BoxFuture;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::history::changes::Changes;
@@ -12,9 +15,6 @@ use quire_node_archive::history::point_in_time::PointInTime;
 use quire_node_archive::history::view::HistoricalView;
 use quire_node_archive::store::{Archive, Folder};
 use quire_node_core::settings::EPOCH_SPAN;
-use quire_node_engine::cluster::{PeerRequest, call_leader, read_index};
-use quire_node_engine::gate::historical::ViewSource;
-use quire_node_engine::node::{Node, confirmed};
 use quire_node_util::lock::lock;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -31,8 +31,9 @@ const UNIX_TIME_THRESHOLD: u64 = 1_000_000_000;
 /// How many views stay cached for later requests.
 const MAX_CACHED_VIEWS: usize = 8;
 
+/// Finds historical views, and caches the recent ones.
 #[derive(Debug, Default)]
-pub(crate) struct ViewResolver {
+pub struct ViewResolver {
     /// The archive and its URL. It is opened on first use.
     archive: Mutex<Option<(String, Archive)>>,
     /// Recently requested views.
@@ -74,7 +75,7 @@ impl ViewResolver {
     }
 
     /// A view of a database at a point in time, with everything committed before it.
-    pub(crate) async fn get(
+    pub async fn get(
         &self,
         node: &Arc<Node>,
         database: &str,
@@ -118,7 +119,7 @@ impl ViewResolver {
 
     /// Returns a database's transactions in `(from, to]`. If `last` is given, returns the last `last` transactions up
     /// to `to` instead.
-    pub(crate) async fn changes(
+    pub async fn changes(
         &self,
         node: &Arc<Node>,
         database: &str,

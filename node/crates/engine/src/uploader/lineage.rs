@@ -7,6 +7,8 @@
 //! | the log has the term of its last entry, and the checksum of each database's newest state | a disk that went back in time; any other history in an archive without epochs |
 //! | after a recovery, and on a lone node: the last writer's lease has expired | a copy of a running cluster |
 
+use crate::cluster::voters;
+use crate::node::Node;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quire_node_archive::ArchiveError;
 use quire_node_archive::format::chain::{File, JOURNAL, header, records};
@@ -14,8 +16,6 @@ use quire_node_archive::history::point_in_time::now;
 use quire_node_archive::store::{Archive, ArchiveManifest, ArchiveWriter, Folder};
 use quire_node_core::command::Command;
 use quire_node_core::settings::{ClusterSettings, Epoch};
-use quire_node_engine::cluster::voters;
-use quire_node_engine::node::Node;
 use quire_raft::{Payload, ServerState};
 use quire_vfs::format::checksum::DbChecksum;
 use std::os::unix::fs::MetadataExt as _;

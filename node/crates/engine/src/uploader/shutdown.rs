@@ -1,10 +1,10 @@
 //! Completes the archive when a node stops. If other nodes continue, the next leader uploads the rest. The last node to
 //! stop uploads the rest itself, for a bounded time; anything still left is uploaded after the next start.
 
+use crate::cluster::{self, PeerRequest, PeerResponse};
+use crate::node::Node;
+use crate::node::archived::ShutdownPhase;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use quire_node_engine::cluster::{self, PeerRequest, PeerResponse};
-use quire_node_engine::node::Node;
-use quire_node_engine::node::archived::ShutdownPhase;
 use quire_raft::NodeId;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +17,14 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 const MIN_FLUSH_TIME: Duration = Duration::from_secs(1);
 
 /// The node that stops last.
-pub(crate) struct LastNode<'a> {
+#[derive(Debug)]
+pub struct LastNode<'a> {
     node: &'a Arc<Node>,
     deadline: Instant,
 }
 
 /// Returns this node if it has an archive and no other node will upload to it.
-pub(crate) async fn last_node(node: &Arc<Node>, deadline: Instant) -> Option<LastNode<'_>> {
+pub async fn last_node(node: &Arc<Node>, deadline: Instant) -> Option<LastNode<'_>> {
     // A node whose log has failed exits at once.
     let status = node.raft_status();
     let is_member =
@@ -72,7 +73,7 @@ impl LastNode<'_> {
     }
 
     /// Lets the archive catch up, while apps can still write.
-    pub(crate) async fn catch_up(&self) {
+    pub async fn catch_up(&self) {
         let leads = self.node.raft_status().leader == Some(self.node.id());
         let timeout = self.remaining().saturating_sub(MIN_FLUSH_TIME);
         if leads && !self.node.archive().wait_once(self.node.dispatched_index(), timeout).await {
@@ -81,7 +82,7 @@ impl LastNode<'_> {
     }
 
     /// Uploads the rest, after Raft has stopped.
-    pub(crate) async fn finish(self) {
+    pub async fn finish(self) {
         let archive = self.node.archive();
         archive.set_shutdown_phase(ShutdownPhase::FinalUpload);
         let done = archive.wait_final_upload(self.remaining().max(MIN_FLUSH_TIME)).await;
