@@ -41,6 +41,7 @@ use listing::{Listing, is_transient};
 use manifest::ManifestCache;
 use multipart::{StoreUpload, UploadClient};
 use object_store::local::LocalFileSystem;
+use object_store::multipart::MultipartStore;
 use object_store::path::Path;
 use object_store::{
     AttributeValue, Attributes, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt as _, ObjectStoreScheme,
@@ -112,6 +113,15 @@ impl Archive {
     fn new(url: &str, client: StoreClient, root: Path) -> Archive {
         let backend = Backend::Store(UploadClient::new(url, &client));
         Archive { store: client.store, backend, root, dialect: client.dialect, cache: Arc::default() }
+    }
+
+    /// An archive at the root of any store that behaves like S3, such as a simulated one.
+    pub fn on_store<S: ObjectStore + MultipartStore>(store: Arc<S>) -> Archive {
+        Archive::new(
+            "",
+            StoreClient { store: store.clone(), uploads: store, dialect: Dialect::S3 },
+            Path::default(),
+        )
     }
 
     #[cfg(test)]

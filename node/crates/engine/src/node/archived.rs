@@ -2,7 +2,7 @@
 //!
 //! The leader uploads, and the other nodes poll its state every few seconds, so that all nodes report the same status.
 
-use crate::runtime::clock::{rfc3339, unix_millis};
+use crate::runtime::clock::{self, rfc3339, unix_millis};
 use quire_node_archive::store::LeaseWatch;
 use quire_node_core::uncertain::UncertainPeriod;
 use quire_node_util::files::replace_file;
@@ -139,7 +139,7 @@ impl ArchiveStatus {
 
     /// Records a successful write to the archive.
     pub fn record_write(&mut self) {
-        self.progressed_at = Some(Instant::now());
+        self.progressed_at = Some(clock::now());
         self.fault.iter_mut().for_each(|fault| fault.is_over = true);
     }
 
@@ -170,14 +170,14 @@ impl ArchiveStatus {
             backlog.databases.retain(|id, (last, _)| missing.contains_key(id) && archived(*id) < *last);
         }
         if self.backlog.as_ref().is_none_or(|backlog| backlog.databases.is_empty()) {
-            let (since, deadline) = (unix_millis() / 1000, Instant::now() + timeout);
+            let (since, deadline) = (unix_millis() / 1000, clock::now() + timeout);
             self.backlog = Some(Backlog { databases: missing, since, deadline });
         }
     }
 
     /// Describes the commits that the archive has lacked for too long.
     fn overdue(&self) -> Option<String> {
-        let backlog = self.backlog.as_ref().filter(|backlog| Instant::now() >= backlog.deadline)?;
+        let backlog = self.backlog.as_ref().filter(|backlog| clock::now() >= backlog.deadline)?;
         let (last, name) = backlog.databases.values().next()?;
         let others = match backlog.databases.len() - 1 {
             0 => String::new(),
@@ -222,7 +222,7 @@ impl ArchiveStatus {
         let own = self.fault.as_ref().map(|fault| &fault.why).or(self.delayed.as_ref());
         let stalled = || {
             let is_idle =
-                self.progressed_at.is_none_or(|progressed_at| progressed_at.elapsed() > STALL_TIMEOUT);
+                self.progressed_at.is_none_or(|progressed_at| clock::since(progressed_at) > STALL_TIMEOUT);
             // Uploading all pages of a large database takes long.
             let is_uploading = self.uploads && self.waits_since.is_some() && self.lacks_since.is_none();
             let is_late = is_uploading && is_idle && self.delay_ms > STALL_TIMEOUT.as_millis() as u64;
@@ -300,7 +300,7 @@ struct Seen {
 
 impl Seen {
     fn may_begin(&self) -> bool {
-        !self.is_known || self.missing_since.is_some_and(|since| since.elapsed() >= MISSING_TIMEOUT)
+        !self.is_known || self.missing_since.is_some_and(|since| clock::since(since) >= MISSING_TIMEOUT)
     }
 }
 
@@ -356,7 +356,7 @@ impl ArchiveState {
             Some(since) => unix_millis().saturating_sub(since),
             None if status
                 .progressed_at
-                .is_none_or(|progressed_at| progressed_at.elapsed() < DELAY_REPORT_WINDOW) =>
+                .is_none_or(|progressed_at| clock::since(progressed_at) < DELAY_REPORT_WINDOW) =>
             {
                 status.delay_ms
             }
@@ -380,7 +380,7 @@ impl ArchiveState {
 
     /// Records that a part of a large upload has succeeded.
     pub fn record_progress(&self) {
-        self.update(|status| status.progressed_at = Some(Instant::now()));
+        self.update(|status| status.progressed_at = Some(clock::now()));
     }
 
     /// Records a failed attempt. `dispatched` is the last committed entry, and `waits` is the commit time of the first
@@ -389,7 +389,7 @@ impl ArchiveState {
         self.update(|status| {
             status.failures += 1;
             status.waits_since = status.waits_since.or(waits);
-            let since = status.failing_since().unwrap_or_else(Instant::now);
+            let since = status.failing_since().unwrap_or_else(clock::now);
             status.fault = Some(Fault { why, until: dispatched, is_over: false, since });
         });
     }
@@ -397,14 +397,14 @@ impl ArchiveState {
     /// Records that this node uploads from now on. Earlier faults stay until they are over.
     pub fn take_over(&self, dispatched: u64) {
         self.update(|status| {
-            status.progressed_at = Some(Instant::now());
+            status.progressed_at = Some(clock::now());
             if let Some((node, why)) = status.leader_fault.take() {
                 let why = format!("node {node}: {why}");
                 status.fault.get_or_insert(Fault {
                     why,
                     until: dispatched,
                     is_over: false,
-                    since: Instant::now(),
+                    since: clock::now(),
                 });
             }
         });
@@ -416,7 +416,7 @@ impl ArchiveState {
         let mut seen = lock(&self.seen);
         match index {
             Some(_) => _ = self.record_seen(&mut seen),
-            None if seen.is_known => _ = seen.missing_since.get_or_insert_with(Instant::now),
+            None if seen.is_known => _ = seen.missing_since.get_or_insert_with(clock::now),
             None => {}
         }
         let is_missing = index.is_none() && !seen.may_begin();

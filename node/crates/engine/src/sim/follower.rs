@@ -1,4 +1,4 @@
-//! Follows a database through the log as the archive and the change feed do: by the product's cursor, with the
+//! Follows a database through the log as the change feed does: by the product's cursor, with the
 //! decisions of the node. A follower must find exactly the transactions of the model, or else report a gap.
 
 use super::world::World;

@@ -3,7 +3,7 @@
 use super::consensus::RaftHandle;
 use super::violation::Violation;
 use super::world::{COMMIT_DEADLINE, Live, Member, World, note};
-use super::{Hooks, Visit, check, disk, feed, times, uploader};
+use super::{Hooks, Visit, archive, check, disk, feed, times};
 use crate::config::Config;
 use crate::config::args::NodeArgs;
 use crate::db::context::Context;
@@ -18,6 +18,7 @@ use crate::runtime::boot::Boot;
 use crate::runtime::clock;
 use crate::startup;
 use crate::tasks::RunningNode;
+use crate::uploader;
 use futures_util::future::BoxFuture;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::history::point_in_time::PointInTime;
@@ -71,6 +72,7 @@ impl World {
             stopped_timeout_ms: Some(LEASE_TIMEOUT_MS),
             lease_timeout_ms: self.profile.is_limited.then_some(LEASE_TIMEOUT_MS),
             changes: if self.profile.has_feeds { vec!["*".into()] } else { Vec::new() },
+            archive: self.profile.has_archive.then(|| archive::URL.into()),
             ..NodeArgs::default()
         };
         let mut config = Config::new(args).map_err(Violation::new)?;
@@ -132,12 +134,12 @@ impl World {
         let node = running.node().clone();
         check::fences(self, &node);
         running.spawn(check::watch(self.this(), node.clone()));
-        // Models of the server's two readers of the log.
+        // A model of the server's change feed.
         if self.profile.has_feeds {
             running.spawn(feed::run(self.this(), id, node.clone(), dir.to_owned()));
         }
         if self.profile.has_archive {
-            running.spawn(uploader::run(self.this(), node.clone()));
+            running.spawn(uploader::task::run(node.clone()));
         }
         let is_receiving = AtomicBool::new(false);
         Ok((Live { is_receiving, node, machine, status, flushed, incarnation }, running))

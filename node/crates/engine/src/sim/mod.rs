@@ -25,8 +25,9 @@
 //! | [`logs`] | the log store of each node, on a disk in memory |
 //! | [`disk`] | what a power cut leaves of the files of databases |
 //! | [`times`] | the times of files |
-//! | [`follower`] | how the archive and the feed find the transactions of a database |
-//! | [`uploader`] | the leader's uploads to the archive |
+//! | [`follower`] | how the feed finds the transactions of a database |
+//! | [`store`] | the object store that nodes archive to |
+//! | [`archive`] | what a restore from it must give |
 //! | [`feed`] | a change feed, which checkpoints wait for |
 //! | [`transfer`] | snapshots, and the streams that carry databases' states |
 //! | [`liveness`] | whether every node can write again after a fault |
@@ -48,6 +49,7 @@
 //! - Nothing panics, nothing keeps a crashed node in memory, and two runs of a seed are identical.
 
 mod app;
+mod archive;
 mod check;
 mod checker;
 mod consensus;
@@ -71,11 +73,11 @@ mod random;
 mod readers;
 mod rest;
 mod restore;
+mod store;
 mod tests;
 pub(crate) mod threads;
 mod times;
 mod transfer;
-mod uploader;
 mod violation;
 mod world;
 
@@ -84,6 +86,7 @@ use app::App;
 use checker::Sum;
 use liveness::HEAL_TIMEOUT;
 use nemesis::{Fault, Nemesis};
+use quire_node_archive::store::Archive;
 use quire_node_core::rule::{RuleChecks, SIMULATED_CHECKS};
 use quire_raft::rng::Rng;
 use std::cell::{Cell, RefCell};
@@ -189,6 +192,12 @@ impl Hooks {
         simulated.tasks.lock().unwrap().drain(..).for_each(|task| task.abort());
     }
 
+    /// The archive in the simulated store.
+    pub(crate) fn archive(&self) -> Option<Archive> {
+        let world = self.simulated.as_ref()?.world.clone();
+        Some(Archive::on_store(Arc::new(store::FaultyStore(world))))
+    }
+
     /// Whether an app is stalled.
     pub(crate) fn is_stopped(&self, pid: u32) -> Option<bool> {
         self.simulated.as_ref().map(|simulated| simulated.world.is_stopped(pid))
@@ -235,10 +244,12 @@ pub(crate) enum Rule {
     NewId,
     /// What has outlived its deadline is settled.
     Deadlines,
+    /// The store keeps the files that it has acknowledged.
+    Store,
 }
 
 impl Rule {
-    const ALL: [Rule; 16] = [
+    const ALL: [Rule; 17] = [
         Rule::Lease,
         Rule::Base,
         Rule::Term,
@@ -255,6 +266,7 @@ impl Rule {
         Rule::Confirm,
         Rule::NewId,
         Rule::Deadlines,
+        Rule::Store,
     ];
 
     /// Parses a comma-separated list of rule names.
@@ -307,7 +319,7 @@ pub(crate) enum Visit {
     GaveWay,
     /// A node has committed an offline change.
     Adopted,
-    /// The archive has received all pages of a database.
+    /// A restore has confirmed what a node reports of the archive.
     Archived,
     /// A node refuses a snapshot that is older than its log, and names a database that was dropped since.
     LateSnapshot,
@@ -463,7 +475,12 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
         has_wrong_holders: !has_only_failovers && seed % 7 < 2,
         has_only_failovers,
         has_feeds,
-        has_archive: options.broken.is_empty() && rng.chance(500),
+        // A simulated upgrade erases a node's epochs, which no real one does.
+        has_archive: options.broken.is_empty()
+            && rng.chance(500)
+            && options.faults.is_empty()
+            && !nemesis.may_inject(Fault::Upgrade)
+            || options.faults.contains(&Fault::StoreOutage),
         has_pipelines: matches!(options.broken[..], [] | [Rule::Confirm]) && seed.is_multiple_of(3),
         is_limited,
         heals_each_fault: options.broken.is_empty() && !has_only_failovers && seed % 5 == 2,
@@ -495,6 +512,7 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
             biased;
             () = &mut run => {}
             () = world.until_failed() => {}
+            () = archive::audit(&world), if profile.has_archive => {}
         }
     }
     checker.finish();
@@ -577,6 +595,9 @@ async fn play(world: &Arc<World>, nemesis: Nemesis, rates: FaultRates, steps: &m
     idle::recover(world).await;
     rest::open_all(world).await;
     until(world, HEAL_TIMEOUT, "nodes do not converge", || rest::is_at_rest(world)).await;
+    if world.profile.has_archive {
+        archive::settle(world).await;
+    }
 }
 
 /// Waits for a condition. A timeout is a violation.

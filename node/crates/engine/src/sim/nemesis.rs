@@ -53,6 +53,8 @@ pub(crate) enum Fault {
     Unelectable,
     /// See [`failover`]. Seeds don't choose this fault by themselves.
     Failover,
+    /// The archive's store is down. Seeds don't choose this fault by themselves.
+    StoreOutage,
 }
 
 impl Fault {
@@ -89,6 +91,7 @@ impl Fault {
                 Fault::ExcludedLeader,
                 Fault::Unelectable,
                 Fault::Failover,
+                Fault::StoreOutage,
             ])
         };
         names.split(',').filter_map(|name| all().find(|fault| name == format!("{fault:?}"))).collect()
@@ -179,6 +182,10 @@ impl Nemesis {
         }
         let mean_interval_ms = 20 + rng.below(300);
         Nemesis { rng, steps, faults, aims, mean_interval_ms }
+    }
+
+    pub(crate) fn may_inject(&self, fault: Fault) -> bool {
+        self.faults.contains(&fault)
     }
 
     /// Injects all faults, and counts them in `steps`.
@@ -281,6 +288,7 @@ impl Nemesis {
             Fault::ExcludedLeader => exclude_leader(world).await,
             Fault::Unelectable => prefer_unelectable(world).await,
             Fault::Failover => failover::change_leader(world, &mut rng).await,
+            Fault::StoreOutage => *world.bucket.down_until.lock().unwrap() = Some(clock::now() + 4 * down),
             Fault::Lull => world.lull(down * 2),
             Fault::FallBehind => {
                 end(world, node, End::random(world)).await;

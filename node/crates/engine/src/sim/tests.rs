@@ -451,3 +451,19 @@ fn leader_changes_fail_no_transaction() {
 fn the_simulation_notices_ids_that_are_sent_again() {
     notices_with(1, &[Rule::NewId], (&[Fault::Election], None), &["reported the outcome of"]);
 }
+
+#[test]
+#[ignore = "slow"]
+fn the_archive_has_what_nodes_report_despite_outages() {
+    let faults =
+        [Fault::StoreOutage, Fault::LeaderCrash, Fault::Isolate, Fault::Reconnect, Fault::DropOrCreate];
+    for seed in [1, 4] {
+        reaches(seed, &faults, Visit::Archived);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_simulation_notices_files_that_the_archive_lacks() {
+    notices_with(5, &[Rule::Store], (&[Fault::StoreOutage], None), &["LOST: the archive"]);
+}

@@ -8,7 +8,7 @@ use super::model::Model;
 use super::pairs::State;
 use super::raft::{Entry, Replica, Role};
 use super::restore::Backup;
-use super::uploader::Archived;
+use super::store::Bucket;
 use super::{Visit, feed, logs};
 use crate::node::Node;
 use crate::node::machine::Machine;
@@ -185,7 +185,7 @@ pub(crate) struct World {
     file_faults: Mutex<FileFaults>,
     /// Each combination of rare states that a replica was in.
     pub(super) combinations: Mutex<BTreeSet<u32>>,
-    pub(super) archive: Mutex<Archived>,
+    pub(super) bucket: Bucket,
     /// What the change feeds of the nodes have on their disks.
     pub(super) feeds: Mutex<BTreeMap<u64, feed::Kept>>,
     fingerprint: Mutex<u64>,
@@ -224,7 +224,7 @@ impl World {
             model: Mutex::default(),
             file_faults: Mutex::default(),
             combinations: Mutex::default(),
-            archive: Mutex::default(),
+            bucket: Bucket::default(),
             feeds: Mutex::default(),
             fingerprint: Mutex::default(),
             failure: Mutex::default(),

@@ -276,7 +276,7 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
     let clock = || node.machine().commit_clock().clock();
     let appended = async {
         for (database, file) in &databases {
-            append_noop(&archive, database, file, first, clock()).await?;
+            append_noop(node, &archive, database, file, first).await?;
         }
         Ok(())
     };
@@ -391,11 +391,11 @@ async fn restore_all(
 
 /// Archives a no-op transaction at entry `first`: it rewrites page 1 unchanged.
 async fn append_noop(
+    node: &Node,
     archive: &Archive,
     database: &DbDescriptor,
     file: &RestoredFile,
     first: u64,
-    now: u64,
 ) -> Result<(), ArchiveError> {
     let (last, time) = file.archived;
     let mut body = Vec::new();
@@ -408,10 +408,15 @@ async fn append_noop(
         0,
     );
     body.extend_from_slice(&file.first_page);
-    let record = JournalRecord { index: first, time: now.max(time), checksum: file.checksum, pieces: 1 };
+    let record = JournalRecord {
+        index: first,
+        time: node.machine().commit_clock().clock().max(time),
+        checksum: file.checksum,
+        pieces: 1,
+    };
     let batch =
         Batch { name: database.name.clone(), min: last + 1, transactions: vec![(record, body.into())] };
-    batch.upload(archive).await.map(drop)
+    batch.upload(archive, node).await.map(drop)
 }
 
 /// Reports the restore of one database.

@@ -44,6 +44,7 @@ use snapshot::{DeferredSnapshot, SnapshotUpload};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::oneshot::error::RecvError;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
@@ -58,6 +59,28 @@ pub(super) const MANIFEST_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_QUEUED_BYTES: usize = 32 << 20;
 /// How often the uploader polls for new entries.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Runs blocking work on one of the node's threads.
+async fn on_thread<T: Send + 'static>(
+    node: &Node,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, ArchiveError> {
+    node.context().on_thread(work).await.map_err(thread_failed)
+}
+
+fn thread_failed(_: RecvError) -> ArchiveError {
+    ArchiveError::Node("a thread has failed, or the node is stopping".into())
+}
+
+/// Opens an archive on a thread, as an unavailable network file system hangs.
+async fn open_archive(node: &Node, url: &str, may_create: bool) -> Result<Archive, ArchiveError> {
+    #[cfg(test)]
+    if let Some(archive) = node.context().sim.archive() {
+        return Ok(archive);
+    }
+    let url = url.to_owned();
+    on_thread(node, move || Archive::open(&url, may_create)).await?
+}
 
 /// Whether this node has to upload.
 pub(super) fn is_uploader(node: &Node) -> bool {

@@ -2,17 +2,16 @@
 //!
 //! The monitor runs independently of requests to the store, so that a request that hangs is also reported.
 
-use super::{MANIFEST_INTERVAL, STORE_UPLOAD_INTERVAL, is_uploader};
+use super::{MANIFEST_INTERVAL, STORE_UPLOAD_INTERVAL, is_uploader, open_archive};
 use crate::cluster::handover;
 use crate::node::Node;
 use crate::node::archived::ShutdownPhase;
 use quire_node_archive::ArchiveError;
-use quire_node_archive::store::{Archive, ArchiveManifest, MANIFEST_REFRESH_INTERVAL};
+use quire_node_archive::store::{ArchiveManifest, MANIFEST_REFRESH_INTERVAL};
 use quire_node_core::uncertain::{UncertainPeriod, Uncertainty};
 use quire_raft::ServerState;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 /// How long the uploader waits for a voter that has the needed entries to take over.
@@ -95,7 +94,7 @@ async fn probe(node: &Node) -> Result<u64, ArchiveError> {
     if status.foreign {
         return Err(ArchiveError::Node("it has the history of another cluster".into()));
     }
-    spawn_blocking(move || Archive::open(&status.url, false)).await??.probe(node.id()).await
+    open_archive(node, &status.url, false).await?.probe(node.id()).await
 }
 
 /// Waits for another voter to take over, as this node's log lacks entries that the archive needs. Returns false if no

@@ -5,6 +5,7 @@
 
 use super::upload::{Batch, LargeUpload};
 use super::{MAX_QUEUED_BYTES, Uploader};
+use crate::node::Node;
 use bytes::Bytes;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::format::journal;
@@ -12,6 +13,7 @@ use quire_node_archive::history::point_in_time::now;
 use quire_node_archive::store::Archive;
 use quire_node_core::command::{DbId, TransactionHead};
 use quire_node_util::name::CATALOG_SUFFIX;
+use std::sync::Arc;
 use tokio::task::JoinError;
 use tokio::time::Instant;
 
@@ -64,7 +66,9 @@ impl Uploader<'_> {
         for (first, batch) in std::mem::take(&mut self.catalogs) {
             match self.has_pending_databases(&batch) {
                 true => _ = self.catalogs.insert(first, batch),
-                false => _ = self.uploads.spawn(upload(self.archive.clone(), first, batch)),
+                false => {
+                    _ = self.uploads.spawn(upload(self.archive.clone(), self.node.clone(), first, batch))
+                }
             }
         }
         next
@@ -100,7 +104,9 @@ impl Uploader<'_> {
             state.is_uploading = true;
             match batch.name.ends_with(CATALOG_SUFFIX) {
                 true => _ = self.catalogs.insert(*first, batch),
-                false => _ = self.uploads.spawn(upload(self.archive.clone(), *first, batch)),
+                false => {
+                    _ = self.uploads.spawn(upload(self.archive.clone(), self.node.clone(), *first, batch))
+                }
             }
         }
         next
@@ -166,7 +172,12 @@ impl Uploader<'_> {
     }
 }
 
-async fn upload(archive: Archive, first: u64, batch: Batch) -> Result<FinishedUpload, ArchiveError> {
+async fn upload(
+    archive: Archive,
+    node: Arc<Node>,
+    first: u64,
+    batch: Batch,
+) -> Result<FinishedUpload, ArchiveError> {
     let (queued, last) = (batch.transactions.iter().map(|(_, body)| body.len()).sum(), batch.last());
-    Ok(FinishedUpload { first, last, queued, files: batch.upload(&archive).await? })
+    Ok(FinishedUpload { first, last, queued, files: batch.upload(&archive, &node).await? })
 }

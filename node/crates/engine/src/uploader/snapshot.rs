@@ -11,7 +11,6 @@ use quire_node_archive::{ArchiveError, compaction};
 use quire_node_core::command::DbId;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
@@ -36,7 +35,7 @@ enum UnreadableError {
     #[error(transparent)]
     Open(Box<dyn std::error::Error + Send + Sync>),
     #[error(transparent)]
-    Task(#[from] tokio::task::JoinError),
+    Task(#[from] tokio::sync::oneshot::error::RecvError),
 }
 
 /// A snapshot that is postponed because its database could not be read.
@@ -116,7 +115,7 @@ impl Uploader<'_> {
             return Err(UnreadableError::Fenced(why));
         }
         let owned = database.clone();
-        let view = spawn_blocking(move || owned.wait_view()).await?;
+        let view = self.node.context().on_thread(move || owned.wait_view()).await?;
         let view = view.map_err(|error| UnreadableError::Open(error.into()))?;
         match view.consistent {
             true => Ok(Some((database, view))),
@@ -143,7 +142,7 @@ impl Uploader<'_> {
         state.is_uploading_snapshot = true;
         let (archive, node, database) = (self.archive.clone(), self.node.clone(), database.clone());
         self.snapshots.spawn(async move {
-            let done = upload_snapshot(&archive, &database, view, time).await;
+            let done = upload_snapshot(&archive, &node, &database, view, time).await;
             node.archive().update(|status| status.record_upload(*done.as_ref().unwrap_or(&0)));
             SnapshotUpload { id, index: last, done }
         });

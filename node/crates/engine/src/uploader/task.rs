@@ -2,7 +2,7 @@
 //! manifest, so that `monitor.rs` can compare it with the log.
 
 use super::monitor::{record_failure, record_manifest};
-use super::{MANIFEST_INTERVAL, interval, is_uploader, lineage, monitor, run_uploader};
+use super::{MANIFEST_INTERVAL, interval, is_uploader, lineage, monitor, open_archive, run_uploader};
 use crate::cluster::{self, PeerRequest, PeerResponse, read_index};
 use crate::node::archived::{ArchiveStatus, FinalUploadError, LeaderReport, ShutdownPhase};
 use crate::node::{Node, confirmed};
@@ -12,7 +12,7 @@ use quire_raft::{NodeId, ServerState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
@@ -62,9 +62,8 @@ async fn supersede(node: Arc<Node>, url: String) {
         };
         node.wait_dispatched(index).await;
         let Some(successor) = lineage::successor(&node, &url) else { return };
-        let owned_url = url.clone();
         let marked = async {
-            let archive = spawn_blocking(move || Archive::open(&owned_url, false)).await??;
+            let archive = open_archive(&node, &url, false).await?;
             lineage::supersede(&node, &archive, &successor).await
         };
         match marked.await {
@@ -139,21 +138,18 @@ async fn maintain(node: Arc<Node>, url: String) {
     }
 }
 
-/// Opens the archive on a blocking thread, as an unavailable network file system hangs. Only one attempt runs at a
-/// time, so that no more threads block.
+/// Opens the archive, and reports if that hangs. Only one attempt runs at a time, so that no more threads block.
 async fn open(node: &Node, url: &str) -> Result<Archive, ArchiveError> {
     // A missing directory isn't created again at once, as its disk may return.
-    let (url, may_create) = (url.to_owned(), node.archive().may_begin());
-    let mut opening = spawn_blocking(move || Archive::open(&url, may_create));
-    let opened = match timeout(OPEN_TIMEOUT, &mut opening).await {
+    let mut opening = std::pin::pin!(open_archive(node, url, node.archive().may_begin()));
+    match timeout(OPEN_TIMEOUT, &mut opening).await {
         Ok(opened) => opened,
         Err(_) => {
             warn!("the archive: its file system is not responding");
             record_failure(node, "its file system is not responding");
             opening.await
         }
-    };
-    opened?
+    }
 }
 
 /// Returns once this node has to upload, or no longer has to.
@@ -242,7 +238,7 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
 
 /// On a follower: reads the manifest, and compares it with the log.
 async fn read_manifest(node: &Node, archive: &Archive) -> Result<(), ArchiveError> {
-    let began = std::time::Instant::now();
+    let began = Instant::now().into_std();
     let manifest = archive.manifest().await?;
     manifest.iter().try_for_each(|manifest| lineage::check_manifest(node, manifest))?;
     record_manifest(node, manifest.as_ref())?;

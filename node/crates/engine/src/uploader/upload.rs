@@ -1,9 +1,10 @@
 //! Encodes and uploads transactions, as an LTX file and a journal, and full snapshots.
 
-use super::log;
+use super::{log, on_thread, thread_failed};
 use crate::db::database::Database;
 use crate::db::database::view::View;
 use crate::node::Node;
+use crate::runtime::blocking;
 use bytes::Bytes;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::format::chain::{File, JOURNAL, SNAPSHOT};
@@ -16,7 +17,6 @@ use quire_vfs::gate::proto::PART_BYTES;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 
 /// The size of the chunks in which a snapshot passes from the reading thread to the upload.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -62,9 +62,9 @@ impl Batch {
     }
 
     /// Uploads the journal and the LTX file, and returns their total size.
-    pub(super) async fn upload(self, archive: &Archive) -> Result<u64, ArchiveError> {
+    pub(super) async fn upload(self, archive: &Archive, node: &Node) -> Result<u64, ArchiveError> {
         let (name, min) = (self.name.clone(), self.min);
-        let encoded = spawn_blocking(move || self.encode()).await?;
+        let encoded = on_thread(node, move || self.encode()).await?;
         let (header, pages, journal) = encoded.map_err(|why| ArchiveError::Node(format!("{name}: {why}")))?;
         let bytes = (pages.len() + journal.len()) as u64;
         // Write the journal first, so that it never lacks what the LTX file has.
@@ -144,7 +144,7 @@ impl LargeUpload {
                 Some(index) => log::read_part(node, index).await?,
                 None => last.clone(),
             };
-            let encoded = spawn_blocking(move || {
+            let encoded = on_thread(node, move || {
                 let encoded = encoders.encode_part(&body);
                 (encoders, encoded)
             });
@@ -168,6 +168,7 @@ impl LargeUpload {
 /// Uploads a full snapshot of a database, and returns the file's size.
 pub(super) async fn upload_snapshot(
     archive: &Archive,
+    node: &Node,
     database: &Arc<Database>,
     view: View,
     time: u64,
@@ -182,7 +183,7 @@ pub(super) async fn upload_snapshot(
     };
     let (sender, mut chunks) = mpsc::channel(2);
     let owned = database.clone();
-    let reading = spawn_blocking(move || {
+    let reading = node.context().on_thread(move || {
         let mut encoder = ltx::LtxEncoder::new(header);
         let (mut image, mut chunk) = (vec![0; header.page_size.bytes()], Vec::new());
         for page in (1..=view.pages).map(PageNo) {
@@ -193,7 +194,7 @@ pub(super) async fn upload_snapshot(
             }
             encoder.page(page, &image);
             chunk.append(&mut encoder.take());
-            if chunk.len() >= CHUNK_BYTES && sender.blocking_send(std::mem::take(&mut chunk)).is_err() {
+            if chunk.len() >= CHUNK_BYTES && !blocking::send(&sender, std::mem::take(&mut chunk)) {
                 return Err(failed("the upload was cancelled".into()));
             }
         }
@@ -207,7 +208,7 @@ pub(super) async fn upload_snapshot(
         bytes += chunk.len() as u64;
         upload.put(chunk).await?;
     }
-    let last = reading.await??;
+    let last = reading.await.map_err(thread_failed)??;
     bytes += last.len() as u64;
     upload.finish(last).await?;
     Ok(bytes)
