@@ -357,6 +357,38 @@ fn files_in_cold_storage_stop_no_uploads() {
     wait("the archive", || store.quire(&["verify", "--archive", "--http-addr", &store.http()]).0).unwrap();
 }
 
+/// Regression: its queue or its next large transaction stopped the uploads of all databases.
+#[test]
+fn a_database_whose_uploads_fail_does_not_stop_the_others() {
+    let mut store = S3::start(&json!({}));
+    store.start_node();
+    let send = |path: &str, sql: &str| {
+        let response = post(&store.http(), &format!("/db/{path}?db=denied"), &json!([sql]).to_string());
+        assert!(response.is_done(), "{response:?}");
+    };
+    let restored_rows = |name: &str| {
+        let (done, _) = store.quire(&["restore", "--from", URL, "--db", name, "--force", "ours.db"]);
+        done.then(|| stock(&store.dir.path().join("ours.db"), "SELECT count(*) FROM t").unwrap())
+    };
+    send("create", "");
+    send("execute", "CREATE TABLE t(x)");
+    let (mut denied, mut others) = (0, 0);
+    for (transactions, size) in [(45, 18), (2, 100)] {
+        store.await_archive();
+        store.control("/faults", &json!({ "denied": 1 }));
+        (0..transactions).for_each(|_| send("execute", &rows(size)));
+        store.write("INSERT INTO t(x) VALUES (1)");
+        others += 1;
+        wait("the other database", || restored_rows("main") == Some(others.to_string())).unwrap();
+        assert!(store.status("store.archive.error").to_string().contains("AccessDenied"));
+        store.control("/faults", &json!({}));
+        store.await_archive();
+        denied += transactions * size;
+        assert_eq!(restored_rows("denied"), Some(denied.to_string()));
+    }
+    assert_eq!(store.status("store.archive.gaps"), 0);
+}
+
 /// Regression: the store seemed to work until the node's first restart.
 #[test]
 fn a_store_without_ranges_is_reported_at_once() {

@@ -237,6 +237,11 @@ impl Archive {
         uploads.retrier.last_error()
     }
 
+    /// Whether a request has failed, and is being retried.
+    pub fn is_retrying(&self) -> bool {
+        matches!(&self.backend, Backend::Store(uploads) if uploads.retrier.last_error().is_some())
+    }
+
     /// Removes temporary files that killed nodes left in a directory. [`abort_unfinished`] does that for an object
     /// store.
     pub async fn remove_abandoned(&self) {

@@ -30,7 +30,7 @@ use crate::node::Node;
 use crate::node::archived::ShutdownPhase;
 use bytes::Bytes;
 use monitor::{await_successor, record_manifest};
-use queue::{FinishedUpload, PendingUpload};
+use queue::{FinishedUpload, PendingUpload, Restart};
 use quire_node_archive::compaction::survey::Survey;
 use quire_node_archive::format::chain::header;
 use quire_node_archive::format::journal;
@@ -41,7 +41,7 @@ use quire_node_core::cursor::{Cursor, Effect};
 use quire_raft::{Committed, Payload, ServerState};
 use quire_vfs::format::transaction::Transaction;
 use snapshot::{DeferredSnapshot, SnapshotUpload};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot::error::RecvError;
@@ -55,8 +55,6 @@ const DIRECTORY_UPLOAD_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) const STORE_UPLOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval between writes of the manifest, and between reads of it by other nodes.
 pub(super) const MANIFEST_INTERVAL: Duration = Duration::from_secs(2);
-/// The maximum size of the pages that are queued or being uploaded. Further transactions wait in the log.
-const MAX_QUEUED_BYTES: usize = 32 << 20;
 /// How often the uploader polls for new entries.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -116,7 +114,16 @@ pub(super) async fn run_uploader(node: &Arc<Node>, archive: &Archive) -> Result<
     while is_uploader(node) {
         let phase = node.archive().shutdown_phase();
         uploader.interval = interval(node, archive);
+        if uploader.is_full() {
+            uploader.stall_overdue();
+        }
         uploader.read_log().await?;
+        let is_blocked = uploader.is_full() && uploader.uploads.is_empty();
+        if let Some(restart) = uploader.restart.take_if(|restart| uploader.next > restart.index || is_blocked)
+        {
+            uploader.flush(|_| true).await?;
+            return restart.result.and(uploader.update_manifest().await).map(|()| false);
+        }
         let is_urgent = phase != ShutdownPhase::Running || !uploader.initial.is_empty();
         let due = uploader.start_uploads(|_| is_urgent);
         uploader.run_maintenance().await?;
@@ -185,7 +192,10 @@ struct Uploader<'a> {
     catalogs: BTreeMap<u64, Batch>,
     /// The size of all queued transactions.
     queued_bytes: usize,
-    uploads: JoinSet<Result<FinishedUpload, ArchiveError>>,
+    uploads: JoinSet<FinishedUpload>,
+    /// The names of the [stalled](queue) databases.
+    stalled: BTreeSet<String>,
+    restart: Option<Restart>,
     /// When the uploader started: as an `Instant`, and by the node's clock in milliseconds since 1970.
     began: (Instant, u64),
     /// The databases that the manifest listed in `open` when the uploader started, and the last entry at that time.
@@ -263,6 +273,8 @@ impl<'a> Uploader<'a> {
             catalogs: BTreeMap::new(),
             queued_bytes: 0,
             uploads: JoinSet::new(),
+            stalled: BTreeSet::new(),
+            restart: None,
             began: (now, node.machine().commit_clock().clock()),
             initial: BTreeMap::new(),
             initial_index: 0,
@@ -373,7 +385,7 @@ impl<'a> Uploader<'a> {
 
     /// Queues new transactions from the log.
     async fn read_log(&mut self) -> Result<(), ArchiveError> {
-        while self.queued_bytes <= MAX_QUEUED_BYTES {
+        while !self.is_full() {
             let dispatched = self.node.dispatched_index();
             if self.next > dispatched {
                 break;
@@ -417,6 +429,9 @@ impl<'a> Uploader<'a> {
         let time =
             || timestamp_of(bytes).unwrap_or_else(|| node.machine().commit_clock().time(position.index));
         match Command::decode(bytes).map_err(|error| malformed(&error))? {
+            Command::CreateDatabase { name, .. } if self.stalled.contains(&name) => {}
+            Command::Transaction { head, .. } | Command::Part { head, .. }
+                if self.is_stalled(head.database) => {}
             Command::CreateDatabase { name, .. } => {
                 // If the name is already taken, the creation has no effect, and this state never gets a transaction.
                 self.states
@@ -467,15 +482,10 @@ impl<'a> Uploader<'a> {
             }
             Command::DropDatabase { database } => {
                 self.find_unrecorded_files(database).await?;
-                self.flush(|id| id == database).await?;
-                if let Some(state) = self.states.get(&database).filter(|state| state.sent > 0) {
-                    self.archive
-                        .of(&state.name)
-                        .upload_tombstone((state.sent + 1, position.index), time())
-                        .await?;
+                if self.upload_drop(database, position.index, time()).await? {
+                    self.states.remove(&database);
+                    self.delayed.remove(&database);
                 }
-                self.states.remove(&database);
-                self.delayed.remove(&database);
             }
             Command::Configure(_) | Command::Barrier { .. } | Command::Verify { .. } => {}
         }

@@ -2,9 +2,14 @@
 //!
 //! The catalog of a directory (`quire run --dir`) follows the earlier transactions of that directory's databases. If it
 //! were ahead of them, a restore could replace a path's archived database with one that the archive lacks.
+//!
+//! A database is *stalled* if its upload has failed, or is still being retried while other databases wait for it. Its
+//! later entries are then skipped. Its upload stays pending, so the manifest and the status stay before them. Once that
+//! upload has ended, the uploader restarts, and reads them from the log again.
 
+use super::Uploader;
+use super::monitor::record_failure;
 use super::upload::{Batch, LargeUpload};
-use super::{MAX_QUEUED_BYTES, Uploader};
 use crate::node::Node;
 use bytes::Bytes;
 use quire_node_archive::ArchiveError;
@@ -14,18 +19,25 @@ use quire_node_archive::store::Archive;
 use quire_node_core::command::{DbId, TransactionHead};
 use quire_node_util::name::CATALOG_SUFFIX;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::task::JoinError;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// How many databases upload concurrently: to a directory, and to an object store.
 const MAX_DIRECTORY_UPLOADS: usize = 64;
 const MAX_STORE_UPLOADS: usize = 32;
+/// The maximum size of the pages that are queued or being uploaded. Further transactions wait in the log. The limit
+/// grows by as much for each of the first few stalled databases, as their uploads keep their pages.
+const MAX_QUEUED_BYTES: usize = 32 << 20;
+const MAX_STALLED_QUEUES: usize = 4;
+/// How long other databases wait for an upload that is being retried.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A database's transactions that are queued or being uploaded.
 #[derive(Debug)]
 pub(super) struct PendingUpload {
     database: DbId,
-    /// The first transaction's commit time, in milliseconds since 1970, and when it was queued.
+    /// The first transaction's commit time, in milliseconds since 1970, and when it was queued or its upload began.
     pub(super) time: u64,
     since: Instant,
 }
@@ -37,10 +49,37 @@ pub(super) struct FinishedUpload {
     last: u64,
     /// The size of the transactions, and of the uploaded files.
     queued: usize,
-    files: u64,
+    files: Result<u64, ArchiveError>,
+}
+
+/// The upload of a stalled database has ended.
+pub(super) struct Restart {
+    /// The other databases are archived up to this entry first.
+    pub(super) index: u64,
+    pub(super) result: Result<(), ArchiveError>,
 }
 
 impl Uploader<'_> {
+    pub(super) fn is_full(&self) -> bool {
+        self.queued_bytes > MAX_QUEUED_BYTES * (1 + self.stalled.len().min(MAX_STALLED_QUEUES))
+    }
+
+    pub(super) fn is_stalled(&self, id: DbId) -> bool {
+        self.states.get(&id).is_some_and(|state| self.stalled.contains(&state.name))
+    }
+
+    fn stall(&mut self, id: DbId) {
+        self.stalled.extend(self.states.get(&id).map(|state| state.name.clone()));
+    }
+
+    /// Stalls the databases whose uploads take long, unless the store is merely slow.
+    pub(super) fn stall_overdue(&mut self) {
+        let overdue = self.waiting.values().filter(|waiting| waiting.since.elapsed() >= STALL_TIMEOUT);
+        let states = overdue.filter_map(|waiting| self.states.get(&waiting.database));
+        let failing = states.filter(|state| state.is_uploading && self.archive.is_retrying());
+        self.stalled.extend(failing.map(|state| state.name.clone()));
+    }
+
     /// Queues a transaction.
     pub(super) fn enqueue(&mut self, record: journal::JournalRecord, head: &TransactionHead, body: &Bytes) {
         let Some(state) = self.states.get_mut(&head.database) else { return };
@@ -86,10 +125,10 @@ impl Uploader<'_> {
 
     fn start_due_uploads(&mut self, is_urgent: impl Fn(DbId) -> bool) -> Option<Instant> {
         let max_uploads = if self.archive.is_directory() { MAX_DIRECTORY_UPLOADS } else { MAX_STORE_UPLOADS };
-        let (now, is_full) = (Instant::now(), self.queued_bytes > MAX_QUEUED_BYTES);
+        let (now, is_full) = (Instant::now(), self.is_full());
         let awaited = self.catalogs.values().map(Batch::last).fold(self.node.archive().awaited(), u64::max);
         let mut next = None;
-        for (first, waiting) in &self.waiting {
+        for (first, waiting) in &mut self.waiting {
             if self.uploads.len() >= max_uploads {
                 return None;
             }
@@ -101,7 +140,7 @@ impl Uploader<'_> {
                 continue;
             }
             let Some(batch) = state.take_batch() else { continue };
-            state.is_uploading = true;
+            (state.is_uploading, waiting.since) = (true, now);
             match batch.name.ends_with(CATALOG_SUFFIX) {
                 true => _ = self.catalogs.insert(*first, batch),
                 false => {
@@ -114,17 +153,31 @@ impl Uploader<'_> {
 
     pub(super) fn finish_upload(
         &mut self,
-        done: Result<Result<FinishedUpload, ArchiveError>, JoinError>,
+        done: Result<FinishedUpload, JoinError>,
     ) -> Result<(), ArchiveError> {
-        let done = done??;
+        let done = done?;
+        let Some(id) = self.waiting.get(&done.first).map(|waiting| waiting.database) else { return Ok(()) };
+        let files = match done.files {
+            Ok(files) if !self.is_stalled(id) => files,
+            ended => {
+                self.stall(id);
+                let index = self.node.dispatched_index();
+                let restart = self.restart.get_or_insert(Restart { index, result: Ok(()) });
+                if let Err(why) = ended {
+                    record_failure(self.node, &why.to_string());
+                    restart.result = Err(why);
+                }
+                return Ok(());
+            }
+        };
         self.queued_bytes -= done.queued;
         let waited = self.waiting.remove(&done.first);
-        if let Some(state) = waited.as_ref().and_then(|waited| self.states.get_mut(&waited.database)) {
+        if let Some(state) = self.states.get_mut(&id) {
             (state.archived, state.is_uploading) = (done.last, false);
         }
         let oldest = self.oldest_pending_time();
         self.node.archive().update(|status| {
-            status.record_upload(done.files);
+            status.record_upload(files);
             status.waits_since = oldest;
             if let Some(waited) = waited {
                 status.delay_ms = now().saturating_sub(waited.time);
@@ -133,14 +186,43 @@ impl Uploader<'_> {
         Ok(())
     }
 
-    /// Uploads the queued transactions of the selected databases, and waits for them.
-    pub(super) async fn flush(&mut self, is_selected: impl Fn(DbId) -> bool) -> Result<(), ArchiveError> {
-        while self.waiting.values().any(|waiting| is_selected(waiting.database)) {
+    /// Uploads the queued transactions of the selected databases, and waits for them. Returns false if one of these
+    /// databases is stalled.
+    pub(super) async fn flush(&mut self, is_selected: impl Fn(DbId) -> bool) -> Result<bool, ArchiveError> {
+        loop {
+            let mut pending = self.waiting.values().map(|waiting| waiting.database);
+            let Some(id) = pending.find(|id| is_selected(*id) && !self.is_stalled(*id)) else {
+                return Ok(!self.waiting.values().any(|waiting| is_selected(waiting.database)));
+            };
             self.start_uploads(&is_selected);
-            let Some(done) = self.uploads.join_next().await else { break };
-            self.finish_upload(done)?;
+            match timeout(STALL_TIMEOUT / 10, self.uploads.join_next()).await {
+                Ok(Some(done)) => self.finish_upload(done)?,
+                // A catalog waits for a database whose upload has failed.
+                Ok(None) => self.stall(id),
+                Err(_) => self.stall_overdue(),
+            }
         }
-        Ok(())
+    }
+
+    /// Uploads what is left of a dropped database, and its tombstone. Returns false if the database is stalled.
+    pub(super) async fn upload_drop(
+        &mut self,
+        id: DbId,
+        index: u64,
+        time: u64,
+    ) -> Result<bool, ArchiveError> {
+        if !self.flush(|other| other == id).await? {
+            return Ok(false);
+        }
+        let Some(state) = self.states.get_mut(&id).filter(|state| state.sent > 0) else { return Ok(true) };
+        state.is_uploading = true;
+        self.waiting.insert(index, PendingUpload { database: id, time, since: Instant::now() });
+        let (folder, entries) = (self.archive.of(&state.name), (state.sent + 1, index));
+        self.uploads.spawn(async move {
+            let files = folder.upload_tombstone(entries, time).await.map(|()| 0);
+            FinishedUpload { first: index, last: index, queued: 0, files }
+        });
+        self.flush(|other| other == id).await
     }
 
     /// Starts uploading a large transaction, which gets its own files.
@@ -153,7 +235,7 @@ impl Uploader<'_> {
     ) -> Result<(), ArchiveError> {
         let index = record.index;
         let is_catalog = self.states.get(&head.database).is_some_and(|it| it.name.ends_with(CATALOG_SUFFIX));
-        self.flush(|id| is_catalog || id == head.database).await?;
+        let is_flushed = self.flush(|id| is_catalog || id == head.database).await?;
         let Some(state) = self.states.get_mut(&head.database) else { return Ok(()) };
         let min = std::mem::replace(&mut state.sent, index) + 1;
         state.is_uploading = true;
@@ -161,23 +243,22 @@ impl Uploader<'_> {
         let first = parts.first().copied().unwrap_or(index);
         let waiting = PendingUpload { database: head.database, time: record.time, since: Instant::now() };
         self.waiting.insert(first, waiting);
+        if !is_flushed {
+            self.stall(head.database);
+            return Ok(());
+        }
         self.queued_bytes += last.len();
         let queued = last.len();
         let large = LargeUpload { name: state.name.clone(), min, record, parts, last };
         let (archive, node) = (self.archive.clone(), self.node.clone());
         self.uploads.spawn(async move {
-            Ok(FinishedUpload { first, last: index, queued, files: large.upload(&archive, &node).await? })
+            FinishedUpload { first, last: index, queued, files: large.upload(&archive, &node).await }
         });
         Ok(())
     }
 }
 
-async fn upload(
-    archive: Archive,
-    node: Arc<Node>,
-    first: u64,
-    batch: Batch,
-) -> Result<FinishedUpload, ArchiveError> {
+async fn upload(archive: Archive, node: Arc<Node>, first: u64, batch: Batch) -> FinishedUpload {
     let (queued, last) = (batch.transactions.iter().map(|(_, body)| body.len()).sum(), batch.last());
-    Ok(FinishedUpload { first, last, queued, files: batch.upload(&archive, &node).await? })
+    FinishedUpload { first, last, queued, files: batch.upload(&archive, &node).await }
 }

@@ -57,7 +57,9 @@ pub(super) struct SnapshotUpload {
 impl Uploader<'_> {
     /// Snapshots all databases, and continues from there.
     pub(super) async fn snapshot_all(&mut self) -> Result<(), ArchiveError> {
-        self.flush(|_| true).await?;
+        if !self.flush(|_| true).await? {
+            return Err(ArchiveError::Node("the log was purged while uploads were failing".into()));
+        }
         self.next = self.node.dispatched_index() + 1;
         self.states.clear();
         for known in self.node.registry().manifest_entries() {
@@ -68,7 +70,9 @@ impl Uploader<'_> {
 
     /// Snapshots a database whose archived files have a gap.
     pub(super) async fn snapshot_after_gap(&mut self, id: DbId) -> Result<(), ArchiveError> {
-        self.flush(|other| other == id).await?;
+        if !self.flush(|other| other == id).await? {
+            return Ok(());
+        }
         let Some(state) = self.states.remove(&id) else { return Ok(()) };
         self.node.archive().update(|status| status.gaps += 1);
         self.snapshot_or_defer(id, &state.name).await;
@@ -169,9 +173,10 @@ impl Uploader<'_> {
                 }
                 Err(ArchiveError::Node(why)) => {
                     let name = state.name.clone();
-                    self.flush(|other| other == id).await?;
-                    self.states.remove(&id);
-                    self.defer(id, &name, why);
+                    if self.flush(|other| other == id).await? {
+                        self.states.remove(&id);
+                        self.defer(id, &name, why);
+                    }
                 }
                 Err(why) => return Err(why),
             }
