@@ -14,6 +14,7 @@ export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=4 CARGO_PROFILE_DEV_D
 languages='test(/^(client_matrix|host_matrix|object_stores|run::hooks)::/) | test(unmodified_apps)'
 languages+=' | test(programs_with_a_sqlite_of_their_own) | test(nothing_is_lost_when_supervisors)'
 languages+=' | test(a_failed_upload_is_retried)'
+real_stores='test(object_stores::real_store_)'
 browser='test(/^console::/)'
 sqlite_suites='test(/^(conformance|testfixture|versions)::/)'
 # Only for its duration.

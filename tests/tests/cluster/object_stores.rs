@@ -6,7 +6,7 @@ use nix::unistd::Pid;
 use quire_tests::cluster::{TestCluster, unique_loopback_address};
 use quire_tests::hosts::{skip, stock};
 use quire_tests::http::{get, post, request};
-use quire_tests::toolchains::litestream;
+use quire_tests::toolchains::{litestream, require, run_step};
 use quire_tests::{KillOnDrop, programs, wait};
 use serde_json::{Value, json};
 use std::io::Read as _;
@@ -24,7 +24,8 @@ struct S3 {
     dir: tempfile::TempDir,
     node: Option<KillOnDrop>,
     /// Further environment variables of all programs.
-    variables: Vec<(&'static str, &'static str)>,
+    variables: Vec<(&'static str, String)>,
+    url: &'static str,
 }
 
 impl S3 {
@@ -38,14 +39,22 @@ impl S3 {
         let mut server = command.spawn().unwrap();
         let mut ready = [0; 5];
         server.stdout.as_mut().unwrap().read_exact(&mut ready).unwrap();
-        S3 {
-            _server: KillOnDrop(server),
-            ip,
-            address,
-            dir: tempfile::tempdir().unwrap(),
-            node: None,
-            variables: Vec::new(),
-        }
+        S3::with_server(KillOnDrop(server), ip, tempfile::tempdir().unwrap())
+    }
+
+    fn with_server(_server: KillOnDrop, ip: IpAddr, dir: tempfile::TempDir) -> S3 {
+        S3 { _server, ip, address: format!("{ip}:9000"), dir, node: None, variables: Vec::new(), url: URL }
+    }
+
+    /// Starts a real store, which must listen on port 9000 of the address that replaces `IP`. `None` if it is missing.
+    fn start_real(program: &str, arguments: &str) -> Option<S3> {
+        require(program, "version").inspect_err(|why| skip(&why.to_string())).ok()?;
+        let (ip, dir) = (unique_loopback_address(), tempfile::tempdir().unwrap());
+        let mut server = Command::new(program);
+        server.args(arguments.replace("IP", &ip.to_string()).split(' ')).current_dir(dir.path());
+        server.env("AWS_ACCESS_KEY_ID", "key").env("AWS_SECRET_ACCESS_KEY", "secret");
+        server.env("AZURITE_ACCOUNTS", "account:a2V5").stdout(Stdio::null()).stderr(Stdio::null());
+        Some(S3::with_server(KillOnDrop(server.spawn().unwrap()), ip, dir))
     }
 
     /// Sends a control request to the server.
@@ -80,7 +89,7 @@ impl S3 {
         command.env("AWS_METADATA_ENDPOINT", &endpoint).env("AWS_ENDPOINT_URL", &endpoint);
         command.env("AWS_REGION", "us-east-1").env("LITESTREAM_S3_ENDPOINT", &endpoint);
         // Limits the wait for an unresponsive server.
-        command.env("AWS_READ_TIMEOUT", "3").envs(self.variables.iter().copied());
+        command.env("AWS_READ_TIMEOUT", "3").envs(self.variables.clone());
         command
     }
 
@@ -111,7 +120,7 @@ impl S3 {
             "--data-dir",
             "node",
             "--archive",
-            URL,
+            self.url,
             "--archive-interval",
             "1",
             "--http-addr",
@@ -410,7 +419,7 @@ fn a_bucket_with_object_lock_works_with_the_setting_that_its_error_names() {
     let error = || store.status("store.archive.error").to_string();
     wait("the remedy", || error().contains("set AWS_CHECKSUM_ALGORITHM=sha256")).unwrap();
     store.end_node(Signal::SIGKILL);
-    store.variables.push(("AWS_CHECKSUM_ALGORITHM", "sha256"));
+    store.variables.push(("AWS_CHECKSUM_ALGORITHM", "sha256".into()));
     store.start_node();
     store.write("INSERT INTO t(x) VALUES (1)");
     store.await_archive();
@@ -448,6 +457,66 @@ fn a_new_disk_continues_an_archive_in_a_store() {
     store.write(&rows(1));
     store.await_archive();
     assert_rows(&store.restore(), 21);
+}
+
+/// Sends every kind of request: small and multipart uploads, a restart, a lease check, a takeover and restores.
+fn check_real_store(mut store: S3, create_bucket: &mut Command) {
+    wait("the bucket", || run_step(create_bucket).is_ok()).unwrap();
+    store.variables.push(("AWS_READ_TIMEOUT", "60".into()));
+    for count in [1, 400] {
+        store.start_node();
+        store.write(&rows(count));
+        store.await_archive();
+        store.end_node(Signal::SIGKILL);
+    }
+    std::fs::remove_dir_all(store.dir.path().join("node")).unwrap();
+    store.spawn_node("secret", &[]);
+    store.wait_restoring("may still be writing it");
+    store.end_node(Signal::SIGKILL);
+    store.spawn_node("secret", &["--archive-takeover"]);
+    store.wait_writable();
+    store.write(&rows(1));
+    let verify = ["verify", "--archive", "--http-addr", &store.http()];
+    for arguments in [&verify[..], &["restore", "--from", store.url, "ours.db"]] {
+        let (done, printed) = store.quire(arguments);
+        assert!(done, "{printed}");
+    }
+    assert_rows(&[store.dir.path().join("ours.db")], 402);
+}
+
+#[test]
+fn real_store_seaweedfs() {
+    let arguments = "server -dir=. -ip=IP -ip.bind=IP -master.peers=none -master.telemetry=false \
+                     -master.volumeSizeLimitMB=64 -volume.max=100 -s3 -s3.port=9000";
+    let Some(store) = S3::start_real("weed", arguments) else { return };
+    let mut create = Command::new("curl");
+    create.args("--fail --noproxy * -X PUT --aws-sigv4 aws:amz:us-east-1:s3 --user key:secret".split(' '));
+    create.arg(format!("http://{}/bucket", store.address));
+    check_real_store(store, &mut create);
+}
+
+#[test]
+fn real_store_azurite() {
+    const CREATE: &str = r#"
+import base64, email.utils, hmac, http.client, sys
+headers = {"x-ms-date": email.utils.formatdate(usegmt=True), "x-ms-version": "2023-11-03"}
+lines = ["PUT", *[""] * 11, *map(":".join, headers.items()), "/account/account/bucket", "restype:container"]
+signature = base64.b64encode(hmac.digest(b"key", "\n".join(lines).encode(), "sha256")).decode()
+server = http.client.HTTPConnection(sys.argv[1])
+server.request("PUT", "/account/bucket?restype=container", None, {**headers, "authorization": "SharedKey account:" + signature})
+sys.exit(server.getresponse().status != 201)"#;
+    let arguments = "--blobHost IP --blobPort 9000 --disableTelemetry --skipApiVersionCheck";
+    let Some(mut store) = S3::start_real("azurite-blob", arguments) else { return };
+    store.url = "az://bucket/site/one";
+    store.variables = vec![
+        ("AZURE_STORAGE_ACCOUNT_NAME", "account".into()),
+        ("AZURE_STORAGE_ACCOUNT_KEY", "a2V5".into()),
+        ("AZURE_STORAGE_ENDPOINT", format!("http://{}/account", store.address)),
+        ("AZURE_MSI_ENDPOINT", format!("http://{}", store.address)),
+    ];
+    let mut create = Command::new("/usr/bin/python3");
+    create.args(["-c", CREATE, &store.address]);
+    check_real_store(store, &mut create);
 }
 
 /// `aws s3 sync` and rclone preserve file names, but stores and directories use different layouts.
