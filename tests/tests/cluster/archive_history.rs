@@ -704,6 +704,15 @@ fn rehearse_recovery(change_manifest: fn(&mut Value)) {
     assert_eq!(site.rows(&[]), "1,8");
 }
 
+/// Regression: the lease kept its old duration, and expired long before its next renewal.
+#[test]
+fn a_longer_interval_extends_the_lease_at_once() {
+    let site = Site::new();
+    let test = site.start(&[]);
+    quire_json(&["config", "set", "archive-interval", "3600", "--http-addr", &test.node(1).http]);
+    test.wait("the longer lease", || site.record()["interval"] == 3_600_000);
+}
+
 /// Regression: the node restored the archive alone, and the other two then ran as a second cluster.
 #[test]
 fn one_of_three_voters_does_not_restore_alone() {

@@ -97,6 +97,8 @@ impl Uploader<'_> {
         let has_epoch = !self.node.settings().cluster().borrow().epochs.is_empty();
         let writer = self.written.as_ref().and_then(|manifest| manifest.writer.as_ref());
         writer.map(|writer| writer.voters) != has_epoch.then(|| voters::intended(self.node).count)
+            // The lease's duration follows from the interval in the manifest.
+            || self.written.as_ref().is_some_and(|it| it.interval != self.interval.as_millis() as u64)
             || elapsed >= self.interval.max(MANIFEST_INTERVAL)
             || elapsed >= MANIFEST_INTERVAL && is_urgent()
     }
