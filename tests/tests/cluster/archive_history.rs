@@ -713,6 +713,22 @@ fn a_longer_interval_extends_the_lease_at_once() {
     test.wait("the longer lease", || site.record()["interval"] == 3_600_000);
 }
 
+/// Regression: after a restart, that database's next commit stopped the uploads of all.
+#[test]
+fn a_corrupt_newest_file_is_replaced_by_a_snapshot() {
+    let site = Site::new();
+    let mut test = site.start(&[]);
+    site.wait_recorded(&test, write(&test, "shop", 7));
+    test.stop(1);
+    let damage =
+        "find shop -name '*.ltx' -exec dd if=/dev/zero of={} bs=8 count=1 conv=notrunc status=none ';'";
+    assert!(Command::new("sh").args(["-c", damage]).current_dir(site.path()).status().unwrap().success());
+    test.start_node(1);
+    write(&test, "shop", 8);
+    site.wait_recorded(&test, write(&test, "main", 3));
+    assert_eq!([site.rows(&["--db", "main"]), site.rows(&["--db", "shop"])], ["1,2,3", "7,8"]);
+}
+
 /// Regression: the node restored the archive alone, and the other two then ran as a second cluster.
 #[test]
 fn one_of_three_voters_does_not_restore_alone() {

@@ -513,18 +513,20 @@ impl<'a> Uploader<'a> {
         state.has_listed_files = true;
         // Files after a gap can't be used.
         let last = files.ltx.iter().rfind(|file| file.max <= newest && state.archived > 0);
-        let mut is_cold = false;
+        let mut is_unreadable = false;
         if let Some(last) = last {
             match header(&folder, last).await {
-                Err(why) if why.is_cold() => is_cold = true,
+                Err(why) if why.is_cold() || matches!(why, ArchiveError::Corrupt { .. }) => {
+                    is_unreadable = true
+                }
                 header => state.newest = (last.max, header?.time),
             }
             self.node.archive().update(|status| status.newest_time = status.newest_time.max(state.newest.1));
         }
-        if newest < state.archived || is_cold {
+        if newest < state.archived || is_unreadable {
             warn!(
                 database = state.name,
-                is_cold, "files are missing from the archive; continuing with a full snapshot"
+                is_unreadable, "files are missing from the archive; continuing with a full snapshot"
             );
             self.snapshot_after_gap(id).await?;
         }
