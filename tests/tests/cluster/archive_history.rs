@@ -729,6 +729,46 @@ fn a_corrupt_newest_file_is_replaced_by_a_snapshot() {
     assert_eq!([site.rows(&["--db", "main"]), site.rows(&["--db", "shop"])], ["1,2,3", "7,8"]);
 }
 
+/// Regression: it continued the archive in the same epoch, and the original stopped archiving.
+#[test]
+fn a_copy_of_a_whole_cluster_leaves_the_archive_to_the_original() {
+    let site = Site::new();
+    let mut test = TestCluster::start(2, &["--archive", &site.path()]);
+    site.wait_recorded(&test, write(&test, "main", 1));
+    (1..=2).for_each(|id| test.node(id).signal(Signal::SIGSTOP).unwrap());
+    site.extend_lease();
+    let before = site.record();
+    for id in 1..=2 {
+        copy(&test.node(id).dir, &test.dir.path().join("copy"));
+        lose_disk(&mut test, id);
+        std::fs::rename(test.dir.path().join("copy"), &test.node(id).dir).unwrap();
+    }
+    (1..=2).for_each(|id| test.start_node(id));
+    let entry = write(&test, "main", 8);
+    (1..=2).for_each(|id| wait_status(&test, id, "/archive/error", "may still be writing it"));
+    assert_eq!((site.record(), site.rows(&[])), (before, "1".to_owned()));
+    site.expire_lease();
+    site.wait_recorded(&test, entry);
+}
+
+/// Regression: the copy marked the original's archive as replaced by its own.
+#[test]
+fn a_clone_that_switches_archives_marks_the_former_only_once_its_writer_is_silent() {
+    let (site, own) = (Site::new(), Site::new());
+    let mut test = site.start(&[]);
+    lose_disk(&mut test, 1);
+    site.extend_lease();
+    let disks = std::fs::read_dir(test.dir.path()).unwrap().map(|entry| entry.unwrap().path().join("disk"));
+    copy(&{ disks }.find(|disk| disk.exists()).unwrap(), &test.node(1).dir);
+    test.start_node(1);
+    write(&test, "main", 8);
+    quire_json(&["config", "set", "archive", &own.path(), "--http-addr", &test.node(1).http]);
+    own.wait_recorded(&test, write(&test, "main", 9));
+    assert_eq!(site.record()["successor"], Value::Null);
+    site.expire_lease();
+    test.wait("the mark", || site.record()["successor"].is_string());
+}
+
 /// Regression: the node restored the archive alone, and the other two then ran as a second cluster.
 #[test]
 fn one_of_three_voters_does_not_restore_alone() {

@@ -364,6 +364,7 @@ fn golden_requests_of_nodes() {
             stopping: None,
             archive: None,
             restore_from: None,
+            instance: None,
             name: None,
             profile: None,
         },
@@ -386,6 +387,7 @@ fn golden_requests_of_nodes() {
                 stopping: None,
                 archive: None,
                 restore_from: None,
+                instance: None,
                 name: None,
                 profile: None,
             }

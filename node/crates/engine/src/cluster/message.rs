@@ -238,6 +238,9 @@ pub enum PeerResponse {
         /// The sender's `--restore-from`, if any. Versions up to 0.3.0 lack this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         restore_from: Option<String>,
+        /// The sender's instance, as the archive's manifest names its writer. Versions up to 0.3.0 lack this field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        instance: Option<String>,
         /// The sender's name. Earlier versions lack this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         name: Option<String>,

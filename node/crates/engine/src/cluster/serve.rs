@@ -65,6 +65,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
                 stopping: node.is_stopping().then_some(true),
                 archive: node.archive().url(),
                 restore_from: node.config().restore_from.clone(),
+                instance: Some(node.archive().instance().to_owned()),
                 name: Some(node.config().node_name.clone()),
                 profile: Some(node.own_profile().into()),
             });

@@ -9,8 +9,9 @@ use quire_node_util::files::replace_file;
 use quire_node_util::lock::lock;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 use tracing::warn;
@@ -277,6 +278,7 @@ pub struct ArchiveState {
     /// The data directory. A file in it names the archive that this node has seen, so that the node notices after a
     /// restart if that archive is gone.
     directory: PathBuf,
+    instance: OnceLock<String>,
     status: watch::Sender<Option<ArchiveStatus>>,
     /// The last entry that a client has waited for.
     awaited: watch::Sender<u64>,
@@ -316,6 +318,16 @@ fn marker_path(directory: &Path) -> PathBuf {
 impl ArchiveState {
     pub(crate) fn new(node: u64, directory: &Path) -> ArchiveState {
         ArchiveState { node, directory: directory.to_owned(), ..ArchiveState::default() }
+    }
+
+    /// Tells this node from its copies: the boot id and the identity of the lock file, which only one process can hold.
+    pub(crate) fn instance(&self) -> &str {
+        self.instance.get_or_init(|| {
+            let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+            let (device, inode) =
+                self.directory.join("lock").metadata().map_or((0, 0), |it| (it.dev(), it.ino()));
+            format!("{}/{device}/{inode}", boot.trim())
+        })
     }
 
     /// Switches to another archive, or to none.

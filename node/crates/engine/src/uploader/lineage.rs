@@ -5,9 +5,10 @@
 //! | the archive's epoch is one of the cluster's ([`quire_node_core::settings`]) | another cluster, and one that has taken the archive over |
 //! | nothing in it is beyond the entry at which the cluster left that epoch | commits that a recovery has lost |
 //! | the log has the term of its last entry, and the checksum of each database's newest state | a disk that went back in time; any other history in an archive without epochs |
-//! | after a recovery, and on a lone node: the last writer's lease has expired | a copy of a running cluster |
+//! | after a recovery or a reboot: the last writer's lease has expired | a copy of a running cluster |
 
-use crate::cluster::voters;
+use super::MANIFEST_INTERVAL;
+use crate::cluster::{PeerRequest, PeerResponse, call, voters};
 use crate::node::Node;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quire_node_archive::ArchiveError;
@@ -18,12 +19,15 @@ use quire_node_core::command::Command;
 use quire_node_core::settings::{ClusterSettings, Epoch};
 use quire_raft::{Payload, ServerState};
 use quire_vfs::format::checksum::DbChecksum;
-use std::os::unix::fs::MetadataExt as _;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::sleep;
 use tracing::warn;
 
 /// Timeout for a new leader to apply what earlier leaders have committed.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the last writer to identify itself. It delays the first upload after a leader has failed.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many databases are compared concurrently.
 const MAX_CONCURRENT_CHECKS: usize = 16;
 const NEW_ARCHIVE_ADVICE: &str =
@@ -31,15 +35,11 @@ const NEW_ARCHIVE_ADVICE: &str =
 
 /// Describes this process as the archive's writer.
 pub(super) fn writer(node: &Node) -> ArchiveWriter {
-    let read = |name| std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default();
-    // The lock file's identity and the boot id identify this process, as only one process can hold the lock.
-    let (device, inode) =
-        node.config().data_dir.join("lock").metadata().map_or((0, 0), |found| (found.dev(), found.ino()));
     let intended = voters::intended(node);
     ArchiveWriter {
         node: node.id(),
-        host: read("hostname").trim().to_owned(),
-        instance: format!("{}/{device}/{inode}", read("random/boot_id").trim()),
+        host: std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned(),
+        instance: node.archive().instance().to_owned(),
         voters: intended.count,
         voter_ids: intended.ids,
         time: now(),
@@ -56,14 +56,16 @@ pub(super) async fn may_take_over(
     advice: &str,
 ) -> Result<(), ArchiveError> {
     let other = manifest.writer.as_ref();
-    if node.config().archive_takeover || other.is_some_and(|other| other.instance == writer(node).instance) {
+    if node.config().archive_takeover
+        || other.is_some_and(|other| other.instance == node.archive().instance())
+    {
         return Ok(());
     }
     let Some(left) = remaining_lease(node, archive, manifest).await? else { return Ok(()) };
     Err(ArchiveError::Node(format!(
-        "{} may still be writing it. This node takes it over in {} s, unless it is written again. {advice}",
-        other.map_or("another node".to_owned(), ToString::to_string),
-        left.as_secs() + 1
+        "this node takes it over in {} s, unless it is written again: {} may still be writing it. {advice}",
+        left.as_secs() + 1,
+        other.map_or("another node".to_owned(), ToString::to_string)
     )))
 }
 
@@ -77,7 +79,7 @@ async fn remaining_lease(
 
 /// Fails unless this node may continue the archive.
 pub(super) async fn verify(
-    node: &Node,
+    node: &Arc<Node>,
     archive: &Archive,
     manifest: &ArchiveManifest,
 ) -> Result<(), ArchiveError> {
@@ -100,7 +102,7 @@ pub(super) async fn verify(
         }
         checked => checked,
     }?;
-    if may_be_copy(node, &history) {
+    if may_be_copy(node, &history).await {
         let advice = "If it is, this node is a clone, and needs an archive of its own";
         may_take_over(node, archive, manifest, advice).await?;
     }
@@ -108,19 +110,26 @@ pub(super) async fn verify(
 }
 
 /// Whether the manifest's writer may be running outside this cluster, where Raft doesn't depose it: the cluster was
-/// recovered since, or it is a lone node that hasn't stopped cleanly.
-fn may_be_copy(node: &Node, manifest: &ArchiveManifest) -> bool {
+/// recovered since, or the writer hasn't stopped cleanly, and this cluster's member with its id is another instance. A
+/// member that doesn't respond counts as the writer, as a failover must not wait.
+async fn may_be_copy(node: &Arc<Node>, manifest: &ArchiveManifest) -> bool {
     let has_new_epoch = manifest.epochs != node.settings().cluster().borrow().epochs;
     let Some(other) = &manifest.writer else {
         // A cluster's first epoch is no sign of a recovery. Version 0 stands for files without a manifest.
         return has_new_epoch && manifest.version > 0 && node.raft().recovered_at() > 0;
     };
-    has_new_epoch
-        || other.node == node.id() && !other.stopped && node.raft_status().voters == [node.id()].into()
+    if has_new_epoch || other.stopped {
+        return has_new_epoch;
+    }
+    if other.node == node.id() {
+        return other.instance != node.archive().instance();
+    }
+    let hello = call(node, other.node, &PeerRequest::Hello, HELLO_TIMEOUT).await;
+    matches!(hello, PeerResponse::Hello { instance: Some(instance), .. } if instance != other.instance)
 }
 
 /// Like [`verify`], for an archive without a manifest.
-pub(super) async fn verify_files(node: &Node, archive: &Archive) -> Result<(), ArchiveError> {
+pub(super) async fn verify_files(node: &Arc<Node>, archive: &Archive) -> Result<(), ArchiveError> {
     let term = node.raft().term_at(0).unwrap_or_default();
     verify(node, archive, &ArchiveManifest { cluster: node.cluster_id(), term, ..ArchiveManifest::default() })
         .await
@@ -134,12 +143,25 @@ pub(super) fn successor(node: &Node, url: &str) -> Option<String> {
 
 /// Marks an archive of this cluster as superseded: the cluster has switched to another archive, or turned archiving
 /// off. Otherwise a node with an outdated flag and a new disk would restore an outdated state.
-pub(super) async fn supersede(node: &Node, archive: &Archive, successor: &str) -> Result<(), ArchiveError> {
+pub(super) async fn supersede(
+    node: &Arc<Node>,
+    archive: &Archive,
+    successor: &str,
+) -> Result<(), ArchiveError> {
     let is_cluster_epoch = |epoch: &Epoch| node.settings().cluster().borrow().epochs.contains(epoch);
     match archive.manifest().await? {
         Some(manifest)
             if manifest.successor.is_none() && manifest.epochs.last().is_some_and(is_cluster_epoch) =>
         {
+            // The original of a copy still uses the archive, and shows that by renewing its lease.
+            while may_be_copy(node, &manifest).await
+                && may_take_over(node, archive, &manifest, "").await.is_err()
+            {
+                sleep(MANIFEST_INTERVAL).await;
+                if archive.manifest().await?.as_ref() != Some(&manifest) {
+                    return Ok(());
+                }
+            }
             let marked = ArchiveManifest { successor: Some(successor.to_owned()), ..manifest.clone() };
             archive.replace_manifest(&manifest, &marked).await
         }
