@@ -143,6 +143,22 @@ fn a_feed_is_turned_on_and_off_while_the_node_runs() {
     }
 }
 
+for_each_release!(from_5fdd0aa = "5fdd0aa": an_older_leader_cannot_set_the_voters);
+
+fn an_older_leader_cannot_set_the_voters(old: &Programs) {
+    let mut test = TestCluster::prepare(2, &[]);
+    let new = test.node(1).program.clone();
+    test.cluster.nodes.iter_mut().for_each(|node| node.program.clone_from(&old.quire));
+    test.cluster.start().unwrap();
+    test.stop(1);
+    test.node_mut(1).program = new;
+    test.start_node(1);
+    test.wait_voters(&[1, 2]);
+    assert_eq!(test.leader(), 2);
+    let output = quire_fails(&["config", "set", "voters", "3", "--http-addr", &test.node(1).http]);
+    assert!(output.contains("upgrade it first"), "{output}");
+}
+
 for_each_release!(from_ed28026 = "ed28026": settings_require_all_members_to_be_upgraded);
 
 /// A released version would stop at a log entry with settings, so it must neither be a member then nor join later.

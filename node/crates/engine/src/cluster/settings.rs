@@ -33,11 +33,17 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Sends a change to the leader, and waits until the change is in effect on this node.
 pub async fn change(node: &Arc<Node>, change: SettingChange) -> Result<(), LeaderError> {
+    let sets_voters = matches!(&change, SettingChange::Set { key, .. } if key == VOTERS);
     let index = call_leader(node, PeerRequest::Configure(change), CHANGE_TIMEOUT).await?;
     let late =
         |_| LeaderError::Unavailable("the change is committed, but this node has not applied it yet".into());
     timeout(CHANGE_TIMEOUT, node.wait_dispatched(index)).await.map_err(late)?;
     node.settings().refresh();
+    if sets_voters && voters::stored(node).is_none() {
+        return Err(LeaderError::Refused(
+            "the leader's version ignores this setting: upgrade it first".into(),
+        ));
+    }
     Ok(())
 }
 

@@ -20,7 +20,7 @@ pub fn intended(node: &Node) -> IntendedVoters {
     stored.unwrap_or(initial).follow(&status.voters, &status.peers.into_keys().collect())
 }
 
-fn stored(node: &Node) -> Option<IntendedVoters> {
+pub(super) fn stored(node: &Node) -> Option<IntendedVoters> {
     serde_json::from_str(node.settings().cluster().borrow().values.get(VOTERS)?.as_ref()?).ok()
 }
 
