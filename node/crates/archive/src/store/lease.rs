@@ -10,9 +10,25 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Remembers since when a process has seen the same manifest.
+/// A waiting node checks a lease more often than this, unless the store is down.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(25);
+/// How long the owner may need to write again after an outage of the store.
+const OUTAGE_GRACE: Duration = Duration::from_secs(60);
+
+/// Remembers since when a process has seen the same manifest, and whether it could keep watching.
 #[derive(Debug, Default)]
-pub struct LeaseWatch(Mutex<Option<Sighting>>);
+pub struct LeaseWatch {
+    sighting: Mutex<Option<Sighting>>,
+    /// The last check, if it has found the lease held.
+    held: Mutex<Option<Check>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Check {
+    at: Instant,
+    was_late: bool,
+    grace_until: Instant,
+}
 
 #[derive(Debug)]
 struct Sighting {
@@ -24,10 +40,24 @@ struct Sighting {
 impl LeaseWatch {
     /// For how long the manifest had been unchanged at `now`.
     fn observe(&self, manifest: &ArchiveManifest, modified: Option<u64>, now: Instant) -> Duration {
-        let mut last = lock(&self.0);
+        let mut last = lock(&self.sighting);
         last.take_if(|last| last.manifest != *manifest || last.modified != modified);
         let first = || Sighting { manifest: manifest.clone(), modified, since: Instant::now() };
         now.saturating_duration_since(last.get_or_insert_with(first).since)
+    }
+
+    /// Extends a lease after a late check: the owner couldn't renew it during an outage either. Further late checks in
+    /// a row don't, so that a slow node doesn't wait forever.
+    fn allow_for_outage(&self, remaining: Option<Duration>, now: Instant) -> Option<Duration> {
+        let mut held = lock(&self.held);
+        let was_late = held.is_some_and(|last| now - last.at > MAX_CHECK_INTERVAL);
+        let grace_until = match *held {
+            Some(last) if was_late && !last.was_late => now + OUTAGE_GRACE,
+            last => last.map_or(now, |last| last.grace_until),
+        };
+        let remaining = remaining.max((grace_until > now).then(|| grace_until - now));
+        *held = remaining.map(|_| Check { at: now, was_late, grace_until });
+        remaining
     }
 }
 
@@ -49,7 +79,8 @@ impl Archive {
         let modified = self.manifest_modified().await?;
         let age = store_time.zip(modified).map_or(0, |(time, modified)| time.saturating_sub(modified));
         let (age, unchanged_for) = (Duration::from_millis(age), watch.observe(manifest, modified, now));
-        Ok(OwnerLease { duration: manifest.lease(), age, unchanged_for }.remaining())
+        Ok(watch
+            .allow_for_outage(OwnerLease { duration: manifest.lease(), age, unchanged_for }.remaining(), now))
     }
 
     /// When the manifest was written by the store's clock, in milliseconds since 1970; `None` if there is none.
@@ -92,6 +123,22 @@ mod tests {
             assert_eq!(archive.remaining_lease(&manifest, &watch, 1).await.unwrap(), None);
             assert_eq!(dir.path().read_dir().unwrap().count(), 1, "the probe is removed");
         }
+    }
+
+    /// Regression: when the store returned, a waiting node took the archive before its owner had written again.
+    #[test]
+    fn an_outage_is_not_the_owners_silence() {
+        let start = Instant::now();
+        let expiry = |checks: &[u64]| {
+            let watch = LeaseWatch::default();
+            watch.allow_for_outage(Some(MINUTE), start);
+            let has_expired =
+                |at: &u64| watch.allow_for_outage(None, start + Duration::from_secs(*at)).is_none();
+            checks.iter().copied().find(has_expired)
+        };
+        assert_eq!(expiry(&[15]), Some(15));
+        assert_eq!(expiry(&[70, 85, 100, 115, 130]), Some(130));
+        assert_eq!(expiry(&[70, 140]), Some(140));
     }
 
     /// The store's clock hardly moves in this test.
