@@ -660,6 +660,12 @@ fn a_clone_of_a_lone_node_leaves_the_archive_to_the_original() {
     clone.start_node(1);
     write(&clone, "main", 8);
     wait_status(&clone, 1, "/archive/error", "this node is a clone");
+    // Regression: it took over as soon as the original had stopped cleanly.
+    let (running, mut stopped) = (site.record(), site.record());
+    (stopped["writer"]["stopped"], stopped["writer"]["host"]) = (true.into(), "restarting".into());
+    std::fs::write(site.record_path(), stopped.to_string()).unwrap();
+    wait_status(&clone, 1, "/archive/error", "restarting");
+    std::fs::write(site.record_path(), running.to_string()).unwrap();
     original.node(1).signal(Signal::SIGCONT).unwrap();
     site.wait_recorded(&original, write(&original, "main", 3));
     assert_eq!(site.rows(&[]), "1,2,3");

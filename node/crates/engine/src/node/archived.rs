@@ -274,6 +274,8 @@ pub enum FinalUploadError {
 pub struct ArchiveState {
     /// The manifest of another writer, while this node waits for its lease.
     pub lease: LeaseWatch,
+    /// The instance of the writer that this node has found itself to be a possible copy of.
+    pub(crate) original: Mutex<Option<String>>,
     node: u64,
     /// The data directory. A file in it names the archive that this node has seen, so that the node notices after a
     /// restart if that archive is gone.

@@ -17,6 +17,7 @@ use quire_node_archive::history::point_in_time::now;
 use quire_node_archive::store::{Archive, ArchiveManifest, ArchiveWriter, Folder};
 use quire_node_core::command::Command;
 use quire_node_core::settings::{ClusterSettings, Epoch};
+use quire_node_util::lock::lock;
 use quire_raft::{Payload, ServerState};
 use quire_vfs::format::checksum::DbChecksum;
 use std::sync::Arc;
@@ -103,8 +104,11 @@ pub(super) async fn verify(
         checked => checked,
     }?;
     if may_be_copy(node, &history).await {
-        let advice = "If it is, this node is a clone, and needs an archive of its own";
+        *lock(&node.archive().original) = manifest.writer.as_ref().map(|other| other.instance.clone());
+        let advice = "If it is, this node is a clone, and needs an archive of its own. If it is gone for good, \
+                      --archive-takeover ends the wait";
         may_take_over(node, archive, manifest, advice).await?;
+        *lock(&node.archive().original) = None;
     }
     Ok(())
 }
@@ -118,8 +122,12 @@ async fn may_be_copy(node: &Arc<Node>, manifest: &ArchiveManifest) -> bool {
         // A cluster's first epoch is no sign of a recovery. Version 0 stands for files without a manifest.
         return has_new_epoch && manifest.version > 0 && node.raft().recovered_at() > 0;
     };
-    if has_new_epoch || other.stopped {
-        return has_new_epoch;
+    // A clean stop of the original, or the removal of its copy, doesn't make this cluster the original.
+    if has_new_epoch || lock(&node.archive().original).as_ref() == Some(&other.instance) {
+        return true;
+    }
+    if other.stopped {
+        return false;
     }
     if other.node == node.id() {
         return other.instance != node.archive().instance();
