@@ -383,6 +383,17 @@ fn restarting_the_only_voter_with_the_unarchived_log_leaves_no_gap() {
     assert_no_gap(&site, &test, pending);
 }
 
+/// Regression: the successor's fault hid that it lacked the entries, so the leader left without uploading them.
+#[test]
+fn a_leader_uploads_before_it_leaves_to_a_voter_that_cannot_reach_the_archive() {
+    let site = Site::new();
+    let (mut test, pending) = with_short_log(&site);
+    // Only node 2 can't write its probe.
+    std::fs::create_dir_all(Path::new(&site.path()).join("quire.probe-2/blocked")).unwrap();
+    test.stop(1);
+    assert_eq!(site.rows(&["--at", &pending.to_string()]), "1,2,3");
+}
+
 /// Regression: a restored catalog named a database that wasn't archived yet, and the app got an empty one.
 #[test]
 fn a_catalog_is_archived_after_the_databases_of_its_directory() {

@@ -100,7 +100,12 @@ pub(crate) async fn transfer(
 ) -> Result<(), HandoverError> {
     let _guard = node.transferring.lock().await;
     let Successor { id: to, fitness, .. } = choose(node, &mut own, motive).await?;
-    if fitness.rank == Rank::ShortLog && own.rank == Rank::Leaving {
+    // A worse rank hides a short log.
+    if own.rank == Rank::Leaving
+        && fitness.rank <= Rank::ShortLog
+        && node.archive().url().is_some()
+        && fitness::reads_archive(node, to).await.is_none()
+    {
         node.archive().wait_recorded(node.dispatched_index(), UPLOAD_TIMEOUT).await;
     }
     announce(node).await;
