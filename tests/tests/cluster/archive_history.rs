@@ -407,6 +407,14 @@ fn a_catalog_is_archived_after_the_databases_of_its_directory() {
     assert!(post(address, "/db/drop?db=data.dir", "").is_done());
     test.wait("the catalog's upload", || Path::new(&site.path()).join("data.dir").exists());
     assert_eq!(site.rows(&["--db", "data.ann"]), "7");
+
+    // Regression: a tombstone overtook the catalog that no longer named its database.
+    write(&test, "data.dir", 2);
+    assert!(post(address, "/db/drop?db=data.ann", "").is_done());
+    let journals = Path::new(&site.path()).join("data.ann/journal");
+    test.wait("the tombstone", || std::fs::read_dir(&journals).unwrap().count() > 1);
+    let catalogs = std::fs::read_dir(Path::new(&site.path()).join("data.dir/ltx/9")).unwrap();
+    assert_eq!(catalogs.count(), 2);
 }
 
 #[test]

@@ -115,12 +115,9 @@ impl Uploader<'_> {
 
     /// Whether the directory of a catalog has a database with earlier transactions that aren't uploaded.
     fn has_pending_databases(&self, catalog: &Batch) -> bool {
-        let directory = catalog.name.strip_suffix(CATALOG_SUFFIX).unwrap_or_default();
         let earlier = self.waiting.range(..catalog.last());
         let mut names = earlier.filter_map(|(_, waiting)| Some(&self.states.get(&waiting.database)?.name));
-        names.any(|name| {
-            *name != catalog.name && name.strip_prefix(directory).is_some_and(|rest| rest.starts_with('.'))
-        })
+        names.any(|name| is_in_catalog(name, &catalog.name))
     }
 
     fn start_due_uploads(&mut self, is_urgent: impl Fn(DbId) -> bool) -> Option<Instant> {
@@ -211,7 +208,12 @@ impl Uploader<'_> {
         index: u64,
         time: u64,
     ) -> Result<bool, ArchiveError> {
-        if !self.flush(|other| other == id).await? {
+        // The archived catalog may still name this database.
+        let name = self.states.get(&id).map_or("", |state| &state.name);
+        let catalogs = self.states.iter().filter(|(_, state)| is_in_catalog(name, &state.name));
+        let catalogs: Vec<DbId> = catalogs.map(|(id, _)| *id).collect();
+        if !self.flush(|other| other == id || catalogs.contains(&other)).await? {
+            self.stall(id);
             return Ok(false);
         }
         let Some(state) = self.states.get_mut(&id).filter(|state| state.sent > 0) else { return Ok(true) };
@@ -256,6 +258,12 @@ impl Uploader<'_> {
         });
         Ok(())
     }
+}
+
+/// Whether a database belongs to the directory of this catalog.
+fn is_in_catalog(name: &str, catalog: &str) -> bool {
+    let rest = catalog.strip_suffix(CATALOG_SUFFIX).and_then(|directory| name.strip_prefix(directory));
+    name != catalog && rest.is_some_and(|rest| rest.starts_with('.'))
 }
 
 async fn upload(archive: Archive, node: Arc<Node>, first: u64, batch: Batch) -> FinishedUpload {
