@@ -361,6 +361,7 @@ fn files_in_cold_storage_stop_no_uploads() {
     store.start_node();
     store.write("INSERT INTO t(x) VALUES (1)");
     store.await_archive();
+    assert!(store.status("store.archive.error").to_string().contains("cold can't be restored"));
     // Its next commit makes the database restorable again.
     write_cold(&store, "INSERT INTO t VALUES (1)");
     wait("the archive", || store.quire(&["verify", "--archive", "--http-addr", &store.http()]).0).unwrap();

@@ -23,7 +23,6 @@ use quire_vfs::format::checksum::DbChecksum;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
-use tracing::warn;
 
 /// Timeout for a new leader to apply what earlier leaders have committed.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -78,12 +77,12 @@ async fn remaining_lease(
     archive.remaining_lease(manifest, &node.archive().lease, node.id()).await
 }
 
-/// Fails unless this node may continue the archive.
+/// Fails unless this node may continue the archive. Returns the databases whose newest file is in cold storage.
 pub(super) async fn verify(
     node: &Arc<Node>,
     archive: &Archive,
     manifest: &ArchiveManifest,
-) -> Result<(), ArchiveError> {
+) -> Result<Vec<String>, ArchiveError> {
     let mut history = manifest.clone();
     // A restore that was abandoned before it appended anything has only claimed the archive. `--archive-takeover`
     // doesn't end that lease: if this node still had the flag, no restore could ever take over from it.
@@ -92,7 +91,7 @@ pub(super) async fn verify(
     if is_claimed && remaining_lease(node, archive, manifest).await?.is_none() {
         history.epochs.pop();
     }
-    match check(node, archive, &history).await {
+    let cold = match check(node, archive, &history).await {
         Err(ArchiveError::Diverged(_)) if is_leader(node) => {
             // A new leader may not have applied all that is committed.
             let index = node.raft().read_barrier(BARRIER_TIMEOUT).await;
@@ -110,7 +109,7 @@ pub(super) async fn verify(
         may_take_over(node, archive, manifest, advice).await?;
         *lock(&node.archive().original) = None;
     }
-    Ok(())
+    Ok(cold)
 }
 
 /// Whether the manifest's writer may be running outside this cluster, where Raft doesn't depose it: the cluster was
@@ -141,6 +140,7 @@ pub(super) async fn verify_files(node: &Arc<Node>, archive: &Archive) -> Result<
     let term = node.raft().term_at(0).unwrap_or_default();
     verify(node, archive, &ArchiveManifest { cluster: node.cluster_id(), term, ..ArchiveManifest::default() })
         .await
+        .map(drop)
 }
 
 /// The archive that has replaced `url` in the settings that this node has applied; "" if archiving is off.
@@ -181,7 +181,11 @@ fn is_leader(node: &Node) -> bool {
     node.raft_status().state == ServerState::Leader
 }
 
-async fn check(node: &Node, archive: &Archive, manifest: &ArchiveManifest) -> Result<(), ArchiveError> {
+async fn check(
+    node: &Node,
+    archive: &Archive,
+    manifest: &ArchiveManifest,
+) -> Result<Vec<String>, ArchiveError> {
     let settings = node.settings().cluster().borrow().clone();
     if manifest.epochs.is_empty() && manifest.cluster != node.cluster_id() {
         return Err(another_cluster());
@@ -252,14 +256,20 @@ fn branch_point(settings: &ClusterSettings, manifest: &ArchiveManifest) -> Resul
     )))
 }
 
-/// Fails if one of these files ends with a state that the cluster never had.
+/// Fails if one of these files ends with a state that the cluster never had. Returns the databases of those in cold
+/// storage.
 pub(super) async fn check_files(
     node: &Node,
     archive: &Archive,
     newest: Vec<(String, File)>,
-) -> Result<(), ArchiveError> {
-    let checks = newest.into_iter().map(|(name, file)| check_file(node, archive.of(&name), file));
-    stream::iter(checks.collect::<Vec<_>>()).buffer_unordered(MAX_CONCURRENT_CHECKS).try_collect().await
+) -> Result<Vec<String>, ArchiveError> {
+    let checks = newest.into_iter().map(|(name, file)| async move {
+        match check_file(node, archive.of(&name), file).await {
+            Err(why) if why.is_cold() => Ok(vec![name]),
+            checked => checked.map(|()| Vec::new()),
+        }
+    });
+    stream::iter(checks.collect::<Vec<_>>()).buffer_unordered(MAX_CONCURRENT_CHECKS).try_concat().await
 }
 
 async fn check_file(node: &Node, folder: Folder, file: File) -> Result<(), ArchiveError> {
@@ -280,10 +290,6 @@ async fn check_file(node: &Node, folder: Folder, file: File) -> Result<(), Archi
         // The survey handles files that are missing, and a restore refuses corrupt ones.
         Ok(_)
         | Err(ArchiveError::Corrupt { .. } | ArchiveError::Store(object_store::Error::NotFound { .. })) => {
-            Ok(())
-        }
-        Err(why) if why.is_cold() => {
-            warn!(database = folder.database, "its newest file is in cold storage, so restores fail: {why}");
             Ok(())
         }
         Err(error) => Err(error),

@@ -58,6 +58,11 @@ impl Uploader<'_> {
         let oldest = self.oldest_pending_time();
         let delayed =
             self.delayed.values().next().map(|delayed| format!("{}: {}", delayed.name, delayed.why));
+        let is_running = self.node.archive().shutdown_phase() == ShutdownPhase::Running;
+        let delayed = delayed.or_else(|| {
+            let name = &self.states.values().find(|state| state.is_cold && is_running)?.name;
+            Some(format!("{name} can't be restored from cold storage: write to it for a new snapshot"))
+        });
         self.node.archive().update(|status| {
             (status.waits_since, status.delayed) = (oldest, delayed);
             status.record_archived(index);
@@ -301,7 +306,7 @@ impl Uploader<'_> {
         // A writer that has lost the archive may still have had uploads in flight.
         match lineage::check_files(self.node, self.archive, found.ahead).await {
             Err(ArchiveError::Diverged(_)) => return Err(ArchiveError::ManifestChanged),
-            checked => checked?,
+            checked => _ = checked?,
         }
         // If such a late upload was a snapshot, Litestream would restore from it until a newer snapshot exists.
         let cluster = self.node.settings().cluster().borrow().clone();

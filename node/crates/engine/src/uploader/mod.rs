@@ -164,6 +164,8 @@ struct DatabaseState {
     is_uploading: bool,
     /// Whether the archive was checked for uploads by an earlier leader that the manifest doesn't list.
     has_listed_files: bool,
+    /// Whether its newest file was in cold storage when the uploader started. Its next commit gets a new snapshot.
+    is_cold: bool,
     /// Whether the database's first snapshot is in the archive; false while it is still being uploaded.
     has_base: bool,
     /// Whether a new snapshot is due, and whether one is being uploaded.
@@ -235,6 +237,7 @@ impl DatabaseState {
             sent: archived,
             is_uploading: false,
             has_listed_files: true,
+            is_cold: false,
             has_base: true,
             needs_snapshot: false,
             is_uploading_snapshot: false,
@@ -321,7 +324,7 @@ impl<'a> Uploader<'a> {
                 }
             }
             Some(manifest) => {
-                lineage::verify(node, archive, &manifest).await?;
+                let cold = lineage::verify(node, archive, &manifest).await?;
                 // The claim removes this mark, and a deposed leader may not know that the setting has changed.
                 if manifest.successor.is_some() && !uploader.confirm_archive_setting().await {
                     return Err(ArchiveError::Node(
@@ -346,6 +349,7 @@ impl<'a> Uploader<'a> {
                 for (id, archived) in manifest.databases {
                     let state = DatabaseState {
                         has_listed_files: false,
+                        is_cold: cold.contains(&archived.name),
                         // Before a database's first transaction, its last entry is its creation.
                         ..DatabaseState::new(&archived.name, archived.last.max(id), archived.last)
                     };
@@ -510,7 +514,7 @@ impl<'a> Uploader<'a> {
             state.cursor = Cursor::new(complete);
             (state.archived, state.sent) = (complete, complete);
         }
-        state.has_listed_files = true;
+        (state.has_listed_files, state.is_cold) = (true, false);
         // Files after a gap can't be used.
         let last = files.ltx.iter().rfind(|file| file.max <= newest && state.archived > 0);
         let mut is_unreadable = false;
