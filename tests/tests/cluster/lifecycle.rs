@@ -4,7 +4,9 @@
 use crate::archive_history::{Site, write};
 use nix::sys::signal::Signal;
 use quire_tests::admin::{quire, quire_fails, quire_json};
-use quire_tests::cluster::{Members as _, NodeState as _, QUICK_ELECTIONS, TestCluster};
+use quire_tests::cluster::{
+    Members as _, NodeState as _, QUICK_ELECTIONS, TestCluster, unique_loopback_address,
+};
 use quire_tests::http::{get, post, request, snapshot};
 use quire_tests::programs;
 use quire_tests::released::released;
@@ -324,6 +326,15 @@ fn a_node_that_join_does_not_name_only_joins() {
     test.start_node(2);
     test.wait_voters(&[1, 2, 3, 4]);
     assert!(!test.node(1).log().contains("starting a cluster"), "{}", test.node(1).log());
+}
+
+/// On Debian, a machine's own name is 127.0.1.1, where its node may not listen.
+#[test]
+fn a_founder_need_not_reach_its_own_entry_of_join() {
+    let mut test = founders(&[]);
+    let join = format!("{}:9,{},{}", unique_loopback_address(), test.node(2).raft, test.node(3).raft);
+    test.node_mut(1).set_flags(&[QUICK_ELECTIONS, "--bootstrap-expect 3 --join", &join]);
+    start_all(&mut test);
 }
 
 /// Regression: they started a second cluster, beside a member that had later commits.

@@ -11,6 +11,7 @@ use quire_raft::{NodeId, RequestError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::net::lookup_host;
 use tracing::warn;
@@ -106,7 +107,7 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
         let Ok(PeerResponse::Hello { node_id, initialized, raft_addr, archive, restore_from, busy, .. }) =
             response
         else {
-            has_silent |= address != node.peer.raft_addr;
+            has_silent = true;
             founders.problem =
                 response.err().map(|error| describe_failure(&address, &error)).or(founders.problem);
             continue;
@@ -132,8 +133,9 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
             break;
         }
     }
-    if has_silent && plan.may_found(&founders.others) {
-        // The silent node may be the last founder instead of this one, and start a cluster with the others.
+    if has_silent && !node.was_greeted.load(Ordering::Relaxed) && plan.may_found(&founders.others) {
+        // The silent node may be the last founder instead of this one, and start a cluster with the others. If they
+        // list this node, the silent address is its own, as behind NAT.
         founders.others.values_mut().for_each(|founder| *founder = Founder::Busy);
     }
     if founders.others.len() >= expect {

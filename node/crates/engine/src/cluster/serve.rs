@@ -26,6 +26,7 @@ use quire_vfs::format::PageSize;
 use quire_vfs::format::transaction::TxnId;
 use serde_json::json;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// Handles a peer's request, if the peer is permitted to send it.
 pub async fn handle(node: &Arc<Node>, from: NodeId, request: PeerRequest) -> PeerResponse {
@@ -53,6 +54,7 @@ pub(super) async fn serve(node: &Arc<Node>, request: PeerRequest) -> PeerRespons
 async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerResponse, PeerResponse> {
     let command = match request {
         PeerRequest::Hello => {
+            node.was_greeted.store(true, Ordering::Relaxed);
             let (me, lifecycle) = (&node.peer, node.lifecycle());
             return Ok(PeerResponse::Hello {
                 node_id: node.id(),

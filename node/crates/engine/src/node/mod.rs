@@ -128,6 +128,8 @@ pub struct Node {
     /// Held while the cluster key is stored.
     rotating: Mutex<()>,
     stopping: AtomicBool,
+    /// Whether a node has asked for this one's identity, as founders do with the addresses of their `--join`.
+    pub(crate) was_greeted: AtomicBool,
     started: SystemTime,
     started_at: Instant,
     /// Why the databases' disk is full (`maintenance::disk`).
@@ -177,6 +179,7 @@ impl Node {
             requests: InFlight::default(),
             rotating: Mutex::default(),
             stopping: AtomicBool::new(false),
+            was_greeted: AtomicBool::new(false),
             started: SystemTime::now(),
             started_at: Instant::now(),
             space_error: Mutex::default(),
