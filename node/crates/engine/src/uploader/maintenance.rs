@@ -178,12 +178,14 @@ impl Uploader<'_> {
             .chain(self.initial.clone())
             .collect();
         let status = self.node.archive().status().unwrap_or_default();
+        // A stalled database holds the index back, while the log may be purged.
+        let written_term = self.written.as_ref().filter(|it| it.index == index).map(|it| it.term);
         let mut manifest = ArchiveManifest {
             cluster: self.node.cluster_id(),
             size: status.size,
             oldest: status.oldest,
             index,
-            term: self.node.raft().term_at(index).unwrap_or_default(),
+            term: self.node.raft().term_at(index).or(written_term).unwrap_or_default(),
             databases: databases.collect(),
             time: Some(pending.fold(self.confirmed_until, u64::min)),
             open,
