@@ -754,26 +754,22 @@ fn a_corrupt_newest_file_is_replaced_by_a_snapshot() {
     assert_eq!([site.rows(&["--db", "main"]), site.rows(&["--db", "shop"])], ["1,2,3", "7,8"]);
 }
 
-/// Regression: it continued the archive in the same epoch, and the original stopped archiving.
+/// Regression: it waited for its own lease, and empty nodes could take the archive meanwhile. New files stand for a reboot.
 #[test]
-fn a_copy_of_a_whole_cluster_leaves_the_archive_to_the_original() {
+fn a_cluster_continues_its_archive_at_once_after_a_power_cut() {
     let site = Site::new();
     let mut test = TestCluster::start(2, &["--archive", &site.path()]);
     site.wait_recorded(&test, write(&test, "main", 1));
     (1..=2).for_each(|id| test.node(id).signal(Signal::SIGSTOP).unwrap());
     site.extend_lease();
-    let before = site.record();
     for id in 1..=2 {
         copy(&test.node(id).dir, &test.dir.path().join("copy"));
         lose_disk(&mut test, id);
         std::fs::rename(test.dir.path().join("copy"), &test.node(id).dir).unwrap();
     }
     (1..=2).for_each(|id| test.start_node(id));
-    let entry = write(&test, "main", 8);
-    (1..=2).for_each(|id| wait_status(&test, id, "/archive/error", "may still be writing it"));
-    assert_eq!((site.record(), site.rows(&[])), (before, "1".to_owned()));
-    site.expire_lease();
-    site.wait_recorded(&test, entry);
+    site.wait_recorded(&test, write(&test, "main", 8));
+    assert_eq!(site.rows(&[]), "1,8");
 }
 
 /// Regression: the copy marked the original's archive as replaced by its own.

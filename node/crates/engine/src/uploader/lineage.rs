@@ -5,7 +5,7 @@
 //! | the archive's epoch is one of the cluster's ([`quire_node_core::settings`]) | another cluster, and one that has taken the archive over |
 //! | nothing in it is beyond the entry at which the cluster left that epoch | commits that a recovery has lost |
 //! | the log has the term of its last entry, and the checksum of each database's newest state | a disk that went back in time; any other history in an archive without epochs |
-//! | after a recovery or a reboot: the last writer's lease has expired | a copy of a running cluster |
+//! | after a recovery, or a lone node's crash: the last writer's lease has expired | a copy of a running cluster |
 
 use super::MANIFEST_INTERVAL;
 use crate::cluster::{PeerRequest, PeerResponse, call, voters};
@@ -113,7 +113,7 @@ pub(super) async fn verify(
 }
 
 /// Whether the manifest's writer may be running outside this cluster, where Raft doesn't depose it: the cluster was
-/// recovered since, or the writer hasn't stopped cleanly, and this cluster's member with its id is another instance. A
+/// recovered since, or a lone writer hasn't stopped cleanly, and this cluster's member with its id is another instance. A
 /// member that doesn't respond counts as the writer, as a failover must not wait.
 async fn may_be_copy(node: &Arc<Node>, manifest: &ArchiveManifest) -> bool {
     let has_new_epoch = manifest.epochs != node.settings().cluster().borrow().epochs;
@@ -125,7 +125,8 @@ async fn may_be_copy(node: &Arc<Node>, manifest: &ArchiveManifest) -> bool {
     if has_new_epoch || lock(&node.archive().original).as_ref() == Some(&other.instance) {
         return true;
     }
-    if other.stopped {
+    // Otherwise each reboot of a whole cluster would leave its archive without an owner for a lease.
+    if other.stopped || other.voters > 1 && node.raft_status().voters.len() > 1 {
         return false;
     }
     if other.node == node.id() {
