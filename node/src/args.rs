@@ -12,11 +12,12 @@ mod help;
 mod history;
 mod recover;
 mod run;
+mod service;
 #[cfg(test)]
 mod tests;
 
 use clap::parser::ValueSource;
-use clap::{Arg, Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{Arg, ArgMatches, Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use help::with_times;
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -37,6 +38,7 @@ pub use history::{ChangeKind, CommitFilterArgs, HistoryArgs, UndoArgs};
 pub use quire_node_engine::config::args::NodeArgs;
 pub use recover::RecoverArgs;
 pub use run::{ClientAddressArg, ExtensionArgs, InviteArgs, LibcArg, RunArgs};
+pub use service::{GivenFlag, InstallArgs, ServiceAction};
 
 /// Quire makes SQLite apps highly available: it replicates each committed transaction's pages by Raft.
 #[derive(Debug, Parser)]
@@ -70,17 +72,25 @@ impl Cli {
         let mut definition = Cli::definition();
         // A URL is meant for the commands that connect to a node. It is no address to listen on.
         if std::env::var("QUIRE_HTTP_ADDR").is_ok_and(|address| address.contains("://")) {
-            for name in ["node", "run"] {
-                let without_env = |arg: Arg| arg.env(None::<&str>);
-                definition =
-                    definition.mut_subcommand(name, |command| command.mut_arg("http_addr", without_env));
-            }
+            let without_env =
+                |command: Command| command.mut_arg("http_addr", |arg: Arg| arg.env(None::<&str>));
+            definition = definition
+                .mut_subcommand("node", without_env)
+                .mut_subcommand("run", without_env)
+                .mut_subcommand("service", |service| service.mut_subcommand("install", without_env));
         }
-        let matches = definition.try_get_matches().unwrap_or_else(|error| help::with_tip(error).exit());
-        let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+        Cli::from_matches(&definition.try_get_matches().unwrap_or_else(|error| help::with_tip(error).exit()))
+    }
+
+    pub(crate) fn from_matches(matches: &ArgMatches) -> Cli {
+        let mut cli = Cli::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
         match (&mut cli.command, matches.subcommand()) {
             (CliCommand::Run(args), Some((_, command_matches))) => {
                 args.raw = run::RawNodeArgs::new(command_matches)
+            }
+            (CliCommand::Service(ServiceAction::Install(args)), Some((_, command_matches))) => {
+                let install = command_matches.subcommand_matches("install");
+                args.given = install.map(|it| GivenFlag::all(it, &Cli::command())).unwrap_or_default();
             }
             (CliCommand::Restore(args), Some((_, command_matches))) => {
                 args.is_archive_from_env =
@@ -104,6 +114,9 @@ pub enum CliCommand {
         Signals are passed on, and the exit status is the app's."
     )]
     Run(Box<RunArgs>),
+    /// Install or remove systemd services for a node and its app.
+    #[command(subcommand)]
+    Service(ServiceAction),
     /// Move an app to another node, or forget one.
     #[command(subcommand)]
     App(AppAction),

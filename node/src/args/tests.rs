@@ -32,7 +32,7 @@ fn all_commands_share_one_grammar() {
             assert!(!former.contains(&flag) && value != "MOMENT", "{context}");
             match (path, flag) {
                 // Exceptions: `run --db` takes the app's file, and these `--to` take a node.
-                ("run", "db") | ("leader" | "app move", "to") => {}
+                ("run" | "service install", "db") | ("leader" | "app move", "to") => {}
                 (_, "db") => {
                     assert_eq!((value, arg.get_default_values().len()), ("NAME", 0), "{context}");
                     with_database.push(path.to_owned());

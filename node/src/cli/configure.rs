@@ -21,7 +21,7 @@ const RAFT_PORT: u16 = 4002;
 const RAFT_ADDR_FILE: &str = "raft-addr";
 
 /// Data directory of the system service.
-const SERVICE_DIR: &str = "/var/lib/quire";
+pub(super) const SERVICE_DIR: &str = "/var/lib/quire";
 
 /// Default data directory of a node that a user starts.
 fn user_data_dir() -> anyhow::Result<PathBuf> {

@@ -37,6 +37,7 @@ pub(crate) mod recover;
 pub(crate) mod restore;
 mod revert;
 pub(crate) mod run;
+mod service;
 mod settings;
 pub(crate) mod shell;
 pub(crate) mod status;
@@ -145,6 +146,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         }
         CliCommand::Run(args) => run::run(*args),
         CliCommand::ExecApp { app } => quire_node_run::exec_app(&app),
+        CliCommand::Service(action) => service::run(&action),
         CliCommand::App(action) => apps::run(&action),
         CliCommand::Invite(args) => invite::run(&args),
         CliCommand::Extension(args) => extension::run(&args),

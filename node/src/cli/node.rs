@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::timeout;
 use tracing::{error, info, warn};
 
 /// Minimum interval between two status lines.
@@ -27,10 +28,15 @@ fn notify_supervisor(state: &[u8]) {
     }
 }
 
-/// Reports when the node has applied its log.
+/// Reports why the node isn't in its cluster yet, and when it has applied its log.
 async fn report(node: Arc<Node>) {
-    node.wait_for_lifecycle(Lifecycle::is_in_cluster).await;
+    while timeout(PROGRESS_INTERVAL, node.wait_for_lifecycle(Lifecycle::is_in_cluster)).await.is_err() {
+        if let Some(why) = node.not_member_reason().filter(|_| node.restoring.borrow().is_none()) {
+            notify_supervisor(format!("STATUS=the node {why}").as_bytes());
+        }
+    }
     node.wait_ready().await;
+    notify_supervisor(b"STATUS=");
     notify_supervisor(b"READY=1");
 }
 

@@ -8,8 +8,10 @@
 //! Times are milliseconds since 1970, and are only compared with times of the same machine.
 
 pub mod record;
+mod startup;
 mod status;
 
+pub use startup::AppStartup;
 pub use status::{AppFault, AppState, AppStatus, OnNode, statuses};
 
 use crate::app::AppPhase;
@@ -74,6 +76,8 @@ pub struct RunReport {
     pub ending: Option<Ending>,
     /// Set if this isn't a report, but asks whether a command with this name may start.
     pub name_check: Option<NameCheck>,
+    /// Set if this isn't a report, but asks how far the node's command with this name has come.
+    pub asks_for_startup: bool,
     /// Set by the node: the command has stopped reporting.
     pub is_silent: bool,
     /// Set by the node: it can't serve one of the app's databases.
@@ -275,6 +279,8 @@ pub struct NodeSummary {
     pub neighbors: Vec<NeighborApp>,
     /// The response to a [`NameCheck`]: why the command must not start.
     pub conflict: Option<String>,
+    /// The response to [`RunReport::asks_for_startup`], if there is such a command.
+    pub startup: Option<AppStartup>,
 }
 
 /// A node's progress in catching up, before `quire run` starts an app.

@@ -30,6 +30,7 @@ mod ignore;
 mod process;
 pub mod system;
 
+pub use cluster::report::app_startup;
 pub use config::{ClientAddress, RunConfig};
 pub use databases::paths;
 pub use files::{extract, sqlar};

@@ -4,7 +4,7 @@ use super::session::{Session, SessionError};
 use crate::cluster::apps;
 use crate::node::Node;
 use quire_node_core::app::AppPhase;
-use quire_node_core::apps::{NeighborApp, NodeSummary, RunReport};
+use quire_node_core::apps::{AppStartup, NeighborApp, NodeSummary, RunReport};
 use quire_node_core::lease::SessionId;
 use quire_node_util::lock::lock;
 use quire_vfs::gate::proto::{MAX_REPORT, Request, Response};
@@ -40,6 +40,11 @@ impl Session {
 async fn respond(node: &Arc<Node>, session: SessionId, report: RunReport) -> NodeSummary {
     if let Some(check) = &report.name_check {
         return NodeSummary { conflict: apps::find_conflict(node, &report, check).await, ..summary(node) };
+    }
+    if report.asks_for_startup {
+        let holder = apps::locate(node, &report).await.ok().flatten().unwrap_or_default().holder;
+        let run = node.app_report().runs.into_iter().find(|run| run.is_service && run.app == report.app);
+        return NodeSummary { startup: run.map(|run| AppStartup::of(&run, holder)), ..summary(node) };
     }
     let has_replaced = node.apps.set_run(session, report.clone());
     let has_departed = report.ending.is_some() && node.apps.depart(session);

@@ -1,0 +1,88 @@
+//! Flags of `quire service`.
+
+use super::{NodeArgs, RunArgs};
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Args, Command, Subcommand};
+use std::ffi::{OsStr, OsString};
+use std::path::PathBuf;
+
+/// Subcommands of `quire service`.
+#[derive(Debug, Subcommand)]
+pub enum ServiceAction {
+    /// Run a node and an app as systemd services.
+    #[command(
+        override_usage = "quire service install --app NAME --run-as USER [FLAGS OF quire run] -- APP [ARGUMENT]...",
+        long_about = "Write and start two systemd units, quire for the node and quire-NAME for the app, and wait until both \
+        work. Run it again to change their flags: that restarts the app, and the node if its settings have changed. A \
+        command without any flag of the node leaves those settings as they are. `--join-file -` reads an invitation from \
+        standard input."
+    )]
+    Install(Box<InstallArgs>),
+    /// Stop these services and remove their units. All data stays.
+    Remove {
+        /// Remove only this app, and keep the node running.
+        #[arg(value_name = "APP")]
+        app: Option<String>,
+    },
+}
+
+/// Flags of `quire service install`.
+#[derive(Debug, Args)]
+pub struct InstallArgs {
+    /// The user that the app runs as. It is added to the group quire.
+    #[arg(long, value_name = "USER")]
+    pub run_as: String,
+    /// The app's working directory, which the paths of --db, --dir and --files are relative to [default: the current one].
+    #[arg(long, value_name = "DIR")]
+    pub chdir: Option<PathBuf>,
+    /// Copy the NAME=VALUE lines of this file, such as the archive's credentials, to the node's settings. The app doesn't
+    /// get them; its own variables go into /etc/default/quire-NAME.
+    #[arg(long, value_name = "FILE")]
+    pub env_file: Option<PathBuf>,
+    /// Only show the files, without secrets.
+    #[arg(long)]
+    pub print: bool,
+    /// Seconds to wait until the node and the app work.
+    #[arg(long, default_value_t = 300, value_name = "S")]
+    pub timeout: u32,
+    #[command(flatten)]
+    pub run: RunArgs,
+    #[arg(skip)]
+    pub given: Vec<GivenFlag>,
+}
+
+/// A flag of `quire run` with one value, from the command line or the environment.
+#[derive(Clone, Debug)]
+pub struct GivenFlag {
+    /// Its name, without dashes.
+    pub name: String,
+    /// `None` for a switch.
+    pub value: Option<OsString>,
+    /// Its environment variable, if it is a flag of the node.
+    pub node_variable: Option<String>,
+}
+
+impl GivenFlag {
+    pub(super) fn all(matches: &ArgMatches, global: &Command) -> Vec<GivenFlag> {
+        let (run, node) = (RunArgs::augment_args(Command::new("")), NodeArgs::augment_args(Command::new("")));
+        let mut given = Vec::new();
+        for arg in run.get_arguments().chain(global.get_arguments()) {
+            let id = arg.get_id().as_str();
+            let is_given = matches.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue);
+            let Some(name) = arg.get_long().filter(|_| is_given) else { continue };
+            let is_for_node = arg.is_global_set() || node.get_arguments().any(|it: &Arg| it.get_id() == id);
+            let node_variable = arg.get_env().filter(|_| is_for_node).map(|it| it.display().to_string());
+            let flag = |value: Option<&OsStr>| GivenFlag {
+                name: name.into(),
+                value: value.map(OsStr::to_owned),
+                node_variable: node_variable.clone(),
+            };
+            if arg.get_action().takes_values() {
+                given.extend(matches.get_raw(id).into_iter().flatten().map(Some).map(flag));
+            } else if matches.get_flag(id) {
+                given.push(flag(None));
+            }
+        }
+        given
+    }
+}

@@ -1,0 +1,279 @@
+//! `quire service`: runs a node and its apps under systemd. Each has a unit of its own, so that a failing app never takes
+//! down a voter.
+//!
+//! | file | what it holds |
+//! |---|---|
+//! | `quire-NAME.service` | an app's `quire run` |
+//! | `quire.service` | the node, unless a package or the administrator has provided that unit |
+//! | `quire.service.d/archive.conf` | the right to write an archive in a directory |
+//! | `/etc/default/quire` | the node's flags and credentials, in a marked block. Other lines stay |
+//! | `/etc/quire/join` | the invitation; on the first machine, only its own address |
+//!
+//! The last is outside the data directory, so a node that has lost that never starts a second cluster. Units begin with
+//! [`syntax::MARK`]; no other is overwritten or removed.
+
+mod plan;
+mod syntax;
+mod systemd;
+#[cfg(test)]
+mod tests;
+
+use super::configure::SERVICE_DIR;
+use crate::args::{InstallArgs, ServiceAction};
+use anyhow::{Context as _, bail, ensure};
+use nix::unistd::{User, geteuid};
+use plan::{JOIN_FILE, SETTINGS_FILE, ServicePlan};
+use quire_node_engine::node::identity::Identity;
+use quire_node_util::user_files;
+use std::fs::Permissions;
+use std::io::{ErrorKind, Write as _};
+use std::os::unix::fs::{PermissionsExt as _, fchown};
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+use syntax::MARK;
+use systemd::{Starting, execute, systemctl};
+
+const UNIT_DIR: &str = "/etc/systemd/system";
+const NODE_UNIT: &str = "quire.service";
+const ARCHIVE_DROP_IN: &str = "quire.service.d/archive.conf";
+/// The node's user, and the group of its apps.
+const NODE_USER: &str = "quire";
+
+pub(super) fn run(action: &ServiceAction) -> anyhow::Result<ExitCode> {
+    match action {
+        ServiceAction::Install(args) if args.print => print(&ServicePlan::new(args)?)?,
+        ServiceAction::Install(args) => check_machine().and_then(|()| install(args))?,
+        ServiceAction::Remove { app } => check_machine().and_then(|()| remove(app.as_deref()))?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn check_machine() -> anyhow::Result<()> {
+    ensure!(
+        Path::new("/run/systemd/system").is_dir(),
+        "this machine doesn't run systemd: have its service manager start `quire run --restart` instead"
+    );
+    ensure!(geteuid().is_root(), "only root may change services: run this with sudo");
+    Ok(())
+}
+
+fn print(plan: &ServicePlan) -> anyhow::Result<()> {
+    if plan.has_settings {
+        println!("### {SETTINGS_FILE}\n{}", syntax::with_block("", &plan.public_settings()));
+    }
+    if plan.join.is_some() {
+        println!("### {JOIN_FILE}\n(hidden)\n");
+    }
+    for (name, text) in [(ARCHIVE_DROP_IN, plan.archive_drop_in()), (NODE_UNIT, node_unit(plan)?)] {
+        text.iter().for_each(|text| println!("### {UNIT_DIR}/{name}\n{text}"));
+    }
+    print!("### {UNIT_DIR}/{}\n{}", unit_name(&plan.app), plan.app_unit);
+    Ok(())
+}
+
+fn install(args: &InstallArgs) -> anyhow::Result<()> {
+    let plan = ServicePlan::new(args)?;
+    plan.check_paths()?;
+    let user = &args.run_as;
+    ensure!(
+        User::from_name(user)?.is_some(),
+        "--run-as: there is no such user; create it with `useradd --system {user}`"
+    );
+    let unit = unit_name(&plan.app);
+    for name in [&unit, ARCHIVE_DROP_IN] {
+        ensure!(!is_foreign(name)?, "{UNIT_DIR}/{name} wasn't written by this command: move it away first");
+    }
+    check_cluster(&plan)?;
+
+    if User::from_name(NODE_USER)?.is_none() {
+        let account = ["--system", "--user-group", "--no-create-home", "--shell", "/usr/sbin/nologin"];
+        execute("useradd", &[&account[..], &["--home-dir", SERVICE_DIR, NODE_USER]].concat())?;
+    }
+    execute("usermod", &["--append", "--groups", NODE_USER, "--", user])?;
+    let mut has_changed = plan.join.as_deref().map_or(Ok(false), store_join)?;
+    has_changed |= store_settings(&plan)?;
+    if plan.has_settings {
+        has_changed |= set_unit(ARCHIVE_DROP_IN, plan.archive_drop_in())?;
+    }
+    if !is_foreign(NODE_UNIT)? {
+        has_changed |= set_unit(NODE_UNIT, node_unit(&plan)?)?;
+    }
+    set_unit(&unit, Some(plan.app_unit.clone()))?;
+    systemctl(&["daemon-reload"])?;
+    systemctl(&["enable", "--quiet", NODE_UNIT, &unit])?;
+
+    let deadline = Instant::now() + Duration::from_secs(args.timeout.into());
+    let starting = Starting::begin(&unit, has_changed)?;
+    starting.wait_for_node(deadline)?;
+    finish_founding(plan.clone())?;
+    println!("the node runs as the service quire");
+    let state = starting.wait_for_app(&plan.app, deadline)?;
+    println!("{0} {state}, as the service quire-{0}", plan.app);
+    Ok(())
+}
+
+/// Refuses what would start a second cluster, or stop a working node.
+fn check_cluster(plan: &ServicePlan) -> anyhow::Result<()> {
+    let Some(identity) = read(&Path::new(SERVICE_DIR).join("identity"))? else {
+        ensure!(
+            plan.join.is_some() || read(Path::new(JOIN_FILE))?.is_none(),
+            "this machine has been in a cluster, but {SERVICE_DIR} has no node. Mount its disk, or join again with the \
+             output of `quire invite --service` on a member. To start a new cluster instead, delete {JOIN_FILE}"
+        );
+        return Ok(());
+    };
+    let cluster = Identity::decode(&identity).with_context(|| format!("{SERVICE_DIR}/identity"))?.cluster;
+    ensure!(
+        plan.config.invitation_key.as_ref().is_none_or(|key| key.cluster_id() == cluster),
+        "the node in {SERVICE_DIR} belongs to another cluster than the invitation. To join, run `quire service remove`, \
+         and move that directory away"
+    );
+    Ok(())
+}
+
+/// Once a node is in its cluster, no later start may begin another one, or take an archive over.
+fn finish_founding(mut plan: ServicePlan) -> anyhow::Result<()> {
+    let settings = read(Path::new(SETTINGS_FILE))?.unwrap_or_default();
+    if !settings.lines().any(|line| line.starts_with("QUIRE_JOIN")) {
+        store_join(&plan.config.raft_adv_addr)?;
+    }
+    plan.settings.retain(|setting| setting.name != "QUIRE_ARCHIVE_TAKEOVER");
+    store_settings(&plan).map(drop)
+}
+
+fn remove(app: Option<&str>) -> anyhow::Result<()> {
+    let mut units = Vec::from_iter(app_units()?.into_iter().map(|unit| unit.name));
+    if let Some(app) = app {
+        units.retain(|unit| *unit == unit_name(app));
+        ensure!(!units.is_empty(), "`quire service install` has installed no app {app} on this machine");
+    } else if units.is_empty() && read(Path::new(JOIN_FILE))?.is_none() {
+        bail!("`quire service install` has installed nothing on this machine");
+    } else if systemd::exists(NODE_UNIT)? {
+        units.push(NODE_UNIT.into());
+    }
+    // Apps first: they need the node to hand over.
+    for unit in &units {
+        systemctl(&["disable", "--quiet", "--now", unit])?;
+        if !is_foreign(unit)? {
+            set_unit(unit, None)?;
+        }
+    }
+    if app.is_none() && !is_foreign(ARCHIVE_DROP_IN)? {
+        set_unit(ARCHIVE_DROP_IN, None)?;
+    }
+    systemctl(&["daemon-reload"])?;
+    let (what, command) =
+        app.map_or(("this node", "remove NODE".into()), |app| (app, format!("app remove {app}")));
+    println!(
+        "removed; the data in {SERVICE_DIR} and the settings stay. The cluster expects {what} back until you run \
+         `quire {command}` on a member"
+    );
+    Ok(())
+}
+
+fn unit_name(app: &str) -> String {
+    format!("quire-{app}.service")
+}
+
+/// A unit that `quire service install` has written for an app.
+struct AppUnit {
+    name: String,
+    text: String,
+}
+
+fn app_units() -> anyhow::Result<Vec<AppUnit>> {
+    let mut units = Vec::new();
+    for entry in std::fs::read_dir(UNIT_DIR).context(UNIT_DIR)? {
+        let name = entry.context(UNIT_DIR)?.file_name().display().to_string();
+        if name.starts_with("quire-") && name.ends_with(".service") {
+            let text = read(&Path::new(UNIT_DIR).join(&name))?.filter(|text| text.starts_with(MARK));
+            units.extend(text.map(|text| AppUnit { name, text }));
+        }
+    }
+    units.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(units)
+}
+
+/// The commands that install this machine's apps on another one, and read `invitation` from standard input.
+pub(super) fn commands_for_next_machine(invitation: &str) -> anyhow::Result<String> {
+    let units = app_units()?;
+    let commands = units.iter().filter_map(|unit| syntax::next_command(&unit.text));
+    let commands: String =
+        commands.map(|command| format!("{command} <<'END'\n{invitation}\nEND\n")).collect();
+    ensure!(!commands.is_empty(), "--service: `quire service install` has installed no app on this machine");
+    Ok(commands)
+}
+
+/// The node's unit, unless the machine has another.
+fn node_unit(plan: &ServicePlan) -> anyhow::Result<Option<String>> {
+    let is_packaged =
+        ["/usr/lib", "/lib"].iter().any(|dir| Path::new(dir).join("systemd/system").join(NODE_UNIT).exists());
+    Ok((!is_packaged && !is_foreign(NODE_UNIT)?).then(|| plan.node_unit()))
+}
+
+/// Whether somebody else has written this unit.
+fn is_foreign(unit: &str) -> anyhow::Result<bool> {
+    Ok(read(&Path::new(UNIT_DIR).join(unit))?.is_some_and(|text| !text.starts_with(MARK)))
+}
+
+/// Writes a unit, or removes it. Like the following functions, returns whether that was a change.
+fn set_unit(name: &str, text: Option<String>) -> anyhow::Result<bool> {
+    let path = Path::new(UNIT_DIR).join(name);
+    match text {
+        Some(text) => store(&path, &text, 0o644, None),
+        None if read(&path)?.is_none() => Ok(false),
+        None => user_files::remove(&path).map(|()| true).with_context(|| path.display().to_string()),
+    }
+}
+
+fn store_join(join: &str) -> anyhow::Result<bool> {
+    let owner = User::from_name(NODE_USER)?.context("the user quire is missing")?;
+    store(Path::new(JOIN_FILE), &format!("{join}\n"), 0o600, Some(owner))
+}
+
+fn store_settings(plan: &ServicePlan) -> anyhow::Result<bool> {
+    let old = read(Path::new(SETTINGS_FILE))?.unwrap_or_default();
+    let new = if plan.has_settings { syntax::with_block(&old, &plan.settings) } else { old.clone() };
+    let assignments =
+        old.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('='));
+    for (name, _) in
+        assignments.filter(|(name, _)| !new.lines().any(|line| line.starts_with(&format!("{name}="))))
+    {
+        eprintln!("quire: the node no longer has the setting {name}");
+    }
+    let join_line = format!("QUIRE_JOIN_FILE={JOIN_FILE}");
+    let has_join = read(Path::new(JOIN_FILE))?.is_some();
+    let lines = new.lines().filter(|line| *line != join_line).chain(has_join.then_some(join_line.as_str()));
+    store(Path::new(SETTINGS_FILE), &lines.flat_map(|line| [line, "\n"]).collect::<String>(), 0o600, None)
+}
+
+/// Replaces a file atomically. Nobody else can read it before it has its mode.
+fn store(path: &Path, text: &str, mode: u32, owner: Option<User>) -> anyhow::Result<bool> {
+    if read(path)?.is_some_and(|old| old == text) {
+        return Ok(false);
+    }
+    let write = || {
+        // Whatever the umask, the node must be able to enter the directory.
+        if let Some(parent) = path.parent().filter(|parent| !parent.exists()) {
+            std::fs::create_dir_all(parent)?;
+            std::fs::File::open(parent)?.set_permissions(Permissions::from_mode(0o755))?;
+        }
+        let partial = user_files::partial(path);
+        let mut file = user_files::create_temporary(&partial)?;
+        file.write_all(text.as_bytes())?;
+        file.set_permissions(Permissions::from_mode(mode))?;
+        fchown(&file, owner.map(|owner| owner.uid.as_raw()), None)?;
+        file.sync_all()?;
+        user_files::rename(&partial, path)?;
+        user_files::sync_parent(path)
+    };
+    write().map(|()| true).with_context(|| path.display().to_string())
+}
+
+fn read(path: &Path) -> anyhow::Result<Option<String>> {
+    match std::fs::read_to_string(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        text => text.map(Some).with_context(|| path.display().to_string()),
+    }
+}

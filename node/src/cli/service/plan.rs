@@ -1,0 +1,271 @@
+//! Checks the flags of `quire service install`, and divides them between the node, the app and the next machine. Changes
+//! nothing.
+
+use super::NODE_USER;
+use super::syntax::{self, MARK, NEXT_MACHINE, Variable, exec_word, path_word};
+use crate::args::{GivenFlag, InstallArgs, NodeArgs};
+use crate::cli::configure::{SERVICE_DIR, configure};
+use crate::cli::display::quoted;
+use anyhow::{Context as _, anyhow, bail, ensure};
+use quire_node_archive::url::{archive_url, without_credentials};
+use quire_node_engine::config::Config;
+use quire_node_engine::config::args::parse_listen_addr;
+use quire_node_util::text;
+use std::ffi::OsStr;
+use std::io::{Read as _, stdin};
+use std::path::{Path, PathBuf, absolute};
+
+pub(super) const SETTINGS_FILE: &str = "/etc/default/quire";
+pub(super) const JOIN_FILE: &str = "/etc/quire/join";
+/// Limit for an invitation on standard input.
+const MAX_JOIN_BYTES: u64 = 64 << 10;
+/// What stopping an app may take beyond twice `--stop-timeout`, for its hooks and files.
+const STOP_MARGIN_S: u64 = 90;
+
+/// Flags that the service decides.
+const FIXED: [&str; 2] = ["data-dir", "socket-group"];
+/// Flags of the node that name files.
+const FILES: [&str; 5] = ["config", "cluster-key", "auth", "http-cert", "http-key"];
+/// Flags that the next machine doesn't get, as they identify this one, or say how its cluster began.
+const LOCAL: [&str; 9] = [
+    "node-id",
+    "node-name",
+    "raft-addr",
+    "raft-adv-addr",
+    "http-adv-addr",
+    "bootstrap-expect",
+    "cluster-key",
+    "archive-takeover",
+    "restore-from",
+];
+/// Flags whose value may be one of this machine's addresses.
+const ADDRESSES: [&str; 4] = ["http-addr", "monitor-addr", "listen", "app-addr"];
+
+/// What is to be installed.
+#[derive(Clone, Debug)]
+pub(super) struct ServicePlan {
+    /// The app's name.
+    pub app: String,
+    pub app_unit: String,
+    /// Whether the command has settings for the node. If not, the node keeps those that it has.
+    pub has_settings: bool,
+    /// The variables of `--env-file`, then the node's flags.
+    pub settings: Vec<Variable>,
+    /// The invitation or the addresses to join.
+    pub join: Option<String>,
+    /// The node's configuration, as far as the flags decide it.
+    pub config: Config,
+    /// How many of the settings are from `--env-file`.
+    secrets: usize,
+    quire: String,
+    directory: String,
+    program: PathBuf,
+}
+
+impl ServicePlan {
+    pub(super) fn new(args: &InstallArgs) -> anyhow::Result<ServicePlan> {
+        let app = app_name(args)?;
+        let user = &args.run_as;
+        let is_plain = user.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+        ensure!(is_plain && !user.is_empty(), "--run-as: give the name of a user");
+        ensure!(
+            user != NODE_USER,
+            "--run-as: the user quire can read the cluster's key; give the app its own"
+        );
+        ensure!(!args.run.undo, "--eject is no service: use `quire run --eject`");
+        let directory = absolute_text(args.chdir.as_deref().unwrap_or(Path::new(".")))?;
+        // systemd has no quotes for this setting.
+        let is_literal =
+            !directory.contains(|c: char| c.is_control() || c == '\\') && directory.trim() == directory;
+        ensure!(is_literal, "--chdir: systemd can't name this directory; rename it");
+
+        let words = |words: &[&str]| Vec::from_iter(words.iter().map(|&word| word.to_owned()));
+        let mut run = words(&["run", "--data-dir", SERVICE_DIR, "--restart", "--app", &app]);
+        let mut next =
+            format!("quire service install --app {app} --run-as {user} --chdir {}", quoted(&directory));
+        let mut settings = Vec::new();
+        if let Some(path) = &args.env_file {
+            let variables =
+                text::read(path).map_err(Into::into).and_then(|text| syntax::parse_variables(&text));
+            settings = variables.with_context(|| format!("--env-file {}", path.display()))?;
+            next += &format!(" --env-file {}", quoted(&absolute_text(path)?));
+        }
+        let secrets = settings.len();
+        for flag in
+            args.given.iter().filter(|it| !["app", "restart", "join", "join-file"].contains(&&*it.name))
+        {
+            let (name, value) = (flag.name.as_str(), value_of(flag)?);
+            match &flag.node_variable {
+                Some(variable) => {
+                    match settings[secrets..].last_mut().filter(|last| last.name == *variable) {
+                        Some(list) => list.value.extend([",", value.as_deref().unwrap_or_default()]),
+                        None => {
+                            let value = value.clone().unwrap_or("true".into());
+                            settings.push(Variable { name: variable.clone(), value });
+                        }
+                    }
+                }
+                None => run.extend(flag_words(name, value.as_deref())),
+            }
+            if !LOCAL.contains(&name) {
+                next += &for_next_machine(name, value.as_deref());
+            }
+        }
+        for fixed in FIXED {
+            let variable = format!("QUIRE_{}", fixed.to_uppercase().replace('-', "_"));
+            ensure!(
+                settings.iter().all(|setting| setting.name != variable),
+                "--{fixed} and {variable} don't apply: the service uses {SERVICE_DIR}, so mount its disk there, and the \
+                 group quire"
+            );
+        }
+        run.push("--".into());
+        next += " --join-file - --";
+        for word in &args.run.app {
+            run.push(utf8(word)?);
+            next += &format!(" {}", quoted(&utf8(word)?));
+        }
+
+        let join = join_words(&args.run.node)?;
+        let (data_dir, join_file) = (Some(SERVICE_DIR.into()), None);
+        let config =
+            configure(NodeArgs { data_dir, join: join.clone(), join_file, ..args.run.node.clone() })?;
+        let quire = absolute_text(&std::env::current_exe()?)?;
+        let command = Vec::from_iter(run.iter().map(|word| exec_word(word))).join(" ");
+        let app_unit = format!(
+            "{MARK}{NEXT_MACHINE}{next}\n\
+             [Unit]\nDescription={app}, run by Quire\nWants=quire.service\nAfter=quire.service\nStartLimitIntervalSec=0\n\n\
+             [Service]\nType=exec\nUser={user}\nWorkingDirectory={}\n\
+             CacheDirectory=quire-{app}\nEnvironment=XDG_CACHE_HOME=/var/cache/quire-{app}\n\
+             EnvironmentFile=-{SETTINGS_FILE}-{app}\nExecStart={} {command}\n\
+             KillMode=mixed\nTimeoutStopSec={}\nSuccessExitStatus=143\nRestart=always\nRestartSec=2\nLimitNOFILE=65536\n\n\
+             [Install]\nWantedBy=multi-user.target\n",
+            directory.replace('%', "%%"),
+            path_word(&quire),
+            args.run.stop_timeout.min(u32::MAX.into()) * 2 + STOP_MARGIN_S,
+        );
+        let (has_settings, join) = (!settings.is_empty(), (!join.is_empty()).then(|| join.join("\n")));
+        let program = args.run.app.first().map(PathBuf::from).unwrap_or_default();
+        Ok(ServicePlan {
+            app,
+            app_unit,
+            has_settings,
+            settings,
+            join,
+            config,
+            secrets,
+            quire,
+            directory,
+            program,
+        })
+    }
+
+    /// Fails if a service couldn't find its program or its directory.
+    pub(super) fn check_paths(&self) -> anyhow::Result<()> {
+        let (quire, directory) = (&self.quire, Path::new(&self.directory));
+        ensure!(
+            !["/root", "/home", "/tmp", "/var/tmp", "/run/user"]
+                .iter()
+                .any(|dir| Path::new(quire).starts_with(dir)),
+            "the node's service can't see {quire}: install it with `install {} /usr/local/bin/`, and run that",
+            quoted(quire)
+        );
+        ensure!(directory.is_dir(), "--chdir {}: there is no such directory", self.directory);
+        // A bare name is looked up in the service's PATH, which may differ from this one.
+        let (program, is_path) = (directory.join(&self.program), self.program.components().count() > 1);
+        ensure!(!is_path || program.is_file(), "{}: there is no such program", program.display());
+        Ok(())
+    }
+
+    /// The settings without the values of `--env-file`.
+    pub(super) fn public_settings(&self) -> Vec<Variable> {
+        let mut settings = self.settings.clone();
+        settings[..self.secrets].iter_mut().for_each(|secret| secret.value = "(hidden)".into());
+        settings
+    }
+
+    /// The Debian package's unit, for this program.
+    pub(super) fn node_unit(&self) -> String {
+        MARK.to_owned() + &include_str!("quire.service").replace("/usr/bin/quire", &path_word(&self.quire))
+    }
+
+    /// Lets the node write its archive, if that is a directory.
+    pub(super) fn archive_drop_in(&self) -> Option<String> {
+        let archive = self.settings.iter().rfind(|setting| setting.name == "QUIRE_ARCHIVE")?;
+        let directory =
+            url::Url::parse(&archive_url(&archive.value)).ok().filter(|url| url.scheme() == "file")?;
+        let directory = path_word(directory.to_file_path().ok()?.to_str()?);
+        Some(format!(
+            "{MARK}[Unit]\nRequiresMountsFor={directory}\n\n[Service]\nReadWritePaths={directory}\n"
+        ))
+    }
+}
+
+/// A derived name would change with the flags, and so leave a second unit.
+fn app_name(args: &InstallArgs) -> anyhow::Result<String> {
+    let single = args.run.single.as_ref().filter(|name| !name.is_empty());
+    match (&args.run.app_name, single) {
+        (Some(one), Some(other)) if one != other => {
+            bail!("--app and --single give different names; give only one")
+        }
+        (Some(name), _) | (None, Some(name)) if quire_node_util::name::check(name).is_ok() => {
+            Ok(name.clone())
+        }
+        _ => bail!(
+            "name the app with --app NAME. If it runs in a cluster already, use the name in `quire status`"
+        ),
+    }
+}
+
+/// A flag's value, as a service needs it.
+fn value_of(flag: &GivenFlag) -> anyhow::Result<Option<String>> {
+    let Some(value) = &flag.value else { return Ok(None) };
+    let (name, text) = (flag.name.as_str(), utf8(value)?);
+    let has_control = flag.node_variable.is_some() && text.contains(char::is_control);
+    ensure!(!has_control, "--{name}: its value has a control character");
+    Ok(match name {
+        "single" if text.is_empty() => None,
+        "archive" | "restore-from" if !text.starts_with('.') => Some(without_credentials(&text)),
+        "archive" | "restore-from" => Some(absolute_text(Path::new(value))?),
+        _ if FILES.contains(&name) => Some(absolute_text(Path::new(value))?),
+        _ => Some(text),
+    })
+}
+
+fn flag_words(name: &str, value: Option<&str>) -> Vec<String> {
+    match value {
+        None => vec![format!("--{name}")],
+        Some(value) if name == "single" || value.starts_with('-') => vec![format!("--{name}={value}")],
+        Some(value) => vec![format!("--{name}"), value.into()],
+    }
+}
+
+/// A flag for the shell of another machine, after a space. That shell fills in its own address.
+fn for_next_machine(name: &str, value: Option<&str>) -> String {
+    let address = value.filter(|_| ADDRESSES.contains(&name)).and_then(|value| parse_listen_addr(value).ok());
+    match address.filter(|address| !address.ip().is_loopback() && !address.ip().is_unspecified()) {
+        Some(own) => format!(" --{name} \"${{ip:?set it to the address of this machine}}:{}\"", own.port()),
+        None => flag_words(name, value).iter().map(|word| format!(" {}", quoted(word))).collect(),
+    }
+}
+
+/// The values of `--join` and `--join-file`.
+fn join_words(node: &NodeArgs) -> anyhow::Result<Vec<String>> {
+    let Some(path) = &node.join_file else { return Ok(node.join.clone()) };
+    let read = match path == Path::new("-") {
+        true => std::io::read_to_string(stdin().take(MAX_JOIN_BYTES)),
+        false => text::read(path),
+    };
+    let read = read.with_context(|| format!("--join-file {}", path.display()))?;
+    let words = Vec::from_iter(read.split([',', '\n']).map(text::unquote).filter(|word| !word.is_empty()));
+    ensure!(!words.is_empty(), "--join-file {}: it has no invitation", path.display());
+    Ok(words.into_iter().map(str::to_owned).chain(node.join.clone()).collect())
+}
+
+fn absolute_text(path: &Path) -> anyhow::Result<String> {
+    utf8(absolute(path).with_context(|| format!("{path:?}"))?.as_os_str())
+}
+
+fn utf8(word: &OsStr) -> anyhow::Result<String> {
+    word.to_str().map(str::to_owned).ok_or_else(|| anyhow!("{word:?} is not UTF-8, as systemd requires"))
+}

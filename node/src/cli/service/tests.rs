@@ -1,0 +1,125 @@
+//! `packaging/deb/service` tests the same under systemd.
+
+use super::plan::ServicePlan;
+use super::syntax::{Variable, exec_word, next_command, parse_variables, with_block};
+use crate::args::{Cli, CliCommand, ServiceAction};
+use quire_node_engine::config::invitation::Invitation;
+
+fn plan(flags: &str, app: &[&str]) -> Result<ServicePlan, String> {
+    let words =
+        "quire service install --run-as shop --chdir /srv/shop".split(' ').chain(flags.split_whitespace());
+    let matches = Cli::definition().try_get_matches_from(words.chain(["--"]).chain(app.iter().copied()));
+    match Cli::from_matches(&matches.map_err(|error| error.to_string())?).command {
+        CliCommand::Service(ServiceAction::Install(args)) => {
+            ServicePlan::new(&args).map_err(|error| format!("{error:#}"))
+        }
+        other => panic!("{other:?}"),
+    }
+}
+
+fn variable(name: &str, value: &str) -> Variable {
+    Variable { name: name.into(), value: value.into() }
+}
+
+#[test]
+fn flags_are_divided_between_the_node_and_the_app() {
+    let flags = "--app shop --raft-addr 10.0.0.1:4002 --changes a,b --foreign-keys --single --dir data --files a --files b \
+                 --restart --ignore=-x --log debug";
+    let plan = plan(flags, &["./shop", "--raft-addr"]).unwrap();
+    let expected = [
+        ("QUIRE_RAFT_ADDR", "10.0.0.1:4002"),
+        ("QUIRE_FOREIGN_KEYS", "true"),
+        ("QUIRE_CHANGES", "a,b"),
+        ("QUIRE_LOG", "debug"),
+    ];
+    assert_eq!(plan.settings, expected.map(|(name, value)| variable(name, value)));
+    let run = " run --data-dir /var/lib/quire --restart --app shop --dir data --ignore=-x --single --files a --files b -- \
+               ./shop --raft-addr\n";
+    assert!(plan.app_unit.contains(run), "{}", plan.app_unit);
+}
+
+#[test]
+fn a_command_without_flags_of_the_node_has_no_settings() {
+    let plan = plan("--single=shop --db app.db", &["./shop"]).unwrap();
+    assert!(
+        !plan.has_settings && plan.app_unit.contains(" --app shop --db app.db --single=shop -- "),
+        "{plan:?}"
+    );
+}
+
+#[test]
+fn secrets_are_neither_in_a_unit_nor_printed() {
+    let dir = tempfile::tempdir().unwrap();
+    let env = dir.path().join("archive.env");
+    std::fs::write(&env, "AWS_SECRET_ACCESS_KEY=hunter2\n").unwrap();
+    let (key, addresses) = (quire_raft::ClusterKey::from_bytes([7; 32]), vec!["127.0.0.1:1".into()]);
+    let token = Invitation { key, addresses }.encode();
+    let flags =
+        format!("--app shop --env-file {} --join {token} --archive s3://me:hunter2@bucket/a", env.display());
+    let plan = plan(&flags, &["./shop"]).unwrap();
+    assert_eq!(plan.settings[0], variable("AWS_SECRET_ACCESS_KEY", "hunter2"));
+    assert_eq!(plan.join.as_ref(), Some(&token));
+    let public = format!("{}{}{:?}", plan.app_unit, plan.node_unit(), plan.public_settings());
+    assert!(!public.contains("hunter2") && !public.contains(&token), "{public}");
+}
+
+#[test]
+fn what_cannot_become_a_service_is_refused() {
+    for (flags, why) in [
+        ("--db app.db", "name the app with --app"),
+        ("--single=../x", "name the app with --app"),
+        ("--app a --single=b", "different names"),
+        ("--app a --data-dir /data", "mount its disk there"),
+        ("--app a --join-file /dev/null", "has no invitation"),
+        ("--app a --join quire-AQAB", "corrupt or truncated"),
+        ("--app a --heartbeat-ms 0", "three heartbeats"),
+    ] {
+        let error = plan(flags, &["./shop"]).unwrap_err();
+        assert!(error.contains(why), "{flags}: {error}");
+    }
+}
+
+#[test]
+fn only_an_archive_in_a_directory_is_made_writable() {
+    let drop_in = |url: &str| plan(&format!("--app a --archive {url}"), &["a"]).unwrap().archive_drop_in();
+    assert!(drop_in("/mnt/archive").unwrap().ends_with("ReadWritePaths=\"/mnt/archive\"\n"));
+    assert_eq!(drop_in("s3://bucket/prefix"), None);
+}
+
+#[test]
+fn words_are_quoted_for_systemd() {
+    let words = ["--a=b/c", "", ";", "two words", "100%", "$HOME ${X}", "a\"b'c\\", "a\nb"].map(exec_word);
+    let expected = r#"--a=b/c "" ";" "two words" "100%%" "$$HOME $${X}" "a\"b'c\\" "a\x0ab""#;
+    assert_eq!(words.join(" "), expected);
+}
+
+#[test]
+fn an_environment_file_is_literal_and_never_quoted_in_errors() {
+    let variables = parse_variables("# a comment\r\n\nexport A='x y'\nB=a=\"$b\\\nC=\n").unwrap();
+    assert_eq!(variables, [variable("A", "x y"), variable("B", "a=\"$b\\"), variable("C", "")]);
+    assert!(with_block("", &variables).contains("\nB=\"a=\\\"\\$b\\\\\"\n"));
+    for line in ["hunter2", "=hunter2", "A B=hunter2", "A=\"hunter2"] {
+        let error = parse_variables(&format!("A=1\n{line}")).unwrap_err();
+        assert_eq!(error.to_string(), "line 2 is not NAME=VALUE");
+    }
+}
+
+#[test]
+fn handwritten_settings_outlast_the_block() {
+    let first = with_block("A=1", &[variable("B", "2")]) + "C=3\n";
+    let second = with_block(&first, &[variable("D", "4")]);
+    let settings = Vec::from_iter(second.lines().filter(|line| !line.starts_with('#')));
+    assert_eq!(settings, ["A=1", "C=3", "D=\"4\""]);
+    assert_eq!(with_block(&second, &[variable("D", "4")]), second);
+}
+
+#[test]
+fn the_next_machine_gets_nothing_that_identifies_this_one() {
+    let flags = "--app shop --node-name one --raft-addr 10.0.0.1:4002 --archive-takeover --http-addr 10.0.0.1:4001 --single \
+                 --listen 0.0.0.0:80 --app-addr 127.0.0.1:8000 --join 10.0.0.2:4002";
+    let plan = plan(flags, &["./shop", "it's $5", "a\nb"]).unwrap();
+    let expected = "quire service install --app shop --run-as shop --chdir /srv/shop --single --listen 0.0.0.0:80 --app-addr \
+                    127.0.0.1:8000 --http-addr \"${ip:?set it to the address of this machine}:4001\" --join-file - -- ./shop \
+                    'it'\\''s $5' $'a\\x0ab'";
+    assert_eq!(next_command(&plan.app_unit), Some(expected));
+}
