@@ -155,6 +155,9 @@ pub struct InviteArgs {
     /// Print only the invitation, for QUIRE_JOIN or --join-file.
     #[arg(long)]
     pub token: bool,
+    /// Print this machine's `quire service install` for the next one, with the invitation on its standard input.
+    #[arg(long, conflicts_with = "token")]
+    pub service: bool,
     /// Data directory of a node on this machine, for its cluster.key [default: ~/.local/share/quire, or else /var/lib/quire].
     #[arg(long, env = "QUIRE_DATA_DIR", value_name = "DIR")]
     pub data_dir: Option<PathBuf>,

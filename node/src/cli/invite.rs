@@ -2,6 +2,7 @@
 //! cluster key and the members' addresses.
 
 use super::client::{Client, list};
+use super::configure::{SERVICE_DIR, default_app_data_dir};
 use super::display::quoted;
 use crate::args::InviteArgs;
 use anyhow::{Context as _, bail, ensure};
@@ -20,7 +21,8 @@ const SECRET_WARNING: &str = "quire: this is a secret: anyone who has it can rea
                       the flags.";
 
 pub fn run(args: &InviteArgs) -> anyhow::Result<ExitCode> {
-    let directory = args.data_dir.clone().map_or_else(super::configure::default_app_data_dir, Ok)?;
+    let given = args.data_dir.clone().or_else(|| args.service.then(|| SERVICE_DIR.into()));
+    let directory = given.map_or_else(default_app_data_dir, Ok)?;
     let path = args.cluster_key.clone().unwrap_or_else(|| directory.join(KEY_FILE));
     let key = ClusterKey::load(&path).with_context(|| {
         "the cluster's key is needed: run this on the machine of a node and as its user, with the node's --data-dir or \
@@ -49,6 +51,12 @@ pub fn run(args: &InviteArgs) -> anyhow::Result<ExitCode> {
     // Scripts rely on the invitation being the last word.
     if args.token {
         println!("{token}");
+    } else if args.service {
+        ensure!(
+            loopback_only(&addresses).is_none(),
+            "other machines can't reach this node: run `quire service install` again, with --raft-addr ADDRESS:4002"
+        );
+        print!("{}", super::service::commands_for_next_machine(&token)?);
     } else if let Some(loopback) = loopback_only(&addresses) {
         println!(
             "quire node {}{protection} --join {token}",
