@@ -10,6 +10,7 @@ mod common;
 mod data;
 mod help;
 mod history;
+pub(crate) mod local_node;
 mod recover;
 mod run;
 mod service;

@@ -1,17 +1,16 @@
 //! Flags of the commands that are clients of a running node.
 
 use super::ConfirmArgs;
+use super::local_node::{self, LOCAL_NODE};
 use clap::Args;
 use std::path::PathBuf;
-
-/// The default address of a node.
-const DEFAULT_HTTP_ADDR: &str = "127.0.0.1:4001";
 
 /// Flags of every command that connects to a running node.
 #[derive(Clone, Debug, Args)]
 pub struct ClientArgs {
     /// HTTP address of a node; https://HOST:PORT if it uses HTTPS.
-    #[arg(long, env = "QUIRE_HTTP_ADDR", default_value = DEFAULT_HTTP_ADDR, value_name = "HOST:PORT")]
+    #[arg(long, env = "QUIRE_HTTP_ADDR", value_name = "HOST:PORT")]
+    #[arg(default_value = LOCAL_NODE, value_parser = local_node::resolve)]
     pub http_addr: String,
     /// The user, if the node has users. QUIRE_PASSWORD may hold the password.
     #[arg(long, env = "QUIRE_USER", value_name = "NAME[:PASSWORD]", hide_env_values = true)]
@@ -27,7 +26,7 @@ pub struct ClientArgs {
 impl ClientArgs {
     /// Whether the user gave a node address other than the default.
     pub(crate) fn has_custom_address(&self) -> bool {
-        self.http_addr != DEFAULT_HTTP_ADDR
+        self.http_addr != local_node::default_address()
     }
 }
 
@@ -43,7 +42,8 @@ pub struct ShellArgs {
     #[arg(value_name = "SQL")]
     pub sql: Vec<String>,
     /// The same as ADDRESS.
-    #[arg(long, alias = "node", env = "QUIRE_HTTP_ADDR", default_value = DEFAULT_HTTP_ADDR, value_name = "HOST:PORT")]
+    #[arg(long, alias = "node", env = "QUIRE_HTTP_ADDR", value_name = "HOST:PORT")]
+    #[arg(default_value = LOCAL_NODE, value_parser = local_node::resolve)]
     pub http_addr: String,
     /// The database [default: the setting default-db, main, or the only one].
     #[arg(long, value_name = "NAME")]

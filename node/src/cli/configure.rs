@@ -21,10 +21,10 @@ const RAFT_PORT: u16 = 4002;
 const RAFT_ADDR_FILE: &str = "raft-addr";
 
 /// Data directory of the system service.
-pub(super) const SERVICE_DIR: &str = "/var/lib/quire";
+pub(crate) const SERVICE_DIR: &str = "/var/lib/quire";
 
 /// Default data directory of a node that a user starts.
-fn user_data_dir() -> anyhow::Result<PathBuf> {
+pub(crate) fn user_data_dir() -> anyhow::Result<PathBuf> {
     let own = directory_from_env("XDG_DATA_HOME")
         .or_else(|| Some(directory_from_env("HOME")?.join(".local/share")));
     Ok(own

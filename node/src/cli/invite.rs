@@ -4,7 +4,7 @@
 use super::client::{Client, list};
 use super::configure::{SERVICE_DIR, default_app_data_dir};
 use super::display::quoted;
-use crate::args::InviteArgs;
+use crate::args::{ClientArgs, InviteArgs, local_node};
 use anyhow::{Context as _, bail, ensure};
 use quire_node_engine::config::invitation::Invitation;
 use quire_node_engine::node::key::{self, KEY_FILE};
@@ -29,7 +29,9 @@ pub fn run(args: &InviteArgs) -> anyhow::Result<ExitCode> {
          --cluster-key"
     })?;
     let key = key::newest(&directory, key)?;
-    let client = Client::with(&args.client)?;
+    let own = local_node::address_in(&directory).filter(|_| !args.client.has_custom_address());
+    let http_addr = own.unwrap_or_else(|| args.client.http_addr.clone());
+    let client = Client::with(&ClientArgs { http_addr, ..args.client.clone() })?;
     let status = client.get("/status")?;
     let store = &status["store"];
     if store["cluster_id"] != hex(&key.cluster_id()) {

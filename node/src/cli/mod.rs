@@ -8,7 +8,7 @@ pub(crate) mod bench;
 mod changes;
 mod cleanup;
 pub mod client;
-mod configure;
+pub(crate) mod configure;
 mod confirm;
 mod database;
 pub(crate) mod db;

@@ -1,6 +1,7 @@
 //! `quire node`: runs a node until a signal or a fatal error ends it.
 
 use super::configure::{configure, save_address};
+use crate::args::local_node;
 use quire_node_core::lifecycle::Lifecycle;
 use quire_node_engine::config::args::NodeArgs;
 use quire_node_engine::node::Node;
@@ -107,6 +108,9 @@ pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
         let server = start::start(config, Http { auth, tls }).await?;
         let node = server.node();
         save_address(node.config())?;
+        if let Err(error) = local_node::publish(node.config()) {
+            warn!("commands need --http-addr, as the address can't be written to the data directory: {error}");
+        }
         info!(node = node.id(), name = node.config().node_name, http = %node.config().http_addr, raft = %node.config().raft_addr, "started");
         serve(server).await
     });
