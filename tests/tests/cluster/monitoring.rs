@@ -2,8 +2,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use crate::archive_history::write;
-use quire_tests::cluster::TestCluster;
-use quire_tests::http::get;
+use quire_tests::cluster::{NodeState as _, TestCluster};
+use quire_tests::http::{get, post};
 use quire_tests::standby::Standby;
 use serde_json::Value;
 
@@ -66,6 +66,39 @@ fn every_node_keeps_the_history_of_the_whole_cluster() {
     assert!(history["commits_per_second"][0].is_null(), "{history}");
     assert!(history["archive_lag_ms"].as_array().unwrap().iter().all(Value::is_null), "{history}");
     assert_eq!(get(&address, "/metrics/history?range=day").status, 400);
+}
+
+#[test]
+fn the_monitor_address_needs_no_user_and_shows_no_names() {
+    let mut test = TestCluster::start(1, &[]);
+    write(&test, "ann-secret", 1);
+    let id = test.node(1).database_status("ann-secret")["id"].clone();
+    test.stop(1);
+    let (monitor, _) = test.cluster.unused_ports().unwrap();
+    let users = test.dir.path().join("users.json");
+    std::fs::write(&users, r#"[{"username": "admin", "password": "x", "perms": ["all"]}]"#).unwrap();
+    test.node_mut(1).set_flags(&["--monitor-addr", &monitor, "--auth", users.to_str().unwrap()]);
+    test.start_node(1);
+    test.wait("the listener", || std::net::TcpStream::connect(&monitor).is_ok());
+    test.wait("the node to be ready", || get(&monitor, "/readyz").status == 200);
+    assert_eq!(get(&test.node(1).http, "/metrics").status, 401);
+
+    let scrape = || get(&monitor, "/metrics").body;
+    test.wait("the database's metrics", || scrape().contains(&format!("\nquire_db_bytes{{db=\"{id}\"}} ")));
+    assert!(!scrape().contains("secret"));
+    let without_app = get(&monitor, "/readyz?app");
+    assert_eq!(without_app.status, 503);
+    assert!(
+        without_app.body.contains("[+]node ok\n") && without_app.body.ends_with("[-]app failed\n"),
+        "{without_app:?}"
+    );
+    for path in
+        ["/", "/status", "/nodes", "/db/list", "/db/query?q=SELECT+1", "/debug/vars", "/metrics/history"]
+    {
+        assert_eq!(get(&monitor, path).status, 404, "{path}");
+    }
+    assert_eq!(post(&monitor, "/db/execute", r#"["CREATE TABLE t(a)"]"#).status, 404);
+    assert_eq!(post(&monitor, "/metrics", "").status, 405);
 }
 
 #[test]

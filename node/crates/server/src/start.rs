@@ -3,7 +3,7 @@
 
 use crate::api;
 use crate::api::auth::Auth;
-use crate::api::middleware::Middleware;
+use crate::api::middleware::{Middleware, Port};
 use crate::api::server::Tls;
 use crate::dispatch::PeerHandler;
 use crate::feed;
@@ -189,22 +189,40 @@ fn serve_http(
 ) -> Result<watch::Sender<bool>, NodeError> {
     let Http { auth, tls } = http;
     let address = node.config().http_addr;
-    let failed = |error| NodeError::Address { flag: "--http-addr", address, protocol: "TCP", error };
-    let bound = std::net::TcpListener::bind(address).map_err(failed)?;
-    bound.set_nonblocking(true).map_err(failed)?;
+    let api = listen("--http-addr", address)?;
+    let monitor = node.config().monitor_addr.map(|address| listen("--monitor-addr", address)).transpose()?;
     let sql = Service::start(node).map_err(NodeError::Threads)?;
     let runtime = sql.runtime();
     let _guard = runtime.enter();
-    let listener = TcpListener::from_std(bound).map_err(failed)?;
+    let register = |bound| TcpListener::from_std(bound).map_err(NodeError::Threads);
+    let listener = register(api)?;
+    let monitor = monitor.map(register).transpose()?;
     peers.attach_sql(sql.clone());
     if auth.is_none() && !address.ip().is_loopback() {
         warn!("HTTP on {address} has no users: anyone who can reach it can read and write; see --auth");
     }
-    let middleware = Middleware::new(node.clone(), sql.clone(), feeds, auth.clone());
+    let middleware = Arc::new(Middleware::new(node.clone(), sql.clone(), feeds, auth.clone()));
     let (is_closed, closed) = watch::channel(false);
-    runtime.spawn(api::server::serve(listener, sql.clone(), Arc::new(middleware), tls.clone(), closed));
+    if let Some(monitor) = monitor {
+        runtime.spawn(api::server::serve(
+            monitor,
+            Port::Monitor,
+            sql.clone(),
+            middleware.clone(),
+            None,
+            closed.clone(),
+        ));
+    }
+    runtime.spawn(api::server::serve(listener, Port::Api, sql.clone(), middleware, tls.clone(), closed));
     runtime.spawn(api::server::watch(auth, tls));
     Ok(is_closed)
+}
+
+fn listen(flag: &'static str, address: SocketAddr) -> Result<std::net::TcpListener, NodeError> {
+    let failed = |error| NodeError::Address { flag, address, protocol: "TCP", error };
+    let bound = std::net::TcpListener::bind(address).map_err(failed)?;
+    bound.set_nonblocking(true).map_err(failed)?;
+    Ok(bound)
 }
 
 /// Lets apps reach the node, until the task is aborted.

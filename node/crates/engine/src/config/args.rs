@@ -44,6 +44,10 @@ pub struct NodeArgs {
     #[arg(long, env = "QUIRE_HTTP_ADDR", value_name = "ADDR", value_parser = parse_listen_addr)]
     #[serde(deserialize_with = "deserialize_listening")]
     pub http_addr: Option<SocketAddr>,
+    /// Also serve /readyz and /metrics here, without users, HTTPS or the names of databases [default: off].
+    #[arg(long, env = "QUIRE_MONITOR_ADDR", value_name = "ADDR", value_parser = parse_listen_addr)]
+    #[serde(deserialize_with = "deserialize_listening")]
+    pub monitor_addr: Option<SocketAddr>,
     /// Listen for other nodes here, on UDP [default: 127.0.0.1:4002].
     #[arg(long, env = "QUIRE_RAFT_ADDR", value_name = "ADDR", value_parser = parse_listen_addr)]
     #[serde(deserialize_with = "deserialize_listening")]
@@ -224,7 +228,7 @@ impl NodeArgs {
             max_open_databases idle_timeout_ms log_retain_mib scrub_rate_mib scrub_pause_s http_threads auth
             http_cert http_key archive archive_interval archive_keep_days archive_log_mib archive_stop_s
             restore_from changes_mib catch_up_ms node_name remove_dead_after_s checkpoint_idle_s pipeline leader
-            leader_window_ms default_db
+            leader_window_ms default_db monitor_addr
         }
     }
 }

@@ -33,6 +33,8 @@ pub struct Config {
     pub node_name: String,
     /// Where the node listens for HTTP.
     pub http_addr: SocketAddr,
+    /// Where the node serves only `/readyz` and `/metrics`.
+    pub monitor_addr: Option<SocketAddr>,
     /// Where the node listens for other nodes, on UDP.
     pub raft_addr: SocketAddr,
     /// The HTTP address that the node advertises, as `HOST:PORT`.
@@ -244,6 +246,7 @@ impl Config {
             node_id,
             node_name,
             http_addr,
+            monitor_addr: args.monitor_addr,
             raft_addr,
             http_adv_addr,
             raft_adv_addr,

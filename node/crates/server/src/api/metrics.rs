@@ -33,8 +33,25 @@ struct Family {
 }
 
 pub(super) async fn metrics(State(api): ApiState) -> Response {
-    let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
-    (kind, render(&collect_all(&api).await)).into_response()
+    exposition(&collect_all(&api).await)
+}
+
+/// The metrics with the id of each database in place of its name.
+pub(super) async fn without_names(api: &Api) -> Response {
+    let mut families = collect_all(api).await;
+    let label = |db: DatabaseStatus| (format!("db=\"{}\"", db.name), format!("db=\"{}\"", db.id));
+    let ids: BTreeMap<_, _> = api.node.registry().statuses().into_iter().map(label).collect();
+    for family in &mut families {
+        // A database that was dropped meanwhile has no id.
+        family.samples.retain_mut(|(_, labels, _)| {
+            !labels.contains("db=\"") || ids.get(labels.as_str()).map(|id| labels.clone_from(id)).is_some()
+        });
+    }
+    exposition(&families)
+}
+
+fn exposition(families: &[Family]) -> Response {
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], render(families)).into_response()
 }
 
 pub(super) async fn history(State(api): ApiState, params: Params) -> HttpResult {

@@ -7,7 +7,7 @@ use super::audit::AuditRecord;
 use super::auth::{self, Auth, Authorization};
 use super::common::Api;
 use super::revocation::Credentials;
-use super::{RQLITE_VERSION, console, counts, error, origin, sender};
+use super::{RQLITE_VERSION, console, counts, error, monitor, origin, sender};
 use crate::feed::store::Feeds;
 use crate::sql::service::Service as Sql;
 use axum::Router;
@@ -25,6 +25,15 @@ use std::time::Duration;
 
 /// Timeout of routes that have none of their own.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Which of a node's listeners a request has reached.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Port {
+    /// `--http-addr`.
+    Api,
+    /// `--monitor-addr`, which has its own routes and none of these checks.
+    Monitor,
+}
 
 pub(crate) struct Middleware {
     api: Arc<Api>,
@@ -50,8 +59,11 @@ impl Middleware {
         Middleware { api, is_rebinding_safe, hostname, routes }
     }
 
-    pub(crate) async fn handle(&self, mut request: Request) -> Response {
+    pub(crate) async fn handle(&self, port: Port, mut request: Request) -> Response {
         strip_trailing_slash(&mut request);
+        if port == Port::Monitor {
+            return Box::pin(monitor::handle(&self.api, request)).await;
+        }
         let (parts, body) = request.into_parts();
         // A request for changes may wait for a commit that never comes, and its client can resume on another node.
         let in_flight = (parts.uri.path() != "/db/changes").then(|| self.api.node.requests.enter(None));

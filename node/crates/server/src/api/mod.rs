@@ -53,6 +53,7 @@ pub(crate) mod members;
 pub(crate) mod metrics;
 pub(crate) mod middleware;
 mod missing;
+mod monitor;
 mod older;
 mod origin;
 pub(crate) mod outcome;

@@ -2,7 +2,7 @@
 //! and for a request's headers. The certificate, key and users are reloaded when their files change, or on SIGHUP.
 
 use super::auth::Auth;
-use super::middleware::Middleware;
+use super::middleware::{Middleware, Port};
 use crate::sql::service::Service;
 use axum::body::Body;
 use hyper::service::service_fn;
@@ -157,12 +157,14 @@ fn connection_limit() -> usize {
 /// Serves until `closed` is set. Then the port is closed, and each connection ends after its current request.
 pub(crate) async fn serve(
     listener: TcpListener,
+    port: Port,
     sql: Arc<Service>,
     middleware: Arc<Middleware>,
     tls: Option<Arc<Tls>>,
     mut closed: watch::Receiver<bool>,
 ) {
-    let limit = connection_limit();
+    // Clients without a password must leave descriptors for the others.
+    let limit = connection_limit() / if port == Port::Monitor { 4 } else { 1 };
     let permits = Arc::new(Semaphore::new(limit));
     loop {
         let accepted = tokio::select! {
@@ -194,10 +196,10 @@ pub(crate) async fn serve(
                 Err(error) => return warn!("can't register an HTTP connection with its thread: {error}"),
             };
             match acceptor {
-                None => connection(stream, from, middleware, closed).await,
+                None => connection(stream, from, port, middleware, closed).await,
                 Some(acceptor) => {
                     match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-                        Ok(Ok(stream)) => connection(stream, from, middleware, closed).await,
+                        Ok(Ok(stream)) => connection(stream, from, port, middleware, closed).await,
                         Ok(Err(error)) => debug!("TLS handshake failed: {error}"),
                         Err(_) => debug!("TLS: no handshake within {HANDSHAKE_TIMEOUT:?}"),
                     }
@@ -215,13 +217,14 @@ pub(super) struct Remote(pub(super) IpAddr);
 async fn connection(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     from: Remote,
+    port: Port,
     middleware: Arc<Middleware>,
     mut closed: watch::Receiver<bool>,
 ) {
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(from);
         let middleware = middleware.clone();
-        async move { Ok::<_, Infallible>(middleware.handle(request.map(Body::new)).await) }
+        async move { Ok::<_, Infallible>(middleware.handle(port, request.map(Body::new)).await) }
     });
     let mut http = hyper::server::conn::http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(MAX_BUFFER_BYTES);

@@ -1,7 +1,7 @@
 //! `/readyz`, `/status` and `/nodes`.
 
 use super::common::{Api, ApiState};
-use super::refused::HttpResult;
+use super::refused::{HttpResult, Refused};
 use super::{Params, RQLITE_VERSION, body};
 use crate::health::responses::{Member, StoreStatus, VoterChange};
 use crate::health::{self, RaftView};
@@ -64,6 +64,12 @@ enum ProbeError {
 /// still shows this node, or the old leader, as leading. The node must have caught up once in this process, or, with
 /// `sync`, since this request. Apps count only with `app`, as the node serves HTTP clients without them.
 pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
+    let (code, lines) = readiness(&api, &params).await?;
+    Ok((code, lines.join("\n") + "\n").into_response())
+}
+
+/// The status of `/readyz`, and a line for each check.
+pub(super) async fn readiness(api: &Api, params: &Params) -> Result<(StatusCode, Vec<String>), Refused> {
     let node = &api.node;
     let (sync, noleader) = (params.flag("sync"), params.flag("noleader"));
     let timeout = params.duration("timeout")?.unwrap_or(if sync { SYNC_TIMEOUT } else { PROBE_TIMEOUT });
@@ -144,7 +150,7 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
         lines.push(fault.map_or("[+]archive ok".to_owned(), |why| format!("[!]archive {why}")));
     }
     let code = if ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    Ok((code, lines.join("\n") + "\n").into_response())
+    Ok((code, lines))
 }
 
 /// Returns the leader's commit index, once a quorum confirms the leader. If there is no leader, fails at once unless

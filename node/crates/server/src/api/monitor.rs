@@ -1,0 +1,54 @@
+//! `--monitor-addr`: `/readyz` and `/metrics` for load balancers and Prometheus, without users or TLS.
+//!
+//! The name of a database may identify a user of the app, and the reason for a failure may quote names and paths. So
+//! metrics have the ids of databases, and `/readyz` only says which kinds of checks have failed.
+
+use super::common::Api;
+use super::{Params, error, metrics, status};
+use axum::extract::Request;
+use axum::http::{Method, StatusCode};
+use axum::response::{IntoResponse as _, Response};
+use std::time::Duration;
+
+/// Bounds a request, whatever its `timeout`.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(super) async fn handle(api: &Api, request: Request) -> Response {
+    let (request, _) = request.into_parts();
+    let respond = async {
+        match (request.uri.path(), &request.method) {
+            ("/readyz", &Method::GET | &Method::HEAD) => readyz(api, request.uri.query()).await,
+            ("/metrics", &Method::GET | &Method::HEAD) => metrics::without_names(api).await,
+            ("/readyz" | "/metrics", _) => error(StatusCode::METHOD_NOT_ALLOWED, "use GET"),
+            _ => error(StatusCode::NOT_FOUND, "this address serves only /readyz and /metrics"),
+        }
+    };
+    let timed_out = |_| error(StatusCode::REQUEST_TIMEOUT, "the request took too long");
+    tokio::time::timeout(REQUEST_TIMEOUT, respond).await.unwrap_or_else(timed_out)
+}
+
+async fn readyz(api: &Api, query: Option<&str>) -> Response {
+    match status::readiness(api, &Params::parse(query.unwrap_or_default())).await {
+        Ok((code, lines)) => (code, without_reasons(&lines)).into_response(),
+        Err(refused) => refused.into_response(),
+    }
+}
+
+/// Keeps the first word of each check, such as `[-]database`.
+fn without_reasons(lines: &[String]) -> String {
+    let mut checks = Vec::from_iter(lines.iter().filter_map(|line| line.split(' ').next()));
+    checks.dedup();
+    let result = |check: &str| if check.starts_with("[+]") { " ok\n" } else { " failed\n" };
+    checks.into_iter().flat_map(|check| [check, result(check)]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn neither_names_nor_reasons_are_shown() {
+        let lines =
+            ["[+]node ok", "[-]database ann is fenced", "[-]database bob /a\n[-]bob", "[!]archive s3://b"];
+        let shown = super::without_reasons(&lines.map(String::from));
+        assert_eq!(shown, "[+]node ok\n[-]database failed\n[!]archive failed\n");
+    }
+}
