@@ -7,7 +7,7 @@ import { button, dot, fill, h, icon, prose } from './dom.js';
 import { notify, openDialog } from './dialog.js';
 import { compareReplicas, describeArchive, namesOf, nodeName, severityOf, versionOf, work } from './members.js';
 import { Plots } from './plots.js';
-import { count } from './value.js';
+import { count, size } from './value.js';
 
 /** @typedef {import('./main.js').App} App */
 /** @typedef {import('./members.js').Names} Names */
@@ -150,6 +150,8 @@ export class ClusterView {
       { class: `card ${reachable ? '' : 'gone'} ${leader ? 'leads' : ''}`, 'aria-label': name },
       h('header', {}, h('h2', {}, name), h('span', { class: `tag ${leader ? 'accent' : ''}` }, role)),
       h('p', { class: 'state' }, dot(reachable ? severityOf(level) : 'bad'), state, h('small', {}, versionOf(member))),
+      !!details?.disk &&
+        h('p', { class: 'faint' }, `${size(details.disk.free_bytes)} of ${size(details.disk.total_bytes)} free`),
       !!member.error && h('p', { class: 'faint' }, member.error),
       !!member.details_error && h('p', { class: 'faint' }, member.details_error),
       h(

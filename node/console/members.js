@@ -35,6 +35,7 @@ import { count, size } from './value.js';
  * @property {number | null} commit_index
  * @property {number | null} applied_index
  * @property {boolean} ready
+ * @property {{ free_bytes: number, total_bytes: number } | null} [disk]
  * @property {Archive | null} [archive]
  * @property {number} database_count
  * @property {Replica[]} databases

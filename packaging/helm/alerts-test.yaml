@@ -305,3 +305,41 @@ tests:
             exp_annotations:
               summary: shop is stopped on some nodes.
               runbook_url: docs/alerts.md#quireappinstancemissing
+  # Low, shrinking fast, a large disk with a small share free, and one that shrinks but is mostly free.
+  - interval: 1m
+    input_series:
+      - {series: 'quire_disk_free_bytes{job="quire",instance="a"}', values: 12000000x60}
+      - {series: 'quire_disk_size_bytes{job="quire",instance="a"}', values: 1500000000x60}
+      - {series: 'quire_disk_free_bytes{job="quire",instance="b"}', values: 700000000-1000000x60}
+      - {series: 'quire_disk_size_bytes{job="quire",instance="b"}', values: 1500000000x60}
+      - {series: 'quire_disk_free_bytes{job="quire",instance="c"}', values: 50000000000x60}
+      - {series: 'quire_disk_size_bytes{job="quire",instance="c"}', values: 1000000000000x60}
+      - {series: 'quire_disk_free_bytes{job="quire",instance="d"}', values: 1400000000-1000000x60}
+      - {series: 'quire_disk_size_bytes{job="quire",instance="d"}', values: 1500000000x60}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: QuireDiskFilling}
+      - eval_time: 45m
+        alertname: QuireDiskFilling
+        exp_alerts:
+          - exp_labels: {job: quire, instance: a, severity: warning, owner: infrastructure}
+            exp_annotations:
+              summary: The disk of a is filling.
+              runbook_url: docs/alerts.md#quirediskfilling
+          - exp_labels: {job: quire, instance: b, severity: warning, owner: infrastructure}
+            exp_annotations:
+              summary: The disk of b is filling.
+              runbook_url: docs/alerts.md#quirediskfilling
+  # Valid for 13 days, for 15 days, and without HTTPS.
+  - interval: 1m
+    input_series:
+      - {series: 'quire_http_certificate_expiry_timestamp_seconds{job="quire",instance="a"}', values: 1123200x30}
+      - {series: 'quire_http_certificate_expiry_timestamp_seconds{job="quire",instance="b"}', values: 1296000x30}
+      - {series: 'quire_http_certificate_expiry_timestamp_seconds{job="quire",instance="c"}', values: 0x30}
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: QuireCertificateExpiring
+        exp_alerts:
+          - exp_labels: {job: quire, instance: a, severity: warning, owner: infrastructure}
+            exp_annotations:
+              summary: The HTTPS certificate of a expires within two weeks.
+              runbook_url: docs/alerts.md#quirecertificateexpiring

@@ -33,6 +33,23 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is full."
           runbook_url: docs/alerts.md#quirediskfull
+      - alert: QuireDiskFilling
+        # Little is free, or less than half and the rest will be used within a day.
+        expr: >-
+          quire_disk_free_bytes < clamp_max(quire_disk_size_bytes / 10, 5 * 2^30)
+          or quire_disk_free_bytes < quire_disk_size_bytes / 2 and predict_linear(quire_disk_free_bytes[6h], 86400) < 0
+        for: 30m
+        labels: {severity: warning, owner: infrastructure}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is filling."
+          runbook_url: docs/alerts.md#quirediskfilling
+      - alert: QuireCertificateExpiring
+        expr: (quire_http_certificate_expiry_timestamp_seconds > 0) - time() < 14 * 86400
+        for: 1m
+        labels: {severity: warning, owner: infrastructure}
+        annotations:
+          summary: "The HTTPS certificate of {{ $labels.instance }} expires within two weeks."
+          runbook_url: docs/alerts.md#quirecertificateexpiring
       - alert: QuireReplicaFenced
         expr: quire_db_fenced == 1
         for: 5m

@@ -6,6 +6,8 @@ use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::http::{get, post};
 use quire_tests::standby::Standby;
 use serde_json::Value;
+use std::process::Command;
+use std::time::{Duration, UNIX_EPOCH};
 
 fn metric(test: &TestCluster, node: u64, name: &str) -> Option<f64> {
     let text = get(&test.node(node).http, "/metrics").body;
@@ -101,6 +103,77 @@ fn the_monitor_address_needs_no_user_and_shows_no_names() {
     assert_eq!(post(&monitor, "/metrics", "").status, 405);
 }
 
+/// Regression: nothing warned of a certificate's end, and a reload accepted an expired one.
+#[test]
+fn an_expiring_certificate_is_reported_and_an_expired_one_is_not_reloaded() {
+    let mut test = TestCluster::prepare(1, &[]);
+    let (monitor, _) = test.cluster.unused_ports().unwrap();
+    let (cert, key) = (test.dir.path().join("cert.pem"), test.dir.path().join("key.pem"));
+    let secret = rcgen::KeyPair::generate().unwrap();
+    std::fs::write(&key, secret.serialize_pem()).unwrap();
+    let host = monitor.split_once(':').unwrap().0;
+    let issue = |expiry: u64| {
+        let mut params = rcgen::CertificateParams::new([host.to_owned()]).unwrap();
+        params.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(expiry);
+        let pem = params.self_signed(&secret).unwrap().pem();
+        std::fs::write(cert.with_extension("new"), &pem).unwrap();
+        std::fs::rename(cert.with_extension("new"), &cert).unwrap();
+        pem
+    };
+    let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let (soon, trusted) = (now + 5 * 86_400 - 1, test.dir.path().join("trusted.pem"));
+    std::fs::write(&trusted, issue(soon)).unwrap();
+    let (cert_path, key_path) = (cert.to_str().unwrap(), key.to_str().unwrap());
+    test.node_mut(1).set_flags(&[
+        "--monitor-addr",
+        &monitor,
+        "--http-cert",
+        cert_path,
+        "--http-key",
+        key_path,
+    ]);
+    test.start_node(1);
+    test.wait("the listener", || std::net::TcpStream::connect(&monitor).is_ok());
+    let expires = |at: u64| {
+        get(&monitor, "/metrics")
+            .body
+            .contains(&format!("\nquire_http_certificate_expiry_timestamp_seconds {at}\n"))
+    };
+    test.wait("the expiry", || expires(soon));
+    let warns = || {
+        let mut status = Command::new(&quire_tests::programs().quire);
+        status
+            .arg("status")
+            .env_clear()
+            .env("QUIRE_DATA_DIR", &test.node(1).dir)
+            .env("QUIRE_CACERT", &trusted);
+        String::from_utf8(status.output().unwrap().stdout)
+            .unwrap()
+            .contains("certificate expires within 5 days")
+    };
+    test.wait("the warning", warns);
+
+    issue(now - 86_400);
+    test.wait("the refusal", || test.node(1).log().contains("cert.pem: it has expired"));
+    assert!(expires(soon));
+    test.wait("a connection with the previous certificate", warns);
+
+    // From 2050 on, a certificate has another format of times.
+    issue(4_000_000_000);
+    test.wait("the renewal", || expires(4_000_000_000));
+}
+
+#[test]
+fn free_space_is_in_the_metrics_and_the_report() {
+    let test = TestCluster::start(1, &[]);
+    test.wait("the first measurement", || metric(&test, 1, "quire_disk_size_bytes").is_some());
+    let nodes = get(&test.node(1).http, "/nodes?ver=2&details").json();
+    let disk = &nodes["nodes"][0]["details"]["disk"];
+    let (free, total) = (disk["free_bytes"].as_u64().unwrap(), disk["total_bytes"].as_u64().unwrap());
+    assert!(0 < free && free <= total, "{disk}");
+    assert!(metric(&test, 1, "quire_disk_free_bytes") > Some(0.0));
+}
+
 #[test]
 fn each_alert_has_its_metrics_and_a_runbook() {
     let test = TestCluster::start(2, &[]);
@@ -108,6 +181,7 @@ fn each_alert_has_its_metrics_and_a_runbook() {
     let _app = Standby::start(test.node(1), &[], &["sleep", "600"]);
     let scrape = || get(&test.node(1).http, "/metrics").body;
     test.wait("the app's metrics", || scrape().contains("\nquire_app_running{"));
+    test.wait("the disk's metrics", || scrape().contains("\nquire_disk_free_bytes "));
     let metrics = scrape();
     let read = |name| std::fs::read_to_string(quire_tests::package_file(name)).unwrap();
     let (rules, runbook) = (read("../packaging/helm/quire/alerts.yaml"), read("../docs/alerts.md"));

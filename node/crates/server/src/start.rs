@@ -8,6 +8,7 @@ use crate::api::server::Tls;
 use crate::dispatch::PeerHandler;
 use crate::feed;
 use crate::feed::store::{self, Feeds};
+use crate::health::headroom;
 use crate::sql::service::Service;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::store::{Archive, abort_unfinished};
@@ -167,6 +168,7 @@ pub async fn start(config: Config, http: Http) -> Result<NodeServer, NodeError> 
     running.spawn(archive_task::run(node.clone()));
     running.spawn(sampler::run(node.clone()));
     running.spawn(apps::withdraw_retired(node.clone()));
+    running.spawn(headroom::measure_disks(node.clone()));
     running.spawn(moves::run(node.clone()));
     running.spawn(claims::shorten_grace_periods(node.clone()));
     let config = node.config();
@@ -214,7 +216,7 @@ fn serve_http(
         ));
     }
     runtime.spawn(api::server::serve(listener, Port::Api, sql.clone(), middleware, tls.clone(), closed));
-    runtime.spawn(api::server::watch(auth, tls));
+    runtime.spawn(api::server::watch(node.clone(), auth, tls));
     Ok(is_closed)
 }
 

@@ -8,6 +8,7 @@ use crate::db::repair::Progress;
 use crate::db::repair::offline::kept::KeptFile;
 use crate::db::repair::verification::{Hashed, Scrubbed};
 use crate::node::archived::ArchiveStatus;
+use crate::node::headroom::{DiskSpace, Headroom};
 use crate::node::{Node, leader};
 use crate::runtime::clock;
 use quire_node_core::apps::NodeApps;
@@ -34,6 +35,10 @@ pub struct MemberReport {
     pub rolled_back: Option<String>,
     pub disk_full: Option<String>,
     pub disk_stalled: Option<String>,
+    /// The space on its fullest disk.
+    pub disk: Option<DiskSpace>,
+    /// For how many more seconds its HTTPS certificate is valid; negative once that has expired.
+    pub certificate_valid_s: Option<i64>,
     pub removed: Option<String>,
     pub archive: Option<ArchiveStatus>,
     pub ignored_flags: Vec<String>,
@@ -109,7 +114,11 @@ pub(crate) fn progress(node: &Node) -> Value {
     let age = |index| lock(&node.log_times).lag(index, clock::now()).as_millis() as u64;
     let lags = status.replication.iter().map(|(id, index)| (*id, age(*index)));
     let unreachable = lock(&node.names.unreachable).clone();
+    let Headroom { disk, certificate_expiry } = *lock(&node.headroom);
     json!(MemberReport {
+        disk,
+        certificate_valid_s: certificate_expiry
+            .map(|expiry| expiry - (clock::unix_millis() / 1000).cast_signed()),
         unreachable,
         uncommitted_ms: status.committed_index.map_or(0, age),
         lag_ms: lags.filter(|(_, lag)| *lag > 0).collect(),

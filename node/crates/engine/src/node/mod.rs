@@ -8,6 +8,7 @@ pub(crate) mod commit_clock;
 pub mod confirmed;
 pub mod deletions;
 pub mod directory;
+pub mod headroom;
 pub mod identity;
 pub mod in_flight;
 pub mod key;
@@ -29,6 +30,7 @@ use crate::node::archived::ArchiveState;
 use crate::node::claims::Claims;
 use crate::node::confirmed::Confirmations;
 use crate::node::deletions::Deletions;
+use crate::node::headroom::Headroom;
 use crate::node::in_flight::InFlight;
 use crate::node::log_times::LogTimes;
 use crate::node::machine::Machine;
@@ -132,6 +134,8 @@ pub struct Node {
     pub(crate) was_greeted: AtomicBool,
     started: SystemTime,
     started_at: Instant,
+    /// Its free space, and its certificate's expiry.
+    pub headroom: Mutex<Headroom>,
     /// Why the databases' disk is full (`maintenance::disk`).
     space_error: Mutex<Option<String>>,
     /// Which write has not finished, while a disk is stalled.
@@ -182,6 +186,7 @@ impl Node {
             was_greeted: AtomicBool::new(false),
             started: SystemTime::now(),
             started_at: Instant::now(),
+            headroom: Mutex::default(),
             space_error: Mutex::default(),
             disk_stalled: Mutex::default(),
             incarnation,

@@ -13,6 +13,7 @@ use quire_node_core::apps::{AppState, AppStatus};
 use quire_node_engine::cluster::{apps, sampler};
 use quire_node_engine::config::invitation::Invitation;
 use quire_node_engine::db::database::DatabaseStatus;
+use quire_node_engine::node::headroom::Headroom;
 use quire_node_engine::node::{Node, leader};
 use quire_node_util::allocator::allocations;
 use quire_node_util::lock::lock;
@@ -352,6 +353,18 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
             ..gauges("quire_http_requests_total", "Requests by path.", "path", requests)
         },
     ];
+    let Headroom { disk, certificate_expiry } = *lock(&node.headroom);
+    let expiry = "Unix time at which the HTTPS certificate expires; 0 without one.";
+    all.push(gauge(
+        "quire_http_certificate_expiry_timestamp_seconds",
+        expiry,
+        certificate_expiry.unwrap_or(0) as f64,
+    ));
+    if let Some(disk) = disk {
+        let free = "Free space on the disk of the log or of the databases, whichever is fuller.";
+        all.push(gauge("quire_disk_free_bytes", free, disk.free_bytes as f64));
+        all.push(gauge("quire_disk_size_bytes", "Size of that disk.", disk.total_bytes as f64));
+    }
     let repairs = |name, help, of| counter(name, help, node.context().repair_stats.total(of) as f64);
     all.extend([
         repairs("quire_fences_total", "Times that a replica on this node was fenced.", |db| db.fences),

@@ -44,6 +44,7 @@ pub(crate) mod console;
 mod counts;
 pub(crate) mod databases;
 pub(crate) mod diff;
+mod expiry;
 #[cfg(fuzzing)]
 #[doc(hidden)]
 pub mod fuzzing;

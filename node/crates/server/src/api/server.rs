@@ -2,12 +2,15 @@
 //! and for a request's headers. The certificate, key and users are reloaded when their files change, or on SIGHUP.
 
 use super::auth::Auth;
+use super::expiry;
 use super::middleware::{Middleware, Port};
 use crate::sql::service::Service;
 use axum::body::Body;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use quire_node_engine::db::memory::budget;
+use quire_node_engine::node::Node;
+use quire_node_engine::runtime::clock::unix_millis;
 use quire_node_util::lock::lock;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::{self, PemObject};
@@ -78,6 +81,9 @@ pub enum TlsError {
         /// The error from rustls.
         error: rustls::Error,
     },
+    /// A reload has found a certificate that clients would refuse.
+    #[error("--http-cert: {}: it has expired", .0.display())]
+    Expired(PathBuf),
 }
 
 /// A certificate with its key, from files.
@@ -85,24 +91,35 @@ pub enum TlsError {
 pub struct Tls {
     cert: PathBuf,
     key: PathBuf,
-    config: Mutex<Arc<ServerConfig>>,
+    loaded: Mutex<Loaded>,
+}
+
+#[derive(Debug)]
+struct Loaded {
+    config: Arc<ServerConfig>,
+    /// When the node's own certificate expires, in seconds since 1970. Clients may not need the rest of the chain.
+    expiry: Option<i64>,
 }
 
 impl Tls {
-    /// Loads a certificate chain and its private key from PEM files.
+    /// Loads a certificate chain and its private key from PEM files. An expired certificate is accepted here, as the
+    /// cluster needs the node's vote.
     pub fn load(cert: &Path, key: &Path) -> Result<Tls, TlsError> {
-        let config = Mutex::new(read(cert, key)?);
-        Ok(Tls { cert: cert.to_owned(), key: key.to_owned(), config })
+        let loaded = Mutex::new(read(cert, key)?);
+        Ok(Tls { cert: cert.to_owned(), key: key.to_owned(), loaded })
     }
 
     fn reload(&self) -> Result<(), TlsError> {
-        let config = read(&self.cert, &self.key)?;
-        *lock(&self.config) = config;
+        let loaded = read(&self.cert, &self.key)?;
+        if loaded.expiry.is_some_and(|expiry| expiry < (unix_millis() / 1000).cast_signed()) {
+            return Err(TlsError::Expired(self.cert.clone()));
+        }
+        *lock(&self.loaded) = loaded;
         Ok(())
     }
 
     fn acceptor(&self) -> TlsAcceptor {
-        lock(&self.config).clone().into()
+        lock(&self.loaded).config.clone().into()
     }
 }
 
@@ -130,8 +147,9 @@ fn pem_error(what: &'static str, path: &Path, why: pem::Error) -> PemError {
     }
 }
 
-fn read(cert: &Path, key: &Path) -> Result<Arc<ServerConfig>, TlsError> {
+fn read(cert: &Path, key: &Path) -> Result<Loaded, TlsError> {
     let chain = certificates(cert).map_err(TlsError::Pem)?;
+    let expiry = chain.first().and_then(|own| expiry::not_after(own));
     let secret = read_pem(key)
         .and_then(|pem| PrivateKeyDer::from_pem_slice(&pem))
         .map_err(|why| TlsError::Pem(pem_error("key", key, why)))?;
@@ -141,7 +159,7 @@ fn read(cert: &Path, key: &Path) -> Result<Arc<ServerConfig>, TlsError> {
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, secret))
         .map_err(|error| TlsError::Rejected { cert: cert.to_owned(), error })?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(Arc::new(config))
+    Ok(Loaded { config: Arc::new(config), expiry })
 }
 
 /// The connection limit, chosen to leave enough file descriptors for the log, the databases and other nodes,
@@ -250,7 +268,7 @@ fn log_reload(what: &str, result: Result<(), impl std::fmt::Display>) {
 }
 
 /// Reloads the users, the certificate and the key when their files change, or on SIGHUP.
-pub(crate) async fn watch(auth: Option<Arc<Auth>>, tls: Option<Arc<Tls>>) {
+pub(crate) async fn watch(node: Arc<Node>, auth: Option<Arc<Auth>>, tls: Option<Arc<Tls>>) {
     if auth.is_none() && tls.is_none() {
         return;
     }
@@ -267,6 +285,8 @@ pub(crate) async fn watch(auth: Option<Arc<Auth>>, tls: Option<Arc<Tls>>) {
     };
     let mut seen = file_versions();
     loop {
+        let expiry = tls.as_ref().and_then(|tls| lock(&tls.loaded).expiry);
+        lock(&node.headroom).certificate_expiry = expiry;
         let is_sighup = tokio::select! {
             _ = hangup.recv() => true,
             () = tokio::time::sleep(FILE_POLL_INTERVAL) => false,

@@ -6,6 +6,7 @@
 //! doesn't respond is down, and one that reports too little is a warning.
 
 pub(crate) mod apps;
+pub(crate) mod headroom;
 pub mod responses;
 #[cfg(test)]
 mod tests;
@@ -324,6 +325,7 @@ fn check_member(member: &Member, members: &[Member], view: &RaftView, findings: 
             findings.push(warning("replica", &what).advise(&advice));
         }
     }
+    headroom::check(member, report, findings);
     findings.extend(report.ignored_flags.iter().map(|line| warning("node", line)));
 }
 

@@ -62,6 +62,31 @@ fn only_able_voters_count_towards_the_tolerated_failures() {
     }
 }
 
+/// Regression: the status was healthy with 12 MB of 1.5 GB free, and on a certificate's last day.
+#[test]
+fn a_filling_disk_and_an_expiring_certificate_are_warnings() {
+    let disk = |free: u64, total: u64| json!({ "free_bytes": free << 20, "total_bytes": total << 20 });
+    let days = |days: i64| json!(days * 86_400 - 1);
+    for (key, value, level, text) in [
+        ("disk", disk(12, 1500), Severity::Warning, "node b: the disk is filling: 12 of 1500 MiB are free"),
+        ("disk", disk(151, 1500), Severity::Ok, "healthy"),
+        ("disk", disk(6000, 1_000_000), Severity::Ok, "healthy"),
+        ("certificate_valid_s", days(15), Severity::Ok, "healthy"),
+        (
+            "certificate_valid_s",
+            days(14),
+            Severity::Warning,
+            "node b: its HTTPS certificate expires within 14 days",
+        ),
+        ("certificate_valid_s", days(1), Severity::Warning, "expires within a day"),
+        ("certificate_valid_s", days(0), Severity::Degraded, "certificate has expired"),
+    ] {
+        let mut members = cluster(3);
+        members[1]["details"][key] = value;
+        check(&members, level, "available", 1, text);
+    }
+}
+
 #[test]
 fn a_database_that_one_node_cannot_write_limits_the_writes() {
     let mut members = cluster(3);

@@ -1,0 +1,65 @@
+//! Warns of a disk that is filling and of a certificate that is about to expire. The alert rules have the same
+//! thresholds.
+
+use super::responses::Member;
+use super::{Finding, Severity};
+use nix::sys::statvfs::statvfs;
+use quire_node_engine::cluster::report::MemberReport;
+use quire_node_engine::node::Node;
+use quire_node_engine::node::headroom::DiskSpace;
+use quire_node_util::lock::lock;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+const DAY_S: i64 = 86_400;
+/// Leaves time for a renewal, also over holidays.
+const CERTIFICATE_WARNING_S: i64 = 14 * DAY_S;
+/// A disk is filling if less than this share is free, and less than `LOW_BYTES`.
+const LOW_PERCENT: u64 = 10;
+/// A tenth of a large disk lasts long. This is more than the log keeps for an unreachable archive by default.
+const LOW_BYTES: u64 = 5 << 30;
+const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Measures the node's disks for as long as it runs. A stalled disk blocks only this task.
+pub(crate) async fn measure_disks(node: Arc<Node>) {
+    loop {
+        let directories = ["raft", "db"].map(|name| node.config().data_dir.join(name));
+        let share = |disk: &DiskSpace| u128::from(disk.free_bytes) * 1000 / u128::from(disk.total_bytes);
+        let fullest = move || directories.iter().filter_map(|path| space(path)).min_by_key(share);
+        let disk = tokio::task::spawn_blocking(fullest).await.ok().flatten();
+        lock(&node.headroom).disk = disk;
+        tokio::time::sleep(MEASURE_INTERVAL).await;
+    }
+}
+
+/// `None` if the file system reports no size.
+fn space(path: &Path) -> Option<DiskSpace> {
+    let found = statvfs(path).ok()?;
+    let bytes = |blocks: u64| blocks.saturating_mul(found.fragment_size());
+    let disk = DiskSpace { free_bytes: bytes(found.blocks_available()), total_bytes: bytes(found.blocks()) };
+    (disk.total_bytes > 0).then_some(disk)
+}
+
+pub(super) fn check(member: &Member, report: &MemberReport, findings: &mut Vec<Finding>) {
+    let is_low = |disk: &DiskSpace| disk.free_bytes < (disk.total_bytes / 100 * LOW_PERCENT).min(LOW_BYTES);
+    if let Some(disk) = report.disk.filter(|disk| is_low(disk) && report.disk_full.is_none()) {
+        let what = format!(
+            "the disk is filling: {} of {} MiB are free",
+            disk.free_bytes >> 20,
+            disk.total_bytes >> 20
+        );
+        let finding = Finding::on(member, Severity::Warning, "node", &what);
+        findings.push(finding.advise("Free up space, or grow the volume"));
+    }
+    let (level, what) = match report.certificate_valid_s {
+        Some(..0) => (Severity::Degraded, "has expired".into()),
+        Some(0..DAY_S) => (Severity::Warning, "expires within a day".into()),
+        Some(left @ DAY_S..CERTIFICATE_WARNING_S) => {
+            (Severity::Warning, format!("expires within {} days", left / DAY_S + 1))
+        }
+        _ => return,
+    };
+    let finding = Finding::on(member, level, "protection", &format!("its HTTPS certificate {what}"));
+    findings.push(finding.advise("Replace the file of --http-cert; the node reloads it"));
+}
