@@ -51,11 +51,11 @@ cleanup() {
 trap cleanup EXIT
 
 step() { printf '=== %s  (%d s)\n' "$*" "$SECONDS"; }
-# Tries a command until it succeeds.
+# Tries a command until it succeeds, for $timeout_s seconds.
 await() {
-    local deadline=$((SECONDS + 60))
+    local deadline=$((SECONDS + ${timeout_s:-60}))
     until "$@" >/dev/null 2>&1; do
-        ((SECONDS < deadline)) || fail "not within 60 s: $*"
+        ((SECONDS < deadline)) || fail "not within ${timeout_s:-60} s: $*"
         sleep 0.1
     done
 }
