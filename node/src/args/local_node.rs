@@ -10,7 +10,7 @@ use quire_vfs::shim::vfs::SOCKET;
 use std::convert::Infallible;
 use std::fs::{File, Permissions};
 use std::io::{self, ErrorKind};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -25,13 +25,25 @@ pub(super) fn resolve(address: &str) -> Result<String, Infallible> {
     Ok(if address == LOCAL_NODE { default_address() } else { address.to_owned() })
 }
 
-/// The address of the node in `QUIRE_DATA_DIR`, or else of the user's or the service's node, or else the default one.
+/// The address of the node in `QUIRE_DATA_DIR`. Without that, the default address if it is in use, as by a node with another
+/// directory or by a tunnel; or else that of the user's or the service's node.
 pub(super) fn default_address() -> String {
-    let directories = match std::env::var_os("QUIRE_DATA_DIR").filter(|given| !given.is_empty()) {
-        Some(given) => vec![given.into()],
-        None => user_data_dir().into_iter().chain([SERVICE_DIR.into()]).collect(),
+    let found = match std::env::var_os("QUIRE_DATA_DIR").filter(|given| !given.is_empty()) {
+        Some(given) => address_in(Path::new(&given)),
+        None => {
+            let found =
+                user_data_dir().into_iter().chain([SERVICE_DIR.into()]).find_map(|it| address_in(&it));
+            found.filter(|found| found != DEFAULT_HTTP_ADDR && !is_default_taken_from(found))
+        }
     };
-    directories.iter().find_map(|directory| address_in(directory)).unwrap_or(DEFAULT_HTTP_ADDR.into())
+    found.unwrap_or(DEFAULT_HTTP_ADDR.into())
+}
+
+/// Whether something other than the node at this address listens at the default one.
+fn is_default_taken_from(address: &str) -> bool {
+    // A node with HTTPS may listen on all addresses, and couldn't be used without its name.
+    let may_be_own = address.starts_with("https://") && address.ends_with(":4001");
+    !may_be_own && TcpStream::connect(DEFAULT_HTTP_ADDR).is_ok()
 }
 
 /// The address of the node that runs in a data directory.

@@ -14,8 +14,8 @@ pub enum ServiceAction {
         override_usage = "quire service install --app NAME --run-as USER [FLAGS OF quire run] -- APP [ARGUMENT]...",
         long_about = "Write and start two systemd units, quire for the node and quire-NAME for the app, and wait until both \
         work. Run it again to change their flags: that restarts the app, and the node if its settings have changed. A \
-        command without any flag of the node leaves those settings as they are. `--join-file -` reads an invitation from \
-        standard input."
+        command without any flag of the node leaves those settings as they are. Variables of the shell don't become \
+        settings. `--join-file -` reads an invitation from standard input."
     )]
     Install(Box<InstallArgs>),
     /// Stop these services and remove their units. All data stays.
@@ -24,6 +24,9 @@ pub enum ServiceAction {
         #[arg(value_name = "APP")]
         app: Option<String>,
     },
+    /// Record that the node is in its cluster. Its unit runs this after each start.
+    #[command(hide = true)]
+    Started(Box<NodeArgs>),
 }
 
 /// Flags of `quire service install`.
@@ -51,7 +54,8 @@ pub struct InstallArgs {
     pub given: Vec<GivenFlag>,
 }
 
-/// A flag of `quire run` with one value, from the command line or the environment.
+/// A flag of `quire run` with one value, from the command line. The shell's variables don't count: they are meant for
+/// other commands, and would replace the node's settings.
 #[derive(Clone, Debug)]
 pub struct GivenFlag {
     /// Its name, without dashes.
@@ -68,7 +72,7 @@ impl GivenFlag {
         let mut given = Vec::new();
         for arg in run.get_arguments().chain(global.get_arguments()) {
             let id = arg.get_id().as_str();
-            let is_given = matches.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue);
+            let is_given = matches.value_source(id) == Some(ValueSource::CommandLine);
             let Some(name) = arg.get_long().filter(|_| is_given) else { continue };
             let is_for_node = arg.is_global_set() || node.get_arguments().any(|it: &Arg| it.get_id() == id);
             let node_variable = arg.get_env().filter(|_| is_for_node).map(|it| it.display().to_string());

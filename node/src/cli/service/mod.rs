@@ -6,6 +6,7 @@
 //! | `quire-NAME.service` | an app's `quire run` |
 //! | `quire.service` | the node, unless a package or the administrator has provided that unit |
 //! | `quire.service.d/archive.conf` | the right to write an archive in a directory |
+//! | `quire.service.d/start.conf` | what follows a start of the node, or a failed one |
 //! | `/etc/default/quire` | the node's flags and credentials, in a marked block. Other lines stay |
 //! | `/etc/quire/join` | the invitation; on the first machine, only its own address |
 //!
@@ -18,13 +19,13 @@ mod systemd;
 #[cfg(test)]
 mod tests;
 
-use super::configure::SERVICE_DIR;
-use crate::args::{InstallArgs, ServiceAction};
+use super::configure::{SERVICE_DIR, configure};
+use crate::args::{InstallArgs, NodeArgs, ServiceAction};
 use anyhow::{Context as _, bail, ensure};
 use nix::unistd::{User, geteuid};
 use plan::{JOIN_FILE, SETTINGS_FILE, ServicePlan};
 use quire_node_engine::node::identity::Identity;
-use quire_node_util::user_files;
+use quire_node_util::{text, user_files};
 use std::fs::Permissions;
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{PermissionsExt as _, fchown};
@@ -37,6 +38,7 @@ use systemd::{Starting, execute, systemctl};
 const UNIT_DIR: &str = "/etc/systemd/system";
 const NODE_UNIT: &str = "quire.service";
 const ARCHIVE_DROP_IN: &str = "quire.service.d/archive.conf";
+const START_DROP_IN: &str = "quire.service.d/start.conf";
 /// The node's user, and the group of its apps.
 const NODE_USER: &str = "quire";
 
@@ -45,6 +47,9 @@ pub(super) fn run(action: &ServiceAction) -> anyhow::Result<ExitCode> {
         ServiceAction::Install(args) if args.print => print(&ServicePlan::new(args)?)?,
         ServiceAction::Install(args) => check_machine().and_then(|()| install(args))?,
         ServiceAction::Remove { app } => check_machine().and_then(|()| remove(app.as_deref()))?,
+        ServiceAction::Started(args) => {
+            finish_founding(|| Ok(configure(NodeArgs::clone(args))?.raft_adv_addr))?
+        }
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -60,12 +65,19 @@ fn check_machine() -> anyhow::Result<()> {
 
 fn print(plan: &ServicePlan) -> anyhow::Result<()> {
     if plan.has_settings {
-        println!("### {SETTINGS_FILE}\n{}", syntax::with_block("", &plan.public_settings()));
+        println!(
+            "### {SETTINGS_FILE}\n{}",
+            syntax::with_block("", &plan.public_settings(), &plan.next_node_flags)
+        );
     }
     if plan.join.is_some() {
         println!("### {JOIN_FILE}\n(hidden)\n");
     }
-    for (name, text) in [(ARCHIVE_DROP_IN, plan.archive_drop_in()), (NODE_UNIT, node_unit(plan)?)] {
+    for (name, text) in [
+        (ARCHIVE_DROP_IN, plan.archive_drop_in()),
+        (START_DROP_IN, Some(plan.start_drop_in())),
+        (NODE_UNIT, node_unit(plan)?),
+    ] {
         text.iter().for_each(|text| println!("### {UNIT_DIR}/{name}\n{text}"));
     }
     print!("### {UNIT_DIR}/{}\n{}", unit_name(&plan.app), plan.app_unit);
@@ -81,7 +93,7 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
         "--run-as: there is no such user; create it with `useradd --system {user}`"
     );
     let unit = unit_name(&plan.app);
-    for name in [&unit, ARCHIVE_DROP_IN] {
+    for name in [&unit, ARCHIVE_DROP_IN, START_DROP_IN] {
         ensure!(!is_foreign(name)?, "{UNIT_DIR}/{name} wasn't written by this command: move it away first");
     }
     check_cluster(&plan)?;
@@ -96,6 +108,7 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
     if plan.has_settings {
         has_changed |= set_unit(ARCHIVE_DROP_IN, plan.archive_drop_in())?;
     }
+    has_changed |= set_unit(START_DROP_IN, Some(plan.start_drop_in()))?;
     if !is_foreign(NODE_UNIT)? {
         has_changed |= set_unit(NODE_UNIT, node_unit(&plan)?)?;
     }
@@ -106,15 +119,26 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(args.timeout.into());
     let starting = Starting::begin(&unit, has_changed)?;
     starting.wait_for_node(deadline)?;
-    finish_founding(plan.clone())?;
+    finish_founding(|| Ok(plan.config.raft_adv_addr.clone()))?;
     println!("the node runs as the service quire");
-    let state = starting.wait_for_app(&plan.app, deadline)?;
+    let state = starting.wait_for_app(&plan.app, args.run.app_addr.as_deref(), deadline)?;
     println!("{0} {state}, as the service quire-{0}", plan.app);
+    println!("`quire status` shows whether its data is replicated and archived");
+    if args.run.single.is_some() {
+        println!("to try this command on each machine: quire app move {} --to NODE", plan.app);
+    }
     Ok(())
 }
 
 /// Refuses what would start a second cluster, or stop a working node.
 fn check_cluster(plan: &ServicePlan) -> anyhow::Result<()> {
+    let settings = read(Path::new(SETTINGS_FILE))?.unwrap_or_default();
+    let data_dir = settings.lines().rev().find_map(|line| line.strip_prefix("QUIRE_DATA_DIR="));
+    ensure!(
+        data_dir.is_none_or(|it| Path::new(text::unquote(it)) == Path::new(SERVICE_DIR)),
+        "{SETTINGS_FILE} gives the node another QUIRE_DATA_DIR: move or mount that directory to {SERVICE_DIR}, and remove \
+         that line"
+    );
     let Some(identity) = read(&Path::new(SERVICE_DIR).join("identity"))? else {
         ensure!(
             plan.join.is_some() || read(Path::new(JOIN_FILE))?.is_none(),
@@ -133,13 +157,12 @@ fn check_cluster(plan: &ServicePlan) -> anyhow::Result<()> {
 }
 
 /// Once a node is in its cluster, no later start may begin another one, or take an archive over.
-fn finish_founding(mut plan: ServicePlan) -> anyhow::Result<()> {
+fn finish_founding(own_address: impl FnOnce() -> anyhow::Result<String>) -> anyhow::Result<()> {
     let settings = read(Path::new(SETTINGS_FILE))?.unwrap_or_default();
     if !settings.lines().any(|line| line.starts_with("QUIRE_JOIN")) {
-        store_join(&plan.config.raft_adv_addr)?;
+        store_join(&own_address()?)?;
     }
-    plan.settings.retain(|setting| setting.name != "QUIRE_ARCHIVE_TAKEOVER");
-    store_settings(&plan).map(drop)
+    write_settings(settings.lines().filter(|line| !line.starts_with("QUIRE_ARCHIVE_TAKEOVER="))).map(drop)
 }
 
 fn remove(app: Option<&str>) -> anyhow::Result<()> {
@@ -159,8 +182,10 @@ fn remove(app: Option<&str>) -> anyhow::Result<()> {
             set_unit(unit, None)?;
         }
     }
-    if app.is_none() && !is_foreign(ARCHIVE_DROP_IN)? {
-        set_unit(ARCHIVE_DROP_IN, None)?;
+    for name in [ARCHIVE_DROP_IN, START_DROP_IN] {
+        if app.is_none() && !is_foreign(name)? {
+            set_unit(name, None)?;
+        }
     }
     systemctl(&["daemon-reload"])?;
     let (what, command) =
@@ -198,9 +223,11 @@ fn app_units() -> anyhow::Result<Vec<AppUnit>> {
 /// The commands that install this machine's apps on another one, and read `invitation` from standard input.
 pub(super) fn commands_for_next_machine(invitation: &str) -> anyhow::Result<String> {
     let units = app_units()?;
-    let commands = units.iter().filter_map(|unit| syntax::next_command(&unit.text));
+    let settings = read(Path::new(SETTINGS_FILE))?.unwrap_or_default();
+    let node = syntax::next_flags(&settings).unwrap_or_default();
+    let apps = units.iter().filter_map(|unit| syntax::next_flags(&unit.text));
     let commands: String =
-        commands.map(|command| format!("{command} <<'END'\n{invitation}\nEND\n")).collect();
+        apps.map(|app| format!("quire service install{node} {app} <<'END'\n{invitation}\nEND\n")).collect();
     ensure!(!commands.is_empty(), "--service: `quire service install` has installed no app on this machine");
     Ok(commands)
 }
@@ -234,7 +261,11 @@ fn store_join(join: &str) -> anyhow::Result<bool> {
 
 fn store_settings(plan: &ServicePlan) -> anyhow::Result<bool> {
     let old = read(Path::new(SETTINGS_FILE))?.unwrap_or_default();
-    let new = if plan.has_settings { syntax::with_block(&old, &plan.settings) } else { old.clone() };
+    let new = if plan.has_settings {
+        syntax::with_block(&old, &plan.settings, &plan.next_node_flags)
+    } else {
+        old.clone()
+    };
     let assignments =
         old.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('='));
     for (name, _) in
@@ -242,10 +273,16 @@ fn store_settings(plan: &ServicePlan) -> anyhow::Result<bool> {
     {
         eprintln!("quire: the node no longer has the setting {name}");
     }
+    write_settings(new.lines())
+}
+
+/// Writes these lines, and one for the join file if that exists.
+fn write_settings<'a>(lines: impl Iterator<Item = &'a str>) -> anyhow::Result<bool> {
     let join_line = format!("QUIRE_JOIN_FILE={JOIN_FILE}");
     let has_join = read(Path::new(JOIN_FILE))?.is_some();
-    let lines = new.lines().filter(|line| *line != join_line).chain(has_join.then_some(join_line.as_str()));
-    store(Path::new(SETTINGS_FILE), &lines.flat_map(|line| [line, "\n"]).collect::<String>(), 0o600, None)
+    let mut text: String = lines.filter(|line| *line != join_line).flat_map(|line| [line, "\n"]).collect();
+    text.extend(has_join.then(|| join_line + "\n"));
+    store(Path::new(SETTINGS_FILE), &text, 0o600, None)
 }
 
 /// Replaces a file atomically. Nobody else can read it before it has its mode.

@@ -10,6 +10,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use quire_node_archive::url::{archive_url, without_credentials};
 use quire_node_engine::config::Config;
 use quire_node_engine::config::args::parse_listen_addr;
+use quire_node_run::paths::{AppPath, follow};
 use quire_node_util::text;
 use std::ffi::OsStr;
 use std::io::{Read as _, stdin};
@@ -51,6 +52,8 @@ pub(super) struct ServicePlan {
     pub has_settings: bool,
     /// The variables of `--env-file`, then the node's flags.
     pub settings: Vec<Variable>,
+    /// The flags that give the next machine's node those settings, each after a space.
+    pub next_node_flags: String,
     /// The invitation or the addresses to join.
     pub join: Option<String>,
     /// The node's configuration, as far as the flags decide it.
@@ -60,6 +63,8 @@ pub(super) struct ServicePlan {
     quire: String,
     directory: String,
     program: PathBuf,
+    /// The paths of `--db` and `--dir`.
+    databases: Vec<PathBuf>,
 }
 
 impl ServicePlan {
@@ -81,14 +86,14 @@ impl ServicePlan {
 
         let words = |words: &[&str]| Vec::from_iter(words.iter().map(|&word| word.to_owned()));
         let mut run = words(&["run", "--data-dir", SERVICE_DIR, "--restart", "--app", &app]);
-        let mut next =
-            format!("quire service install --app {app} --run-as {user} --chdir {}", quoted(&directory));
+        let mut next = format!("--app {app} --run-as {user} --chdir {}", quoted(&directory));
+        let mut next_node_flags = String::new();
         let mut settings = Vec::new();
         if let Some(path) = &args.env_file {
             let variables =
                 text::read(path).map_err(Into::into).and_then(|text| syntax::parse_variables(&text));
             settings = variables.with_context(|| format!("--env-file {}", path.display()))?;
-            next += &format!(" --env-file {}", quoted(&absolute_text(path)?));
+            next_node_flags += &format!(" --env-file {}", quoted(&absolute_text(path)?));
         }
         let secrets = settings.len();
         for flag in
@@ -108,7 +113,8 @@ impl ServicePlan {
                 None => run.extend(flag_words(name, value.as_deref())),
             }
             if !LOCAL.contains(&name) {
-                next += &for_next_machine(name, value.as_deref());
+                let flags = if flag.node_variable.is_some() { &mut next_node_flags } else { &mut next };
+                *flags += &for_next_machine(name, value.as_deref());
             }
         }
         for fixed in FIXED {
@@ -151,16 +157,18 @@ impl ServicePlan {
             app_unit,
             has_settings,
             settings,
+            next_node_flags,
             join,
             config,
             secrets,
             quire,
             directory,
             program,
+            databases: args.run.db.iter().chain(&args.run.dir).cloned().collect(),
         })
     }
 
-    /// Fails if a service couldn't find its program or its directory.
+    /// Fails if a service couldn't find its program, its directory or its databases.
     pub(super) fn check_paths(&self) -> anyhow::Result<()> {
         let (quire, directory) = (&self.quire, Path::new(&self.directory));
         ensure!(
@@ -174,6 +182,22 @@ impl ServicePlan {
         // A bare name is looked up in the service's PATH, which may differ from this one.
         let (program, is_path) = (directory.join(&self.program), self.program.components().count() > 1);
         ensure!(!is_path || program.is_file(), "{}: there is no such program", program.display());
+        let own = Path::new(SERVICE_DIR).canonicalize().unwrap_or(SERVICE_DIR.into());
+        for path in self.databases.iter().map(|path| directory.join(path)) {
+            let entries = path.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+            for path in entries.chain([path]) {
+                if let Ok(AppPath::Replicated { database, .. }) = follow(&path)
+                    && !database.starts_with(&own)
+                {
+                    bail!(
+                        "{} links to {}, a database of another node. Make it a file first, with that node's `quire run \
+                         --eject`",
+                        path.display(),
+                        database.display()
+                    );
+                }
+            }
+        }
         Ok(())
     }
 
@@ -187,6 +211,13 @@ impl ServicePlan {
     /// The Debian package's unit, for this program.
     pub(super) fn node_unit(&self) -> String {
         MARK.to_owned() + &include_str!("quire.service").replace("/usr/bin/quire", &path_word(&self.quire))
+    }
+
+    /// Has the node's unit retry for ever, as an address or a disk may be late, and finish the founding even if
+    /// `quire service install` has ended by then.
+    pub(super) fn start_drop_in(&self) -> String {
+        let quire = path_word(&format!("-+{}", self.quire));
+        format!("{MARK}[Unit]\nStartLimitIntervalSec=0\n\n[Service]\nExecStartPost={quire} service started\n")
     }
 
     /// Lets the node write its archive, if that is a directory.

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 /// The first line of each unit that `quire service install` writes.
 pub(super) const MARK: &str =
     "# Written by `quire service install`, which overwrites it. Change it with `systemctl edit`.\n";
-/// Precedes the command of `quire invite --service` in an app's unit.
+/// Precedes the flags for `quire invite --service`: the app's in its unit, and the node's in its settings.
 pub(super) const NEXT_MACHINE: &str = "# On another machine: ";
 const BLOCK_BEGIN: &str = "# BEGIN quire service install, which replaces this block";
 const BLOCK_END: &str = "# END quire service install";
@@ -39,8 +39,8 @@ pub(super) fn path_word(word: &str) -> String {
     format!("\"{}\"", word.chars().map(escape).collect::<String>())
 }
 
-pub(super) fn next_command(unit: &str) -> Option<&str> {
-    unit.lines().find_map(|line| line.strip_prefix(NEXT_MACHINE))
+pub(super) fn next_flags(file: &str) -> Option<&str> {
+    file.lines().find_map(|line| line.strip_prefix(NEXT_MACHINE))
 }
 
 /// Parses lines of `NAME=VALUE`. A value is literal, apart from quotes around it. Errors don't quote the text.
@@ -58,14 +58,15 @@ pub(super) fn parse_variables(text: &str) -> anyhow::Result<Vec<Variable>> {
 }
 
 /// Replaces the marked block of an environment file. It comes last, so that its values take precedence.
-pub(super) fn with_block(file: &str, variables: &[Variable]) -> String {
+/// `next_flags` are those for the next machine's node.
+pub(super) fn with_block(file: &str, variables: &[Variable], next_flags: &str) -> String {
     let (mut new, mut is_in_block) = (String::new(), false);
     for line in file.lines() {
         is_in_block |= line == BLOCK_BEGIN;
         new.extend([line, "\n"].into_iter().filter(|_| !is_in_block));
         is_in_block &= line != BLOCK_END;
     }
-    new.extend([BLOCK_BEGIN, "\n"]);
+    new.extend([BLOCK_BEGIN, "\n", NEXT_MACHINE, next_flags, "\n"]);
     for Variable { name, value } in variables {
         let escape = |c: char| "\"\\$`".contains(c).then_some('\\').into_iter().chain([c]);
         let _ = writeln!(new, "{name}=\"{}\"", value.chars().flat_map(escape).collect::<String>());

@@ -6,6 +6,7 @@ use crate::cli::configure::SERVICE_DIR;
 use anyhow::{Context as _, anyhow, ensure};
 use quire_node_core::apps::{AppStartup, printable};
 use quire_node_engine::runtime::clock::unix_millis;
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread::sleep;
@@ -70,7 +71,7 @@ impl Starting<'_> {
     pub(super) fn begin(app_unit: &str, has_node_changed: bool) -> anyhow::Result<Starting<'_>> {
         let (node, began) = (UnitState::of(NODE_UNIT)?, unix_millis() / 1000);
         let (mut units, mut replaced) = (vec![app_unit], vec![UnitState::of(app_unit)?.invocation]);
-        if has_node_changed || !["start", "running"].contains(&node.state.as_str()) {
+        if has_node_changed || !["start", "start-post", "running"].contains(&node.state.as_str()) {
             units.push(NODE_UNIT);
             replaced.push(node.invocation);
         }
@@ -90,10 +91,21 @@ impl Starting<'_> {
     }
 
     /// Returns what the app does on this machine.
-    pub(super) fn wait_for_app(&self, app: &str, deadline: Instant) -> anyhow::Result<&'static str> {
+    pub(super) fn wait_for_app(
+        &self,
+        app: &str,
+        address: Option<&str>,
+        deadline: Instant,
+    ) -> anyhow::Result<&'static str> {
         let judge = |_| {
             let startup = quire_node_run::app_startup(Path::new(SERVICE_DIR), app);
-            startup.unwrap_or_else(|| AppStartup::Waiting("it is preparing its databases".into()))
+            match (startup, address) {
+                (None, _) => AppStartup::Waiting("it is preparing its databases".into()),
+                (Some(AppStartup::Running), Some(address)) if TcpStream::connect(address).is_err() => {
+                    AppStartup::Waiting(format!("nothing listens at --app-addr {address}"))
+                }
+                (Some(startup), _) => startup,
+            }
         };
         let state = self.wait(self.app_unit, MIN_UPTIME, deadline, judge)?;
         Ok(if state == AppStartup::Standby { "stands by here" } else { "runs here" })

@@ -1,7 +1,7 @@
 //! `packaging/deb/service` tests the same under systemd.
 
 use super::plan::ServicePlan;
-use super::syntax::{Variable, exec_word, next_command, parse_variables, with_block};
+use super::syntax::{Variable, exec_word, next_flags, parse_variables, with_block};
 use crate::args::{Cli, CliCommand, ServiceAction};
 use quire_node_engine::config::invitation::Invitation;
 
@@ -97,7 +97,7 @@ fn words_are_quoted_for_systemd() {
 fn an_environment_file_is_literal_and_never_quoted_in_errors() {
     let variables = parse_variables("# a comment\r\n\nexport A='x y'\nB=a=\"$b\\\nC=\n").unwrap();
     assert_eq!(variables, [variable("A", "x y"), variable("B", "a=\"$b\\"), variable("C", "")]);
-    assert!(with_block("", &variables).contains("\nB=\"a=\\\"\\$b\\\\\"\n"));
+    assert!(with_block("", &variables, "").contains("\nB=\"a=\\\"\\$b\\\\\"\n"));
     for line in ["hunter2", "=hunter2", "A B=hunter2", "A=\"hunter2"] {
         let error = parse_variables(&format!("A=1\n{line}")).unwrap_err();
         assert_eq!(error.to_string(), "line 2 is not NAME=VALUE");
@@ -106,11 +106,12 @@ fn an_environment_file_is_literal_and_never_quoted_in_errors() {
 
 #[test]
 fn handwritten_settings_outlast_the_block() {
-    let first = with_block("A=1", &[variable("B", "2")]) + "C=3\n";
-    let second = with_block(&first, &[variable("D", "4")]);
+    let first = with_block("A=1", &[variable("B", "2")], " --old") + "C=3\n";
+    let second = with_block(&first, &[variable("D", "4")], " --new");
     let settings = Vec::from_iter(second.lines().filter(|line| !line.starts_with('#')));
     assert_eq!(settings, ["A=1", "C=3", "D=\"4\""]);
-    assert_eq!(with_block(&second, &[variable("D", "4")]), second);
+    assert_eq!(with_block(&second, &[variable("D", "4")], " --new"), second);
+    assert_eq!(next_flags(&second), Some(" --new"));
 }
 
 #[test]
@@ -118,8 +119,8 @@ fn the_next_machine_gets_nothing_that_identifies_this_one() {
     let flags = "--app shop --node-name one --raft-addr 10.0.0.1:4002 --archive-takeover --http-addr 10.0.0.1:4001 --single \
                  --listen 0.0.0.0:80 --app-addr 127.0.0.1:8000 --join 10.0.0.2:4002";
     let plan = plan(flags, &["./shop", "it's $5", "a\nb"]).unwrap();
-    let expected = "quire service install --app shop --run-as shop --chdir /srv/shop --single --listen 0.0.0.0:80 --app-addr \
-                    127.0.0.1:8000 --http-addr \"${ip:?set it to the address of this machine}:4001\" --join-file - -- ./shop \
-                    'it'\\''s $5' $'a\\x0ab'";
-    assert_eq!(next_command(&plan.app_unit), Some(expected));
+    let expected = "--app shop --run-as shop --chdir /srv/shop --single --listen 0.0.0.0:80 --app-addr 127.0.0.1:8000 \
+                    --join-file - -- ./shop 'it'\\''s $5' $'a\\x0ab'";
+    assert_eq!(next_flags(&plan.app_unit), Some(expected));
+    assert_eq!(plan.next_node_flags, " --http-addr \"${ip:?set it to the address of this machine}:4001\"");
 }
