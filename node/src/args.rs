@@ -92,6 +92,7 @@ impl Cli {
             (CliCommand::Service(ServiceAction::Install(args)), Some((_, command_matches))) => {
                 let install = command_matches.subcommand_matches("install");
                 args.given = install.map(|it| GivenFlag::all(it, &Cli::command())).unwrap_or_default();
+                args.exported = install.map(service::exported).unwrap_or_default();
             }
             (CliCommand::Restore(args), Some((_, command_matches))) => {
                 args.is_archive_from_env =

@@ -52,6 +52,9 @@ pub struct InstallArgs {
     pub run: RunArgs,
     #[arg(skip)]
     pub given: Vec<GivenFlag>,
+    /// The variables of the node's flags that only the shell has set.
+    #[arg(skip)]
+    pub exported: Vec<String>,
 }
 
 /// A flag of `quire run` with one value, from the command line. The shell's variables don't count: they are meant for
@@ -64,6 +67,20 @@ pub struct GivenFlag {
     pub value: Option<OsString>,
     /// Its environment variable, if it is a flag of the node.
     pub node_variable: Option<String>,
+}
+
+/// See [`InstallArgs::exported`]. An invitation may come from the environment.
+pub(super) fn exported(matches: &ArgMatches) -> Vec<String> {
+    let node = NodeArgs::augment_args(Command::new(""));
+    let is_exported = |arg: &&Arg| {
+        let id = arg.get_id().as_str();
+        !["join", "join_file", "data_dir"].contains(&id)
+            && matches.value_source(id) == Some(ValueSource::EnvVariable)
+    };
+    node.get_arguments()
+        .filter(is_exported)
+        .filter_map(|arg| Some(arg.get_env()?.display().to_string()))
+        .collect()
 }
 
 impl GivenFlag {

@@ -41,6 +41,15 @@ const ARCHIVE_DROP_IN: &str = "quire.service.d/archive.conf";
 const START_DROP_IN: &str = "quire.service.d/start.conf";
 /// The node's user, and the group of its apps.
 const NODE_USER: &str = "quire";
+/// Without one of these, a node would be unprotected, or cut off from its cluster.
+const ESSENTIAL_SETTINGS: [&str; 6] = [
+    "QUIRE_ARCHIVE",
+    "QUIRE_AUTH",
+    "QUIRE_HTTP_CERT",
+    "QUIRE_CLUSTER_KEY",
+    "QUIRE_RAFT_ADDR",
+    "QUIRE_RAFT_ADV_ADDR",
+];
 
 pub(super) fn run(action: &ServiceAction) -> anyhow::Result<ExitCode> {
     match action {
@@ -97,6 +106,7 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
         ensure!(!is_foreign(name)?, "{UNIT_DIR}/{name} wasn't written by this command: move it away first");
     }
     check_cluster(&plan)?;
+    let notices = check_settings(&plan, &args.exported)?;
 
     if User::from_name(NODE_USER)?.is_none() {
         let account = ["--system", "--user-group", "--no-create-home", "--shell", "/usr/sbin/nologin"];
@@ -104,7 +114,12 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
     }
     execute("usermod", &["--append", "--groups", NODE_USER, "--", user])?;
     let mut has_changed = plan.join.as_deref().map_or(Ok(false), store_join)?;
-    has_changed |= store_settings(&plan)?;
+    if read(Path::new(JOIN_FILE))?.is_some() {
+        // A purge of the package gives it to root.
+        execute("chown", &["--no-dereference", NODE_USER, JOIN_FILE])?;
+    }
+    notices.iter().for_each(|name| eprintln!("quire: the node no longer has the setting {name}"));
+    has_changed |= write_settings(new_settings(&plan)?.lines())?;
     if plan.has_settings {
         has_changed |= set_unit(ARCHIVE_DROP_IN, plan.archive_drop_in())?;
     }
@@ -130,15 +145,39 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Refuses what would start a second cluster, or stop a working node.
-fn check_cluster(plan: &ServicePlan) -> anyhow::Result<()> {
-    let settings = read(Path::new(SETTINGS_FILE))?.unwrap_or_default();
-    let data_dir = settings.lines().rev().find_map(|line| line.strip_prefix("QUIRE_DATA_DIR="));
+/// Refuses settings that wouldn't reach the node, and the loss of an essential one. Returns the others that it loses.
+fn check_settings(plan: &ServicePlan, exported: &[String]) -> anyhow::Result<Vec<String>> {
     ensure!(
-        data_dir.is_none_or(|it| Path::new(text::unquote(it)) == Path::new(SERVICE_DIR)),
+        !systemd::exists(NODE_UNIT)?
+            || systemctl(&["show", "--property=EnvironmentFiles", NODE_UNIT])?.contains(SETTINGS_FILE),
+        "{NODE_UNIT} doesn't read {SETTINGS_FILE}: move its flags there, and add EnvironmentFile={SETTINGS_FILE} to it"
+    );
+    let (old, new) = (read(Path::new(SETTINGS_FILE))?.unwrap_or_default(), new_settings(plan)?);
+    let value = |name: &str| new.lines().rev().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+    ensure!(
+        value("QUIRE_DATA_DIR").is_none_or(|it| Path::new(text::unquote(it)) == Path::new(SERVICE_DIR)),
         "{SETTINGS_FILE} gives the node another QUIRE_DATA_DIR: move or mount that directory to {SERVICE_DIR}, and remove \
          that line"
     );
+    if let Some(name) = exported.iter().find(|name| value(name).is_none()) {
+        bail!(
+            "{name} is set, but the shell's variables don't reach the node: give it as a flag or in --env-file, or unset it"
+        );
+    }
+    let names =
+        old.lines().filter(|line| !line.starts_with('#')).filter_map(|line| Some(line.split_once('=')?.0));
+    let lost = Vec::from_iter(names.filter(|name| value(name).is_none()).map(String::from));
+    if let Some(name) = lost.iter().find(|name| ESSENTIAL_SETTINGS.contains(&name.as_str())) {
+        bail!(
+            "the node's flags replace its earlier ones, so it would lose {name}. Give all of them again, or delete that \
+             line from {SETTINGS_FILE}"
+        );
+    }
+    Ok(lost)
+}
+
+/// Refuses what would start a second cluster, or stop a working node.
+fn check_cluster(plan: &ServicePlan) -> anyhow::Result<()> {
     let Some(identity) = read(&Path::new(SERVICE_DIR).join("identity"))? else {
         ensure!(
             plan.join.is_some() || read(Path::new(JOIN_FILE))?.is_none(),
@@ -150,7 +189,7 @@ fn check_cluster(plan: &ServicePlan) -> anyhow::Result<()> {
     let cluster = Identity::decode(&identity).with_context(|| format!("{SERVICE_DIR}/identity"))?.cluster;
     ensure!(
         plan.config.invitation_key.as_ref().is_none_or(|key| key.cluster_id() == cluster),
-        "the node in {SERVICE_DIR} belongs to another cluster than the invitation. To join, run `quire service remove`, \
+        "the node in {SERVICE_DIR} belongs to another cluster than the invitation. To join, run `systemctl stop quire`, \
          and move that directory away"
     );
     Ok(())
@@ -259,21 +298,10 @@ fn store_join(join: &str) -> anyhow::Result<bool> {
     store(Path::new(JOIN_FILE), &format!("{join}\n"), 0o600, Some(owner))
 }
 
-fn store_settings(plan: &ServicePlan) -> anyhow::Result<bool> {
+/// The text of the settings file after the installation.
+fn new_settings(plan: &ServicePlan) -> anyhow::Result<String> {
     let old = read(Path::new(SETTINGS_FILE))?.unwrap_or_default();
-    let new = if plan.has_settings {
-        syntax::with_block(&old, &plan.settings, &plan.next_node_flags)
-    } else {
-        old.clone()
-    };
-    let assignments =
-        old.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('='));
-    for (name, _) in
-        assignments.filter(|(name, _)| !new.lines().any(|line| line.starts_with(&format!("{name}="))))
-    {
-        eprintln!("quire: the node no longer has the setting {name}");
-    }
-    write_settings(new.lines())
+    Ok(if plan.has_settings { syntax::with_block(&old, &plan.settings, &plan.next_node_flags) } else { old })
 }
 
 /// Writes these lines, and one for the join file if that exists.

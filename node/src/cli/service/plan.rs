@@ -14,6 +14,7 @@ use quire_node_run::paths::{AppPath, follow};
 use quire_node_util::text;
 use std::ffi::OsStr;
 use std::io::{Read as _, stdin};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf, absolute};
 
 pub(super) const SETTINGS_FILE: &str = "/etc/default/quire";
@@ -176,6 +177,13 @@ impl ServicePlan {
                 .iter()
                 .any(|dir| Path::new(quire).starts_with(dir)),
             "the node's service can't see {quire}: install it with `install {} /usr/local/bin/`, and run that",
+            quoted(quire)
+        );
+        // Root runs it after each start of the node.
+        let is_roots = |path: &Path| path.metadata().is_ok_and(|it| it.uid() == 0 && it.mode() & 0o002 == 0);
+        ensure!(
+            Path::new(quire).ancestors().all(is_roots),
+            "another user could replace {quire}: install it with `install {} /usr/local/bin/`, and run that",
             quoted(quire)
         );
         ensure!(directory.is_dir(), "--chdir {}: there is no such directory", self.directory);
