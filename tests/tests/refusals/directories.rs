@@ -182,8 +182,9 @@ fn a_socket_group_gets_the_databases_and_nothing_else() {
         assert!(ended.is_none(), "{log}");
         assert_eq!((mode(&dir), mode(&dir.join("db"))), (0o711, 0o2770));
         let own = std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path());
-        // The HTTP address is no secret, and lets all users' commands find the node.
-        let own: Vec<_> = own.filter(|path| !path.ends_with("db") && !path.ends_with("http-addr")).collect();
+        // The HTTP address is no secret, and lets all users' commands find the node. The kill may interrupt its write.
+        let is_public = |path: &Path| path.ends_with("db") || path.with_extension("").ends_with("http-addr");
+        let own: Vec<_> = own.filter(|path| !is_public(path)).collect();
         assert!(own.len() >= 3, "{own:?}");
         for path in own {
             assert_eq!(mode(&path) & 0o077, 0, "start {attempt}: {}", path.display());
