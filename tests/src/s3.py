@@ -41,6 +41,7 @@ FAULTS = {
     "blocks": "breaks the connection when it completes an upload, and answers the repetition as Azure does",
     "cold": "refuses to read the files of the database `cold` that it has now, as if they were in Glacier",
     "denied": "refuses to write the files of the database `denied`",
+    "unreadable": "refuses to read the files of the database `denied`",
     "lock": "has Object Lock, and so requires a checksum with each file",
     "whole": "responds to a request for a range with status 200",
     "slow": "takes a second for each MiB",
@@ -184,7 +185,7 @@ class Handler(BaseHTTPRequestHandler):
         query = {name: values[0] for name, values in parse_qs(url.query, keep_blank_values=True).items()}
         if "list-type" in query:
             return self.list(key.rstrip("/"), query)
-        if "denied" in faults and "/denied/" in key and self.command != "GET":
+        if "/denied/" in key and ("unreadable" if self.command == "GET" else "denied") in faults:
             return self.refuse(403, "AccessDenied")
         if self.command in ("PUT", "POST"):
             return self.write(key, query, body)

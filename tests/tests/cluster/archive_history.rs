@@ -749,27 +749,76 @@ fn a_corrupt_newest_file_is_replaced_by_a_snapshot() {
         "find shop -name '*.ltx' -exec dd if=/dev/zero of={} bs=8 count=1 conv=notrunc status=none ';'";
     assert!(Command::new("sh").args(["-c", damage]).current_dir(site.path()).status().unwrap().success());
     test.start_node(1);
+    // Regression: the status was green while the database was idle.
+    wait_status(&test, 1, "/archive/error", "shop can't be restored");
     write(&test, "shop", 8);
     site.wait_recorded(&test, write(&test, "main", 3));
     assert_eq!([site.rows(&["--db", "main"]), site.rows(&["--db", "shop"])], ["1,2,3", "7,8"]);
 }
 
-/// Regression: it waited for its own lease, and empty nodes could take the archive meanwhile. New files stand for a reboot.
-#[test]
-fn a_cluster_continues_its_archive_at_once_after_a_power_cut() {
-    let site = Site::new();
-    let mut test = TestCluster::start(2, &["--archive", &site.path()]);
-    site.wait_recorded(&test, write(&test, "main", 1));
-    (1..=2).for_each(|id| test.node(id).signal(Signal::SIGSTOP).unwrap());
-    site.extend_lease();
-    for id in 1..=2 {
-        copy(&test.node(id).dir, &test.dir.path().join("copy"));
-        lose_disk(&mut test, id);
-        std::fs::rename(test.dir.path().join("copy"), &test.node(id).dir).unwrap();
+/// Kills a node, and gives it new files with the same content. That stands for a reboot, or for a copy of its machine.
+fn reboot(test: &mut TestCluster, node: u64) {
+    if test.node(node).is_running() {
+        test.kill(node);
     }
-    (1..=2).for_each(|id| test.start_node(id));
-    site.wait_recorded(&test, write(&test, "main", 8));
-    assert_eq!(site.rows(&[]), "1,8");
+    let old = tempfile::tempdir_in(test.dir.path()).unwrap().keep().join("disk");
+    std::fs::rename(&test.node(node).dir, &old).unwrap();
+    copy(&old, &test.node(node).dir);
+}
+
+/// Regression: the copies of three machines took the archive from the running originals.
+#[test]
+fn a_copy_of_a_whole_cluster_takes_the_archive_only_once_its_writer_is_silent() {
+    let site = Site::new();
+    let mut test = TestCluster::start(3, &["--archive", &site.path()]);
+    site.wait_recorded(&test, write(&test, "main", 1));
+    (1..=3).for_each(|id| test.node(id).signal(Signal::SIGSTOP).unwrap());
+    site.extend_lease();
+    let before = site.record();
+    (1..=3).for_each(|id| reboot(&mut test, id));
+    (1..=3).for_each(|id| test.start_node(id));
+    // Neither the copy's first leader takes it, nor the next.
+    let mut entry = 0;
+    for row in [8, 9] {
+        entry = write(&test, "main", row);
+        let leader = test.leader();
+        test.wait("the leader to wait", || {
+            let status = test.node(leader).store()["archive"].take();
+            status["uploads"] == true && status["error"].to_string().contains("may still be writing it")
+        });
+        assert_eq!(site.record(), before);
+        if row == 8 {
+            test.kill(leader);
+        }
+    }
+    site.expire_lease();
+    site.wait_recorded(&test, entry);
+    assert_eq!(site.rows(&[]), "1,8,9");
+}
+
+/// Regression: the cluster waited for its own lease.
+#[test]
+fn a_cluster_continues_its_archive_at_once_after_a_reboot_of_its_leader_or_a_clean_stop() {
+    let site = Site::new();
+    let mut test = TestCluster::start(3, &["--archive", &site.path(), "--archive-interval 600"]);
+    let archive = |test: &TestCluster, row| {
+        let entry = write(test, "main", row);
+        let address = &test.node(test.leader()).http;
+        test.wait("the archive", || quire(&["verify", "--archive", "--http-addr", address]).status.success());
+        site.wait_recorded(test, entry);
+    };
+    archive(&test, 1);
+    let leader = test.leader();
+    reboot(&mut test, leader);
+    test.start_node(leader);
+    archive(&test, 2);
+    let (leader, followers) = test.roles();
+    followers.into_iter().chain([leader]).for_each(|id| test.stop(id));
+    assert_eq!(site.record()["writer"]["stopped"], true);
+    (1..=3).for_each(|id| reboot(&mut test, id));
+    (1..=3).for_each(|id| test.start_node(id));
+    archive(&test, 3);
+    assert_eq!(site.rows(&[]), "1,2,3");
 }
 
 /// Regression: the copy marked the original's archive as replaced by its own.

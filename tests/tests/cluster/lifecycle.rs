@@ -296,6 +296,23 @@ fn a_cluster_of_three_with_a_vacancy_commits_nothing_with_one_copy() {
     assert_eq!(rows(&test, 1), "1,2,3");
 }
 
+/// Regression: a replacement counted only from its promotion on.
+#[test]
+fn no_vote_is_lent_while_a_third_voter_joins() {
+    let mut test = TestCluster::start(2, &["--leader manual"]);
+    write(&test, "main", 1);
+    test.wait("a purge", || {
+        snapshot(&test.node(1).http, "");
+        test.node(1).raft()["purged_index"].as_u64() > Some(0)
+    });
+    let new = test.cluster.add().unwrap();
+    test.start_with_fault(new, Some("install.stored"));
+    test.wait_killed(new);
+    test.stop(2);
+    assert_eq!(test.node(1).voters(), Some(vec![1, 2]));
+    assert!(test.node(2).log().contains("is meant to have 3 voters"), "{}", test.node(2).log());
+}
+
 #[test]
 fn a_recovery_leaves_no_vacancy() {
     let mut test = with_vacancy();
@@ -351,6 +368,26 @@ fn three_empty_founders_do_not_restore_a_cluster_of_four() {
     (1..=3).for_each(|id| test.start_node(id));
     let reason = || test.node(1).store()["restoring"].to_string();
     test.wait("the founder to wait", || reason().contains("its cluster has 4 voters"));
+}
+
+/// Regression: without an archive to count the voters, they started a second, empty cluster.
+#[test]
+fn empty_founders_wait_while_a_voter_of_their_cluster_runs() {
+    let mut test = founders(&[]);
+    start_all(&mut test);
+    let fourth = test.cluster.add().unwrap();
+    test.start_node(fourth);
+    test.wait_voters(&[1, 2, 3, fourth]);
+    (1..=3).for_each(|id| unmount(&mut test, id));
+    let reports = |test: &TestCluster, words: &str| {
+        test.node(1).is_responding() && get(&test.node(1).http, "/readyz").body.contains(words)
+    };
+    test.start_node(1);
+    test.wait("the voter's call", || reports(&test, "still has this cluster's data"));
+    (2..=3).for_each(|id| test.start_node(id));
+    test.wait("the founders to meet", || reports(&test, "met [2, 3, 1] of 3; the voter at"));
+    test.kill(fourth);
+    (1..=3).for_each(|id| wait_ready(&test, id));
 }
 
 /// Regression: a member took the nodes that its outdated `--join` named for its own voters, and exited.

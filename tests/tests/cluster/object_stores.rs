@@ -362,6 +362,12 @@ fn files_in_cold_storage_stop_no_uploads() {
     store.write("INSERT INTO t(x) VALUES (1)");
     store.await_archive();
     assert!(store.status("store.archive.error").to_string().contains("cold can't be restored"));
+    // Regression: the fault outlasted the thaw.
+    store.control("/faults", &json!({}));
+    wait("the thaw", || store.status("store.archive.error").is_null()).unwrap();
+    store.end_node(Signal::SIGTERM);
+    store.control("/faults", &json!({ "cold": 1 }));
+    store.start_node();
     // Its next commit makes the database restorable again.
     write_cold(&store, "INSERT INTO t VALUES (1)");
     wait("the archive", || store.quire(&["verify", "--archive", "--http-addr", &store.http()]).0).unwrap();
@@ -396,6 +402,34 @@ fn a_database_whose_uploads_fail_does_not_stop_the_others() {
         denied += transactions * size;
         assert_eq!(restored_rows("denied"), Some(denied.to_string()));
     }
+    assert_eq!(store.status("store.archive.gaps"), 0);
+}
+
+/// Regression: after a restart, no database was archived until that one could be read.
+#[test]
+fn a_database_whose_reads_fail_does_not_stop_the_others() {
+    let mut store = S3::start(&json!({}));
+    store.start_node();
+    let send = |store: &S3, path: &str, sql: &str| {
+        let response = post(&store.http(), &format!("/db/{path}?db=denied"), &json!([sql]).to_string());
+        assert!(response.is_done(), "{response:?}");
+    };
+    let restored_rows = |store: &S3, name: &str| {
+        let (done, _) = store.quire(&["restore", "--from", URL, "--db", name, "--force", "ours.db"]);
+        done.then(|| stock(&store.dir.path().join("ours.db"), "SELECT count(*) FROM t").unwrap())
+    };
+    send(&store, "create", "");
+    send(&store, "execute", "CREATE TABLE t(x)");
+    store.end_node(Signal::SIGTERM);
+    store.control("/faults", &json!({ "unreadable": 1 }));
+    store.start_node();
+    send(&store, "execute", &rows(2));
+    store.write(&rows(1));
+    wait("the other database", || restored_rows(&store, "main").as_deref() == Some("1")).unwrap();
+    assert!(store.status("store.archive.error").to_string().contains("AccessDenied"));
+    store.control("/faults", &json!({}));
+    store.await_archive();
+    assert_eq!(restored_rows(&store, "denied").as_deref(), Some("2"));
     assert_eq!(store.status("store.archive.gaps"), 0);
 }
 

@@ -13,7 +13,7 @@ pub struct OwnerLease {
     /// The manifest's age by the store's clock.
     pub age: Duration,
     /// For how long this process has seen the same manifest, by its monotonic clock. That ends the wait if the store's
-    /// clock stands still or was set back.
+    /// clock has stopped or was set back.
     pub unchanged_for: Duration,
 }
 

@@ -35,15 +35,35 @@ struct Sighting {
     manifest: ArchiveManifest,
     modified: Option<u64>,
     since: Instant,
+    /// Whether this process has seen an earlier manifest of the same writer.
+    is_renewal: bool,
 }
 
 impl LeaseWatch {
-    /// For how long the manifest had been unchanged at `now`.
-    fn observe(&self, manifest: &ArchiveManifest, modified: Option<u64>, now: Instant) -> Duration {
+    /// The lease at `now`. A process that has seen the writer alive waits twice as long: after a power cut, the writer's
+    /// cluster waits for the lease too, and must get it first.
+    fn observe(
+        &self,
+        manifest: &ArchiveManifest,
+        modified: Option<u64>,
+        age: Duration,
+        now: Instant,
+    ) -> OwnerLease {
         let mut last = lock(&self.sighting);
-        last.take_if(|last| last.manifest != *manifest || last.modified != modified);
-        let first = || Sighting { manifest: manifest.clone(), modified, since: Instant::now() };
-        now.saturating_duration_since(last.get_or_insert_with(first).since)
+        let previous = last.take_if(|last| last.manifest != *manifest || last.modified != modified);
+        let is_renewal =
+            previous.is_some_and(|previous| match (&previous.manifest.writer, &manifest.writer) {
+                (Some(old), Some(new)) => {
+                    old.instance == new.instance
+                        && !new.stopped
+                        && (previous.is_renewal || old.time != new.time)
+                }
+                _ => false,
+            });
+        let first = || Sighting { manifest: manifest.clone(), modified, since: Instant::now(), is_renewal };
+        let last = last.get_or_insert_with(first);
+        let duration = manifest.lease() * if last.is_renewal { 2 } else { 1 };
+        OwnerLease { duration, age, unchanged_for: now.saturating_duration_since(last.since) }
     }
 
     /// Extends a lease after a late check: the owner couldn't renew it during an outage either. Further late checks in
@@ -78,9 +98,8 @@ impl Archive {
         // Last, so that any write until now counts.
         let modified = self.manifest_modified().await?;
         let age = store_time.zip(modified).map_or(0, |(time, modified)| time.saturating_sub(modified));
-        let (age, unchanged_for) = (Duration::from_millis(age), watch.observe(manifest, modified, now));
-        Ok(watch
-            .allow_for_outage(OwnerLease { duration: manifest.lease(), age, unchanged_for }.remaining(), now))
+        let lease = watch.observe(manifest, modified, Duration::from_millis(age), now);
+        Ok(watch.allow_for_outage(lease.remaining(), now))
     }
 
     /// When the manifest was written by the store's clock, in milliseconds since 1970; `None` if there is none.
@@ -149,12 +168,12 @@ mod tests {
             async |time| archive.remaining_lease(&written_at(time), &watch, 1).await.unwrap().is_some();
         archive.create_manifest(&written_at(1)).await.unwrap();
         assert!(is_held(1).await);
-        tokio::time::advance(MINUTE).await;
+        tokio::time::advance(MINUTE / 3).await;
         archive.replace_manifest(&written_at(1), &written_at(2)).await.unwrap();
-        assert!(is_held(2).await, "a renewal restarts the wait");
-        tokio::time::advance(MINUTE / 2).await;
-        assert!(is_held(2).await);
-        tokio::time::advance(MINUTE / 2).await;
+        for _ in 0..6 {
+            assert!(is_held(2).await, "a renewal restarts the wait, and doubles it");
+            tokio::time::advance(MINUTE / 3).await;
+        }
         assert!(!is_held(2).await);
     }
 }

@@ -237,9 +237,10 @@ impl Archive {
         uploads.retrier.last_error()
     }
 
-    /// Whether a request has failed, and is being retried.
-    pub fn is_retrying(&self) -> bool {
-        matches!(&self.backend, Backend::Store(uploads) if uploads.retrier.last_error().is_some())
+    /// The error of a request that is being retried, if there is one.
+    pub fn retried_error(&self) -> Option<String> {
+        let Backend::Store(uploads) = &self.backend else { return None };
+        uploads.retrier.last_error()
     }
 
     /// Removes temporary files that killed nodes left in a directory. [`abort_unfinished`] does that for an object

@@ -4,9 +4,11 @@ use super::client::call_address;
 use super::membership::PROBE_TIMEOUT;
 use super::message::{PeerRequest, PeerResponse};
 use crate::node::Node;
+use crate::runtime::clock;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quire_node_core::lifecycle::Founder;
+use quire_node_util::lock::lock;
 use quire_raft::{NodeId, RequestError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -18,6 +20,9 @@ use tracing::warn;
 
 /// How long a sole voter waits for its members at startup. It is short, as they are often down.
 const PEER_TIMEOUT: Duration = Duration::from_millis(700);
+
+/// A voter without a leader announces itself more often than this.
+const SURVIVOR_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The archives that any of the founders is configured with.
 #[derive(Clone, Debug, Default)]
@@ -138,6 +143,13 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
         // list this node, the silent address is its own, as behind NAT.
         founders.others.values_mut().for_each(|founder| *founder = Founder::Busy);
     }
+    if let Some(address) = surviving_voter(node) {
+        let empty = founders.others.values_mut().filter(|founder| **founder == Founder::Empty);
+        empty.for_each(|founder| *founder = Founder::Busy);
+        founders.problem = Some(format!(
+            "the voter at {address} still has this cluster's data. Run `quire recover` there, or stop it to start anew"
+        ));
+    }
     if founders.others.len() >= expect {
         founders.problem = Some("--join doesn't name this node, so it joins the others' cluster".into());
     }
@@ -150,6 +162,12 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
     }
     let sources = RestoreSources { archive: archives.pop_first(), restore_from: originals.pop_first() };
     Ok(Founders { sources, ..founders })
+}
+
+/// The address of a voter that takes this empty node for a member of its cluster, beside which no second one must start.
+pub(super) fn surviving_voter(node: &Node) -> Option<String> {
+    let (at, address) = lock(&node.last_announcement).clone()?;
+    (clock::since(at) < SURVIVOR_TIMEOUT && !node.config().archive_takeover).then_some(address)
 }
 
 /// Explains that the nodes with these ids or addresses belong to another incarnation.

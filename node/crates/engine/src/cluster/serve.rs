@@ -3,6 +3,7 @@
 use super::apps;
 use super::claims;
 use super::client::ATTEMPT_TIMEOUT;
+use super::discovery;
 use super::fitness;
 use super::handover;
 use super::holders;
@@ -21,6 +22,7 @@ use quire_node_core::command::{Command, DbId};
 use quire_node_core::leadership::Rank;
 use quire_node_core::lease::Who;
 use quire_node_core::lifecycle::Founder;
+use quire_node_util::lock::lock;
 use quire_raft::{Incarnation, LogPosition, NodeId, Peer, ProposeError, ServerState};
 use quire_vfs::format::PageSize;
 use quire_vfs::format::transaction::TxnId;
@@ -62,7 +64,9 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
                 raft_addr: me.raft_addr.clone(),
                 http_addr: me.http_addr.clone(),
                 admitted: Some(lifecycle.participation().is_open),
-                busy: Some(lifecycle.as_founder() != Founder::Empty),
+                busy: Some(
+                    lifecycle.as_founder() != Founder::Empty || discovery::surviving_voter(node).is_some(),
+                ),
                 time: Some(clock::unix_millis()),
                 stopping: node.is_stopping().then_some(true),
                 archive: node.archive().url(),
@@ -87,6 +91,9 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             return Ok(membership::check_address(node, node_id, &raft_addr).await);
         }
         PeerRequest::Announce { node_id, raft_addr, http_addr, voter, committed } => {
+            if voter {
+                *lock(&node.last_announcement) = Some((clock::now(), raft_addr.clone()));
+            }
             let peer = Peer { raft_addr, http_addr };
             let committed = committed.map(|(term, leader, index)| LogPosition { term, leader, index });
             return Ok(membership::serve_announce(node, node_id, peer, voter, committed).boxed().await?);

@@ -11,7 +11,8 @@ use super::message::PeerRequest;
 use super::voters;
 use crate::node::Node;
 use quire_node_core::lifecycle::LifecycleEvent;
-use quire_raft::{NodeId, RaftError};
+use quire_node_core::voters::IntendedVoters;
+use quire_raft::{NodeId, RaftError, RaftStatus};
 use quire_vfs::fault;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,11 +50,15 @@ pub(super) async fn serve(node: &Arc<Node>, id: NodeId) -> Result<(), RaftError>
     let _guard = node.changing_voters.lock().await;
     node.raft().confirm_member(id).await?;
     let intended = voters::update(node, |_| ()).await?;
-    let voters = node.raft_status().voters;
+    let RaftStatus { voters, peers, .. } = node.raft_status();
+    // A member that is still catching up counts only from its promotion on.
+    let is_joining =
+        |id: &&NodeId| !intended.ids.contains(id) && node.profile(**id).is_some_and(|it| it.wants_vote);
+    let count = intended.count.max(intended.ids.len() + peers.keys().filter(is_joining).count());
+    let intended = IntendedVoters { count, ..intended };
     if voters.contains(&id) && (voters.len() != 2 || !intended.allows_lending() || id == node.id()) {
         return Err(RaftError::Refused(format!(
-            "only a follower in a cluster of two lends its vote, and this one is meant to have {} voters",
-            intended.count
+            "only a follower in a cluster of two lends its vote, and this one is meant to have {count} voters"
         )));
     }
     node.raft().demote(id).await

@@ -3,12 +3,12 @@
 //! The leader uploads, and the other nodes poll its state every few seconds, so that all nodes report the same status.
 
 use crate::runtime::clock::{self, rfc3339, unix_millis};
-use quire_node_archive::store::LeaseWatch;
+use quire_node_archive::store::{ArchiveWriter, LeaseWatch};
 use quire_node_core::uncertain::UncertainPeriod;
 use quire_node_util::files::replace_file;
 use quire_node_util::lock::lock;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -276,6 +276,8 @@ pub struct ArchiveState {
     pub lease: LeaseWatch,
     /// The instance of the writer that this node has found itself to be a possible copy of.
     pub(crate) original: Mutex<Option<String>>,
+    /// The members that this process has met, with their instances. Versions up to 0.3.0 don't tell theirs.
+    members: Mutex<BTreeSet<(u64, Option<String>)>>,
     node: u64,
     /// The data directory. A file in it names the archive that this node has seen, so that the node notices after a
     /// restart if that archive is gone.
@@ -330,6 +332,19 @@ impl ArchiveState {
                 self.directory.join("lock").metadata().map_or((0, 0), |it| (it.dev(), it.ino()));
             format!("{}/{device}/{inode}", boot.trim())
         })
+    }
+
+    /// Records that this instance has responded as a member.
+    pub(crate) fn record_member(&self, id: u64, instance: Option<String>) {
+        lock(&self.members).insert((id, instance));
+    }
+
+    /// Whether a manifest's writer is this node, or has responded to it as a member.
+    pub(crate) fn has_met(&self, writer: &ArchiveWriter) -> bool {
+        let has_responded = |instance| lock(&self.members).contains(&(writer.node, instance));
+        writer.instance == self.instance()
+            || has_responded(Some(writer.instance.clone()))
+            || has_responded(None)
     }
 
     /// Switches to another archive, or to none.

@@ -132,6 +132,8 @@ pub struct Node {
     stopping: AtomicBool,
     /// Whether a node has asked for this one's identity, as founders do with the addresses of their `--join`.
     pub(crate) was_greeted: AtomicBool,
+    /// When a voter of an existing cluster last looked for its leader at this node, and that voter's address.
+    pub(crate) last_announcement: Mutex<Option<(Instant, String)>>,
     started: SystemTime,
     started_at: Instant,
     /// Its free space, and its certificate's expiry.
@@ -184,6 +186,7 @@ impl Node {
             rotating: Mutex::default(),
             stopping: AtomicBool::new(false),
             was_greeted: AtomicBool::new(false),
+            last_announcement: Mutex::default(),
             started: SystemTime::now(),
             started_at: Instant::now(),
             headroom: Mutex::default(),

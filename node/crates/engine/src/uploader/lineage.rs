@@ -5,12 +5,15 @@
 //! | the archive's epoch is one of the cluster's ([`quire_node_core::settings`]) | another cluster, and one that has taken the archive over |
 //! | nothing in it is beyond the entry at which the cluster left that epoch | commits that a recovery has lost |
 //! | the log has the term of its last entry, and the checksum of each database's newest state | a disk that went back in time; any other history in an archive without epochs |
-//! | after a recovery, or a lone node's crash: the last writer's lease has expired | a copy of a running cluster |
+//! | this node has met the last writer as a member; or else that has stopped cleanly, or its lease has expired | a copy of a running cluster, or one recovered from it |
 
 use super::MANIFEST_INTERVAL;
-use crate::cluster::{PeerRequest, PeerResponse, call, voters};
+use super::inspect::UnreadableFile;
+use super::queue::unless_failing;
+use crate::cluster::{names, voters};
 use crate::node::Node;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use crate::node::archived::ShutdownPhase;
+use futures_util::{StreamExt as _, TryStreamExt as _, future, stream};
 use quire_node_archive::ArchiveError;
 use quire_node_archive::format::chain::{File, JOURNAL, header, records};
 use quire_node_archive::history::point_in_time::now;
@@ -18,15 +21,16 @@ use quire_node_archive::store::{Archive, ArchiveManifest, ArchiveWriter, Folder}
 use quire_node_core::command::Command;
 use quire_node_core::settings::{ClusterSettings, Epoch};
 use quire_node_util::lock::lock;
-use quire_raft::{Payload, ServerState};
+use quire_raft::{Payload, RaftStatus, ServerState};
 use quire_vfs::format::checksum::DbChecksum;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
 /// Timeout for a new leader to apply what earlier leaders have committed.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for the last writer to identify itself. It delays the first upload after a leader has failed.
+/// Timeout for a member to identify itself.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many databases are compared concurrently.
 const MAX_CONCURRENT_CHECKS: usize = 16;
@@ -43,7 +47,7 @@ pub(super) fn writer(node: &Node) -> ArchiveWriter {
         voters: intended.count,
         voter_ids: intended.ids,
         time: now(),
-        stopped: false,
+        stopped: node.archive().shutdown_phase() == ShutdownPhase::FinalUpload,
     }
 }
 
@@ -77,12 +81,15 @@ async fn remaining_lease(
     archive.remaining_lease(manifest, &node.archive().lease, node.id()).await
 }
 
-/// Fails unless this node may continue the archive. Returns the databases whose newest file is in cold storage.
+/// The newest files that can't be read, by the names of their databases.
+pub(super) type UnreadableFiles = BTreeMap<String, UnreadableFile>;
+
+/// Fails unless this node may continue the archive.
 pub(super) async fn verify(
     node: &Arc<Node>,
     archive: &Archive,
     manifest: &ArchiveManifest,
-) -> Result<Vec<String>, ArchiveError> {
+) -> Result<UnreadableFiles, ArchiveError> {
     let mut history = manifest.clone();
     // A restore that was abandoned before it appended anything has only claimed the archive. `--archive-takeover`
     // doesn't end that lease: if this node still had the flag, no restore could ever take over from it.
@@ -91,7 +98,7 @@ pub(super) async fn verify(
     if is_claimed && remaining_lease(node, archive, manifest).await?.is_none() {
         history.epochs.pop();
     }
-    let cold = match check(node, archive, &history).await {
+    let unreadable = match check(node, archive, &history).await {
         Err(ArchiveError::Diverged(_)) if is_leader(node) => {
             // A new leader may not have applied all that is committed.
             let index = node.raft().read_barrier(BARRIER_TIMEOUT).await;
@@ -104,17 +111,17 @@ pub(super) async fn verify(
     }?;
     if may_be_copy(node, &history).await {
         *lock(&node.archive().original) = manifest.writer.as_ref().map(|other| other.instance.clone());
-        let advice = "If it is, this node is a clone, and needs an archive of its own. If it is gone for good, \
-                      --archive-takeover ends the wait";
+        let advice = "That is normal after a power cut, and --archive-takeover ends the wait. If the wait doesn't \
+                      end, this node is a clone, and needs an archive of its own";
         may_take_over(node, archive, manifest, advice).await?;
         *lock(&node.archive().original) = None;
     }
-    Ok(cold)
+    Ok(unreadable)
 }
 
 /// Whether the manifest's writer may be running outside this cluster, where Raft doesn't depose it: the cluster was
-/// recovered since, or a lone writer hasn't stopped cleanly, and this cluster's member with its id is another instance. A
-/// member that doesn't respond counts as the writer, as a failover must not wait.
+/// recovered since, or the writer hasn't stopped cleanly, and this node has never met it. A cluster can't tell the reboot
+/// of all its machines after a power cut from the start of their copies.
 async fn may_be_copy(node: &Arc<Node>, manifest: &ArchiveManifest) -> bool {
     let has_new_epoch = manifest.epochs != node.settings().cluster().borrow().epochs;
     let Some(other) = &manifest.writer else {
@@ -125,15 +132,31 @@ async fn may_be_copy(node: &Arc<Node>, manifest: &ArchiveManifest) -> bool {
     if has_new_epoch || lock(&node.archive().original).as_ref() == Some(&other.instance) {
         return true;
     }
-    // Otherwise each reboot of a whole cluster would leave its archive without an owner for a lease.
-    if other.stopped || other.voters > 1 && node.raft_status().voters.len() > 1 {
-        return false;
+    let is_known = || other.stopped || node.archive().has_met(other);
+    if !is_known() && other.node != node.id() {
+        let _ = names::greet(node, other.node, HELLO_TIMEOUT).await;
     }
-    if other.node == node.id() {
-        return other.instance != node.archive().instance();
+    !is_known()
+}
+
+/// Meets each new leader at once, so that a failover needn't wait for that leader's lease. Never returns.
+pub(super) async fn meet_leaders(node: &Arc<Node>) {
+    let mut raft = node.raft().watch();
+    loop {
+        let RaftStatus { term, leader, .. } = node.raft_status();
+        let meet = async {
+            while let Some(id) = leader.filter(|id| *id != node.id())
+                && names::greet(node, id, HELLO_TIMEOUT).await.is_err()
+            {
+                sleep(MANIFEST_INTERVAL / 4).await;
+            }
+            future::pending().await
+        };
+        tokio::select! {
+            () = meet => {}
+            Ok(_) = raft.wait_for(|status| (status.term, status.leader) != (term, leader)) => {}
+        }
     }
-    let hello = call(node, other.node, &PeerRequest::Hello, HELLO_TIMEOUT).await;
-    matches!(hello, PeerResponse::Hello { instance: Some(instance), .. } if instance != other.instance)
 }
 
 /// Like [`verify`], for an archive without a manifest.
@@ -186,7 +209,7 @@ async fn check(
     node: &Node,
     archive: &Archive,
     manifest: &ArchiveManifest,
-) -> Result<Vec<String>, ArchiveError> {
+) -> Result<UnreadableFiles, ArchiveError> {
     let settings = node.settings().cluster().borrow().clone();
     if manifest.epochs.is_empty() && manifest.cluster != node.cluster_id() {
         return Err(another_cluster());
@@ -257,23 +280,24 @@ fn branch_point(settings: &ClusterSettings, manifest: &ArchiveManifest) -> Resul
     )))
 }
 
-/// Fails if one of these files ends with a state that the cluster never had. Returns the databases of those in cold
-/// storage.
+/// Fails if one of these files ends with a state that the cluster never had.
 pub(super) async fn check_files(
     node: &Node,
     archive: &Archive,
     newest: Vec<(String, File)>,
-) -> Result<Vec<String>, ArchiveError> {
+) -> Result<UnreadableFiles, ArchiveError> {
     let checks = newest.into_iter().map(|(name, file)| async move {
-        match check_file(node, archive.of(&name), file).await {
-            Err(why) if why.is_cold() => Ok(vec![name]),
-            checked => checked.map(|()| Vec::new()),
+        match unless_failing(archive, check_file(node, archive.of(&name), file)).await {
+            Ok(()) => Ok(None),
+            Err(why @ (ArchiveError::Diverged(_) | ArchiveError::Node(_))) => Err(why),
+            Err(why) => Ok(Some((name, UnreadableFile { file, why }))),
         }
     });
-    stream::iter(checks.collect::<Vec<_>>()).buffer_unordered(MAX_CONCURRENT_CHECKS).try_concat().await
+    let checked = stream::iter(checks.collect::<Vec<_>>()).buffer_unordered(MAX_CONCURRENT_CHECKS);
+    checked.try_filter_map(future::ok).try_collect().await
 }
 
-async fn check_file(node: &Node, folder: Folder, file: File) -> Result<(), ArchiveError> {
+pub(super) async fn check_file(node: &Node, folder: Folder, file: File) -> Result<(), ArchiveError> {
     if file.max > node.dispatched_index() {
         // A follower that uploads during shutdown may not know of the last commits.
         return if is_leader(node) { Err(lost_transactions(file.max)) } else { Ok(()) };
@@ -288,11 +312,8 @@ async fn check_file(node: &Node, folder: Folder, file: File) -> Result<(), Archi
         Ok(Some((index, checksum))) if !is_consistent(node, &folder.database, index, checksum).await? => {
             Err(lost_transactions(index))
         }
-        // The survey handles files that are missing, and a restore refuses corrupt ones.
-        Ok(_)
-        | Err(ArchiveError::Corrupt { .. } | ArchiveError::Store(object_store::Error::NotFound { .. })) => {
-            Ok(())
-        }
+        // The survey handles files that are missing.
+        Ok(_) | Err(ArchiveError::Store(object_store::Error::NotFound { .. })) => Ok(()),
         Err(error) => Err(error),
     }
 }

@@ -6,9 +6,7 @@ use crate::cluster::voters;
 use crate::node::archived::{ArchiveStatus, ShutdownPhase};
 use quire_node_archive::compaction::retention::Retention;
 use quire_node_archive::compaction::survey::{DatabaseSurvey, Survey, survey};
-use quire_node_archive::store::{
-    Archive, ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL,
-};
+use quire_node_archive::store::{Archive, ArchiveManifest, Archived, MANIFEST_REFRESH_INTERVAL};
 use quire_node_archive::{ArchiveError, compaction};
 use quire_node_core::command::DbId;
 use std::collections::BTreeMap;
@@ -58,11 +56,7 @@ impl Uploader<'_> {
         let oldest = self.oldest_pending_time();
         let delayed =
             self.delayed.values().next().map(|delayed| format!("{}: {}", delayed.name, delayed.why));
-        let is_running = self.node.archive().shutdown_phase() == ShutdownPhase::Running;
-        let delayed = delayed.or_else(|| {
-            let name = &self.states.values().find(|state| state.is_cold && is_running)?.name;
-            Some(format!("{name} can't be restored from cold storage: write to it for a new snapshot"))
-        });
+        let delayed = delayed.or(self.poll_unreadable()?);
         self.node.archive().update(|status| {
             (status.waits_since, status.delayed) = (oldest, delayed);
             status.record_archived(index);
@@ -193,9 +187,8 @@ impl Uploader<'_> {
             uncertain: self.node.archive().uncertain().clone(),
             ..ArchiveManifest::default()
         };
-        let stopped = self.node.archive().shutdown_phase() == ShutdownPhase::FinalUpload;
         let epochs = self.node.settings().cluster().borrow().epochs.clone();
-        manifest.claim(epochs, ArchiveWriter { stopped, ..lineage::writer(self.node) });
+        manifest.claim(epochs, lineage::writer(self.node));
         manifest
     }
 

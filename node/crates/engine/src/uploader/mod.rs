@@ -10,11 +10,13 @@
 //! | `queue`, `upload`, `snapshot` | schedule, encode and upload transactions and snapshots |
 //! | `maintenance` | writes the manifest, and runs surveys and compaction |
 //! | `lineage` | verifies that the archive has this cluster's history |
+//! | `inspect` | reads what earlier leaders have archived of each database |
 //! | `bootstrap` | starts a new cluster from the archive |
 //! | `shutdown` | lets the last node to stop upload what is left |
 //! | `resolver`, `log` | resolve a request to a historical view, with recent entries from the log |
 
 pub mod bootstrap;
+mod inspect;
 mod lineage;
 pub mod log;
 mod maintenance;
@@ -29,14 +31,14 @@ mod upload;
 use crate::node::Node;
 use crate::node::archived::ShutdownPhase;
 use bytes::Bytes;
+use inspect::UnreadableFile;
 use monitor::{await_successor, record_manifest};
 use queue::{FinishedUpload, PendingUpload, Restart};
+use quire_node_archive::ArchiveError;
 use quire_node_archive::compaction::survey::Survey;
-use quire_node_archive::format::chain::header;
 use quire_node_archive::format::journal;
-use quire_node_archive::store::{Archive, ArchiveManifest};
-use quire_node_archive::{ArchiveError, compaction};
-use quire_node_core::command::{Command, DbId, timestamp_of};
+use quire_node_archive::store::{Archive, ArchiveManifest, ArchiveWriter};
+use quire_node_core::command::{Command, DbId, TransactionHead, timestamp_of};
 use quire_node_core::cursor::{Cursor, Effect};
 use quire_raft::{Committed, Payload, ServerState};
 use quire_vfs::format::transaction::Transaction;
@@ -96,9 +98,15 @@ pub(super) fn interval(node: &Node, archive: &Archive) -> Duration {
 pub(super) async fn run_uploader(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveError> {
     let is_leader = node.raft_status().state == ServerState::Leader;
     if !is_leader
-        && archive.manifest().await?.is_some_and(|manifest| manifest.index >= node.dispatched_index())
-    {
         // The archive may have entries that this node doesn't know to be committed yet.
+        && let Some(manifest) = archive.manifest().await?.filter(|it| it.index >= node.dispatched_index())
+    {
+        // Without the mark of a clean stop, the cluster would wait for its own lease after a reboot.
+        let is_own = |writer: &ArchiveWriter| writer.instance == node.archive().instance() && !writer.stopped;
+        if let Some(writer) = manifest.writer.clone().filter(is_own) {
+            let writer = Some(ArchiveWriter { stopped: true, ..writer });
+            archive.replace_manifest(&manifest, &ArchiveManifest { writer, ..manifest.clone() }).await?;
+        }
         return Ok(true);
     }
     // After a recovery, wait until the cluster has started a new epoch.
@@ -164,8 +172,8 @@ struct DatabaseState {
     is_uploading: bool,
     /// Whether the archive was checked for uploads by an earlier leader that the manifest doesn't list.
     has_listed_files: bool,
-    /// Whether its newest file was in cold storage when the uploader started. Its next commit gets a new snapshot.
-    is_cold: bool,
+    /// Its newest file, if that couldn't be read when the uploader started.
+    unreadable: Option<UnreadableFile>,
     /// Whether the database's first snapshot is in the archive; false while it is still being uploaded.
     has_base: bool,
     /// Whether a new snapshot is due, and whether one is being uploaded.
@@ -215,6 +223,9 @@ struct Uploader<'a> {
     snapshots: JoinSet<SnapshotUpload>,
     /// Databases that need a snapshot, but couldn't be read.
     delayed: BTreeMap<DbId, DeferredSnapshot>,
+    /// The running check of an unreadable file, and the delay before the next.
+    rechecks: JoinSet<(DbId, Result<Option<UnreadableFile>, ArchiveError>)>,
+    recheck_delay: Duration,
     /// Databases that need compaction, and the running compaction.
     to_compact: VecDeque<String>,
     compactions: JoinSet<Option<String>>,
@@ -237,7 +248,7 @@ impl DatabaseState {
             sent: archived,
             is_uploading: false,
             has_listed_files: true,
-            is_cold: false,
+            unreadable: None,
             has_base: true,
             needs_snapshot: false,
             is_uploading_snapshot: false,
@@ -288,6 +299,8 @@ impl<'a> Uploader<'a> {
             manifest_written_at: now,
             snapshots: JoinSet::new(),
             delayed: BTreeMap::new(),
+            rechecks: JoinSet::new(),
+            recheck_delay: Duration::ZERO,
             to_compact: VecDeque::new(),
             compactions: JoinSet::new(),
             surveys: JoinSet::new(),
@@ -324,7 +337,7 @@ impl<'a> Uploader<'a> {
                 }
             }
             Some(manifest) => {
-                let cold = lineage::verify(node, archive, &manifest).await?;
+                let mut unreadable = lineage::verify(node, archive, &manifest).await?;
                 // The claim removes this mark, and a deposed leader may not know that the setting has changed.
                 if manifest.successor.is_some() && !uploader.confirm_archive_setting().await {
                     return Err(ArchiveError::Node(
@@ -349,7 +362,7 @@ impl<'a> Uploader<'a> {
                 for (id, archived) in manifest.databases {
                     let state = DatabaseState {
                         has_listed_files: false,
-                        is_cold: cold.contains(&archived.name),
+                        unreadable: unreadable.remove(&archived.name),
                         // Before a database's first transaction, its last entry is its creation.
                         ..DatabaseState::new(&archived.name, archived.last.max(id), archived.last)
                     };
@@ -432,7 +445,14 @@ impl<'a> Uploader<'a> {
         let node = self.node;
         let time =
             || timestamp_of(bytes).unwrap_or_else(|| node.machine().commit_clock().time(position.index));
-        match Command::decode(bytes).map_err(|error| malformed(&error))? {
+        let command = Command::decode(bytes).map_err(|error| malformed(&error))?;
+        if let Command::Transaction { head: TransactionHead { database, .. }, .. }
+        | Command::Part { head: TransactionHead { database, .. }, .. }
+        | Command::DropDatabase { database } = command
+        {
+            self.find_unrecorded_files(database, position.index).await?;
+        }
+        match command {
             Command::CreateDatabase { name, .. } if self.stalled.contains(&name) => {}
             Command::Transaction { head, .. } | Command::Part { head, .. }
                 if self.is_stalled(head.database) => {}
@@ -444,7 +464,6 @@ impl<'a> Uploader<'a> {
             }
             Command::Transaction { head, body } => {
                 let txn = Transaction::decode(&body).map_err(|error| malformed(&error))?;
-                self.find_unrecorded_files(head.database).await?;
                 let time = time();
                 let Some(state) = self.states.get_mut(&head.database) else { return Ok(()) };
                 match state.cursor.transaction(node.decision(position.index), position, &head, &txn) {
@@ -474,7 +493,6 @@ impl<'a> Uploader<'a> {
             }
             Command::Part { head, body } => {
                 let txn = Transaction::decode(&body).map_err(|error| malformed(&error))?;
-                self.find_unrecorded_files(head.database).await?;
                 if let Some(state) = self.states.get_mut(&head.database) {
                     state.cursor.part(node.decision(position.index), position, &head, &txn);
                 }
@@ -485,54 +503,12 @@ impl<'a> Uploader<'a> {
                 }
             }
             Command::DropDatabase { database } => {
-                self.find_unrecorded_files(database).await?;
                 if self.upload_drop(database, position.index, time()).await? {
                     self.states.remove(&database);
                     self.delayed.remove(&database);
                 }
             }
             Command::Configure(_) | Command::Barrier { .. } | Command::Verify { .. } => {}
-        }
-        Ok(())
-    }
-
-    /// Finds a database's files that an earlier leader uploaded after its last write of the manifest.
-    async fn find_unrecorded_files(&mut self, id: DbId) -> Result<(), ArchiveError> {
-        let Some(state) = self.states.get_mut(&id).filter(|state| !state.has_listed_files) else {
-            return Ok(());
-        };
-        let folder = self.archive.of(&state.name);
-        let mut files = folder.list().await?;
-        if self.archive.is_directory() {
-            compaction::remove_truncated(&folder, &mut files, state.archived).await?;
-        }
-        let newest = files.newest().unwrap_or_default();
-        // Files up to the database's creation belong to an earlier database of that name. An upload has two files, and
-        // the second may be missing.
-        let complete = files.last_contiguous_index(state.archived, id.0);
-        if complete > state.archived.max(id.0) {
-            state.cursor = Cursor::new(complete);
-            (state.archived, state.sent) = (complete, complete);
-        }
-        (state.has_listed_files, state.is_cold) = (true, false);
-        // Files after a gap can't be used.
-        let last = files.ltx.iter().rfind(|file| file.max <= newest && state.archived > 0);
-        let mut is_unreadable = false;
-        if let Some(last) = last {
-            match header(&folder, last).await {
-                Err(why) if why.is_cold() || matches!(why, ArchiveError::Corrupt { .. }) => {
-                    is_unreadable = true
-                }
-                header => state.newest = (last.max, header?.time),
-            }
-            self.node.archive().update(|status| status.newest_time = status.newest_time.max(state.newest.1));
-        }
-        if newest < state.archived || is_unreadable {
-            warn!(
-                database = state.name,
-                is_unreadable, "files are missing from the archive; continuing with a full snapshot"
-            );
-            self.snapshot_after_gap(id).await?;
         }
         Ok(())
     }

@@ -72,11 +72,26 @@ impl Uploader<'_> {
         self.stalled.extend(self.states.get(&id).map(|state| state.name.clone()));
     }
 
+    /// Stalls a database from entry `index` on, until `request` to the store has ended.
+    pub(super) fn stall_until(
+        &mut self,
+        id: DbId,
+        index: u64,
+        request: impl Future<Output = Result<(), ArchiveError>> + Send + 'static,
+    ) {
+        self.stall(id);
+        let time = self.node.machine().commit_clock().time(index);
+        self.waiting.insert(index, PendingUpload { database: id, time, since: Instant::now() });
+        self.uploads.spawn(async move {
+            FinishedUpload { first: index, last: index, queued: 0, files: request.await.map(|()| 0) }
+        });
+    }
+
     /// Stalls the databases whose uploads take long, unless the store is merely slow.
     pub(super) fn stall_overdue(&mut self) {
         let overdue = self.waiting.values().filter(|waiting| waiting.since.elapsed() >= STALL_TIMEOUT);
         let states = overdue.filter_map(|waiting| self.states.get(&waiting.database));
-        let failing = states.filter(|state| state.is_uploading && self.archive.is_retrying());
+        let failing = states.filter(|state| state.is_uploading && self.archive.retried_error().is_some());
         self.stalled.extend(failing.map(|state| state.name.clone()));
     }
 
@@ -257,6 +272,25 @@ impl Uploader<'_> {
             FinishedUpload { first, last: index, queued, files: large.upload(&archive, &node).await }
         });
         Ok(())
+    }
+}
+
+/// Runs requests for one database, but gives up if they take long while the store refuses requests.
+pub(super) async fn unless_failing<T>(
+    archive: &Archive,
+    requests: impl Future<Output = Result<T, ArchiveError>>,
+) -> Result<T, ArchiveError> {
+    let mut requests = std::pin::pin!(requests);
+    loop {
+        if let Ok(done) = timeout(STALL_TIMEOUT, &mut requests).await {
+            return done;
+        }
+        if let Some(why) = archive.retried_error() {
+            return Err(ArchiveError::Store(object_store::Error::Generic {
+                store: "object",
+                source: why.into(),
+            }));
+        }
     }
 }
 

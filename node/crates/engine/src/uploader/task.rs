@@ -37,6 +37,7 @@ pub async fn run(node: Arc<Node>) {
         tokio::select! {
             () = maintain(node.clone(), url.clone().unwrap_or_default()), if url.is_some() => return,
             () = monitor::run(&node), if url.is_some() => return,
+            () = lineage::meet_leaders(&node), if url.is_some() => return,
             switched = switched => match switched {
                 Ok(next) => {
                     // The cluster may switch back to a former archive, which must then not be marked as superseded.

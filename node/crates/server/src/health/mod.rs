@@ -411,8 +411,7 @@ fn check_archive(members: &[Member], findings: &mut Vec<Finding>) {
     }
     for (node, why) in errors {
         let message = format!("the archive fails on node {node}: {why}");
-        let advice =
-            "Repair the store or its credentials; until then, new commits are on the nodes' disks only";
+        let advice = "Until that ends, new commits may be on the nodes' disks only";
         findings.push(Finding::new(Severity::Degraded, "archive", &message).advise(advice));
     }
 }
