@@ -326,6 +326,16 @@ impl Transition<'_> {
         self.finish_pending(outcome);
     }
 
+    /// Ends this node's transactions, as another node's state is about to replace their base. An app that waits for an
+    /// outcome or a new lease holds the gate lock, which the installation needs.
+    pub fn abandon_writers(&mut self, why: &str) {
+        self.end_shared_lease();
+        self.report_unknown(why);
+        if let Some(session) = self.writers.admitted.as_ref().map(|admitted| admitted.session) {
+            self.writers.revoke(session);
+        }
+    }
+
     /// Refuses all undecided transactions, as the database was dropped.
     pub fn refuse_undecided(&mut self, why: &str) {
         if let Some(at) = self.pipeline.chain.first_undecided() {

@@ -415,6 +415,17 @@ fn a_part_whose_outcome_is_lost_gets_a_response_and_blocks_no_writer() {
     node.step(|path| path.report_unknown("gone"));
 }
 
+/// Regression: the app kept the gate lock while it waited for the node, until the node took it for stalled.
+#[test]
+fn an_installation_ends_the_waits_of_a_writer() {
+    let mut node = Fixture::new(false);
+    let mut outcome = node.propose(PendingPiece::Part(3));
+    assert_eq!(node.step(|path| path.lease_state(5)), LeaseState::Current);
+    node.step(|path| path.abandon_writers("replaced"));
+    assert_eq!(outcome.try_recv().unwrap(), Outcome::Unknown("replaced".into()));
+    assert_eq!(node.step(|path| path.lease_state(5)), LeaseState::Lost);
+}
+
 #[test]
 fn a_new_term_leaves_a_committed_transaction_to_the_replica() {
     let mut node = Fixture::new(false);

@@ -23,6 +23,9 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use tracing::info;
 
+const OUTCOME_UNKNOWN: &str =
+    "this node installed another node's state, which doesn't show this transaction's outcome";
+
 impl Database {
     /// Installs another node's state. Returns the index up to which the database is then complete.
     pub(crate) async fn install_incoming(self: &Arc<Self>, received: Received) -> Result<u64, InstallError> {
@@ -85,8 +88,8 @@ impl Worker {
         if as_of < processed {
             return Err(InstallError::Behind(processed));
         }
-        // End the shared lease, so that no pipelined writer combines uncommitted pages with the new state.
-        self.database.step(&mut state, |path| path.end_shared_lease());
+        // This also keeps pipelined writers from combining uncommitted pages with the new state.
+        self.database.step(&mut state, |path| path.abandon_writers(OUTCOME_UNKNOWN));
         drop(state);
         self.lock_gate(None);
         let result = self.write_incoming(incoming, *read);
@@ -139,8 +142,7 @@ impl Worker {
     /// Updates the in-memory state to the installed state, and lifts the fence.
     fn adopt(&self, state: &mut State, incoming: &Incoming) {
         let position = incoming.target.position;
-        let why = "this node installed another node's state, which doesn't show this transaction's outcome";
-        self.database.step(state, |path| path.report_unknown(why));
+        self.database.step(state, |path| path.report_unknown(OUTCOME_UNKNOWN));
         state.applied.install(incoming);
         state.applied.mark_published(position.index);
         state.health.lift_fence();
