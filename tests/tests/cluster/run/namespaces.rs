@@ -5,9 +5,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quire_tests::hosts::{Program, skip, stock};
 use quire_tests::toolchains::require_with_args;
-use quire_tests::{programs, wait};
+use quire_tests::{KillOnDrop, programs, wait};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 /// Runs a script, in which `$0` is `quire`, as process 1 of new namespaces. `None` if this user may not.
 fn in_container(machine: &Machine, script: &str) -> Option<Command> {
@@ -54,6 +54,25 @@ fn the_extension_avoids_noexec_caches() {
     };
     let output = printed(&command.output().unwrap());
     assert!(output.contains("which is on a noexec mount"), "{output}");
+}
+
+/// Regression: they shared one index and its lock, so the second app never started.
+#[test]
+fn two_containers_may_have_their_files_at_the_same_path() {
+    let machine = Machine::new();
+    let script = r#"
+        mkdir data blog wiki; mkfifo started
+        export inner='mount --bind $1 data; exec "$0" run --quiet --single=$1 --files data -- sh -ec "touch data/$1; $2"'
+        unshare --mount sh -ec "$inner" "$0" blog 'echo >started; read line <started' &
+        read line <started
+        unshare --mount sh -ec "$inner" "$0" wiki true
+        echo >started; wait $!
+        echo blog/* wiki/*"#;
+    let Some(mut command) = in_container(&machine, script) else { return };
+    let mut running = KillOnDrop(command.stdout(Stdio::piped()).spawn().unwrap());
+    wait("both apps", || running.0.try_wait().unwrap().is_some()).unwrap();
+    let output = std::io::read_to_string(running.0.stdout.take().unwrap()).unwrap();
+    assert_eq!(output, "blog/blog wiki/wiki\n");
 }
 
 /// Regression: paths were compared as text. A WAL couldn't be opened, and new databases weren't replicated.

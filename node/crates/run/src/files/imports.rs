@@ -101,7 +101,7 @@ impl<'a> ImportGuard<'a> {
     fn followed(&self, path: &Path) -> anyhow::Result<Option<FollowedDirectory>> {
         let Some(directory) = self.directory(path) else { return Ok(None) };
         let Some(table) = self.table()? else { return Ok(None) };
-        let root = Root::open(super::label(directory, self.app), directory, self.rules()?)?;
+        let root = Root::open(self.app, super::label(directory, self.app), directory, self.rules()?)?;
         let follows = table.owners()?.get(&root.label).is_some_and(|owner| !is_last_owner(&root, owner));
         Ok(follows.then_some(FollowedDirectory { root, table }))
     }

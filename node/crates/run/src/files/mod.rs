@@ -131,7 +131,7 @@ fn label(directory: &Path, app: &str) -> String {
 fn open_roots(args: &RunConfig, app: &str, rules: &Arc<Rules>) -> anyhow::Result<Vec<Root>> {
     let mut roots: Vec<Root> = Vec::new();
     for directory in &args.files {
-        let root = Root::open(label(directory, app), directory, rules.clone());
+        let root = Root::open(app, label(directory, app), directory, rules.clone());
         let root = root.with_context(|| format!("--files {}", directory.display()))?;
         for other in &roots {
             let both = format!("--files {} and {}", other.path.display(), root.path.display());

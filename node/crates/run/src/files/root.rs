@@ -1,7 +1,7 @@
 //! One directory of `--files` on this machine: its files, its index, and what was set aside.
 //!
 //! The last two are in `DIR/db/.files-HASH` of the node, which all users of databases may write. The hash is that of the
-//! directory's path.
+//! directory's path. If another app has another directory at that path, as in two containers, it includes the app's name.
 
 use super::index::Index;
 use super::legacy;
@@ -20,7 +20,7 @@ use ring::digest::{Context, SHA256};
 use std::fs::{DirBuilder, File, Metadata};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, FileTypeExt as _, MetadataExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, FileTypeExt as _, MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -124,9 +124,28 @@ fn skip_for(error: &io::Error) -> Option<Skip> {
     }
 }
 
+/// Identifies a directory, but not its copies. A device's number may change at a reboot.
+fn identity(directory: &Metadata) -> String {
+    let created = directory.created().ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
+    format!("{} {}", directory.ino(), created.unwrap_or_default().as_nanos())
+}
+
+/// Finds or creates the state directory for an app's directory, which has this path and identity.
+fn create_state(databases: &Path, path: &Path, app: &str, identity: &str) -> io::Result<PathBuf> {
+    let hash = |suffix: &str| hex(&sha256(&[path.as_os_str().as_bytes(), suffix.as_bytes()].concat())[..8]);
+    let [shared, own] = ["", &format!("\0{app}")].map(|it| databases.join(format!(".files-{}", hash(it))));
+    let first_user = databases.join(format!(".first-of-files-{}", hash("")));
+    #[expect(clippy::disallowed_methods, reason = "Quire's own link, which only the first command creates")]
+    let is_first = symlink(format!("{app}/{identity}"), &first_user).is_ok();
+    let is_foreign = |first: PathBuf| !first.starts_with(app) && !first.ends_with(identity);
+    let has_own = own.try_exists()? || !is_first && first_user.read_link().is_ok_and(is_foreign);
+    let state = if has_own { own } else { shared };
+    DirBuilder::new().recursive(true).mode(0o700).create(&state).map(|()| state)
+}
+
 impl Root {
     /// Opens a directory, and creates its index if that is missing.
-    pub(super) fn open(label: String, given: &Path, rules: Arc<Rules>) -> anyhow::Result<Root> {
+    pub(super) fn open(app: &str, label: String, given: &Path, rules: Arc<Rules>) -> anyhow::Result<Root> {
         let (given, path) = (std::path::absolute(given)?, given.canonicalize()?);
         ensure!(!path.starts_with(&rules.data_dir), "it is inside the node's data directory");
         let tree = Tree::open(&path)?;
@@ -134,11 +153,9 @@ impl Root {
             .resolve(Path::new(""), OFlag::O_PATH)
             .context("can't use openat2, of Linux 5.6")?
             .metadata()?;
-        let state_path =
-            rules.databases.join(format!(".files-{}", hex(&sha256(path.as_os_str().as_bytes())[..8])));
-        let state = DirBuilder::new().recursive(true).mode(0o700).create(&state_path);
-        let state =
-            state.and_then(|()| File::open(&state_path)).with_context(|| state_path.display().to_string())?;
+        let state_path = create_state(&rules.databases, &path, app, &identity(&opened))
+            .with_context(|| format!("can't create its index in {}", rules.databases.display()))?;
+        let state = File::open(&state_path).with_context(|| state_path.display().to_string())?;
         let boot = boot_id()?;
         let index = Index::open(state_path.join(INDEX), &boot);
         Ok(Root { label, given, path, tree, opened, index, rules, state_path, state, boot })
@@ -147,15 +164,8 @@ impl Root {
     /// Makes the index that of this directory. The caller has locked `state`.
     pub(super) fn attach_index(&mut self) -> anyhow::Result<()> {
         self.index.refresh();
-        self.index.set_directory(self.identity(), false);
+        self.index.set_directory(identity(&self.opened), false);
         self.migrate_state().with_context(|| self.path.join(STATE_DIRECTORY).display().to_string())
-    }
-
-    /// Identifies this directory, but not its copies. A device's number may change at a reboot.
-    fn identity(&self) -> String {
-        let created =
-            self.opened.created().ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
-        format!("{} {}", self.opened.ino(), created.unwrap_or_default().as_nanos())
     }
 
     /// Moves the state of version 0.3.0 out of the directory.
@@ -204,7 +214,7 @@ impl Root {
             )
         };
         (self.tree, self.opened) = new;
-        self.index.set_directory(self.identity(), is_active);
+        self.index.set_directory(identity(&self.opened), is_active);
         Ok(())
     }
 

@@ -46,7 +46,7 @@ fn open_root(dir: &Path, machine: &str) -> Root {
     let (data_dir, top) = (dir.join(machine), dir.join(machine).with_extension("app"));
     [data_dir.join("db"), top.clone()].iter().for_each(|path| fs::create_dir_all(path).unwrap());
     let rules = Rules::new(std::slice::from_ref(&top), &["*.ignored".into()], None, &data_dir).unwrap();
-    let mut root = Root::open("uploads".into(), &top, Arc::new(rules)).unwrap();
+    let mut root = Root::open("app", "uploads".into(), &top, Arc::new(rules)).unwrap();
     root.attach_index().unwrap();
     root
 }
