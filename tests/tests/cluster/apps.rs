@@ -406,6 +406,32 @@ fn a_failed_move_returns_the_app() {
     assert_eq!(site.responder(), before);
 }
 
+/// Regression: it could win the failover, and the status was green then.
+#[test]
+fn a_standby_that_lacks_a_database_is_passed_over_and_reported_once_it_is_active() {
+    let mut site = Site::new(3);
+    let start = |site: &mut Site, node, databases: &[&str]| {
+        let flags = [&["--single=web", "--db", "app.db"], databases].concat();
+        site.start(node, &flags, &["sh", "-c", "touch started; exec sleep 3600"]);
+    };
+    start(&mut site, 1, &["--db", "jobs.db"]);
+    site.expect("ok", "", json!({ "state": "running", "node": "1" }));
+    start(&mut site, 2, &[]);
+    start(&mut site, 3, &["--db", "jobs.db"]);
+    let lacks = "no --db or --dir for the database jobs";
+    for (from, to) in [(1, 3), (3, 1), (1, 3), (3, 1)] {
+        site.expect("degraded", lacks, json!({ "node": from.to_string(), "ready": [to.to_string()] }));
+        site.end(from, Signal::SIGTERM);
+        site.expect("degraded", lacks, json!({ "node": to.to_string() }));
+        start(&mut site, from, &["--db", "jobs.db"]);
+    }
+    assert!(!site.file(2, "started").exists());
+    [3, 1].into_iter().for_each(|node| site.end(node, Signal::SIGTERM));
+    site.wait("the last standby", || site.file(2, "started").exists());
+    start(&mut site, 1, &["--db", "jobs.db"]);
+    site.expect("degraded", lacks, json!({ "node": "2", "ready": ["1"] }));
+}
+
 /// Regression: it competed for the claim, and an app that is starting is never stopped.
 #[test]
 fn a_standby_that_has_failed_its_rehearsal_is_passed_over() {

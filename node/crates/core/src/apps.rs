@@ -303,20 +303,24 @@ pub fn uses_database(data: &BTreeSet<String>, database: &str) -> bool {
 }
 
 impl RunReport {
-    /// Whether the command could take its app over now.
-    pub fn is_ready_standby(&self) -> bool {
+    /// Whether the command could take its app over now, from one that has this [`RunReport::data`].
+    pub fn is_ready_standby(&self, data: &BTreeSet<String>) -> bool {
         let stands_by = self.phase.map_or(self.since.is_none(), AppPhase::stands_by);
-        self.single && stands_by && !self.is_silent && !self.lacks_data()
+        self.single && stands_by && !self.is_silent && self.obstacle(data).is_none()
     }
 
-    /// Whether one of the app's databases, or its files, can't be used on this node.
-    pub fn lacks_data(&self) -> bool {
-        self.lacks_database || self.files.as_ref().is_some_and(|files| files.problem.is_some())
+    /// Why the app wouldn't find its files here, or one of these databases.
+    pub fn obstacle(&self, data: &BTreeSet<String>) -> Option<String> {
+        match self.files.as_ref().and_then(|files| files.problem.as_ref()) {
+            Some(why) => Some(format!("its files aren't ready: {why}")),
+            None if self.lacks_database => Some("it can't serve one of the app's databases".into()),
+            None => self.mismatch(data),
+        }
     }
 
-    /// Why this standby's command can't stand in for the active one.
-    pub fn mismatch(&self, active: &RunReport) -> Option<String> {
-        let name = active.data.difference(&self.data).next().filter(|_| self.version.is_some())?;
+    /// Why this command can't stand in for one with this [`RunReport::data`].
+    pub fn mismatch(&self, data: &BTreeSet<String>) -> Option<String> {
+        let name = data.difference(&self.data).next().filter(|_| self.version.is_some())?;
         Some(format!("its command has no --db or --dir for the database {name}"))
     }
 

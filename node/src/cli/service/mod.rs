@@ -118,6 +118,12 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
         // A purge of the package gives it to root.
         execute("chown", &["--no-dereference", NODE_USER, JOIN_FILE])?;
     }
+    for path in plan.missing_databases() {
+        eprintln!(
+            "quire: warning: {} doesn't exist; a database of the app at another path isn't replicated",
+            path.display()
+        );
+    }
     notices.iter().for_each(|name| eprintln!("quire: the node no longer has the setting {name}"));
     has_changed |= write_settings(new_settings(&plan)?.lines())?;
     if plan.has_settings {

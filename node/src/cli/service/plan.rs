@@ -209,6 +209,12 @@ impl ServicePlan {
         Ok(())
     }
 
+    /// The paths of `--db` and `--dir` that don't exist, unless the cluster will provide them.
+    pub(super) fn missing_databases(&self) -> impl Iterator<Item = PathBuf> {
+        let paths = self.databases.iter().map(|path| Path::new(&self.directory).join(path));
+        paths.filter(|path| self.join.is_none() && path.symlink_metadata().is_err())
+    }
+
     /// The settings without the values of `--env-file`.
     pub(super) fn public_settings(&self) -> Vec<Variable> {
         let mut settings = self.settings.clone();

@@ -19,8 +19,8 @@ pub enum AppStartup {
 }
 
 impl AppStartup {
-    /// Judges a command by its report, and by who has its app's claim.
-    pub fn of(run: &RunReport, holder: Whereabouts) -> AppStartup {
+    /// Judges a command by its report, by who has its app's claim, and by the archive's fault.
+    pub fn of(run: &RunReport, holder: Whereabouts, archive_fault: Option<&str>) -> AppStartup {
         let exit = run.exits.iter().find(|exit| exit.failed && run.failures > 0);
         if let Some(why) = exit.map(|exit| &exit.reason).or(run.hook_error.as_ref()) {
             return AppStartup::Failed(why.clone());
@@ -32,9 +32,14 @@ impl AppStartup {
             let why = run.health_error.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
             return AppStartup::Waiting(format!("it hasn't passed its health check{why}"));
         }
+        if let Some(why) = archive_fault {
+            return AppStartup::Waiting(format!("the archive fails: {why}"));
+        }
         match run.since {
             Some(_) => AppStartup::Running,
-            None if run.is_ready_standby() && holder == Whereabouts::Elsewhere => AppStartup::Standby,
+            None if run.is_ready_standby(&run.data) && holder == Whereabouts::Elsewhere => {
+                AppStartup::Standby
+            }
             None => AppStartup::Waiting("it hasn't started yet".into()),
         }
     }
@@ -48,9 +53,9 @@ mod tests {
     #[test]
     fn a_standby_counts_only_once_another_node_has_the_app() {
         let run = RunReport { single: true, phase: Some(AppPhase::Standby), ..RunReport::default() };
-        assert_eq!(AppStartup::of(&run, Whereabouts::Elsewhere), AppStartup::Standby);
+        assert_eq!(AppStartup::of(&run, Whereabouts::Elsewhere, None), AppStartup::Standby);
         for holder in [Whereabouts::Nowhere, Whereabouts::Here] {
-            assert!(matches!(AppStartup::of(&run, holder), AppStartup::Waiting(_)));
+            assert!(matches!(AppStartup::of(&run, holder, None), AppStartup::Waiting(_)));
         }
     }
 

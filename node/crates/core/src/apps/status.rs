@@ -6,7 +6,6 @@ use super::{
     elapsed,
 };
 use crate::app::AppPhase;
-use quire_node_util::name::CATALOG_SUFFIX;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -226,7 +225,7 @@ fn single_status(
     let ids: BTreeSet<u64> = connected().map(|run| run.id).chain(claims.iter().map(|(id, _)| *id)).collect();
     let active =
         connected().find(|run| run.report.since.is_some() && status.node == Some(run.id.to_string()));
-    let mismatch = |run: &Run<'_>| run.report.mismatch(active?.report);
+    let data = active.map(|run| run.report.data.clone()).unwrap_or_default();
     for run in connected().filter(|run| run.report.since.is_none()) {
         let is_rival = |other: &Run<'_>| {
             let has_default_name = |run: &Run<'_>| run.report.version.is_some() && !run.report.is_named;
@@ -235,15 +234,13 @@ fn single_status(
                 && [run, other].into_iter().all(has_default_name)
         };
         let rivalry = "two different commands have this name, so only one runs; name one with --single=NAME";
-        // The catalog doesn't follow what the app renames and deletes meanwhile.
-        let has_dir = |run: &Run<'_>| run.report.data.iter().any(|name| name.ends_with(CATALOG_SUFFIX));
-        let is_alone = has_dir(run) && active.is_some_and(|it| it.report.version.is_some() && !has_dir(it));
-        let problem = match connected().any(is_rival) {
-            true => Some(rivalry.into()),
-            false if is_alone => Some("its command has --dir, but the active one hasn't".into()),
-            false => mismatch(run),
-        };
+        let problem =
+            if connected().any(is_rival) { Some(rivalry.into()) } else { run.report.mismatch(&data) };
         status.faults.extend(problem.map(|problem| run.on_node(AppFault { problem })));
+        // After a failover, it is the active command that lacks a database.
+        let lacking = active
+            .and_then(|it| Some(it.on_node(AppFault { problem: it.report.mismatch(&run.report.data)? })));
+        status.faults.extend(lacking);
     }
     status.faults.dedup();
     for id in ids.into_iter().filter(|id| status.node != Some(id.to_string())) {
@@ -251,9 +248,7 @@ fn single_status(
         let mut own = connected().filter(|run| run.id == id).peekable();
         if own.peek().is_some_and(|run| run.report.has_failed_to_start) {
             status.failed_starts.push(id.to_string());
-        } else if own.peek().is_none()
-            || own.any(|run| run.report.is_ready_standby() && mismatch(run).is_none())
-        {
+        } else if own.peek().is_none() || own.any(|run| run.report.is_ready_standby(&data)) {
             status.ready.push(id.to_string());
         }
     }

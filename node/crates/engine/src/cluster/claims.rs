@@ -224,7 +224,7 @@ impl Claim {
         let mut renewed_at = Instant::now();
         let (node, step) = (self.node.clone(), watch::Sender::default());
         let wait_applied = |index| Box::pin(catch_up::wait_applied(&node, index, |_| false, &step));
-        let mut applied = wait_applied(0);
+        let (mut applied, mut last_holder) = (wait_applied(0), None);
         loop {
             let sent_at = Instant::now();
             let leader = {
@@ -237,7 +237,7 @@ impl Claim {
                 app: self.app.clone(),
                 address: self.address.clone(),
                 number: self.number,
-                is_impaired: self.number.is_none() && self.is_impaired(),
+                is_impaired: self.number.is_none() && self.is_impaired(last_holder),
             };
             // Bound the attempt, so that the claim is given up in time even without a response.
             let left = LOCAL_EXPIRY.saturating_sub(renewed_at.elapsed());
@@ -251,6 +251,7 @@ impl Claim {
                 PeerResponse::Claim { node_id, .. } => node_id,
                 _ => None,
             };
+            last_holder = holder.or(last_holder);
             self.node.apps.update_claim(self.session, |report| report.holder = holder);
             let delay = match response {
                 PeerResponse::Claim { number: Some(number), .. } => {
@@ -299,11 +300,12 @@ impl Claim {
         }
     }
 
-    /// Whether this node's command is known to be unable to run the app.
-    fn is_impaired(&self) -> bool {
-        let runs = self.node.app_report().runs;
-        runs.iter()
-            .any(|run| run.single && run.app == self.app && (run.has_failed_to_start || run.lacks_data()))
+    /// Whether this node's command is known to be unable to stand in for that on the `last_holder`.
+    fn is_impaired(&self, last_holder: Option<NodeId>) -> bool {
+        let declared = last_holder.and_then(|id| self.node.app_record(&self.app)?.nodes.remove(&id));
+        let data = declared.filter(|declared| !declared.multiple).unwrap_or_default().data;
+        let mut own = self.node.app_report().runs.into_iter().filter(|run| run.single && run.app == self.app);
+        own.any(|run| run.has_failed_to_start || run.obstacle(&data).is_some())
     }
 
     /// Records that the claim is lost. If `quire run` is still on standby, it never learned that it held the claim, so

@@ -33,13 +33,10 @@ async fn command_on(node: &Arc<Node>, id: NodeId, app: &str) -> Option<RunReport
 /// Why a member's command can't take an app over.
 fn obstacle(run: Option<&RunReport>, source: &RunReport) -> Option<String> {
     let Some(run) = run else { return Some("no `quire run` stands by there".into()) };
-    let files = run.files.as_ref().and_then(|files| files.problem.as_ref());
-    match files {
-        _ if run.version.is_none() => Some("its node or its `quire run` is of an earlier version".into()),
-        _ if run.is_ready_standby() => run.mismatch(source),
-        Some(why) => Some(format!("its files aren't ready: {why}")),
-        None if run.lacks_database => Some("it can't serve one of the app's databases".into()),
-        None => Some("its `quire run` is starting or stopping".into()),
+    match run.version {
+        None => Some("its node or its `quire run` is of an earlier version".into()),
+        Some(_) if run.is_ready_standby(&source.data) => None,
+        Some(_) => run.obstacle(&source.data).or(Some("its `quire run` is starting or stopping".into())),
     }
 }
 

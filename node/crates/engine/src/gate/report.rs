@@ -44,7 +44,10 @@ async fn respond(node: &Arc<Node>, session: SessionId, report: RunReport) -> Nod
     if report.asks_for_startup {
         let holder = apps::locate(node, &report).await.ok().flatten().unwrap_or_default().holder;
         let run = node.app_report().runs.into_iter().find(|run| run.is_service && run.app == report.app);
-        return NodeSummary { startup: run.map(|run| AppStartup::of(&run, holder)), ..summary(node) };
+        return NodeSummary {
+            startup: run.map(|run| AppStartup::of(&run, holder, node.archive().fault().as_deref())),
+            ..summary(node)
+        };
     }
     let has_replaced = node.apps.set_run(session, report.clone());
     let has_departed = report.ending.is_some() && node.apps.depart(session);
