@@ -3,7 +3,7 @@
     /usr/bin/python3 tests/measure/compare.py OLD/quire NEW/quire
 
 Prints the median of the turns' ratios, new to old, and its quartiles. Exits with 1 if three quarters of a case's turns
-are more than 5 % slower. Needs gcc and libsqlite3-dev.
+are more than 5 % slower. Needs gcc and libsqlite3-dev, and wrk for the cases of --pocketbase.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ import tempfile
 import time
 from collections.abc import Callable
 
+import pocketbase
 import polls
 import supervised
 
@@ -46,6 +47,7 @@ class Build:
     def __init__(self, stack: contextlib.ExitStack, quire: str, host: str, program: str) -> None:
         self.stack, self.quire, self.host, self.program = stack, quire, host, program
         self.extension, self.root = stack.enter_context(polls.cluster(quire, host))
+        self.site: pocketbase.Site | None = None
 
     def start(self, command: list[str], environment: dict[str, str]) -> supervised.Runner:
         runner = supervised.Runner(command, os.environ | environment)
@@ -81,6 +83,16 @@ class Build:
         runner = self.start([self.quire, "run", *flags, "--", *app], {"XDG_CACHE_HOME": str(self.root / "cache")})
         return functools.partial(rate, [runner], what, count)
 
+    def app(self, program: str, load: pocketbase.Load) -> Turn:
+        """PocketBase behind --listen, on three nodes of its own."""
+        self.site = self.site or pocketbase.Site(self.stack, program, self.host, self.quire)
+        return functools.partial(self.site.rate, load, "through --listen")
+
+
+def app_cases(program: str) -> dict[str, Callable[[Build], Turn]]:
+    prepare = functools.partial(Build.app, program=program)
+    return {f"PocketBase: {name}": functools.partial(prepare, load=load) for name, load in pocketbase.LOADS.items()}
+
 
 def cases(client: str) -> dict[str, Callable[[Build], Turn]]:
     """How to prepare each case. `client` is the program that sends the HTTP requests to both builds."""
@@ -108,7 +120,7 @@ def alternate(name: str, old: Turn, new: Turn, seconds: float) -> bool:
     before, after = map(statistics.median, zip(*pairs[1:]))
     low, median, high = statistics.quantiles(b / a for a, b in pairs[1:])
     figures = f"{before:8.0f}/s {after:8.0f}/s   {median:.2f} ({low:.2f} to {high:.2f}, {len(pairs) - 1} turns)"
-    print(f"{name:26}{figures}{'   SLOWER' if high < TOLERANCE else ''}", flush=True)
+    print(f"{name:30}{figures}{'   SLOWER' if high < TOLERANCE else ''}", flush=True)
     return high < TOLERANCE
 
 
@@ -117,8 +129,10 @@ def main() -> int:
     parser.add_argument("programs", nargs=2, type=os.path.abspath, metavar="QUIRE")
     parser.add_argument("--seconds", type=float, default=15, help="for each case")
     parser.add_argument("--only", default="", metavar="REGEX", help="selects cases by name")
+    parser.add_argument("--pocketbase", type=os.path.abspath, metavar="PROGRAM", help="adds its cases")
     arguments = parser.parse_args()
-    selected = {name: case for name, case in cases(arguments.programs[1]).items() if re.search(arguments.only, name)}
+    known = cases(arguments.programs[1]) | (app_cases(arguments.pocketbase) if arguments.pocketbase else {})
+    selected = {name: case for name, case in known.items() if re.search(arguments.only, name)}
     if not selected:
         parser.error("--only selects no case")
     is_slower = False
