@@ -113,6 +113,7 @@ fn main() -> std::io::Result<()> {
         can_pipeline: false,
         can_confirm: false,
         knows_causes: false,
+        defers_confirmation: false,
     };
     for (name, request) in [
         ("hello", Request::Hello(hello)),

@@ -80,6 +80,25 @@ fn an_app_that_runs_on_one_node_at_a_time_has_one_writer() {
     assert!(report.violations.is_empty(), "replay with SEED={seed}");
 }
 
+/// Its transactions without changes are confirmed at their end, while its node leads and is cut off.
+#[test]
+fn a_supervised_app_never_succeeds_on_a_stale_snapshot() {
+    use single::plan::{Fault, FaultDuration, Target};
+    if !have_app() {
+        return;
+    }
+    let steps = [Fault::Transfer, Fault::Cut(Target::Leader), Fault::Cut(Target::Active)].map(|fault| Step {
+        faults: vec![fault],
+        duration: FaultDuration::Fixed(Duration::from_secs(3)),
+        cooldown: Duration::from_millis(500),
+        awaits_recovery: true,
+    });
+    let config = Config { seed: 2, duration: Duration::from_secs(3600), nodes: 3 };
+    let report = single::run_steps(&config, steps.into_iter()).unwrap();
+    println!("{report}");
+    assert!(report.violations.is_empty());
+}
+
 /// The app restarts on its own damaged directory, and then moves to a standby's.
 fn files_survive_power_cuts(seed: u64) {
     use single::plan::{Fault, FaultDuration, Target};

@@ -8,6 +8,7 @@ use quire_tests::crash::{DATABASE, Fixture, have_app};
 use quire_tests::hosts::uri;
 use quire_tests::http::{connect, ok, post, read, send};
 use quire_tests::released::released;
+use quire_tests::standby::Standby;
 use quire_tests::{programs, retry, scaled_timeout};
 use rusqlite::{Connection, ErrorCode};
 use std::process::{Command, Stdio};
@@ -138,6 +139,69 @@ fn a_commit_without_changes_fails_if_its_snapshot_was_stale() {
         retry(|| Ok(app.execute_batch(RESET)?)).unwrap();
         assert_eq!(newest_total(&fixture.test), "0");
     }
+}
+
+/// Starts a supervised app with a claim. It runs the statements in the files 1, 2… as they appear, and prints their names.
+fn start_single(test: &TestCluster, node: u64) -> Standby {
+    const PROGRAM: &str = "import itertools, os, signal, sqlite3, time
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+db = sqlite3.connect('app.db', 60, isolation_level=None)
+print('started', flush=True)
+for name in map(str, itertools.count(1)):
+    while not os.path.exists(name):
+        time.sleep(0.01)
+    sql = os.readlink(name + '.sql')
+    os.remove(name)
+    db.execute(sql)
+    print('done', name, flush=True)";
+    let flags = ["--single=app", "--db", "app.db", "--stop-timeout", "3600"];
+    let app = ["env", "/usr/bin/python3", "-I", "-c", PROGRAM];
+    Standby::with_flags(&programs().quire, test.node(node), &flags, &app)
+}
+
+fn submit(app: &Standby, number: u32, sql: &str) {
+    std::os::unix::fs::symlink(sql, app.dir.join(format!("{number}.sql"))).unwrap();
+    std::fs::write(app.dir.join(number.to_string()), "").unwrap();
+}
+
+fn execute(app: &Standby, number: u32, sql: &str) {
+    submit(app, number, sql);
+    let is_done = || app.stderr_text().contains(&format!("done {number}"));
+    quire_tests::wait(sql, is_done).unwrap_or_else(|why| panic!("{why}\n{}", app.stderr_text()));
+}
+
+#[test]
+fn a_supervised_app_with_a_claim_begins_without_a_quorum_and_is_ended_before_it_sees_an_unconfirmed_result() {
+    let test = TestCluster::start(3, &["--election-timeout-ms 60000 --leader manual"]);
+    let (leader, followers) = test.roles();
+    let app = start_single(&test, leader);
+    execute(&app, 1, "CREATE TABLE total(n)");
+    execute(&app, 2, RESET);
+    followers.iter().for_each(|id| test.node(*id).signal(Signal::SIGSTOP).unwrap());
+    execute(&app, 3, "BEGIN IMMEDIATE");
+    submit(&app, 4, "COMMIT");
+    test.wait("the app's end", || app.app().is_empty());
+    followers.iter().for_each(|id| test.node(*id).signal(Signal::SIGCONT).unwrap());
+    test.wait("its next start", || app.stderr_text().matches("started\n").count() == 2);
+    let printed = app.stderr_text();
+    assert!(printed.contains("is killed, as it would take") && !printed.contains("done 4"), "{printed}");
+}
+
+#[test]
+fn a_long_transaction_of_a_supervised_app_with_a_claim_is_confirmed_before_its_end() {
+    const SLOW: &str =
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000000) SELECT count(*) FROM n";
+    let test = TestCluster::start(3, &["--election-timeout-ms 60000 --leader manual"]);
+    let (leader, followers) = test.roles();
+    let app = start_single(&test, leader);
+    for (number, sql) in (1..).zip(["CREATE TABLE total(n)", "BEGIN IMMEDIATE", SLOW]) {
+        execute(&app, number, sql);
+    }
+    // This confirmation follows that of the transaction.
+    ok(&test.node(leader).http, "/db/query?db=app&level=linearizable", r#"["SELECT 1"]"#);
+    followers.iter().for_each(|id| test.node(*id).signal(Signal::SIGSTOP).unwrap());
+    execute(&app, 4, "ROLLBACK");
+    followers.iter().for_each(|id| test.node(*id).signal(Signal::SIGCONT).unwrap());
 }
 
 /// Regression: the request waited for the log, and then ran on the dropped database.

@@ -77,6 +77,7 @@ fn hello(directory: &Path, name: &str) -> Hello {
         can_pipeline: false,
         can_confirm: false,
         knows_causes: false,
+        defers_confirmation: false,
     }
 }
 

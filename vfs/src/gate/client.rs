@@ -647,7 +647,8 @@ impl Gate for SocketGate {
 
     fn confirm_grants(&mut self, is_on: bool) {
         let can_confirm = !is_on;
-        if std::mem::replace(&mut self.hello.can_confirm, can_confirm) != can_confirm {
+        let was_deferred = std::mem::take(&mut self.hello.defers_confirmation);
+        if std::mem::replace(&mut self.hello.can_confirm, can_confirm) != can_confirm || was_deferred {
             self.wire = None;
         }
     }

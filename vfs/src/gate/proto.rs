@@ -5,8 +5,8 @@
 //! ```text
 //! app → node
 //!   1 Hello    u8 kind, u8 flags (1 create, 2 read-only, 4 can pipeline, 8 can confirm, 16 reserve the file,
-//!              32 checkpoint, 64 knows causes), u16 version, u32 pid, u32 page size or 0, u64 device and u64 inode of
-//!              the database's directory, string name
+//!              32 checkpoint, 64 knows causes, 128 defers confirmation), u16 version, u32 pid, u32 page size or 0,
+//!              u64 device and u64 inode of the database's directory, string name
 //!   2 Acquire  u8 kind, 3 × 0, u32 wait in ms
 //!   3 Commit   u8 kind, 7 × 0, u64 token, [u8;8] salts, u32 frame, 20 × 0, transaction
 //!   4 Release  u8 kind, u8 flags (1 linger), 6 × 0, u64 token
@@ -62,7 +62,8 @@
 //!
 //! A write transaction that has changed nothing ends with Confirm instead of Release. The node responds with Confirmed
 //! if a quorum shows that the transaction's snapshot was current, and otherwise with Refused. A node offers Confirm only
-//! if Hello has flag 8, which earlier nodes ignore. Without that flag, it confirms the snapshot before each grant.
+//! if Hello has flag 8 or 128, which earlier nodes ignore. Otherwise it confirms the snapshot before each grant. With flag
+//! 128, Confirm doesn't wait for the app's files, and the node sends Waiting while the app's claim lasts.
 //!
 //! A Hello with flag 16 or 32 requests a [`FileOperation`], and the connection ends after the response. Earlier nodes
 //! ignore these flags.
@@ -233,6 +234,8 @@ pub struct Hello {
     pub can_pipeline: bool,
     /// The connection can send [`Request::Confirm`], and fail a `COMMIT` that has written nothing.
     pub can_confirm: bool,
+    /// The app's supervisor can send [`Request::Confirm`], and ends the app if that is refused.
+    pub defers_confirmation: bool,
     /// The app can read a [`Cause`] and [`Response::Publishing`].
     pub knows_causes: bool,
     /// The app's process id, for log lines.

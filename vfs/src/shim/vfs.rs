@@ -52,6 +52,8 @@ pub struct OpenRequest {
     pub pipeline: Option<bool>,
     /// SQLite runs in a supervised program, where a `COMMIT` that writes nothing can't be made to fail.
     pub is_supervised: bool,
+    /// Its supervisor confirms such a transaction at its end, and kills the program if that fails.
+    pub defers_confirmation: bool,
 }
 
 /// Creates the gate for a database that is being opened.
@@ -269,6 +271,7 @@ fn address(request: &OpenRequest, pid: u32) -> Result<(PathBuf, PathBuf, Hello),
         can_pipeline: !request.read_only,
         can_confirm: !request.is_supervised,
         knows_causes: true,
+        defers_confirmation: request.defers_confirmation,
     };
     Ok((directory, socket, hello))
 }
@@ -469,6 +472,7 @@ impl QuireVfs {
             at,
             pipeline,
             is_supervised: false,
+            defers_confirmation: false,
         }))
     }
 

@@ -79,6 +79,7 @@ fn golden_gate_messages() {
             can_pipeline: false,
             can_confirm: false,
             knows_causes: false,
+            defers_confirmation: false,
         })
     };
     let requests = [
@@ -191,6 +192,7 @@ fn golden_file_operations() {
         can_pipeline: false,
         can_confirm: false,
         knows_causes: false,
+        defers_confirmation: false,
     };
     let requests =
         [FileOperation::Reserve, FileOperation::Checkpoint].map(|it| Request::File(it, hello.clone()));
@@ -223,6 +225,7 @@ fn golden_confirm_messages() {
         can_pipeline: true,
         can_confirm: true,
         knows_causes: false,
+        defers_confirmation: false,
         pid: 77,
         page_size: None,
         directory: (3, 4),
@@ -275,6 +278,7 @@ fn golden_pipeline_messages() {
             can_pipeline: true,
             can_confirm: false,
             knows_causes: false,
+            defers_confirmation: false,
             pid: 77,
             page_size: None,
             directory,
@@ -344,6 +348,7 @@ fn golden_causes_and_their_earlier_form() {
         can_pipeline: false,
         can_confirm: false,
         knows_causes: true,
+        defers_confirmation: false,
         pid: 7,
         page_size: None,
         directory: (1, 2),

@@ -15,6 +15,7 @@
 //! **Each call is idempotent.** A signal can make the kernel discard a reply that it has accepted, and restart the
 //! call. The restarted call gets the same reply and has no further effect.
 
+use super::confirmation::{ConfirmationPolicy, DeferredConfirmation};
 use super::kernel::SyscallReply;
 use super::locks::{ReadMarks, ReaderSlots, iter_slots};
 use super::notification::Notification;
@@ -81,6 +82,7 @@ pub(super) enum AttachError {
 pub(super) struct SupervisedDb {
     state: Mutex<State>,
     target: DbFile,
+    confirmations: Arc<ConfirmationPolicy>,
     /// The inode of the mapped wal-index.
     index_inode: u64,
     /// Whether the process has loaded the extension, whose connections get their grants themselves.
@@ -102,6 +104,8 @@ struct State {
     /// The system's newest pid when the program got its copy of the gate lock. If there is a newer pid now, the program
     /// may have forked.
     gate_lock_installed_at: Option<u32>,
+    /// Set if the node hasn't confirmed the transaction's grant.
+    deferred: Option<DeferredConfirmation>,
     /// Whether a signal has interrupted the call that requested the grant.
     awaits_restart: bool,
     /// When a writer was last refused, and the wal-index header then.
@@ -136,11 +140,18 @@ impl SupervisedDb {
         target: DbFile,
         create: bool,
         (pid, claim): (u32, Option<u64>),
+        confirmations: &Arc<ConfirmationPolicy>,
     ) -> Result<SupervisedDb, AttachError> {
         let path = target.path();
         let reads = ReadLevel::Local;
-        let request =
-            OpenRequest { path: path.clone(), create, reads, is_supervised: true, ..OpenRequest::default() };
+        let request = OpenRequest {
+            path: path.clone(),
+            create,
+            reads,
+            is_supervised: true,
+            defers_confirmation: confirmations.defer().is_some(),
+            ..OpenRequest::default()
+        };
         let gate = open_gate(&request, pid, claim)?;
         let open = |kind: FileKind| {
             let path = beside(&path, kind.suffix());
@@ -163,6 +174,7 @@ impl SupervisedDb {
             last_write: None,
             header_before_commit: None,
             gate_lock_installed_at: None,
+            deferred: None,
             awaits_restart: false,
             refused: None,
             is_revoked: false,
@@ -172,6 +184,7 @@ impl SupervisedDb {
         Ok(SupervisedDb {
             state,
             target,
+            confirmations: confirmations.clone(),
             index_inode,
             has_extension: false.into(),
             has_unintercepted_wal: false.into(),
@@ -313,7 +326,7 @@ impl SupervisedDb {
                 unlock_exclusive(open, slots);
                 lock(&open.locks).unlock_shared(slots);
                 if covers(WAL_WRITE_LOCK) {
-                    self.unlock_write(notification, open);
+                    self.unlock_write(notification, process, open);
                 }
                 if is_write_lock { SyscallReply::Done(0) } else { SyscallReply::Continue }
             }
@@ -406,10 +419,11 @@ impl SupervisedDb {
         // A grant serves only the restart of the call that requested it: its snapshot isn't confirmed for any later
         // transaction.
         if state.connection.is_writing() && (state.last_write.is_some() || !state.awaits_restart) {
+            self.confirmations.record_lost_unlock();
             state.release();
         }
         if !state.connection.is_writing()
-            && let Err(error) = state.acquire()
+            && let Err(error) = state.acquire(self.confirmations.defer())
         {
             return SyscallReply::Fail(error);
         }
@@ -445,10 +459,15 @@ impl SupervisedDb {
     }
 
     /// Ends the transaction that holds WRITE through this index descriptor, if any.
-    pub(super) fn unlock_write(&self, notification: &Notification<'_>, open: &OpenFile) {
+    pub(super) fn unlock_write(&self, notification: &Notification<'_>, process: &Process, open: &OpenFile) {
         if lock(&open.locks).is_writing() {
             let mut state = self.state_for(notification);
             if lock(&open.locks).unlock_write() {
+                if let Some(deferred) = state.deferred.take().filter(|_| state.header_before_commit.is_none())
+                {
+                    let user = (process.pid, &*self.path());
+                    self.confirmations.confirm(deferred, &mut state.connection, notification, user);
+                }
                 state.release();
             }
         }
@@ -465,6 +484,7 @@ impl SupervisedDb {
         let Some(mut state) = state.filter(|_| lost.write) else { return lost.exclusive != 0 };
         locks.unlock_write();
         drop(locks);
+        self.confirmations.record_lost_unlock();
         state.release();
         state.is_revoked = !is_published;
         true
@@ -563,7 +583,7 @@ impl State {
     }
 
     /// Gets the node's grant and the gate lock. The error is the errno for the program's call.
-    fn acquire(&mut self) -> Result<(), i32> {
+    fn acquire(&mut self, deferred: Option<DeferredConfirmation>) -> Result<(), i32> {
         if self.refused.is_some_and(|(at, header)| at.elapsed() < BUSY_BACKOFF && header == self.header()) {
             return Err(EAGAIN);
         }
@@ -572,6 +592,10 @@ impl State {
         if self.gate_lock_installed_at.take_if(|newest| *newest != last_pid()).is_some() {
             self.connection.close_gate_lock();
         }
+        if deferred.is_none() {
+            self.connection.confirm_grants();
+        }
+        self.deferred = deferred;
         // The current header may be newer than the program's snapshot; SQLite detects that itself.
         self.connection.record_shm_lock(READER, SQLITE_SHM_LOCK | SQLITE_SHM_SHARED, SQLITE_OK);
         let verdict = self.connection.shm_lock(WAL_WRITE_LOCK, 1, SQLITE_SHM_LOCK | SQLITE_SHM_EXCLUSIVE, 0);

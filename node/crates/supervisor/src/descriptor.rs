@@ -196,7 +196,7 @@ fn on_empty_file(empty: &EmptyFile, call: libc::c_long, args: [u64; 6]) -> Sysca
 fn close(notification: &Notification<'_>, process: &Process, number: u32) {
     // Closing the wal-index releases all locks on it.
     if let Some(TrackedFd::File(open)) = process.tracked(number) {
-        open.database.unlock_write(notification, &open);
+        open.database.unlock_write(notification, process, &open);
         if open.kind == FileKind::Wal {
             open.database.close_wal(notification);
         }

@@ -260,7 +260,8 @@ impl Supervisor {
             return Ok(SyscallReply::Continue);
         }
         let mut run = || as_user_of(thread, None, || operation(&entries));
-        match directory.change(&paths, self.settings.claim, &mut run) {
+        match self.confirmations.change_directory(|| directory.change(&paths, self.settings.claim, &mut run))
+        {
             Ok(result) => result.map(|()| SyscallReply::Done(0)),
             Err(why) => {
                 report::log(&format!("can't rename or delete {}: {why}", paths[0].display()));

@@ -18,6 +18,7 @@
 //! | `directory` | databases that a program creates, renames and deletes below `--dir` |
 //! | `descriptor` | calls on a database's descriptors |
 //! | `database`, `locks` | a process's locks and writes, handed to the shim |
+//! | `confirmation` | write transactions that change nothing |
 //! | `slow_disk` | delays syncs, for benchmarks |
 //!
 //! | a call on | handling |
@@ -38,6 +39,7 @@
 //! | the supervisor | the kernel kills each process with an open database (`process::tether`), to free the gate lock |
 //! | the node | the program stays attached by its own lock, so that the restarted node keeps the WAL |
 
+mod confirmation;
 mod credentials;
 mod database;
 mod descriptor;
@@ -52,11 +54,13 @@ mod paths;
 mod process;
 mod slow_disk;
 
+pub use confirmation::KillReason;
 pub use credentials::loses_privileges;
 pub use directory::{DirectoryError, ManagedDirectory};
 pub use launch::{SUPERVISED, Unsupported, VARIABLE, attach, check};
 pub use slow_disk::delay_syncs;
 
+use confirmation::ConfirmationPolicy;
 use filter::ReservedFds;
 use kernel::SyscallReply;
 use nix::errno::Errno;
@@ -101,6 +105,8 @@ pub struct SupervisorSettings {
     pub directory: Option<Arc<dyn ManagedDirectory>>,
     /// Whether all of the program's signal handlers get `SA_RESTART`.
     pub restarts_syscalls: bool,
+    /// Gets the reason if a process of a program with a claim has to be killed.
+    pub kill_reason: KillReason,
     /// Prints a warning for the user.
     pub warn: fn(&str),
 }
@@ -109,6 +115,7 @@ struct Supervisor {
     reserved_fds: ReservedFds,
     settings: SupervisorSettings,
     links: Links,
+    confirmations: Arc<ConfirmationPolicy>,
     processes: Mutex<HashMap<u32, Arc<Process>>>,
     /// The process of each thread, and when it was looked up.
     threads: Mutex<HashMap<u32, (u32, Instant)>>,
@@ -131,7 +138,7 @@ impl Launch {
         std::thread::spawn(move || match launch::receive(&socket) {
             Ok(Some((installed, reserved_fds))) => {
                 drop(socket);
-                let supervisor = Supervisor::new(reserved_fds, settings);
+                let supervisor = Supervisor::new(reserved_fds, settings, installed.is_interruptible);
                 Dispatcher::new(installed, move |notification| supervisor.reply_to(notification)).serve();
             }
             Ok(None) => {}
@@ -141,10 +148,15 @@ impl Launch {
 }
 
 impl Supervisor {
-    fn new(reserved_fds: ReservedFds, settings: SupervisorSettings) -> Arc<Supervisor> {
+    fn new(
+        reserved_fds: ReservedFds,
+        settings: SupervisorSettings,
+        is_interruptible: bool,
+    ) -> Arc<Supervisor> {
         let (processes, threads, warnings) = Default::default();
         let links = Links::new(&settings.links);
-        Arc::new(Supervisor { reserved_fds, settings, links, processes, threads, warnings })
+        let confirmations = Arc::new(ConfirmationPolicy::new(&settings, is_interruptible));
+        Arc::new(Supervisor { reserved_fds, settings, links, confirmations, processes, threads, warnings })
     }
 
     /// Handles a call. Returns `None` if the reply was already sent.

@@ -262,7 +262,8 @@ impl Supervisor {
             return Ok(open);
         }
         let user = (process.pid, self.settings.claim);
-        let database = Arc::new(SupervisedDb::open(self.settings.api, target, create, user)?);
+        let database =
+            Arc::new(SupervisedDb::open(self.settings.api, target, create, user, &self.confirmations)?);
         process.register_database(&main, &database);
         // From here on, the supervisor opens all of the process's files of this database. If the extension has already
         // opened some of them, writes to those files aren't intercepted.

@@ -2,7 +2,8 @@
 
 It logs each successful commit to a journal outside the database: NODE RUN N BEGAN ENDED, in nanoseconds. Over
 HTTP it reports which run it is. It ends by force, or while a file says that it is broken.
-Before each commit but its first, it changes files.
+Before each commit but its first, it changes files. If it is supervised, it also runs write transactions that change
+nothing, and logs what they find.
 """
 
 import os
@@ -15,7 +16,7 @@ import time
 
 from app_files import Files
 
-journal, logs, seed, pipeline, node, address = sys.argv[1:]
+journal, logs, seed, pipeline, node, address, ticks = sys.argv[1:]
 run = f"{node}-{time.time_ns()}"
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 if os.path.exists("broken") or os.path.exists("cannot-start"):
@@ -59,6 +60,14 @@ def write():
     return began
 
 
+def change_nothing() -> str:
+    began = time.time_ns()
+    db.execute("BEGIN IMMEDIATE")
+    (found,) = db.execute("SELECT n FROM tick").fetchall()[0]
+    db.execute("COMMIT")
+    return f"{found} {began}\n"
+
+
 threading.Thread(target=serve, daemon=True).start()
 db = sqlite3.connect(f"file:app.db?pipeline={pipeline}", timeout=1, isolation_level=None, uri=True)
 log = os.open(journal, os.O_WRONLY | os.O_APPEND)
@@ -70,6 +79,9 @@ while True:
     os.write(log, f"{node} {run} {n} {began} {time.time_ns()}\n".encode())
     if os.path.exists("broken"):
         os._exit(3)
+    if ticks:
+        with open(ticks, "a") as found_log:
+            found_log.write(persist(change_nothing))
     time.sleep(0.005)
     n += 1
     files.change(n)

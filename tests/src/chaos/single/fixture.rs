@@ -7,6 +7,7 @@ use super::super::tally::Tally;
 use super::check::{Ack, Journal};
 use super::plan::{Fault, FaultDuration, Part, Step, Target};
 use super::power::{Snapshot, with_boot_id};
+use super::ticks;
 use crate::hosts::skip;
 use crate::standby::{Standby, files_state};
 use crate::{http, wait};
@@ -37,6 +38,11 @@ pub const LOGS: &str = "runs";
 /// Whether the app's commits are pipelined.
 pub fn is_pipelined(seed: u64) -> bool {
     !seed.is_multiple_of(2)
+}
+
+/// Whether the app runs without the extension, and beside [another writer](super::ticks).
+pub fn is_supervised(seed: u64) -> bool {
+    seed % 4 == 2
 }
 
 /// The time since 1970, as in the app's journal.
@@ -128,7 +134,11 @@ impl Fixture {
         let (script, journal, id_text) = (text("app.py"), text("journal"), id.to_string());
         let (logs, seed) = (text(LOGS), self.seed.to_string());
         let pipeline = if is_pipelined(self.seed) { "on" } else { "off" };
-        let app = ["/usr/bin/python3", &script, &journal, &logs, &seed, pipeline, &id_text, &address];
+        let (python, ticks) = match is_supervised(self.seed) {
+            true => (&["env", "-u", "PYTHONPATH", "/usr/bin/python3"][..], text(ticks::LOG)),
+            false => (&["/usr/bin/python3"][..], String::new()),
+        };
+        let app = [python, &[&script, &journal, &logs, &seed, pipeline, &id_text, &address, &ticks]].concat();
         let arguments =
             ["--restart", "--files", "data", "--listen", &listen, "--app-addr", &address, "--health", "/"];
         let start = || Standby::start(node, &arguments, &app);

@@ -8,6 +8,7 @@ pub mod files;
 pub mod fixture;
 pub mod plan;
 pub mod power;
+pub mod ticks;
 
 use super::nodes::Nodes;
 use super::run::{Config, run_on_own_thread, write_verdict};
@@ -16,11 +17,12 @@ use crate::cluster::create;
 use crate::hosts::rows;
 use anyhow::Context as _;
 use check::{Ack, Write, check};
-use fixture::{Fixture, LOGS, is_pipelined, now};
+use fixture::{Fixture, LOGS, is_pipelined, is_supervised, now};
 use plan::{Step, plan};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -117,9 +119,10 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Config { seed, nodes, .. } = &self.config;
         let pipelined = if is_pipelined(*seed) { ", pipelined" } else { "" };
+        let supervised = if is_supervised(*seed) { ", supervised" } else { "" };
         writeln!(
             f,
-            "seed {seed}, {nodes} nodes{pipelined}: {} faults; {} writes by {} runs of the app, which moved {} times",
+            "seed {seed}, {nodes} nodes{pipelined}{supervised}: {} faults; {} writes by {} runs of the app, which moved {} times",
             self.faults.total(),
             self.writes,
             self.runs,
@@ -157,10 +160,21 @@ fn run_on_this_thread(config: &Config, steps: impl Iterator<Item = Step>) -> any
     let dir = tempfile::Builder::new().prefix("quire-chaos-").tempdir()?;
     let mut nodes = Nodes::prepare(dir.path(), config.seed)?;
     nodes.start_all(config.nodes)?;
-    create(&nodes.cluster, DATABASE, &serde_json::json!([TABLE]))?;
+    create(&nodes.cluster, DATABASE, &serde_json::json!([TABLE, ticks::TABLE]))?;
     let mut fixture = Fixture::start(dir.path(), nodes, config.seed)?;
     let mut injections = Vec::new();
-    let survived = inject_faults(config, steps, &mut fixture, &mut injections);
+    let addresses = fixture.nodes.cluster.nodes.iter().filter(|_| is_supervised(config.seed));
+    let (addresses, stop) = (Vec::from_iter(addresses.map(|node| node.http.clone())), AtomicBool::new(false));
+    let (survived, ticks) = std::thread::scope(|scope| {
+        let writers =
+            Vec::from_iter(addresses.iter().map(|address| scope.spawn(|| ticks::write(address, &stop))));
+        let faults =
+            std::panic::AssertUnwindSafe(|| inject_faults(config, steps, &mut fixture, &mut injections));
+        let survived = std::panic::catch_unwind(faults);
+        stop.store(true, Relaxed);
+        (survived, Vec::from_iter(writers.into_iter().flat_map(|writer| writer.join().unwrap())))
+    });
+    let survived = survived.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     let verified = fixture.verify();
     // Read the journal first: everything acknowledged by now must be in the database.
     let mut acks = fixture.journal.acks().to_vec();
@@ -173,6 +187,10 @@ fn run_on_this_thread(config: &Config, steps: impl Iterator<Item = Step>) -> any
     let (files, differences) = files::check(&dir.path().join(LOGS), &history)
         .unwrap_or_else(|why| (files::Counts::default(), vec![format!("{why:#}")]));
     violations.extend(differences.into_iter().filter(|_| verified.is_ok()));
+    if is_supervised(config.seed) {
+        let stale = ticks::check(&dir.path().join(ticks::LOG), &ticks);
+        violations.extend(stale.unwrap_or_else(|why| vec![format!("{why:#}")]));
+    }
     violations.extend([survived, verified].into_iter().filter_map(Result::err).map(|why| format!("{why:#}")));
     let mut runs: Vec<&str> = history.iter().map(|write| write.run.as_str()).collect();
     runs.dedup();

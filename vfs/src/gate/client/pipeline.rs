@@ -124,6 +124,7 @@ mod tests {
             can_pipeline: true,
             can_confirm: true,
             knows_causes: true,
+            defers_confirmation: false,
             pid: 1,
             page_size: None,
             directory: (0, 0),

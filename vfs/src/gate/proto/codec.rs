@@ -163,6 +163,7 @@ impl Request {
                     | u8::from(hello.can_pipeline) << 2
                     | u8::from(hello.can_confirm) << 3
                     | u8::from(hello.knows_causes) << 6
+                    | u8::from(hello.defers_confirmation) << 7
                     | if let Request::File(operation, _) = self { *operation as u8 } else { 0 };
                 out.extend_from_slice(&[1, flags]);
                 out.extend_from_slice(&VERSION.to_le_bytes());
@@ -289,14 +290,15 @@ impl Request {
                 };
                 let directory = (r.u64()?, r.u64()?);
                 let name = r.string()?;
-                let [create, read_only, can_pipeline, can_confirm, knows_causes] =
-                    [1, 2, 4, 8, 64].map(|bit| flags & bit != 0);
+                let [create, read_only, can_pipeline, can_confirm, knows_causes, defers_confirmation] =
+                    [1, 2, 4, 8, 64, 128].map(|bit| flags & bit != 0);
                 let hello = Hello {
                     create,
                     read_only,
                     can_pipeline,
                     can_confirm,
                     knows_causes,
+                    defers_confirmation,
                     pid,
                     page_size,
                     directory,

@@ -28,6 +28,7 @@ fn request() -> impl Strategy<Value = Request> {
                     can_pipeline: false,
                     can_confirm: false,
                     knows_causes: false,
+                    defers_confirmation: false,
                 })
             }
         ),
@@ -147,6 +148,7 @@ fn another_version_is_refused_by_both_sides_and_says_what_to_do() {
         can_pipeline: false,
         can_confirm: false,
         knows_causes: false,
+        defers_confirmation: false,
     };
     let welcome = Response::Welcome(Welcome {
         page_size: PageSize::DEFAULT,

@@ -10,7 +10,8 @@
 //!
 //! A supervised program makes no system call for the second step, and a commit with a super-journal ignores its result
 //! (`vdbeCommit`). For such connections, the node confirms each snapshot before the grant, and a pipelined
-//! transaction doesn't begin on undecided ones.
+//! transaction doesn't begin on undecided ones. Only the supervisor of an app with a claim confirms at the first step, as
+//! it can end that app ([`Connection::confirm_unchanged`]).
 
 use super::{Connection, Writer};
 use crate::gate::Grant;
@@ -43,6 +44,18 @@ impl Connection {
         } else {
             self.gate.confirm(grant).err().map(Unconfirmed::Refused)
         };
+    }
+
+    /// For a supervisor: has the node confirm each later snapshot before its grant.
+    pub fn confirm_grants(&mut self) {
+        self.gate.confirm_grants(true);
+    }
+
+    /// For a supervisor: if the open transaction has written nothing, releases its grant and confirms its snapshot.
+    /// SQLite itself rejects a snapshot that was stale at the grant.
+    pub fn confirm_unchanged(&mut self) -> Result<(), Refusal> {
+        let unchanged = self.writer.take_if(|writer| writer.capture.is_empty() && !writer.stale);
+        unchanged.map_or(Ok(()), |writer| self.gate.confirm(writer.grant))
     }
 
     /// Handles `SQLITE_FCNTL_COMMIT_PHASETWO`: fails a commit whose snapshot isn't known to be committed and current.

@@ -14,24 +14,69 @@
 //! | the app | is confirmed | if its snapshot is stale |
 //! |---|---|---|
 //! | can send Confirm | when a transaction ends without a change | `COMMIT` fails |
-//! | can't, as it is supervised or has an earlier extension | before each grant | it gets a new grant |
+//! | is supervised, and has a claim | then too, or [`DEFERRED_DELAY`] after the grant if that is earlier | its supervisor ends it |
+//! | is supervised otherwise, or has an earlier extension | before each grant | it gets a new grant |
 
 use super::session::{Session, SessionError};
 use crate::cluster::read_index;
 use crate::db::database::Database;
 use crate::node::{Node, confirmed, deletions};
 use crate::runtime::holds;
+use bytes::BytesMut;
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, Shared, ready};
 use quire_vfs::gate::Grant;
 use quire_vfs::gate::proto::{Overlap, Refusal, RefusalCode, Response};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 /// How much longer than requested an app waits for the confirmation of its grant. It gives up on its node soon after
 /// (`vfs/src/gate/client.rs`).
 const GRANT_GRACE_PERIOD: Duration = Duration::from_millis(1800);
 /// How long a grant that is being confirmed is kept while the log arrives.
 const MAX_GRANT_LAG: Duration = Duration::from_millis(20);
+
+/// Most transactions have sent their commit by then. A later check would fail if the lease ended in the meantime.
+const DEFERRED_DELAY: Duration = Duration::from_millis(10);
+/// How long a deferred check waits for the log while the app's claim lasts, and how often it looks at that claim.
+const DEFERRED_TIMEOUT: Duration = Duration::from_secs(30);
+const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+type SharedResult<T> = Shared<BoxFuture<'static, Result<T, Refusal>>>;
+
+/// The confirmation of a grant, which doesn't start unless it is awaited.
+pub(super) struct DeferredCheck {
+    due: Instant,
+    index: SharedResult<u64>,
+    verdict: SharedResult<()>,
+}
+
+impl DeferredCheck {
+    fn new(session: &Session, database: &Arc<Database>, last: LastGrant) -> DeferredCheck {
+        let (node, due) = (session.node.clone(), Instant::now() + DEFERRED_DELAY);
+        let deadline = due + DEFERRED_TIMEOUT;
+        let index = async move { confirmed_index(&node, last.requested_at, deadline).await }.boxed().shared();
+        let (node, database, id, confirmed) =
+            (session.node.clone(), database.clone(), session.id, index.clone());
+        let verdict = async move {
+            let index = confirmed.await?;
+            wait_for_log(&node, index, deadline).await?;
+            database.check_snapshot(
+                &database.write_path(|path| path.covered_commits(id, last.grant.base)),
+                index,
+            )?;
+            deletions::check(&node, &database, deadline.saturating_duration_since(Instant::now())).await
+        };
+        DeferredCheck { due, index, verdict: verdict.boxed().shared() }
+    }
+
+    /// For a grant that was confirmed before it was sent.
+    fn passed() -> DeferredCheck {
+        let (index, verdict) = (ready(Ok(0)).boxed().shared(), ready(Ok(())).boxed().shared());
+        DeferredCheck { due: Instant::now(), index, verdict }
+    }
+}
 
 /// The grant or turn of a session's latest write transaction.
 #[derive(Clone, Copy, Debug)]
@@ -61,9 +106,17 @@ impl Session {
             Response::Turn(ref turn) => turn.grant(),
             _ => return Ok(response),
         };
-        self.last_grant = Some(LastGrant { grant, requested_at });
+        let last = *self.last_grant.insert(LastGrant { grant, requested_at });
         if self.can_confirm || !holds!(Confirm) {
             return Ok(response);
+        }
+        if self.defers_confirmation {
+            // A write to a deleted database must fail now, rather than end the app.
+            if deletions::check(&self.node, database, MAX_GRANT_LAG).await.is_ok() {
+                self.deferred = Some(DeferredCheck::new(self, database, last));
+                return Ok(response);
+            }
+            self.deferred = Some(DeferredCheck::passed());
         }
         let (node, deadline) = (self.node.clone(), requested_at + wait + GRANT_GRACE_PERIOD);
         let index = self.while_app_waits(confirmed_index(&node, requested_at, deadline)).await?;
@@ -111,6 +164,50 @@ impl Session {
         match overlap {
             Some(overlap) => self.begin_turn(database, wait, false, overlap).await,
             None => self.wait_for_lease(database, wait, false).await,
+        }
+    }
+
+    /// The app's next message. Meanwhile, runs the deferred check once it is due.
+    pub(super) async fn next_request(&mut self) -> Result<Option<BytesMut>, SessionError> {
+        if let Some(DeferredCheck { due, verdict, .. }) = &self.deferred {
+            tokio::select! {
+                biased;
+                message = self.inbox.next() => return message,
+                _ = sleep_until(*due).then(|()| verdict.clone()) => {}
+            }
+        }
+        self.inbox.next().await
+    }
+
+    /// Like [`Session::confirm`], for an app that a refusal would end. So this waits for as long as the app may run.
+    pub(super) async fn finish_deferred(
+        &mut self,
+        database: &Arc<Database>,
+        token: u64,
+        check: DeferredCheck,
+    ) -> Result<Response, SessionError> {
+        let index = self.while_claim_lasts(check.index).await?;
+        self.release(database, token, false);
+        let verdict = match index {
+            Ok(_) => self.while_claim_lasts(check.verdict).await?,
+            Err(refusal) => Err(refusal),
+        };
+        Ok(verdict.map_or_else(Response::Refused, |()| Response::Confirmed))
+    }
+
+    async fn while_claim_lasts<T: Clone>(
+        &mut self,
+        mut work: SharedResult<T>,
+    ) -> Result<Result<T, Refusal>, SessionError> {
+        loop {
+            if let Ok(result) = self.while_app_waits(timeout(CLAIM_POLL_INTERVAL, &mut work)).await? {
+                return Ok(result);
+            }
+            if self.node.claims.of(self.id).is_none_or(|claim| !self.node.claims.is_held(claim)) {
+                let why = "no quorum has confirmed it before the app lost its claim";
+                return Ok(Err(Refusal::new(RefusalCode::Unavailable, why)));
+            }
+            self.send(&Response::Waiting).await?;
         }
     }
 

@@ -1,7 +1,7 @@
 //! One app connection: strictly one request at a time, as [`quire_vfs::gate::proto`] describes
 //! it. A violation of the protocol ends only this connection.
 
-use super::confirm::LastGrant;
+use super::confirm::{DeferredCheck, LastGrant};
 use super::historical::ViewSource;
 use super::parts::{Unfinished, omit_known_pages};
 use super::pipeline::Pipelined;
@@ -117,6 +117,9 @@ pub(super) struct Session {
     has_reserved: bool,
     /// Whether the app has its transactions without changes confirmed, so that its grants needn't be.
     pub(super) can_confirm: bool,
+    /// Whether a refusal of Confirm ends the app, and the check that such an app's open transaction still needs.
+    pub(super) defers_confirmation: bool,
+    pub(super) deferred: Option<DeferredCheck>,
     /// Whether the app can read the causes of refusals.
     knows_causes: bool,
     /// Whether the node itself writes, to a database that was named in a request. An app comes by a path instead.
@@ -153,6 +156,8 @@ impl Session {
             idle_time: None,
             has_reserved: false,
             can_confirm: true,
+            defers_confirmation: false,
+            deferred: None,
             knows_causes: false,
             by_name: false,
             last_grant: None,
@@ -201,7 +206,7 @@ impl Session {
             wal_limit: growth::wal_limit(database.context.settings.checkpoint_bytes),
             part_bytes: self.node.part_bytes(),
             pipelining: Pipelining::Unsupported,
-            can_confirm: self.can_confirm,
+            can_confirm: self.can_confirm || self.defers_confirmation,
         }
     }
 }
@@ -261,7 +266,7 @@ pub(crate) async fn run(
     let app = AppProcess { visible: pid.map(|peer| process::app_pid(peer, hello.pid)), reported: hello.pid };
     session.pid = app.visible.or(Some(app.reported));
     database.write_path(|path| path.connect(id, app));
-    session.can_confirm = hello.can_confirm;
+    (session.can_confirm, session.defers_confirmation) = (hello.can_confirm, hello.defers_confirmation);
     let result = session.serve(&database, hello.can_pipeline).await;
     session.end(&database);
     result
@@ -349,8 +354,10 @@ impl Session {
         }
         self.max_message = proto::max_message(welcome.part_bytes, database.page_size);
         self.send(&Response::Welcome(welcome)).await?;
-        while let Some(message) = self.inbox.next().await? {
-            let response = match Request::decode(&message)? {
+        while let Some(message) = self.next_request().await? {
+            let request = Request::decode(&message)?;
+            let deferred = self.deferred.take().filter(|_| matches!(request, Request::Confirm { .. }));
+            let response = match request {
                 Request::Hello(_)
                 | Request::File(..)
                 | Request::Claim { .. }
@@ -408,7 +415,10 @@ impl Session {
                     self.transaction = None;
                     continue;
                 }
-                Request::Confirm { token } => self.confirm(database, token).await?,
+                Request::Confirm { token } => match deferred {
+                    Some(check) => self.finish_deferred(database, token, check).await?,
+                    None => self.confirm(database, token).await?,
+                },
                 Request::Resume { token, wait_ms } => {
                     self.resume(database, token, Duration::from_millis(wait_ms.into())).await?
                 }

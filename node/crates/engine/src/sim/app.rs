@@ -223,6 +223,7 @@ impl App {
             can_pipeline: self.is_pipelined(),
             can_confirm: self.can_confirm(),
             knows_causes: self.can_confirm(),
+            defers_confirmation: false,
         };
         match self.request(&mut stream, &Request::Hello(hello).encode(), OPEN_TIMEOUT, "open").await? {
             Response::Welcome(_) => Ok(Some(stream)),

@@ -139,6 +139,7 @@ impl<'a> CatchUpWaiter<'a> {
             can_pipeline: false,
             can_confirm: false,
             knows_causes: false,
+            defers_confirmation: false,
             pid: std::process::id(),
             page_size: None,
             directory: (directory.dev(), directory.ino()),

@@ -152,6 +152,7 @@ impl Databases {
             can_pipeline: false,
             can_confirm: false,
             knows_causes: true,
+            defers_confirmation: false,
         };
         SocketGate::open_with_retry(socket, database.to_owned(), hello, self.claim)
     }

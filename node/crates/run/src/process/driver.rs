@@ -486,6 +486,9 @@ impl<'a> Driver<'a> {
     }
 
     fn on_exit(&mut self, status: ExitStatus) {
+        if let Some(why) = self.app.launcher.take_kill_reason().filter(|_| !status.success()) {
+            self.evict(why);
+        }
         let Some(process) = self.start.process.take() else { return };
         (self.start.status, self.start.uptime) = (Some(status), process.began.elapsed());
         self.update_report(|report| (report.since, report.health_error) = (None, None));

@@ -9,7 +9,8 @@ use crate::system::parent::PARENT_PID_VARIABLE;
 use anyhow::Context as _;
 use quire_node_engine::config::Config;
 use quire_node_engine::db::sql;
-use quire_node_supervisor::{self as supervisor, Launch, ManagedDirectory, SupervisorSettings};
+use quire_node_supervisor::{self as supervisor, KillReason, Launch, ManagedDirectory, SupervisorSettings};
+use quire_node_util::lock::lock;
 use quire_vfs::gate::client::CLAIM_VARIABLE;
 use quire_vfs::shim::report;
 use quire_vfs::shim::vfs::LINKS_VARIABLE;
@@ -33,6 +34,7 @@ pub(crate) struct Launcher<'a> {
     environment: Vec<(&'static str, OsString)>,
     directory: Option<Arc<AppDirectory>>,
     expectation: ExpectedSetup,
+    kill_reason: KillReason,
 }
 
 impl<'a> Launcher<'a> {
@@ -88,7 +90,16 @@ impl<'a> Launcher<'a> {
         }
         let databases = config.data_dir.join("db").canonicalize()?;
         let expectation = ExpectedSetup { databases, own, extension: unpacked.canonicalize()?, remedy };
-        Ok(Launcher { args, program, write_mode, links, environment, directory, expectation })
+        Ok(Launcher {
+            args,
+            program,
+            write_mode,
+            links,
+            environment,
+            directory,
+            expectation,
+            kill_reason: KillReason::default(),
+        })
     }
 
     /// The directory of the extension and the hooks.
@@ -136,6 +147,7 @@ impl<'a> Launcher<'a> {
             databases: self.expectation.databases.clone(),
             directory: self.directory.clone().map(|directory| directory as Arc<dyn ManagedDirectory>),
             restarts_syscalls: self.args.restart_syscalls,
+            kill_reason: self.kill_reason.clone(),
             warn: |text| note!("{text}"),
         };
         let offer = Launch::new(command.as_std_mut(), settings).context("can't start the app")?;
@@ -143,6 +155,11 @@ impl<'a> Launcher<'a> {
         let (program, remedy) = (self.program.display().to_string(), self.expectation.remedy.clone());
         offer.supervise(move |why| note!("{program} can read databases but not write them: {why}. {remedy}"));
         Ok(child)
+    }
+
+    /// Why the supervisor has killed one of the app's processes since the last call, if it has.
+    pub(crate) fn take_kill_reason(&self) -> Option<String> {
+        lock(&self.kill_reason).take()
     }
 
     /// Watches one run of the app for databases that it opens without the extension, and so can't write.
