@@ -96,10 +96,9 @@ class Site:
     def start_cluster(self, quire: str) -> None:
         join: list[str] = []
         for machine in MACHINES:
-            node = ["--data-dir", f"{self.root}/node{machine}", "--raft-addr", f"{self.host}:{4700 + machine}"]
-            node += ["--http-addr", f"{self.host}:{4600 + machine}"]
+            node = ["--data-dir", f"{self.root}/node{machine}", "--http-addr", f"{self.host}:{4600 + machine}"]
             app = ["--single", "--dir", "pb_data", "--files", "pb_data", "--listen", f"{self.host}:{4400 + machine}"]
-            app += ["--app-addr", f"{self.host}:{4500 + machine}"]
+            app += ["--app-addr", f"{self.host}:{4500 + machine}", "--raft-addr", f"{self.host}:{4700 + machine}"]
             self.start(machine, [quire, "run", *app, *node, "--leader", "manual", *join, "--"])
             join = join or ["--join", subprocess.check_output([quire, "invite", "--token", *node], text=True).strip()]
         nodes = f"http://{self.host}:4601/nodes?ver=2"

@@ -63,8 +63,8 @@ def start_cluster(stack: contextlib.ExitStack, quire: str, root: pathlib.Path, r
     for node in polls.NODES:
         relay((HOST, 4300 + node), (HOST, 4200 + node), round_trip / 2)
         flags = ["--data-dir", f"{root}/{node}", "--http-addr", f"{HOST}:{4100 + node}"]
-        flags += ["--raft-addr", f"{HOST}:{4200 + node}", "--raft-adv-addr", f"{HOST}:{4300 + node}"]
-        command = [quire, "node", "--leader", "manual", *flags, *join]
+        raft = ["--raft-addr", f"{HOST}:{4200 + node}", "--raft-adv-addr", f"{HOST}:{4300 + node}"]
+        command = [quire, "node", "--leader", "manual", *flags, *raft, *join]
         process = stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL))
         stack.callback(process.kill)
         polls.wait_until_ready(f"{HOST}:{4100 + node}")
