@@ -75,6 +75,22 @@ fn two_containers_may_have_their_files_at_the_same_path() {
     assert_eq!(output, "blog/blog wiki/wiki\n");
 }
 
+#[test]
+fn two_apps_do_not_replicate_one_directory() {
+    let machine = Machine::new();
+    let script = r#"
+        mkdir data; mkfifo started
+        "$0" run --single=blog --files data -- sh -c 'echo >started; exec sleep 600' &
+        read line <started
+        "$0" run --single=wiki --files data -- touch wiki 2>log &
+        until grep -q 'another command uses' log || [ -e wiki ]; do sleep 0.1; done
+        [ ! -e wiki ]"#;
+    let Some(mut command) = in_container(&machine, script) else { return };
+    let mut running = KillOnDrop(command.spawn().unwrap());
+    wait("the refusal", || running.0.try_wait().unwrap().is_some()).unwrap();
+    assert!(running.0.wait().unwrap().success());
+}
+
 /// Regression: paths were compared as text. A WAL couldn't be opened, and new databases weren't replicated.
 #[test]
 fn a_sandbox_may_mount_directories_at_other_paths() {

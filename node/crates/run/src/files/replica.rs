@@ -82,7 +82,7 @@ impl Replica {
     /// Runs `work` while no other command changes the directories.
     fn with_locks<T>(&mut self, work: impl FnOnce(&mut Replica) -> anyhow::Result<T>) -> anyhow::Result<T> {
         let lock = |root: &mut Root| {
-            root.state.try_lock().with_context(|| format!("another command uses {}", root.path.display()))?;
+            root.try_lock().with_context(|| format!("another command uses {}", root.path.display()))?;
             let is_replaced = !root.is_present();
             if is_replaced {
                 root.reopen(false)?;
@@ -105,10 +105,7 @@ impl Replica {
     }
 
     fn unlock(&self) {
-        for root in &self.roots {
-            // Unlocking an open file can't fail.
-            let _ = root.state.unlock();
-        }
+        self.roots.iter().for_each(Root::unlock);
     }
 
     /// Stops storing changes. The next call of [`Replica::follow`] compares all files.

@@ -1,7 +1,7 @@
 //! One directory of `--files` on this machine: its files, its index, and what was set aside.
 //!
 //! The last two are in `DIR/db/.files-HASH` of the node, which all users of databases may write. The hash is that of the
-//! directory's path. If another app has another directory at that path, as in two containers, it includes the app's name.
+//! app's name and the directory's path, as two containers may have different directories at one path.
 
 use super::index::Index;
 use super::legacy;
@@ -13,14 +13,15 @@ use crate::ignore::STATE_DIRECTORY;
 use crate::system::procfs::{boot_id, is_same};
 use anyhow::{Context as _, bail, ensure};
 use nix::errno::Errno;
-use nix::fcntl::{OFlag, readlinkat};
+use nix::fcntl::{FcntlArg, OFlag, fcntl, readlinkat};
+use nix::libc;
 use quire_node_util::text::hex;
 use quire_node_util::user_files;
 use ring::digest::{Context, SHA256};
 use std::fs::{DirBuilder, File, Metadata};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, FileTypeExt as _, MetadataExt as _, symlink};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -41,8 +42,8 @@ pub(super) struct Root {
     pub index: Index,
     pub rules: Arc<Rules>,
     state_path: PathBuf,
-    /// The state directory. Its lock keeps two commands from changing the files at once.
-    pub state: File,
+    /// The state directory.
+    state: File,
     pub boot: String,
 }
 
@@ -130,17 +131,9 @@ fn identity(directory: &Metadata) -> String {
     format!("{} {}", directory.ino(), created.unwrap_or_default().as_nanos())
 }
 
-/// Finds or creates the state directory for an app's directory, which has this path and identity.
-fn create_state(databases: &Path, path: &Path, app: &str, identity: &str) -> io::Result<PathBuf> {
-    let hash = |suffix: &str| hex(&sha256(&[path.as_os_str().as_bytes(), suffix.as_bytes()].concat())[..8]);
-    let [shared, own] = ["", &format!("\0{app}")].map(|it| databases.join(format!(".files-{}", hash(it))));
-    let first_user = databases.join(format!(".first-of-files-{}", hash("")));
-    #[expect(clippy::disallowed_methods, reason = "Quire's own link, which only the first command creates")]
-    let is_first = symlink(format!("{app}/{identity}"), &first_user).is_ok();
-    let is_foreign = |first: PathBuf| !first.starts_with(app) && !first.ends_with(identity);
-    let has_own = own.try_exists()? || !is_first && first_user.read_link().is_ok_and(is_foreign);
-    let state = if has_own { own } else { shared };
-    DirBuilder::new().recursive(true).mode(0o700).create(&state).map(|()| state)
+fn first_byte(kind: libc::c_int) -> libc::flock {
+    let (l_type, l_whence) = (kind as libc::c_short, libc::SEEK_SET as libc::c_short);
+    libc::flock { l_type, l_whence, l_start: 0, l_len: 1, l_pid: 0 }
 }
 
 impl Root {
@@ -153,15 +146,37 @@ impl Root {
             .resolve(Path::new(""), OFlag::O_PATH)
             .context("can't use openat2, of Linux 5.6")?
             .metadata()?;
-        let state_path = create_state(&rules.databases, &path, app, &identity(&opened))
-            .with_context(|| format!("can't create its index in {}", rules.databases.display()))?;
-        let state = File::open(&state_path).with_context(|| state_path.display().to_string())?;
+        let hash = sha256(&[app.as_bytes(), path.as_os_str().as_bytes()].concat());
+        let state_path = rules.databases.join(format!(".files-{}", hex(&hash[..8])));
+        let state = DirBuilder::new().recursive(true).mode(0o700).create(&state_path);
+        let state =
+            state.and_then(|()| File::open(&state_path)).with_context(|| state_path.display().to_string())?;
         let boot = boot_id()?;
         let index = Index::open(state_path.join(INDEX), &boot);
         Ok(Root { label, given, path, tree, opened, index, rules, state_path, state, boot })
     }
 
-    /// Makes the index that of this directory. The caller has locked `state`.
+    /// Keeps other commands from changing the files: this app's by a lock on the state, and others' by one on the directory.
+    pub(super) fn try_lock(&self) -> io::Result<()> {
+        self.state.try_lock()?;
+        // A directory can have only shared locks of this kind. `flock` is left to the app.
+        fcntl(&self.tree.directory, FcntlArg::F_OFD_SETLK(&first_byte(libc::F_RDLCK)))?;
+        let mut other = first_byte(libc::F_WRLCK);
+        fcntl(&self.tree.directory, FcntlArg::F_OFD_GETLK(&mut other))?;
+        if other.l_type == libc::F_UNLCK as libc::c_short {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::WouldBlock.into())
+        }
+    }
+
+    pub(super) fn unlock(&self) {
+        // Unlocking an open file can't fail.
+        let _ = fcntl(&self.tree.directory, FcntlArg::F_OFD_SETLK(&first_byte(libc::F_UNLCK)));
+        let _ = self.state.unlock();
+    }
+
+    /// Makes the index that of this directory. The caller has the lock.
     pub(super) fn attach_index(&mut self) -> anyhow::Result<()> {
         self.index.refresh();
         self.index.set_directory(identity(&self.opened), false);
