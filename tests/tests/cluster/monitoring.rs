@@ -112,10 +112,13 @@ fn an_expiring_certificate_is_reported_and_an_expired_one_is_not_reloaded() {
     let secret = rcgen::KeyPair::generate().unwrap();
     std::fs::write(&key, secret.serialize_pem()).unwrap();
     let host = monitor.split_once(':').unwrap().0;
-    let issue = |expiry: u64| {
+    let sign = |expiry: u64| {
         let mut params = rcgen::CertificateParams::new([host.to_owned()]).unwrap();
         params.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(expiry);
-        let pem = params.self_signed(&secret).unwrap().pem();
+        params.self_signed(&secret).unwrap().pem()
+    };
+    let issue = |expiry: u64| {
+        let pem = sign(expiry);
         std::fs::write(cert.with_extension("new"), &pem).unwrap();
         std::fs::rename(cert.with_extension("new"), &cert).unwrap();
         pem
@@ -159,8 +162,14 @@ fn an_expiring_certificate_is_reported_and_an_expired_one_is_not_reloaded() {
     test.wait("a connection with the previous certificate", warns);
 
     // From 2050 on, a certificate has another format of times.
-    issue(4_000_000_000);
+    let renewed = issue(4_000_000_000);
     test.wait("the renewal", || expires(4_000_000_000));
+
+    // An issuer that expires first counts, unless it has expired already.
+    std::fs::write(cert.with_extension("new"), renewed + &[now - 86_400, soon + 1].map(sign).concat())
+        .unwrap();
+    std::fs::rename(cert.with_extension("new"), &cert).unwrap();
+    test.wait("the issuer's expiry", || expires(soon + 1));
 }
 
 #[test]

@@ -25,14 +25,14 @@ use anyhow::{Context as _, bail, ensure};
 use nix::unistd::{User, geteuid};
 use plan::{JOIN_FILE, SETTINGS_FILE, ServicePlan};
 use quire_node_engine::node::identity::Identity;
-use quire_node_util::{text, user_files};
+use quire_node_util::user_files;
 use std::fs::Permissions;
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{PermissionsExt as _, fchown};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
-use syntax::MARK;
+use syntax::{MARK, Variable};
 use systemd::{Starting, execute, systemctl};
 
 const UNIT_DIR: &str = "/etc/systemd/system";
@@ -42,7 +42,8 @@ const START_DROP_IN: &str = "quire.service.d/start.conf";
 /// The node's user, and the group of its apps.
 const NODE_USER: &str = "quire";
 /// Without one of these, a node would be unprotected, or cut off from its cluster.
-const ESSENTIAL_SETTINGS: [&str; 6] = [
+const ESSENTIAL_SETTINGS: [&str; 7] = [
+    "QUIRE_CONFIG",
     "QUIRE_ARCHIVE",
     "QUIRE_AUTH",
     "QUIRE_HTTP_CERT",
@@ -82,8 +83,9 @@ fn print(plan: &ServicePlan) -> anyhow::Result<()> {
     if plan.join.is_some() {
         println!("### {JOIN_FILE}\n(hidden)\n");
     }
+    let archive = syntax::value(&syntax::with_block("", &plan.settings, ""), "QUIRE_ARCHIVE");
     for (name, text) in [
-        (ARCHIVE_DROP_IN, plan.archive_drop_in()),
+        (ARCHIVE_DROP_IN, archive.as_deref().and_then(plan::archive_drop_in)),
         (START_DROP_IN, Some(plan.start_drop_in())),
         (NODE_UNIT, node_unit(plan)?),
     ] {
@@ -126,9 +128,8 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
     }
     notices.iter().for_each(|name| eprintln!("quire: the node no longer has the setting {name}"));
     has_changed |= write_settings(new_settings(&plan)?.lines())?;
-    if plan.has_settings {
-        has_changed |= set_unit(ARCHIVE_DROP_IN, plan.archive_drop_in())?;
-    }
+    let archive = syntax::value(&new_settings(&plan)?, "QUIRE_ARCHIVE");
+    has_changed |= set_unit(ARCHIVE_DROP_IN, archive.as_deref().and_then(plan::archive_drop_in))?;
     has_changed |= set_unit(START_DROP_IN, Some(plan.start_drop_in()))?;
     if !is_foreign(NODE_UNIT)? {
         has_changed |= set_unit(NODE_UNIT, node_unit(&plan)?)?;
@@ -143,6 +144,7 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
     finish_founding(|| Ok(plan.config.raft_adv_addr.clone()))?;
     println!("the node runs as the service quire");
     let state = starting.wait_for_app(&plan.app, args.run.app_addr.as_deref(), deadline)?;
+    starting.print_warnings();
     println!("{0} {state}, as the service quire-{0}", plan.app);
     println!("`quire status` shows whether its data is replicated and archived");
     if args.run.single.is_some() {
@@ -159,13 +161,13 @@ fn check_settings(plan: &ServicePlan, exported: &[String]) -> anyhow::Result<Vec
         "{NODE_UNIT} doesn't read {SETTINGS_FILE}: move its flags there, and add EnvironmentFile={SETTINGS_FILE} to it"
     );
     let (old, new) = (read(Path::new(SETTINGS_FILE))?.unwrap_or_default(), new_settings(plan)?);
-    let value = |name: &str| new.lines().rev().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+    let value = |name: &str| syntax::value(&new, name);
     ensure!(
-        value("QUIRE_DATA_DIR").is_none_or(|it| Path::new(text::unquote(it)) == Path::new(SERVICE_DIR)),
+        value("QUIRE_DATA_DIR").is_none_or(|it| Path::new(&it) == Path::new(SERVICE_DIR)),
         "{SETTINGS_FILE} gives the node another QUIRE_DATA_DIR: move or mount that directory to {SERVICE_DIR}, and remove \
          that line"
     );
-    if let Some(name) = exported.iter().find(|name| value(name).is_none()) {
+    if let Some(name) = exported.iter().find(|name| value(name) != std::env::var(name).ok()) {
         bail!(
             "{name} is set, but the shell's variables don't reach the node: give it as a flag or in --env-file, or unset it"
         );
@@ -307,7 +309,13 @@ fn store_join(join: &str) -> anyhow::Result<bool> {
 /// The text of the settings file after the installation.
 fn new_settings(plan: &ServicePlan) -> anyhow::Result<String> {
     let old = read(Path::new(SETTINGS_FILE))?.unwrap_or_default();
-    Ok(if plan.has_settings { syntax::with_block(&old, &plan.settings, &plan.next_node_flags) } else { old })
+    // An invitation's command has no addresses, and may install a further app on a member.
+    let keep = |name: &str| Some(Variable { name: name.into(), value: syntax::value(&old, name)? });
+    let addresses = ["QUIRE_RAFT_ADDR", "QUIRE_RAFT_ADV_ADDR"].into_iter().filter(|_| plan.join.is_some());
+    let is_missing = |name: &&str| plan.settings.iter().all(|setting| setting.name != *name);
+    let settings =
+        Vec::from_iter(plan.settings.iter().cloned().chain(addresses.filter(is_missing).filter_map(keep)));
+    Ok(if plan.has_settings { syntax::with_block(&old, &settings, &plan.next_node_flags) } else { old })
 }
 
 /// Writes these lines, and one for the join file if that exists.

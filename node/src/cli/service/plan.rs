@@ -233,17 +233,13 @@ impl ServicePlan {
         let quire = path_word(&format!("-+{}", self.quire));
         format!("{MARK}[Unit]\nStartLimitIntervalSec=0\n\n[Service]\nExecStartPost={quire} service started\n")
     }
+}
 
-    /// Lets the node write its archive, if that is a directory.
-    pub(super) fn archive_drop_in(&self) -> Option<String> {
-        let archive = self.settings.iter().rfind(|setting| setting.name == "QUIRE_ARCHIVE")?;
-        let directory =
-            url::Url::parse(&archive_url(&archive.value)).ok().filter(|url| url.scheme() == "file")?;
-        let directory = path_word(directory.to_file_path().ok()?.to_str()?);
-        Some(format!(
-            "{MARK}[Unit]\nRequiresMountsFor={directory}\n\n[Service]\nReadWritePaths={directory}\n"
-        ))
-    }
+/// What the node's unit needs for this archive, if that is a directory.
+pub(super) fn archive_drop_in(archive: &str) -> Option<String> {
+    let directory = url::Url::parse(&archive_url(archive)).ok().filter(|url| url.scheme() == "file")?;
+    let directory = path_word(directory.to_file_path().ok()?.to_str()?);
+    Some(format!("{MARK}[Unit]\nRequiresMountsFor={directory}\n\n[Service]\nReadWritePaths={directory}\n"))
 }
 
 /// A derived name would change with the flags, and so leave a second unit.

@@ -43,6 +43,16 @@ pub(super) fn next_flags(file: &str) -> Option<&str> {
     file.lines().find_map(|line| line.strip_prefix(NEXT_MACHINE))
 }
 
+/// A variable's value in an environment file.
+pub(super) fn value(file: &str, name: &str) -> Option<String> {
+    let raw = file.lines().rev().find_map(|line| line.strip_prefix(name)?.strip_prefix('='))?;
+    let mut chars = text::unquote(raw).chars();
+    Some(
+        std::iter::from_fn(|| chars.next().and_then(|c| if c == '\\' { chars.next() } else { Some(c) }))
+            .collect(),
+    )
+}
+
 /// Parses lines of `NAME=VALUE`. A value is literal, apart from quotes around it. Errors don't quote the text.
 pub(super) fn parse_variables(text: &str) -> anyhow::Result<Vec<Variable>> {
     let lines = (1..).zip(text.lines().map(str::trim));

@@ -123,6 +123,9 @@ impl Starting<'_> {
         loop {
             let now = UnitState::of(unit)?;
             let startup = match now.state.as_str() {
+                state if state.starts_with("stop") && self.replaced.contains(&now.invocation) => {
+                    AppStartup::Waiting("its earlier process is stopping".into())
+                }
                 _ if now.invocation.is_empty() || self.replaced.contains(&now.invocation) => {
                     AppStartup::Waiting("systemd hasn't started it yet".into())
                 }
@@ -148,12 +151,25 @@ impl Starting<'_> {
         }
     }
 
+    /// The last lines that a unit has logged since this start.
+    fn log(&self, unit: &str, lines: u32) -> String {
+        let (since, lines) = (format!("--since=@{}", self.began), format!("--lines={lines}"));
+        let _ = execute("journalctl", &["--sync"]);
+        execute("journalctl", &["--quiet", "--output=cat", &lines, &since, "--unit", unit])
+            .unwrap_or_default()
+    }
+
+    /// Repeats the warnings of the app's command, such as that it has set this machine's data aside.
+    pub(super) fn print_warnings(&self) {
+        let log = self.log(self.app_unit, 1000);
+        let is_warning =
+            |line: &&str| line.starts_with("quire: warning") || line.starts_with("quire: ATTENTION");
+        log.lines().filter(is_warning).for_each(|line| eprintln!("{}", printable(line)));
+    }
+
     /// Prints the end of the unit's log, which has the cause.
     fn failure(&self, unit: &str, what: &str) -> anyhow::Error {
-        let since = format!("--since=@{}", self.began);
-        let _ = execute("journalctl", &["--sync"]);
-        let log = execute("journalctl", &["--quiet", "--output=cat", "--lines=20", &since, "--unit", unit]);
-        log.unwrap_or_default().lines().for_each(|line| eprintln!("  {}", printable(line)));
+        self.log(unit, 20).lines().for_each(|line| eprintln!("  {}", printable(line)));
         anyhow!(
             "{unit} {what}. It stays installed, and keeps trying: see `journalctl -u {unit}`, then run this command again, or \
              `quire service remove`"

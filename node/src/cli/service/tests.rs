@@ -81,7 +81,13 @@ fn what_cannot_become_a_service_is_refused() {
 
 #[test]
 fn only_an_archive_in_a_directory_is_made_writable() {
-    let drop_in = |url: &str| plan(&format!("--app a --archive {url}"), &["a"]).unwrap().archive_drop_in();
+    let drop_in = |url: &str| {
+        let settings = plan(&format!("--app a --archive {url}"), &["a"]).unwrap().settings;
+        super::plan::archive_drop_in(&super::syntax::value(
+            &super::syntax::with_block("", &settings, ""),
+            "QUIRE_ARCHIVE",
+        )?)
+    };
     assert!(drop_in("/mnt/archive").unwrap().ends_with("ReadWritePaths=\"/mnt/archive\"\n"));
     assert_eq!(drop_in("s3://bucket/prefix"), None);
 }

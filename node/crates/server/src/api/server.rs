@@ -149,7 +149,13 @@ fn pem_error(what: &'static str, path: &Path, why: pem::Error) -> PemError {
 
 fn read(cert: &Path, key: &Path) -> Result<Loaded, TlsError> {
     let chain = certificates(cert).map_err(TlsError::Pem)?;
-    let expiry = chain.first().and_then(|own| expiry::not_after(own));
+    // Clients skip an issuer that has expired, if they know another.
+    let now = (unix_millis() / 1000).cast_signed();
+    let expiries = chain
+        .iter()
+        .enumerate()
+        .filter_map(|(at, it)| expiry::not_after(it).filter(|end| at == 0 || *end >= now));
+    let expiry = expiries.min();
     let secret = read_pem(key)
         .and_then(|pem| PrivateKeyDer::from_pem_slice(&pem))
         .map_err(|why| TlsError::Pem(pem_error("key", key, why)))?;
