@@ -682,6 +682,7 @@ fn a_clone_of_a_lone_node_leaves_the_archive_to_the_original() {
     // Regression: it took over as soon as the original had stopped cleanly.
     let (running, mut stopped) = (site.record(), site.record());
     (stopped["writer"]["stopped"], stopped["writer"]["host"]) = (true.into(), "restarting".into());
+    stopped["writer"]["instance"] = "the next leader".into();
     std::fs::write(site.record_path(), stopped.to_string()).unwrap();
     wait_status(&clone, 1, "/archive/error", "restarting");
     std::fs::write(site.record_path(), running.to_string()).unwrap();
@@ -756,6 +757,18 @@ fn a_corrupt_newest_file_is_replaced_by_a_snapshot() {
     assert_eq!([site.rows(&["--db", "main"]), site.rows(&["--db", "shop"])], ["1,2,3", "7,8"]);
 }
 
+/// Regression: every survey failed, and the status was green although the database couldn't be restored.
+#[test]
+fn a_corrupt_first_snapshot_is_counted_as_a_gap_and_followed_by_a_new_one() {
+    let site = Site::new();
+    let test = site.start(&[]);
+    let damage = "dd if=/dev/zero of=$(ls main/ltx/9/*.ltx | head -1) bs=8 count=1 conv=notrunc status=none";
+    assert!(Command::new("sh").args(["-ec", damage]).current_dir(site.path()).status().unwrap().success());
+    test.wait("the gap", || test.node(1).store()["archive"]["holes"] == 1);
+    test.wait("a snapshot", || test.node(1).log().contains("archived a full snapshot"));
+    assert_eq!(site.rows(&[]), "1,2");
+}
+
 /// Kills a node, and gives it new files with the same content. That stands for a reboot, or for a copy of its machine.
 fn reboot(test: &mut TestCluster, node: u64) {
     if test.node(node).is_running() {
@@ -794,6 +807,26 @@ fn a_copy_of_a_whole_cluster_takes_the_archive_only_once_its_writer_is_silent() 
     site.expire_lease();
     site.wait_recorded(&test, entry);
     assert_eq!(site.rows(&[]), "1,8,9");
+}
+
+/// Regression: only the other voter had met the writer, and the node waited for its own lease.
+#[test]
+fn a_rebooted_leader_asks_the_other_members_for_the_writer() {
+    let site = Site::new();
+    let mut test = TestCluster::start(2, &["--archive", &site.path(), "--leader manual"]);
+    // The other node never stands for election.
+    test.stop(2);
+    test.node_mut(2).flags.extend(["--election-timeout-ms".into(), "600000".into()]);
+    test.start_node(2);
+    test.wait_voters(&[1, 2]);
+    site.wait_recorded(&test, write(&test, "main", 1));
+    test.wait("the nodes to meet", || test.node(2).store()["archive"]["complete_until"].is_u64());
+    test.kill(1);
+    site.extend_lease();
+    reboot(&mut test, 1);
+    test.start_node(1);
+    site.wait_recorded(&test, write(&test, "main", 2));
+    assert_eq!(site.rows(&[]), "1,2");
 }
 
 /// Regression: the cluster waited for its own lease.

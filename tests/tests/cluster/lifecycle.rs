@@ -382,9 +382,10 @@ fn empty_founders_wait_while_a_voter_of_their_cluster_runs() {
     let reports = |test: &TestCluster, words: &str| {
         test.node(1).is_responding() && get(&test.node(1).http, "/readyz").body.contains(words)
     };
-    test.start_node(1);
-    test.wait("the voter's call", || reports(&test, "still has this cluster's data"));
-    (2..=3).for_each(|id| test.start_node(id));
+    test.wait("the voter to miss its leader", || {
+        test.node(fourth).log().matches("standing for election").count() > 3
+    });
+    (1..=3).for_each(|id| test.start_node(id));
     test.wait("the founders to meet", || reports(&test, "met [2, 3, 1] of 3; the voter at"));
     test.kill(fourth);
     (1..=3).for_each(|id| wait_ready(&test, id));

@@ -97,10 +97,18 @@ pub async fn survey(
             retention,
         );
     }
-    if let Some((_, name, files)) = first {
+    if let Some((first_index, name, files)) = first {
         found.oldest = match next_state(&archive.of(&name), &files, 0).await {
-            Err(why) if why.is_cold() => files.all().map(|file| file.changed).min(),
-            state => state?.map(|(_, time)| time),
+            Ok(state) => state.map(|(_, time)| time),
+            // One unreadable file must not end the survey of all databases.
+            Err(why) => {
+                let is_corrupt = matches!(why, ArchiveError::Corrupt { .. });
+                if let Some(database) = found.databases.get_mut(&name).filter(|_| is_corrupt) {
+                    database.holes += 1;
+                    database.needs_snapshot |= database.base == first_index;
+                }
+                files.all().map(|file| file.changed).min()
+            }
         };
     }
     Ok(found)

@@ -35,35 +35,15 @@ struct Sighting {
     manifest: ArchiveManifest,
     modified: Option<u64>,
     since: Instant,
-    /// Whether this process has seen an earlier manifest of the same writer.
-    is_renewal: bool,
 }
 
 impl LeaseWatch {
-    /// The lease at `now`. A process that has seen the writer alive waits twice as long: after a power cut, the writer's
-    /// cluster waits for the lease too, and must get it first.
-    fn observe(
-        &self,
-        manifest: &ArchiveManifest,
-        modified: Option<u64>,
-        age: Duration,
-        now: Instant,
-    ) -> OwnerLease {
+    /// For how long the manifest had been unchanged at `now`.
+    fn observe(&self, manifest: &ArchiveManifest, modified: Option<u64>, now: Instant) -> Duration {
         let mut last = lock(&self.sighting);
-        let previous = last.take_if(|last| last.manifest != *manifest || last.modified != modified);
-        let is_renewal =
-            previous.is_some_and(|previous| match (&previous.manifest.writer, &manifest.writer) {
-                (Some(old), Some(new)) => {
-                    old.instance == new.instance
-                        && !new.stopped
-                        && (previous.is_renewal || old.time != new.time)
-                }
-                _ => false,
-            });
-        let first = || Sighting { manifest: manifest.clone(), modified, since: Instant::now(), is_renewal };
-        let last = last.get_or_insert_with(first);
-        let duration = manifest.lease() * if last.is_renewal { 2 } else { 1 };
-        OwnerLease { duration, age, unchanged_for: now.saturating_duration_since(last.since) }
+        last.take_if(|last| last.manifest != *manifest || last.modified != modified);
+        let first = || Sighting { manifest: manifest.clone(), modified, since: Instant::now() };
+        now.saturating_duration_since(last.get_or_insert_with(first).since)
     }
 
     /// Extends a lease after a late check: the owner couldn't renew it during an outage either. Further late checks in
@@ -82,11 +62,12 @@ impl LeaseWatch {
 }
 
 impl Archive {
-    /// How long the lease of the writer of `manifest` still lasts; `None` if it has expired. Writes and removes a probe
-    /// file of this node.
+    /// How long the lease of the writer of `manifest` still lasts, plus `margin`; `None` if that has passed. Writes and
+    /// removes a probe file of this node.
     pub async fn remaining_lease(
         &self,
         manifest: &ArchiveManifest,
+        margin: Duration,
         watch: &LeaseWatch,
         node: u64,
     ) -> Result<Option<Duration>, ArchiveError> {
@@ -98,8 +79,11 @@ impl Archive {
         // Last, so that any write until now counts.
         let modified = self.manifest_modified().await?;
         let age = store_time.zip(modified).map_or(0, |(time, modified)| time.saturating_sub(modified));
-        let lease = watch.observe(manifest, modified, Duration::from_millis(age), now);
-        Ok(watch.allow_for_outage(lease.remaining(), now))
+        let (age, unchanged_for) = (Duration::from_millis(age), watch.observe(manifest, modified, now));
+        Ok(watch.allow_for_outage(
+            OwnerLease { duration: manifest.lease() + margin, age, unchanged_for }.remaining(),
+            now,
+        ))
     }
 
     /// When the manifest was written by the store's clock, in milliseconds since 1970; `None` if there is none.
@@ -136,10 +120,11 @@ mod tests {
             let archive = Archive::open(dir.path().to_str().unwrap(), false).unwrap();
             let (manifest, watch) = (written_at(time), LeaseWatch::default());
             archive.create_manifest(&manifest).await.unwrap();
-            assert!(archive.remaining_lease(&manifest, &watch, 1).await.unwrap().is_some());
+            assert!(archive.remaining_lease(&manifest, Duration::ZERO, &watch, 1).await.unwrap().is_some());
             let file = std::fs::File::open(dir.path().join(crate::MANIFEST)).unwrap();
             file.set_modified(SystemTime::now() - 2 * MINUTE).unwrap();
-            assert_eq!(archive.remaining_lease(&manifest, &watch, 1).await.unwrap(), None);
+            assert_eq!(archive.remaining_lease(&manifest, Duration::ZERO, &watch, 1).await.unwrap(), None);
+            assert!(archive.remaining_lease(&manifest, 2 * MINUTE, &watch, 1).await.unwrap().is_some());
             assert_eq!(dir.path().read_dir().unwrap().count(), 1, "the probe is removed");
         }
     }
@@ -164,16 +149,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_manifest_that_stays_unchanged_for_a_lease_has_expired() {
         let (archive, watch) = (Archive::in_memory(), LeaseWatch::default());
-        let is_held =
-            async |time| archive.remaining_lease(&written_at(time), &watch, 1).await.unwrap().is_some();
+        let is_held = async |time| {
+            archive.remaining_lease(&written_at(time), Duration::ZERO, &watch, 1).await.unwrap().is_some()
+        };
         archive.create_manifest(&written_at(1)).await.unwrap();
         assert!(is_held(1).await);
-        tokio::time::advance(MINUTE / 3).await;
+        tokio::time::advance(MINUTE).await;
         archive.replace_manifest(&written_at(1), &written_at(2)).await.unwrap();
-        for _ in 0..6 {
-            assert!(is_held(2).await, "a renewal restarts the wait, and doubles it");
-            tokio::time::advance(MINUTE / 3).await;
-        }
+        assert!(is_held(2).await, "a renewal restarts the wait");
+        tokio::time::advance(MINUTE / 2).await;
+        assert!(is_held(2).await);
+        tokio::time::advance(MINUTE / 2).await;
         assert!(!is_held(2).await);
     }
 }

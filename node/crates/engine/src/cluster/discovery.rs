@@ -24,6 +24,9 @@ const PEER_TIMEOUT: Duration = Duration::from_millis(700);
 /// A voter without a leader announces itself more often than this.
 const SURVIVOR_TIMEOUT: Duration = Duration::from_secs(12);
 
+/// How long a founder listens for such a voter.
+const LISTEN_TIME: Duration = Duration::from_secs(4);
+
 /// The archives that any of the founders is configured with.
 #[derive(Clone, Debug, Default)]
 pub struct RestoreSources {
@@ -143,9 +146,13 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
         // list this node, the silent address is its own, as behind NAT.
         founders.others.values_mut().for_each(|founder| *founder = Founder::Busy);
     }
-    if let Some(address) = surviving_voter(node) {
+    // An archive's manifest counts the voters. Without one, only their calls tell of them.
+    let survivor = surviving_voter(node);
+    if survivor.is_some() || archives.is_empty() && clock::since(node.started_at) < LISTEN_TIME {
         let empty = founders.others.values_mut().filter(|founder| **founder == Founder::Empty);
         empty.for_each(|founder| *founder = Founder::Busy);
+    }
+    if let Some(address) = survivor {
         founders.problem = Some(format!(
             "the voter at {address} still has this cluster's data. Run `quire recover` there, or stop it to start anew"
         ));

@@ -27,8 +27,9 @@ const SILENCE_FACTOR: u32 = 2;
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(250);
 /// The backoff between attempts to restore the archive.
 const RESTORE_BACKOFF: Duration = Duration::from_secs(2);
-/// The longest backoff between announcements.
+/// The longest backoff between announcements, and that of a node without a leader.
 const MAX_ANNOUNCE_BACKOFF: Duration = Duration::from_secs(5);
+const NO_LEADER_BACKOFF: Duration = Duration::from_millis(500);
 /// How long tasks may fail before that is logged.
 const LOG_DELAY: Duration = Duration::from_secs(5);
 /// The interval between further log lines.
@@ -217,6 +218,10 @@ impl Driver {
         }
         match task {
             Task::Restore => RESTORE_BACKOFF,
+            // Empty nodes at the members' addresses must hear of this one before they start a cluster.
+            Task::Announce if self.node.raft().leader().is_err() => {
+                announce_backoff(*count).min(NO_LEADER_BACKOFF)
+            }
             Task::Announce => announce_backoff(*count),
             _ => RETRY_DELAY,
         }

@@ -3,7 +3,7 @@
 use super::client::{Attempts, LeaderError, attempt, call, call_address};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::nonce;
-use super::{discovery, fitness, handover, names, replacement, settings, voters};
+use super::{fitness, handover, replacement, settings, voters};
 use crate::node::Node;
 use quire_node_core::command::Command;
 use quire_raft::{LogPosition, NodeId, Peer, RaftError, RaftStatus, ServerState};
@@ -30,12 +30,6 @@ pub(crate) async fn join(node: &Arc<Node>, id: NodeId, peer: Peer, voter: bool) 
     let settings_guard = node.settings().first_entry.read().await;
     settings::check_joining(node, &peer).await?;
     replacement::remove_predecessor(node, id, &peer, voter).await?;
-    // Its profile keeps votes from being lent while it catches up (`vote_lending.rs`).
-    if let Ok(hello @ PeerResponse::Hello { node_id, .. }) = discovery::greet(node, &peer.raft_addr).await
-        && node_id == id
-    {
-        let _ = names::record(node, id, hello);
-    }
     raft.add_learner(id, peer.clone(), node.config().catch_up_timeout).await?;
     drop(settings_guard);
     if voter && !raft.status().voters.contains(&id) {

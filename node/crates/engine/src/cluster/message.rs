@@ -193,6 +193,13 @@ pub enum PeerRequest {
     },
     /// Requests the state of uploads to the archive. For the leader; returns [`PeerResponse::Report`].
     Archive,
+    /// Checks whether a node has met an archive's writer as a member. Returns 1 if so, and otherwise 0.
+    HasMet {
+        /// The writer's id.
+        writer: NodeId,
+        /// The writer's instance.
+        instance: String,
+    },
     /// Checks whether a follower could take over the uploads at the entry `from`. Returns the milliseconds since the
     /// follower last read the archive's record, or `u64::MAX` if it can't read the record now.
     ReadsArchive {
@@ -321,7 +328,10 @@ impl PeerRequest {
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
-            PeerRequest::App { .. } | PeerRequest::Apps | PeerRequest::Silence { .. } => 6,
+            PeerRequest::App { .. }
+            | PeerRequest::Apps
+            | PeerRequest::Silence { .. }
+            | PeerRequest::HasMet { .. } => 6,
             PeerRequest::CheckAddress { .. }
             | PeerRequest::Counters
             | PeerRequest::DropEmptyDatabase { .. }

@@ -48,12 +48,7 @@ pub async fn learn(node: Arc<Node>) {
 /// Checks that another member responds, and records its name, profile and instance. Warns if it is better or worse protected than
 /// this node, once for each profile.
 pub async fn greet(node: &Arc<Node>, id: NodeId, timeout: Duration) -> Result<(), ReportError> {
-    record(node, id, call(node, id, &PeerRequest::Hello, timeout).await)
-}
-
-/// Records a member's response to a greeting.
-pub(super) fn record(node: &Node, id: NodeId, response: PeerResponse) -> Result<(), ReportError> {
-    let (name, profile) = match response {
+    let (name, profile) = match call(node, id, &PeerRequest::Hello, timeout).await {
         PeerResponse::Hello { name, profile, instance, .. } => {
             node.archive().record_member(id, instance);
             (name, profile.map(|profile| *profile))

@@ -157,6 +157,9 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         PeerRequest::Archive => {
             return Ok(PeerResponse::Report(json!(node.archive().status().filter(|_| leads(node)))));
         }
+        PeerRequest::HasMet { writer, instance } => {
+            return Ok(PeerResponse::Index(node.archive().has_met(writer, &instance).into()));
+        }
         PeerRequest::ReadsArchive { from } => {
             if node.disk_fault().is_some() || node.raft_status().purged_index >= Some(from) {
                 return Err(PeerResponse::Unavailable("this node can't take over the uploads".into()));

@@ -12,6 +12,7 @@ use super::voters;
 use crate::node::Node;
 use quire_node_core::lifecycle::LifecycleEvent;
 use quire_node_core::voters::IntendedVoters;
+use quire_node_util::lock::lock;
 use quire_raft::{NodeId, RaftError, RaftStatus};
 use quire_vfs::fault;
 use std::sync::Arc;
@@ -51,9 +52,12 @@ pub(super) async fn serve(node: &Arc<Node>, id: NodeId) -> Result<(), RaftError>
     node.raft().confirm_member(id).await?;
     let intended = voters::update(node, |_| ()).await?;
     let RaftStatus { voters, peers, .. } = node.raft_status();
-    // A member that is still catching up counts only from its promotion on.
-    let is_joining =
-        |id: &&NodeId| !intended.ids.contains(id) && node.profile(**id).is_some_and(|it| it.wants_vote);
+    // A member that is still catching up counts only from its promotion on. One that has never responded may be such.
+    let profiles = lock(&node.names.profiles).clone();
+    let is_joining = |id: &&NodeId| {
+        !intended.ids.contains(id)
+            && profiles.get(id).is_none_or(|profile| profile.as_ref().is_some_and(|it| it.wants_vote))
+    };
     let count = intended.count.max(intended.ids.len() + peers.keys().filter(is_joining).count());
     let intended = IntendedVoters { count, ..intended };
     if voters.contains(&id) && (voters.len() != 2 || !intended.allows_lending() || id == node.id()) {

@@ -45,7 +45,7 @@ async fn respond(node: &Arc<Node>, session: SessionId, report: RunReport) -> Nod
         let holder = apps::locate(node, &report).await.ok().flatten().unwrap_or_default().holder;
         let run = node.app_report().runs.into_iter().find(|run| run.is_service && run.app == report.app);
         return NodeSummary {
-            startup: run.map(|run| AppStartup::of(&run, holder, node.archive().fault().as_deref())),
+            startup: run.map(|run| AppStartup::of(&run, holder, node.archive().unverified().as_deref())),
             ..summary(node)
         };
     }

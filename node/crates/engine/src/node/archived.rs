@@ -3,7 +3,7 @@
 //! The leader uploads, and the other nodes poll its state every few seconds, so that all nodes report the same status.
 
 use crate::runtime::clock::{self, rfc3339, unix_millis};
-use quire_node_archive::store::{ArchiveWriter, LeaseWatch};
+use quire_node_archive::store::LeaseWatch;
 use quire_node_core::uncertain::UncertainPeriod;
 use quire_node_util::files::replace_file;
 use quire_node_util::lock::lock;
@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
@@ -274,8 +275,8 @@ pub enum FinalUploadError {
 pub struct ArchiveState {
     /// The manifest of another writer, while this node waits for its lease.
     pub lease: LeaseWatch,
-    /// The instance of the writer that this node has found itself to be a possible copy of.
-    pub(crate) original: Mutex<Option<String>>,
+    /// Whether this node has had to wait for a writer that may be its original.
+    pub(crate) may_be_copy: AtomicBool,
     /// The members that this process has met, with their instances. Versions up to 0.3.0 don't tell theirs.
     members: Mutex<BTreeSet<(u64, Option<String>)>>,
     node: u64,
@@ -339,12 +340,10 @@ impl ArchiveState {
         lock(&self.members).insert((id, instance));
     }
 
-    /// Whether a manifest's writer is this node, or has responded to it as a member.
-    pub(crate) fn has_met(&self, writer: &ArchiveWriter) -> bool {
-        let has_responded = |instance| lock(&self.members).contains(&(writer.node, instance));
-        writer.instance == self.instance()
-            || has_responded(Some(writer.instance.clone()))
-            || has_responded(None)
+    /// Whether this instance is this node, or has responded to it as a member.
+    pub(crate) fn has_met(&self, id: u64, instance: &str) -> bool {
+        let has_responded = |instance| lock(&self.members).contains(&(id, instance));
+        instance == self.instance() || has_responded(Some(instance.to_owned())) || has_responded(None)
     }
 
     /// Switches to another archive, or to none.
@@ -353,6 +352,7 @@ impl ArchiveState {
         *lock(&self.seen) = Seen { is_known, missing_since: None };
         self.set_recorded(BTreeMap::new());
         self.uncertain().clear();
+        self.probed.send_replace(None);
         self.status.send_replace(url.map(|url| ArchiveStatus { url, ..ArchiveStatus::default() }));
     }
 
@@ -540,6 +540,13 @@ impl ArchiveState {
         let is_done = tokio::time::timeout(PROBE_TIMEOUT, probed.changed()).await.is_ok();
         let result = probed.borrow().clone().filter(|_| is_done);
         result.unwrap_or_else(|| Err(format!("it has not responded within {PROBE_TIMEOUT:?}")))
+    }
+
+    /// Why the archive isn't known to work for this node, if it has one. Starts a probe unless the last has succeeded.
+    pub(crate) fn unverified(&self) -> Option<String> {
+        self.url()?;
+        let probed = self.probed.borrow().clone().unwrap_or_else(|| Err("it has not responded yet".into()));
+        self.fault().or(probed.err().inspect(|_| self.probe_requested.notify_one()))
     }
 
     /// Runs the probes, one at a time, as each blocks a thread while a file system hangs. Never returns.

@@ -37,6 +37,7 @@ use crate::node::machine::Machine;
 use crate::node::names::MemberNames;
 use crate::node::settings::NodeSettings;
 use crate::node::time_series::TimeSeries;
+use crate::runtime::clock;
 use crate::runtime::consensus::Consensus;
 use crate::runtime::leadership::Leadership;
 use nix::fcntl::Flock;
@@ -135,7 +136,7 @@ pub struct Node {
     /// When a voter of an existing cluster last looked for its leader at this node, and that voter's address.
     pub(crate) last_announcement: Mutex<Option<(Instant, String)>>,
     started: SystemTime,
-    started_at: Instant,
+    pub(crate) started_at: Instant,
     /// Its free space, and its certificate's expiry.
     pub headroom: Mutex<Headroom>,
     /// Why the databases' disk is full (`maintenance::disk`).
@@ -188,7 +189,7 @@ impl Node {
             was_greeted: AtomicBool::new(false),
             last_announcement: Mutex::default(),
             started: SystemTime::now(),
-            started_at: Instant::now(),
+            started_at: clock::now(),
             headroom: Mutex::default(),
             space_error: Mutex::default(),
             disk_stalled: Mutex::default(),
@@ -275,7 +276,7 @@ impl Node {
 
     /// The node's start time, and how long it has been running.
     pub fn started(&self) -> (SystemTime, Duration) {
-        (self.started, self.started_at.elapsed())
+        (self.started, clock::since(self.started_at))
     }
 
     pub(crate) fn new_session(&self) -> SessionId {

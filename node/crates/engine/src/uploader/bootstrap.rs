@@ -52,6 +52,9 @@ use tracing::info;
 /// If an attempt reports no progress within this time, the node reports that it is waiting for the archive.
 const REPORT_WAIT_AFTER: Duration = Duration::from_secs(2);
 
+/// After a power cut, a cluster waits for its own lease. Empty nodes wait this much longer, so that it comes first.
+const RESTORE_MARGIN: Duration = Duration::from_secs(30);
+
 /// The first entry of the last takeover under which this process has begun to append files. A claim belongs to a process.
 static APPENDED_AT: AtomicU64 = AtomicU64::new(0);
 
@@ -231,7 +234,15 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
         if stored_manifest.is_some() || takeovers.owner.is_some() {
             let advice = "If that node's cluster runs, use --join; for a copy, use --restore-from; if it is gone for \
                           good, --archive-takeover ends the wait";
-            may_take_over(node, &archive, &old, advice).await?;
+            let may_return = old.writer.as_ref().is_some_and(|writer| writer.voters > 1 && !writer.stopped);
+            may_take_over(
+                node,
+                &archive,
+                &old,
+                if may_return { RESTORE_MARGIN } else { Duration::ZERO },
+                advice,
+            )
+            .await?;
         }
     }
     // Check that every database is restorable before writing anything.

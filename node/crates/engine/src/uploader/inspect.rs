@@ -80,7 +80,7 @@ impl Uploader<'_> {
             return Ok(());
         };
         let (name, recorded) = (state.name.clone(), state.archived);
-        let found = match state.unreadable.take().is_some_and(|file| !is_lost(&file.why)) {
+        let found = match state.unreadable.as_ref().is_some_and(|file| !is_lost(&file.why)) {
             true => None,
             false => unless_failing(self.archive, list(self.archive, &name, id, recorded)).await.ok(),
         };
@@ -94,6 +94,7 @@ impl Uploader<'_> {
             });
             return Ok(());
         };
+        state.unreadable = None;
         if found.archived > recorded {
             state.cursor = Cursor::new(found.archived);
             (state.archived, state.sent) = (found.archived, found.archived);
@@ -118,6 +119,11 @@ impl Uploader<'_> {
             if let Some(state) = self.states.get_mut(&id).filter(|state| state.unreadable.is_some()) {
                 state.unreadable = unreadable?;
                 self.recheck_delay = state.unreadable.as_ref().map_or(Duration::ZERO, |_| RECHECK_INTERVAL);
+                if state.unreadable.is_none() {
+                    // The file may have been deleted instead of repaired.
+                    (self.next_survey_at, self.next_idle_survey_at) =
+                        (self.maintained_at, self.maintained_at);
+                }
             }
         }
         let first = self.states.iter().find_map(|(id, it)| Some((*id, &it.name, it.unreadable.as_ref()?)));

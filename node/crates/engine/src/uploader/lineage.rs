@@ -5,14 +5,15 @@
 //! | the archive's epoch is one of the cluster's ([`quire_node_core::settings`]) | another cluster, and one that has taken the archive over |
 //! | nothing in it is beyond the entry at which the cluster left that epoch | commits that a recovery has lost |
 //! | the log has the term of its last entry, and the checksum of each database's newest state | a disk that went back in time; any other history in an archive without epochs |
-//! | this node has met the last writer as a member; or else that has stopped cleanly, or its lease has expired | a copy of a running cluster, or one recovered from it |
+//! | a running member has met the last writer as a member; or else that has stopped cleanly, or its lease has expired | a copy of a running cluster, or one recovered from it |
 
 use super::MANIFEST_INTERVAL;
 use super::inspect::UnreadableFile;
 use super::queue::unless_failing;
-use crate::cluster::{names, voters};
+use crate::cluster::{PeerRequest, PeerResponse, call, names, voters};
 use crate::node::Node;
 use crate::node::archived::ShutdownPhase;
+use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt as _, TryStreamExt as _, future, stream};
 use quire_node_archive::ArchiveError;
 use quire_node_archive::format::chain::{File, JOURNAL, header, records};
@@ -20,11 +21,11 @@ use quire_node_archive::history::point_in_time::now;
 use quire_node_archive::store::{Archive, ArchiveManifest, ArchiveWriter, Folder};
 use quire_node_core::command::Command;
 use quire_node_core::settings::{ClusterSettings, Epoch};
-use quire_node_util::lock::lock;
 use quire_raft::{Payload, RaftStatus, ServerState};
 use quire_vfs::format::checksum::DbChecksum;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -52,11 +53,12 @@ pub(super) fn writer(node: &Node) -> ArchiveWriter {
 }
 
 /// The check before any change of the archive's owner: fails while the writer of `manifest` may still be running.
-/// `advice` completes the error.
+/// `margin` extends its lease, and `advice` completes the error.
 pub(super) async fn may_take_over(
     node: &Node,
     archive: &Archive,
     manifest: &ArchiveManifest,
+    margin: Duration,
     advice: &str,
 ) -> Result<(), ArchiveError> {
     let other = manifest.writer.as_ref();
@@ -65,7 +67,7 @@ pub(super) async fn may_take_over(
     {
         return Ok(());
     }
-    let Some(left) = remaining_lease(node, archive, manifest).await? else { return Ok(()) };
+    let Some(left) = remaining_lease(node, archive, manifest, margin).await? else { return Ok(()) };
     Err(ArchiveError::Node(format!(
         "this node takes it over in {} s, unless it is written again: {} may still be writing it. {advice}",
         left.as_secs() + 1,
@@ -77,8 +79,9 @@ async fn remaining_lease(
     node: &Node,
     archive: &Archive,
     manifest: &ArchiveManifest,
+    margin: Duration,
 ) -> Result<Option<Duration>, ArchiveError> {
-    archive.remaining_lease(manifest, &node.archive().lease, node.id()).await
+    archive.remaining_lease(manifest, margin, &node.archive().lease, node.id()).await
 }
 
 /// The newest files that can't be read, by the names of their databases.
@@ -95,7 +98,7 @@ pub(super) async fn verify(
     // doesn't end that lease: if this node still had the flag, no restore could ever take over from it.
     let is_claimed =
         manifest.epochs.last().is_some_and(|last| last.is_restored() && manifest.index < last.first);
-    if is_claimed && remaining_lease(node, archive, manifest).await?.is_none() {
+    if is_claimed && remaining_lease(node, archive, manifest, Duration::ZERO).await?.is_none() {
         history.epochs.pop();
     }
     let unreadable = match check(node, archive, &history).await {
@@ -110,17 +113,17 @@ pub(super) async fn verify(
         checked => checked,
     }?;
     if may_be_copy(node, &history).await {
-        *lock(&node.archive().original) = manifest.writer.as_ref().map(|other| other.instance.clone());
+        node.archive().may_be_copy.store(true, Relaxed);
         let advice = "That is normal after a power cut, and --archive-takeover ends the wait. If the wait doesn't \
                       end, this node is a clone, and needs an archive of its own";
-        may_take_over(node, archive, manifest, advice).await?;
-        *lock(&node.archive().original) = None;
+        may_take_over(node, archive, manifest, Duration::ZERO, advice).await?;
     }
+    node.archive().may_be_copy.store(false, Relaxed);
     Ok(unreadable)
 }
 
 /// Whether the manifest's writer may be running outside this cluster, where Raft doesn't depose it: the cluster was
-/// recovered since, or the writer hasn't stopped cleanly, and this node has never met it. A cluster can't tell the reboot
+/// recovered since, or the writer hasn't stopped cleanly, and no running member has met it. A cluster can't tell the reboot
 /// of all its machines after a power cut from the start of their copies.
 async fn may_be_copy(node: &Arc<Node>, manifest: &ArchiveManifest) -> bool {
     let has_new_epoch = manifest.epochs != node.settings().cluster().borrow().epochs;
@@ -128,15 +131,24 @@ async fn may_be_copy(node: &Arc<Node>, manifest: &ArchiveManifest) -> bool {
         // A cluster's first epoch is no sign of a recovery. Version 0 stands for files without a manifest.
         return has_new_epoch && manifest.version > 0 && node.raft().recovered_at() > 0;
     };
-    // A clean stop of the original, or the removal of its copy, doesn't make this cluster the original.
-    if has_new_epoch || lock(&node.archive().original).as_ref() == Some(&other.instance) {
+    if has_new_epoch {
         return true;
     }
-    let is_known = || other.stopped || node.archive().has_met(other);
-    if !is_known() && other.node != node.id() {
-        let _ = names::greet(node, other.node, HELLO_TIMEOUT).await;
+    // A clean stop of the original doesn't make a waiting copy the original.
+    if other.stopped && !node.archive().may_be_copy.load(Relaxed)
+        || node.archive().has_met(other.node, &other.instance)
+    {
+        return false;
     }
-    !is_known()
+    // This node may have restarted since. A member of an earlier version knows no such request, but responds to a greeting.
+    let request = PeerRequest::HasMet { writer: other.node, instance: other.instance.clone() };
+    let ask = async |id| {
+        let _ = names::greet(node, id, HELLO_TIMEOUT).await;
+        node.archive().has_met(other.node, &other.instance)
+            || matches!(call(node, id, &request, HELLO_TIMEOUT).await, PeerResponse::Index(1))
+    };
+    let members = node.raft_status().peers.into_keys().filter(|id| *id != node.id());
+    !members.map(ask).collect::<FuturesUnordered<_>>().any(future::ready).await
 }
 
 /// Meets each new leader at once, so that a failover needn't wait for that leader's lease. Never returns.
@@ -187,7 +199,7 @@ pub(super) async fn supersede(
         {
             // The original of a copy still uses the archive, and shows that by renewing its lease.
             while may_be_copy(node, &manifest).await
-                && may_take_over(node, archive, &manifest, "").await.is_err()
+                && may_take_over(node, archive, &manifest, Duration::ZERO, "").await.is_err()
             {
                 sleep(MANIFEST_INTERVAL).await;
                 if archive.manifest().await?.as_ref() != Some(&manifest) {

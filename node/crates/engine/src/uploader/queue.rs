@@ -282,7 +282,8 @@ pub(super) async fn unless_failing<T>(
 ) -> Result<T, ArchiveError> {
     let mut requests = std::pin::pin!(requests);
     loop {
-        if let Ok(done) = timeout(STALL_TIMEOUT, &mut requests).await {
+        // A node that stops has little time for the other databases.
+        if let Ok(done) = timeout(STALL_TIMEOUT / 2, &mut requests).await {
             return done;
         }
         if let Some(why) = archive.retried_error() {
