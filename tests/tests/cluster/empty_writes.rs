@@ -143,8 +143,7 @@ fn a_commit_without_changes_fails_if_its_snapshot_was_stale() {
 
 /// Starts a supervised app with a claim. It runs the statements in the files 1, 2… as they appear, and prints their names.
 fn start_single(test: &TestCluster, node: u64) -> Standby {
-    const PROGRAM: &str = "import itertools, os, signal, sqlite3, time
-signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    const PROGRAM: &str = "import itertools, os, sqlite3, time
 db = sqlite3.connect('app.db', 60, isolation_level=None)
 print('started', flush=True)
 for name in map(str, itertools.count(1)):
@@ -154,9 +153,9 @@ for name in map(str, itertools.count(1)):
     os.remove(name)
     db.execute(sql)
     print('done', name, flush=True)";
-    let flags = ["--single=app", "--db", "app.db", "--stop-timeout", "3600"];
-    let app = ["env", "/usr/bin/python3", "-I", "-c", PROGRAM];
-    Standby::with_flags(&programs().quire, test.node(node), &flags, &app)
+    // The first process would outlive the one that writes.
+    let app = ["sh", "-c", "/usr/bin/python3 -I -c \"$0\" & exec sleep 3600", PROGRAM];
+    Standby::start(test.node(node), &["--supervise"], &app)
 }
 
 fn submit(app: &Standby, number: u32, sql: &str) {
@@ -171,26 +170,67 @@ fn execute(app: &Standby, number: u32, sql: &str) {
 }
 
 #[test]
-fn a_supervised_app_with_a_claim_begins_without_a_quorum_and_is_ended_before_it_sees_an_unconfirmed_result() {
+fn a_supervised_app_with_a_claim_begins_without_a_quorum_and_is_restarted_before_it_sees_an_unconfirmed_result()
+ {
     let test = TestCluster::start(3, &["--election-timeout-ms 60000 --leader manual"]);
     let (leader, followers) = test.roles();
     let app = start_single(&test, leader);
     execute(&app, 1, "CREATE TABLE total(n)");
-    execute(&app, 2, RESET);
     followers.iter().for_each(|id| test.node(*id).signal(Signal::SIGSTOP).unwrap());
-    execute(&app, 3, "BEGIN IMMEDIATE");
-    submit(&app, 4, "COMMIT");
-    test.wait("the app's end", || app.app().is_empty());
+    execute(&app, 2, "BEGIN IMMEDIATE");
+    submit(&app, 3, "COMMIT");
+    test.wait("the app's end", || app.stderr_text().contains("was stopped on this node"));
     followers.iter().for_each(|id| test.node(*id).signal(Signal::SIGCONT).unwrap());
     test.wait("its next start", || app.stderr_text().matches("started\n").count() == 2);
-    let printed = app.stderr_text();
-    assert!(printed.contains("is killed, as it would take") && !printed.contains("done 4"), "{printed}");
+    assert!(!app.stderr_text().contains("done 3"), "{}", app.stderr_text());
+}
+
+/// Node 1 is deposed while its app waits for a confirmation, and another writer commits.
+fn depose_beside_a_supervised_app(prepare: impl Fn(&TestCluster, &Standby)) -> Option<String> {
+    let fixture = with_a_stubborn_leader()?;
+    let (test, insert) = (&fixture.test, r#"["INSERT INTO total VALUES (1)"]"#);
+    let app = start_single(test, 1);
+    execute(&app, 1, "CREATE TABLE total(n)");
+    prepare(test, &app);
+    fixture.cut(1);
+    submit(&app, 3, RESET);
+    test.wait("the statement", || !app.dir.join("3").exists());
+    test.wait("the other writer", || {
+        post(&test.node(2).http, "/db/execute?db=app&timeout=1s", insert).is_done()
+    });
+    fixture.heal();
+    test.wait("the app's result, or its next start", || {
+        app.stderr_text().contains("done 3") || app.stderr_text().matches("started\n").count() == 2
+    });
+    let sum =
+        ok(&test.node(2).http, "/db/query?db=app&level=linearizable", r#"["SELECT max(n) FROM total"]"#);
+    assert!(!app.stderr_text().contains("done 3") || sum.contains("[[0]]"), "{sum}");
+    Some(app.stderr_text())
+}
+
+#[test]
+fn a_supervised_app_with_a_claim_never_succeeds_on_a_stale_snapshot() {
+    depose_beside_a_supervised_app(|_, app| execute(app, 2, "INSERT INTO total VALUES (0)"));
+}
+
+/// Regression: every short partition ended such an app.
+#[test]
+fn a_supervised_app_that_polls_or_has_another_writer_is_not_killed_by_a_partition() {
+    let polls = |_: &TestCluster, app: &Standby| execute(app, 2, RESET);
+    let shares = |test: &TestCluster, app: &Standby| {
+        ok(&test.node(1).http, "/db/execute?db=app", r#"["INSERT INTO total VALUES (0)"]"#);
+        execute(app, 2, "INSERT INTO total VALUES (0)");
+    };
+    for printed in
+        [depose_beside_a_supervised_app(polls), depose_beside_a_supervised_app(shares)].iter().flatten()
+    {
+        assert!(!printed.contains("is killed, as it would take"), "{printed}");
+    }
 }
 
 #[test]
 fn a_long_transaction_of_a_supervised_app_with_a_claim_is_confirmed_before_its_end() {
-    const SLOW: &str =
-        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000000) SELECT count(*) FROM n";
+    const SLOW: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000000) SELECT count(*) FROM n";
     let test = TestCluster::start(3, &["--election-timeout-ms 60000 --leader manual"]);
     let (leader, followers) = test.roles();
     let app = start_single(&test, leader);

@@ -63,7 +63,7 @@
 //! A write transaction that has changed nothing ends with Confirm instead of Release. The node responds with Confirmed
 //! if a quorum shows that the transaction's snapshot was current, and otherwise with Refused. A node offers Confirm only
 //! if Hello has flag 8 or 128, which earlier nodes ignore. Otherwise it confirms the snapshot before each grant. With flag
-//! 128, Confirm doesn't wait for the app's files, and the node sends Waiting while the app's claim lasts.
+//! 128, Confirm doesn't wait for the app's files, and the node may send Waiting before its response.
 //!
 //! A Hello with flag 16 or 32 requests a [`FileOperation`], and the connection ends after the response. Earlier nodes
 //! ignore these flags.

@@ -4,27 +4,27 @@
 //!
 //! | the program | a transaction waits for a quorum | if its snapshot is stale, or no quorum responds |
 //! |---|---|---|
-//! | runs under a claim | once: for its commit, or else at its unlock | its process is killed, as it has lost the claim or soon will |
+//! | runs under a claim | once: for its commit, or else at its unlock | its process is killed, and the app is restarted |
 //! | any other | before it begins, and for its commit | it gets a new snapshot, or "database is locked" |
 //!
-//! A signal must not end that delay. So a program gets the second rule on kernels that can interrupt a call in progress,
+//! The node applies the second rule whenever that kill seems likely (`engine/src/gate/confirm.rs`). A signal must not end
+//! the delay, so a program also gets it on kernels that can interrupt a call in progress,
 //! and after a signal has kept one of its unlocks from arriving ([`super::locks`]).
 
 use super::SupervisorSettings;
 use super::notification::Notification;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use quire_node_util::lock::lock;
 use quire_vfs::gate::proto::RefusalCode;
 use quire_vfs::shim::connection::Connection;
 use quire_vfs::shim::report;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex};
 
-/// Why the supervisor has killed a process of the program, if it has.
-pub type KillReason = Arc<Mutex<Option<String>>>;
+/// Called with the reason, before the supervisor kills a process of the program.
+pub type KillHandler = Arc<dyn Fn(String) + Send + Sync>;
 
 /// The rule for one program.
 pub(super) struct ConfirmationPolicy {
@@ -32,7 +32,7 @@ pub(super) struct ConfirmationPolicy {
     /// How many of the program's deletions and renames of databases have begun, and how many have ended.
     begun_changes: AtomicU64,
     ended_changes: AtomicU64,
-    kill_reason: KillReason,
+    on_kill: KillHandler,
 }
 
 /// The confirmation that a transaction still needs if it ends without a change.
@@ -46,7 +46,7 @@ impl ConfirmationPolicy {
             is_deferred: (settings.claim.is_some() && !is_interruptible).into(),
             begun_changes: 0.into(),
             ended_changes: 0.into(),
-            kill_reason: settings.kill_reason.clone(),
+            on_kill: settings.on_kill.clone(),
         }
     }
 
@@ -85,7 +85,7 @@ impl ConfirmationPolicy {
         }
         let why = format!("a transaction without changes on {} was refused: {refusal}", database.display());
         report::log(&format!("{why}. Process {pid} is killed, as it would take that for a success"));
-        *lock(&self.kill_reason) = Some(why);
+        (self.on_kill)(why);
         // This fails only if the process has exited.
         let _ = kill(Pid::from_raw(pid as i32), Signal::SIGKILL);
     }

@@ -54,7 +54,7 @@ mod paths;
 mod process;
 mod slow_disk;
 
-pub use confirmation::KillReason;
+pub use confirmation::KillHandler;
 pub use credentials::loses_privileges;
 pub use directory::{DirectoryError, ManagedDirectory};
 pub use launch::{SUPERVISED, Unsupported, VARIABLE, attach, check};
@@ -105,8 +105,8 @@ pub struct SupervisorSettings {
     pub directory: Option<Arc<dyn ManagedDirectory>>,
     /// Whether all of the program's signal handlers get `SA_RESTART`.
     pub restarts_syscalls: bool,
-    /// Gets the reason if a process of a program with a claim has to be killed.
-    pub kill_reason: KillReason,
+    /// Restarts a program with a claim if one of its processes has to be killed.
+    pub on_kill: KillHandler,
     /// Prints a warning for the user.
     pub warn: fn(&str),
 }

@@ -165,9 +165,11 @@ fn run_on_this_thread(config: &Config, steps: impl Iterator<Item = Step>) -> any
     let mut injections = Vec::new();
     let addresses = fixture.nodes.cluster.nodes.iter().filter(|_| is_supervised(config.seed));
     let (addresses, stop) = (Vec::from_iter(addresses.map(|node| node.http.clone())), AtomicBool::new(false));
+    let tick_log = dir.path().join(ticks::LOG);
     let (survived, ticks) = std::thread::scope(|scope| {
-        let writers =
-            Vec::from_iter(addresses.iter().map(|address| scope.spawn(|| ticks::write(address, &stop))));
+        let writers = Vec::from_iter(
+            addresses.iter().map(|address| scope.spawn(|| ticks::write(address, &tick_log, &stop))),
+        );
         let faults =
             std::panic::AssertUnwindSafe(|| inject_faults(config, steps, &mut fixture, &mut injections));
         let survived = std::panic::catch_unwind(faults);
@@ -188,7 +190,7 @@ fn run_on_this_thread(config: &Config, steps: impl Iterator<Item = Step>) -> any
         .unwrap_or_else(|why| (files::Counts::default(), vec![format!("{why:#}")]));
     violations.extend(differences.into_iter().filter(|_| verified.is_ok()));
     if is_supervised(config.seed) {
-        let stale = ticks::check(&dir.path().join(ticks::LOG), &ticks);
+        let stale = ticks::check(&tick_log, &ticks);
         violations.extend(stale.unwrap_or_else(|why| vec![format!("{why:#}")]));
     }
     violations.extend([survived, verified].into_iter().filter_map(Result::err).map(|why| format!("{why:#}")));

@@ -1,7 +1,8 @@
 //! A second writer beside a supervised app, whose write transactions without changes must never miss its commits.
 //!
-//! It raises the number in the table `tick` over HTTP, through every node. The app logs the number that each such
-//! transaction has found, and when that began.
+//! It raises the number in the table `tick` over HTTP, through every node, but only while the app is stalled: nodes
+//! confirm each grant beside a known writer. The app logs the number that each such transaction has found, and when that
+//! began.
 
 use super::fixture::now;
 use crate::http;
@@ -15,7 +16,7 @@ use std::time::Duration;
 pub const TABLE: &str = "CREATE TABLE tick AS SELECT 0 AS n";
 /// The app's log, in the run's directory. Each line has a number, and a time in nanoseconds since 1970.
 pub const LOG: &str = "ticks";
-const INTERVAL: Duration = Duration::from_millis(200);
+const INTERVAL: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A number, and when it was acknowledged or a transaction that has found it began.
@@ -26,9 +27,15 @@ pub struct Tick {
 }
 
 /// Writes through one node until `stop` is set. Returns the acknowledged writes.
-pub fn write(address: &str, stop: &AtomicBool) -> Vec<Tick> {
+pub fn write(address: &str, log: &Path, stop: &AtomicBool) -> Vec<Tick> {
     let mut acks = Vec::new();
+    let logged = || log.metadata().ok().map(|log| log.len());
     while !stop.load(Relaxed) {
+        let before = logged();
+        sleep(INTERVAL);
+        if logged() != before {
+            continue;
+        }
         let n = now().as_micros() as u64;
         let body = format!(r#"["UPDATE tick SET n = max(n, {n})"]"#);
         let response = http::connect(address, TIMEOUT).and_then(|mut stream| {
@@ -36,7 +43,6 @@ pub fn write(address: &str, stop: &AtomicBool) -> Vec<Tick> {
             http::read(&mut stream)
         });
         acks.extend(response.is_ok_and(|response| response.is_done()).then(|| Tick { n, at: now() }));
-        sleep(INTERVAL);
     }
     acks
 }

@@ -14,7 +14,7 @@
 //! | the app | is confirmed | if its snapshot is stale |
 //! |---|---|---|
 //! | can send Confirm | when a transaction ends without a change | `COMMIT` fails |
-//! | is supervised, and has a claim | then too, or [`DEFERRED_DELAY`] after the grant if that is earlier | its supervisor ends it |
+//! | is supervised, has a claim, and [is likely to commit alone](Session::may_defer) | then too, or [`DEFERRED_DELAY`] after the grant if that is earlier | its supervisor ends it |
 //! | is supervised otherwise, or has an earlier extension | before each grant | it gets a new grant |
 
 use super::session::{Session, SessionError};
@@ -29,7 +29,7 @@ use quire_vfs::gate::Grant;
 use quire_vfs::gate::proto::{Overlap, Refusal, RefusalCode, Response};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// How much longer than requested an app waits for the confirmation of its grant. It gives up on its node soon after
 /// (`vfs/src/gate/client.rs`).
@@ -39,9 +39,10 @@ const MAX_GRANT_LAG: Duration = Duration::from_millis(20);
 
 /// Most transactions have sent their commit by then. A later check would fail if the lease ended in the meantime.
 const DEFERRED_DELAY: Duration = Duration::from_millis(10);
-/// How long a deferred check waits for the log while the app's claim lasts, and how often it looks at that claim.
+/// How long a deferred check waits for a quorum and the log. Without a quorum, the app loses its claim and is stopped first.
 const DEFERRED_TIMEOUT: Duration = Duration::from_secs(30);
-const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// No check is deferred for this long after another writer's commit.
+const OTHER_WRITER_TIMEOUT: Duration = Duration::from_secs(300);
 
 type SharedResult<T> = Shared<BoxFuture<'static, Result<T, Refusal>>>;
 
@@ -111,8 +112,7 @@ impl Session {
             return Ok(response);
         }
         if self.defers_confirmation {
-            // A write to a deleted database must fail now, rather than end the app.
-            if deletions::check(&self.node, database, MAX_GRANT_LAG).await.is_ok() {
+            if self.may_defer(database, grant).await {
                 self.deferred = Some(DeferredCheck::new(self, database, last));
                 return Ok(response);
             }
@@ -167,6 +167,16 @@ impl Session {
         }
     }
 
+    /// Whether a deferred check is unlikely to end the app. It would if another writer committed during a short partition,
+    /// or the database was deleted. An app that polls gains nothing by it.
+    async fn may_defer(&self, database: &Database, grant: Grant) -> bool {
+        let Some(claim) = self.node.claims.of(self.id) else { return false };
+        let other_writer = self.node.claims.record_grant(claim, database.id, grant.base);
+        other_writer.is_none_or(|ago| ago >= OTHER_WRITER_TIMEOUT)
+            && !self.was_unchanged
+            && deletions::check(&self.node, database, MAX_GRANT_LAG).await.is_ok()
+    }
+
     /// The app's next message. Meanwhile, runs the deferred check once it is due.
     pub(super) async fn next_request(&mut self) -> Result<Option<BytesMut>, SessionError> {
         if let Some(DeferredCheck { due, verdict, .. }) = &self.deferred {
@@ -179,36 +189,21 @@ impl Session {
         self.inbox.next().await
     }
 
-    /// Like [`Session::confirm`], for an app that a refusal would end. So this waits for as long as the app may run.
+    /// Like [`Session::confirm`], for an app that a refusal would end. So this waits longer.
     pub(super) async fn finish_deferred(
         &mut self,
         database: &Arc<Database>,
         token: u64,
         check: DeferredCheck,
     ) -> Result<Response, SessionError> {
-        let index = self.while_claim_lasts(check.index).await?;
+        self.was_unchanged = true;
+        let index = self.keep_app_waiting(check.index).await?;
         self.release(database, token, false);
         let verdict = match index {
-            Ok(_) => self.while_claim_lasts(check.verdict).await?,
+            Ok(_) => self.keep_app_waiting(check.verdict).await?,
             Err(refusal) => Err(refusal),
         };
         Ok(verdict.map_or_else(Response::Refused, |()| Response::Confirmed))
-    }
-
-    async fn while_claim_lasts<T: Clone>(
-        &mut self,
-        mut work: SharedResult<T>,
-    ) -> Result<Result<T, Refusal>, SessionError> {
-        loop {
-            if let Ok(result) = self.while_app_waits(timeout(CLAIM_POLL_INTERVAL, &mut work)).await? {
-                return Ok(result);
-            }
-            if self.node.claims.of(self.id).is_none_or(|claim| !self.node.claims.is_held(claim)) {
-                let why = "no quorum has confirmed it before the app lost its claim";
-                return Ok(Err(Refusal::new(RefusalCode::Unavailable, why)));
-            }
-            self.send(&Response::Waiting).await?;
-        }
     }
 
     /// Ends a write transaction that has changed nothing.

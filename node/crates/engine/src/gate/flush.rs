@@ -52,16 +52,11 @@ impl Session {
         database: &Database,
     ) -> Result<Result<(), String>, SessionError> {
         let Some(flushes) = self.node.claims.files_of(self.id, &database.name) else { return Ok(Ok(())) };
-        let (sender, mut flushed) = oneshot::channel();
+        let (sender, flushed) = oneshot::channel();
         // If `quire run` is gone, the sender is dropped.
         let _ = flushes.send(sender);
-        let interval = self.node.limits().commit_deadline / 2;
-        let result = loop {
-            match self.while_app_waits(timeout(interval, &mut flushed)).await? {
-                Ok(result) => break result.unwrap_or_else(|_| Err("quire run has ended".into())),
-                Err(_) => self.send(&Response::Waiting).await?,
-            }
-        };
+        let result =
+            self.keep_app_waiting(flushed).await?.unwrap_or_else(|_| Err("quire run has ended".into()));
         // An app that has given up has logged the id, which may have been reported absent.
         self.check_connected().await?;
         Ok(result.map_err(|why| format!("the app's files can't be replicated: {why}")))

@@ -120,6 +120,8 @@ pub(super) struct Session {
     /// Whether a refusal of Confirm ends the app, and the check that such an app's open transaction still needs.
     pub(super) defers_confirmation: bool,
     pub(super) deferred: Option<DeferredCheck>,
+    /// Whether such an app's last transaction has changed nothing.
+    pub(super) was_unchanged: bool,
     /// Whether the app can read the causes of refusals.
     knows_causes: bool,
     /// Whether the node itself writes, to a database that was named in a request. An app comes by a path instead.
@@ -158,6 +160,7 @@ impl Session {
             can_confirm: true,
             defers_confirmation: false,
             deferred: None,
+            was_unchanged: false,
             knows_causes: false,
             by_name: false,
             last_grant: None,
@@ -297,6 +300,20 @@ impl Session {
                 None => io::Error::from(io::ErrorKind::UnexpectedEof).into(),
                 Some(_) => SessionError::Order("a message while waiting for a response"),
             }),
+        }
+    }
+
+    /// Like [`Session::while_app_waits`], and sends Waiting, so that the app doesn't give up.
+    pub(super) async fn keep_app_waiting<T>(
+        &mut self,
+        mut work: impl Future<Output = T> + Unpin,
+    ) -> Result<T, SessionError> {
+        let interval = self.node.limits().commit_deadline / 2;
+        loop {
+            match self.while_app_waits(timeout(interval, &mut work)).await? {
+                Ok(result) => return Ok(result),
+                Err(_) => self.send(&Response::Waiting).await?,
+            }
         }
     }
 
@@ -593,6 +610,8 @@ impl Session {
         if let Outcome::Committed(index) = outcome {
             self.attempts.0 = 0;
             self.committed = Some((index, Instant::now()));
+            self.was_unchanged = false;
+            self.node.claims.record_commit(self.id, database.id, index);
             self.unfinished = None;
         }
         Ok(outcome)

@@ -3,11 +3,12 @@
 
 use crate::runtime::clock;
 use quire_node_core::claim::{ClaimTable, EXPIRY};
+use quire_node_core::command::DbId;
 use quire_node_core::lease::SessionId;
 use quire_node_util::lock::lock;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 
 /// Requests a flush of an app's files, and gets its result.
@@ -27,6 +28,16 @@ struct LocalClaims {
     sessions: HashMap<SessionId, u64>,
     /// Claims whose apps have replicated files, with the database that holds those. An entry outlives its claim, so that late commits fail.
     files: HashMap<u64, (String, FlushSender)>,
+    /// Who has written each database while a claim was held.
+    writers: HashMap<(u64, DbId), KnownWriters>,
+}
+
+#[derive(Debug)]
+struct KnownWriters {
+    /// The database's last entry, when the claim's app last wrote or began to.
+    last: u64,
+    /// When another writer's commit was last found.
+    other_at: Option<Instant>,
 }
 
 impl Claims {
@@ -50,7 +61,9 @@ impl Claims {
     }
 
     pub(crate) fn lose(&self, number: u64) {
-        lock(&self.local).held.remove(&number);
+        let mut local = lock(&self.local);
+        local.held.remove(&number);
+        local.writers.retain(|(claim, _), _| *claim != number);
     }
 
     /// Whether this node has a claim, as far as it knows.
@@ -70,7 +83,7 @@ impl Claims {
 
     /// Makes the commits under a claim wait for its app's files.
     pub(crate) fn set_files(&self, number: u64, database: String, flushes: FlushSender) {
-        let LocalClaims { held, sessions, files } = &mut *lock(&self.local);
+        let LocalClaims { held, sessions, files, .. } = &mut *lock(&self.local);
         files.retain(|claim, _| held.contains(claim) || sessions.values().any(|used| used == claim));
         files.insert(number, (database, flushes));
     }
@@ -80,6 +93,26 @@ impl Claims {
         let local = lock(&self.local);
         let (own, flushes) = local.files.get(local.sessions.get(&session)?)?;
         (own != database).then(|| flushes.clone())
+    }
+
+    /// Records that a connection with a claim begins to write on entry `base`. Returns how long ago a writer without that
+    /// claim was last noticed.
+    pub(crate) fn record_grant(&self, claim: u64, database: DbId, base: u64) -> Option<Duration> {
+        let mut local = lock(&self.local);
+        let known =
+            local.writers.entry((claim, database)).or_insert(KnownWriters { last: base, other_at: None });
+        if std::mem::replace(&mut known.last, base) != base {
+            known.other_at = Some(clock::now());
+        }
+        known.other_at.map(clock::since)
+    }
+
+    /// Records a connection's commit, for [`Claims::record_grant`].
+    pub(crate) fn record_commit(&self, session: SessionId, database: DbId, index: u64) {
+        let LocalClaims { sessions, writers, .. } = &mut *lock(&self.local);
+        if let Some(known) = sessions.get(&session).and_then(|claim| writers.get_mut(&(*claim, database))) {
+            known.last = index;
+        }
     }
 
     /// The claim under which a connection writes, if it needs one.

@@ -118,7 +118,7 @@ impl<'a> Driver<'a> {
             error: None,
         };
         this.perform(effects);
-        let mut summaries = app.summaries.clone();
+        let (mut summaries, mut kills) = (app.summaries.clone(), app.launcher.kill_reason.subscribe());
         while this.machine.phase() != AppPhase::Ended {
             let files = app.files.as_ref().filter(|_| this.start.process.is_some() && !this.start.is_evicted);
             let round_end = this.round.filter(|_| this.is_in_round).map(|(_, end)| end);
@@ -128,6 +128,7 @@ impl<'a> Driver<'a> {
                 error = node.keep_running(), if this.error.is_none() => this.fail(error),
                 state = if_some(this.claim.as_mut().map(ClaimRequest::next)) => this.on_claim(state),
                 why = if_some(files.map(|files| files.wait_diverged())) => this.evict(why),
+                Ok(()) = kills.changed() => this.on_kill(),
                 changed = if_some(this.start.process.as_mut().map(RunningApp::changed)) => {
                     changed?;
                 }
@@ -485,10 +486,17 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn on_exit(&mut self, status: ExitStatus) {
-        if let Some(why) = self.app.launcher.take_kill_reason().filter(|_| !status.success()) {
+    /// Restarts the whole app if the supervisor has killed one of its processes.
+    fn on_kill(&mut self) {
+        let reason = self.app.launcher.kill_reason.borrow().clone();
+        if let Some(why) = reason.filter(|_| self.start.process.is_some() && !self.start.is_evicted) {
             self.evict(why);
         }
+    }
+
+    fn on_exit(&mut self, status: ExitStatus) {
+        // The exit may have been noticed first.
+        self.on_kill();
         let Some(process) = self.start.process.take() else { return };
         (self.start.status, self.start.uptime) = (Some(status), process.began.elapsed());
         self.update_report(|report| (report.since, report.health_error) = (None, None));

@@ -9,8 +9,7 @@ use crate::system::parent::PARENT_PID_VARIABLE;
 use anyhow::Context as _;
 use quire_node_engine::config::Config;
 use quire_node_engine::db::sql;
-use quire_node_supervisor::{self as supervisor, KillReason, Launch, ManagedDirectory, SupervisorSettings};
-use quire_node_util::lock::lock;
+use quire_node_supervisor::{self as supervisor, Launch, ManagedDirectory, SupervisorSettings};
 use quire_vfs::gate::client::CLAIM_VARIABLE;
 use quire_vfs::shim::report;
 use quire_vfs::shim::vfs::LINKS_VARIABLE;
@@ -18,6 +17,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::process::{Child, Command};
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -34,7 +34,8 @@ pub(crate) struct Launcher<'a> {
     environment: Vec<(&'static str, OsString)>,
     directory: Option<Arc<AppDirectory>>,
     expectation: ExpectedSetup,
-    kill_reason: KillReason,
+    /// Why the supervisor has killed a process of the app's current run.
+    pub(crate) kill_reason: watch::Sender<Option<String>>,
 }
 
 impl<'a> Launcher<'a> {
@@ -98,7 +99,7 @@ impl<'a> Launcher<'a> {
             environment,
             directory,
             expectation,
-            kill_reason: KillReason::default(),
+            kill_reason: watch::Sender::default(),
         })
     }
 
@@ -140,6 +141,8 @@ impl<'a> Launcher<'a> {
         }
         // Database drivers often hide the reason of an error, so the extension prints it.
         report::begin_with(Some(std::env::var_os(report::VARIABLE).unwrap_or_else(|| "stderr".into())));
+        let kill_reason = self.kill_reason.clone();
+        kill_reason.send_replace(None);
         let settings = SupervisorSettings {
             api: sql::api(),
             claim,
@@ -147,7 +150,7 @@ impl<'a> Launcher<'a> {
             databases: self.expectation.databases.clone(),
             directory: self.directory.clone().map(|directory| directory as Arc<dyn ManagedDirectory>),
             restarts_syscalls: self.args.restart_syscalls,
-            kill_reason: self.kill_reason.clone(),
+            on_kill: Arc::new(move |why| _ = kill_reason.send_replace(Some(why))),
             warn: |text| note!("{text}"),
         };
         let offer = Launch::new(command.as_std_mut(), settings).context("can't start the app")?;
@@ -155,11 +158,6 @@ impl<'a> Launcher<'a> {
         let (program, remedy) = (self.program.display().to_string(), self.expectation.remedy.clone());
         offer.supervise(move |why| note!("{program} can read databases but not write them: {why}. {remedy}"));
         Ok(child)
-    }
-
-    /// Why the supervisor has killed one of the app's processes since the last call, if it has.
-    pub(crate) fn take_kill_reason(&self) -> Option<String> {
-        lock(&self.kill_reason).take()
     }
 
     /// Watches one run of the app for databases that it opens without the extension, and so can't write.
