@@ -41,11 +41,11 @@ const COMMON_RUN_FLAGS: [(&str, &str); 10] = [
     ("dir", "Replicate all databases below this directory"),
     ("single", "Run the app on one node at a time"),
     ("files", "With --single: also replicate the files below this directory"),
-    ("restart", "Restart the app and the node when they fail"),
-    ("join_file", "Join with the invitation in this file"),
+    ("listen", "With --single: forward HTTP from here to the app, on every node"),
+    ("app_addr", "Where the app itself listens for HTTP"),
+    ("health", "Restart or move the app when this path stops responding"),
     ("raft_addr", "Listen for other nodes here"),
-    ("http_addr", "Listen for HTTP here"),
-    ("data_dir", "The node's directory"),
+    ("join_file", "Join with the invitation in this file"),
     ("archive", "Archive all commits to /DIR or s3://BUCKET"),
 ];
 

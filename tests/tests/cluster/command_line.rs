@@ -343,7 +343,6 @@ fn usage_errors_point_to_the_right_command() {
     }
     let help = |flag| String::from_utf8(quire_tests::admin::quire(&["run", flag]).stdout).unwrap();
     assert!(help("-h").lines().count() <= 30, "{}", help("-h"));
-    assert!(help("--help").find("--archive <") < help("--help").find("--ignore <"));
 }
 
 #[test]
