@@ -1,5 +1,6 @@
 #!/usr/bin/python3
-"""Every relative link and anchor in the documentation leads somewhere, and every source file that it names exists."""
+"""Every relative link and anchor in the documentation leads somewhere, and every source file that it names exists. So
+does every page and anchor that a source or an alert rule names, or that a release has named."""
 
 import os
 import re
@@ -13,6 +14,33 @@ SOURCE = re.compile(r"[\w.*/{},-]*\w[\w*}-]*\.(?:rs|py|sh|tcl|c|toml|json|jsonl)
 MADE = {".git", "target", "corpus", "artifacts", "node_modules", "__pycache__"}
 READERS = {"FIRST-EPOCH.json", "manage.py", "settings.py", "quire.json", "users.json"}  # Files that are made elsewhere.
 SOURCE_FOLDER = re.compile(r"`((?:\w+/src|tests|docs)(?:/[\w-]+)+)/?`")
+# A decision may be named by its number alone. An anchor in capitals is a placeholder.
+PAGE = re.compile(r"\b(docs/(?:[\w/-]+\.(?:md|json|svg)|decisions/\d{4}))(?:#([a-z0-9-]+))?")
+# What the messages, packages and alert rules of released versions name. They are checked as this file is a source, too.
+RELEASED = """
+docs/hosts.md
+docs/install.md
+docs/kubernetes.md
+docs/python.md
+docs/alerts.md#quireappstopped
+docs/alerts.md#quirearchivefailing
+docs/alerts.md#quirearchivegap
+docs/alerts.md#quirediskfull
+docs/alerts.md#quirediskstalled
+docs/alerts.md#quirefilekeptaside
+docs/alerts.md#quirefrequentelections
+docs/alerts.md#quirememberdown
+docs/alerts.md#quiremembershipchangestuck
+docs/alerts.md#quirenoderemoved
+docs/alerts.md#quirenoleader
+docs/alerts.md#quirenometrics
+docs/alerts.md#quirerepeatedrepairs
+docs/alerts.md#quirereplicafenced
+docs/alerts.md#quirereplicationlag
+docs/alerts.md#quireslowcommits
+docs/alerts.md#quireslowfsync
+docs/alerts.md#quirewritersblocked
+"""
 
 
 def anchors(page: Path) -> set[str]:
@@ -51,6 +79,17 @@ def faults(page: Path, files: list[str]) -> list[str]:
     return found
 
 
+def missing_pages(text: str) -> list[str]:
+    """The pages and anchors that a text names by their path in the repository, and that don't exist."""
+    found = []
+    for match in PAGE.finditer(text):
+        path, anchor = match.groups()
+        page = Path(path) if "." in path else next(Path().glob(f"{path}-*.md"), Path(path))
+        if not page.exists() or (anchor and anchor not in anchors(page)):
+            found.append(match[0])
+    return found
+
+
 def sources() -> list[str]:
     """All files but those that builds and tests make. There may be no git here."""
     found = []
@@ -64,7 +103,10 @@ def main() -> int:
     files = sources()
     pages = [Path(file) for file in files if file.endswith(".md")]
     wrong = [f"{page}: {fault} does not exist" for page in pages for fault in faults(page, files)]
-    print("\n".join(wrong) or f"{len(pages)} pages: all links and source files exist")
+    for file in filter(os.path.isfile, files):
+        text = Path(file).read_text(errors="replace")
+        wrong += [f"{file}: {name} does not exist" for name in missing_pages(text)]
+    print("\n".join(wrong) or f"{len(pages)} pages: all links, source files and named pages exist")
     return bool(wrong)
 
 

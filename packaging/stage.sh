@@ -45,5 +45,5 @@ trap 'rm -rf "$stage"' EXIT
 
 # A page of the documentation as the package's README. Its links lead to pages that aren't in the package.
 readme() {
-    sed -E 's/\[([^]]*)\]\([^)]*\)/\1/g' "$top/docs/$1" >"$stage/README.md"
+    sed -E 's/\[([^]]*)\]\([^)]*\)/\1/g' "$top/docs/reference/$1" >"$stage/README.md"
 }

@@ -1,4 +1,4 @@
-# Three nodes that form a cluster, and an app on the first one: docs/install.md.
+# Three nodes that form a cluster, and an app on the first one: docs/guides/install.md.
 name: quire
 
 x-image: &image

@@ -3,7 +3,8 @@
     /usr/bin/python3 tests/measure/postgres.py target/release/quire
 
 Starts a primary and two standbys, of which one must acknowledge each commit. `quire bench` takes turns with them.
-Prints the table of docs/performance.md. Needs PostgreSQL's programs; as root, it runs them as the user postgres.
+Prints the table of docs/reference/performance.md. Needs PostgreSQL's programs; as root, it runs them as the user
+postgres.
 """
 
 from __future__ import annotations

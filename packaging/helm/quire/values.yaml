@@ -1,4 +1,4 @@
-# docs/kubernetes.md explains these.
+# docs/guides/kubernetes.md explains these.
 
 # Pods, and so voters. Three tolerate one failure, five tolerate two.
 replicas: 3

@@ -22,8 +22,8 @@ def pytest_addoption(parser):
 
 
 def snippets(heading):
-    """The code blocks of docs/python.md below a heading, as they stand."""
-    page = (REPOSITORY / "docs/python.md").read_text()
+    """The code blocks of docs/reference/python.md below a heading, as they stand."""
+    page = (REPOSITORY / "docs/reference/python.md").read_text()
     section = page.split(f"\n## {heading}\n")[1].split("\n## ")[0]
     return re.findall(r"^```\w+\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
 

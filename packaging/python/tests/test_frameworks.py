@@ -1,4 +1,4 @@
-"""SQLAlchemy, Django, Datasette and APSW, by the examples of docs/python.md."""
+"""SQLAlchemy, Django, Datasette and APSW, by the examples of docs/reference/python.md."""
 
 import json
 import shutil

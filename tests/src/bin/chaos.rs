@@ -1,5 +1,5 @@
 //! `cargo run --release -p quire-tests --bin chaos -- [--single | --wipes] [--seed S] [--minutes M] [--nodes N]` runs
-//! a long chaos test; see docs/testing.md. Exits with 1 on any violation.
+//! a long chaos test; see tests/README.md. Exits with 1 on any violation.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "test support")]
 
 use quire_tests::chaos::run::{Config, run};

@@ -1,4 +1,4 @@
-//! Runs operations over HTTP, and classifies responses as docs/http.md specifies.
+//! Runs operations over HTTP, and classifies responses as docs/reference/http.md specifies.
 
 use super::clients::{Endpoint, HANG_TIMEOUT, rows_of};
 use super::history::Outcome;

@@ -15,7 +15,7 @@
 //!
 //! Two runs are separate: [`single`] tests an app that runs on one node at a time, and [`wipes`] tests lost disks.
 //!
-//! docs/testing.md describes long runs.
+//! tests/README.md describes long runs.
 
 pub mod archive;
 pub mod check;

@@ -8,7 +8,7 @@
 //!
 //! [`load`] runs the workload and records what was acknowledged; [`run`] cuts the power and checks the result.
 //!
-//! docs/operations.md lists the guarantees after a power cut, and docs/testing.md describes long runs.
+//! docs/reference/guarantees.md lists the guarantees after a power cut, and tests/README.md describes long runs.
 
 mod activity;
 pub mod disk;

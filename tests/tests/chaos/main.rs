@@ -1,5 +1,5 @@
 //! Short chaos runs: fixed seeds with and without pipelining, and a random one (or from `QUIRE_SEED`), or the one in
-//! `SEED`. docs/testing.md describes long runs.
+//! `SEED`. tests/README.md describes long runs.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_tests::chaos::nodes::PIPELINED_SEED;

@@ -9,7 +9,7 @@ use std::process::Command;
 
 /// The messages in the first column of the manual's table, and in the paragraph after it.
 fn alerts() -> Vec<String> {
-    let manual = std::fs::read_to_string(package_file("../docs/operations.md")).unwrap();
+    let manual = std::fs::read_to_string(package_file("../docs/reference/cluster.md")).unwrap();
     let section = manual.split_once("| message contains |").unwrap().1.split_once("\n## ").unwrap().0;
     let cells = section
         .lines()

@@ -1,4 +1,4 @@
-//! Every command and flag in the README and in `docs/*.md` must be one that `quire --help` shows. Hidden aliases
+//! Every command and flag in the README and in the manual must be one that `quire --help` shows. Hidden aliases
 //! therefore fail: the manual teaches the current spellings.
 
 use crate::markdown::Page;
@@ -128,9 +128,15 @@ fn commands(line: &str) -> Vec<Vec<String>> {
 }
 
 fn pages() -> Vec<String> {
-    let names = package_file("../docs").read_dir().unwrap().map(|entry| entry.unwrap().file_name());
-    let paths = names.map(|name| format!("docs/{}", name.display())).filter(|path| path.ends_with(".md"));
-    paths.chain(["README.md".into()]).collect()
+    let mut pages = vec!["README.md".to_owned(), "tests/README.md".to_owned()];
+    for folder in ["docs", "docs/guides", "docs/reference", "docs/internals"] {
+        let names =
+            package_file("..").join(folder).read_dir().unwrap().map(|entry| entry.unwrap().file_name());
+        pages.extend(
+            names.map(|name| format!("{folder}/{}", name.display())).filter(|it| it.ends_with(".md")),
+        );
+    }
+    pages
 }
 
 #[test]
@@ -160,6 +166,19 @@ fn the_manual_uses_only_existing_commands_and_flags() {
     }
     errors.sort();
     assert!(errors.is_empty(), "{}", errors.join("\n"));
+}
+
+#[test]
+fn the_help_of_run_begins_with_the_flags_that_protect_an_app() {
+    for help in ["-h", "--help"] {
+        let output = Command::new(&programs().quire).args(["run", help]).output().unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        let flags = text.lines().filter_map(|line| line.strip_prefix("      --")?.split([' ', '[']).next());
+        assert_eq!(
+            Vec::from_iter(flags.take(10)).join(" "),
+            "db dir single files listen app-addr health raft-addr join-file archive"
+        );
+    }
 }
 
 #[test]

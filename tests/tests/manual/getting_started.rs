@@ -1,11 +1,12 @@
-//! Runs the `sh` blocks of `docs/getting-started.md` in one shell, in order and once each.
+//! Runs the `sh` blocks of `docs/guides/getting-started.md` in one shell, in order and once each.
 //!
 //! Only the loopback subnet is replaced, so that other tests can run concurrently. Each command must succeed, and print
 //! the line that its `# prints:` comment names. Where the page tells the reader to wait, the test waits for that state.
 //!
 //! `QUIRE_INSTALLED=/usr/bin/quire` tests an installed program instead of the workspace's.
 
-use crate::markdown::Page;
+use crate::machine::random_subnet;
+use crate::markdown::{Page, assert_prints_as_promised};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use quire_tests::hosts::skip;
@@ -13,7 +14,6 @@ use quire_tests::toolchains::require_with_args;
 use quire_tests::{programs, wait};
 use std::collections::VecDeque;
 use std::fs::File;
-use std::hash::{BuildHasher as _, RandomState};
 use std::io::Write as _;
 use std::net::TcpStream;
 use std::os::unix::process::CommandExt as _;
@@ -40,10 +40,8 @@ struct Tutorial {
 
 impl Tutorial {
     fn start() -> Tutorial {
-        let [x, y, ..] = RandomState::new().hash_one(std::process::id()).to_le_bytes();
-        // Test clusters use the odd values of the second byte.
-        let subnet = format!("127.{}.{y}.", x.max(2) & !1);
-        let blocks = Page::read("docs/getting-started.md").blocks.into_iter();
+        let subnet = random_subnet();
+        let blocks = Page::read("docs/guides/getting-started.md").blocks.into_iter();
         let blocks = blocks.filter(|block| block.language == "sh");
         let blocks = blocks.map(|block| block.text.replace("127.0.0.", &subnet)).collect();
 
@@ -78,9 +76,7 @@ impl Tutorial {
 
         let output = std::fs::read_to_string(self.dir.path().join(format!("stdout-{n}"))).unwrap();
         assert!(done.exists(), "this block failed:\n{block}\nIt printed:\n{output}");
-        for (_, promised) in block.lines().filter_map(|line| line.split_once("# prints: ")) {
-            assert!(output.lines().any(|line| line == promised), "{block}\nIt printed:\n{output}");
-        }
+        assert_prints_as_promised(&block, &output);
         output
     }
 

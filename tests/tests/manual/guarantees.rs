@@ -1,4 +1,4 @@
-//! `docs/guarantees.md` cites a test for each claim.
+//! `docs/reference/guarantees.md` cites a test for each claim.
 
 use crate::markdown::Page;
 use quire_tests::package_file;
@@ -24,9 +24,9 @@ fn is_test_name(span: &str) -> bool {
 #[test]
 fn every_cited_test_exists() {
     let tests = tests_in(&package_file("tests"));
-    let mut cited = Page::read("docs/guarantees.md").spans;
+    let mut cited = Page::read("docs/reference/guarantees.md").spans;
     cited.retain(|span| is_test_name(span));
     assert!(cited.len() > 20, "too few citations were found: {cited:?}");
     cited.retain(|name| !tests.contains(name));
-    assert!(cited.is_empty(), "docs/guarantees.md cites tests that don't exist: {cited:#?}");
+    assert!(cited.is_empty(), "docs/reference/guarantees.md cites tests that don't exist: {cited:#?}");
 }

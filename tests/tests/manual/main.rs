@@ -1,7 +1,9 @@
-//! Checks the manual against the product: its commands, its flags, its tutorial, and the tests that it cites.
+//! Checks the manual against the product: its commands, its flags, its guides, and the tests that it cites.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 mod commands;
 mod getting_started;
 mod guarantees;
+mod machine;
 mod markdown;
+mod operations;

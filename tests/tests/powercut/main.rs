@@ -1,4 +1,4 @@
-//! Power cuts: tests of the recorder with small programs, and of a cluster whose machines lose power. docs/testing.md
+//! Power cuts: tests of the recorder with small programs, and of a cluster whose machines lose power. tests/README.md
 //! describes long runs.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 

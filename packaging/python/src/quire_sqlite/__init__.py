@@ -18,7 +18,7 @@ __all__ = ["PARAMETERS", "TIMEOUT", "Connection", "Cursor", "arguments", "connec
 
 #: Seconds for which a connection waits for its turn to write. A new leader is there in less.
 TIMEOUT = 10.0
-#: What `connect` puts into the URI. docs/hosts.md describes them.
+#: What `connect` puts into the URI. docs/reference/extension.md describes them.
 PARAMETERS = ("at", "mode", "node", "page_size", "reads", "session")
 
 #: SQLite's texts for what the extension refuses. Other errors have their reason in the text.

@@ -1,4 +1,4 @@
-//! The examples of docs/changes.md (`tests/apps/changes`), started as their users do.
+//! The examples of docs/reference/changes.md (`tests/apps/changes`), started as their users do.
 
 use super::Shop;
 use crate::run::Machine;

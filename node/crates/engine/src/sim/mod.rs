@@ -1,6 +1,6 @@
 //! A deterministic simulation of the engine: complete nodes with all their background tasks, in one thread, over
 //! a simulated Raft, network and clock. The seed determines the entire run.
-//! `docs/testing.md` explains how to run it.
+//! `tests/README.md` explains how to run it.
 //!
 //! | module | what it is |
 //! |---|---|

@@ -125,7 +125,8 @@ impl WatchedPath {
             }
             LinkState::Stray => format!(
                 "ATTENTION: {shown} was created without the extension{}, and is NOT REPLICATED. Stop the app, and start this \
-                 command again: that imports the file. docs/hosts.md shows how programs load the extension",
+                 command again: that imports the file. docs/reference/extension.md shows how programs load the \
+                 extension",
                 opened_by(&self.database)
             ),
         }

@@ -2,7 +2,7 @@
 //! from its own replica, once the replica has everything that was committed before the request (`noleader`:
 //! at once).
 //!
-//! `docs/http.md` has the parameters.
+//! `docs/reference/http.md` has the parameters.
 //!
 //! The headers `x-quire-size` (bytes before compression, where known), `x-quire-index` and `x-quire-checksum` describe
 //! the backup, and `x-quire-at` has the time of a historical state. Sending a backup may take at most six hours. If the

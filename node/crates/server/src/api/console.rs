@@ -1,6 +1,6 @@
 //! `/console/`: a web page to view the cluster, browse databases and run SQL. Its files are embedded in the binary. It
-//! loads nothing from other sites, and uses this API like any client. `docs/console.md` describes its features, and
-//! `console/main.js` its structure.
+//! loads nothing from other sites, and uses this API like any client. `docs/reference/console.md` describes its
+//! features, and `console/main.js` its structure.
 //!
 //! **The Content-Security-Policy** allows scripts, styles and images only from this node, and images also
 //! from `blob:` URLs. It forbids inline scripts and styles, frames, forms, and parsing strings as HTML

@@ -2,7 +2,7 @@
 //! accepts the request. The body may have any size, and may be compressed with gzip. The format is detected
 //! from the first bytes.
 //!
-//! `docs/http.md` has the parameters. `redirect` is accepted and ignored, as any node can write.
+//! `docs/reference/http.md` has the parameters. `redirect` is accepted and ignored, as any node can write.
 //!
 //! The response is `{"results", "database", "kind", "bytes", "pages", "index"}`, once the transaction is
 //! committed; `results` has rqlite's form: the result of a script's last writing statement, and empty for a

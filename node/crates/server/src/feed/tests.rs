@@ -1,5 +1,5 @@
-//! Readers that parse no SQL apply the events by the rules of docs/changes.md, and must end up with the database's
-//! content after each transaction. `PROPTEST_CASES=20000` runs more cases.
+//! Readers that parse no SQL apply the events by the rules of docs/reference/changes.md, and must end up with the
+//! database's content after each transaction. `PROPTEST_CASES=20000` runs more cases.
 
 mod model;
 mod random;

@@ -1,4 +1,5 @@
-//! A reader that follows "Apply the events" in docs/changes.md, and rejects any event that doesn't fit its state.
+//! A reader that follows "Apply the events" in docs/reference/changes.md, and rejects any event that doesn't fit its
+//! state.
 
 use quire_node_rowdiff::Value;
 use quire_node_rowdiff::schema::value;

@@ -1,0 +1,48 @@
+# Stands in for what needs root or systemd, on the machine with the files below $ROOT and the address $IP. The services
+# run the commands of the units that `quire service install` writes. Each holds a lock for as long as it runs.
+
+start_service() (
+    exec 9>"$ROOT/$1.lock"
+    flock --nonblock 9 || exit 0
+    if [ "$1" = quire ]; then
+        set -a
+        . "$ROOT/etc/default/quire"
+        quire node >>"$ROOT/$1.log" 2>&1 &
+    else
+        cd "$ROOT/srv/shop"
+        quire run --restart --app shop --single --db app.db --files uploads --listen "$IP:8080" --app-addr "$IP:8000" \
+            --health / -- ./shop serve "$IP" >>"$ROOT/$1.log" 2>&1 &
+    fi
+    echo $! >"$ROOT/$1.pid"
+    # The node's unit has Type=notify.
+    until [ "$1" != quire ] || curl -fs "$IP:4003/readyz?noleader" >/dev/null; do
+        kill -0 $!
+        sleep 0.1
+    done
+)
+
+stop_service() {
+    flock --nonblock "$ROOT/$1.lock" true || kill "$(<"$ROOT/$1.pid")"
+    flock "$ROOT/$1.lock" true
+}
+
+systemctl() {
+    local unit
+    case "$*" in
+    "start "*) for unit in "${@:2}"; do start_service "$unit"; done ;;
+    "stop "*) for unit in "${@:2}"; do stop_service "$unit"; done ;;
+    "restart "*) systemctl stop "${@:2}" && systemctl start "${@:2}" ;;
+    "disable --now "*) systemctl stop "${@:3}" ;;
+    reboot) systemctl stop quire-shop quire && systemctl start quire quire-shop ;;
+    *) return 1 ;;
+    esac
+}
+
+# Like the package's postinst.
+apt-get() { [ "$*" = "install -y ./quire_*.deb" ] && systemctl restart quire; }
+
+# runuser -u USER -- COMMAND...
+runuser() { "${@:4}"; }
+
+# install -o USER ...
+install() { command install "${@:3}"; }

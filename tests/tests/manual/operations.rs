@@ -1,0 +1,349 @@
+//! Runs the `sh` blocks of the operator's guides, and the README's first, on [machines](crate::machine) that serve `tests/apps/python/shop.py`.
+//!
+//! Every block must run, or be one that the Debian package's tests run under systemd.
+
+use crate::machine::{Machine, random_subnet};
+use crate::markdown::{Block, Page, assert_prints_as_promised};
+use quire_tests::hosts::skip;
+use quire_tests::toolchains::require_with_args;
+use quire_tests::{package_file, wait};
+use serde_json::Value;
+use tempfile::TempDir;
+
+/// The blocks of some guides that haven't run yet.
+struct Guides(Vec<Block>);
+
+impl Guides {
+    fn read(names: &[&str]) -> Guides {
+        let blocks = names.iter().flat_map(|name| Page::read(&format!("docs/guides/{name}.md")).blocks);
+        Guides(blocks.filter(|block| block.language == "sh").collect())
+    }
+
+    /// The next block below a heading.
+    fn take(&mut self, heading: &str) -> String {
+        let position = self.0.iter().position(|block| block.heading == heading);
+        self.0.remove(position.unwrap_or_else(|| panic!("no further block below {heading:?}"))).text
+    }
+
+    /// Runs the next block below a heading on one machine after the other, and returns the last one's output.
+    fn follow<'a>(&mut self, heading: &str, machines: impl IntoIterator<Item = &'a Machine>) -> String {
+        let commands = self.take(heading);
+        let output = machines.into_iter().fold(String::new(), |_, machine| machine.run(&commands));
+        assert_prints_as_promised(&commands, &output);
+        output
+    }
+
+    /// Skips a block whose commands are also in `file`: a test of the package, or a page that one runs.
+    fn leave_to(&mut self, heading: &str, file: &str) {
+        for line in self.take(heading).lines().filter(|line| !line.starts_with('#')) {
+            assert!(read(file).contains(line), "{file} lacks this line of {heading:?}: {line}");
+        }
+    }
+
+    fn assert_all_followed(self) {
+        let headings = Vec::from_iter(self.0.into_iter().map(|block| block.heading));
+        assert!(headings.is_empty(), "blocks that the test doesn't run: {headings:?}");
+    }
+}
+
+fn read(file: &str) -> String {
+    std::fs::read_to_string(package_file("..").join(file)).unwrap()
+}
+
+/// The machines' directories and network.
+struct Site {
+    dir: TempDir,
+    subnet: String,
+}
+
+impl Site {
+    /// `None` if the test is skipped.
+    fn new() -> Option<Site> {
+        for program in ["/usr/bin/python3", "/usr/bin/sqlite3", "/usr/bin/curl", "/usr/bin/flock"] {
+            if let Err(why) = require_with_args(program, &["--version"]) {
+                skip(&format!("the operator's guides: {why}"));
+                return None;
+            }
+        }
+        Some(Site { dir: tempfile::tempdir().unwrap(), subnet: random_subnet() })
+    }
+
+    fn prepare(&self, n: u8) -> Machine {
+        Machine::prepare(self.dir.path(), &format!("node{n}"), format!("{}{n}", self.subnet))
+    }
+
+    /// Three nodes whose app has the order `tea`.
+    fn start_cluster(&self) -> [Machine; 3] {
+        let nodes = [1, 2, 3].map(|n| self.prepare(n));
+        nodes[0].install(None);
+        wait_healthy(&nodes[0], 1);
+        let invitation = nodes[0].run("quire invite --token");
+        nodes[1..].iter().for_each(|node| node.install(Some(invitation.trim())));
+        wait_healthy(&nodes[0], 3);
+        assert_eq!(order(&nodes[2], "tea"), "v1 tea");
+        nodes
+    }
+}
+
+fn status(machine: &Machine) -> Value {
+    serde_json::from_str(&machine.run("quire status --json || true")).unwrap_or_default()
+}
+
+/// Waits for this many voters, of which one serves the app and the others stand by.
+fn wait_healthy(machine: &Machine, voters: usize) {
+    let is_healthy = || {
+        let status = status(machine);
+        let count = |list: &Value| list.as_array().map(Vec::len);
+        status["healthy"] == true
+            && count(&status["nodes"]) == Some(voters)
+            && (0..voters).all(|n| status["nodes"][n]["voter"] == true)
+            && count(&status["apps"][0]["ready"]) == Some(voters - 1)
+            && machine.try_run("curl -fs localhost:8080").is_ok()
+    };
+    wait("a healthy cluster", is_healthy).unwrap_or_else(|error| panic!("{error}: {}", status(machine)));
+}
+
+/// The machines, with the one whose node id is at `pointer` in the status last.
+fn ending_with<'a>(machines: &'a [Machine; 3], pointer: &str) -> [&'a Machine; 3] {
+    let status = status(&machines[0]);
+    let id = status.pointer(pointer).unwrap_or_else(|| panic!("no {pointer} in {status}"));
+    let last = status["nodes"].as_array().unwrap().iter().find(|node| node["id"] == *id).unwrap();
+    let mut sorted = machines.each_ref();
+    sorted.sort_by_key(|machine| last["name"] == *machine.name);
+    sorted
+}
+
+fn active_last(machines: &[Machine; 3]) -> [&Machine; 3] {
+    ending_with(machines, "/apps/0/node")
+}
+
+fn leader_last(machines: &[Machine; 3]) -> [&Machine; 3] {
+    ending_with(machines, "/status/store/leader/node_id")
+}
+
+fn active(machines: &[Machine; 3]) -> &Machine {
+    active_last(machines)[2]
+}
+
+/// Orders an item through this machine's proxy. Returns the app's version and all orders.
+fn order(machine: &Machine, item: &str) -> String {
+    machine.run(&format!("curl -fsS -X POST localhost:8080/{item}"))
+}
+
+fn sql(machine: &Machine, db: &str, statement: &str) -> String {
+    machine.run(&format!("quire shell --db {db} \"{statement}\"")).trim().into()
+}
+
+const ITEMS: &str = "SELECT group_concat(item, ' ') FROM orders";
+
+fn log_index(machine: &Machine) -> u64 {
+    machine.run("curl -fsS 'localhost:4001/readyz?sync'");
+    machine.run("curl -fsS 'localhost:4001/status?key=store.raft.commit_index'").trim().parse().unwrap()
+}
+
+/// Waits until the archive has every earlier commit.
+fn wait_archived(machine: &Machine) {
+    let restore = format!(
+        "set -a; . ./archive.env; quire restore --at {} --all \"$(mktemp -dp .)\"",
+        log_index(machine)
+    );
+    wait("the archive", || machine.try_run(&restore).is_ok()).unwrap();
+}
+
+fn verify_archive(machine: &Machine) {
+    wait_archived(machine);
+    machine.run("set -a; . ./archive.env; quire verify --archive");
+}
+
+#[test]
+fn the_readme_protects_an_app_as_printed() {
+    let Some(site) = Site::new() else { return };
+    let block = Page::read("README.md").blocks.remove(0).text.replace("10.0.0.", &site.subnet);
+    let [found, invite, join] = Vec::from_iter(block.lines())[..] else { panic!("{block}") };
+    let [first, others @ ..] = [1, 2, 3].map(|n| site.prepare(n));
+    let start = |machine: &Machine, command: &str| {
+        machine.run(&format!(
+            "export QUIRE_HTTP_ADDR=localhost:4001 QUIRE_RAFT_ADDR=localhost:4002; mkdir uploads
+            echo \"import os; os.execl('/srv/shop/shop', 'shop', 'serve', 'localhost')\" > app.py
+            {{ {command}
+            }} > ../quire.log 2>&1 &
+            until curl -fs localhost:8000; do kill -0 $!; sleep 0.1; done"
+        ))
+    };
+    start(&first, found);
+    first.run("curl -fsS -X POST localhost:8000/tea");
+    let invitation = first.run(&format!("{invite}\ncat invitation"));
+    for node in &others {
+        node.run(&format!("umask 077; echo {} > invitation", invitation.trim()));
+        start(node, join);
+        wait("its vote", || status(node)["status"]["store"]["raft"]["voter"] == true).unwrap();
+    }
+    drop(first);
+    others[0].run("curl -fsS -X POST localhost:8000/milk");
+    assert_eq!(sql(&others[1], "app", ITEMS), "tea milk");
+}
+
+#[test]
+fn routine_tasks_work_as_printed() {
+    let Some(site) = Site::new() else { return };
+    let mut guides = Guides::read(&["operations", "upgrade", "leave"]);
+    let nodes = site.start_cluster();
+    let any = &nodes[1];
+    let output = guides.follow("Check its health", [any]);
+    assert!(read("docs/guides/operations.md").contains(output.lines().next().unwrap()), "{output}");
+
+    guides.follow("Deploy with a migration", &nodes);
+    guides.follow("Deploy with a migration", [active(&nodes)]);
+    guides.follow("Deploy with a migration", active_last(&nodes));
+    wait_healthy(any, 3);
+    assert_eq!(order(any, "milk"), "v2 tea milk");
+    assert_eq!(sql(any, "app", "SELECT count(*) FROM orders WHERE added_by_v2 IS NULL"), "2");
+
+    let rebooted = active(&nodes);
+    guides.follow("Reboot a machine", [rebooted]);
+    guides.follow("Reboot a machine", [rebooted]);
+    wait_healthy(any, 3);
+    assert_ne!(active(&nodes).name, rebooted.name);
+
+    guides.follow("Upgrade a machine", leader_last(&nodes));
+    guides.follow("Upgrade the extension", [any]);
+    any.run("sqlite3 :memory: '.load /usr/lib/quire/libquire_vfs'");
+    wait_healthy(any, 3);
+
+    let (was_active, was_leader) = (active(&nodes), leader_last(&nodes)[2]);
+    guides.follow("Rehearse a failover", [any]);
+    wait_healthy(any, 3);
+    assert_ne!(active(&nodes).name, was_active.name);
+    assert_ne!(leader_last(&nodes)[2].name, was_leader.name);
+    assert_eq!(order(any, "rice"), "v2 tea milk rice");
+
+    guides.leave_to("Renew a certificate", "docs/guides/remote-api.md");
+    guides.leave_to("Renew a certificate", "docs/guides/remote-api.md");
+
+    any.run("quire db fork staging --db app");
+    guides.follow("Free a disk", [any]);
+    guides.follow("Free a disk", [any]);
+    assert!(!any.run("quire db list").contains("staging"));
+
+    guides.follow("End a stuck transaction", [any]);
+    assert!(any.run("quire config get lease-timeout-ms").contains("60000"));
+
+    guides.follow("Rotate the cluster key", [any]);
+    guides.follow("Rotate the cluster key", &nodes);
+    // Only the new key admits the replacement.
+    let invitation = any.run("cat /etc/quire/join");
+
+    let [first, second, lost] = nodes;
+    drop(lost);
+    let nodes = [first, second, site.prepare(4)];
+    guides.leave_to("Replace a machine", "docs/guides/production.md");
+    nodes[2].run("cp new/shop /srv/shop/shop");
+    nodes[2].install(Some(invitation.trim()));
+    let any = &nodes[2];
+    wait("the new voter", || status(any)["status"]["store"]["raft"]["voter"] == true).unwrap();
+    guides.follow("Replace a machine", [&nodes[0]]);
+    wait_healthy(any, 3);
+    assert_eq!(order(any, "salt"), "v2 tea milk rice salt");
+
+    let stopped = active_last(&nodes);
+    guides.follow("Stop the app", stopped);
+    guides.follow("Get ordinary files back", [stopped[2]]);
+    guides.leave_to("Remove the nodes", "packaging/deb/service");
+    nodes.iter().for_each(|node| drop(node.run("systemctl stop quire")));
+    stopped[2].run("rm -r /var/lib/quire; test -f /srv/shop/uploads/salt");
+    for file in ["/srv/shop/app.db", "/var/backups/quire/app.db"] {
+        assert_eq!(stopped[2].run(&format!("sqlite3 {file} \"{ITEMS}\"")), "tea milk rice salt\n");
+    }
+    guides.assert_all_followed();
+}
+
+#[test]
+fn backups_and_undo_work_as_printed() {
+    let Some(site) = Site::new() else { return };
+    let mut guides = Guides::read(&["backup"]);
+    let node = site.prepare(1);
+    node.install(None);
+    wait_healthy(&node, 1);
+    order(&node, "logo.png");
+
+    guides.follow("Take a backup", [&node]);
+    order(&node, "milk");
+    guides.follow("Restore a backup", [&node]);
+    assert_eq!(sql(&node, "app", ITEMS), "logo.png");
+
+    // The cluster isn't ten minutes old.
+    let earlier = log_index(&node).to_string();
+    guides.0.iter_mut().for_each(|block| block.text = block.text.replace("-10m", &earlier));
+
+    sql(
+        &node,
+        "app",
+        "INSERT INTO orders(item) SELECT 'bulk' FROM json_each(json_array(1,2,3,4,5,6,7,8,9,10))",
+    );
+    sql(&node, "app", "INSERT INTO orders(item) SELECT 'bulk' FROM orders, orders AS other");
+    sql(&node, "app", "DELETE FROM orders");
+    order(&node, "rice");
+    wait_archived(&node);
+    guides.follow("Undo a mistake", [&node]);
+    assert_eq!(sql(&node, "app", "SELECT count(*), max(item) FROM orders"), "133|rice");
+
+    guides.follow("Return to a point in time", [&node]);
+    assert_eq!(sql(&node, "app", ITEMS), "logo.png");
+
+    node.run("rm /srv/shop/uploads/logo.png");
+    order(&node, "salt");
+    guides.follow("Get a file back", [&node]);
+    assert_eq!(node.run("cat /srv/shop/uploads/logo.png"), "logo.png");
+
+    guides.follow("Make a staging copy", [&node]);
+    assert_eq!(sql(&node, "staging", ITEMS), "logo.png salt");
+    wait_archived(&node);
+    let staging = site.prepare(2);
+    let own_addresses = "export QUIRE_HTTP_ADDR=localhost:4001 QUIRE_RAFT_ADDR=localhost:4002";
+    staging.run(&format!("cp /srv/shop/shop .; {own_addresses}\n{}", guides.take("Make a staging copy")));
+    let migrated = format!("{ITEMS} WHERE added_by_v1 IS NULL");
+    assert_eq!(staging.run(&format!("sqlite3 app.db \"{migrated}\"")), "logo.png salt\n");
+    assert_eq!(sql(&node, "app", "SELECT count(*) FROM pragma_table_info('orders')"), "2");
+    order(&node, "oil");
+    verify_archive(&node);
+    guides.assert_all_followed();
+}
+
+#[test]
+fn a_survivor_recovers_what_only_the_archive_has() {
+    let Some(site) = Site::new() else { return };
+    let mut guides = Guides::read(&["recovery"]);
+    let [first, second, survivor] = site.start_cluster();
+    log_index(&survivor);
+    survivor.run("systemctl stop quire-shop quire");
+    assert_eq!(order(&first, "milk"), "v1 tea milk");
+    wait_archived(&first);
+    drop((first, second));
+
+    let plan = guides.follow("1. See what the survivor has", [&survivor]);
+    assert!(plan.contains("its last entry"), "{plan}");
+    guides.follow("2. Make it the only voter", [&survivor]);
+    assert_eq!(sql(&survivor, "app", ITEMS), "tea");
+    let list = guides.follow("3. Compare it with the archive", [&survivor]);
+    assert!(list.contains("shop.files"), "{list}");
+
+    guides.follow("4. Load what is newer", [&survivor]);
+    guides.follow("5. Start the app, and add machines", [&survivor]);
+
+    let invitation = survivor.run("quire invite --token");
+    let added = [4, 5].map(|n| site.prepare(n));
+    for node in &added {
+        node.run(&format!("echo '{}' > archive.env", survivor.run("cat archive.env").trim()));
+        node.install(Some(invitation.trim()));
+    }
+    wait_healthy(&survivor, 3);
+    guides.follow("5. Start the app, and add machines", [&survivor]);
+    assert_eq!(order(&added[0], "rice"), "v1 tea milk rice");
+    verify_archive(&survivor);
+
+    guides.take("Lose all machines");
+    assert!(read("packaging/deb/production").contains("blocks sh \"Lose all machines\""));
+    guides.follow("Get the data without a cluster", [&added[1]]);
+    assert_eq!(added[1].run(&format!("sqlite3 rescued/app.db \"{ITEMS}\"")), "tea milk rice\n");
+    guides.assert_all_followed();
+}
