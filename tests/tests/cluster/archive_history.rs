@@ -759,10 +759,10 @@ fn a_corrupt_newest_file_is_replaced_by_a_snapshot() {
 
 /// Regression: every survey failed, and the status was green although the database couldn't be restored.
 #[test]
-fn a_corrupt_first_snapshot_is_counted_as_a_gap_and_followed_by_a_new_one() {
+fn a_corrupt_oldest_file_is_counted_as_a_gap_and_followed_by_a_snapshot() {
     let site = Site::new();
     let test = site.start(&[]);
-    let damage = "dd if=/dev/zero of=$(ls main/ltx/9/*.ltx | head -1) bs=8 count=1 conv=notrunc status=none";
+    let damage = "find main -type f -exec dd if=/dev/zero of={} bs=8 count=1 conv=notrunc status=none ';'";
     assert!(Command::new("sh").args(["-ec", damage]).current_dir(site.path()).status().unwrap().success());
     test.wait("the gap", || test.node(1).store()["archive"]["holes"] == 1);
     test.wait("a snapshot", || test.node(1).log().contains("archived a full snapshot"));
@@ -816,7 +816,7 @@ fn a_rebooted_leader_asks_the_other_members_for_the_writer() {
     let mut test = TestCluster::start(2, &["--archive", &site.path(), "--leader manual"]);
     // The other node never stands for election.
     test.stop(2);
-    test.node_mut(2).flags.extend(["--election-timeout-ms".into(), "600000".into()]);
+    test.node_mut(2).set_flags(&["--archive", &site.path(), "--election-timeout-ms 600000"]);
     test.start_node(2);
     test.wait_voters(&[1, 2]);
     site.wait_recorded(&test, write(&test, "main", 1));
