@@ -65,7 +65,7 @@ def wait(what: str, condition: Callable[[], object]) -> None:
 
 
 class Site:
-    """PocketBase on one loopback address: alone, or with `quire` on three machines, of which the first runs it and leads."""
+    """PocketBase on one address: alone, or with `quire` on three machines, of which the first runs it and leads."""
 
     def __init__(self, stack: contextlib.ExitStack, pocketbase: str, host: str, quire: str | None = None) -> None:
         self.stack, self.pocketbase, self.host = stack, pocketbase, host
