@@ -79,6 +79,12 @@ pub(super) struct Listener {
     interrupted: AtomicU64,
 }
 
+impl AsFd for Listener {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
+    }
+}
+
 impl Listener {
     pub(super) fn new(fd: OwnedFd) -> Listener {
         let mut listener =

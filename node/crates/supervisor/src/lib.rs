@@ -139,7 +139,10 @@ impl Launch {
             Ok(Some((installed, reserved_fds))) => {
                 drop(socket);
                 let supervisor = Supervisor::new(reserved_fds, settings, installed.is_interruptible);
-                Dispatcher::new(installed, move |notification| supervisor.reply_to(notification)).serve();
+                match Dispatcher::new(installed, move |notification| supervisor.reply_to(notification)) {
+                    Ok(dispatcher) => dispatcher.serve(),
+                    Err(error) => failed(error.into()),
+                }
             }
             Ok(None) => {}
             Err(error) => failed(error.into()),

@@ -2,12 +2,15 @@
 //!
 //! Only one thread listens at a time, as the kernel wakes all listeners. That thread handles quick calls itself and
 //! then listens again, which costs two context switches. Before it blocks, it lets another thread listen
-//! ([`Notification::yield_listener`]), so that no call of the program waits for another one.
+//! ([`Notification::yield_listener`]), so that no call of the program waits for another one. That thread wakes only if a
+//! call arrives meanwhile, so a lone writer's transaction stays on one thread.
 
 use super::kernel::{Installed, Listener, SyscallReply};
 use super::process;
 use nix::errno::Errno;
 use nix::libc::seccomp_notif;
+use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
+use nix::sys::eventfd::{EfdFlags, EventFd};
 use quire_node_util::lock::lock;
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -27,6 +30,8 @@ pub(super) type Syscall = (i32, [u64; 6]);
 struct ListenerState {
     has_listener: bool,
     idle: usize,
+    /// Whether the next call wakes an idle thread.
+    is_armed: bool,
     /// Whether all supervised processes have exited.
     is_finished: bool,
 }
@@ -39,7 +44,9 @@ pub(super) struct Dispatcher {
     listener: Listener,
     handler: Box<Handler>,
     state: Mutex<ListenerState>,
-    listener_released: Condvar,
+    /// Where idle threads wait: for a call while nobody listens, or for `finished`.
+    standby: Epoll,
+    finished: EventFd,
     is_interruptible: bool,
     /// The threads whose call is being handled, on kernels that can interrupt such a call.
     in_progress: Mutex<HashSet<u32>>,
@@ -50,16 +57,21 @@ impl Dispatcher {
     pub(super) fn new(
         installed: Installed,
         handler: impl Fn(&Notification<'_>) -> Option<SyscallReply> + Send + Sync + 'static,
-    ) -> Arc<Dispatcher> {
-        Arc::new(Dispatcher {
+    ) -> io::Result<Arc<Dispatcher>> {
+        let standby = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
+        let finished = EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?;
+        standby.add(&installed.listener, EpollEvent::new(EpollFlags::EPOLLONESHOT, 0))?;
+        standby.add(&finished, EpollEvent::new(EpollFlags::EPOLLIN, 0))?;
+        Ok(Arc::new(Dispatcher {
             listener: Listener::new(installed.listener),
             handler: Box::new(handler),
             state: Mutex::default(),
-            listener_released: Condvar::new(),
+            standby,
+            finished,
             is_interruptible: installed.is_interruptible,
             in_progress: Mutex::default(),
             completed: Condvar::new(),
-        })
+        }))
     }
 
     /// Handles notifications until all processes have exited, or enough other threads are idle.
@@ -67,7 +79,9 @@ impl Dispatcher {
         while self.become_listener() {
             let Some(raw) = self.listener.next() else {
                 lock(&self.state).is_finished = true;
-                return self.listener_released.notify_all();
+                // The counter can't overflow.
+                let _ = self.finished.write(1);
+                return;
             };
             let interrupted = self.listener.interrupted();
             let mut notification = Notification {
@@ -80,6 +94,10 @@ impl Dispatcher {
             if notification.begin()
                 && let Some(reply) = (self.handler)(&notification)
             {
+                // The thread's next call may follow the reply at once.
+                if !notification.is_listener.get() {
+                    notification.is_listener.set(self.take_listener(&mut lock(&self.state)));
+                }
                 self.listener.reply(raw.id, reply);
             }
         }
@@ -95,13 +113,32 @@ impl Dispatcher {
         if state.has_listener && state.idle >= MAX_IDLE_THREADS {
             return false;
         }
-        state.idle += 1;
-        while state.has_listener && !state.is_finished {
-            state = self.listener_released.wait(state).unwrap_or_else(PoisonError::into_inner);
+        while !state.is_finished && !self.take_listener(&mut state) {
+            state.idle += 1;
+            drop(state);
+            // Only a signal can end this wait with an error.
+            let _ = self.standby.wait(&mut [EpollEvent::empty()], EpollTimeout::NONE);
+            state = lock(&self.state);
+            state.idle -= 1;
         }
-        state.idle -= 1;
-        state.has_listener = true;
         !state.is_finished
+    }
+
+    /// Makes this thread the listener, unless another one is.
+    fn take_listener(&self, state: &mut ListenerState) -> bool {
+        if state.has_listener {
+            return false;
+        }
+        state.has_listener = true;
+        if std::mem::take(&mut state.is_armed) {
+            // At worst, an idle thread wakes once without need.
+            let _ = self.wake_on(EpollFlags::empty());
+        }
+        true
+    }
+
+    fn wake_on(&self, events: EpollFlags) -> nix::Result<()> {
+        self.standby.modify(&self.listener, &mut EpollEvent::new(events | EpollFlags::EPOLLONESHOT, 0))
     }
 }
 
@@ -141,9 +178,10 @@ impl Notification<'_> {
                 return; // Keep listening; other calls have to wait.
             }
         }
-        state.has_listener = false;
-        self.is_listener.set(false);
-        self.dispatcher.listener_released.notify_one();
+        if self.dispatcher.wake_on(EpollFlags::EPOLLIN).is_ok() {
+            (state.has_listener, state.is_armed) = (false, true);
+            self.is_listener.set(false);
+        }
     }
 
     /// The dispatcher that received this call.
