@@ -64,7 +64,7 @@ mod tests {
         let exit = ExitRecord { failed: true, reason: "exit status: 3".into(), ..ExitRecord::default() };
         let phase = Some(AppPhase::Starting);
         let mut run = RunReport { since: Some(1), has_health: true, phase, ..RunReport::default() };
-        let judge = |run: &RunReport| AppStartup::of(run, Whereabouts::Here);
+        let judge = |run: &RunReport| AppStartup::of(run, Whereabouts::Here, None);
         run.inherit(std::slice::from_ref(&exit));
         assert!(matches!(judge(&run), AppStartup::Waiting(why) if why.contains("health check")));
         run.phase = Some(AppPhase::Healthy);
