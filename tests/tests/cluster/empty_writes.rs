@@ -228,20 +228,30 @@ fn a_supervised_app_that_polls_or_has_another_writer_is_not_killed_by_a_partitio
     }
 }
 
+/// Regression: the app was killed at the rollback in its handler of SIGTERM.
 #[test]
-fn a_long_transaction_of_a_supervised_app_with_a_claim_is_confirmed_before_its_end() {
-    const SLOW: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000000) SELECT count(*) FROM n";
-    let test = TestCluster::start(3, &["--election-timeout-ms 60000 --leader manual"]);
-    let (leader, followers) = test.roles();
-    let app = start_single(&test, leader);
-    for (number, sql) in (1..).zip(["CREATE TABLE total(n)", "BEGIN IMMEDIATE", SLOW]) {
-        execute(&app, number, sql);
-    }
-    // This confirmation follows that of the transaction.
-    ok(&test.node(leader).http, "/db/query?db=app&level=linearizable", r#"["SELECT 1"]"#);
-    followers.iter().for_each(|id| test.node(*id).signal(Signal::SIGSTOP).unwrap());
-    execute(&app, 4, "ROLLBACK");
-    followers.iter().for_each(|id| test.node(*id).signal(Signal::SIGCONT).unwrap());
+fn a_long_transaction_of_a_supervised_app_with_a_claim_can_be_rolled_back_without_its_node() {
+    const PROGRAM: &str = "import signal, sqlite3
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+db = sqlite3.connect('app.db', 60, isolation_level=None)
+db.executescript('CREATE TABLE t(n); BEGIN IMMEDIATE; INSERT INTO t VALUES (1)')
+signal.sigwait([signal.SIGTERM])
+db.execute('ROLLBACK')
+print('rolled back', flush=True)";
+    let mut test = TestCluster::start(1, &["--log info,quire_node_engine::gate::confirm=trace"]);
+    let flags = ["--single=app", "--supervise", "--db", "app.db", "--stop-timeout", "3600"];
+    let app = Standby::with_flags(
+        &programs().quire,
+        test.node(1),
+        &flags,
+        &["/usr/bin/python3", "-I", "-c", PROGRAM],
+    );
+    let is_known = || test.node(1).log().contains("a long transaction is confirmed pages=2");
+    test.wait("the confirmation", is_known);
+    test.kill(1);
+    let has_rolled_back = || app.stderr_text().contains("rolled back");
+    quire_tests::wait("the rollback", has_rolled_back)
+        .unwrap_or_else(|why| panic!("{why}\n{}", app.stderr_text()));
 }
 
 /// Regression: the request waited for the log, and then ran on the dropped database.

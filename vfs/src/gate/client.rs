@@ -645,6 +645,15 @@ impl Gate for SocketGate {
         }
     }
 
+    fn is_confirmed(&mut self) -> bool {
+        // A timeout closes the connection, so wait as long as a commit would.
+        let deadline = Instant::now() + self.info.commit_deadline + RESPONSE_GRACE_PERIOD;
+        !self.can_confirm
+            || self.hello.defers_confirmation
+                && self.check_connected().is_ok()
+                && matches!(self.call(&Request::IsConfirmed.encode(), deadline), Ok(Response::Confirmed))
+    }
+
     fn confirm_grants(&mut self, is_on: bool) {
         let can_confirm = !is_on;
         let was_deferred = std::mem::take(&mut self.hello.defers_confirmation);

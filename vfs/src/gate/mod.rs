@@ -125,6 +125,11 @@ pub trait Gate: Send {
         Ok(())
     }
 
+    /// Whether the open transaction of a supervised app needs no [`Gate::confirm`] any more.
+    fn is_confirmed(&mut self) -> bool {
+        false
+    }
+
     /// Sets whether the node confirms each snapshot before its grant. A change ends any reservation.
     fn confirm_grants(&mut self, _is_on: bool) {}
 

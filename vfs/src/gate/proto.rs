@@ -28,6 +28,7 @@
 //!  20 Resume   u8 kind, 3 × 0, u32 wait in ms, u64 token
 //!  21 Files    u8 kind, 7 × 0, u64 claim, string name of their database
 //!  22 Flushed  u8 kind, u8 (0 done, 1 running, 2 failed), string reason
+//!  23 IsConfirmed u8 kind
 //! node → app
 //!   1 Welcome  u8 kind, u8 pipelining (0 unsupported, 1 off, 2 on) + 4 if it can confirm, u16 version, u32 page size,
 //!              u64 node id, u32 commit deadline in ms, u64 max transaction in bytes, u64 WAL limit in bytes,
@@ -63,7 +64,8 @@
 //! A write transaction that has changed nothing ends with Confirm instead of Release. The node responds with Confirmed
 //! if a quorum shows that the transaction's snapshot was current, and otherwise with Refused. A node offers Confirm only
 //! if Hello has flag 8 or 128, which earlier nodes ignore. Otherwise it confirms the snapshot before each grant. With flag
-//! 128, Confirm doesn't wait for the app's files, and the node may send Waiting before its response.
+//! 128, Confirm doesn't wait for the app's files, and the node may send Waiting before its response. Such an
+//! app may also send IsConfirmed during its transaction. It gets Confirmed at once if Release will do, and otherwise Refused.
 //!
 //! A Hello with flag 16 or 32 requests a [`FileOperation`], and the connection ends after the response. Earlier nodes
 //! ignore these flags.
@@ -315,6 +317,8 @@ pub enum Request {
         /// How long the app waits, in milliseconds.
         wait_ms: u32,
     },
+    /// Asks whether the open transaction's deferred confirmation has succeeded already.
+    IsConfirmed,
     /// Requests the status of the node and the database.
     Status,
     /// Requests the right to run an app that runs on one node at a time.

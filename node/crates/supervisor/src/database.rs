@@ -473,6 +473,15 @@ impl SupervisedDb {
         }
     }
 
+    /// Learns whether a long transaction is confirmed, so that it can still be rolled back once the node has stopped.
+    pub(super) fn poll_confirmation(&self) {
+        if let Some(mut state) = try_lock(&self.state).filter(|state| state.deferred.is_some())
+            && state.connection.is_confirmed()
+        {
+            state.deferred = None;
+        }
+    }
+
     /// A tick of the watchdog: releases the locks of a descriptor whose unlock was lost. Returns whether it released
     /// any. `interrupted` counts the program's interrupted calls.
     pub(super) fn release_lost(&self, open: &OpenFile, interrupted: u64) -> bool {

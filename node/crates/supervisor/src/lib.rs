@@ -241,6 +241,7 @@ impl Supervisor {
         std::thread::spawn(move || {
             watched.wait(|| {
                 supervisor.release_lost_locks(&watched, dispatcher.interrupted());
+                watched.blocking_files().iter().for_each(|open| open.database.poll_confirmation());
                 watched.report_refused_modes(false);
             });
             supervisor.forget(&watched);

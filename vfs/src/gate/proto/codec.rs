@@ -202,6 +202,7 @@ impl Request {
                 out.extend_from_slice(&argument.to_le_bytes());
             }
             Request::Status => out.push(8),
+            Request::IsConfirmed => out.push(23),
             Request::Claim { app, address } => {
                 out.push(9);
                 put_string(&mut out, app);
@@ -351,6 +352,7 @@ impl Request {
                 Request::Read { goal, wait_ms }
             }
             8 => Request::Status,
+            23 => Request::IsConfirmed,
             9 => Request::Claim { app: r.string()?, address: r.string()? },
             10 => {
                 r.zeros(7)?;

@@ -51,6 +51,11 @@ impl Connection {
         self.gate.confirm_grants(true);
     }
 
+    /// For a supervisor: whether a transaction is open, has written nothing yet, and is confirmed already.
+    pub fn is_confirmed(&mut self) -> bool {
+        self.writer.as_ref().is_some_and(|writer| writer.capture.is_empty()) && self.gate.is_confirmed()
+    }
+
     /// For a supervisor: if the open transaction has written nothing, releases its grant and confirms its snapshot.
     /// SQLite itself rejects a snapshot that was stale at the grant.
     pub fn confirm_unchanged(&mut self) -> Result<(), Refusal> {

@@ -30,6 +30,7 @@ use quire_vfs::gate::proto::{Overlap, Refusal, RefusalCode, Response};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
+use tracing::trace;
 
 /// How much longer than requested an app waits for the confirmation of its grant. It gives up on its node soon after
 /// (`vfs/src/gate/client.rs`).
@@ -187,6 +188,20 @@ impl Session {
             }
         }
         self.inbox.next().await
+    }
+
+    /// The response to IsConfirmed.
+    pub(super) fn deferred_state(&self) -> Response {
+        match self.deferred.as_ref().and_then(|check| check.verdict.peek()) {
+            Some(Ok(())) => {
+                trace!(
+                    pages = self.last_grant.map(|last| last.grant.pages),
+                    "a long transaction is confirmed"
+                );
+                Response::Confirmed
+            }
+            _ => Response::Refused(Refusal::new(RefusalCode::Busy, "it isn't confirmed yet")),
+        }
     }
 
     /// Like [`Session::confirm`], for an app that a refusal would end. So this waits longer.

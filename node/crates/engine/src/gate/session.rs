@@ -373,7 +373,9 @@ impl Session {
         self.send(&Response::Welcome(welcome)).await?;
         while let Some(message) = self.next_request().await? {
             let request = Request::decode(&message)?;
-            let deferred = self.deferred.take().filter(|_| matches!(request, Request::Confirm { .. }));
+            if !matches!(request, Request::Confirm { .. } | Request::IsConfirmed) {
+                self.deferred = None;
+            }
             let response = match request {
                 Request::Hello(_)
                 | Request::File(..)
@@ -432,7 +434,7 @@ impl Session {
                     self.transaction = None;
                     continue;
                 }
-                Request::Confirm { token } => match deferred {
+                Request::Confirm { token } => match self.deferred.take() {
                     Some(check) => self.finish_deferred(database, token, check).await?,
                     None => self.confirm(database, token).await?,
                 },
@@ -444,6 +446,10 @@ impl Session {
                 }
                 Request::Read { goal, wait_ms } => {
                     self.read(database, goal, Duration::from_millis(wait_ms.into())).await?
+                }
+                Request::IsConfirmed => {
+                    self.send(&self.deferred_state()).await?;
+                    continue;
                 }
                 Request::Status => Response::Status(reads::status(&self.node, database)),
             };

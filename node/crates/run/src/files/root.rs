@@ -166,7 +166,7 @@ impl Root {
         if other.l_type == libc::F_UNLCK as libc::c_short {
             Ok(())
         } else {
-            Err(io::ErrorKind::WouldBlock.into())
+            Err(io::Error::other("it belongs to another app"))
         }
     }
 
