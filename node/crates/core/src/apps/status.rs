@@ -436,7 +436,7 @@ mod tests {
         assert_eq!((same.ready.len(), same.faults.len()), (1, 0));
         let lacking = recorded([active(), standby("", "other")]);
         assert!(lacking.ready.is_empty() && lacking.faults[0].item.problem.ends_with("database orders"));
-        assert!(recorded([active(), standby("", "data.dir")]).faults[0].item.problem.contains("has --dir"));
+        assert!(lacking.faults[1].node == "1" && lacking.faults[1].item.problem.ends_with("database other"));
         let runs = [active().runs, standby("worker", "orders").runs].concat();
         assert!(recorded([NodeApps { runs, ..active() }]).faults[0].item.problem.contains("only one runs"));
     }

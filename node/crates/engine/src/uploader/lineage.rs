@@ -155,7 +155,7 @@ async fn may_be_copy(node: &Arc<Node>, manifest: &ArchiveManifest) -> bool {
 pub(super) async fn meet_leaders(node: &Arc<Node>) {
     let mut raft = node.raft().watch();
     loop {
-        let RaftStatus { term, leader, .. } = node.raft_status();
+        let RaftStatus { term, leader, .. } = *raft.borrow_and_update();
         let meet = async {
             while let Some(id) = leader.filter(|id| *id != node.id())
                 && names::greet(node, id, HELLO_TIMEOUT).await.is_err()
