@@ -6,6 +6,7 @@ use super::{
     elapsed,
 };
 use crate::app::AppPhase;
+use quire_node_util::name::CATALOG_SUFFIX;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -234,13 +235,15 @@ fn single_status(
                 && [run, other].into_iter().all(has_default_name)
         };
         let rivalry = "two different commands have this name, so only one runs; name one with --single=NAME";
-        let problem =
-            if connected().any(is_rival) { Some(rivalry.into()) } else { run.report.mismatch(&data) };
+        // The catalog doesn't follow what the app renames and deletes meanwhile.
+        let has_dir = |run: &Run<'_>| run.report.data.iter().any(|name| name.ends_with(CATALOG_SUFFIX));
+        let is_alone = has_dir(run) && active.is_some_and(|it| it.report.version.is_some() && !has_dir(it));
+        let problem = match connected().any(is_rival) {
+            true => Some(rivalry.into()),
+            false if is_alone => Some("its command has --dir, but the active one hasn't".into()),
+            false => run.report.mismatch(&data),
+        };
         status.faults.extend(problem.map(|problem| run.on_node(AppFault { problem })));
-        // After a failover, it is the active command that lacks a database.
-        let lacking = active
-            .and_then(|it| Some(it.on_node(AppFault { problem: it.report.mismatch(&run.report.data)? })));
-        status.faults.extend(lacking);
     }
     status.faults.dedup();
     for id in ids.into_iter().filter(|id| status.node != Some(id.to_string())) {
@@ -436,7 +439,7 @@ mod tests {
         assert_eq!((same.ready.len(), same.faults.len()), (1, 0));
         let lacking = recorded([active(), standby("", "other")]);
         assert!(lacking.ready.is_empty() && lacking.faults[0].item.problem.ends_with("database orders"));
-        assert!(lacking.faults[1].node == "1" && lacking.faults[1].item.problem.ends_with("database other"));
+        assert!(recorded([active(), standby("", "data.dir")]).faults[0].item.problem.contains("has --dir"));
         let runs = [active().runs, standby("worker", "orders").runs].concat();
         assert!(recorded([NodeApps { runs, ..active() }]).faults[0].item.problem.contains("only one runs"));
     }
