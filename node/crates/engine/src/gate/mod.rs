@@ -5,9 +5,11 @@
 //! | [`server`] | the socket: who may connect, and how many |
 //! | [`own`] | the node's own writers, which need no socket |
 //! | `catch_up` | `quire run` waits for the node before it starts an app |
+//! | `commit` | proposes a transaction, and waits for its outcome |
 //! | `confirm` | write transactions that change nothing |
 //! | `file` | operations on a database's file, for apps that inspect or copy it |
 //! | `flush` | commits that wait for their app's files |
+//! | `lease` | admits a writer, and waits for its lease |
 //! | `parts` | large transactions in a session |
 //! | `pipeline` | pipelined commits in a session |
 //! | [`historical`] | read-only connections to a database as of an earlier time |
@@ -20,10 +22,12 @@
 //! | `wire` | the socket of one connection |
 
 mod catch_up;
+mod commit;
 mod confirm;
 mod file;
 mod flush;
 pub mod historical;
+mod lease;
 pub mod own;
 mod parts;
 mod pipeline;

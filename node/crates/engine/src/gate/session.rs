@@ -3,12 +3,11 @@
 
 use super::confirm::{DeferredCheck, LastGrant};
 use super::historical::ViewSource;
-use super::parts::{Unfinished, omit_known_pages};
+use super::parts::Unfinished;
 use super::pipeline::Pipelined;
 use super::reads;
 use crate::cluster::catalog::{self, OpenError};
-use crate::cluster::claims::{self, Claim};
-use crate::cluster::leases;
+use crate::cluster::claims::Claim;
 use crate::db::database::Database;
 use crate::db::storage::growth;
 use crate::node::Node;
@@ -17,19 +16,14 @@ use bytes::{BufMut as _, BytesMut};
 use quire_node_core::lease::SessionId;
 use quire_node_util::process;
 use quire_node_writers::AppProcess;
-use quire_node_writers::PreparedProposal;
-use quire_node_writers::Resolution;
 use quire_vfs::format::FormatError;
-use quire_vfs::format::transaction::{self, HEADER_SIZE, Piece, TxnId};
 use quire_vfs::gate::proto::{
-    self, COMMIT_PREFIX, Hello, MAX_SMALL, Outcome, Pipelining, Refusal, RefusalCode, Request, Response,
-    WalTarget, Welcome,
+    self, Hello, MAX_SMALL, Pipelining, Refusal, RefusalCode, Request, Response, Welcome,
 };
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, SimplexStream};
-use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tracing::{debug, trace};
 
@@ -39,8 +33,6 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A session that requests the lease again within this time is retrying the same transaction.
 pub(super) const RETRY_WINDOW: Duration = Duration::from_secs(1);
-/// How often a session whose wait has timed out checks for a late response of the leader.
-const RESPONSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Bytes that are allocated for the next message; enough for most transactions.
 const BUFFER_CAPACITY: usize = 9 << 10;
 /// The longest time that one request waits for a lease, a turn or a fresh read.
@@ -107,14 +99,14 @@ pub(super) struct Session {
     pub(super) max_message: usize,
     out: Box<dyn AsyncWrite + Send + Sync + Unpin>,
     /// The number of lease attempts since the session's last commit, and when the last attempt ended.
-    attempts: (u32, Instant),
+    pub(super) attempts: (u32, Instant),
     /// The entry that the session last committed, and when.
-    committed: Option<(u64, Instant)>,
+    pub(super) committed: Option<(u64, Instant)>,
     /// The time between that commit and the session's next lease request; `None` if another app has written in
     /// between, or if this app runs on one node at a time.
-    idle_time: Option<Duration>,
+    pub(super) idle_time: Option<Duration>,
     /// Whether the session has reserved its turn before reading. If so, `idle_time` ends at that request.
-    has_reserved: bool,
+    pub(super) has_reserved: bool,
     /// Whether the app has its transactions without changes confirmed, so that its grants needn't be.
     pub(super) can_confirm: bool,
     /// Whether a refusal of Confirm ends the app, and the check that such an app's open transaction still needs.
@@ -132,7 +124,7 @@ pub(super) struct Session {
     pub(super) unfinished: Option<Unfinished>,
     pub(super) pipelined: Pipelined,
     /// The app's process; `None` for the node's own writers.
-    pid: Option<u32>,
+    pub(super) pid: Option<u32>,
     /// Makes a shutdown wait for the app's transaction, from its first request to its end.
     pub(super) transaction: Option<InFlightGuard>,
 }
@@ -457,238 +449,5 @@ impl Session {
             self.send(&response).await?;
         }
         Ok(())
-    }
-
-    /// Waits until the app may write; with `reserves`, only reserves the turn of an app that reads first.
-    pub(super) async fn wait_for_lease(
-        &mut self,
-        database: &Arc<Database>,
-        wait: Duration,
-        reserves: bool,
-    ) -> Result<Response, SessionError> {
-        let claim = match self.check_writer() {
-            Ok(claim) => claim,
-            Err(refusal) => return Ok(Response::Refused(refusal)),
-        };
-        let wait = wait.min(MAX_WAIT);
-        // An app under a claim gets no prefetched lease, as the claim is checked for each lease.
-        let last = self.committed.filter(|_| claim.is_none()).map(|(index, at)| (index, at.elapsed()));
-        // A writer that gets BUSY, or finds its snapshot stale, retries after a delay. After `RETRY_WINDOW`,
-        // it counts as new.
-        let before = if self.attempts.1.elapsed() < RETRY_WINDOW { self.attempts.0 } else { 0 };
-        let reply = database
-            .write_path(|path| path.acquire(self.id, wait, if reserves { 0 } else { before }, reserves));
-        let granted = self.await_grant(database, wait, reply).await?;
-        if !reserves {
-            self.attempts = (before.saturating_add(1), Instant::now());
-        }
-        if !std::mem::replace(&mut self.has_reserved, reserves && granted.is_ok()) {
-            self.idle_time = match (&granted, last) {
-                (Ok(grant), Some((index, idle_time))) if grant.base == index => Some(idle_time),
-                _ => None,
-            };
-        }
-        Ok(match granted {
-            Ok(grant) if self.is_claim_refused(claim).await => {
-                database.release(self.id, grant.token, false);
-                Response::Refused(Refusal::new(RefusalCode::Unavailable, claims::NO_VALID_CLAIM))
-            }
-            Ok(grant) => Response::Granted { token: grant.token, base: grant.base, pages: grant.pages },
-            Err(refusal) => Response::Refused(refusal),
-        })
-    }
-
-    /// Checks that this node admits a writer of this app now. Returns the app's claim.
-    pub(super) fn check_writer(&mut self) -> Result<Option<u64>, Refusal> {
-        // The shutdown waits for the node's own writers in their requests.
-        if let Some(pid) = self.pid.filter(|_| self.transaction.is_none()) {
-            // A transaction from before the shutdown may need another one of its process to end, in another database.
-            let is_stopping = self.node.is_stopping();
-            if is_stopping && !self.node.transactions.contains(pid) {
-                return Err(Refusal {
-                    cause: proto::Cause::Stopping,
-                    ..Refusal::new(RefusalCode::Unavailable, proto::STOPPING)
-                });
-            }
-            // The later one admits no further ones, or the threads of a busy process would never let the shutdown end.
-            self.transaction = Some(self.node.transactions.enter((!is_stopping).then_some(pid)));
-        }
-        if let Some(why) = self.node.disk_full() {
-            return Err(Refusal::new(RefusalCode::Full, why));
-        }
-        // With a stalled disk, the app's commit would hold the lease until it times out, while writers on healthy nodes
-        // wait.
-        if let Some(why) = self.node.disk_stalled() {
-            let why = format!("the disk of node {} is stalled: {why}", self.node.id());
-            return Err(Refusal::new(RefusalCode::Unavailable, why));
-        }
-        let claim = self.node.claims.of(self.id);
-        if claim.is_some_and(|claim| !self.node.claims.is_held(claim)) {
-            let why =
-                "this app has lost its claim to run on this node (quire run --single); it can't write here";
-            return Err(Refusal::new(RefusalCode::Invalid, why));
-        }
-        Ok(claim)
-    }
-
-    /// Whether a granted lease must be refused, because this node leads and doesn't know the app's claim. Waits briefly,
-    /// as a new leader learns of the claim with its next renewal.
-    ///
-    /// If another node leads, that leader has checked the claim (`leases::serve`).
-    pub(super) async fn is_claim_refused(&self, claim: Option<u64>) -> bool {
-        claim.is_some()
-            && self.node.leadership().leading().is_ok()
-            && !claims::wait_until_allowed(&self.node, claim).await
-    }
-
-    /// Waits for the write path's reply to a request with this timeout.
-    pub(super) async fn await_grant<T>(
-        &mut self,
-        database: &Arc<Database>,
-        wait: Duration,
-        mut reply: oneshot::Receiver<Result<T, Refusal>>,
-    ) -> Result<Result<T, Refusal>, SessionError> {
-        let mut deadline = Instant::now() + wait;
-        loop {
-            tokio::select! {
-                biased;
-                granted = &mut reply => {
-                    let replaced = |_| Err(Refusal::new(RefusalCode::Busy, "another app is writing; try again"));
-                    return Ok(granted.unwrap_or_else(replaced));
-                }
-                () = tokio::time::sleep_until(deadline) => {
-                    database.poll_writers();
-                    // If the session still waits after this, the leader's response is on its way.
-                    deadline = Instant::now() + RESPONSE_POLL_INTERVAL;
-                }
-                message = self.inbox.next() => {
-                    // The app must not send anything now. If the connection ends, its slot in the queue is
-                    // free at once.
-                    return match message? {
-                        None => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
-                        Some(_) => Err(SessionError::Order("a message while waiting for the lease")),
-                    };
-                }
-            }
-        }
-    }
-
-    /// Checks that a message has a transaction, or the last part of one, and returns its id. In a last part, subtracts
-    /// the pages that were omitted from earlier parts.
-    pub(super) fn check_commit(&self, message: &mut BytesMut) -> Result<TxnId, SessionError> {
-        if message.len() < COMMIT_PREFIX + HEADER_SIZE {
-            return Err(SessionError::Order("a Commit without a transaction"));
-        }
-        let txn = proto::commit_transaction(message)?;
-        if matches!(txn.piece(), Piece::Part { .. }) {
-            return Err(SessionError::Order("a Commit with a part that isn't the last"));
-        }
-        let (id, is_last) = (txn.id(), matches!(txn.piece(), Piece::Last(_)));
-        if let Some(large) = self.unfinished.filter(|large| large.id == id && is_last) {
-            transaction::subtract_omitted_pages(&mut message[COMMIT_PREFIX..], large.omitted);
-        }
-        Ok(id)
-    }
-
-    pub(super) async fn commit(
-        &mut self,
-        database: &Arc<Database>,
-        token: u64,
-        target: WalTarget,
-        mut message: BytesMut,
-    ) -> Result<Outcome, SessionError> {
-        self.check_commit(&mut message)?;
-        if let Err(why) = self.await_files(database).await? {
-            return Ok(Outcome::Refused(why));
-        }
-        let (session, deadline) = (self.id, self.commit_deadline());
-        let txn = proto::commit_transaction(&message)?;
-        let prepare = || database.begin_commit(session, token, target, &txn);
-        let begun = match self.prepare_resuming(database, &txn, deadline, prepare).await? {
-            Ok(begun) => begun,
-            Err(why) => return Ok(Outcome::Refused(why)),
-        };
-        omit_known_pages(&mut message, &begun.known)?;
-        let writer = self.idle_time.map(|idle_time| (self.id, idle_time));
-        let began = Instant::now();
-        let outcome = self.propose(database, begun, message, writer, deadline).await;
-        self.node.commit_latencies.record(began.elapsed());
-        if let Outcome::Committed(index) = outcome {
-            self.attempts.0 = 0;
-            self.committed = Some((index, Instant::now()));
-            self.was_unchanged = false;
-            self.node.claims.record_commit(self.id, database.id, index);
-            self.unfinished = None;
-        }
-        Ok(outcome)
-    }
-
-    /// When the outcome of a message that arrives now counts as unknown.
-    pub(super) fn commit_deadline(&self) -> Instant {
-        Instant::now() + self.node.limits().commit_deadline
-    }
-
-    /// Proposes the transaction or part in `message`, and waits for its outcome. The outcome comes from the
-    /// database, unless the entry was certainly not appended. `writer` is a session that also wants the next lease.
-    pub(super) async fn propose(
-        &self,
-        database: &Arc<Database>,
-        PreparedProposal { id: proposal_id, head, route, outcome, .. }: PreparedProposal,
-        mut message: BytesMut,
-        writer: Option<(SessionId, Duration)>,
-        deadline: Instant,
-    ) -> Outcome {
-        head.write_over(&mut message);
-        let (task_database, node, command) = (database.clone(), self.node.clone(), message.freeze());
-        let (id, by_name) = (proposal_id.transaction, self.by_name);
-        let proposal = async move {
-            let fate = leases::propose(&node, &task_database, route, id, by_name, command, writer).await;
-            leases::follow_up(&task_database, proposal_id, fate);
-        };
-        self.outcome(database, id, outcome, deadline, proposal).await
-    }
-
-    /// Waits for the outcome while `work` runs.
-    async fn outcome(
-        &self,
-        database: &Arc<Database>,
-        id: TxnId,
-        mut outcome: oneshot::Receiver<Outcome>,
-        deadline: Instant,
-        work: impl Future<Output = ()> + Send + 'static,
-    ) -> Outcome {
-        let mut work = Box::pin(work);
-        let mut working = true;
-        let result = loop {
-            tokio::select! {
-                biased;
-                // Poll the proposal first: it usually completes with the outcome, which saves spawning a task.
-                () = &mut work, if working => working = false,
-                result = &mut outcome => break result.ok(),
-                () = tokio::time::sleep_until(deadline) => {
-                    database.write_path(|path| path.abandon(id));
-                    // The outcome may have just arrived.
-                    break match outcome.try_recv() {
-                        Ok(result) => Some(result),
-                        Err(_) => Some(Outcome::Unknown("the commit deadline passed".into())),
-                    };
-                }
-            }
-        };
-        if working {
-            // The proposal continues even if the app ends.
-            self.node.spawn(work);
-        }
-        result.unwrap_or_else(|| Outcome::Unknown("this node has stopped waiting for it".into()))
-    }
-
-    async fn resolve(&self, database: &Arc<Database>, base: u64, target: WalTarget, id: TxnId) -> Outcome {
-        let deadline = self.commit_deadline();
-        match database.resolve(self.id, base, target, id) {
-            Resolution::Known(outcome) => outcome,
-            Resolution::Pending(outcome) => {
-                self.outcome(database, id, outcome, deadline, std::future::ready(())).await
-            }
-        }
     }
 }
