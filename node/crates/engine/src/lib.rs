@@ -1,7 +1,7 @@
 //! The replication engine of a Quire node: its databases, the gate through which apps write them, and its part in the
 //! cluster. It knows neither HTTP nor SQL requests.
 //!
-//! A commit's path continues here after [`quire_vfs::capture`]: `gate/session.rs` takes the transaction from the
+//! A commit's path continues here after [`quire_vfs::capture`]: `gate/commit.rs` takes the transaction from the
 //! app and proposes it; Raft logs and replicates it; `node/machine.rs` hands it to its database;
 //! `db/database/worker.rs` verifies it, and `db/apply/applier.rs` publishes it on the nodes where no app does.
 //!
