@@ -40,6 +40,7 @@ FAULTS = {
     "stall": "refuses to complete an upload in parts, and to begin another one meanwhile",
     "blocks": "breaks the connection when it completes an upload, and answers the repetition as Azure does",
     "cold": "refuses to read the files of the database `cold` that it has now, as if they were in Glacier",
+    "aged": "refuses to read the snapshots that it has now, as if a lifecycle rule had moved them to Glacier",
     "denied": "refuses to write the files of the database `denied`",
     "unreadable": "refuses to read the files of the database `denied`",
     "lock": "has Object Lock, and so requires a checksum with each file",
@@ -162,6 +163,7 @@ class Handler(BaseHTTPRequestHandler):
             faults.update(args)
             cold.clear()
             cold.update(key for key in list(objects) if "cold" in faults and "/cold/" in key)
+            cold.update(key for key in list(objects) if "aged" in faults and "/0009/" in key)
         elif self.path == "/load":
             for file in Path(args["directory"]).rglob("*.*"):
                 objects[f"{args['bucket']}/{file.relative_to(args['directory'])}"] = file.read_bytes()
@@ -229,6 +231,7 @@ class Handler(BaseHTTPRequestHandler):
             if objection:
                 return self.refuse(*objection)
             modified[key], objects[key] = time.time(), body
+            cold.discard(key)
         if happens("deaf") or ("blocks" in faults and "uploadId" in query):
             self.close_connection = True
             return None

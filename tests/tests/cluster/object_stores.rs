@@ -373,6 +373,25 @@ fn files_in_cold_storage_stop_no_uploads() {
     wait("the archive", || store.quire(&["verify", "--archive", "--http-addr", &store.http()]).0).unwrap();
 }
 
+/// Regression: the status was green, as the newest file could be read, but no restore worked.
+#[test]
+fn a_snapshot_in_cold_storage_is_followed_by_a_new_one() {
+    let mut store = S3::start(&json!({}));
+    store.start_node();
+    for row in 1..=3 {
+        store.write(&format!("INSERT INTO t(x) VALUES ({row})"));
+        store.await_archive();
+    }
+    store.end_node(Signal::SIGTERM);
+    store.control("/faults", &json!({ "aged": 1 }));
+    assert!(!store.quire(&["restore", "--from", URL, "--db", "main", "cold.db"]).0);
+    // A new leader surveys the archive at once.
+    store.start_node();
+    wait("the gap", || store.status("store.archive.gaps") == 1).unwrap();
+    wait("a snapshot", || store.quire(&["verify", "--archive", "--http-addr", &store.http()]).0).unwrap();
+    assert_rows(&store.restore(), 3);
+}
+
 /// Regression: its queue or its next large transaction stopped the uploads of all databases.
 #[test]
 fn a_database_whose_uploads_fail_does_not_stop_the_others() {

@@ -147,9 +147,10 @@ impl From<JoinError> for ArchiveError {
 }
 
 impl ArchiveError {
-    /// Whether a file is in cold storage, where it can't be read.
-    pub fn is_cold(&self) -> bool {
-        matches!(self, ArchiveError::Store(error) if has_code(error, COLD_CODES))
+    /// Whether a file is corrupt or in cold storage, so that only a new snapshot, and no retry, gets past this error.
+    pub fn is_lost(&self) -> bool {
+        matches!(self, ArchiveError::Corrupt { .. })
+            || matches!(self, ArchiveError::Store(error) if has_code(error, COLD_CODES))
     }
 
     /// Whether the requested state is permanently missing.

@@ -177,7 +177,7 @@ mod tests {
         fixture.record(now, time(now + 1)).await;
         let last = fixture.states.keys().next_back().copied().unwrap_or_default();
         let expected = BTreeMap::from_iter(exists.then(|| ("app".to_owned(), last)));
-        let found = survey(&fixture.archive, &expected, |_| 0, Some(retention)).await.unwrap();
+        let found = survey(&fixture.archive, &expected, |_| 0, Some(retention), 0).await.unwrap();
         assert!(found.databases.values().all(|found| found.is_restorable && found.holes == 0), "{found:?}");
         if found.databases.values().any(|found| found.needs_snapshot) {
             fixture.upload_snapshot().await;

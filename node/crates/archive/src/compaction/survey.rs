@@ -2,12 +2,16 @@
 //! remove.
 
 use super::retention::{Retention, needs_snapshot};
-use crate::format::chain::{ArchiveFiles, File};
+use crate::format::chain::{ArchiveFiles, File, SNAPSHOT, header};
 use crate::history::locate::next_state;
 use crate::history::summary::find_gaps;
 use crate::store::Archive;
 use crate::{ArchiveError, compaction};
 use std::collections::{BTreeMap, VecDeque};
+use tracing::{debug, warn};
+
+/// How many databases have their snapshot's header read in one survey. A store charges for each request.
+const MAX_SNAPSHOT_CHECKS: usize = 8;
 
 /// The result of surveying an archive.
 #[derive(Debug, Default)]
@@ -31,8 +35,10 @@ pub struct Survey {
 /// The result for one database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DatabaseSurvey {
-    /// Whether the last uploaded transaction can be restored.
+    /// Whether the files that restore the last uploaded transaction are listed.
     pub is_restorable: bool,
+    /// Whether the snapshot that this needs is listed, but corrupt or cold.
+    pub has_lost_snapshot: bool,
     /// Whether LTX files alone, without journals, restore that transaction.
     pub has_ltx: bool,
     /// The number of gaps between the database's restorable states.
@@ -47,6 +53,7 @@ impl DatabaseSurvey {
     fn of(files: &ArchiveFiles, last: u64, bytes: u64, retention: Option<&Retention>) -> DatabaseSurvey {
         DatabaseSurvey {
             is_restorable: files.newest() >= Some(last),
+            has_lost_snapshot: false,
             has_ltx: files.newest_ltx() >= Some(last),
             holes: find_gaps(files, last).len(),
             needs_snapshot: needs_snapshot(files, bytes, retention),
@@ -56,20 +63,25 @@ impl DatabaseSurvey {
 }
 
 /// Lists all files. `expected` has the last uploaded entry of each database, and `size_of` gives its size in bytes.
+/// `round` counts the surveys, so that each checks the snapshots of other databases.
 pub async fn survey(
     archive: &Archive,
     expected: &BTreeMap<String, u64>,
     size_of: impl Fn(&str) -> u64 + Sync,
     retention: Option<&Retention>,
+    round: usize,
 ) -> Result<Survey, ArchiveError> {
     let mut found = Survey::default();
     found.databases.extend(expected.keys().map(|name| (name.clone(), DatabaseSurvey::default())));
     let mut first = None::<(u64, String, ArchiveFiles)>;
     let (mut to_compact, mut unknown, mut ahead) = (VecDeque::new(), Vec::new(), Vec::new());
+    let mut snapshots = BTreeMap::new();
     let visit = |name: String, files: ArchiveFiles| {
         found.files += files.all().count();
         if let (Some(&last), Some(found)) = (expected.get(&name), found.databases.get_mut(&name)) {
             *found = DatabaseSurvey::of(&files, last, size_of(&name), retention);
+            let snapshot = files.ltx.iter().rfind(|file| file.level == SNAPSHOT);
+            snapshots.extend(snapshot.map(|file| (name.clone(), *file)));
             ahead.extend(files.last_file().filter(|file| file.max > last).map(|file| (name.clone(), file)));
         } else if files.all().max_by_key(|file| file.max).is_some_and(|last| !last.is_tombstone()) {
             unknown.push(name.clone());
@@ -97,15 +109,24 @@ pub async fn survey(
             retention,
         );
     }
-    if let Some((first_index, name, files)) = first {
+    // A lifecycle rule moves a snapshot to cold storage long before the files that follow it.
+    let due = snapshots.iter().cycle().skip(round * MAX_SNAPSHOT_CHECKS % snapshots.len().max(1));
+    for (name, snapshot) in due.take(MAX_SNAPSHOT_CHECKS.min(snapshots.len())) {
+        let Err(why) = header(&archive.of(name), snapshot).await else { continue };
+        warn!(database = name, "can't read the archived snapshot: {why}");
+        if let Some(database) = found.databases.get_mut(name) {
+            database.has_lost_snapshot = why.is_lost();
+        }
+    }
+    if let Some((_, name, files)) = first {
         found.oldest = match next_state(&archive.of(&name), &files, 0).await {
             Ok(state) => state.map(|(_, time)| time),
             // One unreadable file must not end the survey of all databases.
             Err(why) => {
+                debug!(database = name, "can't read the oldest archived file: {why}");
                 let is_corrupt = matches!(why, ArchiveError::Corrupt { .. });
                 if let Some(database) = found.databases.get_mut(&name).filter(|_| is_corrupt) {
                     database.holes += 1;
-                    database.needs_snapshot |= database.base == first_index;
                 }
                 files.all().map(|file| file.changed).min()
             }

@@ -30,11 +30,6 @@ pub(super) struct UnreadableFile {
     pub(super) why: ArchiveError,
 }
 
-/// Whether only a new snapshot, and no retry, gets past this error.
-fn is_lost(why: &ArchiveError) -> bool {
-    why.is_cold() || matches!(why, ArchiveError::Corrupt { .. })
-}
-
 /// What the archive has of a database.
 struct Inventory {
     files: ArchiveFiles,
@@ -63,7 +58,7 @@ async fn list(archive: &Archive, name: &str, id: DbId, recorded: u64) -> Result<
     let mut found = Inventory { files, archived, newest: None, is_lost: false };
     if let Some(last) = last {
         match header(&folder, &last).await {
-            Err(why) if is_lost(&why) => found.is_lost = true,
+            Err(why) if why.is_lost() => found.is_lost = true,
             header => found.newest = Some((last.max, header?.time)),
         }
     }
@@ -80,7 +75,7 @@ impl Uploader<'_> {
             return Ok(());
         };
         let (name, recorded) = (state.name.clone(), state.archived);
-        let found = match state.unreadable.as_ref().is_some_and(|file| !is_lost(&file.why)) {
+        let found = match state.unreadable.as_ref().is_some_and(|file| !file.why.is_lost()) {
             true => None,
             false => unless_failing(self.archive, list(self.archive, &name, id, recorded)).await.ok(),
         };
@@ -139,7 +134,7 @@ impl Uploader<'_> {
                 (id, check_files(&node, &archive, newest).await.map(|found| found.into_values().next()))
             });
         }
-        let advice = if is_lost(why) { ". Its next commit uploads a new snapshot" } else { "" };
+        let advice = if why.is_lost() { ". Its next commit uploads a new snapshot" } else { "" };
         Ok(Some(format!("{name} can't be restored: {why}{advice}")))
     }
 }

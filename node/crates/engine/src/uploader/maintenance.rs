@@ -272,20 +272,24 @@ impl Uploader<'_> {
         (self.surveyed, self.next_idle_survey_at) = (inputs, self.surveyed_at);
         let (archive, policy) = (self.archive.clone(), self.retention());
         let directory = self.node.registry().directory().to_owned();
+        let round = self.survey_count;
+        self.survey_count += 1;
         self.surveys.spawn(async move {
             let began = Instant::now();
             // Without a size, a snapshot only comes sooner.
             let size_of =
                 |name: &str| directory.join(format!("{name}.db")).metadata().map_or(0, |it| it.len());
             let policy = limit_to_store_time(policy, &archive).await?;
-            Ok((survey(&archive, &expected, size_of, policy.as_ref()).await?, began.elapsed()))
+            Ok((survey(&archive, &expected, size_of, policy.as_ref(), round).await?, began.elapsed()))
         });
         Ok(())
     }
 
     /// How long the next survey can wait if nothing is uploaded meanwhile.
     fn idle_survey_interval(&self, found: &Survey) -> Duration {
-        let is_settled = |it: &DatabaseSurvey| it.is_restorable && it.has_ltx && !it.needs_snapshot;
+        let is_settled = |it: &DatabaseSurvey| {
+            it.is_restorable && it.has_ltx && !it.needs_snapshot && !it.has_lost_snapshot
+        };
         if self.archive.is_directory()
             || !found.to_compact.is_empty()
             || !found.databases.values().all(is_settled)
@@ -331,7 +335,8 @@ impl Uploader<'_> {
             let needs_snapshot =
                 found.needs_snapshot || found.is_restorable && (!found.has_ltx || found.base < restored);
             state.needs_snapshot = needs_snapshot && self.surveyed_at >= state.snapshot_not_before;
-            if !found.is_restorable {
+            // An unreadable newest file is reported until the next commit instead, as it may be of another history.
+            if !found.is_restorable || found.has_lost_snapshot && state.unreadable.is_none() {
                 unrestorable.push(*id);
             } else if state.holes.replace(found.holes).is_some_and(|before| before < found.holes) {
                 warn!(

@@ -233,6 +233,7 @@ struct Uploader<'a> {
     surveys: JoinSet<Result<(Survey, Duration), ArchiveError>>,
     surveyed_at: Instant,
     next_survey_at: Instant,
+    survey_count: usize,
     /// The last uploaded entry of each database and the retention period when the last survey started, and until when
     /// no survey is needed unless these change.
     surveyed: (BTreeMap<String, u64>, Option<Duration>),
@@ -306,6 +307,7 @@ impl<'a> Uploader<'a> {
             surveys: JoinSet::new(),
             surveyed_at: now,
             next_survey_at: now,
+            survey_count: 0,
             surveyed: Default::default(),
             next_idle_survey_at: now,
         };
