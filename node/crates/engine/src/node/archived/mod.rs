@@ -23,6 +23,9 @@ use tracing::warn;
 /// Timeout for a test of whether this node can write the archive.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long a successful probe counts as proof that the archive works for this node.
+const PROBE_VALIDITY: Duration = Duration::from_secs(10);
+
 /// How long this node waits for a missing archive, whose disk may return, before it begins a new one.
 const MISSING_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -75,7 +78,8 @@ pub struct ArchiveState {
     uncertain: Mutex<Vec<UncertainPeriod>>,
     phase: watch::Sender<ShutdownPhase>,
     probe_requested: Notify,
-    probed: watch::Sender<Option<Result<u64, String>>>,
+    /// When the last probe ended, and its result.
+    probed: watch::Sender<Option<(Instant, Result<u64, String>)>>,
 }
 
 /// What this node knows of the archive's own record.
@@ -291,14 +295,17 @@ impl ArchiveState {
         let mut probed = self.probed.subscribe();
         self.probe_requested.notify_one();
         let is_done = tokio::time::timeout(PROBE_TIMEOUT, probed.changed()).await.is_ok();
-        let result = probed.borrow().clone().filter(|_| is_done);
+        let result = probed.borrow().clone().filter(|_| is_done).map(|(_, result)| result);
         result.unwrap_or_else(|| Err(format!("it has not responded within {PROBE_TIMEOUT:?}")))
     }
 
-    /// Why the archive isn't known to work for this node, if it has one. Starts a probe unless the last has succeeded.
+    /// Why the archive isn't known to work for this node, if it has one. Starts a probe unless one has just succeeded.
     pub(crate) fn unverified(&self) -> Option<String> {
         self.url()?;
-        let probed = self.probed.borrow().clone().unwrap_or_else(|| Err("it has not responded yet".into()));
+        let probed = match self.probed.borrow().clone() {
+            Some((at, result)) if result.is_err() || clock::since(at) < PROBE_VALIDITY => result,
+            _ => Err("it has not responded yet".into()),
+        };
         self.fault().or(probed.err().inspect(|_| self.probe_requested.notify_one()))
     }
 
@@ -306,7 +313,8 @@ impl ArchiveState {
     pub async fn serve_probes<F: Future<Output = Result<u64, String>>>(&self, probe: impl Fn() -> F) {
         loop {
             self.probe_requested.notified().await;
-            self.probed.send_replace(Some(probe().await));
+            let result = probe().await;
+            self.probed.send_replace(Some((clock::now(), result)));
         }
     }
 
@@ -347,6 +355,18 @@ mod tests {
         let archive = ArchiveState::new(1, Path::new("/nowhere"));
         archive.reset(Some("file:///archive".into()));
         archive
+    }
+
+    /// Regression: `quire service install` accepted an archive that had been writable long ago.
+    #[test]
+    fn only_a_recent_probe_verifies_the_archive() {
+        let archive = archive();
+        let probe_ago = |age| archive.probed.send_replace(Some((clock::now() - age, Ok(7))));
+        probe_ago(Duration::ZERO);
+        assert_eq!(archive.unverified(), None);
+        probe_ago(PROBE_VALIDITY);
+        assert_eq!(archive.unverified().as_deref(), Some("it has not responded yet"));
+        assert!(futures_util::FutureExt::now_or_never(archive.probe_requested.notified()).is_some());
     }
 
     /// A leader without `--archive` uploads nothing, and reports no fault.
