@@ -136,6 +136,18 @@ fn first_byte(kind: libc::c_int) -> libc::flock {
     libc::flock { l_type, l_whence, l_start: 0, l_len: 1, l_pid: 0 }
 }
 
+fn lock_directory(directory: &File) -> io::Result<()> {
+    // A directory can have only shared locks of this kind. `flock` is left to the app.
+    fcntl(directory, FcntlArg::F_OFD_SETLK(&first_byte(libc::F_RDLCK)))?;
+    let mut other = first_byte(libc::F_WRLCK);
+    fcntl(directory, FcntlArg::F_OFD_GETLK(&mut other))?;
+    if other.l_type == libc::F_UNLCK as libc::c_short {
+        Ok(())
+    } else {
+        Err(io::Error::other("it belongs to another app"))
+    }
+}
+
 impl Root {
     /// Opens a directory, and creates its index if that is missing.
     pub(super) fn open(app: &str, label: String, given: &Path, rules: Arc<Rules>) -> anyhow::Result<Root> {
@@ -159,15 +171,7 @@ impl Root {
     /// Keeps other commands from changing the files: this app's by a lock on the state, and others' by one on the directory.
     pub(super) fn try_lock(&self) -> io::Result<()> {
         self.state.try_lock()?;
-        // A directory can have only shared locks of this kind. `flock` is left to the app.
-        fcntl(&self.tree.directory, FcntlArg::F_OFD_SETLK(&first_byte(libc::F_RDLCK)))?;
-        let mut other = first_byte(libc::F_WRLCK);
-        fcntl(&self.tree.directory, FcntlArg::F_OFD_GETLK(&mut other))?;
-        if other.l_type == libc::F_UNLCK as libc::c_short {
-            Ok(())
-        } else {
-            Err(io::Error::other("it belongs to another app"))
-        }
+        lock_directory(&self.tree.directory)
     }
 
     pub(super) fn unlock(&self) {
@@ -207,7 +211,7 @@ impl Root {
         self.given.metadata().is_ok_and(|found| is_same(&found, &self.opened))
     }
 
-    /// Switches to the directory that has replaced this one. Fails if that may only be what a mount has hidden.
+    /// Switches to the directory that has replaced this one, and locks it. Fails if that may only be what a mount has hidden.
     ///
     /// While the app runs, the new directory's content replaces the replicated one. So it must not be a mere placeholder:
     /// it has entries, or the old one was deleted.
@@ -228,6 +232,8 @@ impl Root {
                 self.given.display()
             )
         };
+        lock_directory(&new.0.directory)
+            .with_context(|| format!("another command uses {}", self.path.display()))?;
         (self.tree, self.opened) = new;
         self.index.set_directory(identity(&self.opened), is_active);
         Ok(())

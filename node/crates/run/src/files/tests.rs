@@ -405,6 +405,19 @@ fn a_directory_that_the_app_replaces_is_stored_unless_it_is_a_placeholder() {
     assert!(pair.table.files("uploads").unwrap().contains_key(Path::new("b")));
 }
 
+/// Regression: the lock stayed on the old directory.
+#[test]
+fn another_app_cannot_take_a_directory_that_was_replaced() {
+    let mut pair = Pair::new();
+    let top = pair.path("");
+    pair.active[0].try_lock().unwrap();
+    fs::remove_dir_all(&top).unwrap();
+    fs::create_dir(&top).unwrap();
+    pair.flush();
+    let other = Root::open("other", "uploads".into(), &top, pair.active[0].rules.clone()).unwrap();
+    assert_eq!(other.try_lock().unwrap_err().to_string(), "it belongs to another app");
+}
+
 #[test]
 fn a_commit_whose_outcome_was_unknown_is_not_repeated() {
     let mut pair = Pair::new();
