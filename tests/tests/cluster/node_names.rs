@@ -72,6 +72,18 @@ fn add(test: &mut TestCluster, name: &str) -> u64 {
     id
 }
 
+/// Regression: only the older nodes knew the name.
+#[test]
+fn a_new_node_can_remove_a_dead_member_by_its_name() {
+    let mut test = start(&["a", "b", "c"]);
+    test.cluster.forget(3).unwrap();
+    let new = add(&mut test, "d");
+    test.start_node(new);
+    test.wait_voters(&[1, 2, 3, new]);
+    quire_json(&["remove", "c", "--http-addr", &test.node(new).http]);
+    test.wait_voters(&[1, 2, new]);
+}
+
 #[test]
 fn a_new_node_replaces_the_dead_member_of_its_name_or_address() {
     let mut test = start(&["a", "b", "c"]);

@@ -367,6 +367,7 @@ fn golden_requests_of_nodes() {
             instance: None,
             name: None,
             profile: None,
+            names: Vec::new(),
         },
         PeerResponse::Index(77),
         PeerResponse::NotLeader(Some(address().0)),
@@ -390,6 +391,7 @@ fn golden_requests_of_nodes() {
                 instance: None,
                 name: None,
                 profile: None,
+                names: Vec::new(),
             }
         },
     ];
@@ -421,6 +423,30 @@ fn golden_request_for_lease_holders() {
     let holder = crate::cluster::holders::LeaseHolder { database: 4, session: 5, term: 2, token: 9 };
     let dialogue = (PeerRequest::Holders { term: 3 }, PeerResponse::Holders(vec![holder]));
     let kept = golden("peers-5-holders.json", &serde_json::to_vec(&dialogue).unwrap());
+    let read: (PeerRequest, PeerResponse) = serde_json::from_slice(&kept).unwrap();
+    assert_eq!(format!("{read:?}"), format!("{dialogue:?}"));
+}
+
+#[test]
+fn golden_identities_of_members() {
+    let hello = PeerResponse::Hello {
+        node_id: 2,
+        initialized: true,
+        raft_addr: "10.0.0.2:4002".into(),
+        http_addr: "10.0.0.2:4001".into(),
+        admitted: Some(true),
+        busy: Some(true),
+        time: Some(1_700_000_000_000),
+        stopping: None,
+        archive: Some("s3://bucket/new".into()),
+        restore_from: Some("s3://bucket/old".into()),
+        instance: Some("boot/1/2".into()),
+        name: Some("b".into()),
+        profile: None,
+        names: vec![(3, "c".into())],
+    };
+    let dialogue = (PeerRequest::HasMet { writer: 2, instance: "boot/1/2".into() }, hello);
+    let kept = golden("peers-6-identities.json", &serde_json::to_vec(&dialogue).unwrap());
     let read: (PeerRequest, PeerResponse) = serde_json::from_slice(&kept).unwrap();
     assert_eq!(format!("{read:?}"), format!("{dialogue:?}"));
 }

@@ -254,6 +254,9 @@ pub enum PeerResponse {
         /// The sender's version and protection. Earlier versions lack this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         profile: Option<Box<Profile>>,
+        /// The other members' names, as far as the sender knows them. Versions up to 0.3.0 lack this field.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        names: Vec<(NodeId, String)>,
     },
     /// The request is done once the receiver has applied this entry.
     Index(u64),

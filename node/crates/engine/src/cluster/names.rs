@@ -49,8 +49,12 @@ pub async fn learn(node: Arc<Node>) {
 /// this node, once for each profile.
 pub async fn greet(node: &Arc<Node>, id: NodeId, timeout: Duration) -> Result<(), ReportError> {
     let (name, profile) = match call(node, id, &PeerRequest::Hello, timeout).await {
-        PeerResponse::Hello { name, profile, instance, .. } => {
+        PeerResponse::Hello { name, profile, instance, names, .. } => {
             node.archive().record_member(id, instance);
+            // A member that was lost before this node joined can't tell its own name.
+            for (other, name) in names.iter().filter(|(other, _)| node.names.get(*other).is_none()) {
+                node.names.set(*other, name);
+            }
             (name, profile.map(|profile| *profile))
         }
         other => return Err(other.into()),

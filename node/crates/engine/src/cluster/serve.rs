@@ -58,6 +58,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         PeerRequest::Hello => {
             node.was_greeted.store(true, Ordering::Relaxed);
             let (me, lifecycle) = (&node.peer, node.lifecycle());
+            let members = node.raft_status().peers;
             return Ok(PeerResponse::Hello {
                 node_id: node.id(),
                 initialized: node.raft().is_initialized(),
@@ -74,6 +75,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
                 instance: Some(node.archive().instance().to_owned()),
                 name: Some(node.config().node_name.clone()),
                 profile: Some(node.own_profile().into()),
+                names: node.names.of(|id| members.contains_key(&id)).into_iter().collect(),
             });
         }
         PeerRequest::Join { node_id, raft_addr, http_addr, voter } => {
