@@ -241,6 +241,12 @@ fn golden_confirm_messages() {
         pipelining: Pipelining::Off,
         can_confirm: true,
     };
+    let deferring = Hello { knows_causes: true, defers_confirmation: true, ..hello.clone() };
+    golden_dialogue(
+        "gate-3-deferred",
+        &[Request::Hello(deferring), Request::IsConfirmed],
+        &[Response::Confirmed],
+    );
     let requests = [Request::Hello(hello), Request::Confirm { token: 9 }];
     golden_dialogue("gate-3-confirm", &requests, &[Response::Welcome(welcome), Response::Confirmed]);
 }
