@@ -146,7 +146,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         }
         CliCommand::Run(args) => run::run(*args),
         CliCommand::ExecApp { app } => quire_node_run::exec_app(&app),
-        CliCommand::Service(action) => service::run(&action),
+        CliCommand::Service(action) => handle_broken_pipe(service::run(&action)),
         CliCommand::App(action) => apps::run(&action),
         CliCommand::Invite(args) => invite::run(&args),
         CliCommand::Extension(args) => extension::run(&args),

@@ -29,6 +29,18 @@ fn an_endless_password_is_refused() {
     assert_eq!((output.status.code(), &*output.stdout), (Some(1), &b""[..]));
 }
 
+/// Regression: the command panicked.
+#[test]
+fn a_closed_pipe_ends_service_install_quietly() {
+    let (dir, (reader, writer)) = (tempfile::tempdir().unwrap(), std::io::pipe().unwrap());
+    drop(reader);
+    let mut command = Command::new(&programs().quire);
+    command.args(["service", "install", "--print", "--app", "shop", "--run-as", "nobody", "--chdir"]);
+    command.arg(dir.path()).args(["--db", "app.db", "--", "true"]);
+    let output = command.stdout(writer).output().unwrap();
+    assert_eq!((output.status.code(), &*output.stderr), (Some(141), &b""[..]), "{output:?}");
+}
+
 #[test]
 fn command_errors_suggest_a_fix() {
     let test = TestCluster::start(1, &[]);

@@ -20,6 +20,7 @@ mod systemd;
 mod tests;
 
 use super::configure::{SERVICE_DIR, configure};
+use super::print_line;
 use crate::args::{InstallArgs, NodeArgs, ServiceAction};
 use anyhow::{Context as _, bail, ensure};
 use nix::unistd::{User, geteuid};
@@ -75,13 +76,13 @@ fn check_machine() -> anyhow::Result<()> {
 
 fn print(plan: &ServicePlan) -> anyhow::Result<()> {
     if plan.has_settings {
-        println!(
+        print_line!(
             "### {SETTINGS_FILE}\n{}",
             syntax::with_block("", &plan.public_settings(), &plan.next_node_flags)
         );
     }
     if plan.join.is_some() {
-        println!("### {JOIN_FILE}\n(hidden)\n");
+        print_line!("### {JOIN_FILE}\n(hidden)\n");
     }
     let archive = syntax::value(&syntax::with_block("", &plan.settings, ""), "QUIRE_ARCHIVE");
     for (name, text) in [
@@ -89,9 +90,11 @@ fn print(plan: &ServicePlan) -> anyhow::Result<()> {
         (START_DROP_IN, Some(plan.start_drop_in())),
         (NODE_UNIT, node_unit(plan)?),
     ] {
-        text.iter().for_each(|text| println!("### {UNIT_DIR}/{name}\n{text}"));
+        if let Some(text) = text {
+            print_line!("### {UNIT_DIR}/{name}\n{text}");
+        }
     }
-    print!("### {UNIT_DIR}/{}\n{}", unit_name(&plan.app), plan.app_unit);
+    print_line!("### {UNIT_DIR}/{}\n{}", unit_name(&plan.app), plan.app_unit.trim_end());
     Ok(())
 }
 
@@ -127,8 +130,9 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
         );
     }
     notices.iter().for_each(|name| eprintln!("quire: the node no longer has the setting {name}"));
-    has_changed |= write_settings(new_settings(&plan)?.lines())?;
-    let archive = syntax::value(&new_settings(&plan)?, "QUIRE_ARCHIVE");
+    let settings = new_settings(&plan)?;
+    has_changed |= write_settings(settings.lines())?;
+    let archive = syntax::value(&settings, "QUIRE_ARCHIVE");
     has_changed |= set_unit(ARCHIVE_DROP_IN, archive.as_deref().and_then(plan::archive_drop_in))?;
     has_changed |= set_unit(START_DROP_IN, Some(plan.start_drop_in()))?;
     if !is_foreign(NODE_UNIT)? {
@@ -142,13 +146,13 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
     let starting = Starting::begin(&unit, has_changed)?;
     starting.wait_for_node(deadline)?;
     finish_founding(|| Ok(plan.config.raft_adv_addr.clone()))?;
-    println!("the node runs as the service quire");
+    print_line!("the node runs as the service quire");
     let state = starting.wait_for_app(&plan.app, args.run.app_addr.as_deref(), deadline)?;
     starting.print_warnings();
-    println!("{0} {state}, as the service quire-{0}", plan.app);
-    println!("`quire status` shows whether its data is replicated and archived");
+    print_line!("{0} {state}, as the service quire-{0}", plan.app);
+    print_line!("`quire status` shows whether its data is replicated and archived");
     if args.run.single.is_some() {
-        println!("to try this command on each machine: quire app move {} --to NODE", plan.app);
+        print_line!("to try this command on each machine: quire app move {} --to NODE", plan.app);
     }
     Ok(())
 }
@@ -237,7 +241,7 @@ fn remove(app: Option<&str>) -> anyhow::Result<()> {
     systemctl(&["daemon-reload"])?;
     let (what, command) =
         app.map_or(("this node", "remove NODE".into()), |app| (app, format!("app remove {app}")));
-    println!(
+    print_line!(
         "removed; the data in {SERVICE_DIR} and the settings stay. The cluster expects {what} back until you run \
          `quire {command}` on a member"
     );
