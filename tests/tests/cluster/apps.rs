@@ -303,7 +303,7 @@ fn a_late_hook_that_fails_is_not_a_lasting_fault() {
         site.expect(level, "", json!({ "ready": ["2"] }));
         assert!(!marker.is_symlink());
         site.end(2, Signal::SIGTERM);
-        site.expect("warning", "is stopped on node 2", json!({}));
+        site.expect("degraded", "is stopped on node 2, and has no standby left", json!({}));
     }
 }
 

@@ -18,6 +18,10 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
         format!("Start its `quire run`, or, if that is gone for good, run `quire app remove {name}`");
     match app.state {
         AppState::Running | AppState::Moving | AppState::Unhealthy => {}
+        // Otherwise an app that fails at every start would be healthy most of the time.
+        AppState::Starting if app.recent_failures > 0 => {
+            findings.push(fault("has failed, and hasn't passed its health check since").advise(&see_output));
+        }
         AppState::Starting => findings.push(warning("hasn't passed its health check yet")),
         AppState::Failing => findings.push(warning("has failed repeatedly").advise(&see_output)),
         AppState::CrashLooping => findings.push(fault("is crash-looping").advise(&see_output)),
@@ -42,7 +46,12 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
         app.moving_to.iter().map(|to| warning(&format!("is moving to node {}", label_of(members, to)))),
     );
     if !app.stopped.is_empty() {
-        findings.push(warning(&format!("is stopped on node {}", labels(&app.stopped))).advise(&restart));
+        let what = format!("is stopped on node {}", labels(&app.stopped));
+        let finding = match app.single && app.standby.is_empty() {
+            true => fault(&format!("{what}, and has no standby left")),
+            false => warning(&what),
+        };
+        findings.push(finding.advise(&restart));
     }
     if !app.outdated.is_empty() {
         let what = format!("runs another version of Quire than its node {}", labels(&app.outdated));

@@ -219,6 +219,20 @@ fn an_app_that_is_down_is_a_fault_and_an_unreplicated_database_a_warning() {
     check(&members, Severity::Warning, "available", 1, "app shop writes databases that aren't replicated");
 }
 
+/// Regression: a rolling restart went on to the last machine, as `quire status` exited 0.
+#[test]
+fn an_app_without_a_standby_or_that_restarts_after_a_failure_is_degraded() {
+    use super::apps;
+    use quire_node_core::apps::{AppState, AppStatus};
+    let app = AppStatus { single: true, service: true, state: AppState::Running, ..AppStatus::default() };
+    let stopped = AppStatus { stopped: vec!["2".into()], ..app.clone() };
+    assert!(apps::is_degraded(&stopped));
+    assert!(!apps::is_degraded(&AppStatus { standby: vec!["3".into()], ..stopped }));
+    let starting = AppStatus { state: AppState::Starting, ..app };
+    assert!(!apps::is_degraded(&starting));
+    assert!(apps::is_degraded(&AppStatus { recent_failures: 1, ..starting }));
+}
+
 #[test]
 fn what_is_unknown_is_not_healthy() {
     for (key, value, text) in [
