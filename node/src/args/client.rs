@@ -37,8 +37,8 @@ pub struct ShellArgs {
     /// not a known host is taken as a database name.
     #[arg(value_name = "ADDRESS")]
     pub address: Option<String>,
-    /// Run these statements or dot commands, and exit. Without ADDRESS, the first one must contain a space or begin
-    /// with a dot.
+    /// Run these statements or dot commands, and exit. Without ADDRESS, the first one must contain a space or a
+    /// semicolon, or begin with a dot; with --db, it may also be VACUUM, ANALYZE or REINDEX.
     #[arg(value_name = "SQL")]
     pub sql: Vec<String>,
     /// The same as ADDRESS.

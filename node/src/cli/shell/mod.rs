@@ -126,14 +126,21 @@ pub fn run(args: &ShellArgs) -> anyhow::Result<ExitCode> {
 fn targets(args: &ShellArgs) -> (&str, Option<&str>, Vec<&String>) {
     let is_sql = |text: &str| text.starts_with('.') || text.contains(|c: char| c.is_whitespace() || c == ';');
     // A word that resolves as a host name is an address, as in earlier versions.
+    let is_unknown_host = |word: &str| (word, 0).to_socket_addrs().is_err();
+    let is_statement = |word: &str| {
+        let is_keyword = ["VACUUM", "ANALYZE", "REINDEX"].iter().any(|it| it.eq_ignore_ascii_case(word));
+        is_keyword && args.db.is_some() && is_unknown_host(word)
+    };
     let is_database = |word: &str| {
         let is_name =
             quire_node_util::name::check(word).is_ok() && !word.contains('.') && word.parse::<u64>().is_err();
-        is_name && args.db.is_none() && (word, 0).to_socket_addrs().is_err()
+        is_name && args.db.is_none() && is_unknown_host(word)
     };
     let (database, sql) = (args.db.as_deref(), args.sql.iter().collect());
     match &args.address {
-        Some(first) if is_sql(first) => (&args.http_addr, database, [vec![first], sql].concat()),
+        Some(first) if is_sql(first) || is_statement(first) => {
+            (&args.http_addr, database, [vec![first], sql].concat())
+        }
         Some(first) if is_database(first) => (&args.http_addr, Some(first), sql),
         Some(address) => (address, database, sql),
         None => (&args.http_addr, database, sql),
