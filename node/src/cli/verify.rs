@@ -34,9 +34,11 @@ pub struct Report {
 pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
     let client = Client::with(&args.client)?;
     let mut report = verify_with(&client, args.files, args.scrub, Duration::from_secs(args.timeout))?;
+    let mut is_restorable = false;
     if args.archive {
         let ArchiveFaults { faults, differs } = super::archive::verify(&args.client, &states(&report))?;
-        report.identical &= faults.is_empty();
+        is_restorable = faults.is_empty();
+        report.identical &= is_restorable;
         report.differs |= differs;
         report.faults.extend(faults);
     }
@@ -44,11 +46,17 @@ pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
         println!("{}", json!(report));
     } else {
         print(&report);
-        if args.archive && report.identical {
+        if is_restorable && (report.identical || !report.differs && is_read(&report)) {
             println!("the archive restores identical databases");
         }
     }
     Ok(if report.identical { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Whether some node has read each database, and there is one.
+fn is_read(report: &Report) -> bool {
+    let has_result = |results: &Vec<Value>| results.iter().any(|entry| entry["error"].is_null());
+    !report.databases.is_empty() && report.databases.values().all(has_result)
 }
 
 /// The name, last entry and checksum of each database that was ever written.

@@ -530,9 +530,12 @@ fn a_staging_copy_never_writes_to_the_archive() {
     let before = site.files();
     let mut staging = TestCluster::start(1, &["--restore-from", &site.path()]);
     write(&staging, "main", 9);
+    let is_warned = |staging: &TestCluster| staging.node(1).log().contains("--restore-from is ignored");
+    assert!(!is_warned(&staging));
     staging.stop(1);
     staging.start_node(1);
     assert_eq!(read(&staging, 1, "main"), "1,2,9");
+    staging.wait("the warning", || is_warned(&staging));
     staging.stop(1);
     assert_eq!(site.files(), before);
     let both = ["node", "--data-dir", "/nowhere", "--archive", &site.path(), "--restore-from", &site.path()];
@@ -767,6 +770,23 @@ fn a_corrupt_oldest_file_is_counted_as_a_gap_and_followed_by_a_snapshot() {
     test.wait("the gap", || test.node(1).store()["archive"]["holes"] == 1);
     test.wait("a snapshot", || test.node(1).log().contains("archived a full snapshot"));
     assert_eq!(site.rows(&[]), "1,2");
+}
+
+/// Regression: the command said nothing of the archive.
+#[test]
+fn the_archive_is_verified_while_a_member_is_down() {
+    let site = Site::new();
+    let mut test = TestCluster::start(3, &["--archive", &site.path()]);
+    site.wait_recorded(&test, write(&test, "main", 1));
+    let (leader, followers) = test.roles();
+    test.stop(followers[0]);
+    test.wait("the archive's result", || {
+        let output =
+            quire(&["verify", "--archive", "--timeout", "2", "--http-addr", &test.node(leader).http]);
+        assert!(!output.status.success());
+        let printed = String::from_utf8(output.stdout).unwrap();
+        printed.contains("INCOMPLETE") && printed.contains("the archive restores identical databases")
+    });
 }
 
 /// Kills a node, and gives it new files with the same content. That stands for a reboot, or for a copy of its machine.

@@ -228,6 +228,9 @@ async fn link(
             Eject { name: args.name.as_deref(), is_local: args.no_leader, is_listed: false, stop: &stop };
         let app = cluster::identity::describe(&args).app;
         let guard = ImportGuard::new(&args, &app, &data_dir)?;
+        if args.eject {
+            databases.warn_of_files()?;
+        }
         for file in &args.db {
             let done = match args.eject {
                 true => databases.eject(file, how),

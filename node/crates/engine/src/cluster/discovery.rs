@@ -154,7 +154,7 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
     }
     if let Some(address) = survivor {
         founders.problem = Some(format!(
-            "the voter at {address} still has this cluster's data. Run `quire recover` there, or stop it to start anew"
+            "the voter at {address} still has this cluster's data. Run `quire recover` there, or stop it to create a new cluster"
         ));
     }
     if founders.others.len() >= expect {

@@ -83,6 +83,11 @@ pub(crate) async fn run(node: Arc<Node>, restorer: Restorer) {
     let (mut status, mut changes) = (node.raft().watch(), node.lifecycle_inputs.subscribe());
     let (mut settings, lifecycle) = (node.settings().cluster(), node.lifecycle());
     let (stored, detail) = (lifecycle.record(), String::new());
+    if node.config().restore_from.is_some() && node.raft().is_initialized() {
+        warn!(
+            "--restore-from is ignored: this data directory already has a cluster. A new copy needs an empty one"
+        );
+    }
     let mut driver = Driver {
         node,
         restorer,

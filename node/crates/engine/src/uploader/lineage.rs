@@ -367,7 +367,8 @@ fn another_cluster() -> ArchiveError {
 
 fn lost_transactions(index: u64) -> ArchiveError {
     ArchiveError::Diverged(format!(
-        "it has transactions that this cluster has lost, up to entry {index}: {NEW_ARCHIVE_ADVICE}"
+        "it has transactions that this cluster has lost, up to entry {index}: load them first, as \
+         docs/guides/recovery.md#4-load-what-is-newer shows. Then {NEW_ARCHIVE_ADVICE}"
     ))
 }
 

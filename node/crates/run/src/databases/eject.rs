@@ -14,6 +14,7 @@ use quire_node_server::backup::stop::Stop;
 use quire_node_util::escape::quoted;
 use quire_node_util::files::beside;
 use quire_node_util::header::has_sqlite_header;
+use quire_node_util::name::FILES_SUFFIX;
 use quire_node_util::user_files::{self, ORIGINAL_SUFFIX};
 use quire_vfs::shim::reads::ReadLevel;
 use rusqlite::backup::Backup;
@@ -37,6 +38,22 @@ pub(crate) struct Eject<'a> {
 }
 
 impl Databases {
+    /// Warns that an eject leaves replicated files as they are: a stopped standby has old ones.
+    pub(crate) fn warn_of_files(&self) -> std::io::Result<()> {
+        for entry in self.directory.read_dir()? {
+            let name = entry?.file_name();
+            if let Some(app) =
+                name.to_str().and_then(|name| name.strip_suffix(".db")?.strip_suffix(FILES_SUFFIX))
+            {
+                note!(
+                    "warning: the files of {app} are current only on the machine that ran it last; on another, get them \
+                     with `quire db extract DIR --app {app} --force`"
+                );
+            }
+        }
+        Ok(())
+    }
+
     /// Opens a database for a linearizable read, waiting until a majority of nodes is up, unless the replica will do.
     fn open_current(
         &self,

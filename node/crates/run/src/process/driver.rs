@@ -327,7 +327,7 @@ impl<'a> Driver<'a> {
     fn evict(&mut self, why: String) {
         self.start.is_evicted = true;
         if self.start.status.is_none() {
-            self.start.reason.get_or_insert(format!("lost its claim: {why}"));
+            self.start.reason.get_or_insert(why);
         }
         self.step(AppEvent::Evicted);
     }
@@ -363,7 +363,7 @@ impl<'a> Driver<'a> {
             }
             Ok(ClaimState::Lost(why)) => {
                 self.claim = None;
-                self.evict(why);
+                self.evict(format!("lost its claim: {why}"));
             }
             Err(error) => {
                 self.claim = None;
