@@ -44,7 +44,8 @@ impl Machine {
             "umask 077; mkdir -p {} /srv/shop/uploads new
             cp {} /srv/shop/shop
             sed 's/\"v1\"/\"v2\"/' /srv/shop/shop > new/shop
-            echo QUIRE_ARCHIVE=s3://shop-archive/production > archive.env",
+            echo QUIRE_ARCHIVE=s3://shop-archive/production > archive.env
+            echo QUIRE_ARCHIVE_KEEP_DAYS=30 >> archive.env",
             SYSTEM_DIRS.join(" "),
             package_file("apps/python/shop.py").display(),
         ));

@@ -192,10 +192,13 @@ fn routine_tasks_work_as_printed() {
     let output = guides.follow("Check its health", [any]);
     assert!(read("docs/guides/operations.md").contains(output.lines().next().unwrap()), "{output}");
 
+    let [standbys @ .., old] = active_last(&nodes);
     guides.follow("Deploy with a migration", &nodes);
-    guides.follow("Deploy with a migration", [active(&nodes)]);
-    guides.follow("Deploy with a migration", active_last(&nodes));
+    guides.follow("Deploy with a migration", [old]);
+    guides.follow("Deploy with a migration", standbys);
+    guides.follow("Deploy with a migration", [old]);
     wait_healthy(any, 3);
+    old.run("cmp new/shop /srv/shop/shop");
     assert_eq!(order(any, "milk"), "v2 tea milk");
     assert_eq!(sql(any, "app", "SELECT count(*) FROM orders WHERE added_by_v2 IS NULL"), "2");
 
@@ -221,9 +224,12 @@ fn routine_tasks_work_as_printed() {
     guides.leave_to("Renew a certificate", "docs/guides/remote-api.md");
 
     any.run("quire db fork staging --db app");
+    sql(any, "app", "CREATE TABLE large AS SELECT zeroblob(100000); DROP TABLE large");
+    assert_ne!(sql(any, "app", "PRAGMA freelist_count"), "0");
     guides.follow("Free a disk", [any]);
     guides.follow("Free a disk", [any]);
     assert!(!any.run("quire db list").contains("staging"));
+    assert_eq!(sql(any, "app", "PRAGMA freelist_count"), "0");
 
     guides.follow("End a stuck transaction", [any]);
     assert!(any.run("quire config get lease-timeout-ms").contains("60000"));
@@ -241,12 +247,14 @@ fn routine_tasks_work_as_printed() {
     nodes[2].install(Some(invitation.trim()));
     let any = &nodes[2];
     wait("the new voter", || status(any)["status"]["store"]["raft"]["voter"] == true).unwrap();
-    guides.follow("Replace a machine", [&nodes[0]]);
+    guides.follow("Replace a machine", [any]);
     wait_healthy(any, 3);
     assert_eq!(order(any, "salt"), "v2 tea milk rice salt");
 
     let stopped = active_last(&nodes);
     guides.follow("Stop the app", stopped);
+    let warning = stopped[0].run("cd /srv/shop; quire run --eject --db app.db 2>&1");
+    assert!(warning.contains("the files of shop are current only on"), "{warning}");
     guides.follow("Get ordinary files back", [stopped[2]]);
     guides.leave_to("Remove the nodes", "packaging/deb/service");
     nodes.iter().for_each(|node| drop(node.run("systemctl stop quire")));
@@ -255,6 +263,22 @@ fn routine_tasks_work_as_printed() {
         assert_eq!(stopped[2].run(&format!("sqlite3 {file} \"{ITEMS}\"")), "tea milk rice salt\n");
     }
     guides.assert_all_followed();
+}
+
+/// Regression: each step succeeded, and left the app down on all machines.
+#[test]
+fn a_deployment_that_does_not_start_moves_back() {
+    let Some(site) = Site::new() else { return };
+    let mut guides = Guides::read(&["operations"]);
+    let nodes = site.start_cluster();
+    nodes.iter().for_each(|node| drop(node.run("sed -i 's/serve_forever/missing/' new/shop")));
+    let [standbys @ .., old] = active_last(&nodes);
+    guides.follow("Deploy with a migration", &nodes);
+    guides.follow("Deploy with a migration", [old]);
+    guides.follow("Deploy with a migration", standbys);
+    old.try_run(&guides.take("Deploy with a migration")).unwrap_err();
+    wait("the old version", || old.try_run("curl -fs localhost:8080").is_ok_and(|it| it == "v1 tea"))
+        .unwrap();
 }
 
 #[test]
@@ -302,7 +326,7 @@ fn backups_and_undo_work_as_printed() {
     let own_addresses = "export QUIRE_HTTP_ADDR=localhost:4001 QUIRE_RAFT_ADDR=localhost:4002";
     staging.run(&format!("cp /srv/shop/shop .; {own_addresses}\n{}", guides.take("Make a staging copy")));
     let migrated = format!("{ITEMS} WHERE added_by_v1 IS NULL");
-    assert_eq!(staging.run(&format!("sqlite3 app.db \"{migrated}\"")), "logo.png salt\n");
+    assert_eq!(staging.run(&format!("sqlite3 staging.*/app.db \"{migrated}\"")), "logo.png salt\n");
     assert_eq!(sql(&node, "app", "SELECT count(*) FROM pragma_table_info('orders')"), "2");
     order(&node, "oil");
     verify_archive(&node);
@@ -327,6 +351,8 @@ fn a_survivor_recovers_what_only_the_archive_has() {
     let list = guides.follow("3. Compare it with the archive", [&survivor]);
     assert!(list.contains("shop.files"), "{list}");
 
+    let advice = "docs/guides/recovery.md#4-load-what-is-newer";
+    wait("the advice", || survivor.run("quire status || true").contains(advice)).unwrap();
     guides.follow("4. Load what is newer", [&survivor]);
     guides.follow("5. Start the app, and add machines", [&survivor]);
 
@@ -337,6 +363,7 @@ fn a_survivor_recovers_what_only_the_archive_has() {
         node.install(Some(invitation.trim()));
     }
     wait_healthy(&survivor, 3);
+    wait("no warning", || status(&survivor)["verdict"]["level"] == "ok").unwrap();
     guides.follow("5. Start the app, and add machines", [&survivor]);
     assert_eq!(order(&added[0], "rice"), "v1 tea milk rice");
     verify_archive(&survivor);
