@@ -523,7 +523,8 @@ fn check_real_store(mut store: S3, create_bucket: &mut Command) {
         store.await_archive();
         store.end_node(Signal::SIGKILL);
     }
-    std::fs::remove_dir_all(store.dir.path().join("node")).unwrap();
+    // A new lock file with the old one's inode would prove that its holder is dead, and spare the wait.
+    std::fs::rename(store.dir.path().join("node"), store.dir.path().join("lost")).unwrap();
     store.spawn_node("secret", &[]);
     store.wait_restoring("may still be writing it");
     store.end_node(Signal::SIGKILL);
