@@ -3,5 +3,5 @@ import { DatabaseSync } from "node:sqlite";
 
 const db = new DatabaseSync("app.db");
 db.exec("CREATE TABLE IF NOT EXISTS visit(id INTEGER PRIMARY KEY, who TEXT)");
-db.prepare("INSERT INTO visit(who) VALUES (?)").run("node:sqlite");
+db.prepare("INSERT INTO visit(who) VALUES (?)").run("node-sqlite");
 console.log(db.prepare("SELECT count(*) AS count FROM visit").get().count);
