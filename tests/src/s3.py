@@ -41,6 +41,7 @@ FAULTS = {
     "blocks": "breaks the connection when it completes an upload, and answers the repetition as Azure does",
     "cold": "refuses to read the files of the database `cold` that it has now, as if they were in Glacier",
     "aged": "refuses to read the snapshots that it has now, as if a lifecycle rule had moved them to Glacier",
+    "sealed": "refuses to read any snapshot, as if its key were missing",
     "denied": "refuses to write the files of the database `denied`",
     "unreadable": "refuses to read the files of the database `denied`",
     "lock": "has Object Lock, and so requires a checksum with each file",
@@ -164,6 +165,7 @@ class Handler(BaseHTTPRequestHandler):
             cold.clear()
             cold.update(key for key in list(objects) if "cold" in faults and "/cold/" in key)
             cold.update(key for key in list(objects) if "aged" in faults and "/0009/" in key)
+            modified.update({key: STARTED - 40 * 86400 for key in cold if "aged" in faults})
         elif self.path == "/load":
             for file in Path(args["directory"]).rglob("*.*"):
                 objects[f"{args['bucket']}/{file.relative_to(args['directory'])}"] = file.read_bytes()
@@ -203,6 +205,8 @@ class Handler(BaseHTTPRequestHandler):
         found = objects.get(key)
         if found is None:
             return self.refuse(404, "NoSuchKey")
+        if "sealed" in faults and "/0009/" in key:
+            return self.refuse(403, "AccessDenied")
         if key in cold and self.command == "GET":
             return self.refuse(403, "InvalidObjectState")
         wanted = re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("range", ""))

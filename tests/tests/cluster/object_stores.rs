@@ -373,22 +373,54 @@ fn files_in_cold_storage_stop_no_uploads() {
     wait("the archive", || store.quire(&["verify", "--archive", "--http-addr", &store.http()]).0).unwrap();
 }
 
-/// Regression: the status was green, as the newest file could be read, but no restore worked.
-#[test]
-fn a_snapshot_in_cold_storage_is_followed_by_a_new_one() {
+/// A stopped node, whose archive has a snapshot and later files.
+fn with_three_uploads() -> S3 {
     let mut store = S3::start(&json!({}));
+    store.variables.push(("QUIRE_ARCHIVE_KEEP_DAYS", "30".into()));
     store.start_node();
     for row in 1..=3 {
         store.write(&format!("INSERT INTO t(x) VALUES ({row})"));
         store.await_archive();
     }
     store.end_node(Signal::SIGTERM);
+    store
+}
+
+/// Regression: that was only logged.
+#[test]
+fn a_snapshot_that_the_store_refuses_to_read_is_a_fault_and_stops_no_upload() {
+    let mut store = with_three_uploads();
+    store.control("/faults", &json!({ "sealed": 1 }));
+    store.start_node();
+    let is_reported = || store.status("store.archive.error").to_string().contains("main can't be restored");
+    wait("the fault", is_reported).unwrap();
+    store.write("INSERT INTO t(x) VALUES (4)");
+    store.await_archive();
+    assert!(is_reported());
+    store.control("/faults", &json!({}));
+    wait("its end", || store.status("store.archive.error").is_null()).unwrap();
+    assert_eq!(store.status("store.archive.gaps"), 0);
+}
+
+/// Regression: the status was green, as the newest file could be read, but no restore worked.
+#[test]
+fn a_snapshot_in_cold_storage_is_followed_by_a_new_one() {
+    let mut store = with_three_uploads();
     store.control("/faults", &json!({ "aged": 1 }));
     assert!(!store.quire(&["restore", "--from", URL, "--db", "main", "cold.db"]).0);
     // A new leader surveys the archive at once.
     store.start_node();
     wait("the gap", || store.status("store.archive.gaps") == 1).unwrap();
     wait("a snapshot", || store.quire(&["verify", "--archive", "--http-addr", &store.http()]).0).unwrap();
+    // Regression: as the cold snapshot was due to expire, no files were merged any more.
+    let copy = store.dir.path().join("copy");
+    wait("a merged file", || {
+        store.write("UPDATE t SET x = x + 1");
+        store.await_archive();
+        store.control("/save", &json!({ "bucket": "bucket", "directory": copy }));
+        copy.join("site/one/main/0001").exists()
+    })
+    .unwrap();
     assert_rows(&store.restore(), 3);
 }
 

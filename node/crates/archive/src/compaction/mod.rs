@@ -113,7 +113,7 @@ pub async fn compact(folder: &Folder, retention: Option<&Retention>) -> Result<b
     for merge in merges.iter().take(MAX_MERGES_PER_ROUND) {
         match merge.run(folder).await {
             // The other files can still be merged.
-            Err(why @ ArchiveError::Corrupt { .. }) => {
+            Err(why) if why.is_lost() => {
                 warn!(database = folder.database, "failed to merge archive files: {why}")
             }
             done => done?,

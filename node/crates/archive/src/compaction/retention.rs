@@ -108,6 +108,8 @@ pub(super) async fn expire(
                 validate_or_remove(folder, &cutoff).await?;
                 false
             }
+            // A cold snapshot can't replace the files before it. It expires with the next one.
+            Err(why) if why.is_lost() => false,
             time => time? <= retention.oldest(),
         };
         if is_old && validate_or_remove(folder, &cutoff).await? {

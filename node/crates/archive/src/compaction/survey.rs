@@ -30,6 +30,8 @@ pub struct Survey {
     pub unknown: Vec<String>,
     /// Databases whose newest file extends past their last uploaded entry, each paired with that file.
     pub ahead: Vec<(String, File)>,
+    /// Snapshots that a restore needs and that may be intact, but couldn't be read, by database.
+    pub unreadable: BTreeMap<String, (File, ArchiveError)>,
 }
 
 /// The result for one database.
@@ -112,10 +114,14 @@ pub async fn survey(
     // A lifecycle rule moves a snapshot to cold storage long before the files that follow it.
     let due = snapshots.iter().cycle().skip(round * MAX_SNAPSHOT_CHECKS % snapshots.len().max(1));
     for (name, snapshot) in due.take(MAX_SNAPSHOT_CHECKS.min(snapshots.len())) {
-        let Err(why) = header(&archive.of(name), snapshot).await else { continue };
-        warn!(database = name, "can't read the archived snapshot: {why}");
-        if let Some(database) = found.databases.get_mut(name) {
-            database.has_lost_snapshot = why.is_lost();
+        match header(&archive.of(name), snapshot).await {
+            // The next survey finds out whether a newer one has replaced it.
+            Ok(_) | Err(ArchiveError::Store(object_store::Error::NotFound { .. })) => {}
+            Err(why) if why.is_lost() => {
+                warn!(database = name, "can't read the archived snapshot: {why}");
+                found.databases.entry(name.clone()).or_default().has_lost_snapshot = true;
+            }
+            Err(why) => _ = found.unreadable.insert(name.clone(), (*snapshot, why)),
         }
     }
     if let Some((_, name, files)) = first {

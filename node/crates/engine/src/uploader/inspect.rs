@@ -6,13 +6,13 @@
 //! | is corrupt, or in cold storage | it is reported, and checked again | the database gets a new snapshot |
 //! | is refused by the store | the same | the database is [stalled](super::queue) until the file can be read |
 
-use super::Uploader;
 use super::lineage::{check_file, check_files};
 use super::queue::unless_failing;
+use super::{DatabaseState, Uploader};
 use crate::node::archived::ShutdownPhase;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::compaction::remove_truncated;
-use quire_node_archive::format::chain::{ArchiveFiles, File, header};
+use quire_node_archive::format::chain::{ArchiveFiles, File, SNAPSHOT, header};
 use quire_node_archive::store::Archive;
 use quire_node_core::command::DbId;
 use quire_node_core::cursor::Cursor;
@@ -23,11 +23,18 @@ use tracing::warn;
 /// How often an unreadable file is read again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A database's newest file, which can't be read.
+/// A database's newest file or snapshot, which can't be read.
 #[derive(Debug)]
 pub(super) struct UnreadableFile {
     pub(super) file: File,
     pub(super) why: ArchiveError,
+}
+
+impl DatabaseState {
+    /// The unreadable file, unless it is only a snapshot that later files follow.
+    pub(super) fn unreadable_newest(&self) -> Option<&UnreadableFile> {
+        self.unreadable.as_ref().filter(|it| it.file.level != SNAPSHOT || it.file.max >= self.archived)
+    }
 }
 
 /// What the archive has of a database.
@@ -75,7 +82,7 @@ impl Uploader<'_> {
             return Ok(());
         };
         let (name, recorded) = (state.name.clone(), state.archived);
-        let found = match state.unreadable.as_ref().is_some_and(|file| !file.why.is_lost()) {
+        let found = match state.unreadable_newest().is_some_and(|file| !file.why.is_lost()) {
             true => None,
             false => unless_failing(self.archive, list(self.archive, &name, id, recorded)).await.ok(),
         };
@@ -89,7 +96,9 @@ impl Uploader<'_> {
             });
             return Ok(());
         };
-        state.unreadable = None;
+        if state.unreadable_newest().is_some() {
+            state.unreadable = None;
+        }
         if found.archived > recorded {
             state.cursor = Cursor::new(found.archived);
             (state.archived, state.sent) = (found.archived, found.archived);
@@ -107,7 +116,7 @@ impl Uploader<'_> {
         Ok(())
     }
 
-    /// Describes the first database whose newest file is unreadable, and checks that file again from time to time.
+    /// Describes the first database that has an unreadable file, and checks that file again from time to time.
     pub(super) fn poll_unreadable(&mut self) -> Result<Option<String>, ArchiveError> {
         while let Some(done) = self.rechecks.try_join_next() {
             let (id, unreadable) = done?;

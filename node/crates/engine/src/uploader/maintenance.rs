@@ -1,5 +1,6 @@
 //! Archive maintenance: writes the manifest, compacts, and detects missing files. No transaction waits for it.
 
+use super::inspect::UnreadableFile;
 use super::monitor::record_manifest;
 use super::{MANIFEST_INTERVAL, POLL_INTERVAL, Uploader, lineage};
 use crate::cluster::voters;
@@ -292,6 +293,7 @@ impl Uploader<'_> {
         };
         if self.archive.is_directory()
             || !found.to_compact.is_empty()
+            || !found.unreadable.is_empty()
             || !found.databases.values().all(is_settled)
         {
             return Duration::ZERO;
@@ -301,7 +303,7 @@ impl Uploader<'_> {
         self.retention().map_or(interval, |_| interval.min(MAX_RETENTION_SURVEY_INTERVAL))
     }
 
-    async fn apply_survey(&mut self, found: Survey) -> Result<(), ArchiveError> {
+    async fn apply_survey(&mut self, mut found: Survey) -> Result<(), ArchiveError> {
         // A writer that has lost the archive may still have had uploads in flight.
         match lineage::check_files(self.node, self.archive, found.ahead).await {
             Err(ArchiveError::Diverged(_)) => return Err(ArchiveError::ManifestChanged),
@@ -323,6 +325,9 @@ impl Uploader<'_> {
         let mut unrestorable: Vec<DbId> = Vec::new();
         for (id, state) in &mut self.states {
             let is_archived = state.archived > 0 && state.has_base;
+            if let Some((file, why)) = found.unreadable.remove(&state.name) {
+                state.unreadable.get_or_insert(UnreadableFile { file, why });
+            }
             let Some(found) = found.databases.get(&state.name).filter(|_| is_archived) else {
                 continue;
             };
@@ -336,7 +341,7 @@ impl Uploader<'_> {
                 found.needs_snapshot || found.is_restorable && (!found.has_ltx || found.base < restored);
             state.needs_snapshot = needs_snapshot && self.surveyed_at >= state.snapshot_not_before;
             // An unreadable newest file is reported until the next commit instead, as it may be of another history.
-            if !found.is_restorable || found.has_lost_snapshot && state.unreadable.is_none() {
+            if !found.is_restorable || found.has_lost_snapshot && state.unreadable_newest().is_none() {
                 unrestorable.push(*id);
             } else if state.holes.replace(found.holes).is_some_and(|before| before < found.holes) {
                 warn!(

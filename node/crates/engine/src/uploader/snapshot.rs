@@ -7,6 +7,7 @@ use super::upload::upload_snapshot;
 use super::{DatabaseState, Uploader};
 use crate::db::database::Database;
 use crate::db::database::view::View;
+use quire_node_archive::format::chain::SNAPSHOT;
 use quire_node_archive::{ArchiveError, compaction};
 use quire_node_core::command::DbId;
 use std::sync::Arc;
@@ -162,6 +163,7 @@ impl Uploader<'_> {
                     info!(database = state.name, index, "archived a full snapshot");
                     (state.has_base, state.is_uploading_snapshot) = (true, false);
                     state.snapshot_not_before = Instant::now();
+                    state.unreadable.take_if(|it| it.file.level == SNAPSHOT && it.file.max < index);
                 }
                 // A database that has an earlier snapshot continues without this one.
                 Err(ArchiveError::Node(why)) if state.has_base => {
