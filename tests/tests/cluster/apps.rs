@@ -387,7 +387,11 @@ fn a_failed_move_returns_the_app() {
         assert!(site.responder().starts_with("1 "));
     }
     // Regression: they still counted as ready.
-    site.expect("warning", "has failed to start on node 2, 3", json!({ "ready": [] }));
+    site.expect(
+        "degraded",
+        "has failed to start on node 2, 3, and has no standby left",
+        json!({ "ready": [] }),
+    );
     // The node that has failed takes the app only on request.
     site.end(3, Signal::SIGINT);
     fs::remove_file(site.file(2, "broken")).unwrap();

@@ -36,22 +36,20 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
         let what = format!("has a fault on node {}: {}", label_of(members, &it.node), it.item.problem);
         findings.push(fault(&what).advise("See the output of its `quire run` there, then restart that"));
     }
+    let lacks_standby = app.single && app.standby.iter().all(|id| app.failed_starts.contains(id));
+    let lost_standby = |what: &str, ids: &[String]| match lacks_standby {
+        true => fault(&format!("{what} on node {}, and has no standby left", labels(ids))),
+        false => warning(&format!("{what} on node {}", labels(ids))),
+    };
     if !app.failed_starts.is_empty() {
         let advice = format!("Fix that, then try `quire app move {name} --to NODE`");
-        findings.push(
-            warning(&format!("has failed to start on node {}", labels(&app.failed_starts))).advise(&advice),
-        );
+        findings.push(lost_standby("has failed to start", &app.failed_starts).advise(&advice));
     }
     findings.extend(
         app.moving_to.iter().map(|to| warning(&format!("is moving to node {}", label_of(members, to)))),
     );
     if !app.stopped.is_empty() {
-        let what = format!("is stopped on node {}", labels(&app.stopped));
-        let finding = match app.single && app.standby.is_empty() {
-            true => fault(&format!("{what}, and has no standby left")),
-            false => warning(&what),
-        };
-        findings.push(finding.advise(&restart));
+        findings.push(lost_standby("is stopped", &app.stopped).advise(&restart));
     }
     if !app.outdated.is_empty() {
         let what = format!("runs another version of Quire than its node {}", labels(&app.outdated));
