@@ -254,7 +254,8 @@ fn routine_tasks_work_as_printed() {
     let stopped = active_last(&nodes);
     guides.follow("Stop the app", stopped);
     let warning = stopped[0].run("cd /srv/shop; quire run --eject --db app.db 2>&1");
-    assert!(warning.contains("the files of shop are current only on"), "{warning}");
+    let advice = warning.split('`').nth(1).unwrap().replace("DIR", "uploads");
+    stopped[0].run(&format!("{advice}; test -f NEW/salt"));
     guides.follow("Get ordinary files back", [stopped[2]]);
     guides.leave_to("Remove the nodes", "packaging/deb/service");
     nodes.iter().for_each(|node| drop(node.run("systemctl stop quire")));

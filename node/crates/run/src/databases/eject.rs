@@ -47,7 +47,7 @@ impl Databases {
             {
                 note!(
                     "warning: the files of {app} are current only on the machine that ran it last; on another, get them \
-                     with `quire db extract DIR --app {app} --force`"
+                     with `quire db extract DIR --app {app} --at now --output NEW`"
                 );
             }
         }
