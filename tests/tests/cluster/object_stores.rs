@@ -374,11 +374,11 @@ fn files_in_cold_storage_stop_no_uploads() {
 }
 
 /// A stopped node, whose archive has a snapshot and later files.
-fn with_three_uploads() -> S3 {
+fn after_uploads(count: u64) -> S3 {
     let mut store = S3::start(&json!({}));
     store.variables.push(("QUIRE_ARCHIVE_KEEP_DAYS", "30".into()));
     store.start_node();
-    for row in 1..=3 {
+    for row in 1..=count {
         store.write(&format!("INSERT INTO t(x) VALUES ({row})"));
         store.await_archive();
     }
@@ -389,7 +389,7 @@ fn with_three_uploads() -> S3 {
 /// Regression: that was only logged.
 #[test]
 fn a_snapshot_that_the_store_refuses_to_read_is_a_fault_and_stops_no_upload() {
-    let mut store = with_three_uploads();
+    let mut store = after_uploads(3);
     store.control("/faults", &json!({ "sealed": 1 }));
     store.start_node();
     let is_reported = || store.status("store.archive.error").to_string().contains("main can't be restored");
@@ -405,7 +405,8 @@ fn a_snapshot_that_the_store_refuses_to_read_is_a_fault_and_stops_no_upload() {
 /// Regression: the status was green, as the newest file could be read, but no restore worked.
 #[test]
 fn a_snapshot_in_cold_storage_is_followed_by_a_new_one() {
-    let mut store = with_three_uploads();
+    // Enough for a merge.
+    let mut store = after_uploads(62);
     store.control("/faults", &json!({ "aged": 1 }));
     assert!(!store.quire(&["restore", "--from", URL, "--db", "main", "cold.db"]).0);
     // A new leader surveys the archive at once.
@@ -415,13 +416,11 @@ fn a_snapshot_in_cold_storage_is_followed_by_a_new_one() {
     // Regression: as the cold snapshot was due to expire, no files were merged any more.
     let copy = store.dir.path().join("copy");
     wait("a merged file", || {
-        store.write("UPDATE t SET x = x + 1");
-        store.await_archive();
         store.control("/save", &json!({ "bucket": "bucket", "directory": copy }));
         copy.join("site/one/main/0001").exists()
     })
     .unwrap();
-    assert_rows(&store.restore(), 3);
+    assert_rows(&store.restore(), 62);
 }
 
 /// Regression: its queue or its next large transaction stopped the uploads of all databases.

@@ -114,7 +114,7 @@ pub async fn survey(
     // A lifecycle rule moves a snapshot to cold storage long before the files that follow it.
     let due = snapshots.iter().cycle().skip(round * MAX_SNAPSHOT_CHECKS % snapshots.len().max(1));
     for (name, snapshot) in due.take(MAX_SNAPSHOT_CHECKS.min(snapshots.len())) {
-        match header(&archive.of(name), snapshot).await {
+        match archive.unless_failing(header(&archive.of(name), snapshot)).await {
             // The next survey finds out whether a newer one has replaced it.
             Ok(_) | Err(ArchiveError::Store(object_store::Error::NotFound { .. })) => {}
             Err(why) if why.is_lost() => {
@@ -125,7 +125,7 @@ pub async fn survey(
         }
     }
     if let Some((_, name, files)) = first {
-        found.oldest = match next_state(&archive.of(&name), &files, 0).await {
+        found.oldest = match archive.unless_failing(next_state(&archive.of(&name), &files, 0)).await {
             Ok(state) => state.map(|(_, time)| time),
             // One unreadable file must not end the survey of all databases.
             Err(why) => {

@@ -243,6 +243,27 @@ impl Archive {
         uploads.retrier.last_error()
     }
 
+    /// Runs requests for one database, but gives up if they take long while the store refuses requests.
+    pub async fn unless_failing<T>(
+        &self,
+        requests: impl Future<Output = Result<T, ArchiveError>>,
+    ) -> Result<T, ArchiveError> {
+        /// A node that stops has little time for the other databases.
+        const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+        let mut requests = std::pin::pin!(requests);
+        loop {
+            if let Ok(done) = tokio::time::timeout(CHECK_INTERVAL, &mut requests).await {
+                return done;
+            }
+            if let Some(why) = self.retried_error() {
+                return Err(ArchiveError::Store(object_store::Error::Generic {
+                    store: "object",
+                    source: why.into(),
+                }));
+            }
+        }
+    }
+
     /// Removes temporary files that killed nodes left in a directory. [`abort_unfinished`] does that for an object
     /// store.
     pub async fn remove_abandoned(&self) {

@@ -7,7 +7,6 @@
 //! | is refused by the store | the same | the database is [stalled](super::queue) until the file can be read |
 
 use super::lineage::{check_file, check_files};
-use super::queue::unless_failing;
 use super::{DatabaseState, Uploader};
 use crate::node::archived::ShutdownPhase;
 use quire_node_archive::ArchiveError;
@@ -84,7 +83,7 @@ impl Uploader<'_> {
         let (name, recorded) = (state.name.clone(), state.archived);
         let found = match state.unreadable_newest().is_some_and(|file| !file.why.is_lost()) {
             true => None,
-            false => unless_failing(self.archive, list(self.archive, &name, id, recorded)).await.ok(),
+            false => self.archive.unless_failing(list(self.archive, &name, id, recorded)).await.ok(),
         };
         let Some(found) = found else {
             let (node, archive) = (self.node.clone(), self.archive.clone());

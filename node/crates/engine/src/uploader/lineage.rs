@@ -9,7 +9,6 @@
 
 use super::MANIFEST_INTERVAL;
 use super::inspect::UnreadableFile;
-use super::queue::unless_failing;
 use crate::cluster::{PeerRequest, PeerResponse, call, names, voters};
 use crate::node::Node;
 use crate::node::archived::ShutdownPhase;
@@ -299,7 +298,7 @@ pub(super) async fn check_files(
     newest: Vec<(String, File)>,
 ) -> Result<UnreadableFiles, ArchiveError> {
     let checks = newest.into_iter().map(|(name, file)| async move {
-        match unless_failing(archive, check_file(node, archive.of(&name), file)).await {
+        match archive.unless_failing(check_file(node, archive.of(&name), file)).await {
             Ok(()) => Ok(None),
             Err(why @ (ArchiveError::Diverged(_) | ArchiveError::Node(_))) => Err(why),
             Err(why) => Ok(Some((name, UnreadableFile { file, why }))),

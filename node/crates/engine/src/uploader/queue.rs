@@ -275,26 +275,6 @@ impl Uploader<'_> {
     }
 }
 
-/// Runs requests for one database, but gives up if they take long while the store refuses requests.
-pub(super) async fn unless_failing<T>(
-    archive: &Archive,
-    requests: impl Future<Output = Result<T, ArchiveError>>,
-) -> Result<T, ArchiveError> {
-    let mut requests = std::pin::pin!(requests);
-    loop {
-        // A node that stops has little time for the other databases.
-        if let Ok(done) = timeout(STALL_TIMEOUT / 2, &mut requests).await {
-            return done;
-        }
-        if let Some(why) = archive.retried_error() {
-            return Err(ArchiveError::Store(object_store::Error::Generic {
-                store: "object",
-                source: why.into(),
-            }));
-        }
-    }
-}
-
 /// Whether a database belongs to the directory of this catalog.
 fn is_in_catalog(name: &str, catalog: &str) -> bool {
     let rest = catalog.strip_suffix(CATALOG_SUFFIX).and_then(|directory| name.strip_prefix(directory));
