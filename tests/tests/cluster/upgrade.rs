@@ -368,6 +368,8 @@ fn leadership_is_transferred_between_released_and_current_nodes(released: &Progr
 fn a_stopping_leader_hands_over_to_a_released_node(released: &Programs) {
     let mut fixture = start_released(released, &["--election-timeout-ms 60000"]);
     upgrade(&mut fixture, 3);
+    // The first release sends a transfer once. If its target isn't ready, it waits for an election timeout.
+    fixture.test.wait("node 3 to be ready", || get(&fixture.test.node(3).http, "/readyz?sync").status == 200);
     fixture.test.make_leader(3);
     fixture.test.stop(3);
     let log = fixture.test.node(3).log();
