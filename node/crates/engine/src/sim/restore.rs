@@ -145,7 +145,9 @@ impl World {
         let path = self.node_dir(id).join("manifest");
         if self.is_down(id) && path.exists() {
             note!(self, "node {id}: its manifest is that of an earlier version");
-            Manifest { heads: None, ..Manifest::load(&path).expect("a manifest") }.store(&path).unwrap();
+            let manifest = Manifest::load(&path).expect("a manifest");
+            self.inner().has_erased_epochs |= !manifest.settings.epochs.is_empty();
+            Manifest { heads: None, ..manifest }.store(&path).unwrap();
             self.file_faults().excuse(id);
         }
     }
