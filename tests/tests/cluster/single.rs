@@ -172,9 +172,13 @@ fn a_crash_looping_app_fails_over_and_every_node_reports_it() {
         let broken = Standby::start(test.node(1), arguments, &["/bin/sh", "-c", "exit 3"]);
         test.wait("a failure", || broken.stderr_text().contains("exit status: 3"));
         let _healthy = Standby::start(test.node(2), arguments, &["/bin/sh", "-c", "exec sleep 600"]);
-        test.wait("the failover", || healthy_app(test.node(3), 2)["exits"][0].is_object());
+        let listed = || quire_tests::http::get(&test.node(3).http, "/nodes?ver=2&details").json();
+        test.wait("the failover", || listed()["apps"][0]["node"] == "2");
+        test.wait("the lack of a standby", || listed()["verdict"]["level"] == "degraded");
+        let _spare = Standby::start(test.node(3), arguments, &["/bin/sh", "-c", "exec sleep 600"]);
+        test.wait("the exit", || healthy_app(test.node(3), 2)["exits"][0].is_object());
         let app = healthy_app(test.node(3), 2);
-        assert_eq!((&app["name"], &app["standby"]), (&json!("counter"), &json!(["1"])), "{app}");
+        assert_eq!((&app["name"], &app["standby"]), (&json!("counter"), &json!(["1", "3"])), "{app}");
         assert_eq!(
             (&app["exits"][0]["node"], &app["exits"][0]["reason"]),
             (&json!("1"), &json!("exit status: 3"))
