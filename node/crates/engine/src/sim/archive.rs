@@ -2,7 +2,7 @@
 //!
 //! - Each restored state is one that the model has at that entry.
 //! - If a node reports the archive as healthy up to an entry, each database can be restored at that entry or later.
-//! - Once all faults have ended, the archive catches up. Only a leader whose epochs the simulation has erased may refuse it.
+//! - Once all faults have ended, the archive catches up.
 
 use super::liveness::HEAL_TIMEOUT;
 use super::world::World;
@@ -41,12 +41,7 @@ pub(super) async fn audit(world: &World) {
 pub(super) async fn settle(world: &Arc<World>) {
     let last = world.last_committed();
     let is_complete = || world.leader().and_then(|leader| claim(world, leader)) >= last;
-    let may_be_refused = world.inner().has_erased_epochs;
-    let is_refused = || {
-        let status = world.leader().and_then(|leader| world.live(leader)?.node.archive().status());
-        may_be_refused && status.is_some_and(|status| status.foreign)
-    };
-    until(world, 2 * HEAL_TIMEOUT, "the archive does not catch up", || is_complete() || is_refused()).await;
+    until(world, 2 * HEAL_TIMEOUT, "the archive does not catch up", is_complete).await;
     check(world).await;
 }
 

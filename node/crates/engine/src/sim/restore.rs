@@ -140,14 +140,13 @@ impl World {
             .for_each(|state| file_faults.add(id, database, state));
     }
 
-    /// Rewrites a stopped node's manifest without heads, so that its next start is an upgrade.
+    /// Rewrites a stopped node's manifest without heads, so that its next start is an upgrade. That erases its epochs,
+    /// which no real upgrade does, so it is left out if an archive needs them.
     pub(super) fn downgrade(&self, id: u64) {
         let path = self.node_dir(id).join("manifest");
-        if self.is_down(id) && path.exists() {
+        if self.is_down(id) && path.exists() && !self.profile.has_archive {
             note!(self, "node {id}: its manifest is that of an earlier version");
-            let manifest = Manifest::load(&path).expect("a manifest");
-            self.inner().has_erased_epochs |= !manifest.settings.epochs.is_empty();
-            Manifest { heads: None, ..manifest }.store(&path).unwrap();
+            Manifest { heads: None, ..Manifest::load(&path).expect("a manifest") }.store(&path).unwrap();
             self.file_faults().excuse(id);
         }
     }

@@ -112,8 +112,6 @@ pub(super) struct Inner {
     pub(super) transfers: u64,
     /// Whether transactions may fail only with their node.
     pub(super) must_commit: bool,
-    /// Whether an emulated upgrade has erased a node's epochs. No real one does: versions without heads have no settings.
-    pub(super) has_erased_epochs: bool,
     /// Stalled apps.
     stopped: BTreeSet<u32>,
 }
