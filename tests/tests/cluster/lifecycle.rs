@@ -372,21 +372,36 @@ fn three_empty_founders_do_not_restore_a_cluster_of_four() {
 
 /// Regression: without an archive to count the voters, they started a second, empty cluster.
 #[test]
-fn empty_founders_wait_while_a_voter_of_their_cluster_runs() {
+fn empty_founders_wait_while_a_follower_of_their_cluster_runs() {
+    assert_founders_wait_for_fourth_voter(1);
+}
+
+/// Regression: only followers made themselves known.
+#[test]
+fn empty_founders_wait_while_the_leader_of_their_cluster_runs() {
+    assert_founders_wait_for_fourth_voter(4);
+}
+
+fn assert_founders_wait_for_fourth_voter(leader: u64) {
     let mut test = founders(&[]);
     start_all(&mut test);
     let fourth = test.cluster.add().unwrap();
     test.start_node(fourth);
     test.wait_voters(&[1, 2, 3, fourth]);
+    if test.leader() != leader {
+        quire_json(&["leader", "--to", &leader.to_string(), "--http-addr", &test.node(fourth).http]);
+    }
+    write(&test, "main", 1);
+    // At once, so that there is no election in between.
+    (1..=3).for_each(|id| test.node(id).signal(Signal::SIGSTOP).unwrap());
     (1..=3).for_each(|id| unmount(&mut test, id));
-    let reports = |test: &TestCluster, words: &str| {
-        test.node(1).is_responding() && get(&test.node(1).http, "/readyz").body.contains(words)
-    };
-    test.wait("the voter to miss its leader", || {
-        test.node(fourth).log().matches("standing for election").count() > 3
-    });
+    test.wait("the voter to miss the others", || !is_ready(&test, fourth));
     (1..=3).for_each(|id| test.start_node(id));
-    test.wait("the founders to meet", || reports(&test, "met [2, 3, 1] of 3; the voter at"));
+    test.wait("the founders to meet", || {
+        assert!(!is_ready(&test, 1), "a second cluster has started\n{}", test.cluster.logs(20));
+        test.node(1).is_responding()
+            && get(&test.node(1).http, "/readyz").body.contains("met [2, 3, 1] of 3; the voter at")
+    });
     test.kill(fourth);
     (1..=3).for_each(|id| wait_ready(&test, id));
 }

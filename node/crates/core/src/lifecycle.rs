@@ -159,7 +159,7 @@ pub enum MemberListing {
 /// What a node knows of a leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum LeaderState {
-    /// This node leads, or hears from a leader.
+    /// This node leads with a quorum, or hears from a leader.
     Live,
     /// There may be an election.
     #[default]

@@ -60,7 +60,8 @@ pub(super) async fn announce(node: &Arc<Node>, voter: bool) -> Explained {
 /// Sends a request to all known nodes at once, and to the leaders that they name, until one response is definite.
 async fn ask_leader(node: &Arc<Node>, request: PeerRequest, timeout: Duration) -> Explained {
     let request = &request;
-    if node.raft_status().state == ServerState::Leader {
+    // A leader without a quorum asks, too: empty nodes at its members' addresses must hear of it.
+    if node.raft().leader() == Ok(node.id()) {
         let response = serve(node, request.clone()).await;
         return interpret(node, request, &node.peer.raft_addr, response);
     }

@@ -13,7 +13,6 @@ use quire_node_core::lifecycle::{
     LeaderState, Lifecycle, LifecycleEvent, LifecycleRecord, MemberListing, Observation, Outcome, Phase,
     Refusal, Task,
 };
-use quire_raft::ServerState;
 use quire_vfs::fault;
 use std::future::pending;
 use std::sync::Arc;
@@ -150,7 +149,6 @@ pub(super) fn observe(node: &Node) -> Observation {
         has_removed_members: node.machine().has_removed_members(),
         was_recovered: node.raft().recovered_at() > 0,
         leader: match node.raft().leader() {
-            _ if status.state == ServerState::Leader => LeaderState::Live,
             Ok(_) => LeaderState::Live,
             Err(silence) if silence < status.liveness_timeout * SILENCE_FACTOR => LeaderState::Unknown,
             Err(_) => LeaderState::Silent,
