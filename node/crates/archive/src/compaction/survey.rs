@@ -10,8 +10,10 @@ use crate::{ArchiveError, compaction};
 use std::collections::{BTreeMap, VecDeque};
 use tracing::{debug, warn};
 
-/// How many databases have their snapshot's header read in one survey. A store charges for each request.
-const MAX_SNAPSHOT_CHECKS: usize = 8;
+/// A store charges for each request, so a survey reads the headers of only some snapshots: at least this many, and
+/// enough for [`SNAPSHOT_CHECK_ROUNDS`] surveys to read all.
+const MIN_SNAPSHOT_CHECKS: usize = 8;
+const SNAPSHOT_CHECK_ROUNDS: usize = 8;
 
 /// The result of surveying an archive.
 #[derive(Debug, Default)]
@@ -112,8 +114,7 @@ pub async fn survey(
         );
     }
     // A lifecycle rule moves a snapshot to cold storage long before the files that follow it.
-    let due = snapshots.iter().cycle().skip(round * MAX_SNAPSHOT_CHECKS % snapshots.len().max(1));
-    for (name, snapshot) in due.take(MAX_SNAPSHOT_CHECKS.min(snapshots.len())) {
+    for (name, snapshot) in due_for_check(snapshots.iter(), round) {
         match archive.unless_failing(header(&archive.of(name), snapshot)).await {
             // The next survey finds out whether a newer one has replaced it.
             Ok(_) | Err(ArchiveError::Store(object_store::Error::NotFound { .. })) => {}
@@ -139,4 +140,29 @@ pub async fn survey(
         };
     }
     Ok(found)
+}
+
+/// The snapshots that this round checks.
+fn due_for_check<T>(all: impl ExactSizeIterator<Item = T> + Clone, round: usize) -> impl Iterator<Item = T> {
+    let total = all.len();
+    let count = total.div_ceil(SNAPSHOT_CHECK_ROUNDS).max(MIN_SNAPSHOT_CHECKS).min(total);
+    all.cycle().skip(round * count % total.max(1)).take(count)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    /// Regression: with 1,000 databases, a cold snapshot went unnoticed for up to 125 surveys.
+    #[test]
+    fn any_eight_consecutive_surveys_check_all_snapshots() {
+        for total in [0, 1, 8, 9, 65, 1000] {
+            for first in 0..20 {
+                let checked = (first..first + 8).flat_map(|round| due_for_check(0..total, round));
+                assert_eq!(BTreeSet::from_iter(checked).len(), total, "from round {first}");
+            }
+        }
+        assert_eq!(due_for_check(0..1000, 3).count(), 125);
+    }
 }

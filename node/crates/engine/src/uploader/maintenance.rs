@@ -273,8 +273,8 @@ impl Uploader<'_> {
         (self.surveyed, self.next_idle_survey_at) = (inputs, self.surveyed_at);
         let (archive, policy) = (self.archive.clone(), self.retention());
         let directory = self.node.registry().directory().to_owned();
-        let round = self.survey_count;
-        self.survey_count += 1;
+        let round = self.survey_round;
+        self.survey_round += 1;
         self.surveys.spawn(async move {
             let began = Instant::now();
             // Without a size, a snapshot only comes sooner.

@@ -233,7 +233,7 @@ struct Uploader<'a> {
     surveys: JoinSet<Result<(Survey, Duration), ArchiveError>>,
     surveyed_at: Instant,
     next_survey_at: Instant,
-    survey_count: usize,
+    survey_round: usize,
     /// The last uploaded entry of each database and the retention period when the last survey started, and until when
     /// no survey is needed unless these change.
     surveyed: (BTreeMap<String, u64>, Option<Duration>),
@@ -307,7 +307,8 @@ impl<'a> Uploader<'a> {
             surveys: JoinSet::new(),
             surveyed_at: now,
             next_survey_at: now,
-            survey_count: 0,
+            // Leaders that change often must not all check the same snapshots.
+            survey_round: node.raft_status().term as usize,
             surveyed: Default::default(),
             next_idle_survey_at: now,
         };
