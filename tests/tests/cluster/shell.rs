@@ -56,6 +56,19 @@ fn addresses(test: &TestCluster) -> (&str, &str) {
     (&test.node(leader).http, &test.node(followers[0]).http)
 }
 
+/// Regression: the shell took the word for a host or a database, ran nothing, and exited 0.
+#[test]
+fn a_statement_of_one_word_runs() {
+    let test = TestCluster::start(1, &[]);
+    let address = &test.node(test.leader()).http;
+    for flags in [&["--http-addr", address][..], &["--http-addr", address, "--db", "main"]] {
+        prints(address, &[], "CREATE TABLE t AS SELECT zeroblob(100000);\nDROP TABLE t;\n");
+        assert_ne!(prints(address, &["PRAGMA freelist_count"], ""), "0\n");
+        prints("VACUUM", flags, "");
+        assert_eq!(prints(address, &["PRAGMA freelist_count"], ""), "0\n", "{flags:?}");
+    }
+}
+
 #[test]
 fn statements_print_their_rows() {
     let test = TestCluster::start(2, &[]);

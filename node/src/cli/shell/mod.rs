@@ -127,9 +127,13 @@ fn targets(args: &ShellArgs) -> (&str, Option<&str>, Vec<&String>) {
     let is_sql = |text: &str| text.starts_with('.') || text.contains(|c: char| c.is_whitespace() || c == ';');
     // A word that resolves as a host name is an address, as in earlier versions.
     let is_unknown_host = |word: &str| (word, 0).to_socket_addrs().is_err();
+    // As the name of a database, the word would leave the shell nothing to run.
+    let has_no_input = || {
+        args.sql.is_empty() && !stdin().is_terminal() && stdin().lock().fill_buf().is_ok_and(<[u8]>::is_empty)
+    };
     let is_statement = |word: &str| {
         let is_keyword = ["VACUUM", "ANALYZE", "REINDEX"].iter().any(|it| it.eq_ignore_ascii_case(word));
-        is_keyword && args.db.is_some() && is_unknown_host(word)
+        is_keyword && (args.db.is_some() || has_no_input()) && is_unknown_host(word)
     };
     let is_database = |word: &str| {
         let is_name =
