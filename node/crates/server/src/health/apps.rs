@@ -20,7 +20,8 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
         AppState::Running | AppState::Moving | AppState::Unhealthy => {}
         // Otherwise an app that fails at every start would be healthy most of the time.
         AppState::Starting if app.recent_failures > 0 => {
-            findings.push(fault("has failed, and hasn't passed its health check since").advise(&see_output));
+            let what = "has failed recently, and hasn't passed its health check since it restarted";
+            findings.push(fault(what).advise(&see_output));
         }
         AppState::Starting => findings.push(warning("hasn't passed its health check yet")),
         AppState::Failing => findings.push(warning("has failed repeatedly").advise(&see_output)),
