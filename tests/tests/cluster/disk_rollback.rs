@@ -4,7 +4,7 @@
 use nix::sys::signal::Signal;
 use quire_raft::inspect;
 use quire_tests::admin::{quire, quire_json};
-use quire_tests::cluster::{Members as _, NodeState as _, TestCluster};
+use quire_tests::cluster::{Members as _, NO_IDLE_CHECKPOINTS, NodeState as _, TestCluster};
 use quire_tests::hosts::rows;
 use quire_tests::http::{ok, request};
 use quire_tests::step;
@@ -16,7 +16,8 @@ use std::process::Command;
 const COUNTS: &str = "SELECT kind || ' ' || count(*) FROM t GROUP BY kind";
 
 fn start(count: u64) -> TestCluster {
-    let test = TestCluster::start(count, &[]);
+    // A node refuses to start if its log ends before its last checkpoint.
+    let test = TestCluster::start(count, &[NO_IDLE_CHECKPOINTS]);
     ok(&test.node(test.leader()).http, "/db/execute", r#"["CREATE TABLE t(kind)"]"#);
     insert(&test, "common", 3);
     test

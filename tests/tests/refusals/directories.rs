@@ -2,6 +2,7 @@
 //! starts without the affected database.
 
 use anyhow::bail;
+use quire_tests::admin::quire;
 use quire_tests::cluster::{TestCluster, write_other_key};
 use quire_tests::hosts::{Host, Program, skip, stock};
 use quire_tests::{programs, retry};
@@ -76,6 +77,20 @@ fn stopped_node() -> (TestCluster, PathBuf) {
     host.close();
     test.stop(1);
     let dir = test.node(1).dir.clone();
+    // The app's last entry may arrive during the final checkpoint. The page hashes are then checked only after a replay.
+    let database = test.node(1).database("app").display().to_string();
+    retry(|| {
+        let inspected = quire(&["inspect", "db", &database]);
+        assert!(inspected.status.success(), "{inspected:?}");
+        if String::from_utf8(inspected.stdout)?.contains("had begun") {
+            test.start_node(1);
+            test.leader();
+            test.stop(1);
+            bail!("the checkpoint was incomplete");
+        }
+        Ok(())
+    })
+    .unwrap();
     (test, dir)
 }
 

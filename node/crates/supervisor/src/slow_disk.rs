@@ -41,7 +41,7 @@ mod tests {
             let syncs = [std::fs::File::sync_all, std::fs::File::sync_data].map(|sync| {
                 std::thread::spawn(move || {
                     let began = Instant::now();
-                    sync(&std::fs::File::open(env!("CARGO_MANIFEST_DIR")).unwrap()).unwrap();
+                    sync(&std::fs::File::open(".").unwrap()).unwrap();
                     began.elapsed()
                 })
             });
