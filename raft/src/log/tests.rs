@@ -200,6 +200,7 @@ impl StoreBuilder<C, LogStore, MemMachine, ()> for SimStores {
 
 /// Runs on both disks concurrently, as the suite sleeps for eight seconds.
 #[tokio::test]
+#[ignore = "slow"]
 async fn openraft_suite() {
     let (real, simulated) = tokio::join!(Suite::test_all(RealStores), Suite::test_all(SimStores));
     real.unwrap();

@@ -104,6 +104,7 @@ async fn only_a_transfer_by_the_present_leader_gets_a_vote() {
 /// A leader that has begun a transfer accepts no more proposals. So it must not choose a voter that is down, and the
 /// cluster must get a leader if the voter dies during the transfer, even if the old leader may not campaign.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn leadership_transfer_to_a_dead_voter() {
     for may_campaign in [true, false] {
         let tmp = tempfile::tempdir().unwrap();

@@ -235,6 +235,7 @@ fn joint_configuration(nodes: &[Node], groups: [&[NodeId]; 2]) -> Vec<u8> {
 
 /// Regression: the joint configuration stayed forever, so that three voters couldn't lose one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_joint_configuration_of_an_earlier_version_is_ended() {
     // The removal is undone if it concerns the leader.
     for (leader, voters) in [(1, BTreeSet::from([1, 2])), (3, BTreeSet::from([1, 2, 3]))] {

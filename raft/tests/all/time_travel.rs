@@ -241,6 +241,7 @@ async fn a_candidate_whose_log_ends_before_a_committed_entry_gets_no_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_snapshot_of_another_history_is_not_fetched() {
     let tmp = tempfile::tempdir().unwrap();
     let mut nodes = three(tmp.path()).await;

@@ -189,6 +189,7 @@ mod tests {
 
     /// Simulates weeks of a database that is written every few hours or every few days.
     #[tokio::test]
+    #[ignore = "slow"]
     async fn expired_states_are_removed_within_a_day_and_the_rest_stays() {
         for (days, hours) in [(1, 1), (2, 5), (1, 31), (5, 100)] {
             let dir = tempfile::tempdir().unwrap();

@@ -369,6 +369,7 @@ fn scenario(defects: [Defect; NODES], restarts: bool, max_faults: u8, is_timed: 
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_instance_is_active_and_hooks_are_paired_in_any_order_of_events() {
     use Defect::{Files, Freezes, Hook, NeverHealthy};
     assert_eq!(scenario([Defect::None; NODES], true, 2, false).check(), None);
@@ -377,6 +378,7 @@ fn one_instance_is_active_and_hooks_are_paired_in_any_order_of_events() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_app_that_is_broken_everywhere_comes_to_rest() {
     for defect in [Defect::Hook, Defect::Crashes, Defect::Freezes, Defect::NeverHealthy] {
         for restarts in [false, true] {

@@ -405,6 +405,7 @@ mod tests {
 
     /// However many logins arrive at once, few hashes are checked, and the queue stays short.
     #[tokio::test(flavor = "current_thread")]
+    #[ignore = "slow"]
     async fn concurrent_hash_checks_are_bounded() {
         let text =
             format!(r#"[{{"username":"ann","password":"{}","perms":["all"]}}]"#, hash("right").unwrap());

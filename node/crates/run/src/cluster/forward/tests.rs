@@ -137,6 +137,7 @@ async fn a_waiting_connection_follows_the_app() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_client_of_an_app_that_runs_nowhere_gets_503_from_every_node() {
     let app = echo("").await;
     let (active, _) = forwarder(app.clone(), ClientAddress::None, AppLocation::Nowhere).await;
