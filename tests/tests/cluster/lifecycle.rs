@@ -370,22 +370,38 @@ fn three_empty_founders_do_not_restore_a_cluster_of_four() {
     test.wait("the founder to wait", || reason().contains("its cluster has 4 voters"));
 }
 
-/// Regression: without an archive to count the voters, they started a second, empty cluster.
+/// Regression: without an archive to count the voters, they started a second, empty cluster. A long election timeout
+/// delayed the voter's announcement beyond their wait.
 #[test]
 fn empty_founders_wait_while_a_follower_of_their_cluster_runs() {
-    assert_founders_wait_for_fourth_voter(1);
+    let mut test = founders_beside_fourth_voter(1, "--election-timeout-ms 1500");
+    test.kill(4);
+    (1..=3).for_each(|id| test.kill(id));
+    start_all(&mut test);
 }
 
-/// Regression: only followers made themselves known.
+/// Regression: only followers announced themselves, and the founders gave up on one that was recovered.
 #[test]
-fn empty_founders_wait_while_the_leader_of_their_cluster_runs() {
-    assert_founders_wait_for_fourth_voter(4);
+fn empty_founders_wait_while_the_leader_of_their_cluster_runs_or_is_recovered() {
+    let mut test = founders_beside_fourth_voter(4, QUICK_ELECTIONS);
+    test.stop(4);
+    let recovered = quire(&["recover", "--data-dir", &test.node(4).dir.display().to_string(), "--yes"]);
+    assert!(recovered.status.success(), "{recovered:?}");
+    test.start_node(4);
+    assert_eq!(rows(&test, 4), "1");
+    // A founder logs after 5 s and after 35 s, which is long after the last announcement.
+    test.wait("the founder to go on waiting", || {
+        assert!(!is_ready(&test, 1), "a second cluster has started\n{}", test.cluster.logs(20));
+        test.node(1).log().matches("still has this cluster's data").count() >= 2
+    });
 }
 
-fn assert_founders_wait_for_fourth_voter(leader: u64) {
-    let mut test = founders(&[]);
+/// Three founders that have lost their disks, and wait because of node 4.
+fn founders_beside_fourth_voter(leader: u64, elections: &str) -> TestCluster {
+    let mut test = founders(&[elections]);
     start_all(&mut test);
     let fourth = test.cluster.add().unwrap();
+    test.node_mut(fourth).set_flags(&[elections]);
     test.start_node(fourth);
     test.wait_voters(&[1, 2, 3, fourth]);
     if test.leader() != leader {
@@ -395,15 +411,13 @@ fn assert_founders_wait_for_fourth_voter(leader: u64) {
     // At once, so that there is no election in between.
     (1..=3).for_each(|id| test.node(id).signal(Signal::SIGSTOP).unwrap());
     (1..=3).for_each(|id| unmount(&mut test, id));
-    test.wait("the voter to miss the others", || !is_ready(&test, fourth));
     (1..=3).for_each(|id| test.start_node(id));
     test.wait("the founders to meet", || {
         assert!(!is_ready(&test, 1), "a second cluster has started\n{}", test.cluster.logs(20));
         test.node(1).is_responding()
             && get(&test.node(1).http, "/readyz").body.contains("met [2, 3, 1] of 3; the voter at")
     });
-    test.kill(fourth);
-    (1..=3).for_each(|id| wait_ready(&test, id));
+    test
 }
 
 /// Regression: a member took the nodes that its outdated `--join` named for its own voters, and exited.

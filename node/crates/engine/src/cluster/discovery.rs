@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quire_node_core::lifecycle::Founder;
 use quire_node_util::lock::lock;
-use quire_raft::{NodeId, RequestError};
+use quire_raft::{NodeId, RaftStatus, RequestError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,8 +24,14 @@ const PEER_TIMEOUT: Duration = Duration::from_millis(700);
 /// A voter without a leader announces itself more often than this.
 const SURVIVOR_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// How long a founder listens for such a voter.
-const LISTEN_TIME: Duration = Duration::from_secs(4);
+/// How long a founder listens for such a voter at least, and how long after that voter finds its leader silent.
+const MIN_LISTEN_TIME: Duration = Duration::from_secs(4);
+const ANNOUNCE_TIME: Duration = Duration::from_secs(2);
+
+/// How long a node is without a leader before it announces itself.
+pub(super) fn silence_timeout(status: &RaftStatus) -> Duration {
+    2 * status.liveness_timeout
+}
 
 /// The archives that any of the founders is configured with.
 #[derive(Clone, Debug, Default)]
@@ -107,6 +113,7 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
         // Otherwise two groups of `expect` nodes could each start a cluster.
         return Err(DiscoveryError::TooManyAddresses { found: addresses.len(), expect });
     }
+    let mut listed = addresses.clone();
     let mut responses: FuturesUnordered<_> =
         addresses.into_iter().map(async |address| (greet(node, &address).await, address)).collect();
     let (mut founders, mut archives) = (Founders::default(), BTreeSet::from_iter(node.archive().url()));
@@ -123,6 +130,7 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
         if node_id == plan.id && raft_addr != node.peer.raft_addr {
             return Err(DiscoveryError::DuplicateId { node_id, raft_addr });
         }
+        listed.insert(raft_addr);
         let founder = match busy {
             _ if node_id == plan.id => continue,
             _ if initialized => Founder::InCluster,
@@ -147,14 +155,23 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
         founders.others.values_mut().for_each(|founder| *founder = Founder::Busy);
     }
     // An archive's manifest counts the voters. Without one, only their calls tell of them.
+    if let Some((at, address)) = &mut *lock(&node.last_announcement)
+        && archives.is_empty()
+        && !listed.contains(address)
+    {
+        // Only a founder shows that it has lost its data, too. Any other voter also falls silent once it is recovered.
+        *at = clock::now();
+    }
     let survivor = surviving_voter(node);
-    if survivor.is_some() || archives.is_empty() && clock::since(node.started_at) < LISTEN_TIME {
+    let listen_time = MIN_LISTEN_TIME.max(silence_timeout(&node.raft_status()) + ANNOUNCE_TIME);
+    if survivor.is_some() || archives.is_empty() && clock::since(node.started_at) < listen_time {
         let empty = founders.others.values_mut().filter(|founder| **founder == Founder::Empty);
         empty.for_each(|founder| *founder = Founder::Busy);
     }
     if let Some(address) = survivor {
         founders.problem = Some(format!(
-            "the voter at {address} still has this cluster's data. Run `quire recover` there, or stop it to create a new cluster"
+            "the voter at {address} still has this cluster's data. Stop it, run `quire recover` there, and let the empty \
+             nodes join it under new ids. To create a new cluster instead, stop it and restart the empty nodes"
         ));
     }
     if founders.others.len() >= expect {

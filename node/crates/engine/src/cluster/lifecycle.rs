@@ -20,8 +20,6 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, error, info, warn};
 
-/// A leader is silent after this multiple of the liveness timeout.
-const SILENCE_FACTOR: u32 = 2;
 /// How often the node is observed while Raft's status doesn't change.
 const OBSERVE_INTERVAL: Duration = Duration::from_millis(250);
 /// The backoff between attempts to restore the archive.
@@ -150,7 +148,7 @@ pub(super) fn observe(node: &Node) -> Observation {
         was_recovered: node.raft().recovered_at() > 0,
         leader: match node.raft().leader() {
             Ok(_) => LeaderState::Live,
-            Err(silence) if silence < status.liveness_timeout * SILENCE_FACTOR => LeaderState::Unknown,
+            Err(silence) if silence < discovery::silence_timeout(&status) => LeaderState::Unknown,
             Err(_) => LeaderState::Silent,
         },
         has_caught_up: node.has_caught_up(),
