@@ -38,7 +38,7 @@ pub struct ShellArgs {
     #[arg(value_name = "ADDRESS")]
     pub address: Option<String>,
     /// Run these statements or dot commands, and exit. Without ADDRESS, the first one must contain a space or a
-    /// semicolon, or begin with a dot; with --db or no input, it may also be VACUUM, ANALYZE or REINDEX.
+    /// semicolon, or begin with a dot; with --db, it may also be VACUUM, ANALYZE or REINDEX.
     #[arg(value_name = "SQL")]
     pub sql: Vec<String>,
     /// The same as ADDRESS.

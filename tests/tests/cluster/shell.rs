@@ -58,15 +58,17 @@ fn addresses(test: &TestCluster) -> (&str, &str) {
 
 /// Regression: the shell took the word for a host or a database, ran nothing, and exited 0.
 #[test]
-fn a_statement_of_one_word_runs() {
+fn a_statement_of_one_word_runs_or_is_refused() {
     let test = TestCluster::start(1, &[]);
     let address = &test.node(test.leader()).http;
-    for flags in [&["--http-addr", address][..], &["--http-addr", address, "--db", "main"]] {
-        prints(address, &[], "CREATE TABLE t AS SELECT zeroblob(100000);\nDROP TABLE t;\n");
-        assert_ne!(prints(address, &["PRAGMA freelist_count"], ""), "0\n");
-        prints("VACUUM", flags, "");
-        assert_eq!(prints(address, &["PRAGMA freelist_count"], ""), "0\n", "{flags:?}");
-    }
+    prints(address, &[], "CREATE TABLE t AS SELECT zeroblob(100000);\nDROP TABLE t;\n");
+    let ran = shell("VACUUM", &["--http-addr", address], "");
+    assert!(ran.status != 0 && ran.error.contains("write 'VACUUM;'"), "{ran:?}");
+    assert_ne!(prints(address, &["PRAGMA freelist_count"], ""), "0\n");
+    prints("VACUUM", &["--http-addr", address, "--db", "main"], "");
+    assert_eq!(prints(address, &["PRAGMA freelist_count"], ""), "0\n");
+    quire_tests::admin::quire_json(&["db", "create", "analyze", "--http-addr", address]);
+    assert_eq!(prints("analyze", &["--http-addr", address], "SELECT 1;"), "1\n");
 }
 
 #[test]

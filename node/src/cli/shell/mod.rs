@@ -102,6 +102,14 @@ pub fn run(args: &ShellArgs) -> anyhow::Result<ExitCode> {
     let is_interactive = sql.is_empty() && stdin().is_terminal();
     let interrupt = if is_interactive { Interrupt::catch()? } else { Default::default() };
     let mut shell = Shell::new(args, address, database, is_interactive, interrupt)?;
+    // Without input, the shell would run nothing and succeed.
+    if let Some(word) = database.filter(|word| args.db.is_none() && sql.is_empty() && is_keyword(word)) {
+        let listing = shell.session.listing().map_err(|why| anyhow::anyhow!("{why}"))?;
+        ensure!(
+            listing.find(word).is_some(),
+            "there is no database {word}; for the statement, write '{word};'"
+        );
+    }
     let flow = if is_interactive {
         shell.greet()?;
         let shell = Rc::new(RefCell::new(shell));
@@ -122,19 +130,17 @@ pub fn run(args: &ShellArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(shell.close(flow)))
 }
 
+/// Whether a word is a whole statement.
+fn is_keyword(word: &str) -> bool {
+    ["VACUUM", "ANALYZE", "REINDEX"].iter().any(|it| it.eq_ignore_ascii_case(word))
+}
+
 /// The address, the database if one is named, and the statements to run.
 fn targets(args: &ShellArgs) -> (&str, Option<&str>, Vec<&String>) {
     let is_sql = |text: &str| text.starts_with('.') || text.contains(|c: char| c.is_whitespace() || c == ';');
     // A word that resolves as a host name is an address, as in earlier versions.
     let is_unknown_host = |word: &str| (word, 0).to_socket_addrs().is_err();
-    // As the name of a database, the word would leave the shell nothing to run.
-    let has_no_input = || {
-        args.sql.is_empty() && !stdin().is_terminal() && stdin().lock().fill_buf().is_ok_and(<[u8]>::is_empty)
-    };
-    let is_statement = |word: &str| {
-        let is_keyword = ["VACUUM", "ANALYZE", "REINDEX"].iter().any(|it| it.eq_ignore_ascii_case(word));
-        is_keyword && (args.db.is_some() || has_no_input()) && is_unknown_host(word)
-    };
+    let is_statement = |word: &str| is_keyword(word) && args.db.is_some() && is_unknown_host(word);
     let is_database = |word: &str| {
         let is_name =
             quire_node_util::name::check(word).is_ok() && !word.contains('.') && word.parse::<u64>().is_err();

@@ -130,7 +130,7 @@ impl ShellSession {
         Ok(())
     }
 
-    fn listing(&mut self) -> Result<DatabaseList, ShellError> {
+    pub(super) fn listing(&mut self) -> Result<DatabaseList, ShellError> {
         let request =
             NodeRequest { path: LIST_PATH, body: None, is_idempotent: true, timeout: RESPONSE_MARGIN };
         let response = self.nodes.send(request)?;
