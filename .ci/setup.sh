@@ -5,8 +5,8 @@ exec </dev/null
 # These select single cases of a test.
 unset SEED SIM_FROM CASES
 export CI=true CARGO_TERM_COLOR=never RUST_BACKTRACE=1
-# Nothing is compiled twice here, and a third of the time goes without line numbers in backtraces.
-export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=4 CARGO_PROFILE_DEV_DEBUG=false
+# Nothing is compiled twice here.
+export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=4
 
 . .ci/steps.sh
 
