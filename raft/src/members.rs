@@ -16,6 +16,16 @@ impl Raft {
         last.is_some_and(|at| at.elapsed() <= self.inner.timing.member_timeout(id))
     }
 
+    /// Whether a new leader can expect a response from a member, which may not have had time for a heartbeat yet.
+    ///
+    /// A connection outlasts its peer by some seconds. So if the previous leader fell silent, perhaps with a whole zone,
+    /// the member must have responded since, as with its vote.
+    pub fn is_presumed_up(&self, id: NodeId) -> bool {
+        let leader_silence = self.silence_before(self.status().term);
+        let silence = self.inner.links.silence(id).map(|silence| silence.min(leader_silence));
+        self.is_responsive(id) || silence.is_some_and(|silence| silence < self.liveness_timeout())
+    }
+
     /// Checks that this node leads, and that `to` is this node or a responsive voter.
     pub fn check_successor(&self, to: NodeId) -> Result<(), RaftError> {
         let status = self.status();

@@ -126,6 +126,8 @@ pub(crate) struct Link {
     connecting: tokio::sync::Mutex<Backoff>,
     /// Consecutive calls that have timed out.
     unanswered: AtomicU32,
+    /// When the peer last responded to a call or request.
+    responded_at: Mutex<Option<Instant>>,
     /// When the peer last failed to restore an abridged command.
     missing_content_at: Mutex<Option<Instant>>,
 }
@@ -182,6 +184,7 @@ impl Links {
                 current: Mutex::default(),
                 connecting: tokio::sync::Mutex::default(),
                 unanswered: AtomicU32::new(0),
+                responded_at: Mutex::default(),
                 missing_content_at: Mutex::default(),
             })
         };
@@ -217,6 +220,14 @@ impl Links {
                 c.close(0u32.into(), b"moved");
             }
         }
+    }
+
+    /// How long ago a peer last responded to a call or request. `None` if no connection to it is open.
+    pub(crate) fn silence(&self, peer: NodeId) -> Option<Duration> {
+        let links = self.links.lock().unwrap_or_else(|e| e.into_inner());
+        let open = links.values().filter(|link| link.peer == Some(peer) && link.live().is_some());
+        let responses = open.map(|link| *link.responded_at.lock().unwrap_or_else(|e| e.into_inner()));
+        responses.map(|at| at.map_or(Duration::MAX, |at| at.elapsed())).min()
     }
 
     /// Closes the connections to a peer whose process has exited, so that pending requests fail.
@@ -430,6 +441,7 @@ impl Link {
         let _ = send.finish();
         let response = recv.expect_frame(max).await.map_err(lost)?;
         self.unanswered.store(0, Ordering::Relaxed);
+        *self.responded_at.lock().unwrap_or_else(|e| e.into_inner()) = Some(Instant::now());
         Ok(response)
     }
 

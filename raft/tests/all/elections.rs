@@ -137,6 +137,42 @@ async fn leadership_transfer_to_a_dead_voter() {
     }
 }
 
+/// A new leader waits for each member that it presumes up, so the frozen leader before it must not be one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn connected_members_are_presumed_up_except_a_failed_leader() {
+    let tmp = tempfile::tempdir().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let start = |id: NodeId| {
+        let mut config = config(id, &tmp.path().join(id.to_string()), any_port());
+        config.adapts = false;
+        start_with(config, Arc::default())
+    };
+    let mut nodes = vec![runtime.spawn(start(1)).await.unwrap().unwrap()];
+    for id in 2..=3 {
+        nodes.push(start(id).await.unwrap());
+        nodes.last().unwrap().raft.set_participation(member(false));
+    }
+    nodes[0].raft.initialize(nodes.iter().map(|n| (n.id, n.peer())).collect()).await.unwrap();
+    assert_eq!(write(&nodes).await.leader, 1);
+    let follower = &nodes[1].raft;
+    until("the follower is connected", || follower.is_presumed_up(1) && follower.is_presumed_up(3)).await;
+    assert!(!follower.is_responsive(3));
+
+    let (thaw, frozen) = std::sync::mpsc::channel::<()>();
+    runtime.spawn(async move { frozen.recv() });
+    follower.set_participation(member(true));
+    until("the follower leads", || follower.leader() == Ok(2)).await;
+    assert!(!follower.is_presumed_up(1));
+
+    drop(thaw);
+    until("the old leader is back", || follower.is_presumed_up(1)).await;
+    nodes[2].raft.shutdown().await;
+    until("the stopped member is presumed down", || !follower.is_presumed_up(3)).await;
+    shut_down(&nodes[..2]).await;
+    runtime.shutdown_background();
+}
+
 /// Regression: the confirmations of reads kept the followers from electing a successor.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_do_not_delay_the_election_after_a_failed_transfer() {

@@ -11,11 +11,11 @@ use quire_tests::chaos::net::Network;
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{App, DATABASE, Fixture, have_app};
 use quire_tests::hosts::rows;
-use quire_tests::http::{connect, get, ok, send};
+use quire_tests::http::{connect, get, ok, request, send};
 use quire_tests::released::released;
 use quire_tests::{breakpoint, scaled_timeout};
 use serde_json::Value;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The election timeout keeps the leader on a busy machine, but allows a quick failover.
 const FLAGS: &[&str] = &[
@@ -213,6 +213,37 @@ fn an_open_transaction_outlasts_consecutive_changes() {
     round.assert_acknowledged(&mut app);
     round.assert_acknowledged(&mut waiter);
     round.finish();
+}
+
+/// Regression: a new leader took a member for down unless it responded within 50 ms.
+#[test]
+fn an_open_transaction_on_a_briefly_stalled_node_commits() {
+    if !have_app() {
+        return;
+    }
+    // A busy machine may prolong the stall beyond the leader's wait.
+    let deadline = Instant::now() + scaled_timeout();
+    loop {
+        // In a cluster that has seen a stall, it counts as distance.
+        let mut fixture = Fixture::start(FLAGS);
+        let round = Round::new(&mut fixture, Change::Transfer);
+        let mut app = round.app(round.holder);
+        round.hold(&mut app);
+        let mut waiter = round.waiter();
+        round.freeze(round.holder);
+        let (test, body) = (&round.fixture.test, format!(r#"{{"id":"{}"}}"#, round.other));
+        request(&test.node(round.leader).http, "POST", "/leader?wait", &[], body.as_bytes()).unwrap();
+        let is_transferred = test.node(round.other).is_leader();
+        std::thread::sleep(Duration::from_millis(150));
+        round.signal(round.holder, Signal::SIGCONT);
+        let verdict = app.request("commit", VERDICTS);
+        round.assert_acknowledged(&mut waiter);
+        fixture.check();
+        if is_transferred && verdict.starts_with("ack ") {
+            break;
+        }
+        assert!(Instant::now() < deadline, "{verdict}\n{}", fixture.test.cluster.logs(25));
+    }
 }
 
 /// Three voters, and a read replica whose packets take `delay` in each direction. `None` if that can't be set up.

@@ -18,9 +18,9 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tracing::debug;
 
-/// How long the leader waits for a member that it hasn't heard from, in addition to two round trips.
+/// How long the leader waits for a member that seems to be down, in addition to two round trips.
 const SILENT_MEMBER_TIMEOUT: Duration = Duration::from_millis(50);
-/// The same for a member that responds to heartbeats, and so is merely busy.
+/// The same for any other member, which may be busy, or still syncing its vote.
 const BUSY_MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A writer whose transaction is open or undecided, under a lease of an earlier term.
@@ -68,10 +68,12 @@ async fn request(node: &Arc<Node>, member: NodeId, term: u64) -> Vec<(NodeId, Le
         let round_trips = node.raft().round_trip_allowance(member);
         let request = PeerRequest::Holders { term };
         let mut response = std::pin::pin!(call(node, member, &request, BUSY_MEMBER_TIMEOUT + round_trips));
-        match timeout(SILENT_MEMBER_TIMEOUT + round_trips, &mut response).await {
-            Ok(response) => response,
-            Err(_) if node.raft().is_responsive(member) => response.await,
-            Err(_) => PeerResponse::Unavailable("it is silent".into()),
+        loop {
+            match timeout(SILENT_MEMBER_TIMEOUT + round_trips, &mut response).await {
+                Ok(response) => break response,
+                Err(_) if node.raft().is_presumed_up(member) => {}
+                Err(_) => break PeerResponse::Unavailable("it is silent".into()),
+            }
         }
     };
     debug!(member, term, "previous lease holders: {response:?}");

@@ -92,6 +92,7 @@ raft_interface! {
         fn leader_commit(&self) -> u64;
         fn notify_eagerly(&self, member: NodeId);
         fn is_responsive(&self, member: NodeId) -> bool;
+        fn is_presumed_up(&self, member: NodeId) -> bool;
         fn check_successor(&self, to: NodeId) -> Result<(), RaftError>;
         fn liveness_timeout(&self) -> Duration;
         fn is_far(&self, is_selected: &dyn Fn(NodeId) -> bool) -> bool;

@@ -89,6 +89,10 @@ impl RaftLeadership for RaftHandle {
         self.world.live(member).is_some() && !self.world.is_cut(member, self.id)
     }
 
+    fn is_presumed_up(&self, member: NodeId) -> bool {
+        self.is_responsive(member)
+    }
+
     fn liveness_timeout(&self) -> Duration {
         2 * ELECTION_TIMEOUT
     }
