@@ -105,9 +105,10 @@ pub fn run(args: &ShellArgs) -> anyhow::Result<ExitCode> {
     // Without input, the shell would run nothing and succeed.
     if let Some(word) = database.filter(|word| args.db.is_none() && sql.is_empty() && is_keyword(word)) {
         let listing = shell.session.listing().map_err(|why| anyhow::anyhow!("{why}"))?;
+        // The list may be stale, and is empty for a user who may not see it.
         ensure!(
             listing.find(word).is_some(),
-            "there is no database {word}; for the statement, write '{word};'"
+            "the node lists no database {word}. For the statement, write '{word};', and for a database, --db {word}"
         );
     }
     let flow = if is_interactive {
