@@ -180,21 +180,20 @@ impl RaftStateMachine<C> for MemMachine {
     }
 }
 
-struct RealStores;
-
-impl StoreBuilder<C, LogStore, MemMachine, tempfile::TempDir> for RealStores {
-    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, MemMachine), StorageError<C>> {
-        let dir = tempfile::tempdir().unwrap();
-        let log = super::open(dir.path(), options()).unwrap();
-        Ok((dir, log, MemMachine::default()))
-    }
+/// One type for both disks, as the suite takes long to compile for each.
+enum Stores {
+    Real,
+    Simulated,
 }
 
-struct SimStores;
-
-impl StoreBuilder<C, LogStore, MemMachine, ()> for SimStores {
-    async fn build(&self) -> Result<((), LogStore, MemMachine), StorageError<C>> {
-        Ok(((), open(&SimDisk::default()).unwrap(), MemMachine::default()))
+impl StoreBuilder<C, LogStore, MemMachine, tempfile::TempDir> for Stores {
+    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, MemMachine), StorageError<C>> {
+        let dir = tempfile::tempdir().unwrap();
+        let log = match self {
+            Stores::Real => super::open(dir.path(), options()).unwrap(),
+            Stores::Simulated => open(&SimDisk::default()).unwrap(),
+        };
+        Ok((dir, log, MemMachine::default()))
     }
 }
 
@@ -202,7 +201,7 @@ impl StoreBuilder<C, LogStore, MemMachine, ()> for SimStores {
 #[tokio::test]
 #[ignore = "slow"]
 async fn openraft_suite() {
-    let (real, simulated) = tokio::join!(Suite::test_all(RealStores), Suite::test_all(SimStores));
+    let (real, simulated) = tokio::join!(Suite::test_all(Stores::Real), Suite::test_all(Stores::Simulated));
     real.unwrap();
     simulated.unwrap();
 }
