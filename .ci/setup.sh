@@ -5,8 +5,6 @@ exec </dev/null
 # These select single cases of a test.
 unset SEED SIM_FROM CASES
 export CI=true CARGO_TERM_COLOR=never RUST_BACKTRACE=1
-# Nothing is compiled twice here.
-export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=4
 
 . .ci/steps.sh
 
