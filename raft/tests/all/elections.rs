@@ -137,40 +137,47 @@ async fn leadership_transfer_to_a_dead_voter() {
     }
 }
 
-/// A new leader waits for each member that it presumes up, so the frozen leader before it must not be one.
+/// A new leader waits for each member that it presumes up. So those of a lost zone, here nodes 1 and 2, must not be.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn connected_members_are_presumed_up_except_a_failed_leader() {
+async fn after_a_silent_leader_only_members_that_respond_are_presumed_up() {
     let tmp = tempfile::tempdir().unwrap();
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let start = |id: NodeId| {
+    let zone = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let mut nodes = Vec::new();
+    for id in 1..=5 {
         let mut config = config(id, &tmp.path().join(id.to_string()), any_port());
         config.adapts = false;
-        start_with(config, Arc::default())
-    };
-    let mut nodes = vec![runtime.spawn(start(1)).await.unwrap().unwrap()];
-    for id in 2..=3 {
-        nodes.push(start(id).await.unwrap());
-        nodes.last().unwrap().raft.set_participation(member(false));
+        let start = start_with(config, Arc::default());
+        let node = if id <= 2 { zone.spawn(start).await.unwrap() } else { start.await }.unwrap();
+        node.raft.set_participation(member(id == 1));
+        nodes.push(node);
     }
     nodes[0].raft.initialize(nodes.iter().map(|n| (n.id, n.peer())).collect()).await.unwrap();
     assert_eq!(write(&nodes).await.leader, 1);
-    let follower = &nodes[1].raft;
-    until("the follower is connected", || follower.is_presumed_up(1) && follower.is_presumed_up(3)).await;
-    assert!(!follower.is_responsive(3));
+    let (successor, follower) = (&nodes[2].raft, &nodes[3].raft);
+    until("the members are connected", || successor.round_trips().len() == 4).await;
 
     let (thaw, frozen) = std::sync::mpsc::channel::<()>();
-    runtime.spawn(async move { frozen.recv() });
-    follower.set_participation(member(true));
-    until("the follower leads", || follower.leader() == Ok(2)).await;
-    assert!(!follower.is_presumed_up(1));
+    zone.spawn(async move { frozen.recv() });
+    successor.set_participation(member(true));
+    until("the successor leads", || successor.leader() == Ok(3) && follower.leader() == Ok(3)).await;
+    assert!(!successor.is_presumed_up(1) && !successor.is_presumed_up(2));
+
+    // A follower gets no acknowledgements, like a leader that has just been elected.
+    until("a connection is no longer enough", || !follower.is_presumed_up(5)).await;
+    let responds = async {
+        while !follower.is_presumed_up(5) {
+            follower.request(5, Bytes::new(), TEST_TIMEOUT).await.unwrap();
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, responds).await.unwrap();
 
     drop(thaw);
-    until("the old leader is back", || follower.is_presumed_up(1)).await;
-    nodes[2].raft.shutdown().await;
-    until("the stopped member is presumed down", || !follower.is_presumed_up(3)).await;
-    shut_down(&nodes[..2]).await;
-    runtime.shutdown_background();
+    until("the zone is back", || successor.is_presumed_up(1) && successor.is_presumed_up(2)).await;
+    nodes[4].raft.shutdown().await;
+    until("the stopped member is presumed down", || !successor.is_presumed_up(5)).await;
+    shut_down(&nodes[..4]).await;
+    zone.shutdown_background();
 }
 
 /// Regression: the confirmations of reads kept the followers from electing a successor.

@@ -11,7 +11,7 @@ use quire_tests::chaos::net::Network;
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{App, DATABASE, Fixture, have_app};
 use quire_tests::hosts::rows;
-use quire_tests::http::{connect, get, ok, request, send};
+use quire_tests::http::{connect, get, ok, send};
 use quire_tests::released::released;
 use quire_tests::{breakpoint, scaled_timeout};
 use serde_json::Value;
@@ -95,28 +95,32 @@ impl Round<'_> {
         app
     }
 
+    /// Asks the leader, which may be frozen, for a transfer. It refuses if it hasn't heard from its successor.
+    fn request_transfer(&self) {
+        let mut stream = connect(&self.fixture.test.node(self.leader).http, scaled_timeout()).unwrap();
+        let body = format!(r#"{{"id":"{}"}}"#, self.other);
+        send(&mut stream, "POST", "/leader?wait", &[], body.as_bytes()).unwrap();
+        self.signal(self.leader, Signal::SIGCONT);
+        let _ = quire_tests::http::read(&mut stream);
+    }
+
     /// Changes the leader. If it is frozen, it learns of a transfer or a stop as it continues.
     fn change_leader(&mut self) {
-        let test = &mut self.fixture.test;
-        let leader = test.node(self.leader);
         match self.change {
             Change::Transfer => {
-                let mut stream = connect(&leader.http, scaled_timeout()).unwrap();
-                let body = format!(r#"{{"id":"{}"}}"#, self.other);
-                send(&mut stream, "POST", "/leader?wait", &[], body.as_bytes()).unwrap();
-                leader.signal(Signal::SIGCONT).unwrap();
-                // If the leader has refused, as it hadn't heard from its successor, the next call asks again.
-                let _ = quire_tests::http::read(&mut stream);
-                test.make_leader(self.other);
+                self.request_transfer();
+                self.fixture.test.make_leader(self.other);
             }
             Change::Stop => {
-                leader.signal(Signal::SIGTERM).unwrap();
-                leader.signal(Signal::SIGCONT).unwrap();
+                self.signal(self.leader, Signal::SIGTERM);
+                self.signal(self.leader, Signal::SIGCONT);
+                let test = &mut self.fixture.test;
                 assert!(test.wait_exit(self.leader).success(), "{}", test.cluster.logs(15));
             }
-            Change::Kill => test.kill(self.leader),
-            Change::Freeze => leader.signal(Signal::SIGSTOP).unwrap(),
+            Change::Kill => self.fixture.test.kill(self.leader),
+            Change::Freeze => self.signal(self.leader, Signal::SIGSTOP),
         }
+        let test = &self.fixture.test;
         let mut others = test.cluster.ids();
         others.retain(|id| *id != self.leader);
         test.wait("another leader", || others.iter().any(|id| test.node(*id).is_leader()));
@@ -215,35 +219,39 @@ fn an_open_transaction_outlasts_consecutive_changes() {
     round.finish();
 }
 
-/// Regression: a new leader took a member for down unless it responded within 50 ms.
+/// Regression: a new leader took a member for down after 50 ms, and let the next writer go first.
 #[test]
-fn an_open_transaction_on_a_briefly_stalled_node_commits() {
+fn a_new_leader_waits_for_a_stalled_holder() {
     if !have_app() {
         return;
     }
-    // A busy machine may prolong the stall beyond the leader's wait.
-    let deadline = Instant::now() + scaled_timeout();
-    loop {
-        // In a cluster that has seen a stall, it counts as distance.
-        let mut fixture = Fixture::start(FLAGS);
-        let round = Round::new(&mut fixture, Change::Transfer);
-        let mut app = round.app(round.holder);
-        round.hold(&mut app);
-        let mut waiter = round.waiter();
-        round.freeze(round.holder);
-        let (test, body) = (&round.fixture.test, format!(r#"{{"id":"{}"}}"#, round.other));
-        request(&test.node(round.leader).http, "POST", "/leader?wait", &[], body.as_bytes()).unwrap();
-        let is_transferred = test.node(round.other).is_leader();
-        std::thread::sleep(Duration::from_millis(150));
-        round.signal(round.holder, Signal::SIGCONT);
-        let verdict = app.request("commit", VERDICTS);
-        round.assert_acknowledged(&mut waiter);
-        fixture.check();
-        if is_transferred && verdict.starts_with("ack ") {
-            break;
-        }
-        assert!(Instant::now() < deadline, "{verdict}\n{}", fixture.test.cluster.logs(25));
-    }
+    let mut fixture = Fixture::start(FLAGS);
+    let round = Round::new(&mut fixture, Change::Transfer);
+    let test = &round.fixture.test;
+    test.wait("the followers to connect", || is_measured(test, round.other, round.holder));
+    let mut app = round.app(round.holder);
+    round.hold(&mut app);
+    let mut waiter = round.waiter();
+
+    let began = Instant::now();
+    round.freeze(round.holder);
+    test.wait("the transfer", || {
+        round.request_transfer();
+        test.node(round.other).is_leader()
+    });
+    round.assert_acknowledged(&mut waiter);
+    // Only a lower bound, which a busy machine can't break.
+    assert!(began.elapsed() >= Duration::from_millis(500), "{}", test.cluster.logs(25));
+
+    round.signal(round.holder, Signal::SIGCONT);
+    let verdict = app.request("commit", VERDICTS);
+    assert!(verdict.starts_with("refused "), "{verdict}");
+    round.finish();
+}
+
+/// Whether `node` has measured its round trip to `member`, and so is connected to it.
+fn is_measured(test: &TestCluster, node: u64, member: u64) -> bool {
+    test.node(node).store()["round_trips_ms"][member.to_string()].is_number()
 }
 
 /// Three voters, and a read replica whose packets take `delay` in each direction. `None` if that can't be set up.
@@ -260,7 +268,7 @@ fn with_distant_replica(flags: &[&str], delay: Duration) -> Option<Fixture> {
     }
     Network::start_node(Some(network), cluster, REPLICA).unwrap();
     fixture.wait_ready(REPLICA);
-    let is_measured = |id| fixture.test.node(id).store()["round_trips_ms"][REPLICA.to_string()].is_number();
+    let is_measured = |id| is_measured(&fixture.test, id, REPLICA);
     fixture.test.wait("all voters to measure the distance", || (1..=3).all(is_measured));
     Some(fixture)
 }
