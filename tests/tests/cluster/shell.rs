@@ -64,6 +64,7 @@ fn a_statement_of_one_word_runs_or_is_refused() {
     prints(address, &[], "CREATE TABLE t AS SELECT zeroblob(100000);\nDROP TABLE t;\n");
     let ran = shell("VACUUM", &["--http-addr", address], "");
     assert!(ran.status != 0 && ran.error.contains("write 'VACUUM;'"), "{ran:?}");
+    assert!(ran.error.contains("--db VACUUM"), "{ran:?}");
     assert_ne!(prints(address, &["PRAGMA freelist_count"], ""), "0\n");
     prints("VACUUM", &["--http-addr", address, "--db", "main"], "");
     assert_eq!(prints(address, &["PRAGMA freelist_count"], ""), "0\n");
