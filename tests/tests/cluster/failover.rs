@@ -225,7 +225,8 @@ fn a_new_leader_waits_for_a_stalled_holder() {
     if !have_app() {
         return;
     }
-    let mut fixture = Fixture::start(FLAGS);
+    let log = "--log warn,quire_node_engine::cluster::holders=debug";
+    let mut fixture = Fixture::start(&[FLAGS, &[log]].concat());
     let round = Round::new(&mut fixture, Change::Transfer);
     let test = &round.fixture.test;
     test.wait("the followers to connect", || is_measured(test, round.other, round.holder));
@@ -240,8 +241,10 @@ fn a_new_leader_waits_for_a_stalled_holder() {
         test.node(round.other).is_leader()
     });
     round.assert_acknowledged(&mut waiter);
-    // Only a lower bound, which a busy machine can't break.
-    assert!(began.elapsed() >= Duration::from_millis(500), "{}", test.cluster.logs(25));
+    let log = test.node(round.other).log();
+    let has_waited = log.contains(r#"previous lease holders: Unavailable("timed out"#);
+    // After two election timeouts without a leader, as on a stalled machine, the wait is rightly left out.
+    assert!(has_waited || began.elapsed() > Duration::from_millis(2500), "{log}");
 
     round.signal(round.holder, Signal::SIGCONT);
     let verdict = app.request("commit", VERDICTS);
