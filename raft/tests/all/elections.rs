@@ -137,6 +137,17 @@ async fn leadership_transfer_to_a_dead_voter() {
     }
 }
 
+/// A follower gets no acknowledgements, like a leader that has just been elected.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connected_members_are_presumed_up() {
+    let tmp = tempfile::tempdir().unwrap();
+    let nodes = without_timeouts(tmp.path(), &[5; 3]).await;
+    let follower = &nodes[1].raft;
+    until("the follower is connected", || follower.is_presumed_up(1) && follower.is_presumed_up(3)).await;
+    assert!(!follower.is_responsive(3));
+    shut_down(&nodes).await;
+}
+
 /// A new leader waits for each member that it presumes up. So those of a lost zone, here nodes 1 and 2, must not be.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
@@ -163,7 +174,7 @@ async fn after_a_silent_leader_only_members_that_respond_are_presumed_up() {
     until("the successor leads", || successor.leader() == Ok(3) && follower.leader() == Ok(3)).await;
     assert!(!successor.is_presumed_up(1) && !successor.is_presumed_up(2));
 
-    // A follower gets no acknowledgements, like a leader that has just been elected.
+    // Node 5 has sent this follower no acknowledgement, so only a response counts.
     until("a connection is no longer enough", || !follower.is_presumed_up(5)).await;
     let responds = async {
         while !follower.is_presumed_up(5) {
