@@ -267,17 +267,19 @@ static int is_socket(const char *path) {
     return lstat(path, &file) == 0 && S_ISSOCK(file.st_mode);
 }
 
-int rename(const char *from, const char *to) {
+int renameat2(int from_dir, const char *from, int to_dir, const char *to, unsigned flags) {
     char old[PATH_MAX], new[PATH_MAX];
-    NEXT(rename);
-    if (!is_our_name(AT_FDCWD, from, old) || !is_our_name(AT_FDCWD, to, new)) return real(from, to);
+    NEXT(renameat2);
+    if (!is_our_name(from_dir, from, old) || !is_our_name(to_dir, to, new)) return real(from_dir, from, to_dir, to, flags);
     hold(1);
-    int socket = is_socket(old), result = real(from, to);
+    int socket = is_socket(old), result = real(from_dir, from, to_dir, to, flags);
     struct iovec names[] = {{old, strlen(old) + 1}, {new, strlen(new)}};
     if (result == 0 && !socket) record((struct record){.kind = RENAME}, names, names[0].iov_len + names[1].iov_len);
     let_go();
     return result;
 }
+int renameat(int from_dir, const char *from, int to_dir, const char *to) { return renameat2(from_dir, from, to_dir, to, 0); }
+int rename(const char *from, const char *to) { return renameat2(AT_FDCWD, from, AT_FDCWD, to, 0); }
 
 int unlinkat(int dir, const char *name, int flags) {
     char path[PATH_MAX];
