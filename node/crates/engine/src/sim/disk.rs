@@ -9,7 +9,7 @@
 //! running work blocks.
 
 use super::{threads, times};
-use nix::libc::{self, c_char, c_int, c_void, off_t, size_t, ssize_t};
+use nix::libc::{self, c_char, c_int, c_uint, c_void, off_t, size_t, ssize_t};
 use quire_raft::rng::Rng;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -314,11 +314,27 @@ unsafe fn is_powered_off(path: *const c_char) -> bool {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
     // SAFETY: the caller vouches for the strings.
+    unsafe { renameat2(libc::AT_FDCWD, from, libc::AT_FDCWD, to, 0) }
+}
+
+/// Overrides libc's `renameat2(2)`.
+///
+/// # Safety
+/// As for `renameat2(2)`: both paths are C strings.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn renameat2(
+    from_dir: c_int,
+    from: *const c_char,
+    to_dir: c_int,
+    to: *const c_char,
+    flags: c_uint,
+) -> c_int {
+    // SAFETY: the caller vouches for the strings.
     unsafe {
         if is_powered_off(to) {
             return 0;
         }
-        libc::syscall(libc::SYS_renameat2, libc::AT_FDCWD, from, libc::AT_FDCWD, to, 0) as c_int
+        libc::syscall(libc::SYS_renameat2, from_dir, from, to_dir, to, flags) as c_int
     }
 }
 
