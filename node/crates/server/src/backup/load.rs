@@ -414,7 +414,7 @@ fn build_from_script(
     connection.execute_batch(&setup).map_err(sqlite("preparing a file"))?;
     let script = BufReader::new(File::open(script)?);
     // The dump of an empty database has a COMMIT; one that was cut off before its BEGIN doesn't.
-    let has_commit = script::run(&mut connection, script, stop).map_err(script_error)?;
+    let has_commit = script::run_with(&mut connection, script, replaces, stop).map_err(script_error)?;
     if replaces && !has_commit && into.metadata()?.len() <= page_size.get().into() {
         return Err(LoadError::Corrupt("truncated: the script has neither a table nor a COMMIT".into()));
     }
