@@ -2,20 +2,37 @@
 
 use super::confirm;
 use crate::args::{ConfirmArgs, RecoverArgs};
+use anyhow::Context as _;
+use nix::unistd::{setgid, setgroups, setuid};
+use quire_node_engine::node::access::{Access, AccessError};
 use quire_node_server::recover::Survivor;
 use quire_raft::recover::RecoveryPlan;
 use serde_json::{Value, json};
+use std::path::Path;
 use std::process::ExitCode;
 
 /// Prints the plan, and executes it with `--yes` or a confirmation. Fails if the plan wasn't executed, except in a dry
 /// run.
 pub fn run(args: &RecoverArgs) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(recover(args))
+    let Err(AccessError::Root { owner, group, .. }) = Access::check_user(&args.data_dir) else {
+        return runtime.block_on(recover(args, &args.data_dir));
+    };
+    // The node could not open the files that root creates, and even a dry run may create some.
+    let as_owner = || {
+        // The owner may have no access to the directories above, as with a container's volume.
+        std::env::set_current_dir(&args.data_dir)?;
+        setgroups(&[])?;
+        setgid(group.into())?;
+        setuid(owner.into())?;
+        runtime.block_on(recover(args, Path::new(".")))
+    };
+    let dir = args.data_dir.display();
+    as_owner().with_context(|| format!("in {dir}, as its owner (setpriv --reuid {owner} --regid {group})"))
 }
 
-async fn recover(args: &RecoverArgs) -> anyhow::Result<ExitCode> {
-    let survivor = Survivor::open(&args.data_dir, args.node_id).await?;
+async fn recover(args: &RecoverArgs, dir: &Path) -> anyhow::Result<ExitCode> {
+    let survivor = Survivor::open(dir, args.node_id).await?;
     let plan = survivor.recovery.plan().clone();
     if !args.json {
         print(&plan, &survivor.cluster_id);

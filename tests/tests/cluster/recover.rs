@@ -43,18 +43,16 @@ fn a_cluster_is_recovered_from_one_survivor() {
     let why = quire_fails(&["recover", "--data-dir", &dir, "--node-id", "1", YES]);
     assert!(why.contains("belongs to node 3, not to node 1"), "{why}");
 
-    // Regression: root's new files locked the node's user out.
+    // Regression: root's new files locked the node's user out. Later, root was refused even a dry run.
     if nix::unistd::geteuid().is_root() {
-        let give_to = |user| {
-            for path in [dir.clone(), format!("{dir}/identity")] {
-                std::os::unix::fs::chown(path, Some(user), None).unwrap();
-            }
-        };
-        give_to(65534);
-        let why = quire_fails(&["recover", "--data-dir", &dir, YES]);
-        assert!(why.contains("setpriv --reuid 65534"), "{why}");
-        assert!(!std::path::Path::new(&dir).join("raft/recovered").exists());
-        give_to(0);
+        let script = r#"cp -a "$1" "$1.copy"; chown -R 65534 "$1.copy"
+            "$0" recover --data-dir "$1.copy" --dry-run
+            "$0" recover --data-dir "$1.copy" --yes
+            test -z "$(find "$1.copy" ! -user 65534)""#;
+        let mut shell = std::process::Command::new("sh");
+        let output =
+            shell.args(["-ec", script]).arg(&quire_tests::programs().quire).arg(&dir).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
     }
 
     // Dry runs.

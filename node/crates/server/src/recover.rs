@@ -3,7 +3,6 @@
 //! manifest.
 
 use nix::fcntl::Flock;
-use quire_node_engine::node::access::{Access, AccessError};
 use quire_node_engine::node::directory::{DataDirError, lock};
 use quire_node_engine::node::identity::Identity;
 use quire_node_engine::node::manifest::Manifest;
@@ -38,7 +37,7 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// Locks and opens the directory of a stopped node.
+    /// Locks and opens the directory of a stopped node. This may create files, so the process must run as the node's user.
     pub async fn open(dir: &Path, node_id: Option<u64>) -> Result<Survivor, RecoveryError> {
         let identity = dir.join("identity");
         // Read the identity before locking, so that no lock file is created in an unrelated directory.
@@ -57,13 +56,6 @@ impl Survivor {
         if let Some(expected) = node_id.filter(|&id| id != node) {
             return Err(RecoveryError::Directory(format!(
                 "{} belongs to node {node}, not to node {expected}",
-                dir.display()
-            )));
-        }
-        if let Err(AccessError::Root { owner, group, .. }) = Access::check_user(dir) {
-            return Err(RecoveryError::Directory(format!(
-                "{} belongs to user {owner}, whose node could not open the files that root creates. Run this as that \
-                 user: setpriv --reuid {owner} --regid {group} --init-groups quire recover …",
                 dir.display()
             )));
         }
