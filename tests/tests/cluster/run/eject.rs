@@ -58,6 +58,21 @@ fn a_file_that_lacks_commits_is_not_taken_for_ejected() {
     assert_eq!(app.rows("app.db"), "1");
 }
 
+/// Regression: a start script that ejects each time failed once the app had written its file.
+#[test]
+fn an_eject_can_be_repeated_after_the_app_has_used_its_file() {
+    let app = App::new();
+    app.sql("--db app.db", "app.db", CREATE);
+    printed(&app.run("--eject --db app.db"));
+    stock(&app.dir.join("app.db"), "INSERT INTO t VALUES (2)").unwrap();
+    printed(&app.run("--eject --db app.db"));
+    assert_eq!(app.rows("app.db"), "1,2");
+    // Another file at that path never had the commits.
+    stock(&app.dir.join("template.db"), "CREATE TABLE t(a)").unwrap();
+    std::fs::rename(app.dir.join("template.db"), app.dir.join("app.db")).unwrap();
+    assert!(refused(&app.run("--eject --db app.db")).contains("differs"));
+}
+
 /// Regression: both files were readable for all.
 #[test]
 fn an_ejected_file_is_no_more_readable_than_before() {

@@ -1,5 +1,5 @@
 //! Replaces the link at an app's path with an ordinary file. It succeeds only if the path then has the database's
-//! current content, whoever has written the file.
+//! current content, whoever has written the file, or if an earlier eject has written that content to the same file.
 //!
 //! A lease would only delay a writer, whose commit would then miss the file. So the eject fails if it finds one.
 
@@ -19,8 +19,9 @@ use quire_node_util::user_files::{self, ORIGINAL_SUFFIX};
 use quire_vfs::shim::reads::ReadLevel;
 use rusqlite::backup::Backup;
 use rusqlite::{Connection, OpenFlags};
-use std::os::unix::fs::{MetadataExt, fchown};
-use std::path::Path;
+use std::os::unix::fs::{MetadataExt, fchown, symlink};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 /// SQLite's error code if the node can't currently guarantee a read's consistency level (`SQLITE_IOERR_SHMLOCK`).
 const READ_UNCONFIRMED: i32 = 5130;
@@ -91,7 +92,16 @@ impl Databases {
         Ok(are_same(&Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_WRITE)?, &database))
     }
 
-    /// Fails if an ordinary file differs from a database that it was, or would be, linked to.
+    /// The link which records that a state of a database was ejected to a file. The file's inode and time of creation tell
+    /// it from another at its path.
+    fn eject_record(&self, name: &str, checksum: &str, file: &Path) -> std::io::Result<PathBuf> {
+        let file = file.metadata()?;
+        let created = file.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        let (inode, created) = (file.ino(), created.unwrap_or_default().as_nanos());
+        Ok(self.directory.join(format!(".{name}.ejected-{checksum}-{inode}-{created}")))
+    }
+
+    /// Fails if an ordinary file may lack commits of a database that it was, or would be, linked to.
     fn check_current(&self, file: &Path, how: Eject<'_>) -> anyhow::Result<()> {
         let mut names = match how.name {
             Some(name) => vec![name.to_owned()],
@@ -102,9 +112,14 @@ impl Databases {
         }
         for name in names {
             let database = self.path(&name);
+            if !self.exists_in_cluster(&database)? {
+                continue;
+            }
+            let current = self.open_current(&database, how)?;
             ensure!(
-                !self.exists_in_cluster(&database)?
-                    || !has_content(&self.open_current(&database, how)?)?
+                !has_content(&current)?
+                    || has_sqlite_header(file)
+                        && self.eject_record(&name, &checksum(&current)?, file)?.is_symlink()
                     || self.is_copy(file, &name, how)?,
                 "this is an ordinary file, and differs from the cluster's database {name}. If the app has used the file \
                  since an eject, keep it. To compare them, get the database with: quire backup {} --db {name}",
@@ -142,7 +157,7 @@ impl Databases {
         let from = self.open_current(&database, how)?;
         check_import_not_lost(&link, Some(&from))?;
         let read_index = || from.pragma_query_value(None, "quire_index", |row| row.get::<_, String>(0));
-        let index = read_index()?;
+        let (index, checksum) = (read_index()?, checksum(&from)?);
         // In this order: a writer either still has the database open, or has committed already.
         let check_unchanged = || {
             check_unused(&database.metadata()?, Some(&self.lock.metadata()?))?;
@@ -164,13 +179,16 @@ impl Databases {
             "this is an ordinary file now, but may lack commits. Move it away, start and stop the app under \
              quire run, and eject again",
         )?;
+        let name = database.file_stem().unwrap_or_default().to_string_lossy();
+        // Without the record, another eject only compares the content.
+        #[expect(clippy::disallowed_methods, reason = "Quire's own file")]
+        let _ = self.eject_record(&name, &checksum, &link).and_then(|record| symlink(&link, record));
         if original_path.exists() {
             user_files::remove_database(&original_path)?;
             note!("removed {}, the file as it was before its import", original_path.display());
         } else {
             note!("only the owner of {} may read it; chmod it if other users need it", link.display());
         }
-        let name = database.file_stem().unwrap_or_default().display();
         note!(
             "{} is an ordinary file with the content of {name} now. The cluster still has that database; \
              quire db drop {name} --force removes it",
@@ -205,6 +223,10 @@ impl Databases {
         );
         Ok(())
     }
+}
+
+fn checksum(database: &Connection) -> rusqlite::Result<String> {
+    database.pragma_query_value(None, "quire_checksum", |row| row.get(0))
 }
 
 /// Writes the content of a database to a new file, with the permissions and the journal mode of the original. Without
