@@ -14,6 +14,7 @@
 //! [`syntax::MARK`]; no other is overwritten or removed.
 
 mod plan;
+mod shell_syntax;
 mod syntax;
 mod systemd;
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Checks the flags of `quire service install`, and divides them between the node, the app and the next machine. Changes
 //! nothing.
 
-use super::NODE_USER;
 use super::syntax::{self, MARK, NEXT_MACHINE, Variable, exec_word, path_word};
+use super::{NODE_USER, shell_syntax};
 use crate::args::{GivenFlag, InstallArgs, NodeArgs};
 use crate::cli::configure::{SERVICE_DIR, configure};
 use crate::cli::display::quoted;
@@ -91,9 +91,13 @@ impl ServicePlan {
         let mut next_node_flags = String::new();
         let mut settings = Vec::new();
         if let Some(path) = &args.env_file {
-            let variables =
-                text::read(path).map_err(Into::into).and_then(|text| syntax::parse_variables(&text));
-            settings = variables.with_context(|| format!("--env-file {}", path.display()))?;
+            let flag = || format!("--env-file {}", path.display());
+            let text = text::read(path).with_context(flag)?;
+            settings = syntax::parse_variables(&text).with_context(flag)?;
+            let installed = std::fs::read_to_string(SETTINGS_FILE).unwrap_or_default();
+            for warning in shell_syntax::check(&text, &installed).with_context(flag)? {
+                eprintln!("quire: warning: {}: {warning}", flag());
+            }
             next_node_flags += &format!(" --env-file {}", quoted(&absolute_text(path)?));
         }
         let secrets = settings.len();

@@ -111,6 +111,30 @@ fn an_environment_file_is_literal_and_never_quoted_in_errors() {
 }
 
 #[test]
+fn values_that_a_shell_reads_differently_are_reported() {
+    let check =
+        |value: &str, installed: &str| super::shell_syntax::check(&format!("# $a\nA={value}\n"), installed);
+    for value in ["", "a/b+c=#~*$ ", r#"'$a `b` \ " #'"#, r#""it's \a; ~ #""#] {
+        assert!(check(value, "").unwrap().is_empty(), "{value}");
+    }
+    for value in ["a $b", "a=1;b=2", "a&b", "it's", " a", "' a'", "a\r", "~a"] {
+        assert_eq!(check(value, "").unwrap().len(), 1, "{value}");
+    }
+    for value in ["a # b", "$B", "\"${B}\"", "$(a b)", "`a b`", r"a\ b", r#""a\\""#, "~/a", "a'b'", "'a''b'"]
+    {
+        assert!(check(value, "A=other").unwrap_err().to_string().starts_with("line 2 "), "{value}");
+        let installed = with_block("", &parse_variables(&format!("A={value}")).unwrap(), "");
+        assert_eq!(check(value, &installed).unwrap().len(), 1, "{value}");
+    }
+}
+
+#[test]
+fn the_unit_is_where_released_manuals_copy_it_from() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/deb/quire.service");
+    assert_eq!(std::fs::read_to_string(path).unwrap(), include_str!("quire.service"));
+}
+
+#[test]
 fn handwritten_settings_outlast_the_block() {
     let first = with_block("A=1", &[variable("B", "2")], " --old") + "C=3\n";
     let second = with_block(&first, &[variable("D", "4")], " --new");
