@@ -17,17 +17,23 @@ use quire_node_archive::history::view::HistoricalView;
 use quire_node_archive::store::Archive;
 use quire_node_archive::url::archive_url;
 use quire_node_run::paths::replicated;
+use quire_node_run::sqlar;
+use quire_node_server::backup::convert::NOT_CONVERTED;
+use quire_vfs::format::PageNo;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
+use tokio::task::spawn_blocking;
 use url::Url;
 
 /// The maximum lag of an archive while a node is running, in milliseconds.
 const MAX_ARCHIVE_LAG_MS: u64 = 3_700_000;
 /// How often a restore polls the archive while the requested point in time is not archived yet.
 const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Where a database's header counts the changes of its schema.
+const SCHEMA_COOKIE: std::ops::Range<usize> = 40..44;
 
 struct RestoreBar<'a>(&'a ProgressBar);
 
@@ -68,7 +74,6 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
         && let Some(manifest) = source.runtime.block_on(source.archive.manifest())?
         && let Some(why) = manifest.superseded_reason(url)
     {
-        ensure!(!args.into || args.force, "{why}. To load it anyway, add --force");
         eprintln!("Warning: {why}.");
     }
     let any_database = args.db.clone().or(all()?.into_iter().next());
@@ -112,11 +117,15 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
     }
     let (done, failed) = restore_each(&databases, |name| {
         let file = file_of(name)?;
-        let restored = source.restore_one(name, &target(&file, args.force)?)?;
+        let path = target(&file, args.force)?;
+        let restored = source.restore_one(name, &path)?;
+        if let Err(why) = sqlar::replace_with_archive(&path) {
+            eprintln!("quire: warning: {}: {NOT_CONVERTED}: {why:#}", file.display());
+        }
         Ok(Some(json!({
             "database": name,
             "file": file,
-            "bytes": restored.bytes(),
+            "bytes": path.metadata()?.len(),
             "index": restored.index,
             "time": rfc3339(restored.time),
             "checksum": restored.checksum.to_string(),
@@ -275,9 +284,15 @@ impl ArchiveSource {
         }
         let databases = all.into_iter().map(|name| ListedDatabase { name, pages: None }).collect();
         let listing = DatabaseList { databases, ..DatabaseList::default() };
-        let main =
-            || self.runtime.block_on(HistoricalView::find(&self.archive.of(database::MAIN), self.point));
-        listing.check_main(|| main().is_ok_and(|view| view.pages() == 1))?;
+        let mut page = None;
+        if let Err(why) = listing.check_main(|| {
+            page = self.runtime.block_on(self.only_page(database::MAIN));
+            page.is_some()
+        }) {
+            // A stray request creates `main`, but no table in it.
+            ensure!(page.is_some_and(|page| page[SCHEMA_COOKIE] != [0; 4]), why);
+            eprintln!("quire: warning: {why}");
+        }
         let name = listing.choice()?;
         if settings.is_none() && name == database::MAIN && !listing.others().is_empty() {
             eprintln!(
@@ -285,6 +300,15 @@ impl ArchiveSource {
             );
         }
         Ok(name.to_owned())
+    }
+
+    /// The first page of a database that has no other. Ignores archive errors: the restore reports them.
+    async fn only_page(&self, name: &str) -> Option<bytes::Bytes> {
+        let view = HistoricalView::find(&self.archive.of(name), self.point)
+            .await
+            .ok()
+            .filter(|view| view.pages() == 1)?;
+        spawn_blocking(move || view.image(PageNo(1))).await.ok()?.ok()
     }
 
     /// The databases that existed at the point in time.

@@ -9,6 +9,8 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use flate2::read::GzDecoder;
 use quire_node_run::paths::{AppPath, follow};
 use quire_node_run::sqlar;
+use quire_node_util::escape::line;
+use quire_node_util::name::FILES_SUFFIX;
 use quire_node_util::user_files::{self, open_partial, partial};
 use serde_json::{Value, json};
 use std::fs::{File, Metadata};
@@ -18,6 +20,11 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use ureq::{Body, http::Response};
+
+/// Has the node confirm that the database is the default.
+const CHECK_DEFAULT: &str = "&checkdefault";
+/// Has the node send an app's files without [converting](sqlar) them.
+const RAW: &str = "&raw";
 
 pub(super) fn databases(client: &Client) -> anyhow::Result<Vec<Value>> {
     let list = client.get("/db/list")?;
@@ -29,11 +36,19 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     let cleanup = CleanupGuard::watch()?;
     let client = Client::with(&args.client)?;
     let at = time::resolve_optional("--at", args.at.as_deref())?;
+    let mut check = "";
     let files: Vec<(String, PathBuf)> = match (&args.file, &args.all) {
         (Some(file), None) => {
             warn_if_misnamed(args, file);
             let intent = database::Intent::Copy { allows_stale: args.noleader };
-            vec![(database::choose(&client, args.db.as_deref(), intent)?, file.clone())]
+            let name = match database::choose(&client, args.db.as_deref(), intent) {
+                Err(why) if database::is_denied_by_proxy(&why) => {
+                    check = CHECK_DEFAULT;
+                    database::MAIN.to_owned()
+                }
+                name => name?,
+            };
+            vec![(name, file.clone())]
         }
         (_, Some(dir)) => {
             if !args.noleader {
@@ -56,7 +71,7 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
         let target = BackupTarget::new(file, args.force)?;
         is_stdout_free &= target.is_file();
         target.track_partial(&cleanup);
-        let path = path(&client, args, name, at.as_deref())?;
+        let path = path(&client, args, name, at.as_deref())? + check;
         let saved = match save(&client, &path, name, !args.compress, &target, args.db.is_none()) {
             Ok(saved) => saved,
             // The other databases are still backed up.
@@ -228,7 +243,17 @@ pub(super) struct Downloaded {
 
 /// Sends the `/db/backup` request in `path`.
 pub(super) fn fetch(client: &Client, path: &str) -> anyhow::Result<Response<Body>> {
-    let response = client.download(path)?;
+    let is_converted = path.contains(&format!("{FILES_SUFFIX}&")) && !path.contains(RAW);
+    let response = if is_converted { client.download_staged(path) } else { client.download(path) };
+    let response = match response {
+        _ if !path.contains(CHECK_DEFAULT) => response?,
+        Ok(response) if response.headers().contains_key("x-quire-default") => response,
+        Ok(_) => bail!("{}: a proxy refuses /db/list", database::UNKNOWN_DEFAULT),
+        Err(why) => return Err(why.context(database::UNKNOWN_DEFAULT)),
+    };
+    if let Some(warning) = response.headers().get("x-quire-warning") {
+        eprintln!("quire: warning: {}", line(&String::from_utf8_lossy(warning.as_bytes())));
+    }
     if path.contains("&at=") && !response.headers().contains_key("x-quire-at") {
         // rqlite ignores unknown parameters, and would send the current state.
         bail!("{} doesn't support --at; upgrade that node, or use quire restore --archive", client.address());
@@ -257,7 +282,9 @@ pub(super) fn save(
     target: &BackupTarget,
     keeps_content: bool,
 ) -> anyhow::Result<Downloaded> {
-    let response = fetch(client, path)?;
+    // `write` converts such a file.
+    let raw = if is_uncompressed && target.is_file() { RAW } else { "" };
+    let response = fetch(client, &format!("{path}{raw}"))?;
     let number = |key: &str| response.headers().get(key)?.to_str().ok()?.parse::<u64>().ok();
     let (size, index) = (number("x-quire-size"), number("x-quire-index"));
     let expected = size.filter(|_| is_uncompressed);

@@ -161,6 +161,11 @@ impl Client {
         self.successful(config.timeout_per_read(Some(IDLE_TIMEOUT)).build().call())
     }
 
+    /// Like `download`, for a body that the node first writes to its disk.
+    pub(super) fn download_staged(&self, path: &str) -> anyhow::Result<Response> {
+        self.successful(self.stream(path, LOAD_TIMEOUT, LOAD_TIMEOUT))
+    }
+
     /// POST of a body of any size, with a long timeout for the response.
     pub fn upload(&self, path: &str, body: &mut dyn Read, length: u64) -> anyhow::Result<Value> {
         let request = self.request(Agent::post, path).header("content-length", length);

@@ -20,6 +20,8 @@ pub(super) const LIST_PATH: &str = "/db/list?sync";
 const MAX_LISTED: usize = 20;
 /// How long a command waits for a node that knows the default database: long enough for a restart of the cluster.
 pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const UNKNOWN_DEFAULT: &str =
+    "can't ask the node for its default database, so choose one with --db NAME";
 pub(super) const STALE: &str = "the node has no leader or is catching up, so it may not know all databases";
 
 /// The databases of a node or an archive.
@@ -45,14 +47,13 @@ pub(super) struct ListedDatabase {
 impl DatabaseList {
     /// Parses the response to [`LIST_PATH`]. The list is empty if the server is rqlite, or the node refuses the user.
     pub(super) fn parse(response: anyhow::Result<Value>) -> anyhow::Result<DatabaseList> {
-        const UNKNOWN: &str = "can't ask the node for its default database, so choose one with --db NAME";
         match response {
-            Ok(listing) => DatabaseList::deserialize(listing).context(UNKNOWN),
+            Ok(listing) => DatabaseList::deserialize(listing).context(UNKNOWN_DEFAULT),
             Err(error) => match error.downcast_ref() {
                 Some(StatusError { is_from_node: true, status: 401 | 403 | 404, .. }) => {
                     Ok(DatabaseList::default())
                 }
-                Some(StatusError { is_from_node: false, .. }) => Err(error.context(UNKNOWN)),
+                Some(StatusError { is_from_node: false, .. }) => Err(error.context(UNKNOWN_DEFAULT)),
                 _ => Err(error),
             },
         }
@@ -138,7 +139,15 @@ pub(super) fn choose(client: &Client, given: Option<&str>, intent: Intent) -> an
         return Ok(name.to_owned());
     }
     let Intent::Copy { allows_stale } = intent else {
-        return DatabaseList::fetch(client, intent == Intent::Read)?.choice_with_warning();
+        return match DatabaseList::fetch(client, intent == Intent::Read) {
+            Err(why) if intent == Intent::Read && is_denied_by_proxy(&why) => {
+                eprintln!(
+                    "quire: warning: assuming {MAIN}, as a proxy refuses /db/list; choose with --db NAME"
+                );
+                Ok(MAIN.to_owned())
+            }
+            listing => listing?.choice_with_warning(),
+        };
     };
     let listing = DatabaseList::fetch(client, allows_stale)?;
     listing.check_main(|| {
@@ -147,6 +156,11 @@ pub(super) fn choose(client: &Client, given: Option<&str>, intent: Intent) -> an
         count.is_ok_and(|count| count["results"][0]["values"][0][0] == 0)
     })?;
     listing.choice().map(str::to_owned)
+}
+
+/// Whether a proxy doesn't pass a route on.
+pub(super) fn is_denied_by_proxy(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(StatusError { is_from_node: false, status: 401 | 403 | 404, .. }))
 }
 
 /// Like `choose`, for a command that overwrites the database if `force` is set. Without a confirmation prompt, a

@@ -19,7 +19,8 @@ pub fn run(flags: &[String], shutdown: impl Future) -> anyhow::Result<()> {
     ensure!(config.auth.is_none() && config.https.is_none(), "users and HTTPS need a node process");
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(async {
-        let server = start::start(config, Http { auth: None, tls: None }).await?;
+        let http = Http { auth: None, tls: None, converter: quire_node_run::sqlar::CONVERTER };
+        let server = start::start(config, http).await?;
         let result = tokio::select! {
             error = server.failed() => Err(error.into()),
             _ = shutdown => Ok(()),

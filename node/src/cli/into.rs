@@ -90,7 +90,7 @@ impl ArchiveSource {
         let mut first_page = first_page.to_vec();
         set_journal(&mut first_page, JournalMode::Wal);
 
-        let response = client.download(&format!("/db/backup?db={name}&fmt=binary"))?;
+        let response = client.download(&format!("/db/backup?db={name}&fmt=binary&raw"))?;
         let header = |key: &str| response.headers().get(key)?.to_str().ok().map(str::to_owned);
         let cluster_checksum =
             header("x-quire-checksum").and_then(|text| u64::from_str_radix(&text, 16).ok());

@@ -105,7 +105,7 @@ pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
     let auth = config.auth.as_deref().map(Auth::load).transpose()?.map(Arc::new);
     let tls = config.https.as_ref().map(|(cert, key)| Tls::load(cert, key)).transpose()?.map(Arc::new);
     let code = raft.block_on(async {
-        let server = start::start(config, Http { auth, tls }).await?;
+        let server = start::start(config, Http { auth, tls, converter: quire_node_run::sqlar::CONVERTER }).await?;
         let node = server.node();
         save_address(node.config())?;
         if let Err(error) = local_node::publish(node.config()) {

@@ -7,6 +7,8 @@ use quire_tests::http::{get, post};
 use quire_tests::programs;
 use quire_tests::terminal::Terminal;
 use serde_json::{Value, json};
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 
 const CONFIRM_PROMPT: &str = "Continue? [y/N] ";
@@ -221,6 +223,114 @@ fn an_empty_main_beside_other_databases_is_copied_only_by_name() {
         assert_contains(&user.fails(line), "main is empty");
     }
     assert_contains(&user.ok("backup night.db --db main"), "main: ");
+}
+
+/// Regression: it was refused like a `main` that a stray request has created.
+#[test]
+fn an_emptied_main_is_restored_with_a_warning() {
+    let user = User::with_app();
+    user.ok("shell --db main 'CREATE TABLE m(n)' 'DROP TABLE m' VACUUM");
+    assert_contains(&user.ok("restore --archive $ARCHIVE night.db"), "warning: main is empty");
+}
+
+/// Starts a proxy that passes on requests without a body, except those for `/db/list`, and returns its address.
+fn start_proxy_without_list(node: &str) -> String {
+    let (listener, node) = (TcpListener::bind("127.0.0.1:0").unwrap(), node.to_owned());
+    let address = listener.local_addr().unwrap().to_string();
+    let serve = move |mut client: &TcpStream| {
+        let head = Vec::from_iter(
+            BufReader::new(client).lines().map_while(Result::ok).take_while(|line| !line.is_empty()),
+        );
+        if head[0].contains("/db/list") {
+            return write!(client, "HTTP/1.1 403 -\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+        }
+        let mut server = TcpStream::connect(&node)?;
+        write!(server, "{}\r\nconnection: close\r\n\r\n", head.join("\r\n"))?;
+        io::copy(&mut server, &mut client).map(drop)
+    };
+    std::thread::spawn(move || listener.incoming().flatten().for_each(|stream| drop(serve(&stream))));
+    address
+}
+
+/// Regression: it was refused even if `main` was the default.
+#[test]
+fn a_backup_through_a_proxy_saves_main_if_that_is_the_default() {
+    let user = User::with_app();
+    let proxy = start_proxy_without_list(user.address());
+    let backup = format!("backup night.db --force --http-addr {proxy}");
+    assert_contains(&user.fails(&backup), "--db NAME");
+    user.ok("shell --db main ANALYZE");
+    assert_contains(&user.fails(&backup), "--db NAME");
+    user.ok("shell --db main 'CREATE TABLE m(n)'");
+    assert_contains(&user.ok(&backup), "main: ");
+    assert_contains(&user.ok(&format!("history --http-addr {proxy}")), "assuming main");
+    user.ok("config set default-db app");
+    assert_contains(&user.fails(&backup), "--db NAME");
+}
+
+/// Regression: `sqlite3 -Ax` succeeded without files, except on the result of a plain `quire backup FILE`.
+#[test]
+fn every_copy_of_an_apps_files_is_a_sqlite_archive_and_can_be_restored() {
+    let user = User::new();
+    let (dir, node) = (user.test.dir.path(), user.test.node(1).dir.display());
+    let app = format!("run --data-dir {node} --single=shop --files data --");
+    user.ok(&format!("{app} sh -c 'seq 100000 >data/f'"));
+    let content = user.file("data/f");
+    for (number, line) in [
+        "backup copy",
+        "backup - >copy",
+        "backup - --at now >copy",
+        "backup - --vacuum --format sqlite-wal >copy",
+        "restore --archive $ARCHIVE copy",
+        "backup - --compress | gunzip >copy",
+    ]
+    .iter()
+    .enumerate()
+    {
+        user.ok(&line.replacen(' ', " --db shop.files --force ", 1));
+        let script = format!("mkdir out{number}; cd out{number}; sqlite3 ../copy -Ax; cmp data/f ../data/f");
+        assert!(
+            Command::new("sh").args(["-ec", &script]).current_dir(dir).status().unwrap().success(),
+            "{line}"
+        );
+    }
+    assert_contains(&user.ok("restore --archive $ARCHIVE --db shop.files --into"), "already");
+    user.ok(&format!("{app} rm data/f"));
+    user.ok("restore copy --db shop.files --force");
+    user.ok(&format!("{app} true"));
+    assert!(user.file("data/f") == content);
+
+    // A node that can't make a copy still sends a backup.
+    std::fs::remove_dir_all(user.test.node(1).dir.join("staging")).unwrap();
+    assert_contains(&user.ok("backup - --db shop.files >copy"), "won't find its files");
+    user.ok("db extract data/f --backup copy --output f");
+    assert!(user.file("f") == content);
+}
+
+/// Regression: the backup lacked the first bytes of a restored file that had grown too large for `sqlar`.
+#[test]
+fn a_backup_keeps_a_large_file_that_begins_in_sqlar() {
+    let user = User::new();
+    let node = user.test.node(1).dir.display();
+    user.ok(&format!("run --data-dir {node} --single=shop --files data -- sh -c 'echo first >data/f'"));
+    user.ok("db fork copy.files --db shop.files");
+    // The size stands for the appended blocks.
+    user.ok("shell --db copy.files 'UPDATE nodes SET size = 200000000 WHERE size > 0'");
+    user.ok("backup copy --db copy.files");
+    let sql = "SELECT CAST(data AS TEXT) FROM extents JOIN chunks USING (hash)";
+    assert_eq!(quire_tests::hosts::stock(&user.test.dir.path().join("copy"), sql).unwrap().trim(), "first");
+}
+
+/// Regression: the node's secret included the comment, while commands in a shell worked.
+#[test]
+fn an_ambiguous_environment_file_is_refused() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "SECRET=hunter2 # production\n").unwrap();
+    let mut install = Command::new(&programs().quire);
+    install.args("service install --print --app shop --run-as nobody --env-file".split(' '));
+    install.arg(file.path()).args(["--", "true"]);
+    let (succeeded, text) = run(install);
+    assert!(!succeeded && text.contains("drops the comment") && !text.contains("hunter2"), "{text}");
 }
 
 /// Regression: a node that had missed `default-db` sent statements and restores to another database.

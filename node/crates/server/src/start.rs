@@ -5,6 +5,7 @@ use crate::api;
 use crate::api::auth::Auth;
 use crate::api::middleware::{Middleware, Port};
 use crate::api::server::Tls;
+use crate::backup::convert::BackupConverter;
 use crate::dispatch::PeerHandler;
 use crate::feed;
 use crate::feed::store::{self, Feeds};
@@ -121,6 +122,8 @@ pub struct Http {
     pub auth: Option<Arc<Auth>>,
     /// The certificate; `None` serves plain HTTP.
     pub tls: Option<Arc<Tls>>,
+    /// The conversion for backups of an app's files.
+    pub converter: BackupConverter,
 }
 
 /// A node that runs on the real Raft, and serves HTTP.
@@ -189,7 +192,7 @@ fn serve_http(
     feeds: Arc<Feeds>,
     http: Http,
 ) -> Result<watch::Sender<bool>, NodeError> {
-    let Http { auth, tls } = http;
+    let Http { auth, tls, converter } = http;
     let address = node.config().http_addr;
     let api = listen("--http-addr", address)?;
     let monitor = node.config().monitor_addr.map(|address| listen("--monitor-addr", address)).transpose()?;
@@ -203,7 +206,7 @@ fn serve_http(
     if auth.is_none() && !address.ip().is_loopback() {
         warn!("HTTP on {address} has no users: anyone who can reach it can read and write; see --auth");
     }
-    let middleware = Arc::new(Middleware::new(node.clone(), sql.clone(), feeds, auth.clone()));
+    let middleware = Arc::new(Middleware::new(node.clone(), sql.clone(), feeds, auth.clone(), converter));
     let (is_closed, closed) = watch::channel(false);
     if let Some(monitor) = monitor {
         runtime.spawn(api::server::serve(

@@ -61,7 +61,7 @@ pub(super) fn read(nodes: &mut FeedNodes, args: &ChangesArgs, take: LineSink<'_>
 
 /// Downloads a backup. The outer error comes from the node, and the inner error from this machine.
 fn download(client: &Client, name: &str) -> Result<anyhow::Result<Snapshot>, FollowError> {
-    let path = format!("/db/backup?db={name}&fmt=binary");
+    let path = format!("/db/backup?db={name}&fmt=binary&raw");
     let response = check_response(client, client.stream(&path, BACKUP_TIMEOUT, BACKUP_TIMEOUT))?;
     let number = |key: &str| response.headers().get(key)?.to_str().ok()?.parse::<u64>().ok();
     let (index, size) = (number("x-quire-index"), number("x-quire-size"));

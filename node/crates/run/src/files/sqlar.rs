@@ -2,6 +2,9 @@
 //!
 //! That needs a table of whole files. So each file of up to 100 MiB moves from its chunks into `sqlar`, as a
 //! member. The backup stays complete and in format 2, and doesn't grow unless files share content.
+//!
+//! The node converts what it sends. A command converts a file that it writes, which spares the node's disk. An SQL script
+//! isn't converted, as a whole file can exceed the limit for a statement.
 
 use super::legacy::{MAX_FILE_BYTES, member_name};
 use super::progress::WorkProgress;
@@ -9,34 +12,74 @@ use super::table::{APPLICATION_ID, FileTable, VERSION};
 use super::version::{FileContent, NANOS_PER_SECOND, StoredFile};
 use anyhow::Context as _;
 use nix::libc::S_IFLNK;
-use quire_node_util::header::has_sqlite_header;
+use quire_node_server::backup::convert::{BackupConverter, GrowthCheck, HeaderBytes};
+use quire_node_util::user_files;
+use quire_vfs::format::database::MAGIC;
 use ring::digest::{Context, SHA256};
 use rusqlite::{Connection, MAIN_DB};
 use std::fs::File;
-use std::os::unix::fs::FileExt as _;
+use std::io::{self, Read as _};
 use std::path::Path;
 
 /// The offsets of these pragmas in a database's header.
-const USER_VERSION_OFFSET: u64 = 60;
-const APPLICATION_ID_OFFSET: u64 = 68;
+const USER_VERSION_OFFSET: usize = 60;
+const APPLICATION_ID_OFFSET: usize = 68;
+
+/// The conversion, for a node.
+pub const CONVERTER: BackupConverter = BackupConverter {
+    applies_to,
+    convert: |backup, check| convert(backup, check).map_err(|why| io::Error::other(format!("{why:#}"))),
+};
 
 /// Adds the table `sqlar` to a backup, if that is one of an app's files. After an error, the file is unusable.
 pub fn add_archive(backup: &Path) -> anyhow::Result<()> {
-    let number = |offset| {
-        let mut bytes = [0; 4];
-        File::open(backup)?.read_exact_at(&mut bytes, offset).map(|()| u32::from_be_bytes(bytes))
-    };
-    if !has_sqlite_header(backup)
-        || [number(APPLICATION_ID_OFFSET)?, number(USER_VERSION_OFFSET)?] != [APPLICATION_ID, VERSION]
-    {
+    if applies_to(&read_header(backup)?) { convert(backup, &|_| Ok(())) } else { Ok(()) }
+}
+
+/// Like [`add_archive`], but works on a copy, so that an error leaves the file as it was.
+pub fn replace_with_archive(backup: &Path) -> anyhow::Result<()> {
+    if !applies_to(&read_header(backup)?) {
         return Ok(());
     }
+    let (new, partial) = (user_files::open_partial(backup)?, user_files::partial(backup));
+    let replace = || {
+        new.set_len(0)?;
+        io::copy(&mut File::open(backup)?, &mut &new)?;
+        add_archive(&partial)?;
+        anyhow::Ok(user_files::replace(backup, &new)?)
+    };
+    replace().inspect_err(|_| drop(user_files::remove(&partial)))
+}
+
+/// A shorter file is padded with zeros.
+fn read_header(file: &Path) -> io::Result<HeaderBytes> {
+    let mut header = [0; size_of::<HeaderBytes>()];
+    File::open(file)?.chain(io::repeat(0)).read_exact(&mut header).map(|()| header)
+}
+
+fn applies_to(header: &HeaderBytes) -> bool {
+    header.starts_with(MAGIC)
+        && header[APPLICATION_ID_OFFSET..].starts_with(&APPLICATION_ID.to_be_bytes())
+        && header[USER_VERSION_OFFSET..].starts_with(&VERSION.to_be_bytes())
+}
+
+fn convert(backup: &Path, check: GrowthCheck<'_>) -> anyhow::Result<()> {
     let table = FileTable::new(Connection::open(backup)?, false)?.context("the database is empty")?;
     let journal: String = table.db.pragma_query_value(None, "journal_mode", |row| row.get(0))?;
     table.execute(
         "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; BEGIN;
          CREATE TABLE new_sqlar(name TEXT PRIMARY KEY, mode INT, mtime INT, sz INT, data BLOB)",
     )?;
+    // A member that has grown too large for the new table still begins in the old one.
+    let has_large_member = format!(
+        "SELECT EXISTS (SELECT 1 FROM members JOIN extents USING (hash) JOIN nodes ON id = node
+         WHERE nodes.size > {MAX_FILE_BYTES})"
+    );
+    if table.number(&has_large_member)? == 1 {
+        while let Some(bytes) = table.split_member()? {
+            check(bytes)?;
+        }
+    }
     let mut members = Vec::new();
     for label in table.owners()?.keys() {
         for (name, file) in table.files(label)? {
@@ -44,6 +87,7 @@ pub fn add_archive(backup: &Path) -> anyhow::Result<()> {
                 && file.content.size <= MAX_FILE_BYTES
                 && table.linked_database(&file)?.is_none()
             {
+                check(file.content.size)?;
                 let name = member_name(label, &name);
                 members.push((move_to_archive(&table, &name, &file)?, name, file));
             }
@@ -77,7 +121,7 @@ fn move_to_archive(table: &FileTable, name: &[u8], file: &StoredFile) -> anyhow:
             table.db.blob_open(MAIN_DB, "new_sqlar", "data", table.db.last_insert_rowid(), false)?;
         table.read(file, 0, &WorkProgress::default(), |offset, bytes| {
             hasher.update(bytes);
-            blob.write_at(bytes, offset as usize).map_err(std::io::Error::other)
+            blob.write_at(bytes, offset as usize).map_err(io::Error::other)
         })?;
     }
     table.set_extents(file.id, &[], file.seq)?;

@@ -7,11 +7,15 @@
 //! The headers `x-quire-size` (bytes before compression, where known), `x-quire-index` and `x-quire-checksum` describe
 //! the backup, and `x-quire-at` has the time of a historical state. Sending a backup may take at most six hours. If the
 //! body can't be completed, the connection is aborted, so that the client notices.
+//!
+//! An app's files are [converted](crate::backup::convert) in a copy on the node's disk. If that fails, the database is
+//! sent as it is, with `x-quire-warning`: a disk that is nearly full must not prevent a backup.
 
 use super::Params;
 use super::common::{self, Api, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::sink::{self, BodySink};
+use crate::backup::convert::{HeaderBytes, NOT_CONVERTED};
 use crate::backup::dump;
 use crate::backup::stop::Stop;
 use axum::extract::State;
@@ -31,11 +35,12 @@ use quire_node_engine::db::sql;
 use quire_node_engine::node::leader;
 use quire_node_util::journal_mode::{JournalMode, set_journal};
 use quire_node_util::limits;
+use quire_node_util::name::{FILES_SUFFIX, default_database};
 use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::{DbChecksum, page_hash};
 use rusqlite::Connection;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, BufWriter, Read, Seek as _, Write};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +50,7 @@ use tracing::{info, warn};
 
 /// Timeout for the node to apply everything that was committed before the request.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The disk space that must remain free for the node's own writes after a vacuumed copy is made.
+/// The disk space that must remain free for the node's own writes after a copy is made.
 const DISK_RESERVE_BYTES: u64 = 64 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -93,6 +98,10 @@ struct BackupOptions {
     format: Format,
     vacuum: bool,
     compress: bool,
+    /// Whether an app's files are sent without their conversion.
+    raw: bool,
+    /// Whether the response says if this is the default database.
+    checks_default: bool,
     slow_client_grace: Duration,
     at: Option<PointInTime>,
 }
@@ -125,6 +134,8 @@ impl BackupOptions {
             format,
             vacuum,
             compress: params.flag("compress"),
+            raw: params.flag("raw"),
+            checks_default: params.flag("checkdefault"),
             slow_client_grace: params
                 .duration("timeout")?
                 .unwrap_or(sink::DEFAULT_GRACE)
@@ -179,14 +190,14 @@ impl RequestedState {
 enum Source {
     View(Arc<Database>, Box<View>),
     Historical(Arc<HistoricalView>),
-    /// A compacted copy, and its size.
-    Vacuumed(TempDir, File, u64),
+    /// A vacuumed or converted copy, and its size.
+    Staged(TempDir, File, u64),
     /// A connection in a read transaction.
     Sql(Connection, Vec<String>),
 }
 
 pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> HttpResult {
-    let options = BackupOptions::new(&params)?;
+    let mut options = BackupOptions::new(&params)?;
     if params.flag("redirect")
         && !params.flag("noleader")
         && let Some((_, peer)) = leader::remote(&api.node)
@@ -201,12 +212,15 @@ pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> Ht
             Box::pin(open_current(&api, &options.name, params.flag("noleader"))).await?,
         ),
     };
-    let (owned_origin, owned_options, staging) = (origin.clone(), options.clone(), api.staging.clone());
+    if options.checks_default && !params.flag("noleader") {
+        options.checks_default = Box::pin(catalog::try_catch_up(&api.node, CATCH_UP_TIMEOUT)).await;
+    }
+    let (owned_origin, owned_options) = (origin.clone(), options.clone());
     let stop = Stop::after(sink::MAX_DURATION);
     let cancel = stop.cancel_on_drop();
     // The blocking task holds the permit until it ends, even if the client disconnects.
     let opened = spawn_blocking(move || {
-        open(&owned_origin, &owned_options, &staging, &stop).map(|opened| (opened, permit))
+        open(&api, &owned_origin, &owned_options, &stop).map(|opened| (opened, permit))
     })
     .await;
     drop(cancel);
@@ -216,7 +230,7 @@ pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> Ht
     };
     let (sink, body) = sink::sink(options.slow_client_grace);
     spawn_blocking(move || {
-        match send(source, &options, sink) {
+        match send(&source, &options, sink) {
             Ok(()) => info!(database = origin.name(), "backup sent"),
             Err(why) => warn!(database = origin.name(), "backup not completed: {why}"),
         }
@@ -249,7 +263,7 @@ async fn open_current(api: &Arc<Api>, name: &str, skip_catch_up: bool) -> Result
     })
 }
 
-/// Fails unless the disk has space for a vacuumed copy of a database of this size.
+/// Fails unless the disk has space for a copy of a database of this size.
 fn check_free_space(staging: &Path, bytes: u64) -> Result<(), BackupError> {
     let (need, free) = (bytes.saturating_add(DISK_RESERVE_BYTES), limits::free_disk_bytes(staging)?);
     if need <= free {
@@ -260,9 +274,9 @@ fn check_free_space(staging: &Path, bytes: u64) -> Result<(), BackupError> {
 
 /// Takes the snapshot to send, and returns it with the response headers that describe it.
 fn open(
+    api: &Api,
     origin: &RequestedState,
     options: &BackupOptions,
-    staging: &Path,
     stop: &Stop,
 ) -> Result<(Source, HeaderMap), BackupError> {
     let mut headers = HeaderMap::new();
@@ -281,7 +295,10 @@ fn open(
     if let RequestedState::Historical(view) = origin {
         put("x-quire-at", &rfc3339(view.time));
     }
-    let source = match &options.format {
+    if options.checks_default && is_default(api, origin)? {
+        put("x-quire-default", "true");
+    }
+    let mut source = match &options.format {
         Format::Sql(tables) => {
             let connection = origin.connect()?;
             connection.execute_batch("BEGIN").map_err(dump::DumpError::from)?;
@@ -293,8 +310,8 @@ fn open(
             Source::Sql(connection, tables.clone())
         }
         Format::File(_) if options.vacuum => {
-            check_free_space(staging, origin.bytes())?;
-            let dir = tempfile::Builder::new().prefix("backup-").tempdir_in(staging)?;
+            check_free_space(&api.staging, origin.bytes())?;
+            let dir = tempfile::Builder::new().prefix("backup-").tempdir_in(&api.staging)?;
             let path = dir.path().join("packed");
             let mut connection = origin.connect()?;
             stop.watch(&mut connection).map_err(BackupError::Vacuum)?;
@@ -304,7 +321,7 @@ fn open(
             let file = File::open(&path)?;
             let size = file.metadata()?.len();
             put("x-quire-size", &size.to_string());
-            Source::Vacuumed(dir, file, size)
+            Source::Staged(dir, file, size)
         }
         Format::File(_) => match origin {
             RequestedState::Current(database) => {
@@ -324,13 +341,76 @@ fn open(
             }
         },
     };
+    if !options.raw && header_of(&source, options).is_some_and(|header| (api.converter.applies_to)(&header)) {
+        match convert(api, &source, origin.bytes(), options, stop) {
+            Ok((dir, file, size)) => {
+                put("x-quire-size", &size.to_string());
+                source = Source::Staged(dir, file, size);
+            }
+            Err(why) => {
+                warn!(database = origin.name(), "backup: {NOT_CONVERTED}: {why}");
+                put("x-quire-warning", &format!("{NOT_CONVERTED}: {why}"));
+            }
+        }
+    }
     if let (false, Some(size)) = (options.compress, headers.get("x-quire-size").cloned()) {
         headers.insert(header::CONTENT_LENGTH, size);
     }
     Ok((source, headers))
 }
 
-fn send(source: Source, options: &BackupOptions, mut sink: BodySink) -> Result<(), BackupError> {
+/// Whether `quire backup` would choose this database from `/db/list`. It refuses an empty `main` beside others.
+fn is_default(api: &Api, origin: &RequestedState) -> Result<bool, BackupError> {
+    let setting = api.node.settings().get(|settings| settings.default_db.clone());
+    let databases = api.node.registry().statuses();
+    let names = || databases.iter().map(|db| db.name.as_str()).filter(|name| !name.ends_with(FILES_SUFFIX));
+    let has_table = "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*')";
+    Ok(default_database(setting.as_deref(), names()) == Some(origin.name())
+        && (setting.is_some()
+            || names().count() <= 1
+            || origin
+                .connect()?
+                .query_one(has_table, [], |row| row.get::<_, bool>(0))
+                .map_err(dump::DumpError::from)?))
+}
+
+/// The header of the file that a source writes; `None` for a script.
+fn header_of(source: &Source, options: &BackupOptions) -> Option<HeaderBytes> {
+    matches!(options.format, Format::File(_)).then(|| {
+        let mut header = [0; size_of::<HeaderBytes>()];
+        // This fails once the buffer is full. Any other error recurs when the backup is sent.
+        let _ = write(source, options, &mut header.as_mut_slice());
+        header
+    })
+}
+
+/// Writes a source of so many bytes to the staging directory, and converts it. Returns the file and its new size.
+fn convert(
+    api: &Api,
+    source: &Source,
+    bytes: u64,
+    options: &BackupOptions,
+    stop: &Stop,
+) -> Result<(TempDir, File, u64), BackupError> {
+    let check = |bytes| match check_free_space(&api.staging, bytes) {
+        Ok(()) => stop.reason().map_or(Ok(()), |why| Err(io::Error::other(why))),
+        Err(BackupError::NoSpace { .. }) => {
+            Err(io::Error::other("the node's disk has no space to convert it"))
+        }
+        Err(why) => Err(io::Error::other(why.to_string())),
+    };
+    check(bytes)?;
+    let dir = tempfile::Builder::new().prefix("backup-").tempdir_in(&api.staging)?;
+    let path = dir.path().join("converted");
+    let mut out = BufWriter::new(File::create_new(&path)?);
+    write(source, options, &mut out)?;
+    let file = out.into_inner().map_err(io::Error::from)?;
+    (api.converter.convert)(&path, &check)?;
+    let size = file.metadata()?.len();
+    Ok((dir, file, size))
+}
+
+fn send(source: &Source, options: &BackupOptions, mut sink: BodySink) -> Result<(), BackupError> {
     let (sink, sent) = if options.compress {
         let mut gzip = GzEncoder::new(sink, Compression::fast());
         let written = write(source, options, &mut gzip);
@@ -348,14 +428,15 @@ fn send(source: Source, options: &BackupOptions, mut sink: BodySink) -> Result<(
     }
 }
 
-fn write(source: Source, options: &BackupOptions, out: &mut impl Write) -> Result<(), BackupError> {
+fn write(source: &Source, options: &BackupOptions, out: &mut impl Write) -> Result<(), BackupError> {
     let journal = if let Format::File(journal) = options.format { journal } else { JournalMode::Wal };
     match source {
-        Source::Sql(connection, tables) => dump::dump(&connection, &tables, out)?,
-        Source::View(database, view) => view.write_file(&database, journal, out)?,
-        Source::Historical(view) => write_historical(&view, journal, out)?,
-        Source::Vacuumed(_dir, file, size) => {
-            let mut file = file.take(size);
+        Source::Sql(connection, tables) => dump::dump(connection, tables, out)?,
+        Source::View(database, view) => view.write_file(database, journal, out)?,
+        Source::Historical(view) => write_historical(view, journal, out)?,
+        Source::Staged(_dir, file, size) => {
+            let mut file = file.take(*size);
+            file.get_mut().rewind()?;
             let mut head = vec![0; 512];
             file.read_exact(&mut head)?;
             set_journal(&mut head, journal);

@@ -12,6 +12,7 @@ use super::Params;
 use super::auth::Auth;
 use super::refused::Refused;
 use super::upload::LoadPermit;
+use crate::backup::convert::BackupConverter;
 use crate::feed::store::Feeds;
 use crate::sql::service::Service;
 use axum::extract::State;
@@ -43,6 +44,7 @@ pub(super) struct Api {
     pub(super) feeds: Arc<Feeds>,
     pub(super) auth: Option<Arc<Auth>>,
     pub(super) staging: PathBuf,
+    pub(super) converter: BackupConverter,
     backups: Arc<Semaphore>,
     loads: Arc<Semaphore>,
 }
@@ -50,14 +52,20 @@ pub(super) struct Api {
 pub(super) type ApiState = State<Arc<Api>>;
 
 impl Api {
-    pub(super) fn new(node: Arc<Node>, sql: Arc<Service>, feeds: Arc<Feeds>, auth: Option<Arc<Auth>>) -> Api {
+    pub(super) fn new(
+        node: Arc<Node>,
+        sql: Arc<Service>,
+        feeds: Arc<Feeds>,
+        auth: Option<Arc<Auth>>,
+        converter: BackupConverter,
+    ) -> Api {
         let staging = crate::backup::load::reset_staging_dir(&node.config().data_dir).unwrap_or_else(|why| {
             // Requests that need the directory will fail with their own error.
             error!("the staging directory can't be used: {why}");
             node.config().data_dir.join("staging")
         });
         let (backups, loads) = (Arc::new(Semaphore::new(MAX_BACKUPS)), Arc::new(Semaphore::new(MAX_LOADS)));
-        Api { node, sql, feeds, auth, staging, backups, loads }
+        Api { node, sql, feeds, auth, staging, converter, backups, loads }
     }
 
     pub(super) async fn historical_view(
