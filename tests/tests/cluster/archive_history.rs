@@ -925,10 +925,11 @@ fn a_superseded_archive_is_not_restored() {
     // Regression: `quire restore` didn't mention it.
     let other = TestCluster::start(1, &[]);
     let restore = ["restore", "--from", &site.path(), "--all", "--into", "--http-addr", &other.node(1).http];
-    let why = quire_fails(&restore);
-    assert!(why.contains(&printed), "{why}");
-    let forced = quire(&[&restore[..], &["--force"]].concat());
-    assert!(String::from_utf8_lossy(&forced.stderr).contains(&printed), "{forced:?}");
+    let output = quire(&restore);
+    assert!(
+        output.status.success() && String::from_utf8_lossy(&output.stderr).contains(&printed),
+        "{output:?}"
+    );
     assert!(read(&other, 1, "main").as_str().unwrap().starts_with("1,2"));
 }
 
@@ -1128,4 +1129,27 @@ fn a_new_member_does_not_mark_the_current_archive_as_superseded() {
     });
     assert_eq!(current.record()["successor"], Value::Null);
     assert_eq!(former.record()["successor"], format!("file://{}", current.path()));
+}
+
+/// Regression: only the founders counted, so they waited for voters that were empty, too.
+#[test]
+fn empty_nodes_that_only_join_count_for_a_restore() {
+    let site = Site::new();
+    let mut test = TestCluster::prepare(5, &[]);
+    let join = format!("--archive {} --join {},{}", site.path(), test.node(1).raft, test.node(2).raft);
+    (1..=3).for_each(|id| test.node_mut(id).set_flags(&[&join, "--bootstrap-expect 2"]));
+    test.node_mut(4).set_flags(&[&join]);
+    test.node_mut(5).set_flags(&[&join, "--non-voter"]);
+    (1..=4).for_each(|id| test.start_node(id));
+    test.wait("the manifest", || std::path::Path::new(&site.path()).join("quire.json").exists());
+    test.wait("the manifest to count four", || site.record()["writer"]["voters"] == 4);
+    for id in 1..=4 {
+        test.kill(id);
+        std::fs::remove_dir_all(&test.node(id).dir).unwrap();
+    }
+    // A read replica doesn't stand for a voter.
+    [5, 3, 1, 2].into_iter().for_each(|id| test.start_node(id));
+    wait_status(&test, 1, "/restoring", "its cluster has 4 voters");
+    test.start_node(4);
+    wait_status(&test, 1, "/restoring", "--archive-takeover ends the wait");
 }

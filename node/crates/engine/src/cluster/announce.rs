@@ -221,9 +221,14 @@ async fn contact(
     request: &PeerRequest,
     timeout: Duration,
 ) -> Result<PeerResponse, RequestError> {
-    if let PeerResponse::Hello { node_id, raft_addr, .. } = greet(node, address).await? {
+    if let PeerResponse::Hello { node_id, raft_addr, initialized, .. } = greet(node, address).await? {
         if (node_id, &raft_addr) == (node.id(), &node.peer.raft_addr) {
             // One of the addresses of a DNS name is this node's own.
+            return Ok(PeerResponse::NotLeader(None));
+        }
+        if !initialized && node.lifecycle().plan().non_voter && matches!(request, PeerRequest::MayJoin { .. })
+        {
+            // A founder would count this node as a voter that has lost its disk.
             return Ok(PeerResponse::NotLeader(None));
         }
         if node.raft_status().peers.get(&node_id).is_some_and(|listed| listed.raft_addr != raft_addr) {

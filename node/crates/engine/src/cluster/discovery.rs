@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quire_node_core::lifecycle::Founder;
 use quire_node_util::lock::lock;
-use quire_raft::{NodeId, RaftStatus, RequestError};
+use quire_raft::{NodeId, Peer, RaftStatus, RequestError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,7 +24,10 @@ const PEER_TIMEOUT: Duration = Duration::from_millis(700);
 /// A voter without a leader announces itself more often than this.
 const SURVIVOR_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// How long a founder listens for such a voter at least, and how long after that voter finds its leader silent.
+/// An empty node that waits to join asks more often than this.
+const JOINER_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// How long a founder listens for a voter without a leader at least, and how long after that voter finds its leader silent.
 const MIN_LISTEN_TIME: Duration = Duration::from_secs(4);
 const ANNOUNCE_TIME: Duration = Duration::from_secs(2);
 
@@ -48,6 +51,8 @@ pub(super) struct Founders {
     /// All that have responded, except this node.
     pub(super) others: BTreeMap<NodeId, Founder>,
     pub(super) sources: RestoreSources,
+    /// How many other empty nodes wait to join as voters.
+    pub(super) joiners: usize,
     /// What keeps a node from counting.
     pub(super) problem: Option<String>,
 }
@@ -115,7 +120,7 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
     }
     let mut listed = addresses.clone();
     let mut responses: FuturesUnordered<_> =
-        addresses.into_iter().map(async |address| (greet(node, &address).await, address)).collect();
+        addresses.iter().cloned().map(async |address| (greet(node, &address).await, address)).collect();
     let (mut founders, mut archives) = (Founders::default(), BTreeSet::from_iter(node.archive().url()));
     let (mut originals, mut has_silent) = (BTreeSet::from_iter(node.config().restore_from.clone()), false);
     while let Some((response, address)) = responses.next().await {
@@ -176,6 +181,20 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
     }
     if founders.others.len() >= expect {
         founders.problem = Some("--join doesn't name this node, so it joins the others' cluster".into());
+        // They don't poll this node, but may need to count it for a restore.
+        let Peer { raft_addr, http_addr } = node.peer.clone();
+        let request = PeerRequest::MayJoin { node_id: plan.id, raft_addr, http_addr };
+        join_all(addresses.iter().map(|address| call_address(node, address, &request, PROBE_TIMEOUT))).await;
+    }
+    // A lone founder wouldn't wait for them, and so would acknowledge commits that have one copy.
+    if expect > 1 {
+        let is_founder =
+            |id: &NodeId, address: &String| founders.others.contains_key(id) || listed.contains(address);
+        let joiners = lock(&node.joiners);
+        founders.joiners = joiners
+            .iter()
+            .filter(|(at, id, address)| clock::since(*at) < JOINER_TIMEOUT && !is_founder(id, address))
+            .count();
     }
     if plan.may_found(&founders.others) {
         for (flag, urls) in [("--archive", &archives), ("--restore-from", &originals)] {
@@ -186,6 +205,15 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
     }
     let sources = RestoreSources { archive: archives.pop_first(), restore_from: originals.pop_first() };
     Ok(Founders { sources, ..founders })
+}
+
+/// Records that an empty node has asked to join. It counts once, even if it has restarted with another id or address.
+pub(super) fn record_joiner(node: &Node, id: NodeId, address: &str) {
+    let mut joiners = lock(&node.joiners);
+    joiners.retain(|(at, other, other_address)| {
+        clock::since(*at) < JOINER_TIMEOUT && *other != id && other_address != address
+    });
+    joiners.push((clock::now(), id, address.to_owned()));
 }
 
 /// The address of a voter that takes this empty node for a member of its cluster, beside which no second one must start.

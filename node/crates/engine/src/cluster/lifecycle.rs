@@ -35,7 +35,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// Polls the other founders, and returns whether this node may still start the cluster. It can be awaited on any runtime.
 pub type Recheck = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
-/// Makes one attempt to restore a cluster of so many voters from an archive. An error is permanent.
+/// Makes one attempt to restore an archive, while so many empty nodes wait to join the founders. An error is permanent.
 pub type Restorer =
     fn(Arc<Node>, usize, RestoreSources, Recheck) -> BoxFuture<'static, Result<RestoreAttempt, String>>;
 
@@ -66,6 +66,7 @@ struct Driver {
     /// What `DIR/state` has.
     stored: LifecycleRecord,
     sources: RestoreSources,
+    joiners: usize,
     staged: Option<Install>,
     /// Why the last task has not succeeded.
     detail: String,
@@ -91,6 +92,7 @@ pub(crate) async fn run(node: Arc<Node>, restorer: Restorer) {
         lifecycle,
         stored,
         sources: RestoreSources::default(),
+        joiners: 0,
         staged: None,
         detail,
         failures: None,
@@ -160,10 +162,10 @@ impl Driver {
     /// Passes a task's result to the state machine, and returns the backoff before the next task.
     fn finish(&mut self, task: Task, finished: Finished) -> Duration {
         let (outcome, detail) = match finished {
-            Finished::Discovery(Founders { others, sources, problem }) => {
+            Finished::Discovery(Founders { others, sources, joiners, problem }) => {
                 let met: Vec<_> = others.keys().copied().chain([self.node.id()]).collect();
                 let problem = problem.map(|problem| format!("; {problem}")).unwrap_or_default();
-                self.sources = sources;
+                (self.sources, self.joiners) = (sources, joiners);
                 self.lifecycle.step(LifecycleEvent::Discovered(others));
                 if self.lifecycle.task() != Some(Task::Discover) {
                     return Duration::ZERO;
@@ -299,6 +301,7 @@ impl Driver {
     fn start(&mut self, task: Option<Task>, backoff: Duration) -> BoxFuture<'static, Finished> {
         let Some(task) = task else { return pending().boxed() };
         let (node, restorer, sources) = (self.node.clone(), self.restorer, self.sources.clone());
+        let joiners = self.joiners;
         let staged = self.staged.take_if(|_| task == Task::Found);
         Box::pin(async move {
             if !backoff.is_zero() {
@@ -317,8 +320,7 @@ impl Driver {
                 }
                 Task::Restore => {
                     clocks::compare_founders(&node).await;
-                    let voters = node.lifecycle().plan().founders.unwrap_or(1);
-                    restorer(node.clone(), voters, sources, recheck(node)).await.map(Finished::Restore)
+                    restorer(node.clone(), joiners, sources, recheck(node)).await.map(Finished::Restore)
                 }
                 Task::Found => match staged {
                     Some(install) => install.await.map(accepted),

@@ -3,7 +3,7 @@
 use super::client::{Attempts, LeaderError, attempt, call, call_address};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::nonce;
-use super::{fitness, handover, replacement, settings, voters};
+use super::{discovery, fitness, handover, replacement, settings, voters};
 use crate::node::Node;
 use quire_node_core::command::Command;
 use quire_raft::{LogPosition, NodeId, Peer, RaftError, RaftStatus, ServerState};
@@ -57,6 +57,7 @@ async fn promote(node: &Arc<Node>, id: NodeId) -> Result<(), RaftError> {
 /// has stored entries, as the node has then lost its log and its votes.
 pub(crate) async fn may_join(node: &Arc<Node>, id: NodeId, peer: Peer) -> Result<(), RaftError> {
     let raft = node.raft();
+    discovery::record_joiner(node, id, &peer.raft_addr);
     // Any node that knows the id as a voter can refuse without the leader: the id is still a voter, or has been removed
     // since.
     check_lost_disk(&raft.status(), id, &peer)?;

@@ -135,6 +135,8 @@ pub struct Node {
     pub(crate) was_greeted: AtomicBool,
     /// When a voter of an existing cluster last looked for its leader at this node, and that voter's address.
     pub(crate) last_announcement: Mutex<Option<(Instant, String)>>,
+    /// The empty nodes that have lately asked this one to admit them: when, their ids and their Raft addresses.
+    pub(crate) joiners: Mutex<Vec<(Instant, NodeId, String)>>,
     started: SystemTime,
     pub(crate) started_at: Instant,
     /// Its free space, and its certificate's expiry.
@@ -188,6 +190,7 @@ impl Node {
             stopping: AtomicBool::new(false),
             was_greeted: AtomicBool::new(false),
             last_announcement: Mutex::default(),
+            joiners: Mutex::default(),
             started: SystemTime::now(),
             started_at: clock::now(),
             headroom: Mutex::default(),

@@ -82,8 +82,8 @@ struct Source {
     url: String,
     /// Whether the new cluster takes the archive over and appends to it.
     takes_over: bool,
-    /// The number of voters in the new cluster.
-    voters: usize,
+    /// How many empty nodes wait to join the founders as voters.
+    joiners: usize,
     peers_are_empty: Recheck,
 }
 
@@ -98,22 +98,21 @@ struct Restoration {
 /// The engine's [`Restorer`](crate::cluster::lifecycle::Restorer).
 pub fn restorer(
     node: Arc<Node>,
-    voters: usize,
+    joiners: usize,
     sources: RestoreSources,
     peers_are_empty: Recheck,
 ) -> BoxFuture<'static, Result<RestoreAttempt, String>> {
     Box::pin(async move {
-        stage(&node, voters, sources, peers_are_empty).await.map_err(|error| error.to_string())
+        stage(&node, joiners, sources, peers_are_empty).await.map_err(|error| error.to_string())
     })
 }
 
-/// Makes one attempt to restore `--archive`, or else `--restore-from`, for a cluster of this many voters.
-/// It writes only to the archive and to `DIR/restore`.
+/// Makes one attempt to restore `--archive`, or else `--restore-from`. It writes only to the archive and to `DIR/restore`.
 ///
 /// Dropping the future doesn't stop the attempt, so the next one must not start before this one has returned.
 async fn stage(
     node: &Arc<Node>,
-    voters: usize,
+    joiners: usize,
     sources: RestoreSources,
     peers_are_empty: Recheck,
 ) -> Result<RestoreAttempt, BootstrapError> {
@@ -121,7 +120,7 @@ async fn stage(
     let copied = sources.restore_from.map(|url| (url, false));
     for (url, takes_over) in own.into_iter().chain(copied) {
         let source =
-            Source { url: url.clone(), takes_over, voters, peers_are_empty: peers_are_empty.clone() };
+            Source { url: url.clone(), takes_over, joiners, peers_are_empty: peers_are_empty.clone() };
         match restore_on_thread(node, source).await? {
             Ok(Some(restoration)) => {
                 let installed = install(node.clone(), restoration).map_err(|error| error.to_string());
@@ -201,7 +200,8 @@ impl Source {
 }
 
 async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>, ArchiveError> {
-    let &Source { ref url, takes_over, voters, .. } = source;
+    let &Source { ref url, takes_over, joiners, .. } = source;
+    let voters = node.lifecycle().plan().founders.unwrap_or(1);
     let archive = Archive::open(url, takes_over)?;
     // List these first, so that the lease is that of their owner or a later one.
     let takeovers = archive.takeovers().await?;
@@ -229,7 +229,7 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
                 "{why}. To start from it anyway, use --restore-from {url}"
             )));
         }
-        check_founders(node, &old, voters)?;
+        check_founders(node, &old, voters + joiners)?;
         // Files alone have no owner.
         if stored_manifest.is_some() || takeovers.owner.is_some() {
             let advice = "If that node's cluster runs, use --join; for a copy, use --restore-from; if it is gone for \
@@ -314,9 +314,9 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
 }
 
 /// Fails while other members of the archive's cluster may return.
-fn check_founders(node: &Node, manifest: &ArchiveManifest, founders: usize) -> Result<(), ArchiveError> {
+fn check_founders(node: &Node, manifest: &ArchiveManifest, empty_nodes: usize) -> Result<(), ArchiveError> {
     let voters = manifest.writer.as_ref().map_or(1, |writer| writer.voters);
-    if founders >= voters || node.config().archive_takeover {
+    if empty_nodes >= voters || node.config().archive_takeover {
         return Ok(());
     }
     Err(ArchiveError::Node(format!(
