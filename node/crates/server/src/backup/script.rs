@@ -2,8 +2,9 @@
 //!
 //! [`Splitter`] finds the ends of statements. The script's own transactions are nested in the enclosing transaction,
 //! and have the same effect as in SQLite's shell (see the `nesting` module). A script is refused if it ends inside
-//! its last transaction, or rolls that back. Statements that access anything outside the database are refused too. A
-//! [`Stop`] can cancel the script at any time, even within a statement.
+//! a transaction, or is the dump of a damaged database, which `sqlite3` ends with `ROLLBACK; -- due to errors`.
+//! Statements that access anything outside the database are refused too. A [`Stop`] can cancel the script at any time,
+//! even within a statement.
 //!
 //! Text may be in any encoding that SQLite's shell accepts without conversion, and in UTF-16 with a byte-order mark
 //! ([`quire_node_util::text`]).
@@ -74,7 +75,7 @@ pub enum ScriptError {
         /// The line of the `BEGIN` or `SAVEPOINT`.
         line: u64,
     },
-    /// The script's last transaction, or that of a failed dump, is rolled back.
+    /// The script is the dump of a damaged database.
     #[error("line {line}: the transaction ends in ROLLBACK, as the dump of a damaged database does")]
     RolledBack {
         /// The line of the `ROLLBACK`.
@@ -106,8 +107,19 @@ struct AuthorizerLog {
 }
 
 /// Runs the script. The connection must not be in a transaction, and must not be used for anything else
-/// afterwards. Returns whether the script has a `COMMIT`.
+/// afterwards. Returns whether the script's last transaction ends in `COMMIT`.
 pub(crate) fn run(connection: &mut Connection, script: impl Read, stop: &Stop) -> Result<bool, ScriptError> {
+    run_with(connection, script, false, stop)
+}
+
+/// Like [`run`]. If the result `replaces` a database, the script is also refused if the rollback of its last transaction
+/// leaves no table: a failed dump may have lost its comment.
+pub(crate) fn run_with(
+    connection: &mut Connection,
+    script: impl Read,
+    replaces: bool,
+    stop: &Stop,
+) -> Result<bool, ScriptError> {
     let failed = |what| move |error| ScriptError::Transaction { what, error };
     let log: Arc<Mutex<AuthorizerLog>> = Arc::default();
     // Turn foreign keys off, as a script may insert children before their parents.
@@ -119,9 +131,18 @@ pub(crate) fn run(connection: &mut Connection, script: impl Read, stop: &Stop) -
     stop.watch(connection).map_err(failed("beginning"))?;
 
     let nesting = Nesting::default();
-    let has_commit =
-        Runner { connection, log: &log, stop, nesting, end: None, text: Vec::new(), line: 1, column: 1 }
-            .run_all(script)?;
+    let has_commit = Runner {
+        connection,
+        log: &log,
+        stop,
+        nesting,
+        end: None,
+        was_left_empty: false,
+        text: Vec::new(),
+        line: 1,
+        column: 1,
+    }
+    .run_all(script, replaces)?;
 
     let none = None::<fn(AuthContext<'_>) -> Authorization>;
     connection.authorizer(none).map_err(failed("committing"))?;
@@ -138,6 +159,8 @@ struct Runner<'a> {
     nesting: Nesting,
     /// The last `COMMIT` or `ROLLBACK`, and its line.
     end: Option<(TxnEffect, u64)>,
+    /// Whether the last `ROLLBACK` left no table.
+    was_left_empty: bool,
     /// The text read since the end of the last statement.
     text: Vec<u8>,
     /// The line and column at which `text` begins.
@@ -146,7 +169,7 @@ struct Runner<'a> {
 }
 
 impl Runner<'_> {
-    fn run_all(&mut self, script: impl Read) -> Result<bool, ScriptError> {
+    fn run_all(&mut self, script: impl Read, replaces: bool) -> Result<bool, ScriptError> {
         let mut script = Utf8::new(script);
         let mut splitter = Splitter::default();
         let mut chunk = vec![0; CHUNK_BYTES];
@@ -180,8 +203,10 @@ impl Runner<'_> {
         self.run_buffered_statement()?;
         match (self.nesting.outermost_begin_line(), self.end.take()) {
             (Some(line), _) => Err(ScriptError::CutOff { line }),
-            (None, Some((TxnEffect::Rollback, line))) => Err(ScriptError::RolledBack { line }),
-            (None, end) => Ok(end.is_some()),
+            (None, Some((TxnEffect::Rollback, line))) if replaces && self.was_left_empty => {
+                Err(ScriptError::RolledBack { line })
+            }
+            (None, end) => Ok(matches!(end, Some((TxnEffect::Commit, _)))),
         }
     }
 
@@ -222,6 +247,7 @@ impl Runner<'_> {
         let (line, _) = self.position(None);
         let steps = std::mem::take(&mut lock(self.log).steps);
         for step in steps {
+            let is_rollback = matches!(step, TxnEffect::Rollback);
             if matches!(step, TxnEffect::Commit | TxnEffect::Rollback) {
                 self.end = Some((step.clone(), line));
             }
@@ -229,6 +255,11 @@ impl Runner<'_> {
                 self.nesting.apply(step, line).map_err(|why| self.error(None, why.to_string()))?;
             let done = self.connection.execute_batch(&savepoint_sql);
             done.map_err(|error| self.error(None, error.to_string()))?;
+            if is_rollback {
+                let is_empty =
+                    self.connection.query_row("SELECT count(*) = 0 FROM sqlite_schema", [], |row| row.get(0));
+                self.was_left_empty = is_empty.map_err(|error| self.error(None, error.to_string()))?;
+            }
         }
         (self.line, self.column) = self.position(Some(self.text.len()));
         self.text.clear();
@@ -446,8 +477,7 @@ mod tests {
             let is_stray = |sql: &str| stock.is_autocommit() && (sql == "COMMIT" || sql.starts_with("END"));
             let fails = statements.iter().any(|sql| !is_stray(sql) && stock.execute_batch(sql).is_err());
             let found = rows_after(&statements.join(";\n"));
-            let end = steps.iter().rfind(|sql| ["COMMIT", "END TRANSACTION", "ROLLBACK"].contains(sql));
-            if fails || !stock.is_autocommit() || end == Some(&"ROLLBACK") {
+            if fails || !stock.is_autocommit() {
                 proptest::prop_assert!(found.is_err(), "{:?}: {:?}", statements, found);
             } else {
                 proptest::prop_assert_eq!(found, Ok(rows(&stock)), "{:?}", statements);

@@ -140,10 +140,6 @@ fn scripts_leave_what_they_leave_in_sqlite3() {
             script += &sql;
             script += gap;
         }
-        // A script whose last transaction is rolled back is refused.
-        if steps.iter().any(|(sql, _)| sql == "ROLLBACK") && model.is_autocommit() {
-            script += "BEGIN; COMMIT;\n";
-        }
         let (quire, stock) = (dir.path().join("ours"), dir.path().join("stock"));
         let _ = (std::fs::remove_file(&quire), std::fs::remove_file(&stock));
         let stop = Stop::after(Duration::from_secs(600));
