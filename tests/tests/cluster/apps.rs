@@ -170,13 +170,33 @@ fn a_service_is_missed_until_it_retires_or_is_removed() {
     assert!(quire_fails(&site.app_command(&["remove", "shop"])).contains("no app is recorded as shop"));
 }
 
+/// Regression: a start script that waited for `quire status` never started the app again.
+#[test]
+fn a_stopped_app_only_warns_if_it_is_recorded_for_its_restarts() {
+    let mut site = Site::new(1);
+    site.start(1, &["--restart"], IDLE);
+    site.expect("ok", "", json!({ "state": "running", "service": true }));
+    site.end(1, Signal::SIGTERM);
+    site.expect("warning", "app sleep is down", json!({ "stopped": ["1"] }));
+    // After a power cut, the node has no last report.
+    site.test.stop(1);
+    fs::remove_file(site.test.node(1).dir.join("apps")).unwrap();
+    site.test.start_node(1);
+    site.expect("warning", "app sleep is down", json!({ "stopped": ["1"] }));
+
+    site.start(1, &["--restart"], IDLE);
+    site.expect("ok", "", json!({ "state": "running" }));
+    site.end(1, Signal::SIGKILL);
+    site.expect("degraded", "vanished", json!({ "state": "down" }));
+}
+
 /// Regression: its record was deleted, as its first process had exited with 0.
 #[test]
 fn a_daemon_is_missed() {
     let mut site = Site::new(1);
     site.start(
         1,
-        &["--app", "shop", "--restart"],
+        &["--db", "shop.db", "--restart"],
         &["sh", "-c", "until test -e crash; do sleep 0.1; done &"],
     );
     site.wait("the daemon", || site.printed().contains("in the background"));
@@ -251,6 +271,42 @@ fn two_apps_keep_sharing_a_database() {
     site.expect("ok", "", json!({ "name": "shop", "state": "running" }));
     let _worker = site.spawn(1, &["--single", "--db", "jobs.db", "--db", "shop.db"], &["sleep", "601"]);
     site.expect("ok", "", json!({ "name": "jobs", "state": "running" }));
+}
+
+/// Regression: each but the first was refused as a renamed app.
+#[test]
+fn new_apps_can_share_a_database() {
+    let mut site = Site::new(1);
+    let start = |site: &Site, name: &str, flags: &[&str]| {
+        let script = format!("touch {name}.up; exec sleep 600");
+        let mut command = site.spawn(1, &[flags, &["--db", "shared.db"]].concat(), &["sh", "-c", &script]);
+        site.wait(name, || {
+            assert_eq!(command.child.try_wait().unwrap(), None, "{}", command.stderr_text());
+            site.file(1, &format!("{name}.up")).exists()
+        });
+        site.wait_metric(&format!("quire_app_running{{app=\"{name}\"}} 1"));
+        command
+    };
+    let _shop = start(&site, "shop", &["--single=shop", "--files", "shop/uploads"]);
+    let _admin = start(&site, "admin", &["--single=admin", "--files", "admin/uploads"]);
+    site.commands.insert(1, start(&site, "queue", &["--single", "--db", "queue.db"]));
+    site.end(1, Signal::SIGTERM);
+    start(&site, "mail", &["--single", "--db", "mail.db"]);
+}
+
+/// Regression: it was refused as a second app with the same program's name.
+#[test]
+fn a_new_release_can_stand_by_beside_the_old_one() {
+    let mut site = Site::new(1);
+    site.start(1, &["--single"], IDLE);
+    site.expect("ok", "", json!({ "state": "running" }));
+    let mut new = site.spawn(1, &["--single"], &["/bin/sleep", "600"]);
+    site.wait("the new release", || {
+        assert_eq!(new.child.try_wait().unwrap(), None, "{}", new.stderr_text());
+        new.stderr_text().contains("standing by")
+    });
+    site.end(1, Signal::SIGTERM);
+    site.expect("ok", "", json!({ "state": "running" }));
 }
 
 /// Regression: a killed command kept its floating address, and a failed `--on-active` went unnoticed.

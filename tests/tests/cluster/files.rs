@@ -628,7 +628,65 @@ fn a_backup_of_files_is_a_sqlite_archive() {
     }
 }
 
-quire_tests::for_each_release!(from_5fdd0aa = "5fdd0aa": commands_are_upgraded_one_by_one);
+/// Regression: the app stayed down after a failover, and nothing said why.
+#[test]
+fn the_status_names_the_lock_files_of_an_app_that_fails_to_start() {
+    let mut site = Site::new(1, &[]);
+    site.start_active(1);
+    site.run(1, "put('server.pid', '1'); commit()");
+    site.stop(1);
+    fs::remove_dir_all(site.data(1)).unwrap();
+    let app = ["sh", "-c", "test ! -e data/server.pid"];
+    site.commands.insert(1, Standby::start(site.test.node(1), &["--files", "data"], &app));
+    site.wait("the advice", || site.status().contains("data/server.pid. If they make it fail, add --ignore"));
+}
+
+quire_tests::for_each_release!(
+    from_5fdd0aa = "5fdd0aa": commands_are_upgraded_one_by_one,
+    lock_files_stay_excluded_after_the_conversion,
+    an_old_standby_never_starts_on_converted_files
+);
+
+/// Regression: they were replicated, and kept the app from starting after a failover.
+fn lock_files_stay_excluded_after_the_conversion(released: &Programs) {
+    let mut site = Site::new(1, &[]);
+    site.flags = vec!["--ignore", "!yarn.lock"];
+    site.start_program(&released.quire, 1);
+    site.wait_active(1);
+    site.run(1, "put('server.lock', 'old'); put('yarn.lock', 'old'); commit()");
+    for start in ["converting", "converted"] {
+        site.stop(1);
+        site.start_active(1);
+        site.run(1, &format!("put('server.pid', '1'); put('yarn.lock', '{start}'); commit()"));
+        let stored = ["server.lock", "server.pid", "yarn.lock"].map(|name| site.stored(name));
+        assert_eq!(stored, [Value::Null, Value::Null, start.into()]);
+        site.wait("the list", || {
+            let status = site.status();
+            status.contains("is healthy") && status.matches(": excluded by its name").count() == 2
+        });
+    }
+}
+
+fn an_old_standby_never_starts_on_converted_files(released: &Programs) {
+    let mut site = Site::new(2, &[]);
+    site.start_program(&released.quire, 1);
+    site.wait_active(1);
+    site.start(2);
+    site.stop(1);
+    site.wait_active(2);
+    site.start_program(&released.quire, 1);
+    site.run(2, "put('new', 'new'); commit()");
+    site.wait("the advice", || {
+        site.status().contains("needs a newer Quire on node 1, and has no standby left")
+    });
+    site.stop(2);
+    site.wait("the refusal", || site.commands[&1].stderr_text().contains("the app can't start"));
+    assert_eq!(site.commands[&1].app(), []);
+    site.stop(1);
+    site.start_active(1);
+    site.run(1, "assert open('new').read() == 'new'");
+    assert_eq!(site.set_aside(1), [""; 0]);
+}
 
 fn commands_are_upgraded_one_by_one(released: &Programs) {
     let mut site = Site::new(3, &[]);

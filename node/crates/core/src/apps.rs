@@ -12,7 +12,7 @@ mod startup;
 mod status;
 
 pub use startup::AppStartup;
-pub use status::{AppFault, AppState, AppStatus, OnNode, statuses};
+pub use status::{AppFault, AppState, AppStatus, NEEDS_UPGRADE, OnNode, statuses};
 
 use crate::app::AppPhase;
 use quire_node_util::name::CATALOG_SUFFIX;
@@ -25,6 +25,8 @@ pub const CRASH_LOOP_FAILURES: usize = 3;
 pub(crate) const FAILURE_WINDOW: Duration = Duration::from_secs(300);
 /// Maximum number of exits that are kept per `quire run`, and shown per app.
 const MAX_EXITS: usize = 5;
+/// The [`SkippedFile::reason`] of a file that has no content to lose.
+pub const SPECIAL_FILE: &str = "a pipe or a device";
 
 /// The state of one `quire run`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +48,8 @@ pub struct RunReport {
     pub version: Option<String>,
     /// Whether the command is meant to keep running, so that the app gets a record.
     pub is_service: bool,
+    /// Whether it is a service only for its `--restart`, so that stopping it is no fault.
+    pub is_optional: bool,
     /// Whether the app is named after its program, for lack of anything else.
     pub has_program_name: bool,
     /// Whether a flag gives the app's name.
@@ -175,6 +179,10 @@ pub struct FilesReport {
     pub set_aside: Vec<String>,
     /// On the active machine, the files whose changes have taken the most time to store lately.
     pub costly: Vec<CostlyFile>,
+    /// On the active machine of an app that began with version 0.3.0, the first `*.lock` and `*.pid` that stay there.
+    pub excluded: Vec<String>,
+    /// The first replicated `*.lock` and `*.pid` that the app found at its last start on this machine.
+    pub lock_files: Vec<String>,
 }
 
 /// A file below a directory of `--files` that isn't replicated.

@@ -9,7 +9,6 @@ use crate::app::AppPhase;
 use crate::settings::ClusterSettings;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::time::Duration;
 
 /// The key of a record is this prefix and the app's name.
@@ -44,6 +43,9 @@ pub struct AppDeclaration {
     pub commands: BTreeSet<String>,
     /// See [`RunReport::directories`].
     pub directories: BTreeSet<String>,
+    /// Whether all of them have [`RunReport::is_optional`]. A leader of 0.4.0 drops this key.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_optional: bool,
 }
 
 /// A move of an app. Until it is done, only [`AppMove::target`] gets the claim.
@@ -102,7 +104,9 @@ impl AppRecord {
         Some(self.last_move.as_ref()?.target()?.node)
     }
 
-    /// Whether a `--single` command of another name is probably that of this app, `name`, with changed flags.
+    /// Whether a `--single` command of another name is that of this app, `name`, with changed flags. It must have the
+    /// app's command line or one of its directories: a shared database proves nothing.
+    ///
     /// `runs_beside` means that this app's command runs on the same node, and that one of the two has a given name: one
     /// program may run twice, in roles that its environment gives it.
     pub fn resembles(&self, name: &str, run: &RunReport, check: &NameCheck, runs_beside: bool) -> bool {
@@ -111,23 +115,17 @@ impl AppRecord {
             let has_command = declared.commands.contains(&run.command);
             // Equal paths alone may be in different containers.
             let has_path = run.directories.iter().any(|path| declared.directories.contains(path));
-            let has_label = |path| {
-                declared.directories.iter().any(|it| Path::new(it).file_name() == Path::new(path).file_name())
-            };
-            let has_files = shares_data && run.directories.iter().any(has_label) || has_path && has_command;
+            let has_arguments = declared.commands.contains(&run.arguments) && !runs_beside;
             let is_renamed = match run.is_named {
-                true => {
-                    name == check.default_name
-                        && (has_path || declared.commands.contains(&run.arguments) && !runs_beside)
-                }
-                // Apps that have always shared a database have different programs, and find it replicated.
+                true => name == check.default_name && (has_path || has_arguments),
+                // Two apps may have equal arguments in different directories, such as `npm start`.
                 false => {
                     has_path
-                        || shares_data && !check.is_linked
+                        || has_arguments && shares_data && !check.is_linked
                         || has_command && !runs_beside && (shares_data || declared.data.is_empty())
                 }
             };
-            has_files || is_renamed
+            has_path && has_command || is_renamed
         })
     }
 }
@@ -135,6 +133,8 @@ impl AppRecord {
 impl AppDeclaration {
     /// Adds a command.
     pub fn with(mut self, run: &RunReport) -> AppDeclaration {
+        let is_first = !self.single && !self.multiple;
+        self.is_optional = run.is_optional && (is_first || self.is_optional);
         self.single |= run.single;
         self.multiple |= !run.single;
         self.data.extend(run.data.iter().cloned());
@@ -210,7 +210,8 @@ mod tests {
     #[test]
     fn changed_flags_are_told_from_a_second_app() {
         let shop = run("shop", &["a", "b"]);
-        assert!(resembles(&shop, &run("shop 2", &["new", "a", "b"]), false), "an added database");
+        assert!(resembles(&shop, &run("shop", &["new", "a", "b"]), false), "an added database");
+        assert!(!resembles(&shop, &run("worker", &["new", "a"]), false), "a new app that shares one");
         assert!(resembles(&shop, &run("shop", &["b"]), true), "a removed one");
         assert!(!resembles(&shop, &run("worker", &["b"]), true), "an app that has shared one before");
         assert!(!resembles(&shop, &run("shop", &["tenant"]), false), "the same program on other data");
@@ -226,12 +227,12 @@ mod tests {
         assert!(resembles(&with_files("server-1"), &with_files("server-2"), true), "a new program");
         let elsewhere = RunReport { directories: vec!["/home/up".into()], ..run("server-2", &["a"]) };
         let server = RunReport { data: shop.data.clone(), ..with_files("server-1") };
-        assert!(resembles(&server, &named(elsewhere), true), "a name, on a new machine");
+        assert!(!resembles(&server, &named(elsewhere), true), "another directory of the same name");
         let check = NameCheck::default();
         let both = |command| named(RunReport { data: shop.data.clone(), ..with_files(command) });
         assert!(
-            record(&both("old")).resembles("shop", &both("new"), &check, true),
-            "another name, started first"
+            !record(&both("shop")).resembles("shop", &both("admin"), &check, true),
+            "two containers that share a database"
         );
         assert!(record(&with_files("x")).resembles("shop", &named(with_files("x")), &check, false));
         assert!(!resembles(&with_files("blog"), &named(with_files("wiki")), true), "another container");

@@ -13,6 +13,10 @@ use std::time::Duration;
 
 /// A crash loop is over once the app has run this long.
 const STABLE_UPTIME: Duration = Duration::from_secs(60);
+/// The [`FilesReport::problem`] of a command of version 0.3.0, once a later one has converted the app's files.
+pub const NEEDS_UPGRADE: &str = "its `quire run` is too old to read the app's files";
+/// Part of that command's own message, which also advises another name. That would run the app twice.
+const UNKNOWN_FORMAT: &str = "belongs to a newer Quire";
 
 /// An app in the cluster. An app without `--single` is listed once per `quire run`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +28,8 @@ pub struct AppStatus {
     pub single: bool,
     /// Whether it is meant to keep running, unlike a one-off command.
     pub service: bool,
+    /// Whether it may be down: it is recorded only for its `--restart`, and all its commands were stopped.
+    pub optional: bool,
     /// The app's health.
     pub state: AppState,
     /// The node that runs the app.
@@ -40,6 +46,8 @@ pub struct AppStatus {
     pub stopped: Vec<String>,
     /// The nodes whose version differs from that of the app's command.
     pub outdated: Vec<String>,
+    /// The nodes on which its command reports no version, as that or the node is of 0.3.0 or earlier.
+    pub unversioned: Vec<String>,
     /// The node that it is moving to.
     pub moving_to: Option<String>,
     /// Failed commands, hooks and health checks.
@@ -134,6 +142,19 @@ impl Run<'_> {
         self.report.ending.is_some()
     }
 
+    /// The state of its files, if some command of the app has `--files`.
+    fn files(&self) -> FilesReport {
+        let with_problem = |why: &str, files| FilesReport { problem: Some(why.into()), ..files };
+        let is_too_old = |why: &String| self.report.version.is_none() && why.contains(UNKNOWN_FORMAT);
+        match self.report.files.clone() {
+            None => with_problem("its command has no --files", FilesReport::default()),
+            Some(files) if files.problem.as_ref().is_some_and(is_too_old) => {
+                with_problem(NEEDS_UPGRADE, files)
+            }
+            Some(files) => files,
+        }
+    }
+
     fn problems(&self) -> impl Iterator<Item = String> {
         let RunReport { ending, exits, is_silent, hook_error, health_error, .. } = self.report;
         let reason = exits.first().map_or(String::new(), |exit| format!(" ({})", exit.reason));
@@ -168,7 +189,8 @@ pub fn statuses(nodes: &BTreeMap<u64, NodeApps>, records: &AppRecords) -> Vec<Ap
         };
         let runs: Vec<Run<'_>> = services.iter().filter(is_part).copied().collect();
         let declared = records.get(name).into_iter().flat_map(|record| &record.nodes);
-        let expected: Vec<u64> = declared.filter(|(_, it)| it.has(single)).map(|(id, _)| *id).collect();
+        let mut declared = declared.filter(|(_, it)| it.has(single));
+        let expected: Vec<u64> = declared.clone().map(|(id, _)| *id).collect();
         let mut rows = match single {
             false => instances(name, &runs, !expected.is_empty()),
             true if runs.is_empty() && expected.is_empty() && claimed().all(|app| app != name) => continue,
@@ -191,6 +213,9 @@ pub fn statuses(nodes: &BTreeMap<u64, NodeApps>, records: &AppRecords) -> Vec<Ap
         };
         if let Some(first) = rows.first_mut() {
             first.stopped = expected.iter().filter(is_stopped).map(u64::to_string).collect();
+            first.optional = !single
+                && declared.all(|(_, it)| it.is_optional)
+                && runs.iter().all(|run| run.report.ending == Some(Ending::Stopped));
         }
         all.extend(rows);
     }
@@ -303,8 +328,7 @@ fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> A
     let outdated =
         connected().filter(|run| run.node.version.is_some() && run.node.version != run.report.version);
     let unreplicated = connected().filter(|run| run.report.unreplicated != Unreplicated::default());
-    let lacks_flag =
-        || FilesReport { problem: Some("its command has no --files".into()), ..FilesReport::default() };
+    let unversioned = connected().filter(|run| run.report.version.is_none());
     let has_files = connected().any(|run| run.report.files.is_some());
     let files = connected().filter(|_| has_files);
     AppStatus {
@@ -313,11 +337,12 @@ fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> A
         node: location.map(|(id, _)| id.to_string()),
         since: location.and_then(|(_, since)| since),
         outdated: outdated.map(|run| run.id.to_string()).collect(),
+        unversioned: unversioned.map(|run| run.id.to_string()).collect(),
         faults: faults.collect(),
         recent_failures: failures,
         exits,
         unreplicated: unreplicated.map(|run| run.on_node(run.report.unreplicated.clone())).collect(),
-        files: files.map(|run| run.on_node(run.report.files.clone().unwrap_or_else(lacks_flag))).collect(),
+        files: files.map(|run| run.on_node(run.files())).collect(),
         ..AppStatus::default()
     }
 }

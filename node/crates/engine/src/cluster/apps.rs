@@ -211,8 +211,9 @@ pub(crate) async fn locate(node: &Arc<Node>, run: &RunReport) -> Result<Option<P
 /// Why a `--single` command must not start under its name.
 pub(crate) async fn find_conflict(node: &Arc<Node>, run: &RunReport, check: &NameCheck) -> Option<String> {
     let app = &run.app;
+    // A deployment may start the same command in a new directory first.
     let is_rival = |other: &RunReport| {
-        other.single && other.has_program_name && other.app == *app && other.command != run.command
+        other.single && other.has_program_name && other.app == *app && other.arguments != run.arguments
     };
     if run.has_program_name && !node.apps.connected(is_rival).is_empty() {
         return Some(format!(
@@ -230,11 +231,10 @@ pub(crate) async fn find_conflict(node: &Arc<Node>, run: &RunReport, check: &Nam
     };
     let similar = records.iter().find(|(name, it)| it.resembles(name, run, check, runs_beside(name)));
     let mut known = similar.map(|(name, _)| name.clone());
-    let is_predecessor = |old: &RunReport| {
-        let is_renamed = !run.is_named && !old.is_named && !old.data.is_disjoint(&run.data);
-        old.single && (is_renamed || old.directories.iter().any(|path| run.directories.contains(path)))
-    };
+    let is_predecessor =
+        |old: &RunReport| old.single && old.directories.iter().any(|path| run.directories.contains(path));
     known = known.or_else(|| node.apps.find_departed(is_predecessor).map(|old| old.app));
+    // Without a record, an app's command line is unknown, and may be this one.
     let former_names = match run.is_named {
         true if !run.directories.is_empty() => std::slice::from_ref(&check.default_name),
         false if !check.is_linked => &check.other_names,
@@ -263,7 +263,7 @@ async fn has_traces(node: &Arc<Node>, app: &str) -> bool {
 /// Sends a request to any member, including this one.
 async fn ask(node: &Arc<Node>, id: NodeId, request: PeerRequest) -> PeerResponse {
     match id == node.id() {
-        true => Box::pin(serve::serve(node, request)).await,
+        true => serve::serve(node, request).await,
         false => call(node, id, &request, request_timeout(node, Some(id))).await,
     }
 }

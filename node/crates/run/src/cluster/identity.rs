@@ -63,14 +63,15 @@ pub(crate) fn describe(args: &RunConfig) -> RunReport {
         |file: &Path| paths::replicated(file).or(args.name.clone()).or_else(|| paths::name_of(file).ok());
     let directories = args.files.iter().filter_map(|directory| directory.canonicalize().ok());
     let has_health = args.health.is_some();
-    let is_managed = args.restart || has_health || systemd::is_service();
+    let is_required = args.single.is_some() || args.app_name.is_some() || has_health || systemd::is_service();
     RunReport {
         has_program_name: name.is_none() && data_names(args).next().flatten().is_none(),
         is_named: name.is_some(),
         app: name.unwrap_or_else(|| default_name(args)),
         single: args.single.is_some(),
         version: Some(env!("CARGO_PKG_VERSION").into()),
-        is_service: args.single.is_some() || args.app_name.is_some() || is_managed,
+        is_service: is_required || args.restart,
+        is_optional: !is_required && args.restart,
         command: hash(words().chain([&*cwd]).map(Path::as_os_str)),
         arguments: hash(
             words().map(|word| word.file_name().filter(|_| word.is_absolute()).unwrap_or(word.as_os_str())),

@@ -49,6 +49,12 @@ pub(super) fn was_skipped(root: &Path, name: &Path, size: u64) -> bool {
 }
 
 impl FileTable {
+    /// Whether the database is in format 1, or is marked as converted from it.
+    pub(super) fn began_as_legacy(&self) -> anyhow::Result<bool> {
+        Ok(self.is_legacy()?
+            || self.number("SELECT count(*) FROM sqlite_schema WHERE name = 'converted'")? == 1)
+    }
+
     pub(super) fn legacy_changes(&self, label: &str, seq: i64) -> anyhow::Result<FileChanges> {
         let mut rows = self.db.prepare_cached(
             "SELECT changes.name, seq, changes.mode, mtime, ifnull(length(data), 0), hash
@@ -78,6 +84,7 @@ impl FileTable {
         let all = tops.iter().map(|(label, _)| self.files(label)).collect::<Result<Vec<_>, _>>()?;
         // Without these tables, a running standby of version 0.3.0 stops following, and asks for an upgrade.
         self.db.execute_batch(&format!("DROP TABLE directories; DROP TABLE changes; {SCHEMA}"))?;
+        self.db.execute_batch("CREATE TABLE converted(format INT); INSERT INTO converted VALUES (1)")?;
         self.change("INSERT INTO removed VALUES (?, 0)", [seq])?;
         let mut rows = Vec::new();
         for (id, ((label, attributes), files)) in (seq + 1..).zip(tops.iter().zip(all)) {

@@ -247,12 +247,16 @@ impl Files {
         if let Some(problem) = problem.as_ref().filter(|_| is_new) {
             note!("warning: --files: {}", printable(problem));
         }
-        let (skipped, more_skipped) =
-            if replica.is_active() { self.rules.skipped() } else { Default::default() };
+        let ((skipped, more_skipped), excluded) = if replica.is_active() {
+            (self.rules.skipped(), self.rules.excluded())
+        } else {
+            Default::default()
+        };
         let aside = replica.roots.iter().map(Root::aside).filter(|aside| aside.exists());
         let set_aside = aside.map(|aside| aside.to_string_lossy().into_owned()).collect();
+        let (costly, lock_files) = (replica.costly_files(), replica.lock_files.clone());
         let files =
-            Some(FilesReport { problem, skipped, more_skipped, set_aside, costly: replica.costly_files() });
+            Some(FilesReport { problem, skipped, more_skipped, set_aside, costly, excluded, lock_files });
         self.report.send_if_modified(|report| std::mem::replace(&mut report.files, files.clone()) != files);
         result
     }

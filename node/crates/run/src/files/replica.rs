@@ -6,6 +6,7 @@ use super::index::Indexed;
 use super::progress::WorkProgress;
 use super::restore::Restore;
 use super::root::Root;
+use super::rules::{abridge, is_lock_file};
 use super::store::ActiveStore;
 use super::table::{FileTable, MAX_LAG, Owner};
 use super::transaction::{Diverged, OwnerState};
@@ -13,7 +14,7 @@ use crate::databases::Databases;
 use anyhow::{Context as _, bail, ensure};
 use quire_node_core::apps::CostlyFile;
 use std::collections::HashMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -26,6 +27,8 @@ pub(super) struct Replica {
     /// Closed after each error, which also rolls back.
     table: Option<FileTable>,
     role: Role,
+    /// The first replicated lock files at the last takeover. They may keep the app from starting.
+    pub lock_files: Vec<String>,
 }
 
 enum Role {
@@ -47,6 +50,12 @@ fn advance_index(root: &Root, table: &FileTable, is_new: bool) -> anyhow::Result
     Ok(continues)
 }
 
+/// The paths of a directory's replicated lock files.
+fn lock_files(root: &Root) -> impl Iterator<Item = PathBuf> {
+    let names = root.index.names_at(Path::new("")).into_iter();
+    names.filter(|name| is_lock_file(name) && root.exclusion(name).is_none()).map(|name| root.path.join(name))
+}
+
 impl Replica {
     pub(super) fn new(
         name: String,
@@ -54,7 +63,15 @@ impl Replica {
         roots: Vec<Root>,
         progress: Arc<WorkProgress>,
     ) -> Replica {
-        Replica { name, databases, roots, progress, table: None, role: Role::Standby(None) }
+        Replica {
+            name,
+            databases,
+            roots,
+            progress,
+            table: None,
+            role: Role::Standby(None),
+            lock_files: Vec::new(),
+        }
     }
 
     pub(super) fn is_active(&self) -> bool {
@@ -231,6 +248,7 @@ impl Replica {
                 store.position.verify(&replica.roots, &table)?;
                 commit_takeover(&replica.roots, &table, &owners)?;
             }
+            replica.lock_files = abridge(replica.roots.iter().flat_map(lock_files));
             (replica.table, replica.role) = (Some(table), Role::Active(Box::new(store)));
             Ok(())
         })

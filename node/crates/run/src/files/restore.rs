@@ -34,6 +34,7 @@ use std::fs::{DirBuilder, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::Relaxed;
 
 pub(super) struct Restore<'a> {
     root: &'a Root,
@@ -119,9 +120,10 @@ impl<'a> Restore<'a> {
         }
     }
 
-    /// Compares all files.
+    /// Compares all files. Each takeover and each standby begins with this.
     pub(super) fn all(mut self) -> anyhow::Result<()> {
         let (root, top) = (self.root, Path::new(""));
+        root.rules.excludes_lock_files.store(self.table.began_as_legacy()?, Relaxed);
         // A killed command may have left it.
         remove_temporary_directory(root)?;
         let mut wanted: FileChanges = root.index.names_at(top).into_iter().map(|name| (name, None)).collect();
@@ -325,7 +327,7 @@ impl<'a> Restore<'a> {
         for entry in entry.path.read_dir()?.take_while(|_| wanted.is_none()) {
             if !matches!(
                 self.root.inspect(&name.join(entry?.file_name()))?,
-                Found::Skipped(Skip::Ignored | Skip::Socket | Skip::Special)
+                Found::Skipped(Skip::Ignored | Skip::LockFile | Skip::Socket | Skip::Special)
             ) {
                 return Ok(self.leave(name, None));
             }

@@ -307,7 +307,7 @@ impl Root {
             for entry in std::fs::read_dir(path_of(&directory))? {
                 let entry = entry?;
                 let name = parent.join(entry.file_name());
-                if self.rules.exclusion(&self.path, &name).is_none() {
+                if self.rules.record_exclusion(&self.path, &name).is_none() {
                     let metadata = entry.metadata().ok();
                     directories.extend(metadata.as_ref().is_some_and(Metadata::is_dir).then(|| name.clone()));
                     visit(name, metadata.as_ref())?;

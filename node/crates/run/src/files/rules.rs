@@ -5,11 +5,12 @@ use super::tree::is_missing;
 use crate::config::RunConfig;
 use crate::databases::paths::{AppPath, database_of_own_file, follow};
 use crate::ignore::Ignored;
-use quire_node_core::apps::{SkippedFile, printable};
+use quire_node_core::apps::{SPECIAL_FILE, SkippedFile, printable};
 use quire_node_util::lock::lock;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// How many skipped files are remembered, and how many of them are printed and reported.
 const MAX_REMEMBERED: usize = 1000;
@@ -28,13 +29,15 @@ pub(super) enum Skip {
     /// Its content is stored, but its changes may go unnoticed.
     Mapped,
     MountPoint,
-    Special,
     /// Standbys use its name for themselves.
     Reserved,
-    /// This and the following aren't reported.
+    Special,
+    /// This and the following cause no warning.
     Socket,
     /// It matches `--ignore`, or is a cache that Python rebuilds.
     Ignored,
+    /// It has a [lock file's name](is_lock_file), and the app began with format 1.
+    LockFile,
     /// It belongs to Quire or to the file system, or has its own `--files`.
     Separate,
 }
@@ -47,9 +50,9 @@ impl Skip {
             Skip::Linked => "a database's link here, but another file on the machine that runs the app",
             Skip::Mapped => "written through a memory mapping; a SQLite database needs --db or --dir",
             Skip::MountPoint => "a mount point, which needs its own --files",
-            Skip::Special | Skip::Socket => "a pipe or a device",
+            Skip::Special | Skip::Socket => SPECIAL_FILE,
             Skip::Reserved => "named like Quire's own files",
-            Skip::Ignored | Skip::Separate => "excluded",
+            Skip::Ignored | Skip::LockFile | Skip::Separate => "excluded",
         }
     }
 }
@@ -57,6 +60,10 @@ impl Skip {
 #[derive(Debug)]
 pub(super) struct Rules {
     ignored: Ignored,
+    /// Whether [`Skip::LockFile`] applies, which the database decides.
+    pub excludes_lock_files: AtomicBool,
+    /// The patterns of `--ignore '!PATTERN'`, which lift that exclusion.
+    included: Ignored,
     /// The node's directory, and that of its databases.
     pub data_dir: PathBuf,
     pub databases: PathBuf,
@@ -67,11 +74,27 @@ pub(super) struct Rules {
     linked: Vec<PathBuf>,
     directory: Option<PathBuf>,
     skipped: Mutex<BTreeMap<PathBuf, Skip>>,
+    /// The paths with [`Skip::LockFile`].
+    excluded: Mutex<BTreeSet<PathBuf>>,
+}
+
+/// Whether a name is `*.lock` or `*.pid`.
+pub(super) fn is_lock_file(name: &Path) -> bool {
+    [".lock", ".pid"].iter().any(|suffix| name.as_os_str().as_encoded_bytes().ends_with(suffix.as_bytes()))
+}
+
+/// As much of these paths as a report has room for.
+pub(super) fn abridge(paths: impl Iterator<Item = PathBuf>) -> Vec<String> {
+    paths.take(MAX_LISTED).map(|path| path.to_string_lossy().chars().take(MAX_PATH_CHARS).collect()).collect()
 }
 
 /// The canonical form of a path, or the absolute one if it doesn't exist yet.
 fn resolve(path: &Path) -> Option<PathBuf> {
     path.canonicalize().or_else(|_| std::path::absolute(path)).ok()
+}
+
+fn is_gone(path: &Path) -> bool {
+    path.symlink_metadata().is_err_and(|error| is_missing(&error))
 }
 
 impl Rules {
@@ -101,15 +124,20 @@ impl Rules {
         });
         let roots = files.iter().filter_map(|directory| directory.canonicalize().ok());
         let separate = archives.chain(roots).chain([data_dir.clone()]).collect();
-        let (linked, directory, skipped) = Default::default();
+        let included =
+            ignore.iter().filter_map(|pattern| pattern.strip_prefix('!').filter(|it| !it.is_empty()));
+        let (excludes_lock_files, linked, directory, skipped, excluded) = Default::default();
         Ok(Rules {
             ignored: Ignored::new(ignore)?,
+            excludes_lock_files,
+            included: Ignored::new(&Vec::from_iter(included.map(str::to_owned)))?,
             data_dir,
             databases,
             separate,
             linked,
             directory,
             skipped,
+            excluded,
         })
     }
 
@@ -132,7 +160,30 @@ impl Rules {
         {
             return Some(Skip::Separate);
         }
-        (leaf == "__pycache__" || self.ignored.matches_pattern(root, &path)).then_some(Skip::Ignored)
+        if leaf == "__pycache__" || self.ignored.matches_pattern(root, &path) {
+            return Some(Skip::Ignored);
+        }
+        let is_excluded = self.excludes_lock_files.load(Relaxed) && is_lock_file(name);
+        (is_excluded && !self.included.matches_pattern(root, &path)).then_some(Skip::LockFile)
+    }
+
+    /// Like [`Rules::exclusion`], for a name that was found or has changed. Updates [`Rules::excluded`].
+    pub(super) fn record_exclusion(&self, root: &Path, name: &Path) -> Option<Skip> {
+        let skip = self.exclusion(root, name);
+        if skip == Some(Skip::LockFile) {
+            let (path, mut excluded) = (root.join(name), lock(&self.excluded));
+            if is_gone(&path) {
+                excluded.remove(&path);
+            } else if excluded.len() < MAX_REMEMBERED {
+                excluded.insert(path);
+            }
+        }
+        skip
+    }
+
+    /// The first lock files that stay on this machine.
+    pub(super) fn excluded(&self) -> Vec<String> {
+        abridge(lock(&self.excluded).iter().filter(|_| self.excludes_lock_files.load(Relaxed)).cloned())
     }
 
     /// Records whether a path is skipped.
@@ -198,7 +249,8 @@ impl Rules {
 
     /// Forgets the skipped paths that no longer exist.
     pub(super) fn forget_missing(&self) {
-        lock(&self.skipped).retain(|path, _| !path.symlink_metadata().is_err_and(|error| is_missing(&error)));
+        lock(&self.skipped).retain(|path, _| !is_gone(path));
+        lock(&self.excluded).retain(|path| !is_gone(path));
     }
 
     /// The first skipped files, and the number of the others.

@@ -8,6 +8,8 @@
 //! - `roots` has the last [`Owner`] of each label.
 //! - `takeovers` has a random token for each of the last starts of the app, and the last change before it. A token and a
 //!   change identify a state even across reverts and restores, which reuse numbers.
+//! - `converted` exists only after a conversion from format 1. Such an app may rely on `*.lock` and `*.pid` staying on
+//!   their machine, so they remain excluded. Version 0.4.0 neither writes nor reads this table, and replicates them.
 //!
 //! A revert can bring [format 1](super::legacy) back at any time, so each read checks the version.
 

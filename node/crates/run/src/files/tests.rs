@@ -372,7 +372,7 @@ fn only_what_is_ignored_or_quires_own_is_skipped() {
     let (skipped, _) = pair.active[0].rules.skipped();
     assert_eq!(
         Vec::from_iter(skipped.iter().map(|file| Path::new(&file.path))),
-        ["pipe", ".quire-part"].map(|name| pair.path(name))
+        [".quire-part", "pipe"].map(|name| pair.path(name))
     );
 
     // Regression: an ignored file kept a deleted directory, which a failback then stored again.
@@ -532,6 +532,32 @@ fn format_1_is_read_and_converted() {
     );
     let file = pair.path("a/file").metadata().unwrap();
     assert_eq!((file.mode(), file.mtime()), (0o100_750, 1_777_630_830));
+}
+
+#[test]
+fn golden_converted_files() {
+    let open = |sql: &str| {
+        let dir = tempfile::tempdir().unwrap();
+        Connection::open(dir.path().join("files.db")).unwrap().execute_batch(sql).unwrap();
+        Pair::open(dir)
+    };
+    let mut pair = open(FORMAT_1);
+    pair.maintain();
+    // These differ in each run, or depend on the umask.
+    let fixed = "UPDATE nodes SET mtime_ns = 1777630830000000001, seq = 9; UPDATE takeovers SET token = 42;
+                 UPDATE nodes SET mode = 16872 WHERE parent IS NULL";
+    pair.table.execute(fixed).unwrap();
+    let kept = golden::golden("files-2-converted.sql", dump(&pair.table.db).as_bytes());
+
+    let mut pair = open(str::from_utf8(&kept).unwrap());
+    let pid = pair.path("a/server.pid");
+    fs::write(&pid, "1").unwrap();
+    pair.flush();
+    assert!(!pair.table.files("uploads").unwrap().contains_key(Path::new("a/server.pid")));
+    assert_eq!(pair.active[0].rules.excluded(), [pid.to_str().unwrap()]);
+    fs::rename(pid, pair.path("a/renamed")).unwrap();
+    pair.check(&"the rename");
+    assert_eq!(pair.active[0].rules.excluded(), [""; 0]);
 }
 
 /// Statements that create a database with the same version, schema and rows. Its bytes depend on SQLite's version.

@@ -158,7 +158,7 @@ impl Watcher {
         let Some(parent) = self.directories.get(&wd).cloned() else { return };
         // An event without a name is about the directory itself.
         let name = name.map_or_else(|| parent.clone(), |leaf| parent.join(leaf));
-        if root.rules.exclusion(&root.path, &name).is_some() {
+        if root.rules.record_exclusion(&root.path, &name).is_some() {
             return;
         }
         if mask.intersects(STRUCTURAL) {

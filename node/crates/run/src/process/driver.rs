@@ -504,6 +504,14 @@ impl<'a> Driver<'a> {
         let is_server = self.app.args.app_addr.is_some()
             || systemd::was_app_ready()
             || self.app.args.restart && process.was_daemon();
+        if is_server
+            && status.success()
+            && self.machine.ending().is_none()
+            && process.stop_request().is_none()
+        {
+            // Nobody has stopped it, so it may have crashed.
+            self.update_report(|report| report.is_optional = false);
+        }
         self.step(AppEvent::Exited(match process.stop_request() {
             Some(signal) => AppExit::Stopped(ending_of(signal)),
             None => AppExit::Ended { is_success: status.success(), is_looping, is_server },

@@ -2,13 +2,18 @@
 
 use super::responses::{Member, label_of};
 use super::{Finding, Severity};
-use quire_node_core::apps::{AppState, AppStatus, printable};
+use quire_node_core::apps::{
+    AppState, AppStatus, FilesReport, NEEDS_UPGRADE, OnNode, SPECIAL_FILE, printable,
+};
+
+fn finding(app: &AppStatus, level: Severity, what: &str) -> Finding {
+    Finding::new(level, "app", &format!("app {} {what}", app.name))
+}
 
 pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Finding>) {
     let name = &app.name;
-    let finding = |level, what: &str| Finding::new(level, "app", &format!("app {name} {what}"));
-    let fault = |what: &str| finding(Severity::Degraded, what);
-    let warning = |what: &str| finding(Severity::Warning, what);
+    let fault = |what: &str| finding(app, Severity::Degraded, what);
+    let warning = |what: &str| finding(app, Severity::Warning, what);
     let labels = |ids: &[String]| Vec::from_iter(ids.iter().map(|id| label_of(members, id))).join(", ");
     let see_output = app.exits.first().map_or("See the output of its `quire run`".into(), |exit| {
         let (node, why) = (label_of(members, &exit.node), &exit.item.reason);
@@ -26,6 +31,8 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
         AppState::Starting => findings.push(warning("hasn't passed its health check yet")),
         AppState::Failing => findings.push(warning("has failed repeatedly").advise(&see_output)),
         AppState::CrashLooping => findings.push(fault("is crash-looping").advise(&see_output)),
+        // Its start script may be waiting for `quire status` to succeed.
+        AppState::Down if app.optional => findings.push(warning("is down").advise(&restart)),
         AppState::Down
             if app.service && app.standby.is_empty() && (app.exits.is_empty() || !app.stopped.is_empty()) =>
         {
@@ -37,11 +44,18 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
         let what = format!("has a fault on node {}: {}", label_of(members, &it.node), it.item.problem);
         findings.push(fault(&what).advise("See the output of its `quire run` there, then restart that"));
     }
-    let lacks_standby = app.single && app.standby.iter().all(|id| app.failed_starts.contains(id));
+    let too_old = app.files.iter().filter(|files| files.item.problem.as_deref() == Some(NEEDS_UPGRADE));
+    let too_old = Vec::from_iter(too_old.map(|files| files.node.clone()));
+    let lacks_standby =
+        app.single && app.standby.iter().all(|id| app.failed_starts.contains(id) || too_old.contains(id));
     let lost_standby = |what: &str, ids: &[String]| match lacks_standby {
         true => fault(&format!("{what} on node {}, and has no standby left", labels(ids))),
         false => warning(&format!("{what} on node {}", labels(ids))),
     };
+    if !too_old.is_empty() {
+        let advice = "Upgrade there next: version 0.3.0 can no longer read its files, and so can't take over";
+        findings.push(lost_standby("needs a newer Quire", &too_old).advise(advice));
+    }
     if !app.failed_starts.is_empty() {
         let advice = format!("Fix that, then try `quire app move {name} --to NODE`");
         findings.push(lost_standby("has failed to start", &app.failed_starts).advise(&advice));
@@ -63,13 +77,43 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
         let advice = format!("Name them with --db or --dir{keep_name}");
         findings.push(warning("writes databases that aren't replicated").advise(&advice));
     }
-    for files in &app.files {
-        let (node, problem) = (label_of(members, &files.node), files.item.problem.as_ref());
-        findings.extend(problem.map(|why| fault(&format!("has a fault in its files on node {node}: {why}"))));
-        findings.extend(files.item.skipped.first().map(|file| {
-            fault(&format!("has skipped the file {}, which is {}", printable(&file.path), file.reason))
-                .advise("Fix that, or add --ignore if the file needn't fail over")
-        }));
+    app.files.iter().for_each(|files| check_files(app, files, members, findings));
+}
+
+fn check_files(
+    app: &AppStatus,
+    files: &OnNode<FilesReport>,
+    members: &[Member],
+    findings: &mut Vec<Finding>,
+) {
+    let (id, node, files) = (&files.node, label_of(members, &files.node), &files.item);
+    if let Some(why) = files.problem.as_ref().filter(|why| *why != NEEDS_UPGRADE) {
+        findings.push(finding(
+            app,
+            Severity::Degraded,
+            &format!("has a fault in its files on node {node}: {why}"),
+        ));
+    }
+    // The worst comes first.
+    if let Some(file) = files.skipped.first() {
+        let ignore = "Fix that, or add --ignore if the file needn't fail over";
+        let (level, advice) = if app.unversioned.contains(id) {
+            // The remedy is the upgrade, which waits for `quire status` to succeed.
+            (Severity::Warning, "Only its machine has that file; see docs/guides/upgrade.md#from-030")
+        } else if file.reason == SPECIAL_FILE {
+            (Severity::Warning, ignore)
+        } else {
+            (Severity::Degraded, ignore)
+        };
+        let what = format!("has skipped the file {}, which is {}", file.path, file.reason);
+        findings.push(finding(app, level, &what).advise(advice));
+    }
+    let is_failing = matches!(app.state, AppState::CrashLooping | AppState::Unhealthy);
+    if !files.lock_files.is_empty() && (is_failing || app.failed_starts.contains(id)) {
+        let what =
+            format!("was started on node {node} with replicated lock files: {}", files.lock_files.join(", "));
+        let advice = "If they make it fail, add --ignore for them on all machines, and then delete them";
+        findings.push(finding(app, Severity::Warning, &what).advise(advice));
     }
 }
 

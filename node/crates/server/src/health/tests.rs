@@ -233,6 +233,31 @@ fn an_app_without_a_standby_or_that_restarts_after_a_failure_is_degraded() {
     assert!(apps::is_degraded(&AppStatus { recent_failures: 1, ..starting }));
 }
 
+/// Regression: each of these stopped a rolling upgrade for good.
+#[test]
+fn files_only_warn_of_pipes_and_of_what_an_upgrade_fixes() {
+    use super::apps::is_degraded;
+    use quire_node_core::apps::{
+        AppState, AppStatus, FilesReport, NEEDS_UPGRADE, OnNode, SPECIAL_FILE, SkippedFile,
+    };
+    let app = |item| AppStatus {
+        single: true,
+        state: AppState::Running,
+        standby: vec!["2".into(), "3".into()],
+        files: vec![OnNode { node: "2".into(), item }],
+        ..AppStatus::default()
+    };
+    let skipping = |reason: &str| {
+        let skipped = vec![SkippedFile { path: "f".into(), reason: reason.into() }];
+        app(FilesReport { skipped, ..FilesReport::default() })
+    };
+    assert!(is_degraded(&skipping("unreadable")) && !is_degraded(&skipping(SPECIAL_FILE)));
+    assert!(!is_degraded(&AppStatus { unversioned: vec!["2".into()], ..skipping("larger than 100 MiB") }));
+    let failing = |why: &str| app(FilesReport { problem: Some(why.into()), ..FilesReport::default() });
+    assert!(is_degraded(&failing("the disk is full")) && !is_degraded(&failing(NEEDS_UPGRADE)));
+    assert!(is_degraded(&AppStatus { standby: vec!["2".into()], ..failing(NEEDS_UPGRADE) }));
+}
+
 #[test]
 fn what_is_unknown_is_not_healthy() {
     for (key, value, text) in [
