@@ -10,12 +10,14 @@ start_service() (
         quire node >>"$ROOT/$1.log" 2>&1 &
     else
         cd "$ROOT/srv/shop"
-        quire run --restart --app shop --single --db app.db --files uploads --listen "$IP:8080" --app-addr "$IP:8000" \
-            --health / -- ./shop serve "$IP" >>"$ROOT/$1.log" 2>&1 &
+        flags=(--app shop --single --health /)
+        [ ! -d "$ROOT/released" ] || flags=(--single=shop)
+        quire run --restart "${flags[@]}" --db app.db --files uploads --listen "$IP:8080" --app-addr "$IP:8000" \
+            -- ./shop serve "$IP" >>"$ROOT/$1.log" 2>&1 &
     fi
     echo $! >"$ROOT/$1.pid"
     # The node's unit has Type=notify.
-    until [ "$1" != quire ] || curl -fs "$IP:4003/readyz?noleader" >/dev/null; do
+    until [ "$1" != quire ] || curl -fs "$IP:4001/readyz?noleader" >/dev/null; do
         kill -0 $!
         sleep 0.1
     done
@@ -39,7 +41,9 @@ systemctl() {
 }
 
 # Like the package's postinst.
-apt-get() { [ "$*" = "install -y ./quire_*.deb" ] && systemctl restart quire; }
+apt-get() {
+    [ "$*" = "install -y ./quire_*.deb" ] && rm -f "$ROOT/released/quire" && hash -r && systemctl restart quire
+}
 
 # runuser -u USER -- COMMAND...
 runuser() { "${@:4}"; }

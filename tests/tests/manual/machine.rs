@@ -52,6 +52,12 @@ impl Machine {
         machine
     }
 
+    /// Has the machine use an earlier `quire` until `apt-get` runs, and only flags that 0.3.0 knows.
+    pub(crate) fn with_release(self, quire: &Path) -> Machine {
+        self.run(&format!("mkdir $ROOT/released; ln -s {} $ROOT/released/quire", quire.display()));
+        self
+    }
+
     /// Does the work of `quire service install`. Without an invitation, that starts a new cluster.
     pub(crate) fn install(&self, invitation: Option<&str>) {
         let Machine { name, ip, .. } = self;
@@ -84,9 +90,13 @@ impl Machine {
             .current_dir(self.root.join("root"))
             .env_clear()
             .env("BASH_ENV", package_file("tests/manual/machine.bash"))
-            .env("PATH", format!("{}:/usr/bin:/bin", programs().quire.parent().unwrap().display()))
+            .env(
+                "PATH",
+                format!("{root}/released:{}:/usr/bin:/bin", programs().quire.parent().unwrap().display()),
+            )
             .env("HOME", self.root.join("root"))
             .env("ROOT", &self.root)
+            .env("HOSTNAME", &self.name)
             .env("IP", &self.ip)
             .env("QUIRE_DATA_DIR", self.root.join("var/lib/quire"))
             // Keeps a busy machine from causing elections of its own.

@@ -6,7 +6,7 @@ use crate::machine::{Machine, random_subnet};
 use crate::markdown::{Block, Page, assert_prints_as_promised};
 use quire_tests::hosts::skip;
 use quire_tests::toolchains::require_with_args;
-use quire_tests::{package_file, wait};
+use quire_tests::{Programs, for_each_release, package_file, wait};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -264,6 +264,43 @@ fn routine_tasks_work_as_printed() {
         assert_eq!(stopped[2].run(&format!("sqlite3 {file} \"{ITEMS}\"")), "tea milk rice salt\n");
     }
     guides.assert_all_followed();
+}
+
+for_each_release!(with files: an_upgrade_works_as_printed);
+
+/// Regression: the loop ended before the app was back, and never if 0.3.0 had skipped a file or was left as a standby.
+fn an_upgrade_works_as_printed(released: &Programs) {
+    let Some(site) = Site::new() else { return };
+    let nodes = [1, 2, 3].map(|n| site.prepare(n).with_release(&released.quire));
+    let [first, second, third] = &nodes;
+    first.install(None);
+    first.run("until curl -fs localhost:8080; do sleep 0.1; done");
+    // Version 0.3.0 doesn't look up its node's address.
+    let ask = |commands: &str| first.run(&format!("export QUIRE_HTTP_ADDR=localhost:4001; {commands}"));
+    let invitation = ask("quire invite --token");
+    [second, third].iter().for_each(|node| node.install(Some(invitation.trim())));
+    ask("until [ $(quire status | grep -c ' voter  \\|ready to take over') = 4 ]; do sleep 0.1; done");
+    order(first, "tea");
+    first.run("touch /srv/shop/uploads/server.log");
+
+    let commands = Guides::read(&["upgrade"]).take("Upgrade a machine");
+    let upgrade = |node: &Machine| {
+        node.run(&commands);
+        let status = status(node);
+        let (id, app) = (&status["status"]["store"]["node_id"], &status["apps"][0]);
+        assert!(app["node"] == *id || app["ready"].as_array().unwrap().contains(id), "{status}");
+        order(node, &node.name);
+    };
+    upgrade(second);
+    // The upgraded machine takes over, while an old standby remains.
+    third.run("systemctl stop quire-shop");
+    first.run("systemctl stop quire-shop");
+    order(second, "milk");
+    third.run("systemctl start quire-shop; until curl -fs localhost:8080; do sleep 0.1; done");
+    upgrade(first);
+    upgrade(third);
+    wait_healthy(first, 3);
+    third.run("cd /srv/shop/uploads; until ls tea milk node1 node2 node3; do sleep 0.1; done");
 }
 
 /// Regression: each step succeeded, and left the app down on all machines.
