@@ -1,7 +1,8 @@
 //! `quire shell` against `sqlite3`, with random scripts that are given by a pipe, by `.read` and as arguments.
 //!
-//! The shell never deletes a row that `sqlite3` keeps, and if it exits 0, both databases are equal. A piped dump is
-//! restored completely, or changes nothing. `QUIRE_SHELL=long` runs more scripts.
+//! The shell never deletes a row that `sqlite3` keeps, and if it exits 0, both databases are equal. It runs a script
+//! without errors to its end, unless that needs a temporary object or a row count from an earlier transaction. A piped
+//! dump is restored completely, or changes nothing. `QUIRE_SHELL=long` runs more scripts.
 
 use quire_raft::rng::{Rng, seed};
 use quire_tests::admin::quire;
@@ -10,15 +11,17 @@ use quire_tests::hosts::{Program, stock};
 use quire_tests::http::post;
 use quire_tests::{is_long, programs};
 use serde_json::json;
+use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
 /// The rows whose tag is `old1` to `old4` are the user's. Scripts move them between tables, and never recreate them.
 const SETUP: &str = "DROP TABLE IF EXISTS t; DROP TABLE IF EXISTS archive; DROP TABLE IF EXISTS keep; DROP TABLE IF EXISTS extra;
+    DROP TABLE IF EXISTS moved; DROP VIEW IF EXISTS v;
     CREATE TABLE t(id INTEGER PRIMARY KEY, tag TEXT UNIQUE); CREATE TABLE archive(id, tag UNIQUE); CREATE TABLE keep(id);
     INSERT INTO t VALUES (1, 'old1'), (2, 'old2'), (3, 'old3'), (4, 'old4'); INSERT INTO keep VALUES (1), (2);";
 
-/// Runs of statements. `$` is a random id.
+/// Runs of statements. `$` is a random id, and `@` a number that no other run has.
 const VALID: &[&[&str]] = &[
     &["DELETE FROM t WHERE id = $"],
     &["DELETE FROM t WHERE id NOT IN keep"],
@@ -32,7 +35,27 @@ const VALID: &[&[&str]] = &[
     &[
         "CREATE TRIGGER IF NOT EXISTS saved BEFORE DELETE ON t BEGIN\nINSERT OR IGNORE INTO archive VALUES (old.id, old.tag);\nEND",
     ],
+    &["CREATE VIEW v AS SELECT temp.id FROM t temp", "DELETE FROM keep WHERE id NOT IN v", "DROP VIEW v"],
+    &["PRAGMA legacy_alter_table = ON"],
+    &["PRAGMA case_sensitive_like = 'off'"],
+    &["ALTER TABLE archive RENAME TO moved", "ALTER TABLE moved RENAME TO archive"],
+    &["CREATE TEMP VIEW unused@ AS SELECT 1"],
+];
+/// Runs that are valid within a transaction.
+const IN_TRANSACTION: &[&[&str]] = &[
     &["INSERT OR REPLACE INTO t(tag) VALUES ('parent')", "INSERT INTO keep VALUES (last_insert_rowid())"],
+    &["DELETE FROM keep WHERE id = $", "INSERT INTO keep VALUES (changes())"],
+    &["CREATE TEMP TABLE ids@ AS SELECT $", "DELETE FROM t WHERE id IN ids@"],
+    &["DROP TABLE IF EXISTS ids@", "CREATE TABLE temp.ids@(id UNIQUE)"],
+    &["PRAGMA foreign_keys = ON"],
+    &["PRAGMA case_sensitive_like = ON"],
+    &["PRAGMA recursive_triggers = ON"],
+];
+/// Runs that are valid before a script's first write.
+const FIRST: &[&[&str]] = &[
+    &[],
+    &["SELECT changes(), last_insert_rowid()"],
+    &["BEGIN", "INSERT INTO keep VALUES (total_changes())", "COMMIT"],
 ];
 /// Statements that SQLite refuses, at least in some states.
 const INVALID: &[&[&str]] = &[
@@ -52,6 +75,14 @@ const INVALID: &[&[&str]] = &[
 ];
 /// Statements that `sqlite3` runs, and that need one connection or are refused over HTTP.
 const LOCAL: &[&[&str]] = &[
+    &["INSERT OR REPLACE INTO t(tag) VALUES ('parent')", "INSERT INTO keep VALUES (last_insert_rowid())"],
+    &[
+        "BEGIN",
+        "CREATE TEMP TABLE c$ AS SELECT * FROM t",
+        "COMMIT",
+        "DELETE FROM t",
+        "INSERT INTO t SELECT * FROM c$",
+    ],
     &["CREATE TEMP TABLE c$ AS SELECT * FROM t", "DELETE FROM t", "INSERT INTO t SELECT * FROM c$"],
     &["CREATE TABLE IF NOT EXISTS temp.t(id, tag)", "DELETE FROM t", "DROP TABLE temp.t"],
     &["CREATE TEMP TABLE IF NOT EXISTS t(id INTEGER PRIMARY KEY, tag)"],
@@ -93,7 +124,7 @@ const INPUTS: [Input; 3] = [Input::Pipe, Input::Read, Input::Arguments];
 /// Appends a run of statements, or a transaction or savepoint around several.
 fn add_statements(rng: &mut Rng, errors_per_mille: u64, depth: u32, statements: &mut Vec<String>) {
     if depth < 2 && rng.chance(400) {
-        let (begin, ends): (_, &[_]) = match depth == 0 && rng.chance(900) {
+        let (begin, ends): (_, &[_]) = match depth == 0 && !rng.chance(errors_per_mille / 2) {
             true => (rng.pick(&["BEGIN", "begin immediate transaction"]), &["COMMIT", "END", "ROLLBACK"]),
             false => ("SAVEPOINT s", &["RELEASE s", "ROLLBACK TO s; RELEASE s"]),
         };
@@ -103,14 +134,20 @@ fn add_statements(rng: &mut Rng, errors_per_mille: u64, depth: u32, statements: 
         }
         return statements.push(rng.pick(ends).into());
     }
-    let runs = if rng.chance(errors_per_mille) { rng.pick(&[INVALID, INVALID, LOCAL]) } else { VALID };
-    let id = (1 + rng.below(4)).to_string();
-    statements.extend(rng.pick(runs).iter().map(|sql| sql.replace('$', &id)));
+    let runs = if rng.chance(errors_per_mille) {
+        rng.pick(&[INVALID, INVALID, LOCAL])
+    } else if depth > 0 {
+        rng.pick(&[VALID, IN_TRANSACTION])
+    } else {
+        VALID
+    };
+    let (id, number) = ((1 + rng.below(4)).to_string(), statements.len().to_string());
+    statements.extend(rng.pick(runs).iter().map(|sql| sql.replace('$', &id).replace('@', &number)));
 }
 
 /// A script, in pieces that each end with a line.
-fn random_script(rng: &mut Rng) -> Vec<String> {
-    let (mut statements, errors_per_mille) = (Vec::new(), rng.pick(&[0, 200, 400]));
+fn random_script(rng: &mut Rng, errors_per_mille: u64) -> Vec<String> {
+    let mut statements: Vec<String> = rng.pick(FIRST).iter().map(|sql| (*sql).into()).collect();
     for _ in 0..2 + rng.below(3) {
         add_statements(rng, errors_per_mille, 0, &mut statements);
     }
@@ -200,14 +237,19 @@ impl Pair {
 #[test]
 fn random_scripts_keep_the_rows_that_sqlite3_keeps() {
     let (pair, mut rng) = (Pair::start(), Rng::new(seed()));
-    let count = if is_long("QUIRE_SHELL") { 1500 } else { 36 };
+    let count = if is_long("QUIRE_SHELL") { 1500 } else { 48 };
     for input in INPUTS.into_iter().cycle().take(count) {
-        let mut script = random_script(&mut rng);
+        let errors_per_mille = rng.pick(&[0, 0, 200, 400]);
+        let mut script = random_script(&mut rng, errors_per_mille);
         // In its arguments, `sqlite3` has no such comments.
         if matches!(input, Input::Arguments) {
             script.iter_mut().for_each(|piece| *piece = piece.replace("# note", "-- note"));
         }
-        pair.compare(&script, input);
+        let outcome = pair.compare(&script, input);
+        assert!(
+            errors_per_mille > 0 || outcome.shell.status.success(),
+            "{input:?}: {script:#?}\n{outcome:#?}"
+        );
     }
 }
 
@@ -230,8 +272,9 @@ fn a_script_writes_nothing_that_relies_on_a_failed_statement() {
         ),
         ("BEGIN; CREATE TEMP TABLE t(a); COMMIT;\nDELETE FROM t;", Input::Pipe),
         ("PRAGMA case_sensitive_like = ON;\nDELETE FROM t WHERE tag LIKE 'OLD%';", Input::Pipe),
+        ("BEGIN; CREATE TEMP TABLE t(a); COMMIT;\nDROP TABLE IF EXISTS t;", Input::Pipe),
         (
-            "BEGIN; PRAGMA case_sensitive_like = 1; ROLLBACK;\nDELETE FROM t WHERE tag LIKE 'OLD%';",
+            "CREATE TEMP TRIGGER g BEFORE DELETE ON t BEGIN SELECT raise(IGNORE); END;\nDELETE FROM t;",
             Input::Pipe,
         ),
         (
@@ -244,11 +287,7 @@ fn a_script_writes_nothing_that_relies_on_a_failed_statement() {
             Input::Pipe,
         ),
         ("UPDATE t SET id = id;\nSELECT changes();", Input::Pipe),
-        (
-            "CREATE TABLE extra(id REFERENCES t ON DELETE CASCADE, tag);\nINSERT INTO extra SELECT * FROM t;
-             BEGIN; PRAGMA foreign_keys = ON; DELETE FROM t; COMMIT;",
-            Input::Pipe,
-        ),
+        ("BEGIN; PRAGMA foreign_keys = ON\nROLLBACK; DELETE FROM t; COMMIT;", Input::Pipe),
         ("BEGIN; INSERT INTO archive SELECT * FROM t;\n.dump\nDELETE FROM t; COMMIT;", Input::Pipe),
         (
             "UPDATE t SET id = id;\nBEGIN; PRAGMA defer_foreign_keys = ON; DELETE FROM t WHERE changes() = 0; COMMIT;",
@@ -277,7 +316,7 @@ fn a_script_stops_writing_after_an_error_that_sqlite3_may_not_have() {
         "CREATE VIRTUAL TABLE extra USING fts5(a);\nDELETE FROM extra_content;",
         "INSERT INTO keep VALUES (3)\n/\nSELECT 1;",
         "SELECT * FROM t\nGO\nINSERT INTO keep VALUES (3);",
-        "SELECT changes(); INSERT INTO keep VALUES (3);",
+        "UPDATE t SET id = id; SELECT changes(); INSERT INTO keep VALUES (3);",
     ] {
         let outcome = pair.compare(&[format!("{script}\nDELETE FROM t WHERE id NOT IN keep;")], Input::Pipe);
         assert!(outcome.actual.contains("'old4'"), "{script}: {outcome:#?}");
@@ -307,6 +346,91 @@ fn a_script_continues_where_it_can_do_what_sqlite3_does() {
     ] {
         let Outcome { shell, actual, expected } = pair.compare(&[script.into()], Input::Pipe);
         assert_eq!((shell.status.code(), actual), (Some(status), expected), "{script}: {shell:?}");
+    }
+}
+
+/// Regression: these were refused.
+#[test]
+fn a_script_without_errors_runs_to_its_end() {
+    let pair = Pair::start();
+    for script in [
+        "BEGIN; CREATE TEMP TABLE old AS SELECT 1; DELETE FROM t WHERE id IN old; COMMIT;
+         INSERT INTO archive VALUES (7, 'old'); SELECT id AS old FROM t;
+         BEGIN; DROP TABLE IF EXISTS old; CREATE TEMP TABLE old AS SELECT 2; DELETE FROM t WHERE id IN old; COMMIT;",
+        "CREATE TABLE extra(id REFERENCES t ON DELETE CASCADE, tag);\nINSERT INTO extra SELECT * FROM t;
+         BEGIN; PRAGMA foreign_keys = ON; DELETE FROM t; COMMIT;",
+        "BEGIN; PRAGMA case_sensitive_like = 1; ROLLBACK;\nDELETE FROM t WHERE tag LIKE 'OLD%';
+         BEGIN; DELETE FROM t WHERE tag LIKE 'OLD%'; COMMIT;",
+        "CREATE VIEW v AS SELECT temp.id FROM t temp; PRAGMA legacy_alter_table = ON; ALTER TABLE t RENAME TO moved;",
+        "BEGIN; SELECT total_changes(); DELETE FROM t; COMMIT;",
+        "BEGIN; SAVEPOINT s; PRAGMA defer_foreign_keys = ON; DELETE FROM t WHERE 0;\n.dump\nCOMMIT;",
+    ] {
+        let outcome = pair.compare(&[format!("{script}\nDELETE FROM keep;")], Input::Pipe);
+        assert!(outcome.shell.status.success(), "{script}: {outcome:#?}");
+    }
+    let query = "BEGIN; PRAGMA case_sensitive_like = 1; COMMIT; SELECT 'a' LIKE 'A';";
+    assert_eq!(pair.compare(&[query.into()], Input::Pipe).shell.stdout, b"0\n");
+}
+
+#[test]
+fn a_later_use_of_a_lost_table_is_found_in_any_input() {
+    const COPY: &str = "BEGIN; CREATE TEMP TABLE c AS SELECT * FROM t; COMMIT; DELETE FROM t;";
+    const USE: &str = "INSERT INTO t SELECT c.* FROM (SELECT 1),\n\"C\";";
+    let pair = Pair::start();
+    let [read_copy, read_use] = [("copy.sql", COPY), ("use.sql", USE)].map(|(name, sql)| {
+        let file = pair.test.dir.path().join(name);
+        std::fs::write(&file, sql).unwrap();
+        format!("\n.read {}\n", file.display())
+    });
+    for (pieces, input) in [
+        ([COPY, USE], Input::Pipe),
+        ([COPY, "DROP TRIGGER IF EXISTS c; INSERT INTO t SELECT * FROM c;"], Input::Pipe),
+        ([COPY, USE], Input::Arguments),
+        ([&*read_copy, USE], Input::Pipe),
+        ([COPY, &*read_use], Input::Read),
+        ([COPY, "BEGIN; DROP TABLE IF EXISTS c; ROLLBACK; INSERT INTO t SELECT * FROM temp.c;"], Input::Pipe),
+    ] {
+        let outcome = pair.compare(&pieces.map(String::from), input);
+        assert!(outcome.actual.contains("'old4'"), "{pieces:?}: {outcome:#?}");
+    }
+    // The writer of this pipe never closes it.
+    let mut shell = pair.shell("main").stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut pipe = shell.stdin.take().unwrap();
+    pipe.write_all(b"CREATE TEMP TABLE c(a);\n.timeout 1s\nDELETE FROM t;\n").unwrap();
+    let output = shell.wait_with_output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("not run"), "{output:?}");
+}
+
+/// Regression: all were refused.
+#[test]
+fn dump_and_backup_write_the_files_that_they_are_given() {
+    let pair = Pair::start();
+    pair.execute("main", SETUP);
+    for (script, file, status) in [
+        (".dump t t\nDELETE FROM keep;", "t", 0),
+        (".dump --force keep", "keep", 0),
+        ("BEGIN; DELETE FROM t;\n.backup off\nROLLBACK;", "off", 0),
+        // `sqlite3` would have dumped both tables.
+        (".dump archive t\nDROP TABLE archive;", "archive", 1),
+    ] {
+        let output = pair.shell("main").current_dir(pair.test.dir.path()).arg(script).output().unwrap();
+        assert_eq!(output.status.code(), Some(status), "{script}: {output:?}");
+        let saved = std::fs::read(pair.test.dir.path().join(file)).unwrap();
+        assert!(String::from_utf8_lossy(&saved).contains("old4"), "{script}");
+    }
+}
+
+/// Regression: any script whose last transaction was rolled back counted as a failed dump.
+#[test]
+fn a_loaded_script_may_roll_back_unless_it_is_a_failed_dump() {
+    let pair = Pair::start();
+    for path in ["/db/load?db=app", "/db/load?db=app", "/db/load?db=app&replace"] {
+        for (comment, status) in [("", 200), (" -- due to errors", 400)] {
+            let script = format!("{SETUP} BEGIN; DELETE FROM t; ROLLBACK;{comment}\n");
+            let response = post(&pair.test.node(1).http, path, &script);
+            assert_eq!(response.status, status, "{response:?}");
+            assert!(pair.dump("app").contains("'old4'"));
+        }
     }
 }
 

@@ -117,6 +117,13 @@ pub(super) const COMMANDS: &[DotCommand] = commands! {
     };
 };
 
+/// The primary name of a valid command, and its arguments.
+pub(super) fn parse(line: &str) -> Option<(&'static str, Vec<String>)> {
+    let words = split(line).ok()?;
+    let (name, args) = words.split_first()?;
+    Some((find(&name.trim_start_matches('.').to_lowercase()).ok()?.names[0], args.to_vec()))
+}
+
 pub(super) fn run(shell: &mut Shell, line: &str) -> Result<Flow, ShellError> {
     let mut words = split(line)?;
     let name = words.remove(0).trim_start_matches('.').to_lowercase();

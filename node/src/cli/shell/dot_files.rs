@@ -6,6 +6,7 @@ use super::nodes::Server;
 use super::output::ShellOutput;
 use super::{Flow, Shell};
 use crate::cli::backup::{self, BackupTarget};
+use crate::cli::client::unauthorized_message;
 use crate::cli::{confirm, database, restore};
 use serde_json::Value;
 use std::fs::{File, Metadata};
@@ -14,7 +15,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 /// Maximum nesting depth of `.read`.
-const MAX_DEPTH: usize = 16;
+pub(super) const MAX_DEPTH: usize = 16;
 
 fn extract_flag(args: &[String], flag: &str) -> (bool, Vec<String>) {
     let operands: Vec<String> = args.iter().filter(|arg| *arg != flag).cloned().collect();
@@ -29,13 +30,16 @@ fn interrupted(shell: &Shell, error: anyhow::Error) -> ShellError {
 pub(super) fn backup(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let (is_forced, operands) = extract_flag(args, "--force");
     let [file] = operands.as_slice() else { return usage_error() };
-    shell.session.check_no_changes(".backup")?;
+    if shell.session.has_uncommitted_changes()? {
+        eprintln!("quire: a transaction is open, and the backup lacks its changes");
+    }
     fetch(shell, "fmt=delete", file, is_forced)
 }
 
-/// Fails if the script may not write, or if `sqlite3` wouldn't take this for the name of a file.
-fn check_may_write(shell: &Shell, file: &str) -> Result<(), ShellError> {
-    if file != "-" && file.starts_with(['|', '-']) || ["off", "stderr"].contains(&file) {
+/// Fails if the script may not write, or if `sqlite3` wouldn't take this for the name of a file, but for a pipe, a flag
+/// or one of the command's `keywords`.
+fn check_may_write(shell: &Shell, file: &str, keywords: &[&str]) -> Result<(), ShellError> {
+    if file != "-" && file.starts_with(['|', '-']) || keywords.contains(&file) {
         return Err(ShellError::message(format!(
             "{file} is not supported; for a file of that name, write ./{file}"
         )));
@@ -44,7 +48,7 @@ fn check_may_write(shell: &Shell, file: &str) -> Result<(), ShellError> {
 }
 
 fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Result<(), ShellError> {
-    check_may_write(shell, file)?;
+    check_may_write(shell, file, &[])?;
     let target =
         BackupTarget::new(Path::new(file), is_forced).map_err(|why| ShellError::message(why.to_string()))?;
     // Flush first, as the backup may go to standard output too.
@@ -61,25 +65,40 @@ fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Re
     Ok(())
 }
 
-pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
-    const FIND_TABLE: &str = "SELECT 1 FROM sqlite_schema WHERE name LIKE ?";
-    let (is_forced, operands) = extract_flag(args, "--force");
-    shell.session.check_no_changes(".dump")?;
-    let mut parameters = String::from("fmt=sql");
-    parameters += &backup::tables(operands.get(1..).unwrap_or_default());
-    match operands.first().map(String::as_str) {
-        // In `sqlite3`, the first argument is a pattern of tables too.
-        Some(name)
-            if !name.contains(['.', '/'])
-                && name != "-"
-                && !shell.session.rows(FIND_TABLE, &[name.into()])?.0.is_empty() =>
+/// Whether `sqlite3` would dump a table for this argument.
+fn matches_table(shell: &mut Shell, name: &str) -> Result<bool, ShellError> {
+    match shell.session.rows("SELECT 1 FROM sqlite_schema WHERE name LIKE ?", &[name.into()]) {
+        // A user who may only take backups can't drop the table either.
+        Err(ShellError::Message(why))
+            if why == unauthorized_message(shell.session.nodes.client().address()) =>
         {
-            return Err(ShellError::message(format!(
-                "{name} is a table: dump it with .dump - {name}, or name the file ./{name}"
-            )));
+            Ok(false)
         }
-        Some(file) if file != "-" => return fetch(shell, &parameters, file, is_forced),
-        _ => {}
+        found => Ok(!found?.0.is_empty()),
+    }
+}
+
+pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
+    let (is_forced, operands) = extract_flag(args, "--force");
+    if shell.session.has_uncommitted_changes()? {
+        shell.session.check_no_transaction(".dump")?;
+    }
+    let tables = operands.get(1..).unwrap_or_default();
+    let parameters = format!("fmt=sql{}", backup::tables(tables));
+    if let Some(file) = operands.first().filter(|file| *file != "-") {
+        // In `sqlite3`, the first argument is a pattern of tables too. It has no `--force`.
+        let is_ambiguous =
+            !is_forced && !file.contains(['.', '/']) && !tables.contains(file) && matches_table(shell, file)?;
+        let advice = format!("{file} is a table: dump it with .dump - {file}, or name the file ./{file}");
+        if is_ambiguous && tables.is_empty() {
+            return Err(ShellError::Message(advice));
+        }
+        fetch(shell, &parameters, file, is_forced)?;
+        if is_ambiguous {
+            eprintln!("quire: {advice}");
+            shell.diverge(format!("a dump that lacks the table {file}"));
+        }
+        return Ok(());
     }
     let state = shell.session.database_parameters()?;
     let client = shell.session.nodes.reachable_client()?;
@@ -145,7 +164,9 @@ pub(super) fn read(shell: &mut Shell, args: &[String]) -> Result<Flow, ShellErro
     }
     let file = File::open(name).map_err(|error| ShellError::message(format!("{name}: {error}")))?;
     shell.scripts.push(name.into());
-    let flow = shell.run_input(&mut BufReader::new(quire_node_util::text::Utf8::new(file)), Some(name));
+    shell.inputs.push(Box::new(BufReader::new(quire_node_util::text::Utf8::new(file))));
+    let flow = shell.run_input(Some(name));
+    shell.inputs.pop();
     shell.scripts.pop();
     // As in `sqlite3`, `.quit` ends only this file.
     Ok(if matches!(flow, Flow::Quit(0)) { Flow::Continue } else { flow })
@@ -159,7 +180,7 @@ pub(super) fn output(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
             return Err(ShellError::message(format!("{file} is being read; name another file")));
         }
         Some(file) => {
-            check_may_write(shell, file)?;
+            check_may_write(shell, file, &["off", "stderr"])?;
             ShellOutput::file(Path::new(file))?
         }
     };

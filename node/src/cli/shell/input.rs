@@ -6,6 +6,9 @@ use quire_node_server::backup::script::MAX_STATEMENT;
 use quire_node_server::sql::splitter::Splitter;
 use std::io::{self, BufRead, ErrorKind, Read};
 
+/// Standard input, an argument, or a file of `.read`.
+pub(super) type ShellInput = Box<dyn BufRead + Send>;
+
 /// A statement or a dot command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct InputItem {

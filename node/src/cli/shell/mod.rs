@@ -7,7 +7,8 @@
 //! An error skips the rest of its line, as in `sqlite3`. A script, whether from a pipe, `.read` or the arguments, then
 //! continues to write only if the database is certain to be as `sqlite3` would have left it: every build of SQLite
 //! refuses the statement, and no transaction is open. Otherwise the script has *diverged*. Its open transaction is rolled
-//! back, and its next write ends it, as that may be a `DELETE` that relies on what has failed.
+//! back, and its next write ends it, as that may be a `DELETE` that relies on what has failed. A script also diverges
+//! if it needs a temporary object that has ended with its connection (`temporary`).
 
 mod aliases;
 mod cell;
@@ -31,6 +32,7 @@ mod reply;
 mod session;
 mod statement;
 mod table;
+mod temporary;
 
 use super::EXIT_BROKEN_PIPE;
 use super::failover::Failover;
@@ -39,7 +41,7 @@ use crate::args::{ClientArgs, ShellArgs};
 use anyhow::{Context as _, bail, ensure};
 use editor::Editor;
 use error::ShellError;
-use input::{InputBuffer, InputItem, read_line};
+use input::{InputBuffer, InputItem, ShellInput, read_line};
 use interrupt::Interrupt;
 use mode::{DEFAULT_SEPARATOR, Mode, Printer, Style};
 use nodes::{Nodes, Server};
@@ -49,15 +51,15 @@ use pinned::PinnedState;
 use quire_node_server::sql::MAX_BODY;
 use rustyline::error::ReadlineError;
 use session::{LEVELS, ShellSession};
-use statement::{StatementKind, connection_scoped, fails_in_sqlite3, kind, write_setting};
+use statement::{StatementKind, connection_scoped, fails_in_sqlite3, kind};
 use std::cell::RefCell;
-use std::collections::BTreeSet;
-use std::io::{BufRead, IsTerminal, stdin};
+use std::io::{BufReader, Cursor, IsTerminal, stdin};
 use std::net::ToSocketAddrs as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::rc::Rc;
 use std::time::Instant;
+use temporary::LostObjects;
 
 /// What the shell does after a statement or a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,12 +89,15 @@ struct Shell {
     has_sql_arguments: bool,
     /// Why the running script may not write any more.
     divergence: Option<String>,
-    /// The settings that the open transaction has turned on, and that end with it.
-    write_settings: BTreeSet<&'static str>,
+    lost: LostObjects,
     /// Whether the shell exits at the first error.
     bails_on_error: bool,
     prints_changes: bool,
     has_failed: bool,
+    /// Whether the input had a statement or a command.
+    has_run: bool,
+    /// The unread parts of the script, as a stack whose top is being read.
+    inputs: Vec<ShellInput>,
     /// The files that nested `.read` commands are reading.
     scripts: Vec<PathBuf>,
 }
@@ -102,29 +107,31 @@ pub fn run(args: &ShellArgs) -> anyhow::Result<ExitCode> {
     let is_interactive = sql.is_empty() && stdin().is_terminal();
     let interrupt = if is_interactive { Interrupt::catch()? } else { Default::default() };
     let mut shell = Shell::new(args, address, database, is_interactive, interrupt)?;
-    // Without input, the shell would run nothing and succeed.
-    if let Some(word) = database.filter(|word| args.db.is_none() && sql.is_empty() && is_keyword(word)) {
-        let listing = shell.session.listing().map_err(|why| anyhow::anyhow!("{why}"))?;
-        // The list may be stale, and is empty for a user who may not see it.
-        ensure!(
-            listing.find(word).is_some(),
-            "the node lists no database {word}. For the statement, write '{word};', and for a database, --db {word}"
-        );
-    }
+    let keyword = database.filter(|word| args.db.is_none() && is_keyword(word));
     let flow = if is_interactive {
         shell.greet()?;
+        if let Some(Err(why)) = keyword.map(|word| shell.check_is_database(word)) {
+            eprintln!("quire: {why}");
+        }
         let shell = Rc::new(RefCell::new(shell));
         let flow = at_prompt(&shell)?;
         return Ok(ExitCode::from(shell.borrow_mut().close(flow)));
     } else if sql.is_empty() {
-        shell.run_input(&mut stdin().lock(), Some(""))
+        shell.inputs.push(Box::new(BufReader::new(stdin())));
+        let flow = shell.run_input(Some(""));
+        // Without input, the shell would run nothing and succeed.
+        if let Some(word) = keyword.filter(|_| !shell.has_run) {
+            shell.check_is_database(word)?;
+        }
+        flow
     } else {
         shell.has_sql_arguments = true;
+        shell.inputs =
+            sql.into_iter().rev().map(|text| Box::new(Cursor::new(text.clone())) as ShellInput).collect();
         let mut flow = Flow::Continue;
-        for text in sql {
-            if matches!(flow, Flow::Continue | Flow::SkipLine) {
-                flow = shell.run_input(&mut text.as_bytes(), None);
-            }
+        while !shell.inputs.is_empty() && matches!(flow, Flow::Continue | Flow::SkipLine) {
+            flow = shell.run_input(None);
+            shell.inputs.pop();
         }
         flow
     };
@@ -213,7 +220,7 @@ fn at_prompt(shell: &Rc<RefCell<Shell>>) -> anyhow::Result<Flow> {
                 }
                 let mut shell = shell.borrow_mut();
                 shell.session.nodes.reset_after_interrupt();
-                shell.divergence = None;
+                (shell.divergence, shell.lost) = Default::default();
                 if let quit @ Flow::Quit(_) = shell.run_line(&items, &mut buffer, None) {
                     return Ok(quit);
                 }
@@ -267,12 +274,25 @@ impl Shell {
             is_interactive,
             has_sql_arguments: false,
             divergence: None,
-            write_settings: BTreeSet::new(),
+            lost: LostObjects::default(),
             bails_on_error: args.bail,
             prints_changes: is_interactive,
             has_failed: false,
+            has_run: false,
+            inputs: Vec::new(),
             scripts: Vec::new(),
         })
+    }
+
+    /// Fails unless a word that is also a statement names a database.
+    fn check_is_database(&mut self, word: &str) -> anyhow::Result<()> {
+        let listing = self.session.listing().map_err(|why| anyhow::anyhow!("{why}"))?;
+        // The list may be stale, and is empty for a user who may not see it.
+        ensure!(
+            listing.find(word).is_some(),
+            "the node lists no database {word}. For the statement, write '{word};', and for a database, --db {word}"
+        );
+        Ok(())
     }
 
     fn greet(&mut self) -> anyhow::Result<()> {
@@ -308,8 +328,8 @@ impl Shell {
         }
     }
 
-    /// Runs all statements and commands of an input. `name` is for error messages.
-    fn run_input(&mut self, input: &mut dyn BufRead, name: Option<&str>) -> Flow {
+    /// Runs all statements and commands of the top input. `name` is for error messages.
+    fn run_input(&mut self, name: Option<&str>) -> Flow {
         let mut buffer = InputBuffer::default();
         loop {
             if buffer.text.len() > MAX_BODY {
@@ -320,7 +340,7 @@ impl Shell {
                 let why = format!("the statement has more than {} MiB{hint}", MAX_BODY >> 20);
                 return self.report_error(&ShellError::message(why), buffer.start_line, name);
             }
-            let items = match read_line(input) {
+            let items = match self.inputs.last_mut().map_or(Ok(None), |input| read_line(input)) {
                 Ok(Some(line)) => buffer.take(&line),
                 Ok(None) => break,
                 Err(error) => {
@@ -347,7 +367,10 @@ impl Shell {
     /// Runs the items that a line of `buffer` has completed.
     fn run_line(&mut self, items: &[InputItem], buffer: &mut InputBuffer, input: Option<&str>) -> Flow {
         for (at, item) in items.iter().enumerate() {
-            match self.run_item(item, input) {
+            self.has_run = true;
+            let done =
+                self.check_lost_objects(item, &items[at + 1..], buffer).and_then(|()| self.run_item(item));
+            match done.unwrap_or_else(|error| self.report_error(&error, item.line, input)) {
                 Flow::Continue => {}
                 Flow::SkipLine => {
                     if buffer.skip_open_statement() || at + 1 < items.len() {
@@ -361,11 +384,10 @@ impl Shell {
         Flow::Continue
     }
 
-    fn run_item(&mut self, item: &InputItem, input: Option<&str>) -> Flow {
+    fn run_item(&mut self, item: &InputItem) -> Result<Flow, ShellError> {
         let text = &item.text;
         let done = if item.is_dot { dot::run(self, text) } else { self.run_statement(text).map(Flow::from) };
-        let done = done.and_then(|flow| self.output.flush().map(|()| flow).map_err(ShellError::Output));
-        done.unwrap_or_else(|error| self.report_error(&error, item.line, input))
+        done.and_then(|flow| self.output.flush().map(|()| flow).map_err(ShellError::Output))
     }
 
     /// Whether a destructive command prompts for confirmation: only if it was typed at the prompt.
@@ -416,8 +438,7 @@ impl Shell {
             self.check_not_diverged()?;
         }
         self.session.check_history(sql)?;
-        let loses_objects =
-            kind == StatementKind::Commit && !self.may_ask() && self.session.has_temporary_objects()?;
+        let lost = if self.may_ask() { Vec::new() } else { self.session.objects_lost_by(sql)? };
         let began = Instant::now();
         let mut printer = Printer::new(&self.style, &mut self.output);
         let ran = self.session.run(sql, &[], &mut printer);
@@ -432,29 +453,14 @@ impl Shell {
             error => error,
         })?;
         ended?;
-        if let Some(state) = connection_scoped(sql)
+        if let Some(what) = connection_scoped(sql)
             && self.session.uses_connection_per_statement()
         {
-            let what = state.what;
             eprintln!(
                 "quire: {what} lasts as long as its statement, because each statement uses a new connection"
             );
-            if state.affects_writes {
-                self.diverge(format!("it has lost {what}; put that into a transaction with its uses"));
-            }
         }
-        if loses_objects {
-            self.diverge("it has lost a temporary object at a COMMIT; drop that before".into());
-        }
-        if let Some(setting) = write_setting(sql) {
-            self.write_settings.remove(setting);
-            self.write_settings.extend(connection_scoped(sql).map(|_| setting));
-        }
-        if !self.session.is_in_transaction()
-            && let Some(setting) = std::mem::take(&mut self.write_settings).first()
-        {
-            self.diverge(format!("it has lost {setting} with its transaction; turn that off before"));
-        }
+        self.lost.add(lost);
         if self.prints_changes && kind == StatementKind::Write && summary.rows == 0 {
             let (changes, id) = (summary.rows_affected, summary.last_insert_id);
             self.output.line(&format!("changes: {changes}   last_insert_rowid: {id}"))?;

@@ -4,6 +4,8 @@
 //! and COMMIT, statements go through `/tx` on the node that began the transaction. If such a transaction is
 //! lost because of a timeout or a failed node, the shell refuses all statements until the user enters COMMIT or
 //! ROLLBACK. Otherwise the rest of the transaction would be committed alone.
+//!
+//! So the session has many connections, where `sqlite3` has one. It repeats on each the settings that change results.
 
 use super::cell::Cell;
 use super::error::ShellError;
@@ -11,7 +13,8 @@ use super::nodes::{NodeRequest, Nodes, Server, describe_error, error_message, ve
 use super::pinned::PinnedState;
 use super::reply::{self, CollectedRows, ReplyError, ReplySummary, Rows};
 use super::statement::{
-    StatementKind, changes_rows, history_function, kind, pragma_assignment, unexpected_word,
+    CASE_SENSITIVE_LIKE, StatementKind, TemporaryObject, changes_metadata, changes_rows, history_functions,
+    kind, pragma_assignment, temporary_object, unexpected_word, write_setting,
 };
 use crate::cli::backup::escape;
 use crate::cli::client::{Client, error_and_body};
@@ -19,6 +22,7 @@ use crate::cli::database::{self, DatabaseList, LIST_PATH, MAIN};
 use quire_node_server::sql::interactive::TransactionError;
 use quire_node_server::sql::{MAX_BODY, SQL_ERROR_CODE};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use ureq::{Body, http::Response};
 
@@ -30,7 +34,7 @@ const TRANSACTION_LIMITS: &str = "timeout=1h&idle=60s";
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 const NEEDS_TRANSACTION: &str =
     "savepoints only work inside a transaction; BEGIN opens a transaction, and COMMIT or ROLLBACK ends it";
-const FOREIGN_KEYS_OFF: &str = "PRAGMA foreign_keys=OFF;";
+const FOREIGN_KEYS: &str = "foreign_keys";
 
 pub(super) const LEVELS: [&str; 5] = ["none", "weak", "linearizable", "strong", "auto"];
 
@@ -65,10 +69,12 @@ pub(in crate::cli) struct ShellSession {
     transaction: Transaction,
     /// Whether a statement that sets `changes()` has been sent since the last `BEGIN`.
     has_written: bool,
-    /// Whether anything but reads has been sent since then.
-    may_have_changed: bool,
-    /// Whether the user has turned off the foreign keys that the nodes enforce. Each new connection is told again.
-    ignores_foreign_keys: bool,
+    /// Whether one was sent before that `BEGIN`.
+    had_written: bool,
+    /// Whether the open transaction may have changed more than rows.
+    has_changed_metadata: bool,
+    /// The pragmas that the user has set to another value than a new connection has.
+    settings: BTreeMap<&'static str, bool>,
 }
 
 impl ShellSession {
@@ -90,8 +96,9 @@ impl ShellSession {
             has_timings: false,
             transaction: Transaction::None,
             has_written: false,
-            may_have_changed: false,
-            ignores_foreign_keys: false,
+            had_written: false,
+            has_changed_metadata: false,
+            settings: BTreeMap::new(),
         }
     }
 
@@ -166,10 +173,30 @@ impl ShellSession {
         !matches!(self.transaction, Transaction::None)
     }
 
-    /// Whether an open transaction has temporary objects, which end with it.
-    pub(super) fn has_temporary_objects(&mut self) -> Result<bool, ShellError> {
-        Ok(matches!(self.transaction, Transaction::Open { .. })
-            && !self.rows("SELECT 1 FROM temp.sqlite_schema LIMIT 1", &[])?.0.is_empty())
+    /// The temporary objects that would end with this statement.
+    pub(super) fn objects_lost_by(&mut self, sql: &str) -> Result<Vec<TemporaryObject>, ShellError> {
+        const LIST: &str = "SELECT name, type FROM temp.sqlite_schema WHERE name NOT GLOB 'sqlite_*'";
+        const FIND: &str = "SELECT 1 FROM main.sqlite_schema WHERE name = ? COLLATE NOCASE";
+        let mut objects = Vec::new();
+        if matches!(self.transaction, Transaction::Open { .. }) && kind(sql) == StatementKind::Commit {
+            for row in self.rows(LIST, &[])?.0 {
+                let [name, kind] = &row[..] else { continue };
+                objects.push(TemporaryObject {
+                    name: name.text(""),
+                    kind: kind.text(""),
+                    hides_another: true,
+                });
+            }
+        } else if let Some(object) = temporary_object(sql)
+            && !self.is_in_transaction()
+            && *self.nodes.detect_server()? == Server::Quire
+        {
+            objects.push(object);
+        }
+        for object in &mut objects {
+            object.hides_another = !self.rows(FIND, &[json!(object.name)])?.0.is_empty();
+        }
+        Ok(objects)
     }
 
     /// Refuses a command while a transaction is open, as the command could deadlock with the transaction.
@@ -182,9 +209,11 @@ impl ShellSession {
         }
     }
 
-    /// Fails if a command that reads through another connection would miss the open transaction's changes.
-    pub(super) fn check_no_changes(&self, command: &str) -> Result<(), ShellError> {
-        if self.may_have_changed { self.check_no_transaction(command) } else { Ok(()) }
+    /// Whether the transaction may have changes, which a command that reads through another connection would miss.
+    pub(super) fn has_uncommitted_changes(&mut self) -> Result<bool, ShellError> {
+        Ok(self.is_in_transaction()
+            && (self.has_changed_metadata
+                || self.has_written && !self.rows("SELECT 1 WHERE total_changes()", &[])?.0.is_empty()))
     }
 
     /// The point in time, as given to `--at`.
@@ -247,29 +276,34 @@ impl ShellSession {
             }
             _ => self.resolve(kind == StatementKind::Read && self.level == "none")?,
         }
-        if let Some(set) = pragma_assignment(sql).filter(|set| set.name == "foreign_keys")
+        if let Some(set) = pragma_assignment(sql).filter(|set| set.name == FOREIGN_KEYS)
             && *self.nodes.detect_server()? == Server::Quire
         {
+            // SQLite may never parse this statement to its end.
+            if set.has_more {
+                return Err(ShellError::message("syntax error after the value of PRAGMA foreign_keys"));
+            }
             let are_enforced =
                 !self.rows("SELECT 1 FROM pragma_foreign_keys WHERE foreign_keys", &[])?.0.is_empty();
             if !self.is_in_transaction() {
-                self.ignores_foreign_keys = set.is_off && are_enforced;
-                if self.ignores_foreign_keys {
+                self.settings.remove(FOREIGN_KEYS);
+                if !set.is_on() && are_enforced {
+                    self.settings.insert(FOREIGN_KEYS, false);
                     return Ok(ReplySummary::default());
                 }
-            } else if !set.is_off && !are_enforced {
+            } else if set.is_on() && !are_enforced {
                 // The node would apply it, and cascade deletions that `sqlite3` doesn't.
-                return Err(ShellError::message(
-                    "PRAGMA foreign_keys has no effect within a transaction; start the nodes with --foreign-keys",
-                ));
+                eprintln!(
+                    "quire: PRAGMA foreign_keys has no effect within a transaction; start the nodes with --foreign-keys"
+                );
+                return Ok(ReplySummary::default());
             }
         }
-        let may_cascade = kind == StatementKind::Schema || kind == StatementKind::Write && changes_rows(sql);
-        let prefix = if self.ignores_foreign_keys && may_cascade && !self.is_in_transaction() {
-            FOREIGN_KEYS_OFF
-        } else {
-            ""
-        };
+        // A query with pragmas runs on the leader and isn't streamed, so it gets them only if it may need them.
+        let needs_settings = kind == StatementKind::Schema
+            || changes_rows(sql)
+            || kind == StatementKind::Read && self.settings.contains_key(CASE_SENSITIVE_LIKE);
+        let prefix = if needs_settings && !self.is_in_transaction() { self.pragmas() } else { String::new() };
         let statement: Vec<Value> =
             std::iter::once(json!(format!("{prefix}{sql}"))).chain(params.iter().cloned()).collect();
         let body = json!([statement]).to_string();
@@ -293,24 +327,41 @@ impl ShellSession {
                 self.request(&parameters, &body, kind == StatementKind::Read)?
             }
         };
-        self.may_have_changed |= kind != StatementKind::Read;
-        self.has_written |= kind == StatementKind::Write && changes_rows(sql);
-        self.read(response, kind, rows)
+        self.has_changed_metadata |= changes_metadata(sql);
+        self.has_written |= changes_rows(sql);
+        let summary = self.read(response, kind, rows)?;
+        if let Some((name, is_on)) = write_setting(sql).filter(|_| self.nodes.server == Server::Quire) {
+            self.settings.remove(name);
+            self.settings.extend(is_on.then_some((name, true)));
+        }
+        Ok(summary)
+    }
+
+    /// The statements that give a new connection the session's settings.
+    fn pragmas(&self) -> String {
+        self.settings.iter().map(|(name, is_on)| format!("PRAGMA {name}={is_on};")).collect()
     }
 
     /// Refuses a statement that asks its connection about statements that another connection has run.
     pub(super) fn check_history(&mut self, sql: &str) -> Result<(), ShellError> {
-        let Some(function) = history_function(sql) else { return Ok(()) };
-        let has_history = self.is_in_transaction()
-            && self.has_written
-            && (!function.eq_ignore_ascii_case("last_insert_rowid")
-                || !self.rows("SELECT 1 WHERE last_insert_rowid() <> 0", &[])?.0.is_empty());
-        if has_history || *self.nodes.detect_server()? != Server::Quire {
-            return Ok(());
+        for function in history_functions(sql) {
+            let is_rowid = function.eq_ignore_ascii_case("last_insert_rowid");
+            let is_right = if self.is_in_transaction() {
+                !self.had_written
+                    || self.has_written
+                        && (!is_rowid
+                            || !self.rows("SELECT 1 WHERE last_insert_rowid() <> 0", &[])?.0.is_empty())
+            } else {
+                // A write shares its connection with other clients, and the node resets only the rowid.
+                !self.had_written && !self.has_written && (is_rowid || kind(sql) == StatementKind::Read)
+            };
+            if !is_right && *self.nodes.detect_server()? == Server::Quire {
+                return Err(ShellError::Message(format!(
+                    "{function}() would be 0, as each transaction uses a new connection; put both statements into one"
+                )));
+            }
         }
-        Err(ShellError::Message(format!(
-            "{function}() would be 0, as each transaction uses a new connection; put both statements into one"
-        )))
+        Ok(())
     }
 
     /// Runs statements outside a transaction, on any reachable node.
@@ -453,6 +504,7 @@ impl ShellSession {
             return Err(ShellError::message("no transaction is open"));
         };
         let (path, client) = (format!("/tx/{id}/execute"), self.nodes.client().at(address));
+        self.has_written = true;
         let mut response =
             self.send_in_transaction(&client, &path, &json!(statements).to_string(), StatementKind::Write)?;
         let body = response.body_mut().read_json::<Value>();
@@ -507,11 +559,11 @@ impl ShellSession {
         let id =
             id.ok_or_else(|| ShellError::message("BEGIN: the node's response has no valid transaction id"))?;
         self.transaction = Transaction::Open { id, address: self.nodes.client().address().to_owned() };
-        self.has_written = false;
-        if self.ignores_foreign_keys {
-            self.rows(FOREIGN_KEYS_OFF, &[]).inspect_err(|why| self.abort(&why.to_string()))?;
+        self.had_written |= std::mem::take(&mut self.has_written);
+        self.has_changed_metadata = false;
+        for pragma in self.pragmas().split_inclusive(';') {
+            self.rows(pragma, &[]).inspect_err(|why| self.abort(&why.to_string()))?;
         }
-        self.may_have_changed = false;
         Ok(())
     }
 

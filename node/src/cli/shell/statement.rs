@@ -1,14 +1,16 @@
 //! Classifies a statement for the shell: whether it begins or ends a transaction, whether it can be repeated,
 //! whether it changes the schema. SQLite decides everything else.
 
-use quire_node_server::sql::guard::is_setting_pragma;
+use quire_node_server::sql::guard::{is_on, is_setting_pragma};
 use quire_node_server::sql::words::{Word, words};
 
 /// The byte-order mark that a file may begin with.
 const BOM: char = '\u{feff}';
+/// The only setting that changes which rows a query finds.
+pub(super) const CASE_SENSITIVE_LIKE: &str = "case_sensitive_like";
 /// The settings that change what later statements write, and that a transaction can turn on.
 const WRITE_SETTINGS: [&str; 5] = [
-    "case_sensitive_like",
+    CASE_SENSITIVE_LIKE,
     "ignore_check_constraints",
     "legacy_alter_table",
     "recursive_triggers",
@@ -73,34 +75,54 @@ pub(super) fn unexpected_word(sql: &str) -> Option<String> {
     rest.next().map(Word::name)
 }
 
-/// State that ends with its connection. Outside a transaction, each statement has its own.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct ConnectionState {
-    pub(super) what: &'static str,
-    /// Whether later statements may write something else without it.
-    pub(super) affects_writes: bool,
+/// A table, view, index or trigger that ends with its connection.
+#[derive(Clone, Debug)]
+pub(super) struct TemporaryObject {
+    pub(super) name: String,
+    /// Its `type` in `sqlite_schema`.
+    pub(super) kind: String,
+    /// Whether the database may have an object of the same name, which a `DROP` would remove instead.
+    pub(super) hides_another: bool,
+}
+
+impl TemporaryObject {
+    /// Whether a statement drops this object, and does nothing if it is gone already.
+    pub(super) fn is_dropped_by(&self, sql: &str) -> bool {
+        words(sql).zip(["drop", &self.kind, "if", "exists"]).all(|(word, keyword)| word.is(keyword))
+            && may_refer_to(sql, &self.name)
+            && !self.hides_another
+    }
+}
+
+pub(super) fn begins_with(sql: &str, keywords: &[&str]) -> bool {
+    words(sql.trim_start_matches(BOM)).next().is_some_and(|word| is_any(word, keywords))
 }
 
 /// Whether a write is an `INSERT`, `UPDATE` or `DELETE`, rather than a pragma or the like.
 pub(super) fn changes_rows(sql: &str) -> bool {
-    let first = words(sql.trim_start_matches(BOM)).next();
-    first.is_some_and(|word| is_any(word, &["insert", "replace", "update", "delete", "with"]))
+    kind(sql) == StatementKind::Write && begins_with(sql, &["insert", "replace", "update", "delete", "with"])
 }
 
-/// The function by which a statement asks its connection about earlier statements, if any.
-pub(super) fn history_function(sql: &str) -> Option<String> {
+/// Whether a statement may change the database in a way that `total_changes()` doesn't count.
+pub(super) fn changes_metadata(sql: &str) -> bool {
+    kind(sql) == StatementKind::Schema && temporary_object(sql).is_none()
+        || begins_with(sql, &["analyze"])
+        || pragma_assignment(sql).is_some_and(|set| ["user_version", "application_id"].contains(&&*set.name))
+}
+
+/// The functions by which a statement asks its connection about earlier statements.
+pub(super) fn history_functions(sql: &str) -> Vec<String> {
     // Triggers, views and defaults call them later. In `RETURNING`, they tell of the statement itself.
     let creates_table = || words(sql).take(3).any(|word| word.is("table"));
     if kind(sql) == StatementKind::Schema && !(creates_table() && words(sql).any(|word| word.is("select"))) {
-        return None;
+        return Vec::new();
     }
     let calls =
         words(sql).take_while(|word| !word.is("returning")).zip(words(sql).skip(1)).zip(words(sql).skip(2));
-    let mut names =
+    let names =
         calls.filter(|((_, open), close)| (*open, *close) == (Word::Symbol(b'('), Word::Symbol(b')')));
     let functions = ["last_insert_rowid", "changes", "total_changes"];
-    let ((name, _), _) = names.find(|((name, _), _)| is_any(*name, &functions))?;
-    Some(name.name())
+    names.map(|((name, _), _)| name).filter(|name| is_any(*name, &functions)).map(Word::name).collect()
 }
 
 /// Whether every build of `sqlite3` refuses a statement with this error of SQLite. Syntax, names and protections differ
@@ -118,37 +140,87 @@ pub(super) fn fails_in_sqlite3(sql: &str, error: &str) -> bool {
 pub(super) struct Assignment {
     /// In lower case.
     pub(super) name: String,
-    pub(super) is_off: bool,
+    value: String,
+    /// Whether words follow the value, as when a semicolon is missing.
+    pub(super) has_more: bool,
+}
+
+impl Assignment {
+    pub(super) fn is_on(&self) -> bool {
+        is_on(&self.value)
+    }
 }
 
 /// What a statement assigns, if it is a pragma. The argument of one that only reports, such as `table_info`, is no value.
 pub(super) fn pragma_assignment(sql: &str) -> Option<Assignment> {
-    let words: Vec<Word<'_>> = words(sql.trim_start_matches(BOM)).take(6).collect();
+    let words: Vec<Word<'_>> = words(sql.trim_start_matches(BOM)).take(9).collect();
     let at = words.iter().position(|word| matches!(word, Word::Symbol(b'=' | b'(')))?;
     let name = words.get(at.checked_sub(1)?).filter(|_| words[0].is("pragma"))?.name().to_ascii_lowercase();
-    let is_off = words.get(at + 1).is_some_and(|value| is_any(*value, &["off", "no", "false", "0"]));
+    let mut values = words[at + 1..].iter().filter(|word| !matches!(word, Word::Symbol(b'+' | b')')));
+    let value = values.next()?.name().to_ascii_lowercase();
     let reports = ["info", "_list", "_check"].iter().any(|suffix| name.ends_with(suffix));
-    (!reports).then_some(Assignment { name, is_off })
+    (!reports).then_some(Assignment { name, value, has_more: values.next().is_some() })
 }
 
-/// The setting of [`WRITE_SETTINGS`] that a statement turns on or off, if any.
-pub(super) fn write_setting(sql: &str) -> Option<&'static str> {
-    let name = pragma_assignment(sql)?.name;
-    WRITE_SETTINGS.into_iter().find(|setting| name == *setting)
+/// The setting of [`WRITE_SETTINGS`] that a statement assigns, if any, and whether it turns that on.
+pub(super) fn write_setting(sql: &str) -> Option<(&'static str, bool)> {
+    let set = pragma_assignment(sql)?;
+    Some((WRITE_SETTINGS.into_iter().find(|setting| set.name == *setting)?, set.is_on()))
 }
 
-/// The state that a statement creates in its connection, if any.
-pub(super) fn connection_scoped(sql: &str) -> Option<ConnectionState> {
-    let words: Vec<Word<'_>> = words(sql).take(9).collect();
-    let is = |at: usize, keywords: &[&str]| words.get(at).is_some_and(|word| is_any(*word, keywords));
-    let is_in_temp =
-        |pair: &[Word<'_>]| pair[0].name().eq_ignore_ascii_case("temp") && pair[1] == Word::Symbol(b'.');
-    if is(0, &["create"]) && (is(1, &["temp", "temporary"]) || words.windows(2).any(is_in_temp)) {
-        return Some(ConnectionState { what: "a temporary object", affects_writes: true });
+/// The temporary object that a statement creates, if any.
+pub(super) fn temporary_object(sql: &str) -> Option<TemporaryObject> {
+    let mut words = words(sql.trim_start_matches(BOM)).peekable();
+    let mut skip = |keywords: &[&str]| words.next_if(|word| is_any(*word, keywords));
+    skip(&["create"])?;
+    let mut is_temporary = skip(&["temp", "temporary"]).is_some();
+    skip(&["unique", "virtual"]);
+    let kind = skip(&["table", "view", "index", "trigger"])?.name().to_ascii_lowercase();
+    for keyword in ["if", "not", "exists"] {
+        skip(&[keyword]);
+    }
+    let mut name = words.next()?.name();
+    if words.next() == Some(Word::Symbol(b'.')) {
+        is_temporary = name.eq_ignore_ascii_case("temp");
+        name = words.next()?.name();
+    }
+    is_temporary.then_some(TemporaryObject { name, kind, hides_another: true })
+}
+
+/// Whether a statement has `name`, or that of the temporary schema's table, where SQLite's syntax allows the name of a
+/// temporary object.
+pub(super) fn may_refer_to(sql: &str, name: &str) -> bool {
+    // The last five are those of `UPDATE OR`.
+    const BEFORE_NAME: [&str; 19] = [
+        "analyze", "exists", "from", "in", "index", "into", "join", "on", "reindex", "table", "to",
+        "trigger", "update", "view", "abort", "fail", "ignore", "replace", "rollback",
+    ];
+    // `words` splits a name at a doubled quote.
+    let key = |name: &str| name.split(['"', '\'', '`']).next().unwrap_or_default().to_ascii_lowercase();
+    let (name, is_pragma) = (key(name), begins_with(sql, &["pragma"]));
+    let (mut before, mut has_from) = ([Word::Symbol(b';'); 2], false);
+    words(sql.trim_start_matches(BOM)).any(|word| {
+        let [schema, previous] = before;
+        before = [previous, word];
+        has_from |= previous.is("from");
+        let (is_name, schema_table) = match previous {
+            Word::Symbol(b'.') => (key(&schema.name()) == "temp", "sqlite_"),
+            Word::Symbol(b',' | b'(') => (is_pragma || has_from, "sqlite_temp_"),
+            _ => (is_pragma || is_any(previous, &BEFORE_NAME), "sqlite_temp_"),
+        };
+        is_name && (key(&word.name()) == name || key(&word.name()).starts_with(schema_table))
+    })
+}
+
+/// What a statement creates that ends with its connection, if anything.
+pub(super) fn connection_scoped(sql: &str) -> Option<&'static str> {
+    if temporary_object(sql).is_some() {
+        return Some("a temporary object");
     }
     // Turning a setting off needs no warning, as off is the default.
-    pragma_assignment(sql).filter(|set| !set.is_off && is_setting_pragma(&set.name))?;
-    Some(ConnectionState { what: "a setting", affects_writes: write_setting(sql).is_some() })
+    pragma_assignment(sql)
+        .filter(|set| !["off", "no", "false", "0"].contains(&&*set.value) && is_setting_pragma(&set.name))?;
+    write_setting(sql).is_none().then_some("a setting")
 }
 
 fn is_any(word: Word<'_>, keywords: &[&str]) -> bool {
@@ -194,14 +266,14 @@ mod tests {
     fn connection_scoped_statements_are_recognized() {
         for sql in ["PRAGMA foreign_keys=ON;", "pragma main.foreign_keys ( 1 )", "PRAGMA busy_timeout = 100"]
         {
-            assert_eq!(connection_scoped(sql).unwrap().what, "a setting", "{sql}");
+            assert_eq!(connection_scoped(sql), Some("a setting"), "{sql}");
         }
         for sql in [
             "CREATE /**/ TEMP TABLE t(a);",
             "CREATE TABLE IF NOT EXISTS \"temp\".t(a)",
-            "PRAGMA legacy_alter_table=1",
+            "CREATE VIRTUAL TABLE temp.t USING fts5(a)",
         ] {
-            assert!(connection_scoped(sql).unwrap().affects_writes, "{sql}");
+            assert_eq!(temporary_object(sql).unwrap().name, "t", "{sql}");
         }
         for sql in [
             "PRAGMA foreign_keys;",
@@ -209,6 +281,7 @@ mod tests {
             "PRAGMA user_version=7",
             "PRAGMA table_info(t)",
             "CREATE TABLE temp(a)",
+            "CREATE VIEW v AS SELECT temp.a FROM t temp",
             "SELECT 1",
             "",
         ] {

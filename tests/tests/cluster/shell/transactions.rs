@@ -102,6 +102,15 @@ fn a_proxys_response_never_chooses_the_database() {
     }
 }
 
+/// Regression: a database whose name is also a statement was refused unless the node listed it.
+#[test]
+fn a_script_needs_no_list_to_use_a_named_database() {
+    let (_test, address) = start();
+    quire_tests::admin::quire_json(&["db", "create", "analyze", "--http-addr", &address]);
+    let proxy = start_proxy(&address, "/db/list", 403);
+    assert_eq!(prints("analyze", &["--http-addr", &proxy], "SELECT 1;"), "1\n");
+}
+
 /// Regression: the first line of a dump was refused, and nothing was loaded.
 #[test]
 fn a_script_can_turn_off_the_foreign_keys_of_the_nodes() {

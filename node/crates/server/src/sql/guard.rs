@@ -290,7 +290,7 @@ fn switch_set_by(action: &AuthAction<'_>) -> Option<(String, bool)> {
 }
 
 /// Parses a boolean pragma value as SQLite does.
-fn is_on(value: &str) -> bool {
+pub fn is_on(value: &str) -> bool {
     match value.bytes().next() {
         Some(b'0'..=b'9') => value.bytes().take_while(u8::is_ascii_digit).any(|digit| digit != b'0'),
         _ => ["on", "yes", "true"].iter().any(|on| on.eq_ignore_ascii_case(value)),
