@@ -1,5 +1,8 @@
 //! Random scripts must produce the same database as they do in the installed `sqlite3` shell.
 
+#[path = "../../../../../../../tests/src/skip.rs"]
+mod skip;
+
 use crate::backup::script::run;
 use crate::backup::stop::Stop;
 use proptest::prelude::*;
@@ -112,9 +115,7 @@ fn sqlite3(path: &Path, script: &str) -> bool {
 #[test]
 fn scripts_leave_what_they_leave_in_sqlite3() {
     if Command::new("sqlite3").arg("--version").output().is_err() {
-        assert!(std::env::var_os("CI").is_none_or(|ci| ci != "true"), "sqlite3 is not installed");
-        eprintln!("skipped: sqlite3 is not installed");
-        return;
+        return skip::skip("sqlite3 is not installed");
     }
     const SETUP: &str = "CREATE TABLE t(x); CREATE TABLE seen(x); CREATE TABLE u(x INTEGER PRIMARY KEY);\n";
     // Use a memory file system, so that cases don't wait for the disk.
