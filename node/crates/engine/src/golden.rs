@@ -460,6 +460,7 @@ fn golden_requests_about_apps() {
     let declared = AppDeclaration {
         single: true,
         multiple: false,
+        is_optional: false,
         data: data(),
         commands: ["c0ffee".into()].into(),
         directories: ["/srv/up".into()].into(),

@@ -352,3 +352,17 @@ unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
         libc::syscall(libc::SYS_unlinkat, libc::AT_FDCWD, path, 0) as c_int
     }
 }
+
+/// Regression: in builds of this crate alone, rustix made a raw system call, which no override sees.
+#[test]
+fn a_disk_without_power_sets_no_file_aside() {
+    let dir = tempfile::tempdir().unwrap();
+    let [file, aside] = ["n1/file", "n1/aside"].map(|name| dir.path().join(name));
+    std::fs::create_dir(dir.path().join("n1")).unwrap();
+    std::fs::write(&file, "").unwrap();
+    begin(dir.path());
+    with(|disks| disks.cut = Some(1));
+    quire_node_util::user_files::rename_new(&file, &aside).unwrap();
+    end();
+    assert!(file.exists() && !aside.exists());
+}
