@@ -91,6 +91,9 @@ pub(super) async fn serve(
     }
     let must_wait = match node.app_record(app).and_then(|record| record.target()) {
         Some(target) => target != who.node,
+        // That version never says that it is impaired, as it is once the app's files are converted. So no other node
+        // may have to wait for it.
+        None if node.profile(who.node).is_some_and(|profile| profile.version.starts_with("0.3.")) => false,
         None => node.claims.table(term).must_yield(app, who.node, is_impaired, now),
     };
     if must_wait {

@@ -164,7 +164,7 @@ pub(super) async fn attempt(
 
 /// Sends a request to another member, in one attempt.
 pub async fn call(node: &Arc<Node>, id: NodeId, request: &PeerRequest, deadline: Duration) -> PeerResponse {
-    match node.raft().request(id, request.message(), deadline).await {
+    match request.send_by(|message| node.raft().request(id, message, deadline)).await {
         Ok(bytes) => PeerResponse::decode(&bytes),
         Err(older @ RequestError::PeerTooOld) => PeerResponse::Refused(older.to_string()),
         Err(error) => PeerResponse::Unavailable(error.to_string()),
@@ -178,7 +178,7 @@ pub(super) async fn call_address(
     request: &PeerRequest,
     deadline: Duration,
 ) -> Result<PeerResponse, RequestError> {
-    let bytes = node.raft().request_addr(address, request.message(), deadline).await?;
+    let bytes = request.send_by(|message| node.raft().request_addr(address, message, deadline)).await?;
     Ok(PeerResponse::decode(&bytes))
 }
 

@@ -1,4 +1,8 @@
 //! Requests between nodes, and their responses, in JSON that older versions can read.
+//!
+//! A receiver rejects a request with a variant or a field that it doesn't know. So [`PeerRequest::message`] names the
+//! protocol version that a request needs, and a request with a newer field has a [`PeerRequest::fallback`].
+//! `tests/tests/cluster/protocol.rs` checks both against the released programs.
 
 use super::apps::AppRequest;
 use super::holders::LeaseHolder;
@@ -9,9 +13,10 @@ use bytes::Bytes;
 use quire_node_core::apps::{NodeApps, Placement};
 use quire_node_core::leadership::Fitness;
 use quire_node_core::settings::SettingChange;
-use quire_raft::{Message, NodeId, RaftError};
+use quire_raft::{Message, NodeId, RaftError, RequestError};
 use quire_vfs::gate::proto::Refusal;
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 
 /// A request from one node to another.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -328,10 +333,37 @@ impl PeerRequest {
         !matches!(self, PeerRequest::Remove { .. } | PeerRequest::StepDown { .. })
     }
 
+    /// Sends the newest form of the request that the receiver knows.
+    pub async fn send_by<F>(&self, send: impl Fn(Message) -> F) -> Result<Bytes, RequestError>
+    where
+        F: Future<Output = Result<Bytes, RequestError>>,
+    {
+        let mut request = Cow::Borrowed(self);
+        loop {
+            match send(request.message()).await {
+                Err(error @ RequestError::PeerTooOld) => {
+                    request = Cow::Owned(request.fallback().ok_or(error)?)
+                }
+                response => return response,
+            }
+        }
+    }
+
+    /// The request to send instead, if the receiver is too old for this one.
+    fn fallback(&self) -> Option<PeerRequest> {
+        let mut older = self.clone();
+        match &mut older {
+            PeerRequest::Claim { is_impaired: is_impaired @ true, .. } => *is_impaired = false,
+            _ => return None,
+        }
+        Some(older)
+    }
+
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
             PeerRequest::App { .. }
+            | PeerRequest::Claim { is_impaired: true, .. }
             | PeerRequest::Apps
             | PeerRequest::Silence { .. }
             | PeerRequest::HasMet { .. } => 6,
@@ -352,7 +384,17 @@ impl PeerRequest {
             | PeerRequest::GiveUp { .. }
             | PeerRequest::HasRoom
             | PeerRequest::Report { .. } => 2,
-            _ => 1,
+            PeerRequest::Hello
+            | PeerRequest::Join { .. }
+            | PeerRequest::Announce { .. }
+            | PeerRequest::Remove { .. }
+            | PeerRequest::StepDown { .. }
+            | PeerRequest::CreateDatabase { .. }
+            | PeerRequest::DropDatabase { .. }
+            | PeerRequest::Barrier
+            | PeerRequest::ReadIndex { .. }
+            | PeerRequest::Void { .. }
+            | PeerRequest::Verify { .. } => 1,
         };
         Message { since, body: vec![serde_json::to_vec(self).unwrap_or_default().into()] }
     }
