@@ -5,6 +5,7 @@
 //! run `host.py` and exchange JSON lines. Every response has a timeout. If a host is not installed, its test prints
 //! why it is skipped; with `CI=true` it fails.
 
+pub use crate::skip::skip;
 use crate::{programs, scaled_timeout};
 use serde_json::{Value, json};
 use std::fmt;
@@ -84,12 +85,6 @@ impl Program {
         }
         is_available
     }
-}
-
-/// Prints why something is not tested; with `CI=true` it is a failure.
-pub fn skip(why: &str) {
-    assert!(std::env::var_os("CI").is_none_or(|ci| ci != "true"), "not to be skipped in CI: {why}");
-    eprintln!("skipped: {why}");
 }
 
 /// The connection string of a database for a host that names the VFS.

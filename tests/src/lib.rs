@@ -19,6 +19,8 @@ pub mod partition;
 pub mod powercut;
 pub mod receiver;
 pub mod released;
+pub mod samples;
+mod skip;
 pub mod sqlite;
 pub mod standby;
 pub mod terminal;
@@ -30,7 +32,7 @@ pub use quire_node::cli::local::{MAX_SCALED_TIMEOUT, poll, scaled_timeout};
 use anyhow::Context as _;
 use nix::libc::SIGKILL;
 use std::os::unix::process::ExitStatusExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ExitStatus};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -86,9 +88,7 @@ pub fn programs() -> &'static Programs {
         build.args(["build", "--workspace", "--quiet", "--manifest-path"]);
         build.arg(package_file("../Cargo.toml"));
         build.arg("--target-dir").arg(target.parent().unwrap());
-        if target.file_name().is_some_and(|name| name == "release") {
-            build.arg("--release");
-        }
+        build.args(["--profile", profile_of(target)]);
         let is_built = std::env::var_os("QUIRE_TEST_BUILT").is_some() || build.status().unwrap().success();
         assert!(is_built, "the programs under test don't build");
         let extension = target.join("libquire_vfs.so");
@@ -96,6 +96,14 @@ pub fn programs() -> &'static Programs {
         assert!(programs.quire.exists() && programs.extension.exists(), "{programs:?}");
         programs
     })
+}
+
+/// The Cargo profile that builds into a directory such as `target/debug`.
+fn profile_of(directory: &Path) -> &str {
+    match directory.file_name().unwrap().to_str().unwrap() {
+        "debug" => "dev",
+        profile => profile,
+    }
 }
 
 /// A child process that is killed on drop.

@@ -33,6 +33,13 @@ impl Tally {
         self.skip(kind, why.to_owned());
     }
 
+    /// Skips the test, or fails it in CI, unless each kind of fault that was tried has taken effect at least once.
+    pub fn require_each_kind(&self) {
+        for (kind, (_, why)) in self.skipped.iter().filter(|(kind, _)| !self.counts.contains_key(*kind)) {
+            crate::hosts::skip(&format!("the fault \"{kind}\" was never injected: {why}"));
+        }
+    }
+
     /// How many took effect.
     pub fn total(&self) -> u64 {
         self.counts.values().sum()

@@ -357,8 +357,7 @@ fn tool(path: &'static str) -> Option<&'static Path> {
     if found.exists() {
         return Some(found);
     }
-    assert!(std::env::var_os("CI").is_none(), "{path} is missing, and CI must not skip what needs it");
-    eprintln!("skipped: {path} is not installed");
+    crate::skip::skip(&format!("{path} is not installed"));
     None
 }
 

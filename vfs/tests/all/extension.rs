@@ -2,6 +2,7 @@
 //! behaves in the machine's `sqlite3` and Python while no node runs.
 
 use crate::common::{cli, python, run};
+use crate::skip::skip;
 use quire_vfs::gate::proto::{self, Refusal, RefusalCode, Request, Response};
 use quire_vfs::shim::ffi::{MIN_SQLITE, ROUTINES};
 use quire_vfs::shim::vfs::{MARKER, SOCKET};
@@ -45,9 +46,7 @@ fn shell(cli: &Path, db: &str, script: &[&str]) -> (String, String, bool) {
 fn symbols() {
     let nm = Path::new("/usr/bin/nm");
     if !nm.exists() {
-        assert!(std::env::var_os("CI").is_none(), "nm is missing, and CI must not skip what needs it");
-        eprintln!("skipped: nm is not installed");
-        return;
+        return skip("nm is not installed");
     }
     let list = run(Command::new(nm).arg("-D").arg(library()));
     let mut defined = vec![];
@@ -118,11 +117,7 @@ fn headers() -> Vec<PathBuf> {
 fn routine_indexes_match_the_header() {
     let headers = headers();
     if headers.is_empty() {
-        assert!(
-            std::env::var_os("CI").is_none(),
-            "sqlite3ext.h is missing, and CI must not skip what needs it"
-        );
-        eprintln!("skipped: no sqlite3ext.h on this machine");
+        skip("no sqlite3ext.h on this machine");
     }
     for header in headers {
         let members = members(&std::fs::read_to_string(&header).unwrap());

@@ -13,5 +13,7 @@ mod interrupted_restart;
 mod read_levels;
 mod resend;
 mod reservations;
+#[path = "../../../tests/src/skip.rs"]
+mod skip;
 mod snapshot_isolation;
 mod wal_against_sqlite;

@@ -1,0 +1,13 @@
+# Installs nextest and builds the programs, for tests/all and tests/previous/run.
+
+# Python packages: hosts of SQLite, clients of rqlite, and the test runner.
+venv=$(realpath -m target/venv)
+[[ -x $venv/bin/python ]] || /usr/bin/python3 -m venv --clear "$venv"
+"$venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-input -r tests/requirements.txt
+PATH=$venv/bin:$PATH
+
+cargo build --workspace
+export QUIRE_TEST_BUILT=1
+# Most tests wait for processes, so more run at once than there are processors. Too many slow each other down: nodes
+# send heartbeats for as long as their test lasts.
+export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$((2 * $(nproc) + 1))}
