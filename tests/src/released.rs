@@ -15,12 +15,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The released commits, oldest first.
-const COMMITS: [&str; 5] = [
+const COMMITS: [&str; 6] = [
     "427364ea24b0bc75f35799104527814edddb4779",
     "67ea524c6c53325ac0007b1b812f998dee1c8db5",
     "ed28026b051df948d29977a6ae829f2d6028c389",
     "8ade02ed725e3c5d6437d9427439986e7d925cde",
     "5fdd0aa717d06bcf7dce8acbd401562ae5eee003",
+    "69c83933e304fecf49acdf16d2a9f537ce3b1f2f",
 ];
 
 /// Runs functions that take [`Programs`] as tests, in a module `from_COMMIT` for each released commit. `.ci/setup.sh`
@@ -35,7 +36,11 @@ macro_rules! for_each_release {
         $crate::for_each_release!(from_67ea524 = "67ea524": $($test),+);
         $crate::for_each_release!(from_ed28026 = "ed28026": $($test),+);
         $crate::for_each_release!(from_8ade02e = "8ade02e": $($test),+);
+        $crate::for_each_release!(with files: $($test),+);
+    };
+    (with files: $($test:ident),+) => {
         $crate::for_each_release!(from_5fdd0aa = "5fdd0aa": $($test),+);
+        $crate::for_each_release!(from_69c8393 = "69c8393": $($test),+);
     };
     ($module:ident = $commit:literal: $($test:ident),+) => {
         mod $module {
@@ -61,15 +66,15 @@ pub fn released(prefix: &str) -> Option<Programs> {
     let at = COMMITS.iter().position(|commit| commit.starts_with(prefix));
     let at = at.unwrap_or_else(|| panic!("{prefix} is not a released commit"));
     assert!(
-        at + 2 >= COMMITS.len() || std::env::var_os("QUIRE_NEWEST_RELEASES").is_none(),
-        ".ci/run builds only the newest two releases: define this test with for_each_release!, and check `older_releases` \
+        at + 1 == COMMITS.len() || std::env::var_os("QUIRE_NEWEST_RELEASE").is_none(),
+        ".ci/run builds only the newest release: define this test with for_each_release!, and check `newest_release` \
          in .ci/setup.sh"
     );
     build(COMMITS[at]).unwrap()
 }
 
 fn build(commit: &str) -> io::Result<Option<Programs>> {
-    // `target/debug`, or `target/release`.
+    // Such as `target/debug`.
     let today = programs().quire.parent().unwrap();
     let home = today.with_file_name("released").join(commit).join(today.file_name().unwrap());
     std::fs::create_dir_all(&home)?;
@@ -111,9 +116,7 @@ fn build(commit: &str) -> io::Result<Option<Programs>> {
         "quire",
     ]);
     build.arg("--target-dir").arg(&target);
-    if today.ends_with("release") {
-        build.arg("--release");
-    }
+    build.args(["--profile", crate::profile_of(today)]).env("CARGO_INCREMENTAL", "0");
     run_step(&mut build).unwrap_or_else(|why| panic!("the released programs don't build: {why}"));
     for program in [&built.extension, &built.quire] {
         std::fs::rename(profile.join(program.file_name().unwrap()), program)?;

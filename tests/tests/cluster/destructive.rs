@@ -1,12 +1,12 @@
 //! Restore, fork and drop destroy only what they were allowed to, whatever commits meanwhile and whichever node lags.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+use quire_tests::Programs;
 use quire_tests::admin::{quire_fails, quire_json};
 use quire_tests::cluster::TestCluster;
 use quire_tests::crash::{DATABASE, Fixture, have_app};
 use quire_tests::hosts::stock;
 use quire_tests::http::{ok, post, snapshot};
-use quire_tests::released::released;
 use quire_tests::retry;
 use rusqlite::Connection;
 
@@ -101,11 +101,11 @@ fn the_leader_checks_that_a_database_to_drop_is_empty() {
     assert_drops_only_if_empty(&test, test.followers()[0]);
 }
 
-#[test]
-fn drops_and_loads_work_under_a_leader_of_the_last_release() {
-    let Some(old) = released("8ade02e") else { return };
+quire_tests::for_each_release!(from_8ade02e = "8ade02e": drops_and_loads_work_under_a_released_leader);
+
+fn drops_and_loads_work_under_a_released_leader(old: &Programs) {
     let mut test = TestCluster::prepare(3, &["--leader manual"]);
-    test.node_mut(1).program = old.quire;
+    test.node_mut(1).program.clone_from(&old.quire);
     test.cluster.start().unwrap();
     test.make_leader(1);
     assert_drops_only_if_empty(&test, 2);

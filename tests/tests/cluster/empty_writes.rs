@@ -7,7 +7,6 @@ use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{DATABASE, Fixture, have_app};
 use quire_tests::hosts::uri;
 use quire_tests::http::{connect, ok, post, read, send};
-use quire_tests::released::released;
 use quire_tests::standby::Standby;
 use quire_tests::{programs, retry, scaled_timeout};
 use rusqlite::{Connection, ErrorCode};
@@ -79,6 +78,17 @@ fn newest_total(test: &TestCluster) -> String {
     serde_json::from_str::<serde_json::Value>(&response).unwrap()["results"][0]["values"][0][0].to_string()
 }
 
+quire_tests::for_each_release!(from_8ade02e = "8ade02e": a_deposed_leader_refuses_an_extension_that_cannot_confirm);
+
+fn a_deposed_leader_refuses_an_extension_that_cannot_confirm(released: &quire_tests::Programs) {
+    let Some(fixture) = with_a_stubborn_leader() else { return };
+    let mut app = fixture.app_with_extension(&released.extension, 1);
+    depose(&fixture, "UPDATE total SET n = 1");
+    app.rows("PRAGMA busy_timeout = 0").unwrap();
+    assert!(app.rows(RESET).unwrap_err().contains("locked"));
+    assert_eq!(newest_total(&fixture.test), "1");
+}
+
 /// Regression: each of these writes was acknowledged, and had no effect.
 #[test]
 fn a_deposed_leader_acknowledges_no_write_that_changes_nothing() {
@@ -96,7 +106,6 @@ fn a_deposed_leader_acknowledges_no_write_that_changes_nothing() {
         app.busy_timeout(Duration::ZERO).unwrap();
         app
     });
-    let released = released("8ade02e").map(|programs| fixture.app_with_extension(&programs.extension, 1));
     assert!(supervised(test, 1, RESET, scaled_timeout()));
     depose(&fixture, "BEGIN; UPDATE total SET n = 1; CREATE TABLE IF NOT EXISTS new(a); COMMIT");
 
@@ -106,10 +115,6 @@ fn a_deposed_leader_acknowledges_no_write_that_changes_nothing() {
     for app in &with_attachments {
         let error = app.execute_batch(&format!("BEGIN IMMEDIATE; {RESET}; COMMIT")).unwrap_err();
         assert_eq!(error.sqlite_error_code(), Some(ErrorCode::DatabaseBusy));
-    }
-    if let Some(mut app) = released {
-        app.rows("PRAGMA busy_timeout = 0").unwrap();
-        assert!(app.rows(RESET).unwrap_err().contains("locked"));
     }
     assert!(!supervised(test, 1, RESET, Duration::ZERO));
     for body in [format!("[{RESET:?}]"), r#"["PRAGMA foreign_keys=ON", "DROP TABLE IF EXISTS new"]"#.into()] {

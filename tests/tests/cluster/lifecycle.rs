@@ -3,13 +3,13 @@
 
 use crate::archive_history::{Site, write};
 use nix::sys::signal::Signal;
+use quire_tests::Programs;
 use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::cluster::{
     Members as _, NodeState as _, QUICK_ELECTIONS, TestCluster, unique_loopback_address,
 };
 use quire_tests::http::{get, post, request, snapshot};
 use quire_tests::programs;
-use quire_tests::released::released;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::process::Command;
@@ -464,10 +464,12 @@ fn the_last_member_restarts_after_a_rotation_has_locked_out_the_node_that_it_joi
     assert_eq!(rows(&test, 2), "1");
 }
 
+quire_tests::for_each_release!(from_8ade02e = "8ade02e": a_vote_that_a_released_version_has_lent_is_returned_and_the_cluster_gets_an_incarnation);
+
 /// Node 1 has no `--join`, so only the marker says that it wants its vote back.
-#[test]
-fn a_vote_that_a_released_version_has_lent_is_returned_and_the_cluster_gets_an_incarnation() {
-    let Some(released) = released("8ade02e") else { return };
+fn a_vote_that_a_released_version_has_lent_is_returned_and_the_cluster_gets_an_incarnation(
+    released: &Programs,
+) {
     let mut test = TestCluster::prepare(2, &[]);
     test.cluster.nodes.iter_mut().for_each(|node| node.program.clone_from(&released.quire));
     test.cluster.start().unwrap();

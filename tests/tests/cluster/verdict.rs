@@ -3,13 +3,13 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use anyhow::ensure;
+use quire_tests::Programs;
 use quire_tests::admin::{quire, quire_fails};
 use quire_tests::chaos::links::Link;
 use quire_tests::chaos::net::Network;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::skip;
 use quire_tests::http::{get, post};
-use quire_tests::released::released;
 use quire_tests::standby::Standby;
 use quire_tests::{programs, retry};
 use serde_json::Value;
@@ -223,11 +223,11 @@ fn key_paths(value: &Value, path: &str) -> Vec<String> {
     below.chain([path.to_owned()]).collect()
 }
 
-#[test]
-fn an_earlier_version_is_a_warning_and_its_keys_remain() {
-    let Some(old) = released("8ade02e") else { return };
+quire_tests::for_each_release!(from_8ade02e = "8ade02e": an_earlier_version_is_a_warning_and_its_keys_remain);
+
+fn an_earlier_version_is_a_warning_and_its_keys_remain(old: &Programs) {
     let with_old = |test: &mut TestCluster| {
-        (test.node_mut(3).program, test.node_mut(3).flags) = (old.quire, Vec::new());
+        (test.node_mut(3).program, test.node_mut(3).flags) = (old.quire.clone(), Vec::new());
     };
     let Some(mut machines) = Machines::start(with_old) else { return };
     let output = machines.wait_verdict(1, 0, "writes work; tolerates 1 failure. Upgrade one node at a time");

@@ -63,6 +63,12 @@ pub fn starting() -> Bytes {
     LeaseResponse::refused("the node is starting").encode()
 }
 
+/// The message for the lease request that these bytes encode, if they are valid.
+#[cfg(feature = "test-util")]
+pub fn message_of(bytes: &Bytes) -> Option<Message> {
+    LeaseRequest::decode(bytes).map(|request| request.message())
+}
+
 /// Serves a request of another node.
 pub async fn serve(node: &Arc<Node>, from: NodeId, bytes: Bytes) -> Bytes {
     let Some(request) = LeaseRequest::decode(&bytes) else {

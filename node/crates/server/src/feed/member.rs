@@ -348,6 +348,7 @@ mod tests {
         let bookmark = Bookmark { file: 4, offset: 5 };
         let request = FetchRequest { database: DbId(1), after: 2, upto: 3, bookmark, records: 2 };
         let bytes = request.encode();
+        assert_eq!(bytes, [0x02_01_06, 1, 2, 3, 4, 5].map(u64::to_le_bytes).concat(), "as released");
         assert!(is_request(&bytes));
         assert_eq!(FetchRequest::decode(&bytes), Some(request));
         assert!((0..bytes.len()).all(|end| FetchRequest::decode(&bytes[..end]).is_none()));

@@ -1,0 +1,143 @@
+//! A released node can decode every request that the current build would send it.
+//!
+//! The requests are generated from their types and decoders, so new variants and fields are covered as they are added.
+//! Golden files pin the bytes of those with a fixed layout: Raft's own, forwarded SQL, transfers, and the gate's frames.
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use quire_node_core::apps::RunReport;
+use quire_node_engine::cluster::{PeerRequest, leases};
+use quire_raft::{
+    AppliedState, Bulk, ClusterKey, Committed, Message, NodeId, Peer, Raft, RaftConfig, RequestError,
+    RequestHandler, StateMachine,
+};
+use quire_tests::cluster::TestCluster;
+use quire_tests::samples::samples;
+use quire_tests::{Programs, for_each_release, scaled_timeout};
+use quire_vfs::gate::proto::{Request, Response};
+use std::collections::{BTreeMap, HashMap};
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+
+for_each_release!(
+    a_released_node_decodes_all_requests_of_nodes,
+    a_released_node_decodes_all_reports_of_commands
+);
+
+fn start(released: &Programs) -> TestCluster {
+    let mut test = TestCluster::prepare(1, &[]);
+    test.node_mut(1).program.clone_from(&released.quire);
+    test.cluster.start().unwrap();
+    test
+}
+
+/// The sender is no member, so the node refuses most requests once it has decoded them.
+#[tokio::main(flavor = "current_thread")]
+async fn a_released_node_decodes_all_requests_of_nodes(released: &Programs) {
+    let test = start(released);
+    let key = ClusterKey::load(test.dir.path().join("cluster.key")).unwrap();
+    let (dir, address) = (test.dir.path().join("sender"), "127.0.0.1:0".parse().unwrap());
+    let config =
+        RaftConfig { segment_bytes: 1 << 20, ..RaftConfig::new(9, dir, address, Peer::default(), key) };
+    let sender = Raft::start(config, Arc::new(NonMember), Arc::new(NonMember)).await.unwrap();
+    let send = |message: Message| sender.request_addr(&test.node(1).raft, message, scaled_timeout());
+
+    let malformed_lease = send(Bytes::from_static(&[1, 1]).into()).await.unwrap();
+    // Each error of serde_json names its position.
+    let is_rejection = |response: &Bytes| {
+        *response == malformed_lease || String::from_utf8_lossy(response).contains(" at line ")
+    };
+    let unknown_field = Bytes::from_static(br#"{"ReadIndex":{"confirm":true,"unknown":true}}"#);
+    assert!(is_rejection(&send(unknown_field.into()).await.unwrap()));
+    let was_sent = |request: &str, response: Result<Bytes, RequestError>| match response {
+        Ok(response) if !is_rejection(&response) => true,
+        Err(RequestError::PeerTooOld) => false,
+        other => panic!("the released node rejects {request}: {other:?}"),
+    };
+
+    let requests = samples::<PeerRequest>().into_iter().map(|request| (format!("{request:?}"), request));
+    let mut known = HashMap::new();
+    for (text, request) in requests.collect::<BTreeMap<_, _>>() {
+        let is_known = was_sent(&text, request.send_by(send).await);
+        let is_variant_known = *known.entry(std::mem::discriminant(&request)).or_insert(is_known);
+        assert_eq!(is_known, is_variant_known, "a field of this request needs a fallback: {text}");
+    }
+    assert!(known.values().any(|is_known| *is_known));
+    for (bytes, message) in lease_requests() {
+        was_sent(&format!("the lease request {bytes:?}"), send(message).await);
+    }
+    sender.shutdown().await;
+}
+
+/// A lease request of each kind, with each combination of flags, by its bytes.
+fn lease_requests() -> BTreeMap<Vec<u8>, Message> {
+    let headers = (0..0x10).flat_map(|kind| (0..=u8::MAX).map(move |flags| [kind, 1, flags, 0, 0, 0, 0, 0]));
+    let longest = headers.map(|header| Bytes::from([&header[..], &[77; 120]].concat()));
+    let all = longest
+        .flat_map(|bytes| (0..bytes.len()).filter_map(move |len| leases::message_of(&bytes.slice(..len))));
+    let requests: BTreeMap<_, _> = all.map(|message| (message.body.concat(), message)).collect();
+    assert!(requests.len() >= 11, "{requests:?}");
+    requests
+}
+
+/// A node closes the connection of a report that it can't decode.
+fn a_released_node_decodes_all_reports_of_commands(released: &Programs) {
+    let test = start(released);
+    let exchange = |stream: &mut UnixStream, json: &str| -> anyhow::Result<bool> {
+        stream.write_all(&Request::Report(json.into()).encode())?;
+        let mut len = [0; 4];
+        stream.read_exact(&mut len)?;
+        let mut response = vec![0; u32::from_le_bytes(len) as usize];
+        stream.read_exact(&mut response)?;
+        Ok(matches!(Response::decode(&response)?, Response::Summary(_)))
+    };
+    // `None` if the node refuses all reports, which `quire run` allows for.
+    let is_accepted = |json: &str| {
+        let mut stream = UnixStream::connect(test.node(1).dir.join("db/quire.sock")).unwrap();
+        stream.set_read_timeout(Some(scaled_timeout())).unwrap();
+        exchange(&mut stream, "").unwrap().then(|| exchange(&mut stream, json).unwrap_or(false))
+    };
+    assert_ne!(is_accepted(r#"{"app":1}"#), Some(true));
+    for report in samples::<RunReport>() {
+        let json = serde_json::to_string(&report).unwrap();
+        assert_ne!(is_accepted(&json), Some(false), "the released node rejects {json}");
+    }
+}
+
+/// The state of a node that never joins, and so gets neither entries nor requests.
+struct NonMember;
+
+impl StateMachine for NonMember {
+    fn applied(&self) -> io::Result<AppliedState> {
+        Ok(AppliedState::default())
+    }
+
+    fn apply(&self, _: Vec<Committed>) -> io::Result<()> {
+        unreachable!()
+    }
+
+    fn snapshot(&self) -> io::Result<(AppliedState, Bytes)> {
+        Ok(Default::default())
+    }
+
+    fn fetch(self: Arc<Self>, _: NodeId, _: Bytes) -> BoxFuture<'static, io::Result<()>> {
+        unreachable!()
+    }
+
+    fn install(self: Arc<Self>, _: AppliedState, _: Bytes) -> BoxFuture<'static, io::Result<()>> {
+        unreachable!()
+    }
+
+    fn abandon(&self) {}
+}
+
+impl RequestHandler for NonMember {
+    fn handle(&self, _: NodeId, _: Bytes) -> BoxFuture<'static, Bytes> {
+        unreachable!()
+    }
+
+    fn bulk(&self, _: NodeId, _: Bulk) -> BoxFuture<'static, ()> {
+        unreachable!()
+    }
+}
