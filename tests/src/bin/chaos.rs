@@ -1,17 +1,20 @@
-//! `cargo run --release -p quire-tests --bin chaos -- [--single | --wipes] [--seed S] [--minutes M] [--nodes N]` runs
-//! a long chaos test; see tests/README.md. Exits with 1 on any violation.
+//! `cargo run --profile quick --bin chaos -- OPTIONS` runs a long chaos test; see tests/README.md.
+//! Exits with 1 on any violation.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "test support")]
 
+use anyhow::Context as _;
 use quire_tests::chaos::run::{Config, run};
 use quire_tests::chaos::{single, wipes};
+use quire_tests::released::released;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 fn main() -> ExitCode {
     let clock = std::time::UNIX_EPOCH.elapsed().map_or(1, |since| since.as_secs());
     let mut config = Config { seed: clock, duration: Duration::from_secs(600), nodes: 3 };
     let mut args = std::env::args().skip(1).peekable();
     let is_single = args.next_if_eq("--single").is_some();
+    let from = args.next_if(|flag| is_single && flag == "--from").map(|_| args.next().expect("a commit"));
     let has_wipes = !is_single && args.next_if_eq("--wipes").is_some();
     while let Some(flag) = args.next() {
         let value = args.next().and_then(|value| value.parse::<u64>().ok());
@@ -20,12 +23,16 @@ fn main() -> ExitCode {
             ("--minutes", Some(minutes)) => config.duration = Duration::from_secs(60 * minutes),
             ("--nodes", Some(nodes @ 1..=9)) => config.nodes = nodes,
             _ => {
-                eprintln!("usage: chaos [--single | --wipes] [--seed S] [--minutes M] [--nodes N]");
+                eprintln!(
+                    "usage: chaos [--single [--from COMMIT] | --wipes] [--seed S] [--minutes M] [--nodes N]"
+                );
                 return ExitCode::from(2);
             }
         }
     }
-    let report = if is_single {
+    let report = if let Some(commit) = from {
+        run_upgrades(&mut config, &commit)
+    } else if is_single {
         single::run(&config).map(|report| (report.to_string(), report.violations.is_empty()))
     } else if has_wipes {
         wipes::run(&config).map(|report| (format!("{report:#?}\n"), true))
@@ -41,5 +48,20 @@ fn main() -> ExitCode {
             println!("seed {}: {why:#}", config.seed);
             ExitCode::FAILURE
         }
+    }
+}
+
+/// Upgrades one new cluster after another, with consecutive seeds, until the time is over or one has a violation.
+/// Returns the last report, and whether all have passed.
+fn run_upgrades(config: &mut Config, commit: &str) -> anyhow::Result<(String, bool)> {
+    let released = released(commit).context("that release can't be built")?;
+    let began = Instant::now();
+    loop {
+        let report = single::run_upgrade(config, &released)?;
+        if !report.violations.is_empty() || began.elapsed() >= config.duration {
+            return Ok((report.to_string(), report.violations.is_empty()));
+        }
+        print!("{report}");
+        config.seed += 1;
     }
 }

@@ -44,6 +44,8 @@ pub struct Nodes {
     pub cluster: LocalCluster,
     /// Their network, unless they are on loopback.
     pub network: Option<Network>,
+    /// The `quire` that new nodes run.
+    pub program: PathBuf,
     disks: BTreeMap<u64, Disk>,
     dir: PathBuf,
     shim: Option<PathBuf>,
@@ -93,6 +95,7 @@ impl Nodes {
         Ok(Nodes {
             cluster,
             network,
+            program: program.clone(),
             disks: BTreeMap::new(),
             dir: dir.to_owned(),
             shim,
@@ -129,6 +132,7 @@ impl Nodes {
         let id = self.cluster.add()?;
         let disk = Disk::create(self.dir.join(format!("control{id}")))?;
         let node = self.cluster.node_mut(id)?;
+        node.program.clone_from(&self.program);
         let flags = FLAGS.split_whitespace().chain(self.variant.iter().chain(flags).copied());
         node.flags = flags.map(str::to_owned).chain(self.flags.iter().cloned()).collect();
         if !node.flags.iter().any(|flag| flag == "--node-name") {

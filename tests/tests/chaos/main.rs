@@ -7,6 +7,7 @@ use quire_tests::chaos::plan::{Fault, Step, Target};
 use quire_tests::chaos::run::{Config, run, run_steps};
 use quire_tests::chaos::{single, wipes};
 use quire_tests::crash::have_app;
+use quire_tests::{Programs, for_each_release};
 use std::time::Duration;
 
 fn survives(seed: u64, seconds: u64) {
@@ -51,6 +52,7 @@ fn histories_are_consistent_with_outdated_leases() {
         let report = run_steps(&config, steps.clone()).unwrap();
         println!("{report}");
         assert!(report.violations.is_empty());
+        report.faults.require_each_kind();
     }
 }
 
@@ -66,6 +68,7 @@ fn a_follower_writes_after_a_snapshot_has_skipped_its_part() {
     let report = run_steps(&config, [step].into_iter()).unwrap();
     println!("{report}");
     assert!(report.violations.is_empty());
+    report.faults.require_each_kind();
     assert_eq!(report.faults.total(), u64::from(report.has_network));
 }
 
@@ -76,6 +79,15 @@ fn an_app_that_runs_on_one_node_at_a_time_has_one_writer() {
     }
     let seed = quire_raft::rng::seed();
     let report = single::run(&Config { seed, duration: Duration::from_secs(30), nodes: 3 }).unwrap();
+    println!("{report}");
+    assert!(report.violations.is_empty(), "replay with SEED={seed}");
+}
+
+for_each_release!(with files: an_app_is_upgraded_under_faults);
+
+fn an_app_is_upgraded_under_faults(released: &Programs) {
+    let seed = quire_raft::rng::seed();
+    let report = single::run_upgrade(&Config { seed, duration: Duration::ZERO, nodes: 3 }, released).unwrap();
     println!("{report}");
     assert!(report.violations.is_empty(), "replay with SEED={seed}");
 }
@@ -97,6 +109,7 @@ fn a_supervised_app_never_succeeds_on_a_stale_snapshot() {
     let report = single::run_steps(&config, steps.into_iter()).unwrap();
     println!("{report}");
     assert!(report.violations.is_empty());
+    report.faults.require_each_kind();
 }
 
 /// The app restarts on its own damaged directory, and then moves to a standby's.
@@ -119,6 +132,7 @@ fn files_survive_power_cuts(seed: u64) {
         single::run_steps(&Config { seed, duration: Duration::from_secs(3600), nodes: 3 }, steps).unwrap();
     println!("{report}");
     assert!(report.violations.is_empty());
+    report.faults.require_each_kind();
     // Without root there are no power cuts.
     assert!(report.damage.is_empty() || report.files.starts > 0);
 }

@@ -14,9 +14,9 @@ import sys
 import threading
 import time
 
-from app_files import Files
+from app_files import Files, Format1Files
 
-journal, logs, seed, pipeline, node, address, ticks = sys.argv[1:]
+journal, logs, seed, pipeline, node, address, ticks, files_format = sys.argv[1:]
 run = f"{node}-{time.time_ns()}"
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 if os.path.exists("broken") or os.path.exists("cannot-start"):
@@ -71,7 +71,7 @@ def change_nothing() -> str:
 threading.Thread(target=serve, daemon=True).start()
 db = sqlite3.connect(f"file:app.db?pipeline={pipeline}", timeout=1, isolation_level=None, uri=True)
 log = os.open(journal, os.O_WRONLY | os.O_APPEND)
-files = Files(f"{logs}/{run}", seed)
+files = (Format1Files if files_format == "1" else Files)(f"{logs}/{run}", seed)
 # A plain read: what it finds is all that it ever learns of earlier runs.
 n = persist(last) + 1
 while True:

@@ -6,21 +6,23 @@ use super::super::nodes::Nodes;
 use super::super::tally::Tally;
 use super::check::{Ack, Journal};
 use super::plan::{Fault, FaultDuration, Part, Step, Target};
-use super::power::{Snapshot, with_boot_id};
+use super::power::{FORMAT_1_STATE, Snapshot, with_boot_id};
 use super::ticks;
 use crate::hosts::skip;
 use crate::standby::{Standby, files_state};
-use crate::{http, wait};
+use crate::{http, programs, wait};
 use anyhow::{Context as _, ensure};
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use quire_node::cli::local::LocalNode;
 use quire_raft::rng::Rng;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 const SCRIPTS: [(&str, &str); 2] =
@@ -69,6 +71,10 @@ pub struct Fixture {
     /// What each machine has written back of the app's directory.
     synced: BTreeMap<u64, Snapshot>,
     commands: BTreeMap<u64, Standby>,
+    /// The machines whose command is upgraded. The others have the program that the nodes began with.
+    upgraded: BTreeSet<u64>,
+    /// Whether that program is 0.3.0, which has format 1 of the files, and neither health checks nor moves.
+    began_on_0_3: bool,
     /// Commands that were sent SIGTERM.
     stopping: BTreeSet<u64>,
     /// Commands and apps that were sent SIGSTOP.
@@ -91,6 +97,7 @@ impl Fixture {
         };
         let ids = nodes.cluster.ids();
         let locks = ids.iter().map(|id| lock(*id)).collect::<anyhow::Result<_>>()?;
+        let version = Command::new(&nodes.program).arg("--version").output()?.stdout;
         let mut fixture = Fixture {
             nodes,
             journal: Journal::create(&dir.join("journal"))?,
@@ -102,6 +109,8 @@ impl Fixture {
             can_reboot,
             synced: BTreeMap::new(),
             commands: BTreeMap::new(),
+            upgraded: BTreeSet::new(),
+            began_on_0_3: String::from_utf8_lossy(&version).contains(" 0.3."),
             stopping: BTreeSet::new(),
             paused: Vec::new(),
             _locks: locks,
@@ -138,23 +147,58 @@ impl Fixture {
             true => (&["env", "-u", "PYTHONPATH", "/usr/bin/python3"][..], text(ticks::LOG)),
             false => (&["/usr/bin/python3"][..], String::new()),
         };
-        let app = [python, &[&script, &journal, &logs, &seed, pipeline, &id_text, &address, &ticks]].concat();
-        let arguments =
-            ["--restart", "--files", "data", "--listen", &listen, "--app-addr", &address, "--health", "/"];
-        let start = || Standby::start(node, &arguments, &app);
+        let format = if self.began_on_0_3 { "1" } else { "2" };
+        let app = [python, &[&script, &journal, &logs, &seed, pipeline, &id_text, &address, &ticks, format]]
+            .concat();
+        let mut arguments = vec!["--restart", "--files", "data", "--listen", &listen, "--app-addr", &address];
+        if !self.has_command_of_0_3(id) {
+            arguments.extend(["--health", "/"]);
+        }
+        let program = if self.upgraded.contains(&id) { &programs().quire } else { &self.nodes.program };
+        let start = || Standby::start_program(program, node, &arguments, &app);
         let before = std::fs::read_to_string(node.dir.with_extension("app").join("errors"));
         let before = before.map_or(0, |output| output.len());
         let namespace = self.nodes.network.as_ref().and_then(|network| network.namespace(id as u8));
         let start = || namespace.map_or_else(start, |namespace| namespace.run_inside(start));
         let boot_id = self.boot_id_file(id);
-        let command = if boot_id.exists() { with_boot_id(&boot_id, start)? } else { start() };
+        let mut command = if boot_id.exists() { with_boot_id(&boot_id, start)? } else { start() };
         let stands_by = || {
             let output = command.stderr_text();
-            ["runs here now", "standing by"].iter().any(|state| output[before..].contains(state))
+            // `reap_exited` reports an exit.
+            matches!(command.child.try_wait(), Ok(Some(_)))
+                || ["runs here now", "standing by"].iter().any(|state| output[before..].contains(state))
         };
         wait("a command to stand by", stands_by)
             .with_context(|| command.stderr_text()[before..].to_owned())?;
         self.commands.insert(id, command);
+        Ok(())
+    }
+
+    fn has_command_of_0_3(&self, id: u64) -> bool {
+        self.began_on_0_3 && !self.upgraded.contains(&id)
+    }
+
+    /// Whether any node or command is still of version 0.3.0.
+    fn runs_0_3(&self) -> bool {
+        let is_old =
+            |node: &LocalNode| node.program == self.nodes.program || self.has_command_of_0_3(node.id);
+        self.began_on_0_3 && self.nodes.cluster.nodes.iter().any(is_old)
+    }
+
+    /// Stops a command, a node or both, as an operator would. [`Fixture::heal`] starts the current build.
+    fn upgrade(&mut self, id: u64, part: Part) -> anyhow::Result<()> {
+        if part != Part::Node {
+            self.reap_exited();
+            if let Some(mut command) = self.commands.remove(&id) {
+                kill(command.pid(), Signal::SIGTERM)?;
+                wait("a command to end", || matches!(command.child.try_wait(), Ok(Some(_))))?;
+            }
+            self.upgraded.insert(id);
+        }
+        if part != Part::Command {
+            self.nodes.end(id, false)?;
+            self.nodes.cluster.node_mut(id)?.program.clone_from(&programs().quire);
+        }
         Ok(())
     }
 
@@ -166,8 +210,10 @@ impl Fixture {
     /// From now on, a power cut can't lose earlier changes of the app's directories.
     fn write_back(&mut self) -> anyhow::Result<()> {
         for (id, command) in &self.commands {
-            let state = files_state(command.database.parent().context("no directory")?).unwrap_or_default();
-            self.synced.insert(*id, Snapshot::take(&command.dir.canonicalize()?.join("data"), &state));
+            let data = command.dir.canonicalize()?.join("data");
+            let state = files_state(command.database.parent().context("no directory")?);
+            self.synced
+                .insert(*id, Snapshot::take(&data, &state.unwrap_or_else(|| data.join(FORMAT_1_STATE))));
         }
         Ok(())
     }
@@ -226,6 +272,7 @@ impl Fixture {
                     has_injected = true;
                     self.tally.add(fault.kind());
                 }
+                Err(why) if matches!(fault, Fault::Upgrade(..)) => return Err(why),
                 Err(why) => self.tally.skip(fault.kind(), format!("{why:#}")),
             }
         }
@@ -233,6 +280,8 @@ impl Fixture {
             return Ok(false);
         }
         match step.duration {
+            // The only upgraded command has converted the files, which the others can't read.
+            FaultDuration::UntilMoved if self.began_on_0_3 && self.upgraded == [active].into() => {}
             FaultDuration::UntilMoved => self.wait_write("the app to move", began, Some(active))?,
             FaultDuration::Fixed(time) => self.nodes.flap(time, &flaps),
         }
@@ -243,6 +292,8 @@ impl Fixture {
 
     fn inject(&mut self, fault: &Fault, active: u64, flaps: &mut Vec<u64>) -> anyhow::Result<()> {
         ensure!(!fault.needs_network() || self.nodes.network.is_some(), "there is no virtual network");
+        let needs_0_4 = matches!(fault, Fault::Move(_) | Fault::FailingMove(_) | Fault::Freeze);
+        ensure!(!needs_0_4 || !self.runs_0_3(), "version 0.3.0 has neither moves nor health checks");
         let resolve = |target| {
             let others =
                 || self.nodes.cluster.ids().into_iter().filter(|id| *id != active).collect::<Vec<_>>();
@@ -291,6 +342,7 @@ impl Fixture {
             }
             Fault::Break(target) => std::fs::write(self.app_file(resolve(target)?, BROKEN)?, "")?,
             Fault::Freeze => self.freeze()?,
+            Fault::Upgrade(id, part) => self.upgrade(id, part)?,
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Chaos for `quire run --single`: an app that keeps its state in memory, on one of several nodes at a time. Whatever happens to
 //! nodes, commands, apps and links ([`mod@plan`], [`fixture`]), there are never two writers, nothing acknowledged is lost
 //! (`check.rs`), and the app writes again soon. It also changes its [`files`], which must match a model at each start, even
-//! after a cut of [`power`].
+//! after a cut of [`power`]. A run can begin on a released version, which it then upgrades.
 
 pub mod check;
 pub mod files;
@@ -13,6 +13,7 @@ pub mod ticks;
 use super::nodes::Nodes;
 use super::run::{Config, run_on_own_thread, write_verdict};
 use super::tally::Tally;
+use crate::Programs;
 use crate::cluster::create;
 use crate::hosts::rows;
 use anyhow::Context as _;
@@ -31,6 +32,8 @@ const DATABASE: &str = "app";
 const TABLE: &str = "CREATE TABLE history(id INTEGER PRIMARY KEY, run TEXT, n INTEGER, UNIQUE(run, n))";
 /// How many of the longest outages the report lists.
 const SLOWEST: usize = 5;
+/// Far more than the steps of an upgrade take.
+const MAX_UPGRADE_DURATION: Duration = Duration::from_secs(3600);
 
 /// The faults of one step, with their start and end times.
 #[derive(Clone, Debug)]
@@ -153,12 +156,28 @@ pub fn run(config: &Config) -> anyhow::Result<Report> {
 
 /// The same with these steps, instead of the seed's.
 pub fn run_steps(config: &Config, steps: impl Iterator<Item = Step> + Send) -> anyhow::Result<Report> {
-    run_on_own_thread("chaos --single", config, |config| run_on_this_thread(config, steps))
+    run_on_own_thread("chaos --single", config, |config| run_on_this_thread(config, None, steps))
 }
 
-fn run_on_this_thread(config: &Config, steps: impl Iterator<Item = Step>) -> anyhow::Result<Report> {
+/// Begins with released programs, and ends when all are upgraded, whatever the configured duration.
+pub fn run_upgrade(config: &Config, released: &Programs) -> anyhow::Result<Report> {
+    let config = Config { duration: MAX_UPGRADE_DURATION, ..config.clone() };
+    let steps = plan::with_upgrades(config.seed, config.nodes).into_iter();
+    run_on_own_thread("chaos --single --from", &config, |config| {
+        run_on_this_thread(config, Some(released), steps)
+    })
+}
+
+fn run_on_this_thread(
+    config: &Config,
+    released: Option<&Programs>,
+    steps: impl Iterator<Item = Step>,
+) -> anyhow::Result<Report> {
     let dir = tempfile::Builder::new().prefix("quire-chaos-").tempdir()?;
     let mut nodes = Nodes::prepare(dir.path(), config.seed)?;
+    if let Some(released) = released {
+        nodes.program.clone_from(&released.quire);
+    }
     nodes.start_all(config.nodes)?;
     create(&nodes.cluster, DATABASE, &serde_json::json!([TABLE, ticks::TABLE]))?;
     let mut fixture = Fixture::start(dir.path(), nodes, config.seed)?;
@@ -224,8 +243,9 @@ fn inject_faults(
     injections: &mut Vec<Injection>,
 ) -> anyhow::Result<()> {
     let start = Instant::now();
-    for step in steps {
-        let is_last = start.elapsed() >= config.duration;
+    let mut steps = steps.peekable();
+    while let Some(step) = steps.next() {
+        let is_last = start.elapsed() >= config.duration || steps.peek().is_none();
         println!("{:7.1?} {step:?}", start.elapsed());
         let began = now();
         if fixture.step(&step).with_context(|| format!("in {step:?}"))? {

@@ -64,6 +64,8 @@ pub enum Fault {
     Break(Target),
     /// SIGSTOP of the app, until its health check has ended it.
     Freeze,
+    /// Restarts the node with this id, its command, or both, with the current build.
+    Upgrade(u64, Part),
 }
 
 impl Fault {
@@ -93,6 +95,9 @@ impl Fault {
             Fault::FailingMove(_) => "move that fails",
             Fault::Break(_) => "broken app",
             Fault::Freeze => "frozen app",
+            Fault::Upgrade(_, Part::Node) => "upgrade of a node",
+            Fault::Upgrade(_, Part::Machine) => "upgrade of a machine",
+            Fault::Upgrade(..) => "upgrade of a command",
         }
     }
 
@@ -112,6 +117,7 @@ impl Fault {
             Fault::Clock(..) => 5,
             Fault::Move(_) | Fault::FailingMove(_) => 6,
             Fault::Break(_) => 7,
+            Fault::Upgrade(..) => 8,
         }
     }
 
@@ -162,6 +168,28 @@ pub fn plan(seed: u64) -> impl Iterator<Item = Step> {
             awaits_recovery: rng.below(3) > 0,
         }
     })
+}
+
+/// A schedule that upgrades all nodes and commands in random order, between and during the faults of [`plan`].
+pub fn with_upgrades(seed: u64, nodes: u64) -> Vec<Step> {
+    let (mut rng, mut others) = (Rng::new(!seed), plan(seed));
+    let mut upgrades = Vec::new();
+    for id in 1..=nodes {
+        let parts = rng.pick(&[&[Part::Machine][..], &[Part::Node, Part::Command]]);
+        upgrades.extend(parts.iter().map(|part| Fault::Upgrade(id, *part)));
+    }
+    rng.shuffle(&mut upgrades);
+    let mut steps = Vec::new();
+    for upgrade in upgrades {
+        // Its processes stay down until the step ends, so the app may have nowhere to move.
+        let duration = FaultDuration::Fixed(rng.millis(0, 3000));
+        let concurrent = others.next().filter(|_| rng.chance(300)).into_iter().flat_map(|step| step.faults);
+        let faults =
+            [upgrade].into_iter().chain(concurrent.filter(|fault| *fault != Fault::Freeze)).collect();
+        steps.push(Step { faults, duration, cooldown: rng.millis(100, 1500), awaits_recovery: true });
+        steps.extend(others.by_ref().take(1 + rng.index(2)));
+    }
+    steps
 }
 
 /// Every kind of fault; those that hit the app's node appear more often.

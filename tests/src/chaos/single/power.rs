@@ -20,6 +20,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+/// Where 0.3.0 has the index, inside the directory.
+pub const FORMAT_1_STATE: &str = ".quire-files";
 const WAL_HEADER_BYTES: usize = 32;
 
 /// Runs `body` on a thread whose child processes read their boot id from `file`. Needs root.
@@ -92,7 +94,7 @@ impl Snapshot {
         let (mut entries, mut directories) = (BTreeMap::new(), vec![top.to_owned()]);
         while let Some(directory) = directories.pop() {
             let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
-            for path in paths {
+            for path in paths.filter(|path| !path.ends_with(FORMAT_1_STATE)) {
                 let Ok(entry) = Entry::read(&path) else { continue };
                 directories.extend(matches!(entry, Entry::Dir(_)).then(|| path.clone()));
                 entries.insert(path, entry);
