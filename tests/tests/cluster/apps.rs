@@ -294,6 +294,21 @@ fn new_apps_can_share_a_database() {
     start(&site, "mail", &["--single", "--db", "mail.db"]);
 }
 
+/// Under the new name, the app would start without its uploads.
+#[test]
+fn a_release_in_a_new_directory_cannot_drop_the_name_of_its_app() {
+    let mut site = Site::new(1);
+    site.start(1, &["--single=shop", "--db", "app.db", "--files", "1/uploads"], &["/bin/sleep", "600"]);
+    site.expect("ok", "", json!({ "state": "running" }));
+    site.end(1, Signal::SIGTERM);
+    let mut new = site.spawn(1, &["--single", "--db", "app.db", "--files", "2/uploads"], IDLE);
+    site.wait("the refusal", || {
+        assert!(!new.stderr_text().contains("app runs here now"), "{}", new.stderr_text());
+        new.child.try_wait().unwrap().is_some()
+    });
+    assert!(new.stderr_text().contains("--single=shop"), "{}", new.stderr_text());
+}
+
 /// Regression: it was refused as a second app with the same program's name.
 #[test]
 fn a_new_release_can_stand_by_beside_the_old_one() {

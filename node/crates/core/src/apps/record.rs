@@ -9,6 +9,7 @@ use crate::app::AppPhase;
 use crate::settings::ClusterSettings;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::time::Duration;
 
 /// The key of a record is this prefix and the app's name.
@@ -115,13 +116,17 @@ impl AppRecord {
             let has_command = declared.commands.contains(&run.command);
             // Equal paths alone may be in different containers.
             let has_path = run.directories.iter().any(|path| declared.directories.contains(path));
+            // A deployment may change all but the last name of a path.
+            let has_label = run.directories.iter().any(|path| {
+                declared.directories.iter().any(|it| Path::new(it).file_name() == Path::new(path).file_name())
+            });
             let has_arguments = declared.commands.contains(&run.arguments) && !runs_beside;
             let is_renamed = match run.is_named {
                 true => name == check.default_name && (has_path || has_arguments),
                 // Two apps may have equal arguments in different directories, such as `npm start`.
                 false => {
                     has_path
-                        || has_arguments && shares_data && !check.is_linked
+                        || has_arguments && shares_data && (!check.is_linked || has_label)
                         || has_command && !runs_beside && (shares_data || declared.data.is_empty())
                 }
             };
