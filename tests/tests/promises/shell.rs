@@ -37,6 +37,7 @@ const VALID: &[&[&str]] = &[
     ],
     &["CREATE VIEW v AS SELECT temp.id FROM t temp", "DELETE FROM keep WHERE id NOT IN v", "DROP VIEW v"],
     &["PRAGMA legacy_alter_table = ON"],
+    &["PRAGMA foreign_keys = ON"],
     &["PRAGMA case_sensitive_like = 'off'"],
     &["ALTER TABLE archive RENAME TO moved", "ALTER TABLE moved RENAME TO archive"],
     &["CREATE TEMP VIEW unused@ AS SELECT 1"],
@@ -47,7 +48,6 @@ const IN_TRANSACTION: &[&[&str]] = &[
     &["DELETE FROM keep WHERE id = $", "INSERT INTO keep VALUES (changes())"],
     &["CREATE TEMP TABLE ids@ AS SELECT $", "DELETE FROM t WHERE id IN ids@"],
     &["DROP TABLE IF EXISTS ids@", "CREATE TABLE temp.ids@(id UNIQUE)"],
-    &["PRAGMA foreign_keys = ON"],
     &["PRAGMA case_sensitive_like = ON"],
     &["PRAGMA recursive_triggers = ON"],
 ];
@@ -81,6 +81,13 @@ const LOCAL: &[&[&str]] = &[
         "CREATE TEMP TABLE c$ AS SELECT * FROM t",
         "COMMIT",
         "DELETE FROM t",
+        "INSERT INTO t SELECT * FROM c$",
+    ],
+    &[
+        "BEGIN",
+        "CREATE TEMP TABLE c$ AS SELECT * FROM t",
+        "DELETE FROM t",
+        "COMMIT",
         "INSERT INTO t SELECT * FROM c$",
     ],
     &["CREATE TEMP TABLE c$ AS SELECT * FROM t", "DELETE FROM t", "INSERT INTO t SELECT * FROM c$"],
@@ -370,6 +377,35 @@ fn a_script_without_errors_runs_to_its_end() {
     }
     let query = "BEGIN; PRAGMA case_sensitive_like = 1; COMMIT; SELECT 'a' LIKE 'A';";
     assert_eq!(pair.compare(&[query.into()], Input::Pipe).shell.stdout, b"0\n");
+}
+
+/// Regression: SQLite's own recipe for changing a table stopped at its last pragma.
+#[test]
+fn foreign_keys_can_be_turned_on_for_the_session() {
+    let script = "CREATE TABLE extra(id REFERENCES t ON DELETE CASCADE); INSERT INTO extra SELECT id FROM t;
+        PRAGMA foreign_keys = ON; PRAGMA foreign_keys; DELETE FROM t WHERE id = 1; BEGIN; DELETE FROM t WHERE id = 2; COMMIT;
+        PRAGMA foreign_keys = OFF; PRAGMA foreign_keys; DELETE FROM t WHERE id = 3;";
+    let Outcome { shell, .. } = Pair::start().compare(&[script.into()], Input::Pipe);
+    assert_eq!((shell.status.code(), &*shell.stdout), (Some(0), &b"1\n0\n"[..]), "{shell:?}");
+}
+
+/// Regression: the transaction committed, and the only copy of the rows ended with it.
+#[test]
+fn rows_that_are_moved_into_a_temporary_table_are_not_lost_at_the_commit() {
+    const MOVE: &str = "BEGIN; CREATE TEMP TABLE temp AS SELECT * FROM t; DELETE FROM t; COMMIT;\n";
+    let pair = Pair::start();
+    for input in INPUTS {
+        let pieces = [MOVE, "DROP TABLE IF EXISTS temp.other; INSERT INTO t SELECT * FROM temp;"];
+        assert!(pair.compare(&pieces.map(String::from), input).actual.contains("'old4'"));
+    }
+    // The writer of this pipe waits for the commit before it goes on.
+    let mut shell = pair.shell("main").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    shell.stdin.as_ref().unwrap().write_all(MOVE.as_bytes()).unwrap();
+    let count = || quire_tests::hosts::rows(&pair.test.node(1).database("main"), "SELECT count(*) FROM t");
+    pair.test.wait("the commit", || count() == ["0"]);
+    shell.stdin.take().unwrap().write_all(b"SELECT 7;").unwrap();
+    let output = shell.wait_with_output().unwrap();
+    assert_eq!((output.status.code(), &*output.stdout), (Some(0), &b"7\n"[..]));
 }
 
 #[test]

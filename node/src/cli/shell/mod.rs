@@ -368,8 +368,9 @@ impl Shell {
     fn run_line(&mut self, items: &[InputItem], buffer: &mut InputBuffer, input: Option<&str>) -> Flow {
         for (at, item) in items.iter().enumerate() {
             self.has_run = true;
-            let done =
-                self.check_lost_objects(item, &items[at + 1..], buffer).and_then(|()| self.run_item(item));
+            let done = self
+                .check_lost_objects(item, &items[at + 1..], buffer)
+                .and_then(|lost| self.run_item(item).inspect(|_| self.lost.add(lost)));
             match done.unwrap_or_else(|error| self.report_error(&error, item.line, input)) {
                 Flow::Continue => {}
                 Flow::SkipLine => {
@@ -438,7 +439,6 @@ impl Shell {
             self.check_not_diverged()?;
         }
         self.session.check_history(sql)?;
-        let lost = if self.may_ask() { Vec::new() } else { self.session.objects_lost_by(sql)? };
         let began = Instant::now();
         let mut printer = Printer::new(&self.style, &mut self.output);
         let ran = self.session.run(sql, &[], &mut printer);
@@ -460,7 +460,6 @@ impl Shell {
                 "quire: {what} lasts as long as its statement, because each statement uses a new connection"
             );
         }
-        self.lost.add(lost);
         if self.prints_changes && kind == StatementKind::Write && summary.rows == 0 {
             let (changes, id) = (summary.rows_affected, summary.last_insert_id);
             self.output.line(&format!("changes: {changes}   last_insert_rowid: {id}"))?;

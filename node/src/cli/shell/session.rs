@@ -20,6 +20,7 @@ use crate::cli::backup::escape;
 use crate::cli::client::{Client, error_and_body};
 use crate::cli::database::{self, DatabaseList, LIST_PATH, MAIN};
 use quire_node_server::sql::interactive::TransactionError;
+use quire_node_server::sql::words::words;
 use quire_node_server::sql::{MAX_BODY, SQL_ERROR_CODE};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -283,18 +284,20 @@ impl ShellSession {
             if set.has_more {
                 return Err(ShellError::message("syntax error after the value of PRAGMA foreign_keys"));
             }
+            if !self.is_in_transaction() {
+                self.settings.remove(FOREIGN_KEYS);
+            }
             let are_enforced =
                 !self.rows("SELECT 1 FROM pragma_foreign_keys WHERE foreign_keys", &[])?.0.is_empty();
             if !self.is_in_transaction() {
-                self.settings.remove(FOREIGN_KEYS);
-                if !set.is_on() && are_enforced {
-                    self.settings.insert(FOREIGN_KEYS, false);
+                if set.is_on() != are_enforced {
+                    self.settings.insert(FOREIGN_KEYS, set.is_on());
                     return Ok(ReplySummary::default());
                 }
-            } else if set.is_on() && !are_enforced {
+            } else if set.is_on() && !are_enforced && self.settings.get(FOREIGN_KEYS) != Some(&true) {
                 // The node would apply it, and cascade deletions that `sqlite3` doesn't.
                 eprintln!(
-                    "quire: PRAGMA foreign_keys has no effect within a transaction; start the nodes with --foreign-keys"
+                    "quire: PRAGMA foreign_keys has no effect within a transaction; put it before BEGIN"
                 );
                 return Ok(ReplySummary::default());
             }
@@ -302,7 +305,11 @@ impl ShellSession {
         // A query with pragmas runs on the leader and isn't streamed, so it gets them only if it may need them.
         let needs_settings = kind == StatementKind::Schema
             || changes_rows(sql)
-            || kind == StatementKind::Read && self.settings.contains_key(CASE_SENSITIVE_LIKE);
+            || kind == StatementKind::Read
+                && self
+                    .settings
+                    .keys()
+                    .any(|name| *name == CASE_SENSITIVE_LIKE || words(sql).any(|word| word.is(name)));
         let prefix = if needs_settings && !self.is_in_transaction() { self.pragmas() } else { String::new() };
         let statement: Vec<Value> =
             std::iter::once(json!(format!("{prefix}{sql}"))).chain(params.iter().cloned()).collect();

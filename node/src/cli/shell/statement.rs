@@ -90,6 +90,7 @@ impl TemporaryObject {
     pub(super) fn is_dropped_by(&self, sql: &str) -> bool {
         words(sql).zip(["drop", &self.kind, "if", "exists"]).all(|(word, keyword)| word.is(keyword))
             && may_refer_to(sql, &self.name)
+            && words(sql).last().is_some_and(|word| word.name().eq_ignore_ascii_case(&self.name))
             && !self.hides_another
     }
 }

@@ -3,20 +3,28 @@
 //! That matters only to a script that uses them again. But to refuse the use itself would be too late, as the script may
 //! have deleted the rows that it has copied into a temporary table. So the shell reads the rest of the script before its
 //! next write, and the script diverges if any of that may use a lost object.
+//!
+//! The transaction that creates the table may delete those rows itself. So it is rolled back if a later write may use the
+//! table. As that transaction blocks other writers, this check covers only the input that arrives soon.
 
 use super::dot_files::MAX_DEPTH;
 use super::error::ShellError;
 use super::input::{InputBuffer, InputItem, ShellInput, read_line};
 use super::statement::{StatementKind, TemporaryObject, begins_with, changes_rows, kind, may_refer_to};
 use super::{Shell, dot};
+use bytes::Bytes;
 use quire_node_util::text::Utf8;
+use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Cursor, Read as _};
+use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;
-use std::time::Duration;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::time::{Duration, Instant};
 
 /// The most of one input that is read ahead, as it is kept in memory.
-const MAX_READ_AHEAD_BYTES: u64 = 1 << 30;
+const MAX_READ_AHEAD_BYTES: usize = 1 << 30;
+/// How long a `COMMIT` waits for the rest of an input.
+const COMMIT_READ_AHEAD_TIMEOUT: Duration = Duration::from_secs(1);
 /// The commands that write, if they have arguments.
 const WRITING_COMMANDS: [&str; 6] = ["backup", "dump", "import", "output", "remove", "restore"];
 
@@ -27,6 +35,8 @@ pub(super) struct LostObjects {
     dropped: Vec<TemporaryObject>,
     /// Whether the rest of the script is yet to be checked.
     is_unchecked: bool,
+    /// Whether queries and `DROP` don't count as uses, as they save no rows.
+    ignores_reads: bool,
 }
 
 impl LostObjects {
@@ -48,6 +58,11 @@ impl LostObjects {
                 it.kind == "trigger" || args.iter().any(|arg| arg.eq_ignore_ascii_case(&it.name))
             }
             Some(_) => false,
+            None if self.ignores_reads
+                && (kind(text) == StatementKind::Read || begins_with(text, &["drop"])) =>
+            {
+                false
+            }
             // Other triggers and foreign keys can fire it without the name of its table.
             None => it.kind == "trigger" && changes_rows(text) || may_refer_to(text, &it.name),
         };
@@ -81,13 +96,14 @@ impl LostObjects {
 
 impl Shell {
     /// Diverges if `item` may use a lost object, or if it writes and the rest of the script may use one. Its line continues
-    /// with the statements `next`, and the incomplete one in `buffer`.
+    /// with the statements `next`, and the incomplete one in `buffer`. Returns the objects that will end with `item`.
     pub(super) fn check_lost_objects(
         &mut self,
         item: &InputItem,
         next: &[InputItem],
         buffer: &InputBuffer,
-    ) -> Result<(), ShellError> {
+    ) -> Result<Vec<TemporaryObject>, ShellError> {
+        let line = || next.iter().map(|item| &*item.text).chain([&*buffer.text]).collect();
         let mut used = self.lost.advance(item);
         let may_write = || match item.is_dot {
             true => dot::parse(&item.text)
@@ -96,48 +112,104 @@ impl Shell {
         };
         if self.lost.is_unchecked && used.is_none() && self.divergence.is_none() && may_write() {
             self.lost.is_unchecked = false;
-            let line = next.iter().map(|item| &*item.text).chain([&*buffer.text]).collect();
-            used = self.find_later_use(line).map_err(|why| {
+            used = self.find_later_use(self.lost.clone(), line(), self.session.timeout).map_err(|why| {
                 ShellError::Diverged(format!(
                     "it has lost a temporary object that the rest may use ({why}); drop that before the COMMIT"
                 ))
             })?;
         }
+        let reason = |name| {
+            format!("it has lost a temporary object, {name}; put that into a transaction with its uses")
+        };
         if let Some(name) = used {
-            self.diverge(format!(
-                "it has lost a temporary object, {name}; put that into a transaction with its uses"
-            ));
+            self.diverge(reason(name));
         }
-        Ok(())
+        if item.is_dot || self.may_ask() {
+            return Ok(Vec::new());
+        }
+        let objects = self.session.objects_lost_by(&item.text)?;
+        let tables = Vec::from_iter(objects.iter().filter(|it| it.kind == "table").cloned());
+        if !tables.is_empty() && self.session.is_in_transaction() {
+            let lost = LostObjects { objects: tables, ignores_reads: true, ..LostObjects::default() };
+            // An error recurs before the next write.
+            if let Ok(Some(name)) = self.find_later_use(lost, line(), COMMIT_READ_AHEAD_TIMEOUT) {
+                return Err(ShellError::Diverged(reason(name)));
+            }
+        }
+        Ok(objects)
     }
 
-    /// Searches the rest of the current line, and of all inputs. After an error, the script can't continue.
-    fn find_later_use(&mut self, mut line: String) -> io::Result<Option<String>> {
-        let mut lost = self.lost.clone();
+    /// Searches the rest of the current line, and of all inputs.
+    fn find_later_use(
+        &mut self,
+        mut lost: LostObjects,
+        mut line: String,
+        timeout: Duration,
+    ) -> io::Result<Option<String>> {
         for input in self.inputs.iter_mut().rev() {
-            let text = read_to_end(std::mem::replace(input, Box::new(io::empty())), self.session.timeout)?;
+            let (text, end) = read_ahead(input, timeout);
             let used = lost.find_use(&mut std::mem::take(&mut line).as_bytes().chain(&*text), 0)?;
-            *input = Box::new(Cursor::new(text));
             if used.is_some() {
                 return Ok(used);
             }
+            end?;
         }
         Ok(None)
     }
 }
 
-/// This has a timeout, as the writer of a pipe may be waiting for the shell's output.
-fn read_to_end(input: ShellInput, timeout: Duration) -> io::Result<Vec<u8>> {
-    let (sender, receiver) = std::sync::mpsc::channel();
-    std::thread::Builder::new().spawn(move || {
-        let mut text = Vec::new();
-        let _ = sender.send(input.take(MAX_READ_AHEAD_BYTES + 1).read_to_end(&mut text).map(|_| text));
-    })?;
-    let text = receiver
-        .recv_timeout(timeout)
-        .map_err(|_| io::Error::other("the input didn't end within .timeout"))??;
-    if text.len() as u64 > MAX_READ_AHEAD_BYTES {
-        return Err(io::Error::other(format!("it has more than {} GiB", MAX_READ_AHEAD_BYTES >> 30)));
+/// Returns the unread part of an input without consuming it, and an error if that is incomplete. This has a timeout, as the
+/// writer of a pipe may be waiting for the shell's output.
+fn read_ahead(input: &mut ShellInput, timeout: Duration) -> (Bytes, io::Result<()>) {
+    let mut rest = BackgroundReader::new(std::mem::replace(input, Box::new(io::empty())));
+    let (began, mut text) = (Instant::now(), Vec::new());
+    let end = loop {
+        if text.len() > MAX_READ_AHEAD_BYTES {
+            break Err(format!("it has more than {} GiB", MAX_READ_AHEAD_BYTES >> 30));
+        }
+        match rest.chunks.recv_timeout(timeout.saturating_sub(began.elapsed())) {
+            Ok(Ok(chunk)) => text.extend(chunk),
+            Ok(Err(error)) => break Err(rest.error.insert(error).to_string()),
+            Err(RecvTimeoutError::Disconnected) => break Ok(()),
+            Err(RecvTimeoutError::Timeout) => break Err("the input didn't end within .timeout".into()),
+        }
+    };
+    let text = Bytes::from(text);
+    *input = Box::new(Cursor::new(text.clone()).chain(BufReader::new(rest)));
+    (text, end.map_err(io::Error::other))
+}
+
+/// An input that a thread reads, so that a wait for it can time out.
+struct BackgroundReader {
+    chunks: Receiver<io::Result<Vec<u8>>>,
+    chunk: VecDeque<u8>,
+    /// An error that was taken from `chunks`, and that the next read returns.
+    error: Option<io::Error>,
+}
+
+impl BackgroundReader {
+    fn new(mut input: ShellInput) -> BackgroundReader {
+        let (sender, chunks) = sync_channel(1);
+        std::thread::spawn(move || {
+            loop {
+                let chunk = input.fill_buf().map(<[u8]>::to_vec).inspect(|chunk| input.consume(chunk.len()));
+                if chunk.as_ref().is_ok_and(Vec::is_empty) || sender.send(chunk).is_err() {
+                    return;
+                }
+            }
+        });
+        BackgroundReader { chunks, chunk: VecDeque::new(), error: None }
     }
-    Ok(text)
+}
+
+impl Read for BackgroundReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.error.take().map_or(Ok(()), Err)?;
+        if self.chunk.is_empty()
+            && let Ok(chunk) = self.chunks.recv()
+        {
+            self.chunk = chunk?.into();
+        }
+        self.chunk.read(buffer)
+    }
 }
