@@ -263,7 +263,7 @@ async fn has_traces(node: &Arc<Node>, app: &str) -> bool {
 /// Sends a request to any member, including this one.
 async fn ask(node: &Arc<Node>, id: NodeId, request: PeerRequest) -> PeerResponse {
     match id == node.id() {
-        true => serve::serve(node, request).await,
+        true => Box::pin(serve::serve(node, request)).await,
         false => call(node, id, &request, request_timeout(node, Some(id))).await,
     }
 }

@@ -18,7 +18,6 @@ use super::vote_lending;
 use crate::node::Node;
 use crate::runtime::clock;
 use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
 use quire_node_core::command::{Command, DbId};
 use quire_node_core::leadership::Rank;
 use quire_node_core::lease::Who;
@@ -49,9 +48,9 @@ pub async fn handle(node: &Arc<Node>, from: NodeId, request: PeerRequest) -> Pee
     serve(node, request).await
 }
 
-/// Serves a request on this node. The future is boxed, or each crate that awaits it would compile all handlers again.
-pub(super) fn serve(node: &Arc<Node>, request: PeerRequest) -> BoxFuture<'_, PeerResponse> {
-    try_serve(node, request).map(|served| served.unwrap_or_else(|refusal| refusal)).boxed()
+/// Serves a request on this node.
+pub(super) async fn serve(node: &Arc<Node>, request: PeerRequest) -> PeerResponse {
+    try_serve(node, request).await.unwrap_or_else(|refusal| refusal)
 }
 
 async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerResponse, PeerResponse> {
