@@ -296,17 +296,18 @@ fn new_apps_can_share_a_database() {
 
 /// Under the new name, the app would start without its uploads.
 #[test]
-fn a_release_in_a_new_directory_cannot_drop_the_name_of_its_app() {
+fn a_release_in_a_new_directory_cannot_rename_its_app() {
     let mut site = Site::new(1);
     site.start(1, &["--single=shop", "--db", "app.db", "--files", "1/uploads"], &["/bin/sleep", "600"]);
     site.expect("ok", "", json!({ "state": "running" }));
-    site.end(1, Signal::SIGTERM);
-    let mut new = site.spawn(1, &["--single", "--db", "app.db", "--files", "2/uploads"], IDLE);
-    site.wait("the refusal", || {
-        assert!(!new.stderr_text().contains("app runs here now"), "{}", new.stderr_text());
-        new.child.try_wait().unwrap().is_some()
-    });
-    assert!(new.stderr_text().contains("--single=shop"), "{}", new.stderr_text());
+    for (refusals, flag) in (1..).zip(["--single", "--single=store"]) {
+        let mut new = site.spawn(1, &[flag, "--db", "app.db", "--files", "2/uploads"], IDLE);
+        site.wait("the refusal", || {
+            assert_eq!(new.stderr_text().matches("runs here now").count(), 1, "{}", new.stderr_text());
+            new.child.try_wait().unwrap().is_some()
+        });
+        assert!(new.stderr_text().matches("--single=shop").count() >= refusals, "{}", new.stderr_text());
+    }
 }
 
 /// Regression: it was refused as a second app with the same program's name.

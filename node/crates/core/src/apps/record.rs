@@ -126,11 +126,12 @@ impl AppRecord {
                 // Two apps may have equal arguments in different directories, such as `npm start`.
                 false => {
                     has_path
-                        || has_arguments && shares_data && (!check.is_linked || has_label)
+                        || has_arguments && shares_data && !check.is_linked
                         || has_command && !runs_beside && (shares_data || declared.data.is_empty())
                 }
             };
-            has_path && has_command || is_renamed
+            let is_redeployed = shares_data && has_label && declared.commands.contains(&run.arguments);
+            has_path && has_command || is_redeployed || is_renamed
         })
     }
 }
