@@ -369,6 +369,8 @@ fn a_script_without_errors_runs_to_its_end() {
         "BEGIN; PRAGMA case_sensitive_like = 1; ROLLBACK;\nDELETE FROM t WHERE tag LIKE 'OLD%';
          BEGIN; DELETE FROM t WHERE tag LIKE 'OLD%'; COMMIT;",
         "CREATE VIEW v AS SELECT temp.id FROM t temp; PRAGMA legacy_alter_table = ON; ALTER TABLE t RENAME TO moved;",
+        "BEGIN; CREATE TEMP TABLE a(x); CREATE TEMP TABLE b(x); COMMIT; DROP TABLE a; DROP TABLE temp.b;",
+        "BEGIN; CREATE TEMP TABLE a(x); DELETE FROM t; COMMIT;\n.quit\nDELETE FROM a;",
         "BEGIN; SELECT total_changes(); DELETE FROM t; COMMIT;",
         "BEGIN; SAVEPOINT s; PRAGMA defer_foreign_keys = ON; DELETE FROM t WHERE 0;\n.dump\nCOMMIT;",
     ] {
@@ -384,6 +386,7 @@ fn a_script_without_errors_runs_to_its_end() {
 fn foreign_keys_can_be_turned_on_for_the_session() {
     let script = "CREATE TABLE extra(id REFERENCES t ON DELETE CASCADE); INSERT INTO extra SELECT id FROM t;
         PRAGMA foreign_keys = ON; PRAGMA foreign_keys; DELETE FROM t WHERE id = 1; BEGIN; DELETE FROM t WHERE id = 2; COMMIT;
+        BEGIN; PRAGMA foreign_keys = OFF; DELETE FROM t WHERE id = 4; COMMIT;
         PRAGMA foreign_keys = OFF; PRAGMA foreign_keys; DELETE FROM t WHERE id = 3;";
     let Outcome { shell, .. } = Pair::start().compare(&[script.into()], Input::Pipe);
     assert_eq!((shell.status.code(), &*shell.stdout), (Some(0), &b"1\n0\n"[..]), "{shell:?}");
@@ -397,6 +400,17 @@ fn rows_that_are_moved_into_a_temporary_table_are_not_lost_at_the_commit() {
     for input in INPUTS {
         let pieces = [MOVE, "DROP TABLE IF EXISTS temp.other; INSERT INTO t SELECT * FROM temp;"];
         assert!(pair.compare(&pieces.map(String::from), input).actual.contains("'old4'"));
+    }
+    for script in [
+        format!("{MOVE}SELECT * FROM temp;"),
+        format!("{MOVE}.read not-written-yet.sql\n"),
+        MOVE.replace(
+            "COMMIT;",
+            "CREATE TEMP VIEW v AS SELECT * FROM temp; COMMIT; INSERT INTO t SELECT * FROM v;",
+        ),
+    ] {
+        let outcome = pair.compare(&[script], Input::Pipe);
+        assert!(outcome.actual.contains("'old4'"), "{outcome:#?}");
     }
     // The writer of this pipe waits for the commit before it goes on.
     let mut shell = pair.shell("main").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

@@ -368,9 +368,12 @@ impl Shell {
     fn run_line(&mut self, items: &[InputItem], buffer: &mut InputBuffer, input: Option<&str>) -> Flow {
         for (at, item) in items.iter().enumerate() {
             self.has_run = true;
-            let done = self
-                .check_lost_objects(item, &items[at + 1..], buffer)
-                .and_then(|lost| self.run_item(item).inspect(|_| self.lost.add(lost)));
+            let is_done = self.lost.is_dropped_by(&item.text);
+            let done =
+                self.check_lost_objects(item, &items[at + 1..], buffer).and_then(|lost| match is_done {
+                    true => Ok(Flow::Continue),
+                    false => self.run_item(item).inspect(|_| self.lost.add(lost)),
+                });
             match done.unwrap_or_else(|error| self.report_error(&error, item.line, input)) {
                 Flow::Continue => {}
                 Flow::SkipLine => {

@@ -13,8 +13,8 @@ use super::nodes::{NodeRequest, Nodes, Server, describe_error, error_message, ve
 use super::pinned::PinnedState;
 use super::reply::{self, CollectedRows, ReplyError, ReplySummary, Rows};
 use super::statement::{
-    CASE_SENSITIVE_LIKE, StatementKind, TemporaryObject, changes_metadata, changes_rows, history_functions,
-    kind, pragma_assignment, temporary_object, unexpected_word, write_setting,
+    CASE_SENSITIVE_LIKE, FOREIGN_KEYS, StatementKind, TemporaryObject, changes_metadata, changes_rows,
+    history_functions, kind, pragma_assignment, temporary_object, unexpected_word, write_setting,
 };
 use crate::cli::backup::escape;
 use crate::cli::client::{Client, error_and_body};
@@ -35,7 +35,6 @@ const TRANSACTION_LIMITS: &str = "timeout=1h&idle=60s";
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 const NEEDS_TRANSACTION: &str =
     "savepoints only work inside a transaction; BEGIN opens a transaction, and COMMIT or ROLLBACK ends it";
-const FOREIGN_KEYS: &str = "foreign_keys";
 
 pub(super) const LEVELS: [&str; 5] = ["none", "weak", "linearizable", "strong", "auto"];
 
@@ -294,8 +293,11 @@ impl ShellSession {
                     self.settings.insert(FOREIGN_KEYS, set.is_on());
                     return Ok(ReplySummary::default());
                 }
-            } else if set.is_on() && !are_enforced && self.settings.get(FOREIGN_KEYS) != Some(&true) {
-                // The node would apply it, and cascade deletions that `sqlite3` doesn't.
+            } else if set.is_on() != are_enforced
+                && set.is_on() != (self.settings.get(FOREIGN_KEYS) == Some(&true))
+            {
+                // The node would apply it, unlike `sqlite3`. Only the session's own setting passes, and, as in earlier
+                // versions, an `OFF` that overrides the node's `--foreign-keys`.
                 eprintln!(
                     "quire: PRAGMA foreign_keys has no effect within a transaction; put it before BEGIN"
                 );

@@ -6,6 +6,7 @@ use quire_node_server::sql::words::{Word, words};
 
 /// The byte-order mark that a file may begin with.
 const BOM: char = '\u{feff}';
+pub(super) const FOREIGN_KEYS: &str = "foreign_keys";
 /// The only setting that changes which rows a query finds.
 pub(super) const CASE_SENSITIVE_LIKE: &str = "case_sensitive_like";
 /// The settings that change what later statements write, and that a transaction can turn on.
@@ -86,12 +87,23 @@ pub(super) struct TemporaryObject {
 }
 
 impl TemporaryObject {
-    /// Whether a statement drops this object, and does nothing if it is gone already.
+    /// Whether a statement drops this object, and can't mean another.
     pub(super) fn is_dropped_by(&self, sql: &str) -> bool {
-        words(sql).zip(["drop", &self.kind, "if", "exists"]).all(|(word, keyword)| word.is(keyword))
-            && may_refer_to(sql, &self.name)
-            && words(sql).last().is_some_and(|word| word.name().eq_ignore_ascii_case(&self.name))
-            && !self.hides_another
+        let words = Vec::from_iter(words(sql).take(8));
+        let rest = match &words[..] {
+            [drop, kind, rest @ ..] if drop.is("drop") && kind.is(&self.kind) => rest,
+            _ => return false,
+        };
+        let rest = match rest {
+            [first, second, rest @ ..] if first.is("if") && second.is("exists") => rest,
+            rest => rest,
+        };
+        let is_named = |word: &Word<'_>, name: &str| word.name().eq_ignore_ascii_case(name);
+        match rest {
+            [name] => is_named(name, &self.name) && !self.hides_another,
+            [schema, Word::Symbol(b'.'), name] => is_named(schema, "temp") && is_named(name, &self.name),
+            _ => false,
+        }
     }
 }
 
@@ -219,9 +231,9 @@ pub(super) fn connection_scoped(sql: &str) -> Option<&'static str> {
         return Some("a temporary object");
     }
     // Turning a setting off needs no warning, as off is the default.
-    pragma_assignment(sql)
+    let set = pragma_assignment(sql)
         .filter(|set| !["off", "no", "false", "0"].contains(&&*set.value) && is_setting_pragma(&set.name))?;
-    write_setting(sql).is_none().then_some("a setting")
+    (write_setting(sql).is_none() && set.name != FOREIGN_KEYS).then_some("a setting")
 }
 
 fn is_any(word: Word<'_>, keywords: &[&str]) -> bool {
@@ -265,8 +277,11 @@ mod tests {
 
     #[test]
     fn connection_scoped_statements_are_recognized() {
-        for sql in ["PRAGMA foreign_keys=ON;", "pragma main.foreign_keys ( 1 )", "PRAGMA busy_timeout = 100"]
-        {
+        for sql in [
+            "PRAGMA defer_foreign_keys=ON;",
+            "pragma main.defer_foreign_keys ( 1 )",
+            "PRAGMA busy_timeout = 100",
+        ] {
             assert_eq!(connection_scoped(sql), Some("a setting"), "{sql}");
         }
         for sql in [
@@ -279,6 +294,7 @@ mod tests {
         for sql in [
             "PRAGMA foreign_keys;",
             "PRAGMA foreign_keys=OFF;",
+            "PRAGMA foreign_keys=ON;",
             "PRAGMA user_version=7",
             "PRAGMA table_info(t)",
             "CREATE TABLE temp(a)",

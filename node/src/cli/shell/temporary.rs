@@ -4,8 +4,8 @@
 //! have deleted the rows that it has copied into a temporary table. So the shell reads the rest of the script before its
 //! next write, and the script diverges if any of that may use a lost object.
 //!
-//! The transaction that creates the table may delete those rows itself. So it is rolled back if a later write may use the
-//! table. As that transaction blocks other writers, this check covers only the input that arrives soon.
+//! The transaction that creates the table may delete those rows itself. So it is rolled back if the script may use the
+//! table later. As that transaction blocks other writers, this check covers only the input that arrives soon.
 
 use super::dot_files::MAX_DEPTH;
 use super::error::ShellError;
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use quire_node_util::text::Utf8;
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read};
 use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
@@ -35,14 +35,17 @@ pub(super) struct LostObjects {
     dropped: Vec<TemporaryObject>,
     /// Whether the rest of the script is yet to be checked.
     is_unchecked: bool,
-    /// Whether queries and `DROP` don't count as uses, as they save no rows.
-    ignores_reads: bool,
 }
 
 impl LostObjects {
     pub(super) fn add(&mut self, objects: Vec<TemporaryObject>) {
         self.is_unchecked |= !objects.is_empty();
         self.objects.extend(objects);
+    }
+
+    /// Whether a statement only drops one of these objects, and so has nothing left to do.
+    pub(super) fn is_dropped_by(&self, sql: &str) -> bool {
+        self.objects.iter().any(|it| it.is_dropped_by(sql))
     }
 
     /// Follows the script by one item. Returns the name of an object that the item may use.
@@ -58,11 +61,6 @@ impl LostObjects {
                 it.kind == "trigger" || args.iter().any(|arg| arg.eq_ignore_ascii_case(&it.name))
             }
             Some(_) => false,
-            None if self.ignores_reads
-                && (kind(text) == StatementKind::Read || begins_with(text, &["drop"])) =>
-            {
-                false
-            }
             // Other triggers and foreign keys can fire it without the name of its table.
             None => it.kind == "trigger" && changes_rows(text) || may_refer_to(text, &it.name),
         };
@@ -83,6 +81,7 @@ impl LostObjects {
                         }
                         self.find_use(&mut BufReader::new(Utf8::new(File::open(name)?)), depth + 1)?
                     }
+                    Some(("quit" | "exit", _)) => return Ok(None),
                     _ => self.advance(&item),
                 };
                 if used.is_some() {
@@ -112,11 +111,8 @@ impl Shell {
         };
         if self.lost.is_unchecked && used.is_none() && self.divergence.is_none() && may_write() {
             self.lost.is_unchecked = false;
-            used = self.find_later_use(self.lost.clone(), line(), self.session.timeout).map_err(|why| {
-                ShellError::Diverged(format!(
-                    "it has lost a temporary object that the rest may use ({why}); drop that before the COMMIT"
-                ))
-            })?;
+            used =
+                self.find_later_use(self.lost.clone(), line(), self.session.timeout).map_err(unreadable)?;
         }
         let reason = |name| {
             format!("it has lost a temporary object, {name}; put that into a transaction with its uses")
@@ -128,12 +124,14 @@ impl Shell {
             return Ok(Vec::new());
         }
         let objects = self.session.objects_lost_by(&item.text)?;
-        let tables = Vec::from_iter(objects.iter().filter(|it| it.kind == "table").cloned());
+        let tables = Vec::from_iter(objects.iter().filter(|it| it.kind != "trigger").cloned());
         if !tables.is_empty() && self.session.is_in_transaction() {
-            let lost = LostObjects { objects: tables, ignores_reads: true, ..LostObjects::default() };
-            // An error recurs before the next write.
-            if let Ok(Some(name)) = self.find_later_use(lost, line(), COMMIT_READ_AHEAD_TIMEOUT) {
-                return Err(ShellError::Diverged(reason(name)));
+            let lost = LostObjects { objects: tables, ..LostObjects::default() };
+            match self.find_later_use(lost, line(), COMMIT_READ_AHEAD_TIMEOUT) {
+                Ok(Some(name)) => return Err(ShellError::Diverged(reason(name))),
+                Err(why) if why.kind() != ErrorKind::TimedOut => return Err(unreadable(why)),
+                // The writer of the pipe may be waiting for this commit.
+                Ok(None) | Err(_) => {}
             }
         }
         Ok(objects)
@@ -158,6 +156,12 @@ impl Shell {
     }
 }
 
+fn unreadable(why: io::Error) -> ShellError {
+    ShellError::Diverged(format!(
+        "it has lost a temporary object that the rest may use ({why}); drop that before the COMMIT"
+    ))
+}
+
 /// Returns the unread part of an input without consuming it, and an error if that is incomplete. This has a timeout, as the
 /// writer of a pipe may be waiting for the shell's output.
 fn read_ahead(input: &mut ShellInput, timeout: Duration) -> (Bytes, io::Result<()>) {
@@ -165,18 +169,20 @@ fn read_ahead(input: &mut ShellInput, timeout: Duration) -> (Bytes, io::Result<(
     let (began, mut text) = (Instant::now(), Vec::new());
     let end = loop {
         if text.len() > MAX_READ_AHEAD_BYTES {
-            break Err(format!("it has more than {} GiB", MAX_READ_AHEAD_BYTES >> 30));
+            break Err(io::Error::other(format!("it has more than {} GiB", MAX_READ_AHEAD_BYTES >> 30)));
         }
         match rest.chunks.recv_timeout(timeout.saturating_sub(began.elapsed())) {
             Ok(Ok(chunk)) => text.extend(chunk),
-            Ok(Err(error)) => break Err(rest.error.insert(error).to_string()),
+            Ok(Err(error)) => break Err(io::Error::other(rest.error.insert(error).to_string())),
             Err(RecvTimeoutError::Disconnected) => break Ok(()),
-            Err(RecvTimeoutError::Timeout) => break Err("the input didn't end within .timeout".into()),
+            Err(RecvTimeoutError::Timeout) => {
+                break Err(io::Error::new(ErrorKind::TimedOut, "the input didn't end within .timeout"));
+            }
         }
     };
     let text = Bytes::from(text);
     *input = Box::new(Cursor::new(text.clone()).chain(BufReader::new(rest)));
-    (text, end.map_err(io::Error::other))
+    (text, end)
 }
 
 /// An input that a thread reads, so that a wait for it can time out.
