@@ -74,6 +74,7 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
         && let Some(manifest) = source.runtime.block_on(source.archive.manifest())?
         && let Some(why) = manifest.superseded_reason(url)
     {
+        ensure!(!args.into || args.force, "{why}. To load it anyway, add --force");
         eprintln!("Warning: {why}.");
     }
     let any_database = args.db.clone().or(all()?.into_iter().next());

@@ -925,11 +925,10 @@ fn a_superseded_archive_is_not_restored() {
     // Regression: `quire restore` didn't mention it.
     let other = TestCluster::start(1, &[]);
     let restore = ["restore", "--from", &site.path(), "--all", "--into", "--http-addr", &other.node(1).http];
-    let output = quire(&restore);
-    assert!(
-        output.status.success() && String::from_utf8_lossy(&output.stderr).contains(&printed),
-        "{output:?}"
-    );
+    let why = quire_fails(&restore);
+    assert!(why.contains(&printed), "{why}");
+    let forced = quire(&[&restore[..], &["--force"]].concat());
+    assert!(String::from_utf8_lossy(&forced.stderr).contains(&printed), "{forced:?}");
     assert!(read(&other, 1, "main").as_str().unwrap().starts_with("1,2"));
 }
 
