@@ -4,24 +4,31 @@
 exec </dev/null
 # These select single cases of a test.
 unset SEED SIM_FROM CASES
+# On a developer's machine, the checks share the incremental build.
+if [[ -n ${CI-} ]]; then export CARGO_INCREMENTAL=0; else export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-1}; fi
 export CI=true CARGO_TERM_COLOR=never RUST_BACKTRACE=1
 
-. .ci/steps.sh
-
-# The end-to-end tests that need more than SQLite and Python, as nextest filters. .ci/run has all others.
+# The end-to-end tests that need more than SQLite and Python, as nextest filters.
 languages='test(/^(client_matrix|host_matrix|object_stores|run::hooks)::/) | test(unmodified_apps)'
 languages+=' | test(programs_with_a_sqlite_of_their_own) | test(nothing_is_lost_when_supervisors)'
 languages+=' | test(a_failed_upload_is_retried)'
 real_stores='test(object_stores::real_store_)'
 browser='test(/^console::/)'
 sqlite_suites='test(/^(conformance|testfixture|versions)::/)'
-# Only for its duration.
-wipes='test(lost_disks_are_restored)'
-# Upgrades from all released commits but the newest two. Each commit takes minutes to build.
-older_releases='test(/from_(427364e|67ea524|ed28026)::/)'
-merge_tests="not ($languages | $browser | $sqlite_suites | $wipes | $older_releases)"
+plain_tests="not ($languages | $browser | $sqlite_suites)"
+# Each released commit takes minutes to build.
+newest_release=69c8393
+upgrades='test(/from_[0-9a-f]{7}::/)'
+older_releases="($upgrades - test(from_$newest_release::))"
+slow_tests="($(sed -nE 's/^[^#].*/test(=&)/p' tests/slow.txt | paste --serial --delimiters '|'))"
+merge_tests="(($plain_tests) - $older_releases - $slow_tests)"
 # These tests build the released commits, which other ones then find.
 builders='test(an_app_with_the_released_extension)'
+
+build_newest_release() {
+    step "the newest release's programs"
+    run tests/all --filterset "$builders - $older_releases"
+}
 
 # Installs missing packages. Each line of the input has a package, and a command that shows that it is there.
 install_packages() {
@@ -36,6 +43,8 @@ install_packages() {
     run apt-get update -qq
     run apt-get install -y -qq --no-install-recommends "${missing[@]}"
 }
+
+[[ $(git rev-parse --is-shallow-repository) == false ]] || fail "upgrade tests need the history: git fetch --unshallow"
 
 step "system packages"
 install_packages <<'EOF'
@@ -94,7 +103,7 @@ finish() {
     fi
     step
     printf '\nSeconds for each step, and those of processors:\n'
-    cat "$times"
-    rm "$times"
+    printf '%s\n' "${times[@]}"
+    printf '%5d s %5d s  in total\n' "$SECONDS" "$cpu"
 }
 trap finish EXIT

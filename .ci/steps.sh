@@ -1,6 +1,6 @@
 # Steps of .ci/run and .ci/full, with the seconds that each takes, also of processors.
 
-times=$(mktemp)
+times=()
 name=
 # Sets `cpu` to the processor time of all commands so far, in seconds. The kernel counts hundredths.
 count_cpu() {
@@ -11,9 +11,27 @@ count_cpu() {
 # Begins a step, and notes how long the last one took.
 step() {
     count_cpu
-    [[ -z $name ]] || printf '%5d s %5d s  %s\n' $((SECONDS - began)) $((cpu - used)) "$name" >>"$times"
+    if [[ -n $name ]]; then
+        times+=("$(printf '%5d s %5d s  %s' $((SECONDS - began)) $((cpu - used)) "$name")")
+        printf -- '--- %s: %d s\n' "$name" $((SECONDS - began))
+    fi
     name=$* began=$SECONDS used=$cpu
     [[ -z $name ]] || printf '\n=== %s  (%d s)\n' "$name" "$SECONDS"
+}
+# Narrows the array `groups` to the arguments, if there are any.
+select_groups() {
+    local group
+    for group in "$@"; do
+        [[ $group != *' '* && " ${groups[*]} " == *" $group "* ]] ||
+            { echo "usage: $0 [NAME...], of: ${groups[*]}" >&2; exit 2; }
+    done
+    (($# == 0)) || groups=("$@")
+}
+run_groups() {
+    local group
+    for group in "${groups[@]}"; do
+        "check_$group"
+    done
 }
 run() { printf '$ %s\n' "$*"; "$@"; }
 fail() { printf '%s: %s\n' "$0" "$*" >&2; exit 1; }

@@ -1,4 +1,4 @@
-//! `docs/reference/guarantees.md` cites a test for each claim.
+//! `docs/reference/guarantees.md` cites a test for each claim, and the merge check runs one of them.
 
 use crate::markdown::Page;
 use quire_tests::package_file;
@@ -29,4 +29,18 @@ fn every_cited_test_exists() {
     assert!(cited.len() > 20, "too few citations were found: {cited:?}");
     cited.retain(|name| !tests.contains(name));
     assert!(cited.is_empty(), "docs/reference/guarantees.md cites tests that don't exist: {cited:#?}");
+}
+
+#[test]
+fn the_merge_check_has_a_test_of_each_claim() {
+    let read = |name| std::fs::read_to_string(package_file(name)).unwrap();
+    let (slow, page) = (read("slow.txt"), read("../docs/reference/guarantees.md"));
+    let slow = slow.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let slow = Vec::from_iter(slow.filter_map(|path| path.rsplit("::").next()));
+    // A claim is an item of a list, or a row of a table.
+    for claim in page.split("\n- ").flat_map(|item| item.split("\n| ")) {
+        let cited = Vec::from_iter(claim.split('`').filter(|span| is_test_name(span)));
+        let is_left_out = !cited.is_empty() && cited.iter().all(|name| slow.contains(name));
+        assert!(!is_left_out, "tests/slow.txt lists all tests of this claim: {claim}");
+    }
 }
