@@ -371,6 +371,10 @@ fn a_script_without_errors_runs_to_its_end() {
         "CREATE VIEW v AS SELECT temp.id FROM t temp; PRAGMA legacy_alter_table = ON; ALTER TABLE t RENAME TO moved;",
         "BEGIN; CREATE TEMP TABLE a(x); CREATE TEMP TABLE b(x); COMMIT; DROP TABLE a; DROP TABLE temp.b;",
         "BEGIN; CREATE TEMP TABLE a(x); DELETE FROM t; COMMIT;\n.quit\nDELETE FROM a;",
+        &"BEGIN; CREATE TEMP TABLE a(x); CREATE INDEX i ON a(x); COMMIT; DROP TABLE IF EXISTS a;".repeat(2),
+        "BEGIN; CREATE TEMP TABLE a(x); COMMIT; DROP TABLE a;\n.read /dev/null",
+        "BEGIN; CREATE TEMP TABLE a(x); DELETE FROM t; COMMIT;\n.read /dev/null\n.quit",
+        "BEGIN; CREATE TEMP TABLE a(x); DELETE FROM t; COMMIT; WITH a AS (SELECT * FROM t) SELECT * FROM a;\n.quit",
         "BEGIN; SELECT total_changes(); DELETE FROM t; COMMIT;",
         "BEGIN; SAVEPOINT s; PRAGMA defer_foreign_keys = ON; DELETE FROM t WHERE 0;\n.dump\nCOMMIT;",
     ] {
@@ -420,6 +424,16 @@ fn rows_that_are_moved_into_a_temporary_table_are_not_lost_at_the_commit() {
     shell.stdin.take().unwrap().write_all(b"SELECT 7;").unwrap();
     let output = shell.wait_with_output().unwrap();
     assert_eq!((output.status.code(), &*output.stdout), (Some(0), &b"7\n"[..]));
+}
+
+#[test]
+fn a_drop_in_another_database_is_not_taken_for_that_of_a_lost_table() {
+    let pair = Pair::start();
+    pair.execute("main", SETUP);
+    assert!(post(&pair.test.node(1).http, "/db/create?db=other", "").is_done());
+    let script = "BEGIN; CREATE TEMP TABLE t(a); COMMIT;\n.db main\nDROP TABLE t;";
+    let output = pair.run(pair.shell("other"), &[script.into()], Input::Pipe);
+    assert!(String::from_utf8_lossy(&output.stderr).contains("lost a temporary object"), "{output:?}");
 }
 
 #[test]

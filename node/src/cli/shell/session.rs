@@ -13,8 +13,9 @@ use super::nodes::{NodeRequest, Nodes, Server, describe_error, error_message, ve
 use super::pinned::PinnedState;
 use super::reply::{self, CollectedRows, ReplyError, ReplySummary, Rows};
 use super::statement::{
-    CASE_SENSITIVE_LIKE, FOREIGN_KEYS, StatementKind, TemporaryObject, changes_metadata, changes_rows,
-    history_functions, kind, pragma_assignment, temporary_object, unexpected_word, write_setting,
+    CASE_SENSITIVE_LIKE, FOREIGN_KEYS, StatementKind, TemporaryObject, begins_with, changes_metadata,
+    changes_rows, history_functions, kind, pragma_assignment, temporary_object, unexpected_word,
+    write_setting,
 };
 use crate::cli::backup::escape;
 use crate::cli::client::{Client, error_and_body};
@@ -73,6 +74,8 @@ pub(in crate::cli) struct ShellSession {
     had_written: bool,
     /// Whether the open transaction may have changed more than rows.
     has_changed_metadata: bool,
+    /// Whether the open transaction began with the node's `--foreign-keys`, which it may turn off and on again.
+    may_switch_foreign_keys: bool,
     /// The pragmas that the user has set to another value than a new connection has.
     settings: BTreeMap<&'static str, bool>,
 }
@@ -98,6 +101,7 @@ impl ShellSession {
             has_written: false,
             had_written: false,
             has_changed_metadata: false,
+            may_switch_foreign_keys: false,
             settings: BTreeMap::new(),
         }
     }
@@ -175,15 +179,17 @@ impl ShellSession {
 
     /// The temporary objects that would end with this statement.
     pub(super) fn objects_lost_by(&mut self, sql: &str) -> Result<Vec<TemporaryObject>, ShellError> {
-        const LIST: &str = "SELECT name, type FROM temp.sqlite_schema WHERE name NOT GLOB 'sqlite_*'";
+        const LIST: &str =
+            "SELECT name, type, tbl_name FROM temp.sqlite_schema WHERE name NOT GLOB 'sqlite_*'";
         const FIND: &str = "SELECT 1 FROM main.sqlite_schema WHERE name = ? COLLATE NOCASE";
         let mut objects = Vec::new();
         if matches!(self.transaction, Transaction::Open { .. }) && kind(sql) == StatementKind::Commit {
             for row in self.rows(LIST, &[])?.0 {
-                let [name, kind] = &row[..] else { continue };
+                let [name, kind, table] = &row[..] else { continue };
                 objects.push(TemporaryObject {
                     name: name.text(""),
                     kind: kind.text(""),
+                    table: Some(table.text("")),
                     hides_another: true,
                 });
             }
@@ -197,6 +203,17 @@ impl ShellSession {
             object.hides_another = !self.rows(FIND, &[json!(object.name)])?.0.is_empty();
         }
         Ok(objects)
+    }
+
+    /// Whether SQLite confirms that a statement is a query which reads no temporary table of the open transaction.
+    pub(super) fn is_query_without_temporary_tables(&mut self, sql: &str) -> bool {
+        // The temporary database has the number 1.
+        let opens_temp = |row: &Vec<Cell>| matches!(&row[..], [_, opcode, p1, ..] if opcode.text("") == "Transaction" && p1.text("") == "1");
+        kind(sql) == StatementKind::Read
+            && begins_with(sql, &["select", "values", "with"])
+            && self
+                .rows(&format!("EXPLAIN {sql}"), &[])
+                .is_ok_and(|program| !program.0.iter().any(opens_temp))
     }
 
     /// Refuses a command while a transaction is open, as the command could deadlock with the transaction.
@@ -293,11 +310,12 @@ impl ShellSession {
                     self.settings.insert(FOREIGN_KEYS, set.is_on());
                     return Ok(ReplySummary::default());
                 }
-            } else if set.is_on() != are_enforced
-                && set.is_on() != (self.settings.get(FOREIGN_KEYS) == Some(&true))
+            } else if !self.settings.contains_key(FOREIGN_KEYS)
+                && (are_enforced || self.may_switch_foreign_keys)
             {
-                // The node would apply it, unlike `sqlite3`. Only the session's own setting passes, and, as in earlier
-                // versions, an `OFF` that overrides the node's `--foreign-keys`.
+                self.may_switch_foreign_keys = true;
+            } else if set.is_on() != (self.settings.get(FOREIGN_KEYS) == Some(&true)) {
+                // The node would apply it, unlike `sqlite3`.
                 eprintln!(
                     "quire: PRAGMA foreign_keys has no effect within a transaction; put it before BEGIN"
                 );
@@ -569,7 +587,7 @@ impl ShellSession {
             id.ok_or_else(|| ShellError::message("BEGIN: the node's response has no valid transaction id"))?;
         self.transaction = Transaction::Open { id, address: self.nodes.client().address().to_owned() };
         self.had_written |= std::mem::take(&mut self.has_written);
-        self.has_changed_metadata = false;
+        (self.has_changed_metadata, self.may_switch_foreign_keys) = (false, false);
         for pragma in self.pragmas().split_inclusive(';') {
             self.rows(pragma, &[]).inspect_err(|why| self.abort(&why.to_string()))?;
         }

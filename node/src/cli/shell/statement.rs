@@ -82,6 +82,8 @@ pub(super) struct TemporaryObject {
     pub(super) name: String,
     /// Its `type` in `sqlite_schema`.
     pub(super) kind: String,
+    /// Its `tbl_name`, if known. An index or a trigger is dropped with that table.
+    pub(super) table: Option<String>,
     /// Whether the database may have an object of the same name, which a `DROP` would remove instead.
     pub(super) hides_another: bool,
 }
@@ -197,7 +199,7 @@ pub(super) fn temporary_object(sql: &str) -> Option<TemporaryObject> {
         is_temporary = name.eq_ignore_ascii_case("temp");
         name = words.next()?.name();
     }
-    is_temporary.then_some(TemporaryObject { name, kind, hides_another: true })
+    is_temporary.then_some(TemporaryObject { name, kind, table: None, hides_another: true })
 }
 
 /// Whether a statement has `name`, or that of the temporary schema's table, where SQLite's syntax allows the name of a

@@ -17,7 +17,6 @@ use quire_node_util::text::Utf8;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read};
-use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
@@ -35,6 +34,8 @@ pub(super) struct LostObjects {
     dropped: Vec<TemporaryObject>,
     /// Whether the rest of the script is yet to be checked.
     is_unchecked: bool,
+    /// Whether their transaction is still open, so that SQLite can tell which statements use them.
+    still_exist: bool,
 }
 
 impl LostObjects {
@@ -55,7 +56,14 @@ impl LostObjects {
         } else if begins_with(text, &["rollback"]) {
             self.objects.append(&mut self.dropped);
         }
-        self.dropped.extend(self.objects.extract_if(.., |it| it.is_dropped_by(text)));
+        if let Some(name) = self.objects.iter().find(|it| it.is_dropped_by(text)).map(|it| it.name.clone()) {
+            let is_dropped =
+                |it: &mut TemporaryObject| it.is_dropped_by(text) || it.table.as_ref() == Some(&name);
+            self.dropped.extend(self.objects.extract_if(.., is_dropped));
+        }
+        if *is_dot && matches!(dot::parse(text), Some(("db" | "restore", _))) {
+            self.objects.iter_mut().for_each(|it| it.hides_another = true);
+        }
         let is_used = |it: &&TemporaryObject| match is_dot.then(|| dot::parse(text)) {
             Some(Some(("import", args))) => {
                 it.kind == "trigger" || args.iter().any(|arg| arg.eq_ignore_ascii_case(&it.name))
@@ -67,29 +75,41 @@ impl LostObjects {
         self.objects.iter().find(is_used).map(|it| it.name.clone())
     }
 
-    /// Like `advance`, for all of an input and of the files that it reads.
-    fn find_use(&mut self, input: &mut dyn BufRead, depth: usize) -> io::Result<Option<String>> {
+    /// Like `advance`, for all of an input and of the files that it reads. `is_cleared` can rule out a suspected use.
+    fn find_use(
+        &mut self,
+        input: &mut dyn BufRead,
+        depth: usize,
+        is_cleared: &mut dyn FnMut(&str) -> bool,
+    ) -> io::Result<Option<String>> {
         let mut buffer = InputBuffer::default();
         while let Some(line) = read_line(input)? {
             for item in buffer.take(&line) {
                 let used = match item.is_dot.then(|| dot::parse(&item.text)).flatten() {
-                    Some(("read", args)) => {
+                    Some(("read", args)) if !self.objects.is_empty() => {
                         let name = args.concat();
                         // A pipe can be read only once.
-                        if depth >= MAX_DEPTH || !Path::new(&name).is_file() {
-                            return Err(io::Error::other(format!("{name} can't be read in advance")));
+                        if depth >= MAX_DEPTH || !std::fs::metadata(&name)?.is_file() {
+                            return Err(io::Error::new(
+                                ErrorKind::WouldBlock,
+                                format!("{name} can't be read in advance"),
+                            ));
                         }
-                        self.find_use(&mut BufReader::new(Utf8::new(File::open(name)?)), depth + 1)?
+                        self.find_use(
+                            &mut BufReader::new(Utf8::new(File::open(name)?)),
+                            depth + 1,
+                            is_cleared,
+                        )?
                     }
                     Some(("quit" | "exit", _)) => return Ok(None),
-                    _ => self.advance(&item),
+                    _ => self.advance(&item).filter(|_| !is_cleared(&item.text)),
                 };
                 if used.is_some() {
                     return Ok(used);
                 }
             }
         }
-        Ok(buffer.rest().and_then(|item| self.advance(&item)))
+        Ok(buffer.rest().and_then(|item| self.advance(&item).filter(|_| !is_cleared(&item.text))))
     }
 }
 
@@ -126,10 +146,10 @@ impl Shell {
         let objects = self.session.objects_lost_by(&item.text)?;
         let tables = Vec::from_iter(objects.iter().filter(|it| it.kind != "trigger").cloned());
         if !tables.is_empty() && self.session.is_in_transaction() {
-            let lost = LostObjects { objects: tables, ..LostObjects::default() };
+            let lost = LostObjects { objects: tables, still_exist: true, ..LostObjects::default() };
             match self.find_later_use(lost, line(), COMMIT_READ_AHEAD_TIMEOUT) {
                 Ok(Some(name)) => return Err(ShellError::Diverged(reason(name))),
-                Err(why) if why.kind() != ErrorKind::TimedOut => return Err(unreadable(why)),
+                Err(why) if why.kind() != ErrorKind::WouldBlock => return Err(unreadable(why)),
                 // The writer of the pipe may be waiting for this commit.
                 Ok(None) | Err(_) => {}
             }
@@ -144,9 +164,12 @@ impl Shell {
         mut line: String,
         timeout: Duration,
     ) -> io::Result<Option<String>> {
+        let can_ask = lost.still_exist;
+        let mut is_cleared = |sql: &str| can_ask && self.session.is_query_without_temporary_tables(sql);
         for input in self.inputs.iter_mut().rev() {
             let (text, end) = read_ahead(input, timeout);
-            let used = lost.find_use(&mut std::mem::take(&mut line).as_bytes().chain(&*text), 0)?;
+            let used =
+                lost.find_use(&mut std::mem::take(&mut line).as_bytes().chain(&*text), 0, &mut is_cleared)?;
             if used.is_some() {
                 return Ok(used);
             }
@@ -176,7 +199,7 @@ fn read_ahead(input: &mut ShellInput, timeout: Duration) -> (Bytes, io::Result<(
             Ok(Err(error)) => break Err(io::Error::other(rest.error.insert(error).to_string())),
             Err(RecvTimeoutError::Disconnected) => break Ok(()),
             Err(RecvTimeoutError::Timeout) => {
-                break Err(io::Error::new(ErrorKind::TimedOut, "the input didn't end within .timeout"));
+                break Err(io::Error::new(ErrorKind::WouldBlock, "the input didn't end within .timeout"));
             }
         }
     };

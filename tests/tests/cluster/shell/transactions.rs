@@ -123,4 +123,6 @@ fn a_script_can_turn_off_the_foreign_keys_of_the_nodes() {
         PRAGMA foreign_keys=ON;\nDELETE FROM p;\nSELECT p FROM t;";
     let ran = shell(address, &[], &format!("{dump}{deletes}"));
     assert_eq!((ran.status, &*ran.out), (0, "1\n1\n2\n"), "{ran:?}");
+    let switch = "BEGIN; PRAGMA foreign_keys=OFF; PRAGMA foreign_keys=ON; INSERT INTO t VALUES(9); COMMIT;";
+    assert!(shell(address, &[], switch).error.contains("FOREIGN KEY constraint failed"));
 }
