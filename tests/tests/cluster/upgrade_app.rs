@@ -151,7 +151,7 @@ impl Site<'_> {
         let (listen, address) = (self.address(8000 + id), self.address(9000 + id));
         let flags =
             format!("--single=shop --restart --dir data --files data --listen {listen} --app-addr {address}");
-        let (flags, script) = (Vec::from_iter(flags.split(' ')), package_file("apps/python/uploads.py"));
+        let (flags, script) = (Vec::from_iter(flags.split(' ')), package_file("apps/python/gallery.py"));
         let app = ["/usr/bin/python3", script.to_str().unwrap(), &address];
         self.commands.insert(id, Standby::with_flags(program, self.test.node(id), &flags, &app));
         self.wait("the proxy", |_| request(&listen, "GET", "/", &[], b"").is_ok_and(|it| it.status == 200));
