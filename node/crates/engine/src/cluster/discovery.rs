@@ -120,7 +120,7 @@ pub(super) async fn poll_founders(node: &Arc<Node>) -> Result<Founders, Discover
     }
     let mut listed = addresses.clone();
     let mut responses: FuturesUnordered<_> =
-        addresses.iter().cloned().map(async |address| (greet(node, &address).await, address)).collect();
+        addresses.clone().into_iter().map(async |address| (greet(node, &address).await, address)).collect();
     let (mut founders, mut archives) = (Founders::default(), BTreeSet::from_iter(node.archive().url()));
     let (mut originals, mut has_silent) = (BTreeSet::from_iter(node.config().restore_from.clone()), false);
     while let Some((response, address)) = responses.next().await {
