@@ -2,6 +2,7 @@
 //!
 //! The requests are generated from their types and decoders, so new variants and fields are covered as they are added.
 //! Golden files pin the bytes of those with a fixed layout: Raft's own, forwarded SQL, transfers, and the gate's frames.
+#![allow(clippy::unwrap_used, clippy::panic, reason = "tests")]
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;

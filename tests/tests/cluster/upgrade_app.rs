@@ -1,5 +1,6 @@
 //! Rolling upgrades of an app with `--single --dir --files --listen` and an archive, while a client uploads files.
 //! `chaos --single --from` tries random orders, and adds faults.
+#![allow(clippy::unwrap_used, clippy::panic, reason = "tests")]
 
 use nix::sys::signal::{Signal, kill};
 use quire_tests::admin::{quire, quire_json};
