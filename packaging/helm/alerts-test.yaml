@@ -343,3 +343,48 @@ tests:
             exp_annotations:
               summary: The HTTPS certificate of a expires within two weeks.
               runbook_url: docs/alerts.md#quirecertificateexpiring
+  # Each kind and level that fails `quire status`, in a cluster of its own; and a warning, which fires nothing.
+  - interval: 1m
+    input_series:
+      - {series: 'quire_findings{job="a",kind="quorum",level="down"}', values: 1x10}
+      - {series: 'quire_findings{job="b",kind="quorum",level="degraded"}', values: 1x10}
+      - {series: 'quire_findings{job="c",kind="node",level="degraded"}', values: 1x10}
+      - {series: 'quire_findings{job="d",kind="replica",level="degraded"}', values: 1x10}
+      - {series: 'quire_findings{job="e",kind="app",level="degraded"}', values: 1x10}
+      - {series: 'quire_findings{job="f",kind="archive",level="degraded"}', values: 1x10}
+      - {series: 'quire_findings{job="g",kind="protection",level="degraded"}', values: 1x10}
+      - {series: 'quire_findings{job="h",kind="version",level="warning"}', values: 1x10}
+      - {series: 'quire_findings{job="h",kind="node",level="degraded"}', values: 0x10}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: QuireDegraded}
+      - eval_time: 6m
+        alertname: QuireDegraded
+        exp_alerts:
+          - exp_labels: {job: a, kind: quorum, severity: warning, owner: infrastructure}
+            exp_annotations:
+              summary: The status of a has a fault of the kind quorum.
+              runbook_url: docs/alerts.md#quiredegraded
+          - exp_labels: {job: b, kind: quorum, severity: warning, owner: infrastructure}
+            exp_annotations:
+              summary: The status of b has a fault of the kind quorum.
+              runbook_url: docs/alerts.md#quiredegraded
+          - exp_labels: {job: c, kind: node, severity: warning, owner: infrastructure}
+            exp_annotations:
+              summary: The status of c has a fault of the kind node.
+              runbook_url: docs/alerts.md#quiredegraded
+          - exp_labels: {job: d, kind: replica, severity: warning, owner: infrastructure}
+            exp_annotations:
+              summary: The status of d has a fault of the kind replica.
+              runbook_url: docs/alerts.md#quiredegraded
+          - exp_labels: {job: e, kind: app, severity: warning, owner: application}
+            exp_annotations:
+              summary: The status of e has a fault of the kind app.
+              runbook_url: docs/alerts.md#quiredegraded
+          - exp_labels: {job: f, kind: archive, severity: warning, owner: infrastructure}
+            exp_annotations:
+              summary: The status of f has a fault of the kind archive.
+              runbook_url: docs/alerts.md#quiredegraded
+          - exp_labels: {job: g, kind: protection, severity: warning, owner: infrastructure}
+            exp_annotations:
+              summary: The status of g has a fault of the kind protection.
+              runbook_url: docs/alerts.md#quiredegraded

@@ -19,6 +19,14 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has no leader, so writes fail."
           runbook_url: docs/alerts.md#quirenoleader
+      - alert: QuireDegraded
+        # Whatever makes `quire status` fail, so also the faults that have no rule of their own.
+        expr: max by (namespace, job, kind) (quire_findings{level=~"degraded|down"}) > 0
+        for: 5m
+        labels: {severity: warning, owner: '{{ if eq $labels.kind "app" }}application{{ else }}infrastructure{{ end }}'}
+        annotations:
+          summary: "The status of {{ $labels.job }} has a fault of the kind {{ $labels.kind }}."
+          runbook_url: docs/alerts.md#quiredegraded
       - alert: QuireDiskStalled
         expr: quire_disk_stalled == 1
         for: 1m

@@ -35,6 +35,25 @@ fn the_lag_of_a_dead_member_grows_until_it_is_back() {
     }
 }
 
+/// Regression: the status could fail while no metric showed a fault.
+#[test]
+fn every_node_exports_its_findings_also_without_a_quorum() {
+    let mut test = TestCluster::start(3, &[]);
+    test.make_leader(1);
+    let findings = |test: &TestCluster| {
+        [("node", "degraded"), ("quorum", "down")].map(|(kind, level)| {
+            metric(test, 2, &format!("quire_findings{{kind=\"{kind}\",level=\"{level}\"}}"))
+        })
+    };
+    test.wait("no findings", || findings(&test) == [0.0, 0.0].map(Some));
+    test.kill(3);
+    test.wait("the lost member", || findings(&test) == [1.0, 0.0].map(Some));
+    test.kill(1);
+    test.wait("the lost quorum", || findings(&test) == [1.0, 1.0].map(Some));
+    [1, 3].into_iter().for_each(|id| test.start_node(id));
+    test.wait("the recovery", || findings(&test) == [0.0, 0.0].map(Some));
+}
+
 /// The node that is asked neither leads nor writes.
 #[test]
 fn every_node_keeps_the_history_of_the_whole_cluster() {
@@ -87,6 +106,7 @@ fn the_monitor_address_needs_no_user_and_shows_no_names() {
 
     let scrape = || get(&monitor, "/metrics").body;
     test.wait("the database's metrics", || scrape().contains(&format!("\nquire_db_bytes{{db=\"{id}\"}} ")));
+    test.wait("the verdict", || scrape().contains("\nquire_findings{kind=\"node\",level=\"degraded\"} 0\n"));
     assert!(!scrape().contains("secret"));
     let without_app = get(&monitor, "/readyz?app");
     assert_eq!(without_app.status, 503);
@@ -207,6 +227,14 @@ fn each_alert_has_its_metrics_and_a_runbook() {
                 "{name}: {used}"
             );
         }
+    }
+    // `promtool` checks that each of these series fires an alert.
+    let cases = read("../packaging/helm/alerts-test.yaml");
+    let series = metrics.lines().filter_map(|line| line.strip_prefix("quire_findings{")?.split_once(' '));
+    let failing = Vec::from_iter(series.map(|(labels, _)| labels).filter(|it| !it.contains("warning")));
+    assert!(failing.len() >= 7, "{failing:?}");
+    for labels in failing {
+        assert!(cases.contains(&format!(",{labels}', values: 1x")), "no test of an alert for {labels}");
     }
     let dashboard = read("../docs/grafana.json");
     serde_json::from_str::<Value>(&dashboard).unwrap();

@@ -5,6 +5,7 @@
 //! | [`lifecycle`] | whether a node votes, campaigns, serves or is ready |
 //! | [`voters`] | how many voters the cluster should have |
 //! | [`owner_lease`] | when an archive's owner may change |
+//! | [`faults`] | what each fault means for the verdict, `/readyz` and the leadership |
 //! | [`leadership`] | when the leadership moves, and to which voter |
 //! | [`lease`] | who may write a database next |
 //! | [`claim`] | which node runs a single-instance app |
@@ -24,6 +25,7 @@ pub mod apps;
 pub mod claim;
 pub mod command;
 pub mod cursor;
+pub mod faults;
 #[cfg(fuzzing)]
 #[doc(hidden)]
 pub mod fuzzing;

@@ -7,7 +7,7 @@
 //! | [`recover`] | forms a cluster from a survivor's data directory |
 //! | [`start`] | starts and stops a node and all of its tasks |
 //! | [`api`] | HTTP: routes, users, TLS, status, and the console's files |
-//! | [`health`] | the verdict on the cluster's health, and the responses that carry it |
+//! | [`health`] | the verdict on the cluster's health, the task that evaluates it, and the responses that carry it |
 //! | `dispatch` | routes each request from another node to its handler |
 //! | [`backup`] | dumps, loads and imports databases; undo and revert |
 //! | [`feed`] | the change feed: the rows that each transaction changes |

@@ -9,7 +9,7 @@ use crate::backup::convert::BackupConverter;
 use crate::dispatch::PeerHandler;
 use crate::feed;
 use crate::feed::store::{self, Feeds};
-use crate::health::headroom;
+use crate::health::{self, headroom};
 use crate::sql::service::Service;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::store::{Archive, abort_unfinished};
@@ -206,8 +206,11 @@ fn serve_http(
     if auth.is_none() && !address.ip().is_loopback() {
         warn!("HTTP on {address} has no users: anyone who can reach it can read and write; see --auth");
     }
-    let middleware = Arc::new(Middleware::new(node.clone(), sql.clone(), feeds, auth.clone(), converter));
     let (is_closed, closed) = watch::channel(false);
+    let (latest, evaluations) = watch::channel(None);
+    runtime.spawn(health::monitor::run(node.clone(), latest, closed.clone()));
+    let middleware =
+        Arc::new(Middleware::new(node.clone(), sql.clone(), feeds, evaluations, auth.clone(), converter));
     if let Some(monitor) = monitor {
         runtime.spawn(api::server::serve(
             monitor,

@@ -6,6 +6,7 @@ use super::{
     elapsed,
 };
 use crate::app::AppPhase;
+use crate::faults::FaultCause;
 use quire_node_util::name::CATALOG_SUFFIX;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -102,6 +103,9 @@ impl AppState {
 /// Something that has failed on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppFault {
+    /// What is wrong.
+    #[serde(default)]
+    pub cause: FaultCause,
     /// As shown to the user.
     pub problem: String,
 }
@@ -155,17 +159,20 @@ impl Run<'_> {
         }
     }
 
-    fn problems(&self) -> impl Iterator<Item = String> {
+    fn faults(&self) -> impl Iterator<Item = AppFault> {
+        use FaultCause::*;
         let RunReport { ending, exits, is_silent, hook_error, health_error, .. } = self.report;
         let reason = exits.first().map_or(String::new(), |exit| format!(" ({})", exit.reason));
         let problems = match ending {
             _ if self.is_one_off() => Vec::new(),
-            Some(Ending::Failed) => vec![Some(format!("its `quire run` has failed{reason}"))],
+            Some(Ending::Failed) => {
+                vec![(CommandFailed, Some(format!("its `quire run` has failed{reason}")))]
+            }
             Some(_) => Vec::new(),
-            None if *is_silent => vec![Some("its `quire run` doesn't respond".into())],
-            None => vec![hook_error.clone(), health_error.clone()],
+            None if *is_silent => vec![(CommandSilent, Some("its `quire run` doesn't respond".into()))],
+            None => vec![(HookFailed, hook_error.clone()), (AppUnhealthy, health_error.clone())],
         };
-        problems.into_iter().flatten()
+        problems.into_iter().filter_map(|(cause, problem)| Some(AppFault { cause, problem: problem? }))
     }
 }
 
@@ -268,7 +275,8 @@ fn single_status(
             false if is_alone => Some("its command has --dir, but the active one hasn't".into()),
             false => run.report.mismatch(&data),
         };
-        status.faults.extend(problem.map(|problem| run.on_node(AppFault { problem })));
+        let cause = FaultCause::CommandMismatch;
+        status.faults.extend(problem.map(|problem| run.on_node(AppFault { cause, problem })));
     }
     status.faults.dedup();
     for id in ids.into_iter().filter(|id| status.node != Some(id.to_string())) {
@@ -324,7 +332,7 @@ fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> A
         runs.iter().flat_map(|run| run.report.exits.iter().map(|exit| run.on_node(exit.clone()))).collect();
     exits.sort_by_key(|exit| std::cmp::Reverse(exit.item.time));
     exits.truncate(MAX_EXITS);
-    let faults = runs.iter().flat_map(|run| run.problems().map(|problem| run.on_node(AppFault { problem })));
+    let faults = runs.iter().flat_map(|run| run.faults().map(|fault| run.on_node(fault)));
     let outdated =
         connected().filter(|run| run.node.version.is_some() && run.node.version != run.report.version);
     let unreplicated = connected().filter(|run| run.report.unreplicated != Unreplicated::default());

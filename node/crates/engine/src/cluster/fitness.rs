@@ -3,6 +3,7 @@
 use super::{PeerRequest, PeerResponse, call};
 use crate::node::Node;
 use crate::node::archived::PROBE_TIMEOUT;
+use quire_node_core::faults::FaultCause;
 use quire_node_core::leadership::{Fitness, Rank};
 use quire_raft::NodeId;
 use std::sync::Arc;
@@ -41,26 +42,21 @@ pub(super) async fn as_successor(node: &Node, probe: bool) -> Fitness {
 
 /// This node's fitness, apart from the archive and the setting `leader`.
 pub(super) fn local(node: &Node) -> Fitness {
-    let (rank, why) = if node.is_stopping() {
-        (Rank::Leaving, "it is stopping".into())
-    } else if let Some(why) = node.disk_fault() {
-        (Rank::DiskFault, format!("its {why}"))
-    } else if !node.is_ready() {
-        (Rank::Starting, "it is starting".into())
-    } else if let Some((name, why)) = database_fault(node) {
-        (Rank::DatabaseFault, format!("it can't use its replica of {name}: {why}"))
-    } else {
-        (Rank::Fit, String::new())
+    let Some(worst) = node.faults().into_iter().min_by_key(|fault| fault.cause.rank()) else {
+        return with_rank(node, Rank::Fit, "");
     };
-    with_rank(node, rank, why)
+    let why = match (worst.cause.rank(), &worst.database) {
+        (Rank::Fit, _) => String::new(),
+        (Rank::Starting, _) => "it is starting".into(),
+        (Rank::DiskFault, _) => worst.to_string().replacen("the", "its", 1),
+        (_, Some(name)) => format!("it can't use its replica of {name}: {}", worst.why),
+        (_, None) => worst.to_string(),
+    };
+    with_rank(node, worst.cause.rank(), why)
 }
 
-/// HTTP writes, snapshots, and the check of a directory's commits all need the leader's replicas.
-fn database_fault(node: &Node) -> Option<(String, String)> {
-    node.registry().faults().into_iter().next().or_else(|| {
-        let blocked = node.registry().open_databases().into_iter().find(|it| it.has_stalled_app())?;
-        Some((blocked.name.clone(), "a stalled app blocks it".into()))
-    })
+fn with_archive_fault(node: &Node, why: &str) -> Fitness {
+    with_rank(node, FaultCause::ArchiveFailing.rank(), format!("it can't write the archive: {why}"))
 }
 
 /// Like [`local`], but also tests whether this node could continue the archive.
@@ -71,7 +67,7 @@ pub(super) async fn probed(node: &Node) -> Fitness {
     }
     match node.archive().probe().await {
         Ok(archived) => check_log(node, archived),
-        Err(why) => with_rank(node, Rank::ArchiveFault, format!("it can't write the archive: {why}")),
+        Err(why) => with_archive_fault(node, &why),
     }
 }
 
@@ -89,7 +85,7 @@ pub(crate) fn of_leader(node: &Node) -> Fitness {
     let (error, archived) = node.archive().status().map_or((None, None), |it| (it.error, it.index));
     let fitness = check_log(node, archived.unwrap_or(u64::MAX));
     match error.filter(|_| fitness.rank > Rank::ArchiveFault) {
-        Some(why) => with_rank(node, Rank::ArchiveFault, format!("it can't write the archive: {why}")),
+        Some(why) => with_archive_fault(node, &why),
         None => apply_setting(node, node.id(), fitness),
     }
 }

@@ -3,15 +3,16 @@
 
 use super::client::call;
 use super::message::{PeerRequest, PeerResponse};
-use crate::db::database::DatabaseStatus;
 use crate::db::repair::Progress;
 use crate::db::repair::offline::kept::KeptFile;
 use crate::db::repair::verification::{Hashed, Scrubbed};
 use crate::node::archived::ArchiveStatus;
+use crate::node::faults::{AWAITED, NodeFault};
 use crate::node::headroom::{DiskSpace, Headroom};
 use crate::node::{Node, leader};
 use crate::runtime::clock;
 use quire_node_core::apps::NodeApps;
+use quire_node_core::faults::FaultCause;
 use quire_node_util::lock::lock;
 use quire_node_writers::LongWriter;
 use quire_raft::NodeId;
@@ -59,9 +60,31 @@ pub struct MemberReport {
     /// How many databases it has. `databases` may list fewer.
     pub database_count: usize,
     pub databases: Vec<ReplicaReport>,
+    /// The faults that have no key of their own.
+    pub other_faults: Vec<NodeFault>,
 }
 
-/// A part of [`DatabaseStatus`].
+impl MemberReport {
+    /// The member's faults, whatever its version.
+    pub fn faults(&self) -> Vec<NodeFault> {
+        use FaultCause::*;
+        let not_ready = (!self.ready).then(|| "not ready yet".to_owned());
+        let own = [
+            (DiskFull, &self.disk_full),
+            (DiskStalled, &self.disk_stalled),
+            (RolledBack, &self.rolled_back),
+            (Removed, &self.removed),
+            (Starting, &not_ready),
+        ];
+        let own = own.into_iter().filter_map(|(cause, why)| Some(NodeFault::new(cause, why.as_ref()?)));
+        own.chain(self.other_faults.iter().cloned())
+            .chain(self.awaited.iter().map(|name| NodeFault::of(name, ReplicaAwaited, AWAITED)))
+            .chain(self.databases.iter().flat_map(ReplicaReport::faults))
+            .collect()
+    }
+}
+
+/// A part of [`DatabaseStatus`](crate::db::database::DatabaseStatus).
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[allow(missing_docs, reason = "see `DatabaseStatus`")]
@@ -84,14 +107,35 @@ pub struct ReplicaReport {
     pub kept: Vec<KeptFile>,
 }
 
-/// The state of this node's databases, and of its work on them.
-pub(crate) fn progress(node: &Node) -> Value {
+impl ReplicaReport {
+    fn faults(&self) -> impl Iterator<Item = NodeFault> {
+        let all = [
+            (FaultCause::ReplicaUnreadable, self.fenced.as_ref().or(self.unreadable.as_ref())),
+            (FaultCause::ReplicaBlocked, self.blocked.as_ref()),
+            (FaultCause::ReplicaLagging, self.lagging.as_ref()),
+        ];
+        all.into_iter().filter_map(|(cause, why)| Some(NodeFault::of(&self.name, cause, why?)))
+    }
+
+    fn needs_attention(&self) -> bool {
+        let is_busy =
+            self.waiting > 0 && self.writer.is_some() || self.transfer.is_some() || self.scrub_page > 0;
+        self.faults().next().is_some() || is_busy || !self.kept.is_empty()
+    }
+}
+
+/// This node's report. It lists the directory of the databases, which Raft's thread must not wait for.
+pub(crate) async fn progress(node: &Arc<Node>) -> Value {
+    let (guard, task_node) = (node.reporting.clone().lock_owned().await, node.clone());
+    let report = node.context().on_thread(move || (json!(own_report(&task_node)), guard).0);
+    report.await.unwrap_or_default()
+}
+
+fn own_report(node: &Node) -> MemberReport {
+    use FaultCause::*;
     let status = node.raft_status();
-    let mut databases = node.registry().statuses();
+    let databases = node.registry().statuses();
     let total = databases.len();
-    // The sort is stable: the remaining databases stay in id order, so all nodes list the same ones.
-    databases.sort_by_key(|db| !needs_attention(db));
-    databases.truncate(MAX_DATABASES);
     let databases = databases.into_iter().map(|db| ReplicaReport {
         name: db.name,
         id: db.id,
@@ -110,12 +154,20 @@ pub(crate) fn progress(node: &Node) -> Value {
         scrubbed_at: db.scrubbed_at,
         kept: db.kept,
     });
+    let mut databases = Vec::from_iter(databases);
+    // The sort is stable: the remaining databases stay in id order, so all nodes list the same ones.
+    databases.sort_by_key(|db| !db.needs_attention());
+    databases.truncate(MAX_DATABASES);
+    let mut faults = node.faults();
+    // The databases and `ready` show these.
+    faults.retain(|fault| fault.database.is_none() && !matches!(fault.cause, Starting | Restoring));
+    let mut take = |cause| faults.extract_if(.., |fault| fault.cause == cause).next().map(|fault| fault.why);
     let (awaited, arriving) = awaited(node);
     let age = |index| lock(&node.log_times).lag(index, clock::now()).as_millis() as u64;
     let lags = status.replication.iter().map(|(id, index)| (*id, age(*index)));
     let unreachable = lock(&node.names.unreachable).clone();
     let Headroom { disk, certificate_expiry } = *lock(&node.headroom);
-    json!(MemberReport {
+    MemberReport {
         disk,
         certificate_valid_s: certificate_expiry
             .map(|expiry| expiry - (clock::unix_millis() / 1000).cast_signed()),
@@ -125,10 +177,10 @@ pub(crate) fn progress(node: &Node) -> Value {
         commit_index: status.committed_index,
         applied_index: status.applied_index,
         ready: is_ready(node),
-        rolled_back: node.raft().rollback_reason(),
-        disk_full: node.disk_full(),
-        disk_stalled: node.disk_stalled(),
-        removed: node.leadership().removed(),
+        rolled_back: take(RolledBack),
+        disk_full: take(DiskFull),
+        disk_stalled: take(DiskStalled),
+        removed: take(Removed),
         archive: node.archive().status(),
         ignored_flags: node.settings().ignored(),
         arriving,
@@ -137,8 +189,9 @@ pub(crate) fn progress(node: &Node) -> Value {
         pipeline: Some(node.settings().get(|shared| shared.pipeline)),
         apps: Some(node.app_report()),
         database_count: total,
-        databases: databases.collect(),
-    })
+        databases,
+        other_faults: faults,
+    }
 }
 
 /// Whether this node has applied the entries that its log held at startup, and has lost no entry that it acknowledged.
@@ -153,12 +206,6 @@ pub fn awaited(node: &Node) -> (Vec<String>, Vec<Value>) {
     let transfers = transfers.map(|(name, transfer)| json!({ "name": name, "transfer": transfer }));
     let transfers = transfers.collect();
     (all.into_iter().map(|(name, _)| name).collect(), transfers)
-}
-
-fn needs_attention(db: &DatabaseStatus) -> bool {
-    let has_fault = db.fenced.is_some() || db.unreadable.is_some() || db.lagging.is_some();
-    let is_blocked = db.blocked.is_some() || db.waiting > 0 && db.writer.is_some();
-    has_fault || is_blocked || db.transfer.is_some() || db.scrub_page > 0 || !db.kept.is_empty()
 }
 
 /// This node's results of a verification. `complete` is false while a database hasn't reached that entry.
@@ -230,7 +277,12 @@ pub async fn fetch(
     timeout: Duration,
 ) -> Result<Value, ReportError> {
     if id == node.id() {
-        return Ok(index.map_or_else(|| progress(node), |index| verification(node, index)));
+        return Ok(match index {
+            Some(index) => verification(node, index),
+            None => tokio::time::timeout(timeout, progress(node))
+                .await
+                .map_err(|_| ReportError::Unavailable("timed out".into()))?,
+        });
     }
     match call(node, id, &PeerRequest::Report { verification: index }, timeout).await {
         PeerResponse::Report(report) => Ok(report),

@@ -173,7 +173,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         PeerRequest::Report { verification } => {
             return Ok(PeerResponse::Report(match verification {
                 Some(index) => report::verification(node, index),
-                None => report::progress(node),
+                None => report::progress(node).await,
             }));
         }
         PeerRequest::CreateDatabase { name, page_size } => {

@@ -8,6 +8,7 @@ pub(crate) mod commit_clock;
 pub mod confirmed;
 pub mod deletions;
 pub mod directory;
+pub mod faults;
 pub mod headroom;
 pub mod identity;
 pub mod in_flight;
@@ -128,6 +129,8 @@ pub struct Node {
     pub transactions: InFlight,
     /// The running HTTP requests.
     pub requests: InFlight,
+    /// Held while a thread makes this node's report, so that a disk that hangs blocks only one.
+    pub(crate) reporting: Arc<tokio::sync::Mutex<()>>,
     /// Held while the cluster key is stored.
     rotating: Mutex<()>,
     stopping: AtomicBool,
@@ -186,6 +189,7 @@ impl Node {
             transferring: tokio::sync::Mutex::default(),
             transactions: InFlight::default(),
             requests: InFlight::default(),
+            reporting: Arc::default(),
             rotating: Mutex::default(),
             stopping: AtomicBool::new(false),
             was_greeted: AtomicBool::new(false),
@@ -378,13 +382,6 @@ impl Node {
 
     pub(crate) fn set_disk_stalled(&self, why: Option<String>) {
         *lock(&self.disk_stalled) = why;
-    }
-
-    /// Why another node should lead: "disk is full: …", or "disk is stalled: …".
-    pub(crate) fn disk_fault(&self) -> Option<String> {
-        let full = self.raft().log_growth_error().or_else(|| self.space_error());
-        full.map(|why| format!("disk is full: {why}"))
-            .or_else(|| Some(format!("disk is stalled: {}", self.disk_stalled()?)))
     }
 
     /// Why the databases' disk is full, as of the last check.

@@ -14,6 +14,7 @@ use super::refused::Refused;
 use super::upload::LoadPermit;
 use crate::backup::convert::BackupConverter;
 use crate::feed::store::Feeds;
+use crate::health::monitor::Evaluations;
 use crate::sql::service::Service;
 use axum::extract::State;
 use quire_node_archive::ArchiveError;
@@ -42,6 +43,7 @@ pub(super) struct Api {
     pub(super) node: Arc<Node>,
     pub(super) sql: Arc<Service>,
     pub(super) feeds: Arc<Feeds>,
+    pub(super) evaluations: Evaluations,
     pub(super) auth: Option<Arc<Auth>>,
     pub(super) staging: PathBuf,
     pub(super) converter: BackupConverter,
@@ -56,6 +58,7 @@ impl Api {
         node: Arc<Node>,
         sql: Arc<Service>,
         feeds: Arc<Feeds>,
+        evaluations: Evaluations,
         auth: Option<Arc<Auth>>,
         converter: BackupConverter,
     ) -> Api {
@@ -65,7 +68,7 @@ impl Api {
             node.config().data_dir.join("staging")
         });
         let (backups, loads) = (Arc::new(Semaphore::new(MAX_BACKUPS)), Arc::new(Semaphore::new(MAX_LOADS)));
-        Api { node, sql, feeds, auth, staging, converter, backups, loads }
+        Api { node, sql, feeds, evaluations, auth, staging, converter, backups, loads }
     }
 
     pub(super) async fn historical_view(

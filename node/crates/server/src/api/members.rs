@@ -3,8 +3,8 @@
 
 use super::common::ApiState;
 use super::refused::{HttpResult, Refused};
-use super::status::{PROBE_TIMEOUT, probe};
 use super::{Params, body};
+use crate::health::survey::{PROBE_TIMEOUT, probe};
 use axum::body::Bytes;
 use axum::extract::State;
 use quire_node_engine::cluster::{membership, names, rotation};

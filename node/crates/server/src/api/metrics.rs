@@ -4,6 +4,8 @@ use super::common::{Api, ApiState};
 use super::refused::HttpResult;
 use super::{Params, body};
 use crate::feed::store::{FeedStatus, Feeds};
+use crate::health::monitor::{self, Evaluations};
+use crate::health::{FaultCause, Severity};
 use axum::Json;
 use axum::extract::State;
 use axum::http::header;
@@ -204,6 +206,22 @@ fn app_gauges(statuses: &[AppStatus]) -> Vec<Family> {
     ]
 }
 
+/// Counts the verdict's findings. Each pair of labels that can occur always has a sample.
+fn findings(evaluations: &Evaluations) -> Family {
+    let mut counts = BTreeMap::new();
+    for cause in FaultCause::ALL.iter().filter(|cause| cause.severity() > Severity::Ok) {
+        counts.extend([Severity::Warning, cause.severity()].map(|level| ((cause.kind(), level), 0.0)));
+    }
+    for finding in monitor::findings(evaluations).iter().filter(|finding| finding.level > Severity::Ok) {
+        *counts.entry((finding.kind, finding.level)).or_default() += 1.0;
+    }
+    let sample = |((kind, level), count)| ("", format!("kind={},level={}", json!(kind), json!(level)), count);
+    Family {
+        samples: counts.into_iter().map(sample).collect(),
+        ..gauge("quire_findings", "Findings in this node's verdict on the cluster.", 0.0)
+    }
+}
+
 async fn collect_all(api: &Api) -> Vec<Family> {
     let mut all = collect(api);
     // Without apps, a scrape costs no request to other members.
@@ -212,9 +230,11 @@ async fn collect_all(api: &Api) -> Vec<Family> {
     all
 }
 
-fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
+fn collect(Api { node, sql, feeds, evaluations, .. }: &Api) -> Vec<Family> {
     let status = node.raft_status();
     let flag = |value: bool| f64::from(u8::from(value));
+    let faults = node.faults();
+    let has = |cause| flag(faults.iter().any(|fault| fault.cause == cause));
     let number = |value: Option<u64>| value.unwrap_or(0) as f64;
     let last = status.last_log_index.unwrap_or(0);
     let archive = node.archive().status().unwrap_or_default();
@@ -230,6 +250,7 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
     let mut all = vec![
         gauges("quire_build_info", "Version of this node.", "version", [(env!("CARGO_PKG_VERSION"), 1.0)]),
         gauge("quire_uptime_seconds", "Time since this node was started.", node.started().1.as_secs_f64()),
+        findings(evaluations),
         gauge(
             "quire_ready",
             "Whether the log has been replayed since startup, and the log is not rolled back.",
@@ -238,12 +259,12 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
         gauge(
             "quire_disk_full",
             "Whether the disk of the log or of the databases is full.",
-            flag(node.disk_full().is_some()),
+            has(FaultCause::DiskFull),
         ),
         gauge(
             "quire_disk_stalled",
             "Whether the disk of the log or of the databases is stalled.",
-            flag(node.disk_stalled().is_some()),
+            has(FaultCause::DiskStalled),
         ),
         gauge("quire_archive_index", "Last entry that is archived.", number(archive.index)),
         gauge(
@@ -268,11 +289,7 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
             flag(archive.error.is_some()),
         ),
         counter("quire_archive_gaps_total", "Times that the archive has lost states.", archive.gaps as f64),
-        gauge(
-            "quire_removed",
-            "Whether this node was removed from its cluster.",
-            flag(node.leadership().removed().is_some()),
-        ),
+        gauge("quire_removed", "Whether this node was removed from its cluster.", has(FaultCause::Removed)),
         gauge("quire_raft_leader", "Whether this node leads.", flag(status.state == ServerState::Leader)),
         gauge(
             "quire_raft_has_leader",

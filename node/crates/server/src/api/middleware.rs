@@ -10,6 +10,7 @@ use super::revocation::Credentials;
 use super::{RQLITE_VERSION, console, counts, error, monitor, origin, sender};
 use crate::backup::convert::BackupConverter;
 use crate::feed::store::Feeds;
+use crate::health::monitor::Evaluations;
 use crate::sql::service::Service as Sql;
 use axum::Router;
 use axum::body::{Body, HttpBody as _};
@@ -50,13 +51,14 @@ impl Middleware {
         node: Arc<Node>,
         sql: Arc<Sql>,
         feeds: Arc<Feeds>,
+        evaluations: Evaluations,
         auth: Option<Arc<Auth>>,
         converter: BackupConverter,
     ) -> Middleware {
         // Over TLS, a browser only uses names in the certificate.
         let is_rebinding_safe = auth.is_some() || node.config().https.is_some();
         let hostname = quire_node_engine::config::host_name().map(|name| name.to_ascii_lowercase());
-        let api = Arc::new(Api::new(node, sql, feeds, auth, converter));
+        let api = Arc::new(Api::new(node, sql, feeds, evaluations, auth, converter));
         let routes = TowerToHyperService::new(super::routes(api.clone()));
         Middleware { api, is_rebinding_safe, hostname, routes }
     }

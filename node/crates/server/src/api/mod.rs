@@ -80,6 +80,7 @@ pub(crate) mod verify;
 
 pub use users::PERMISSIONS;
 
+pub(crate) use crate::health::responses::RQLITE_VERSION;
 use crate::sql::params::Params;
 use crate::sql::request::Kind;
 use axum::extract::Request;
@@ -91,9 +92,6 @@ use common::{Api, ApiState};
 use serde_json::{Value, json};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
-
-/// The version that is reported to rqlite clients.
-pub(crate) const RQLITE_VERSION: &str = concat!("v10.0.0-quire-", env!("CARGO_PKG_VERSION"));
 
 /// Builds the router. Requests pass through [`middleware`] first.
 fn routes(api: Arc<Api>) -> Router {

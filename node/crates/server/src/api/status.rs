@@ -3,34 +3,31 @@
 use super::common::{Api, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::{Params, RQLITE_VERSION, body};
-use crate::health::responses::{Member, StoreStatus, VoterChange};
-use crate::health::{self, RaftView};
+use crate::health::responses::{Member, StoreStatus};
+use crate::health::survey::{PROBE_TIMEOUT, probe, relabel, survey, voter_change};
 use crate::sql::service::Service;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use futures_util::future::join_all;
 use quire_node_core::apps::{self, AppState};
-use quire_node_core::head::UNVERIFIED;
+use quire_node_core::faults::{FaultCause, ReadyCheck};
 use quire_node_engine::cluster::catch_up::{CatchUpStep, catch_up};
-use quire_node_engine::cluster::report::{self, ReportError};
-use quire_node_engine::cluster::{names, read_index, settings, voters};
+use quire_node_engine::cluster::{read_index, report, settings};
 use quire_node_engine::node::Node;
 use quire_node_engine::node::confirmed::{self, ConfirmError};
+use quire_node_engine::node::faults::NodeFault;
 use quire_node_engine::node::leader;
 use quire_node_engine::runtime::clock;
 use quire_node_engine::runtime::leadership::NO_QUORUM;
-use quire_raft::{NodeId, Peer, RaftStatus, ServerState};
+use quire_raft::{RaftStatus, ServerState};
 use serde_json::{Map, Value, json};
 use std::sync::Arc;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::watch;
 
 /// The default timeout for `/readyz?sync` to wait for this node to catch up with the leader.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
-/// Default timeout for another node to respond: for `/nodes`, and for the leader in `/readyz`.
-pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the members get to learn of a new leader, before `/nodes` asks them again.
-const LEADER_CHANGE_DELAY: Duration = Duration::from_millis(250);
 
 /// Why `/readyz` has no confirmed leader.
 #[derive(Debug, thiserror::Error)]
@@ -41,21 +38,6 @@ enum LeaderCheckError {
     NoQuorum,
     #[error(transparent)]
     Unconfirmed(ConfirmError),
-}
-
-/// Why a member is reported as unreachable in `/nodes`.
-#[derive(Debug, thiserror::Error)]
-enum ProbeError {
-    #[error(
-        "HTTP at {address} is this node's own address; start node {id} with an --http-addr that other nodes can reach"
-    )]
-    OwnAddress { address: String, id: NodeId },
-    #[error(transparent)]
-    Silent(#[from] ReportError),
-    #[error("HTTP at {address}: {error}")]
-    Connect { address: String, error: std::io::Error },
-    #[error("HTTP at {address}: no connection within {timeout:?}")]
-    TimedOut { address: String, timeout: Duration },
 }
 
 /// Reports whether the node is ready: 200, or 503 with the checks that failed.
@@ -92,7 +74,6 @@ pub(super) async fn readiness(api: &Api, params: &Params) -> Result<(StatusCode,
         Some(Err(why)) if sync => Some(Some(why.to_string())),
         _ => None,
     };
-    let status = node.raft_status();
     let mut lines = Vec::new();
     let mut ok = true;
     let mut line = |what: &str, fault: Option<String>| {
@@ -102,33 +83,26 @@ pub(super) async fn readiness(api: &Api, params: &Params) -> Result<(StatusCode,
             Some(why) => format!("[-]{what} {why}"),
         });
     };
-    let stopping = || node.is_stopping().then(|| "is stopping".to_owned());
-    line("node", status.running.as_ref().err().map(ToString::to_string).or_else(stopping));
+    let faults = node.faults();
+    let failing = |check| faults.iter().filter(move |fault| fault.cause.ready_check() == Some(check));
+    let first = |check| failing(check).next().map(|fault| fault.why.clone());
+    line("node", first(ReadyCheck::Node));
     if let Some(confirmed) = confirmed.filter(|_| !noleader) {
         line("leader", confirmed.err().map(|error| error.to_string()));
     }
     if let Some(behind) = behind {
         line("sync", behind);
     }
-    line("member", node.leadership().removed().or_else(|| node.not_member_reason().filter(|_| !noleader)));
-    if let Some(why) = node.raft().rollback_reason() {
-        line("log", Some(why));
+    line("member", first(ReadyCheck::Member).or_else(|| node.not_member_reason().filter(|_| !noleader)));
+    failing(ReadyCheck::Log).for_each(|fault| line("log", Some(fault.why.clone())));
+    line("store", first(ReadyCheck::Store));
+    failing(ReadyCheck::Restore).for_each(|fault| line("restore", Some(fault.why.clone())));
+    for NodeFault { database, why, .. } in failing(ReadyCheck::Database) {
+        line(&format!("database {}", database.as_deref().unwrap_or_default()), Some(why.clone()));
     }
-    line("store", (!node.is_ready()).then(|| "is replaying the log".to_owned()));
-    if let Some(what) = node.restoring.borrow().clone() {
-        line("restore", Some(what));
-    }
-    for (name, why) in node.registry().faults() {
-        line(&format!("database {name}"), Some(why));
-    }
-    for name in node.registry().unverified() {
-        line(&format!("database {name}"), Some(UNVERIFIED.to_owned()));
-    }
-    for (name, _) in node.registry().arriving() {
-        line(&format!("database {name}"), Some("is waiting for a snapshot from another node".to_owned()));
-    }
-    if let Some(why) = node.disk_full().or_else(|| Some(format!("is stalled: {}", node.disk_stalled()?))) {
-        line("disk", Some(why));
+    if let Some(NodeFault { cause, why, .. }) = failing(ReadyCheck::Disk).next() {
+        let state = if *cause == FaultCause::DiskStalled { "is stalled: " } else { "" };
+        line("disk", Some(format!("{state}{why}")));
     }
     if params.flag("app") {
         let local = node.local_apps();
@@ -263,10 +237,6 @@ fn describe(Api { node, sql, feeds, .. }: &Api) -> Value {
     })
 }
 
-fn voter_change(node: &Node) -> Option<VoterChange> {
-    node.raft().joint_voters().map(|[from, to]| VoterChange { from, to })
-}
-
 /// The number of the last queued request that was written, by database. rqlite's tools look for `_default`.
 fn queues(sql: &Service) -> Map<String, Value> {
     let written = sql.queues.written();
@@ -308,111 +278,21 @@ pub(super) async fn nodes(State(api): ApiState, params: Params) -> HttpResult {
     let node = &api.node;
     let timeout = params.duration("timeout")?.unwrap_or(PROBE_TIMEOUT);
     let (details, is_list) = (params.flag("details"), params.get("ver") == Some("2"));
-    let (status, nonvoters) = (node.raft_status(), params.flag("nonvoters"));
-    let peers = status.peers.iter().filter(|(id, _)| nonvoters || details || status.voters.contains(id));
-    let probes = peers.map(|(id, peer)| probe(node, *id, peer, details, timeout));
-    let deadline = tokio::time::Instant::now() + timeout;
-    let confirm = async { is_list && details && confirm_leader(node, true, deadline).await.is_ok() };
-    let (mut members, is_confirmed) = tokio::join!(futures_util::future::join_all(probes), confirm);
-    // Reports from the middle of a leader change would show it as a fault.
-    let lacks_leader =
-        |it: &Member| it.details.as_ref().is_some_and(|report| report.has_leader == Some(false));
-    if is_confirmed
-        && (members.iter().any(lacks_leader) || members.iter().filter(|it| it.leader).count() != 1)
-    {
-        tokio::time::sleep(LEADER_CHANGE_DELAY).await;
-        let mut probes = Vec::new();
-        for (member, (id, peer)) in members.iter_mut().zip(&status.peers) {
-            if member.reachable {
-                probes.push(async move { *member = probe(node, *id, peer, details, timeout).await });
-            }
-        }
-        futures_util::future::join_all(probes).await;
-    }
-    // A name that one probe has learned may make another ambiguous.
-    for member in &mut members {
-        member.label = member.id.parse().ok().map(|id| node.label(id));
-    }
-    let is_listed = |member: &Member| nonvoters || member.voter;
+    let is_listed = |member: &Member| params.flag("nonvoters") || member.voter;
     let value = if is_list && details {
-        // A joining node serves as soon as it has a leader.
-        let serves = is_confirmed && node.lifecycle().grants_leases();
-        let restoring = node.restoring.borrow().as_ref().map(|what| format!("has no cluster yet: {what}"));
-        let not_serving = restoring.or_else(|| node.not_member_reason()).filter(|_| !serves);
-        let intended_voters = voters::intended(node).count;
-        let (change, records) = (voter_change(node), node.app_records());
-        let view = RaftView { is_confirmed, intended_voters, not_serving, change, records };
-        let mut list = health::assess(&view, members);
+        let mut list = survey(node, timeout).await;
         list.nodes.retain(is_listed);
         json!(list)
-    } else if is_list {
-        json!({ "nodes": members })
     } else {
-        members.into_iter().filter(is_listed).map(|member| (member.id.clone(), json!(member))).collect()
+        let status = node.raft_status();
+        let peers =
+            status.peers.iter().filter(|(id, _)| params.flag("nonvoters") || status.voters.contains(id));
+        let mut members = join_all(peers.map(|(id, peer)| probe(node, *id, peer, details, timeout))).await;
+        relabel(node, &mut members);
+        match is_list {
+            true => json!({ "nodes": members }),
+            false => members.into_iter().map(|member| (member.id.clone(), json!(member))).collect(),
+        }
     };
     Ok(body(&value, params.flag("pretty")))
-}
-
-/// Probes a member over QUIC. With `details`, also fetches its report. Without, its HTTP port must accept a connection
-/// too, as clients of rqlite choose nodes from that list.
-pub(super) async fn probe(
-    node: &Arc<Node>,
-    id: NodeId,
-    peer: &Peer,
-    details: bool,
-    timeout: Duration,
-) -> Member {
-    let began = Instant::now();
-    let reach = async {
-        if id != node.id() {
-            let greet = async { names::greet(node, id, timeout).await.map_err(ProbeError::from) };
-            tokio::try_join!(greet, async {
-                if details { Ok(()) } else { check_http(node, id, peer, timeout).await }
-            })?;
-        }
-        Ok::<_, ProbeError>(())
-    };
-    let fetch = async {
-        let report = details.then(|| report::fetch(node, id, None, timeout))?.await;
-        let parse = |report| serde_json::from_value(report).map_err(|why| format!("malformed report: {why}"));
-        Some(report.map_err(|why| why.to_string()).and_then(parse))
-    };
-    let (reached, report) = tokio::join!(reach, fetch);
-    let report = report.filter(|_| reached.is_ok());
-    // Never send a client of HTTPS to plain HTTP.
-    let scheme =
-        if node.profile(id).is_some_and(|it| it.https) { "https" } else { node.config().http_scheme() };
-    let member = Member {
-        id: id.to_string(),
-        api_addr: format!("{scheme}://{}", peer.http_addr),
-        addr: peer.raft_addr.clone(),
-        version: RQLITE_VERSION.into(),
-        voter: node.raft_status().voters.contains(&id),
-        leader: leader::current(node).is_some_and(|(leader, _)| leader == id),
-        time: began.elapsed().as_secs_f64(),
-        reachable: reached.is_ok(),
-        error: reached.err().map(|why| why.to_string()),
-        name: node.names.get(id),
-        label: Some(node.label(id)),
-        profile: node.profile(id),
-        details_error: report.as_ref().and_then(|report| report.as_ref().err().cloned()),
-        details: report.and_then(Result::ok),
-        ..Member::default()
-    };
-    Member { role: member.role().into(), ..member }
-}
-
-/// Checks that a member's HTTP port accepts a connection. That alone proves too little, as the kernel accepts
-/// connections for a stalled process.
-async fn check_http(node: &Node, id: NodeId, peer: &Peer, timeout: Duration) -> Result<(), ProbeError> {
-    let address = peer.http_addr.clone();
-    // With an address such as 127.0.0.1, the probe would reach this node instead of the member.
-    if address == node.peer.http_addr {
-        return Err(ProbeError::OwnAddress { address, id });
-    }
-    match tokio::time::timeout(timeout, tokio::net::TcpStream::connect(&peer.http_addr)).await {
-        Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => Err(ProbeError::Connect { address, error }),
-        Err(_) => Err(ProbeError::TimedOut { address, timeout }),
-    }
 }

@@ -3,8 +3,8 @@
 
 use super::common::ApiState;
 use super::refused::HttpResult;
-use super::status::PROBE_TIMEOUT;
 use super::{Params, body};
+use crate::health::survey::PROBE_TIMEOUT;
 use axum::extract::State;
 use quire_node_engine::cluster::catalog;
 use quire_node_engine::cluster::report;

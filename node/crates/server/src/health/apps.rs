@@ -1,19 +1,21 @@
 //! The findings about apps.
 
 use super::responses::{Member, label_of};
-use super::{Finding, Severity};
+use super::{FaultCause, FaultKind, Finding, Severity};
 use quire_node_core::apps::{
     AppState, AppStatus, FilesReport, NEEDS_UPGRADE, OnNode, SPECIAL_FILE, printable,
 };
 
-fn finding(app: &AppStatus, level: Severity, what: &str) -> Finding {
-    Finding::new(level, "app", &format!("app {} {what}", app.name))
+fn finding(app: &AppStatus, cause: FaultCause, what: &str) -> Finding {
+    let finding = Finding::new(cause, &format!("app {} {what}", app.name));
+    // A later version may report a cause that this one doesn't know.
+    Finding { kind: FaultKind::App, app: Some(app.name.clone()), ..finding }
 }
 
 pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Finding>) {
+    use FaultCause::*;
     let name = &app.name;
-    let fault = |what: &str| finding(app, Severity::Degraded, what);
-    let warning = |what: &str| finding(app, Severity::Warning, what);
+    let fault = |cause, what: &str| finding(app, cause, what);
     let labels = |ids: &[String]| Vec::from_iter(ids.iter().map(|id| label_of(members, id))).join(", ");
     let see_output = app.exits.first().map_or("See the output of its `quire run`".into(), |exit| {
         let (node, why) = (label_of(members, &exit.node), &exit.item.reason);
@@ -26,56 +28,64 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
         // Otherwise an app that fails at every start would be healthy most of the time.
         AppState::Starting if app.recent_failures > 0 => {
             let what = "has failed recently, and hasn't passed its health check since it restarted";
-            findings.push(fault(what).advise(&see_output));
+            findings.push(fault(AppFailing, what).advise(&see_output));
         }
-        AppState::Starting => findings.push(warning("hasn't passed its health check yet")),
-        AppState::Failing => findings.push(warning("has failed repeatedly").advise(&see_output)),
-        AppState::CrashLooping => findings.push(fault("is crash-looping").advise(&see_output)),
+        AppState::Starting => findings.push(fault(AppStarting, "hasn't passed its health check yet")),
+        AppState::Failing => {
+            findings.push(fault(AppFailing, "has failed repeatedly").warn_if(true).advise(&see_output))
+        }
+        AppState::CrashLooping => findings.push(fault(AppFailing, "is crash-looping").advise(&see_output)),
         // Its start script may be waiting for `quire status` to succeed.
-        AppState::Down if app.optional => findings.push(warning("is down").advise(&restart)),
+        AppState::Down if app.optional => {
+            findings.push(fault(AppDown, "is down").warn_if(true).advise(&restart))
+        }
         AppState::Down
             if app.service && app.standby.is_empty() && (app.exits.is_empty() || !app.stopped.is_empty()) =>
         {
-            findings.push(fault("is down").advise(&restart));
+            findings.push(fault(AppDown, "is down").advise(&restart));
         }
-        AppState::Down => findings.push(fault("is down").advise(&see_output)),
+        AppState::Down => findings.push(fault(AppDown, "is down").advise(&see_output)),
     }
     for it in &app.faults {
         let what = format!("has a fault on node {}: {}", label_of(members, &it.node), it.item.problem);
-        findings.push(fault(&what).advise("See the output of its `quire run` there, then restart that"));
+        let advice = "See the output of its `quire run` there, then restart that";
+        findings.push(fault(it.item.cause, &what).at(&it.node).advise(advice));
     }
     let too_old = app.files.iter().filter(|files| files.item.problem.as_deref() == Some(NEEDS_UPGRADE));
     let too_old = Vec::from_iter(too_old.map(|files| files.node.clone()));
     let lacks_standby =
         app.single && app.standby.iter().all(|id| app.failed_starts.contains(id) || too_old.contains(id));
-    let lost_standby = |what: &str, ids: &[String]| match lacks_standby {
-        true => fault(&format!("{what} on node {}, and has no standby left", labels(ids))),
-        false => warning(&format!("{what} on node {}", labels(ids))),
+    let lost_standby = |cause, what: &str, ids: &[String]| match lacks_standby {
+        true => fault(cause, &format!("{what} on node {}, and has no standby left", labels(ids))),
+        false => fault(cause, &format!("{what} on node {}", labels(ids))).warn_if(true),
     };
     if !too_old.is_empty() {
         let advice = "Upgrade there next: version 0.3.0 can no longer read its files, and so can't take over";
-        findings.push(lost_standby("needs a newer Quire", &too_old).advise(advice));
+        findings.push(lost_standby(CommandTooOld, "needs a newer Quire", &too_old).advise(advice));
     }
     if !app.failed_starts.is_empty() {
         let advice = format!("Fix that, then try `quire app move {name} --to NODE`");
-        findings.push(lost_standby("has failed to start", &app.failed_starts).advise(&advice));
+        findings
+            .push(lost_standby(AppFailedToStart, "has failed to start", &app.failed_starts).advise(&advice));
     }
     findings.extend(
-        app.moving_to.iter().map(|to| warning(&format!("is moving to node {}", label_of(members, to)))),
+        app.moving_to
+            .iter()
+            .map(|to| fault(AppMoving, &format!("is moving to node {}", label_of(members, to)))),
     );
     if !app.stopped.is_empty() {
-        findings.push(lost_standby("is stopped", &app.stopped).advise(&restart));
+        findings.push(lost_standby(CommandStopped, "is stopped", &app.stopped).advise(&restart));
     }
     if !app.outdated.is_empty() {
         let what = format!("runs another version of Quire than its node {}", labels(&app.outdated));
-        findings.push(warning(&what).advise("Restart its `quire run`"));
+        findings.push(fault(CommandOutdated, &what).advise("Restart its `quire run`"));
     }
     if app.unreplicated.iter().any(|paths| !paths.item.databases.is_empty()) {
         // The first database may name the app.
         let keep_name =
             if app.single { format!(", and keep the app's name with --single={name}") } else { "".into() };
         let advice = format!("Name them with --db or --dir{keep_name}");
-        findings.push(warning("writes databases that aren't replicated").advise(&advice));
+        findings.push(fault(DatabaseUnreplicated, "writes databases that aren't replicated").advise(&advice));
     }
     app.files.iter().for_each(|files| check_files(app, files, members, findings));
 }
@@ -88,32 +98,28 @@ fn check_files(
 ) {
     let (id, node, files) = (&files.node, label_of(members, &files.node), &files.item);
     if let Some(why) = files.problem.as_ref().filter(|why| *why != NEEDS_UPGRADE) {
-        findings.push(finding(
-            app,
-            Severity::Degraded,
-            &format!("has a fault in its files on node {node}: {why}"),
-        ));
+        let what = format!("has a fault in its files on node {node}: {why}");
+        findings.push(finding(app, FaultCause::FilesFailing, &what).at(id));
     }
     // The worst comes first.
     if let Some(file) = files.skipped.first() {
         let ignore = "Fix that, or add --ignore if the file needn't fail over";
-        let (level, advice) = if app.unversioned.contains(id) {
+        let (is_harmless, advice) = if app.unversioned.contains(id) {
             // The remedy is the upgrade, which waits for `quire status` to succeed.
-            (Severity::Warning, "Only its machine has that file; see docs/guides/upgrade.md#from-030")
-        } else if file.reason == SPECIAL_FILE {
-            (Severity::Warning, ignore)
+            (true, "Only its machine has that file; see docs/guides/upgrade.md#from-030")
         } else {
-            (Severity::Degraded, ignore)
+            (file.reason == SPECIAL_FILE, ignore)
         };
         let what = format!("has skipped the file {}, which is {}", file.path, file.reason);
-        findings.push(finding(app, level, &what).advise(advice));
+        findings
+            .push(finding(app, FaultCause::FileSkipped, &what).at(id).warn_if(is_harmless).advise(advice));
     }
     let is_failing = matches!(app.state, AppState::CrashLooping | AppState::Unhealthy);
     if !files.lock_files.is_empty() && (is_failing || app.failed_starts.contains(id)) {
         let what =
             format!("was started on node {node} with replicated lock files: {}", files.lock_files.join(", "));
         let advice = "If they make it fail, add --ignore for them on all machines, and then delete them";
-        findings.push(finding(app, Severity::Warning, &what).advise(advice));
+        findings.push(finding(app, FaultCause::LockFiles, &what).at(id).advise(advice));
     }
 }
 

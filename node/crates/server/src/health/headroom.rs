@@ -2,7 +2,7 @@
 //! thresholds.
 
 use super::responses::Member;
-use super::{Finding, Severity};
+use super::{FaultCause, Finding};
 use nix::sys::statvfs::statvfs;
 use quire_node_engine::cluster::report::MemberReport;
 use quire_node_engine::node::Node;
@@ -49,17 +49,17 @@ pub(super) fn check(member: &Member, report: &MemberReport, findings: &mut Vec<F
             disk.free_bytes >> 20,
             disk.total_bytes >> 20
         );
-        let finding = Finding::on(member, Severity::Warning, "node", &what);
+        let finding = Finding::on(member, FaultCause::DiskFilling, &what);
         findings.push(finding.advise("Free up space, or grow the volume"));
     }
-    let (level, what) = match report.certificate_valid_s {
-        Some(..0) => (Severity::Degraded, "has expired".into()),
-        Some(0..DAY_S) => (Severity::Warning, "expires within a day".into()),
+    let (cause, what) = match report.certificate_valid_s {
+        Some(..0) => (FaultCause::CertificateExpired, "has expired".into()),
+        Some(0..DAY_S) => (FaultCause::CertificateExpiring, "expires within a day".into()),
         Some(left @ DAY_S..CERTIFICATE_WARNING_S) => {
-            (Severity::Warning, format!("expires within {} days", left / DAY_S + 1))
+            (FaultCause::CertificateExpiring, format!("expires within {} days", left / DAY_S + 1))
         }
         _ => return,
     };
-    let finding = Finding::on(member, level, "protection", &format!("its HTTPS certificate {what}"));
+    let finding = Finding::on(member, cause, &format!("its HTTPS certificate {what}"));
     findings.push(finding.advise("Replace the file of --http-cert; the node reloads it"));
 }

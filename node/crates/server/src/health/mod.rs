@@ -7,9 +7,13 @@
 
 pub(crate) mod apps;
 pub(crate) mod headroom;
+pub mod monitor;
 pub mod responses;
+pub(crate) mod survey;
 #[cfg(test)]
 mod tests;
+
+pub use quire_node_core::faults::{FaultCause, FaultKind, Severity};
 
 use quire_node_core::apps::record::AppRecords;
 use quire_node_core::apps::{AppStatus, printable, statuses};
@@ -41,7 +45,7 @@ pub struct RaftView {
 }
 
 /// The cluster's health, as one node sees it.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct HealthVerdict {
     /// The level of the worst finding.
     pub level: Severity,
@@ -55,53 +59,75 @@ pub struct HealthVerdict {
     pub findings: Vec<Finding>,
 }
 
-/// How bad a finding is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Severity {
-    /// Only a hint.
-    Ok,
-    /// Everything works, but something needs attention or isn't known.
-    Warning,
-    /// A node, a replica, an app or the archive has failed.
-    Degraded,
-    /// The asked node can't write. Also stands for levels that this version doesn't know.
-    #[serde(other)]
-    Down,
-}
-
 /// Something that an operator should know.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Finding {
     /// How bad it is.
     pub level: Severity,
-    /// `quorum`, `node`, `replica`, `app`, `archive`, `protection`, `version` or `hint`.
-    pub kind: String,
+    /// The part of the system that it is about.
+    pub kind: FaultKind,
+    /// What is wrong. Versions up to 0.4.0 send neither this nor `database` and `app`.
+    #[serde(default)]
+    pub cause: FaultCause,
     /// The id of the member that it is about.
     pub node: Option<String>,
+    /// The database that it is about.
+    pub database: Option<String>,
+    /// The app that it is about.
+    pub app: Option<String>,
     /// What is the case.
     pub message: String,
     /// What to do, unless the message says so.
     pub advice: Option<String>,
 }
 
+/// Identifies a fault for as long as it lasts, while its message and its level may change. Several findings of a verdict
+/// have the same id if they are parts of one fault, such as two ignored flags of a node.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "see `Finding`")]
+pub struct FindingId {
+    pub cause: FaultCause,
+    pub node: Option<String>,
+    pub database: Option<String>,
+    pub app: Option<String>,
+}
+
 impl Finding {
-    fn new(level: Severity, kind: &str, message: &str) -> Finding {
-        Finding { level, kind: kind.into(), node: None, message: printable(message), advice: None }
+    fn new(cause: FaultCause, message: &str) -> Finding {
+        let (level, kind, message) = (cause.severity(), cause.kind(), printable(message));
+        Finding { level, kind, cause, node: None, database: None, app: None, message, advice: None }
     }
 
-    fn on(member: &Member, level: Severity, kind: &str, what: &str) -> Finding {
-        let message = format!("node {}: {what}", member.label());
-        Finding { node: Some(member.id.clone()), ..Finding::new(level, kind, &message) }
+    fn on(member: &Member, cause: FaultCause, what: &str) -> Finding {
+        Finding::new(cause, &format!("node {}: {what}", member.label())).at(&member.id)
+    }
+
+    fn at(self, node: &str) -> Finding {
+        Finding { node: Some(node.into()), ..self }
+    }
+
+    fn of_database(self, name: &str) -> Finding {
+        Finding { database: Some(name.into()), ..self }
     }
 
     fn advise(self, advice: &str) -> Finding {
         Finding { advice: Some(printable(advice)), ..self }
     }
 
+    /// Lowers the level to a warning if `is_harmless` is set.
+    fn warn_if(self, is_harmless: bool) -> Finding {
+        Finding { level: if is_harmless { self.level.min(Severity::Warning) } else { self.level }, ..self }
+    }
+
+    /// The identity of the fault.
+    pub fn id(&self) -> FindingId {
+        let Finding { cause, node, database, app, .. } = self.clone();
+        FindingId { cause, node, database, app }
+    }
+
     /// Whether it is about the archive.
     pub fn is_archive(&self) -> bool {
-        self.kind == "archive"
+        self.kind == FaultKind::Archive
     }
 }
 
@@ -237,9 +263,9 @@ fn spare_replicas(members: &[Member]) -> usize {
 /// Why the asked node can't write, if it can't. It can't tell dead members from a partition, in which they go on without
 /// it. So recovery is mentioned last, and never by a node that is removed or hasn't joined.
 fn quorum(view: &RaftView, members: &[Member]) -> Option<Finding> {
-    let down = |message: &str| Finding::new(Severity::Down, "quorum", message);
+    let down = |message: &str| Finding::new(FaultCause::NoLeader, message);
     if let Some(what) = view.not_serving.as_deref().or(members.is_empty().then_some("has no cluster yet")) {
-        return Some(down(&format!("this node {what}")));
+        return Some(Finding::new(FaultCause::NotServing, &format!("this node {what}")));
     }
     if view.is_confirmed {
         return None;
@@ -263,7 +289,7 @@ fn unreachable(view: &RaftView, members: &[Member]) -> Option<Finding> {
     let down: Vec<_> = members.iter().filter(|member| !member.reachable).collect();
     let (verb, them) = if down.len() == 1 { ("is", "it") } else { ("are", "them") };
     let message = format!("{} of {} nodes {verb} down ({})", down.len(), members.len(), labels(down.clone()));
-    let finding = Finding::new(Severity::Degraded, "node", &message);
+    let finding = Finding::new(FaultCause::MembersDown, &message);
     // A replacement can't join without a quorum.
     let action = if view.is_confirmed { "Start or replace" } else { "Start" };
     (!down.is_empty()).then(|| finding.advise(&format!("{action} {them}, or check the network (UDP)")))
@@ -276,57 +302,40 @@ fn missing_voters(view: &RaftView, members: &[Member]) -> Option<Finding> {
         "Let a node join or catch up, or keep the cluster smaller with `quire config set voters {voters}`"
     );
     (view.is_confirmed && voters < intended)
-        .then(|| Finding::new(Severity::Degraded, "quorum", &message).advise(&advice))
+        .then(|| Finding::new(FaultCause::MissingVoters, &message).advise(&advice))
 }
 
 fn check_member(member: &Member, members: &[Member], view: &RaftView, findings: &mut Vec<Finding>) {
-    let fault = |kind, what: &str| Finding::on(member, Severity::Degraded, kind, what);
-    let warning = |kind, what: &str| Finding::on(member, Severity::Warning, kind, what);
+    let finding = |cause, what: &str| Finding::on(member, cause, what);
     let Some(report) = &member.details else {
         return findings.push(match report_error(member) {
-            Some(why) => fault("node", &format!("its state is unknown: {why}")),
-            None => warning("version", "its state is unknown, as it runs an earlier version"),
+            Some(why) => finding(FaultCause::NoReport, &format!("its state is unknown: {why}")),
+            None => finding(FaultCause::MixedVersions, "its state is unknown, as it runs an earlier version"),
         });
     };
-    let faults = [
-        ("the disk is full:", &report.disk_full),
-        ("the disk is stalled:", &report.disk_stalled),
-        ("the log", &report.rolled_back),
-        ("out of service:", &report.removed),
-    ];
-    for (what, why) in faults {
-        findings.extend(why.as_ref().map(|why| fault("node", &format!("{what} {why}"))));
-    }
+    let (own, of_replicas): (Vec<_>, Vec<_>) =
+        report.faults().into_iter().partition(|it| it.database.is_none());
+    findings.extend(own.iter().map(|fault| finding(fault.cause, &fault.to_string())));
     if view.is_confirmed && report.has_leader == Some(false) {
-        findings.push(fault("node", "no contact with the leader").advise("Check the network (UDP)"));
+        let lost = finding(FaultCause::NoLeaderContact, "no contact with the leader");
+        findings.push(lost.advise("Check the network (UDP)"));
     }
-    if !report.ready {
-        findings.push(warning("node", "not ready yet"));
+    for fault in &of_replicas {
+        let name = fault.database.as_deref().unwrap_or_default();
+        let found = finding(fault.cause, &fault.to_string()).of_database(name);
+        // A repair that has no source gives its own advice.
+        let is_repairable = fault.cause == FaultCause::ReplicaUnreadable
+            && reports(members).any(|(_, other)| fenced(other).all(|db| db != name));
+        let advice = "The node repairs the replica by itself if it can; its log shows the progress";
+        findings.push(if is_repairable { found.advise(advice) } else { found });
     }
-    for name in &report.awaited {
-        findings.push(fault("replica", &format!("{name} is waiting for a snapshot from another node")));
-    }
-    for db in &report.databases {
-        let name = &db.name;
-        if let Some(why) = db.fenced.as_ref().or(db.unreadable.as_ref()) {
-            let advice = "The node repairs the replica by itself if it can; its log shows the progress";
-            let finding = fault("replica", &format!("{name}: {why}"));
-            // A repair that has no source gives its own advice.
-            let has_source = reports(members).any(|(_, other)| fenced(other).all(|db| db != name));
-            findings.push(if has_source { finding.advise(advice) } else { finding });
-        }
-        findings
-            .extend(db.blocked.as_ref().map(|why| fault("replica", &format!("{name} is blocked: {why}"))));
-        findings.extend(db.lagging.as_ref().map(|why| warning("replica", &format!("{name} lags: {why}"))));
-        for file in &db.kept {
-            let advice =
-                format!("Remove it, or replace the database with it, on that machine: {}", file.adopt);
-            let what = format!("{name}: a different copy is kept as {}", file.path);
-            findings.push(warning("replica", &what).advise(&advice));
-        }
+    for (name, file) in report.databases.iter().flat_map(|db| db.kept.iter().map(|file| (&db.name, file))) {
+        let advice = format!("Remove it, or replace the database with it, on that machine: {}", file.adopt);
+        let what = format!("{name}: a different copy is kept as {}", file.path);
+        findings.push(finding(FaultCause::CopyKept, &what).of_database(name).advise(&advice));
     }
     headroom::check(member, report, findings);
-    findings.extend(report.ignored_flags.iter().map(|line| warning("node", line)));
+    findings.extend(report.ignored_flags.iter().map(|line| finding(FaultCause::IgnoredFlag, line)));
 }
 
 /// Returns whether commits are stalled.
@@ -336,7 +345,7 @@ fn check_commits(leader: Option<&MemberReport>, findings: &mut Vec<Finding>) -> 
     };
     let message = format!("an entry has waited {} s for its commit", age / 1000);
     let advice = "Check the voters' disks, and that the network passes full-size UDP datagrams";
-    findings.push(Finding::new(Severity::Degraded, "quorum", &message).advise(advice));
+    findings.push(Finding::new(FaultCause::CommitStalled, &message).advise(advice));
     true
 }
 
@@ -356,8 +365,9 @@ fn check_lags(leader: Option<&MemberReport>, members: &[Member], findings: &mut 
             let what = format!("its log is {} s behind the leader's", lag / 1000);
             let advice = "Unless it is catching up, check its disk and the network (UDP)";
             // A rolling upgrade must wait for a voter.
-            let severity = if member.voter { Severity::Degraded } else { Severity::Warning };
-            findings.push(Finding::on(member, severity, "node", &what).advise(advice));
+            findings.push(
+                Finding::on(member, FaultCause::LogBehind, &what).warn_if(!member.voter).advise(advice),
+            );
             lagging.push(member.id.clone());
         }
     }
@@ -375,9 +385,7 @@ fn check_links(members: &[Member], findings: &mut Vec<Finding>) -> usize {
         for &(other, other_report) in &voters[at + 1..] {
             if misses(report, other) && misses(other_report, one) {
                 let message = format!("nodes {} and {} can't reach each other", one.label(), other.label());
-                findings.push(
-                    Finding::new(Severity::Degraded, "node", &message).advise("Check the network (UDP)"),
-                );
+                findings.push(Finding::new(FaultCause::LinkCut, &message).advise("Check the network (UDP)"));
             }
         }
     }
@@ -394,7 +402,9 @@ fn check_checksums(members: &[Member], findings: &mut Vec<Finding>) {
     }
     for ((name, _, index), _) in checksums.iter().filter(|(_, found)| found.len() > 1) {
         let message = format!("the replicas of {name} differ at entry {index}");
-        findings.push(Finding::new(Severity::Degraded, "replica", &message).advise("Run `quire verify`"));
+        findings.push(
+            Finding::new(FaultCause::ReplicasDiffer, &message).of_database(name).advise("Run `quire verify`"),
+        );
     }
 }
 
@@ -406,13 +416,13 @@ fn check_archive(members: &[Member], findings: &mut Vec<Finding>) {
         if let Some(why) = &archive.error {
             errors.insert(archive.failed_on.map_or(member.label().into(), |id| label_of(members, id)), why);
         } else if member.leader && member.profile.is_some() && archive.complete_until.is_none() {
-            findings.push(Finding::new(Severity::Warning, "archive", "the archive is not verified yet"));
+            findings.push(Finding::new(FaultCause::ArchiveUnverified, "the archive is not verified yet"));
         }
     }
     for (node, why) in errors {
         let message = format!("the archive fails on node {node}: {why}");
         let advice = "Until that ends, new commits may be on the nodes' disks only";
-        findings.push(Finding::new(Severity::Degraded, "archive", &message).advise(advice));
+        findings.push(Finding::new(FaultCause::ArchiveFailing, &message).advise(advice));
     }
 }
 
@@ -422,7 +432,7 @@ fn check_profiles(members: &[Member], findings: &mut Vec<Finding>) {
         let lacks: BTreeSet<_> = profiles().flat_map(|(_, other)| profile.lacks(other)).collect();
         for (what, flags) in lacks {
             let what = format!("serves HTTP without {what}, unlike other members");
-            let finding = Finding::on(member, Severity::Warning, "protection", &what);
+            let finding = Finding::on(member, FaultCause::LessProtected, &what);
             findings.push(finding.advise(&format!("Restart it with {flags}")));
         }
     }
@@ -438,16 +448,16 @@ fn check_profiles(members: &[Member], findings: &mut Vec<Finding>) {
         _ => return,
     };
     let advice = "Upgrade one node at a time, the leader last";
-    findings.push(Finding::new(Severity::Warning, "version", &message).advise(advice));
+    findings.push(Finding::new(FaultCause::MixedVersions, &message).advise(advice));
 }
 
 fn hints(view: &RaftView, members: &[Member], findings: &mut Vec<Finding>) {
-    let hint = |message: &str| Finding::new(Severity::Ok, "hint", message);
+    let hint = |message: &str| Finding::new(FaultCause::Hint, message);
     if let Some(VoterChange { from, to }) = &view.change {
         let [from, to] = [from, to].map(|ids| Vec::from_iter(ids.iter().map(|id| label_of(members, id))));
         let message = format!("the voters are changing from {} to {}", from.join(", "), to.join(", "));
         let advice = "Until that ends, writes need a majority of both: start those that are down";
-        findings.push(Finding::new(Severity::Degraded, "quorum", &message).advise(advice));
+        findings.push(Finding::new(FaultCause::VotersChanging, &message).advise(advice));
     } else if members.iter().filter(|member| member.voter).count() == 2 && view.intended_voters <= 2 {
         let message = "both voters are needed to write, unless one is stopped cleanly";
         findings.push(hint(message).advise("With a third, any one may fail"));

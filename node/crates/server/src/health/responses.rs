@@ -14,6 +14,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 
+/// The version that is reported to rqlite clients.
+pub(crate) const RQLITE_VERSION: &str = concat!("v10.0.0-quire-", env!("CARGO_PKG_VERSION"));
+
 /// `/nodes?ver=2&details`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct MemberList {

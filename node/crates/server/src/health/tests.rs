@@ -352,3 +352,34 @@ fn a_long_error_leaves_room_for_the_state_of_writes() {
     assert!(finding.starts_with("node b: the disk is full") && finding.chars().count() < 160, "{finding}");
     assert!(verdict.findings[0].message.ends_with(&error));
 }
+
+#[test]
+fn a_fault_keeps_its_id_while_its_message_changes() {
+    let findings = |seconds: u64| {
+        let mut members = cluster(3);
+        members[0]["details"]["lag_ms"] = json!({ "2": seconds * 1000, "3": seconds * 1000 });
+        let db = |name| json!({ "name": name, "lagging": format!("for {seconds} s") });
+        members[1]["details"]["databases"] = json!([db("one"), db("two")]);
+        let run =
+            |app| json!({ "app": app, "since": 1, "hook_error": "x", "health_error": seconds.to_string() });
+        members[2]["details"]["apps"] = json!({ "runs": [run("shop"), run("blog")] });
+        judge(&confirmed(), &members).findings
+    };
+    let ids =
+        |seconds| std::collections::BTreeSet::from_iter(findings(seconds).iter().map(super::Finding::id));
+    assert_eq!((ids(6).len(), findings(6).len()), (8, 8), "{:#?}", findings(6));
+    assert_eq!(ids(6), ids(60));
+    assert_ne!(findings(6)[0].message, findings(60)[0].message);
+}
+
+#[test]
+fn faults_and_findings_of_other_versions_are_read() {
+    let mut members = cluster(3);
+    members[1]["details"]["other_faults"] = json!([{ "cause": "of-a-later-version", "why": "it is new" }]);
+    check(&members, Severity::Warning, "available", 1, "node b: it is new");
+    let released =
+        json!({ "level": "degraded", "kind": "archive", "node": null, "message": "", "advice": null });
+    let finding: super::Finding = serde_json::from_value(released.clone()).unwrap();
+    assert!(finding.is_archive());
+    released.as_object().unwrap().iter().for_each(|(key, value)| assert_eq!(&json!(finding)[key], value));
+}

@@ -1,0 +1,232 @@
+//! Everything that can be wrong with a node, a cluster or an app, and what follows from it.
+//!
+//! Each [`FaultCause`] has one row in a table: its kind and severity in the verdict and the metrics. Two more matches say
+//! which causes fail `/readyz`, and which lower a voter's rank. A new fault needs a row here, and no other list.
+
+use crate::leadership::Rank;
+use serde::{Deserialize, Serialize};
+
+/// How bad a fault is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Only a hint.
+    Ok,
+    /// Everything works, but something needs attention or isn't known.
+    Warning,
+    /// A node, a replica, an app or the archive has failed.
+    Degraded,
+    /// The asked node can't write. Also stands for levels that this version doesn't know.
+    #[serde(other)]
+    Down,
+}
+
+/// The part of the system that a fault is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[allow(missing_docs, reason = "the names say it")]
+pub enum FaultKind {
+    Quorum,
+    Replica,
+    App,
+    Archive,
+    Protection,
+    Version,
+    Hint,
+    /// Also stands for kinds that this version doesn't know.
+    #[serde(other)]
+    Node,
+}
+
+/// A check of `/readyz` that a node's own faults can fail, in the order of the response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(missing_docs, reason = "the names are those in the response")]
+pub enum ReadyCheck {
+    Node,
+    Member,
+    Log,
+    Store,
+    Restore,
+    Database,
+    Disk,
+}
+
+/// Defines [`FaultCause`] from one row for each cause.
+macro_rules! causes {
+    ($($(#[$attribute:meta])* $cause:ident: $kind:ident, $severity:ident;)*) => {
+        /// What is wrong. It stays the same while a fault lasts, unlike the fault's message.
+        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        #[serde(rename_all = "kebab-case")]
+        pub enum FaultCause {
+            $($(#[$attribute])* $cause,)*
+        }
+
+        impl FaultCause {
+            /// All causes.
+            pub const ALL: &[FaultCause] = &[$(FaultCause::$cause),*];
+
+            /// The part of the system that it is about.
+            pub fn kind(self) -> FaultKind {
+                match self {
+                    $(FaultCause::$cause => FaultKind::$kind,)*
+                }
+            }
+
+            /// How bad it is. The verdict makes it a warning where another node makes up for it.
+            pub fn severity(self) -> Severity {
+                match self {
+                    $(FaultCause::$cause => Severity::$severity,)*
+                }
+            }
+        }
+    };
+}
+
+causes! {
+    /// The asked node has no cluster yet, or is out of service.
+    NotServing: Quorum, Down;
+    /// No quorum confirms a leader to the asked node.
+    NoLeader: Quorum, Down;
+    /// The cluster has fewer voters than it should.
+    MissingVoters: Quorum, Degraded;
+    /// A change of voters is unfinished.
+    VotersChanging: Quorum, Degraded;
+    /// An entry waits long for its commit.
+    CommitStalled: Quorum, Degraded;
+
+    /// One or more members don't respond.
+    MembersDown: Node, Degraded;
+    /// A member responds, but sends no report.
+    NoReport: Node, Degraded;
+    /// A member has no contact with the leader.
+    NoLeaderContact: Node, Degraded;
+    /// Two voters can't reach each other.
+    LinkCut: Node, Degraded;
+    /// A member doesn't get the leader's entries in time.
+    LogBehind: Node, Degraded;
+    /// Raft has stopped after a fatal error.
+    RaftStopped: Node, Degraded;
+    /// The node is shutting down.
+    Stopping: Node, Warning;
+    /// The node was removed from its cluster.
+    Removed: Node, Degraded;
+    /// The node has lost entries that it had acknowledged.
+    RolledBack: Node, Degraded;
+    /// The node is replaying its log.
+    Starting: Node, Warning;
+    /// The node is restoring a new cluster from its archive.
+    Restoring: Node, Warning;
+    /// The node refuses writes for lack of space.
+    DiskFull: Node, Degraded;
+    /// The log has no space for another segment, but entries still fit into the current one.
+    LogCannotGrow: Node, Warning;
+    /// A write to the disk doesn't finish.
+    DiskStalled: Node, Degraded;
+    /// Little space is left.
+    DiskFilling: Node, Warning;
+    /// The cluster's settings override a flag.
+    IgnoredFlag: Node, Warning;
+
+    /// A replica is fenced or incomplete.
+    ReplicaUnreadable: Replica, Degraded;
+    /// The node doesn't know a database's state according to the log.
+    ReplicaUnverified: Replica, Degraded;
+    /// A replica waits for a snapshot from another node.
+    ReplicaAwaited: Replica, Degraded;
+    /// The node's apps can't write a database.
+    ReplicaBlocked: Replica, Degraded;
+    /// An app has stopped in a transaction, and keeps a replica from applying commits.
+    ReplicaLagging: Replica, Warning;
+    /// Replicas have different checksums at the same entry.
+    ReplicasDiffer: Replica, Degraded;
+    /// A different copy of a database was set aside.
+    CopyKept: Replica, Warning;
+
+    /// An app runs nowhere.
+    AppDown: App, Degraded;
+    /// An app has failed recently, and hasn't recovered.
+    AppFailing: App, Degraded;
+    /// An app fails its health check.
+    AppUnhealthy: App, Degraded;
+    /// An app hasn't passed its health check yet.
+    AppStarting: App, Warning;
+    /// An app is moving to another node.
+    AppMoving: App, Warning;
+    /// An app's last start on a standby has failed.
+    AppFailedToStart: App, Degraded;
+    /// An app's `quire run` was stopped on a node that expects it.
+    CommandStopped: App, Degraded;
+    /// A `quire run` has failed, or has vanished.
+    CommandFailed: App, Degraded;
+    /// A `quire run` has stopped reporting.
+    CommandSilent: App, Degraded;
+    /// A standby's command doesn't match the active one.
+    CommandMismatch: App, Degraded;
+    /// A `quire run` is too old to read its app's files.
+    CommandTooOld: App, Degraded;
+    /// A `quire run` has another version than its node.
+    CommandOutdated: App, Warning;
+    /// A hook of `quire run` has failed.
+    HookFailed: App, Degraded;
+    /// An app writes databases that aren't replicated.
+    DatabaseUnreplicated: App, Warning;
+    /// A machine can't store or restore an app's files.
+    FilesFailing: App, Degraded;
+    /// A file of an app isn't replicated.
+    FileSkipped: App, Degraded;
+    /// Replicated lock files may keep an app from starting.
+    LockFiles: App, Warning;
+
+    /// The archive can't be written or read, or lacks commits.
+    ArchiveFailing: Archive, Degraded;
+    /// The leader hasn't read the archive yet.
+    ArchiveUnverified: Archive, Warning;
+
+    /// The HTTPS certificate expires soon.
+    CertificateExpiring: Protection, Warning;
+    /// The HTTPS certificate has expired.
+    CertificateExpired: Protection, Degraded;
+    /// A member lacks the users or the HTTPS that others have.
+    LessProtected: Protection, Warning;
+
+    /// The members run different versions, or one is too old to report its state.
+    MixedVersions: Version, Warning;
+    /// Nothing is wrong.
+    Hint: Hint, Ok;
+    /// A cause that this version doesn't know, or that an earlier version doesn't name.
+    #[default]
+    #[serde(other)]
+    Unknown: Node, Warning;
+}
+
+impl FaultCause {
+    /// The check of `/readyz` that fails while the node itself has this fault.
+    pub fn ready_check(self) -> Option<ReadyCheck> {
+        use FaultCause::*;
+        match self {
+            RaftStopped | Stopping => Some(ReadyCheck::Node),
+            Removed => Some(ReadyCheck::Member),
+            RolledBack => Some(ReadyCheck::Log),
+            Starting => Some(ReadyCheck::Store),
+            Restoring => Some(ReadyCheck::Restore),
+            ReplicaUnreadable | ReplicaUnverified | ReplicaAwaited => Some(ReadyCheck::Database),
+            DiskFull | DiskStalled => Some(ReadyCheck::Disk),
+            // The node still serves, and a load balancer would remove every node that has the same fault.
+            _ => None,
+        }
+    }
+
+    /// The highest rank of a voter that has this fault.
+    pub fn rank(self) -> Rank {
+        use FaultCause::*;
+        match self {
+            Stopping => Rank::Leaving,
+            DiskFull | LogCannotGrow | DiskStalled => Rank::DiskFault,
+            Starting => Rank::Starting,
+            // HTTP writes, snapshots, and the check of a directory's commits all need the leader's replicas.
+            ReplicaUnreadable | ReplicaLagging => Rank::DatabaseFault,
+            ArchiveFailing => Rank::ArchiveFault,
+            _ => Rank::Fit,
+        }
+    }
+}
