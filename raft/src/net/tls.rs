@@ -33,11 +33,18 @@ use crate::{ClusterKey, NodeId};
 /// | 3 | new node requests only |
 /// | 4 | snapshots in a newer format ([`crate::StateMachine::snapshot_for`]), with the boundaries of their history |
 /// | 5 | the vote request of a leadership transfer names the leader that asked for it; streams name their incarnation |
-/// | 6 | new node requests only |
+/// | 6, 7 | new node requests only |
 ///
 /// Each request declares the version that introduced it ([`crate::Message`]).
-pub(crate) const ALPN: [&[u8]; 6] =
-    [b"quire-raft/6", b"quire-raft/5", b"quire-raft/4", b"quire-raft/3", b"quire-raft/2", b"quire-raft/1"];
+pub(crate) const ALPN: [&[u8]; 7] = [
+    b"quire-raft/7",
+    b"quire-raft/6",
+    b"quire-raft/5",
+    b"quire-raft/4",
+    b"quire-raft/3",
+    b"quire-raft/2",
+    b"quire-raft/1",
+];
 /// The protocol version that introduced packed appends.
 const PACKED_SINCE: u8 = 2;
 /// The protocol version that added history boundaries (`history.rs`) to snapshot offers.
@@ -231,7 +238,7 @@ mod tests {
         let tls = Tls::new(&key, 42, 4).unwrap();
         let again = Tls::new(&key, 43, 4).unwrap();
         assert_eq!(tls.server.alpn_protocols, again.client.alpn_protocols);
-        assert_eq!(ALPN.map(version_of), [6, 5, 4, 3, 2, 1]);
+        assert_eq!(ALPN.map(version_of), [7, 6, 5, 4, 3, 2, 1]);
         assert_eq!(Tls::new(&key, 44, 1).unwrap().client.alpn_protocols, [b"quire-raft/1"]);
     }
 

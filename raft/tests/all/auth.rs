@@ -241,7 +241,7 @@ async fn only_holders_of_the_key_get_a_response() {
     until("node 1 leads", || node.raft.status().state == ServerState::Leader).await;
     let good = request(9, b"ping");
 
-    let newest = client(issued("node-9.quire"), "quire-raft/6");
+    let newest = client(issued("node-9.quire"), "quire-raft/7");
     let nine = client(issued("node-9.quire"), "quire-raft/1");
     for (endpoint, stream) in [(&newest, &request_of(9, 0, b"ping")), (&nine, &good)] {
         let reply = send(endpoint, node.addr, stream).await.unwrap();
@@ -281,7 +281,7 @@ async fn only_holders_of_the_key_get_a_response() {
             Credential::Borrowed(theirs[0].to_vec()),
             "quire-raft/1",
         ),
-        ("another protocol version", issued("node-9.quire"), "quire-raft/7"),
+        ("another protocol version", issued("node-9.quire"), "quire-raft/99"),
         ("another protocol", issued("node-9.quire"), "h3"),
     ] {
         let reply = send(&client(credential, alpn), node.addr, &good).await;
