@@ -373,6 +373,8 @@ const REQUIRED_PERMISSIONS = [
  * @param {string | null} [retry] seconds to wait
  */
 export async function refusal(path, status, text, retry = null) {
+  if (status === 401 && text.includes('local-auth'))
+    return new Failure('The login is no longer valid. Run `quire console` on a node for a new link.', 'denied');
   if (status === 401) {
     const permission = REQUIRED_PERMISSIONS.find(([begin]) => path.startsWith(/** @type {string} */ (begin)))?.[1];
     return new Failure(

@@ -494,6 +494,11 @@ function showKeys() {
 }
 
 async function start() {
+  // The link of `quire console` has the token. The browser has remembered it, and makes no requests from such an address.
+  if (new URL(document.URL).password !== '') {
+    location.replace(location.origin + location.pathname + location.hash);
+    return;
+  }
   document.documentElement.dataset.theme = readSettings().theme;
   const api = new Api();
   const handoff = await arrived();

@@ -132,6 +132,13 @@ pub enum CliCommand {
     Demo(DemoArgs),
     /// Show a cluster's nodes and databases.
     Status(ClientArgs),
+    /// Print the link that opens the web console.
+    #[command(
+        long_about = "Print the link that opens the node's web console. With local-auth, the link contains the token, and \
+        so logs you in.",
+        after_help = "From another machine:\n  ssh -t -L 4001:127.0.0.1:4001 root@10.0.0.1 'quire console; cat'"
+    )]
+    Console(ClientArgs),
     /// Show or change the settings that all nodes share.
     #[command(subcommand)]
     Config(ConfigAction),

@@ -608,6 +608,19 @@ async function rights({ browser }) {
   await tab.context.close();
 }
 
+/** The link of `quire console` logs in, and leaves no token in the address. */
+async function link({ browser }) {
+  const { stdout } = await promisify(execFile)(process.env.QUIRE, ['console', '--http-addr', guarded]);
+  const context = await browser.newContext();
+  const page = await context.newPage();
+  await page.goto(stdout.trim());
+  await shows(page, '.top .user', 'token');
+  await page.locator('.tree .name').filter({ hasText: 'things' }).click();
+  await shows(page, '.grid .row', 'kettle');
+  assert.ok(page.url().startsWith(`http://${guarded}/console/`), page.url());
+  await context.close();
+}
+
 /** Text and history survive a reload, and the death of the node. */
 async function death({ page }) {
   await page.getByRole('link', { name: 'Query' }).click();
@@ -692,6 +705,7 @@ async function main() {
       ...editing,
       ...recovery,
       rights,
+      link,
       pictures,
       death,
       quorumLoss,

@@ -6,7 +6,7 @@ use clap::error::{ContextKind, Error, ErrorKind};
 /// The commands by task.
 pub(super) const TASKS: [(&str, &[&str]); 7] = [
     ("Run apps", &["run", "service", "app move", "app remove", "node", "extension", "demo"]),
-    ("Work with data", &["shell", "db list", "db create", "db import", "db drop", "changes"]),
+    ("Work with data", &["shell", "console", "db list", "db create", "db import", "db drop", "changes"]),
     ("Fix a mistake", &["history", "undo", "db diff", "db revert", "db fork", "db extract"]),
     ("Back up and restore", &["backup", "restore"]),
     ("Manage the cluster", &["status", "invite", "remove", "leader", "config", "rotate-key", "passwd"]),

@@ -1,12 +1,15 @@
 //! The commands' client for a node's HTTP API.
 
+use super::token::{Login, TokenFinder};
 use crate::args::ClientArgs;
 use anyhow::{Context as _, anyhow, bail};
 use quire_node_server::api::server::certificates;
+use quire_node_server::api::token::{ACCEPTS_TOKEN, TOKEN_USER};
 use quire_node_server::sql::json::base64;
 use serde_json::Value;
 use std::io::{ErrorKind, Read};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use ureq::config::ConfigBuilder;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
@@ -53,12 +56,19 @@ pub struct Client {
     base: String,
     /// Value of `Authorization`, if a user was given.
     authorization: Option<String>,
+    /// Without a user, the client gives the token to nodes that ask for it.
+    token: Arc<TokenFinder>,
 }
 
 impl Client {
-    /// Creates an unauthenticated HTTP client for the node at `HOST:PORT`.
+    /// Creates a client without a user for the node at `HOST:PORT`.
     pub fn new(address: &str) -> Client {
-        Client { agent: config().build().into(), base: base(address), authorization: None }
+        Client {
+            agent: config().build().into(),
+            base: base(address),
+            authorization: None,
+            token: Arc::default(),
+        }
     }
 
     /// Creates a client from a command's flags. Fails if the address or the CA certificate is invalid.
@@ -78,7 +88,7 @@ impl Client {
         } else if args.http_addr.starts_with("https://") {
             bail!("{}: name the certificate of the CA with --cacert", args.http_addr);
         }
-        Ok(Client { agent: config.build().into(), base, authorization })
+        Ok(Client { agent: config.build().into(), base, authorization, token: Arc::default() })
     }
 
     /// A client with the same settings for the node at `address`.
@@ -102,29 +112,58 @@ impl Client {
         &self.base
     }
 
-    /// Builds a request with the user's credentials. `method` is `Agent::get`, for example.
-    fn request<B>(&self, method: fn(&Agent, String) -> RequestBuilder<B>, path: &str) -> RequestBuilder<B> {
-        let request = method(&self.agent, format!("{}{path}", self.base));
-        match &self.authorization {
-            Some(value) => request.header("Authorization", value),
-            None => request,
+    /// The cluster's token, if this client has no user, and its node proves to know a token that this process can read.
+    pub(super) fn login(&self) -> anyhow::Result<Option<Login>> {
+        if self.authorization.is_some() {
+            return Ok(None);
         }
+        let login = self.token.find(&self.agent, &self.base, CONNECT_TIMEOUT);
+        login.map_err(|error| self.unreachable(&error))
+    }
+
+    /// Makes a request with the user's password or the token. `method` is `Agent::get`, for example. `send` runs a second
+    /// time if the node refuses the command's first request for lack of the token.
+    fn request<B>(
+        &self,
+        method: fn(&Agent, String) -> RequestBuilder<B>,
+        path: &str,
+        mut send: impl FnMut(RequestBuilder<B>) -> Result<Response, ureq::Error>,
+    ) -> Result<Response, ureq::Error> {
+        let to = |base: &str| method(&self.agent, format!("{base}{path}"));
+        if let Some(value) = &self.authorization {
+            return send(to(&self.base).header("Authorization", value));
+        }
+        if !self.token.is_required.load(Ordering::Relaxed) {
+            let response = send(to(&self.base))?;
+            if response.status() != 401 || !response.headers().contains_key(ACCEPTS_TOKEN) {
+                return Ok(response);
+            }
+            self.token.is_required.store(true, Ordering::Relaxed);
+        }
+        send(match self.token.find(&self.agent, &self.base, CONNECT_TIMEOUT)? {
+            Some(login) => {
+                let request = to(&login.base).header("Authorization", token_authorization(&login));
+                // A proxy from the environment would see the token.
+                request.config().proxy(None).build()
+            }
+            None => to(&self.base),
+        })
     }
 
     /// GET; returns the JSON response.
     pub fn get(&self, path: &str) -> anyhow::Result<Value> {
-        self.read(self.request(Agent::get, path).call())
+        self.read(self.request(Agent::get, path, |request| request.call()))
     }
 
     /// POST without a body; returns the JSON response.
     pub fn post(&self, path: &str) -> anyhow::Result<Value> {
-        self.read(self.request(Agent::post, path).send_empty())
+        self.read(self.request(Agent::post, path, |request| request.send_empty()))
     }
 
     /// Like `post`, but retries until the deadline while the cluster is unavailable.
     pub(super) fn post_until(&self, path: &str, deadline: Instant) -> anyhow::Result<Value> {
         loop {
-            match self.request(Agent::post, path).send_empty() {
+            match self.request(Agent::post, path, |request| request.send_empty()) {
                 Ok(response) if response.status() == 503 && Instant::now() < deadline => {
                     std::thread::sleep(Duration::from_millis(100));
                 }
@@ -135,8 +174,9 @@ impl Client {
 
     /// POST with a JSON body, for a change that may take a while.
     pub fn post_json(&self, path: &str, body: &Value) -> anyhow::Result<Value> {
-        let config = self.request(Agent::post, path).config().timeout_global(Some(CHANGE_TIMEOUT));
-        self.read(config.build().send_json(body))
+        self.read(self.request(Agent::post, path, |request| {
+            request.config().timeout_global(Some(CHANGE_TIMEOUT)).build().send_json(body)
+        }))
     }
 
     /// POST without a body, for work that takes longer for a larger database.
@@ -151,14 +191,16 @@ impl Client {
 
     /// DELETE with a JSON body, for a change that may take a while.
     pub fn delete_json(&self, path: &str, body: &Value) -> anyhow::Result<Value> {
-        let config = self.request(Agent::delete, path).config().timeout_global(Some(CHANGE_TIMEOUT));
-        self.read(config.build().force_send_body().send_json(body))
+        self.read(self.request(Agent::delete, path, |request| {
+            request.config().timeout_global(Some(CHANGE_TIMEOUT)).build().force_send_body().send_json(body)
+        }))
     }
 
     /// GET of a body of any size. A status other than 2xx is an error.
     pub fn download(&self, path: &str) -> anyhow::Result<Response> {
-        let config = self.request(Agent::get, path).config().timeout_global(None);
-        self.successful(config.timeout_per_read(Some(IDLE_TIMEOUT)).build().call())
+        self.successful(self.request(Agent::get, path, |request| {
+            request.config().timeout_global(None).timeout_per_read(Some(IDLE_TIMEOUT)).build().call()
+        }))
     }
 
     /// Like `download`, for a body that the node first writes to its disk.
@@ -168,26 +210,36 @@ impl Client {
 
     /// POST of a body of any size, with a long timeout for the response.
     pub fn upload(&self, path: &str, body: &mut dyn Read, length: u64) -> anyhow::Result<Value> {
-        let request = self.request(Agent::post, path).header("content-length", length);
-        // The node can refuse the request before the body is sent.
-        let config = request.header("expect", "100-continue").config();
-        let config = config.timeout_global(None).timeout_per_write(Some(IDLE_TIMEOUT));
-        let config = config.timeout_await_100(Some(CHANGE_TIMEOUT)).timeout_recv_response(Some(LOAD_TIMEOUT));
-        self.read(config.build().send(SendBody::from_reader(body)))
+        let mut body = body.take(length);
+        self.read(self.request(Agent::post, path, |request| {
+            if body.limit() < length {
+                return Err(std::io::Error::other("the request was refused after its body was sent").into());
+            }
+            // The node can refuse the request before the body is sent.
+            let config = request.header("content-length", length).header("expect", "100-continue").config();
+            let config = config.timeout_global(None).timeout_per_write(Some(IDLE_TIMEOUT));
+            let config =
+                config.timeout_await_100(Some(CHANGE_TIMEOUT)).timeout_recv_response(Some(LOAD_TIMEOUT));
+            config.build().send(SendBody::from_reader(&mut body))
+        }))
     }
 
     /// POST of JSON, with a timeout for the first byte of the response. An error status is returned as a response.
     pub fn send(&self, path: &str, body: &str, timeout: Duration) -> Result<Response, ureq::Error> {
-        let request = self.request(Agent::post, path).header("content-type", "application/json");
-        let config = request.config().timeout_global(None).timeout_connect(Some(CONNECT_TIMEOUT));
-        let config = config.timeout_recv_response(Some(timeout)).timeout_per_write(Some(IDLE_TIMEOUT));
-        config.timeout_per_read(Some(IDLE_TIMEOUT.max(timeout))).build().send(body)
+        self.request(Agent::post, path, |request| {
+            let request = request.header("content-type", "application/json");
+            let config = request.config().timeout_global(None).timeout_connect(Some(CONNECT_TIMEOUT));
+            let config = config.timeout_recv_response(Some(timeout)).timeout_per_write(Some(IDLE_TIMEOUT));
+            config.timeout_per_read(Some(IDLE_TIMEOUT.max(timeout))).build().send(body)
+        })
     }
 
     /// GET. An error status is returned as a response.
     pub fn fetch(&self, path: &str, timeout: Duration) -> Result<Response, ureq::Error> {
-        let config = self.request(Agent::get, path).config().timeout_global(Some(timeout));
-        config.timeout_connect(Some(CONNECT_TIMEOUT.min(timeout))).build().call()
+        self.request(Agent::get, path, |request| {
+            let config = request.config().timeout_global(Some(timeout));
+            config.timeout_connect(Some(CONNECT_TIMEOUT.min(timeout))).build().call()
+        })
     }
 
     /// GET of a stream, with a timeout for its first byte and one between two reads. An error status is returned as a
@@ -198,9 +250,23 @@ impl Client {
         timeout: Duration,
         idle_timeout: Duration,
     ) -> Result<Response, ureq::Error> {
-        let config = self.request(Agent::get, path).config().timeout_global(None);
-        let config = config.timeout_connect(Some(CONNECT_TIMEOUT)).timeout_recv_response(Some(timeout));
-        config.timeout_per_read(Some(idle_timeout)).build().call()
+        self.request(Agent::get, path, |request| {
+            let config = request.config().timeout_global(None);
+            let config = config.timeout_connect(Some(CONNECT_TIMEOUT)).timeout_recv_response(Some(timeout));
+            config.timeout_per_read(Some(idle_timeout)).build().call()
+        })
+    }
+
+    /// The error for status 401.
+    pub(super) fn unauthorized_message(&self) -> String {
+        match self.token.is_required.load(Ordering::Relaxed) {
+            true => format!(
+                "{} has local-auth, and this user can't read a token for it. Run the command on a node, with the node's \
+                 own address, as root, as the node's user or in its --socket-group; or give --user NAME:PASSWORD",
+                self.base
+            ),
+            false => unauthorized_message(&self.base),
+        }
     }
 
     /// The URLs of the cluster's nodes that use this client's scheme, so that a password for HTTPS is never sent in the
@@ -224,7 +290,7 @@ impl Client {
             let (base, (why, body)) = (&self.base, error_and_body(response));
             let message = match status.as_u16() {
                 401 if self.authorization.is_some() => format!("{base}: {denied}; check --user"),
-                401 => unauthorized_message(base),
+                401 => self.unauthorized_message(),
                 429 => format!("{base} has received too many wrong passwords; try again in a few seconds"),
                 // Only a released node can lack a path.
                 404 if why == "there is no such path" => {
@@ -316,7 +382,7 @@ pub(super) fn advise_on_conflict(error: anyhow::Error, advice: &str) -> anyhow::
     }
 }
 
-/// The error for status 401.
+/// The error for status 401 from a node that needs a user.
 pub(super) fn unauthorized_message(node: &str) -> String {
     format!("{node} requires a user with that permission; give one with --user NAME:PASSWORD")
 }
@@ -394,6 +460,11 @@ pub(super) fn authorization(user: &str) -> String {
     let mut value = b"Basic ".to_vec();
     base64(user.as_bytes(), &mut value);
     String::from_utf8_lossy(&value).into_owned()
+}
+
+/// The `Authorization` header with the token.
+pub(super) fn token_authorization(login: &Login) -> String {
+    authorization(&format!("{TOKEN_USER}:{}", login.token))
 }
 
 fn config() -> ConfigBuilder<AgentScope> {

@@ -87,17 +87,22 @@ fn configure_in(args: NodeArgs, default: fn() -> anyhow::Result<PathBuf>) -> any
             );
         }
     }
-    let (join, key) = Invitation::expand(args.join).map_err(|why| anyhow!("--join: {why}"))?;
+    let (join, invitation) = Invitation::expand(args.join).map_err(|why| anyhow!("--join: {why}"))?;
     args.join = join;
     if args.node_id.is_none() {
         args.node_id = Some(saved_id(&directory).unwrap_or_else(|| new_id(args.join.is_empty())));
     }
     if args.raft_addr.is_none() {
-        let outbound = if key.is_some() { outbound_address(&args.join) } else { None };
+        let outbound = if invitation.is_some() { outbound_address(&args.join) } else { None };
         args.raft_addr = outbound.or_else(|| saved_address(&directory, args.node_id));
     }
     args.data_dir = Some(directory);
-    Ok(Config { invitation_key: key, ..Config::new(args)? })
+    let is_invited_with_local_auth = invitation.as_ref().is_some_and(|it| it.local_auth);
+    Ok(Config {
+        invitation_key: invitation.map(|it| it.key),
+        is_invited_with_local_auth,
+        ..Config::new(args)?
+    })
 }
 
 /// Reads a configuration file. Errors don't quote it, as it may hold an invitation.
@@ -187,7 +192,9 @@ mod tests {
     fn an_invitation_is_read_as_windows_saves_it_and_never_printed() {
         let dir = tempfile::tempdir().unwrap();
         let (path, addresses) = (dir.path().join("file"), vec!["127.0.0.1:1".to_owned()]);
-        let word = Invitation { key: quire_raft::ClusterKey::from_bytes([7; 32]), addresses }.encode();
+        let word =
+            Invitation { key: quire_raft::ClusterKey::from_bytes([7; 32]), addresses, local_auth: false }
+                .encode();
         let read = |text: String, is_config: bool| {
             let bytes: Vec<u8> =
                 format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();

@@ -7,6 +7,7 @@ use super::display::quoted;
 use crate::args::{ClientArgs, InviteArgs, local_node};
 use anyhow::{Context as _, bail, ensure};
 use quire_node_engine::config::invitation::Invitation;
+use quire_node_engine::config::shared::LOCAL_AUTH;
 use quire_node_engine::node::key::{self, KEY_FILE};
 use quire_node_util::files;
 use quire_node_util::text::hex;
@@ -48,7 +49,8 @@ pub fn run(args: &InviteArgs) -> anyhow::Result<ExitCode> {
     );
     let addresses = addresses(store);
     ensure!(!addresses.is_empty(), "the node at {} has not joined a cluster yet", client.address());
-    let token = Invitation { key, addresses: addresses.clone() }.encode();
+    let local_auth = store["settings"][LOCAL_AUTH] == "on";
+    let token = Invitation { key, addresses: addresses.clone(), local_auth }.encode();
     let protection = protection_flags(&status["http"]);
     // Scripts rely on the invitation being the last word.
     if args.token {

@@ -10,6 +10,7 @@ mod cleanup;
 pub mod client;
 pub(crate) mod configure;
 mod confirm;
+mod console;
 mod database;
 pub(crate) mod db;
 pub(crate) mod demo;
@@ -43,6 +44,7 @@ pub(crate) mod shell;
 pub(crate) mod status;
 mod temp_dir;
 mod time;
+mod token;
 pub(crate) mod tx;
 mod undo;
 pub mod verify;
@@ -152,6 +154,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         CliCommand::Extension(args) => extension::run(&args),
         CliCommand::Demo(args) => handle_broken_pipe(demo::run(&args)),
         CliCommand::Status(args) => status::run(&args),
+        CliCommand::Console(args) => console::run(&args),
         CliCommand::Config(args) => settings::run(&args),
         CliCommand::Verify(args) => verify::run(&args),
         CliCommand::Db(what) => db::run(&what),

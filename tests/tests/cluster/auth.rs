@@ -59,7 +59,7 @@ const RULES: &[(&str, &str, &[&str])] = &[
 ];
 
 /// Methods and paths of all `.route("PATH", get(…).post(…))` in the sources of the API.
-fn routes() -> BTreeSet<(String, String)> {
+pub(crate) fn routes() -> BTreeSet<(String, String)> {
     let mut found = BTreeSet::new();
     let sources = quire_tests::package_file("../node/crates/server/src/api");
     let files = std::fs::read_dir(sources).unwrap().map(|file| file.unwrap().path());
@@ -179,7 +179,7 @@ fn every_route_requires_its_permission() {
     test.stop(1);
 }
 
-fn base64(name: &str, password: &str) -> String {
+pub(crate) fn base64(name: &str, password: &str) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut out = String::new();
     for chunk in format!("{name}:{password}").as_bytes().chunks(3) {

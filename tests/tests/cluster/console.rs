@@ -31,7 +31,7 @@ fn guarded() -> TestCluster {
         { "username": "writer", "password": "secret", "perms": ["all"] },
     ]);
     std::fs::write(&file, users.to_string()).unwrap();
-    test.node_mut(1).set_flags(&["--auth", file.to_str().unwrap(), "--changes", "main"]);
+    test.node_mut(1).set_flags(&["--auth", file.to_str().unwrap(), "--changes main --local-auth"]);
     test.start_node(1);
     let address = test.cluster.nodes[0].http.clone();
     // writer:secret

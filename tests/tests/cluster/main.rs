@@ -36,6 +36,7 @@ mod integrity;
 mod large;
 mod leadership;
 mod lifecycle;
+mod local_auth;
 mod local_node;
 mod lost_disk;
 mod many_databases;

@@ -65,6 +65,7 @@ impl Machine {
             "umask 077; echo {invitation} > /etc/quire/join
             printf '%s\\n' QUIRE_NODE_NAME={name} QUIRE_HTTP_ADDR={ip}:4001 QUIRE_RAFT_ADDR={ip}:4002 \\
                 QUIRE_MONITOR_ADDR={ip}:4003 {join} | cat - archive.env > /etc/default/quire
+            [ -d $ROOT/released ] || echo QUIRE_LOCAL_AUTH=true >> /etc/default/quire
             systemctl start quire quire-shop",
             join = invitation.map_or("", |_| "QUIRE_JOIN_FILE=/etc/quire/join"),
             invitation = invitation.unwrap_or_default(),

@@ -138,7 +138,8 @@ const ITEMS: &str = "SELECT group_concat(item, ' ') FROM orders";
 
 fn log_index(machine: &Machine) -> u64 {
     machine.run("curl -fsS 'localhost:4001/readyz?sync'");
-    machine.run("curl -fsS 'localhost:4001/status?key=store.raft.commit_index'").trim().parse().unwrap()
+    let request = "curl -fsS -u token:$(cat /var/lib/quire/http-token) 'localhost:4001/status?key=store.raft.commit_index'";
+    machine.run(request).trim().parse().unwrap()
 }
 
 /// Waits until the archive has every earlier commit.
@@ -191,6 +192,10 @@ fn routine_tasks_work_as_printed() {
     let any = &nodes[1];
     let output = guides.follow("Check its health", [any]);
     assert!(read("docs/guides/operations.md").contains(output.lines().next().unwrap()), "{output}");
+
+    let link = guides.follow("Open the console", [any]);
+    any.run(&format!("curl -fsSL {} | grep main.js", link.trim()));
+    any.try_run("curl -fsS localhost:4001/console/").unwrap_err();
 
     let [standbys @ .., old] = active_last(&nodes);
     guides.follow("Deploy with a migration", &nodes);

@@ -268,6 +268,8 @@ pub struct NodeSummary {
     pub console: String,
     /// Whether HTTP requires a user.
     pub auth: bool,
+    /// Whether the setting `local-auth` is in effect.
+    pub local_auth: bool,
     /// The number of voters, including this node if it is waiting to become one.
     pub voters: usize,
     /// The number of members that don't vote.

@@ -18,7 +18,7 @@ use quire_node_engine::config::Config;
 use quire_node_engine::gate::server::{self, SocketError};
 use quire_node_engine::maintenance::checkpointer::{self, checkpoint};
 use quire_node_engine::maintenance::drain;
-use quire_node_engine::node::Node;
+use quire_node_engine::node::{Node, local_auth};
 use quire_node_engine::startup::{self, StartupError};
 use quire_node_engine::tasks::{REPLAY_TIMEOUT, RunningNode};
 use quire_node_engine::uploader::resolver::ViewResolver;
@@ -169,6 +169,7 @@ pub async fn start(config: Config, http: Http) -> Result<NodeServer, NodeError> 
     let node = running.node().clone();
     peers.attach(&node);
     running.spawn(archive_task::run(node.clone()));
+    running.spawn(local_auth::follow(node.clone()));
     running.spawn(sampler::run(node.clone()));
     running.spawn(apps::withdraw_retired(node.clone()));
     running.spawn(headroom::measure_disks(node.clone()));
@@ -203,7 +204,7 @@ fn serve_http(
     let listener = register(api)?;
     let monitor = monitor.map(register).transpose()?;
     peers.attach_sql(sql.clone());
-    if auth.is_none() && !address.ip().is_loopback() {
+    if auth.is_none() && !node.local_auth.is_on() && !address.ip().is_loopback() {
         warn!("HTTP on {address} has no users: anyone who can reach it can read and write; see --auth");
     }
     let (is_closed, closed) = watch::channel(false);

@@ -78,6 +78,11 @@ fn is_frozen(pid: u32) -> bool {
     })
 }
 
+/// The kernel's random id of the current boot, with its newline.
+pub fn boot_id() -> std::io::Result<String> {
+    std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
+}
+
 #[cfg(test)]
 mod tests {
     use super::{cpu_nanos, is_descendant, parse, probe};

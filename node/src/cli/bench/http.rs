@@ -5,7 +5,7 @@
 //! One thread serves all clients with `poll(2)`, so that the benchmark takes little CPU from servers on the same
 //! machine.
 
-use super::client::{authorization, unauthorized_message};
+use super::client::{self, authorization, token_authorization, unauthorized_message};
 use super::postgres::Postgres;
 use super::stream::{ServerAddress, Stream};
 use super::{Round, Testbed, WARM_UP, directory, median_of, plain, print_line_unless};
@@ -42,8 +42,11 @@ pub(super) fn measure(args: &BenchHttpArgs, kinds: &[Option<&str>]) -> anyhow::R
     };
     let user = args.user.as_deref().map(authorization);
     let connect = |url: &String| {
+        let may_have_token = user.is_none() && !url.starts_with("https://");
+        let login = may_have_token.then(|| client::Client::new(url).login().ok()?).flatten();
+        let url = login.as_ref().map_or(url, |login| &login.base);
         let target = ServerAddress::new(url, args.cacert.as_deref(), args.insecure)?;
-        let server = Server { target, user: user.clone() };
+        let server = Server { target, user: login.as_ref().map(token_authorization).or(user.clone()) };
         server.execute(&json!([CREATE, [INSERT, BODY]]))?;
         anyhow::Ok(server)
     };

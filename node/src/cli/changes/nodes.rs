@@ -4,7 +4,7 @@
 //! the first node, so that it never sends a password for HTTPS in the clear.
 
 use crate::args::ClientArgs;
-use crate::cli::client::{Client, describe_error, error_message, unauthorized_message};
+use crate::cli::client::{Client, describe_error, error_message};
 use crate::cli::failover::Failover;
 use crate::cli::shell::visible;
 use serde_json::Value;
@@ -174,7 +174,7 @@ pub(super) fn check_response(
     let status = response.status().as_u16();
     match status {
         200..300 => Ok(response),
-        401 => Err(FollowError { status: Some(status), why: unauthorized_message(address) }),
+        401 => Err(FollowError { status: Some(status), why: client.unauthorized_message() }),
         _ => {
             Err(FollowError { status: Some(status), why: format!("{address}: {}", error_message(response)) })
         }

@@ -27,6 +27,7 @@ use anyhow::{Context as _, bail, ensure};
 use nix::unistd::{User, geteuid};
 use plan::{JOIN_FILE, SETTINGS_FILE, ServicePlan};
 use quire_node_engine::node::identity::Identity;
+use quire_node_server::health::{CLOSE_API, OPEN_API_RISK};
 use quire_node_util::user_files;
 use std::fs::Permissions;
 use std::io::{ErrorKind, Write as _};
@@ -150,6 +151,10 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
     print_line!("the node runs as the service quire");
     let state = starting.wait_for_app(&plan.app, args.run.app_addr.as_deref(), deadline)?;
     starting.print_warnings();
+    let summary = quire_node_run::app_startup(Path::new(SERVICE_DIR), &plan.app);
+    if summary.is_some_and(|node| !node.auth && !node.local_auth) {
+        eprintln!("quire: warning: the node's HTTP API is open: {OPEN_API_RISK}. {CLOSE_API}");
+    }
     print_line!("{0} {state}, as the service quire-{0}", plan.app);
     print_line!("`quire status` shows whether its data is replicated and archived");
     if args.run.single.is_some() {

@@ -98,7 +98,7 @@ impl Starting<'_> {
         deadline: Instant,
     ) -> anyhow::Result<&'static str> {
         let judge = |_| {
-            let startup = quire_node_run::app_startup(Path::new(SERVICE_DIR), app);
+            let startup = quire_node_run::app_startup(Path::new(SERVICE_DIR), app).and_then(|it| it.startup);
             match (startup, address) {
                 (None, _) => AppStartup::Waiting("it is preparing its databases".into()),
                 (Some(AppStartup::Running), Some(address)) if TcpStream::connect(address).is_err() => {

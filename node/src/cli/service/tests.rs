@@ -53,7 +53,7 @@ fn secrets_are_neither_in_a_unit_nor_printed() {
     let env = dir.path().join("archive.env");
     std::fs::write(&env, "AWS_SECRET_ACCESS_KEY=hunter2\n").unwrap();
     let (key, addresses) = (quire_raft::ClusterKey::from_bytes([7; 32]), vec!["127.0.0.1:1".into()]);
-    let token = Invitation { key, addresses }.encode();
+    let token = Invitation { key, addresses, local_auth: false }.encode();
     let flags =
         format!("--app shop --env-file {} --join {token} --archive s3://me:hunter2@bucket/a", env.display());
     let plan = plan(&flags, &["./shop"]).unwrap();

@@ -8,7 +8,7 @@ use super::nodes::error_message;
 use super::reply::Rows;
 use super::{Shell, Style};
 use crate::cli::backup::escape;
-use crate::cli::client::{members, unauthorized_message};
+use crate::cli::client::members;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ pub(super) fn ready(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
     let (status, text) = (response.status().as_u16(), error_message(response));
     match status {
         200 => shell.output.line(&text)?,
-        401 => return Err(ShellError::message(unauthorized_message(at))),
+        401 => return Err(ShellError::message(client.unauthorized_message())),
         503 => return Err(ShellError::message(format!("{at} is not ready\n{text}"))),
         _ => return Err(ShellError::message(text)),
     }

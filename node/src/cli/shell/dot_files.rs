@@ -6,7 +6,6 @@ use super::nodes::Server;
 use super::output::ShellOutput;
 use super::{Flow, Shell};
 use crate::cli::backup::{self, BackupTarget};
-use crate::cli::client::unauthorized_message;
 use crate::cli::{confirm, database, restore};
 use serde_json::Value;
 use std::fs::{File, Metadata};
@@ -69,9 +68,7 @@ fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Re
 fn matches_table(shell: &mut Shell, name: &str) -> Result<bool, ShellError> {
     match shell.session.rows("SELECT 1 FROM sqlite_schema WHERE name LIKE ?", &[name.into()]) {
         // A user who may only take backups can't drop the table either.
-        Err(ShellError::Message(why))
-            if why == unauthorized_message(shell.session.nodes.client().address()) =>
-        {
+        Err(ShellError::Message(why)) if why == shell.session.nodes.client().unauthorized_message() => {
             Ok(false)
         }
         found => Ok(!found?.0.is_empty()),

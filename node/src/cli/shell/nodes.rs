@@ -7,7 +7,7 @@
 
 use super::error::ShellError;
 use super::interrupt::Interrupt;
-use crate::cli::client::{Client, unauthorized_message};
+use crate::cli::client::Client;
 pub(super) use crate::cli::client::{describe_error, error_message, version_of};
 use crate::cli::database::LIST_PATH;
 use crate::cli::failover::Failover;
@@ -178,7 +178,9 @@ impl Nodes {
                                 client,
                                 NodeRequest { path: &format!("/db/query{rest}"), ..request },
                             ),
-                            None => Err(AttemptError::Final(ShellError::message(unauthorized_message(at)))),
+                            None => {
+                                Err(AttemptError::Final(ShellError::message(client.unauthorized_message())))
+                            }
                         }
                     }
                     _ => Ok(response),

@@ -12,7 +12,7 @@ use super::discovery::{describe_failure, describe_foreign, greet, seeds};
 use super::membership::{PROBE_TIMEOUT, find_running_original};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::serve;
-use crate::node::Node;
+use crate::node::{Node, local_auth};
 use futures_util::future::{join_all, join3};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quire_node_core::lifecycle::Outcome;
@@ -77,6 +77,13 @@ async fn ask_leader(node: &Arc<Node>, request: PeerRequest, timeout: Duration) -
                 why = format!("{address} is not the leader; a cluster needs a majority of its voters");
                 responses.extend(leader.filter(|leader| contacted.insert(leader.clone())).map(send));
             }
+            // An admitted node gets data before it gets the settings.
+            Ok(PeerResponse::Index(_))
+                if matches!(request, PeerRequest::MayJoin { .. })
+                    && !inherit_local_auth(node, &address).await =>
+            {
+                why = format!("{address} has stopped responding");
+            }
             Ok(response) => match interpret(node, request, &address, response) {
                 failed @ (Outcome::Failed, _) => failure = Some(failed),
                 definite => return definite,
@@ -96,6 +103,15 @@ async fn ask_leader(node: &Arc<Node>, request: PeerRequest, timeout: Duration) -
         }
     }
     failure.unwrap_or_else(|| no_leader(node, &foreign, why))
+}
+
+/// Requires credentials if the leader at this address does. Returns whether that leader has responded.
+async fn inherit_local_auth(node: &Arc<Node>, address: &str) -> bool {
+    let Ok(PeerResponse::Hello { profile, .. }) = greet(node, address).await else { return false };
+    if profile.is_some_and(|profile| profile.local_auth) {
+        local_auth::inherit(node).await;
+    }
+    true
 }
 
 fn interpret(node: &Node, request: &PeerRequest, address: &str, response: PeerResponse) -> Explained {

@@ -150,6 +150,10 @@ pub struct NodeArgs {
     /// Permit HTTP only to the users in this JSON file [default: everybody].
     #[arg(long, env = "QUIRE_AUTH", value_name = "FILE")]
     pub auth: Option<PathBuf>,
+    /// Refuse HTTP requests without credentials on all nodes, also from their own machines. Commands that run there
+    /// as root, as the node's user or in its --socket-group need no password.
+    #[arg(long, env = "QUIRE_LOCAL_AUTH", value_parser = clap::builder::BoolishValueParser::new())]
+    pub local_auth: bool,
     /// Use HTTPS with the certificate chain in this file, in PEM; needs --http-key.
     #[arg(long, env = "QUIRE_HTTP_CERT", value_name = "FILE", requires = "http_key")]
     pub http_cert: Option<PathBuf>,
@@ -214,6 +218,7 @@ impl NodeArgs {
                     join: either(self.join, file.join),
                     non_voter: self.non_voter || file.non_voter,
                     http_allow_origin: either(self.http_allow_origin, file.http_allow_origin),
+                    local_auth: self.local_auth || file.local_auth,
                     foreign_keys: self.foreign_keys || file.foreign_keys,
                     archive_takeover: self.archive_takeover || file.archive_takeover,
                     changes: either(self.changes, file.changes),

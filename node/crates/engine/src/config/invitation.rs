@@ -10,6 +10,8 @@
 //! ```
 //!
 //! Version 2 is for a key that was rotated. Instead of the 32 bytes, it has a u16 length and the key's file.
+//! Version 3 has the same layout, and says that the cluster has the setting `local-auth`. Versions of Quire that would
+//! ignore that setting refuse it.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -17,7 +19,9 @@ use quire_raft::ClusterKey;
 
 const PREFIX: &str = "quire-";
 const RAW_KEY: u8 = 1;
-const VERSION: u8 = 2;
+const KEY_FILE: u8 = 2;
+const LOCAL_AUTH: u8 = 3;
+const VERSION: u8 = LOCAL_AUTH;
 const RAW_KEY_BYTES: usize = 32;
 
 /// What a new node needs to join a cluster.
@@ -27,6 +31,8 @@ pub struct Invitation {
     pub key: ClusterKey,
     /// Raft addresses of the cluster's nodes.
     pub addresses: Vec<String>,
+    /// Whether the cluster has the setting `local-auth`.
+    pub local_auth: bool,
 }
 
 /// An invitation can't be used.
@@ -51,7 +57,9 @@ fn checksum(head: &[u8], addresses: &[u8]) -> [u8; 4] {
 fn read(bytes: &[u8]) -> Option<Invitation> {
     let (key, rest) = match bytes {
         [RAW_KEY, rest @ ..] => rest.split_at_checked(RAW_KEY_BYTES)?,
-        [VERSION, low, high, rest @ ..] => rest.split_at_checked(u16::from_le_bytes([*low, *high]).into())?,
+        [KEY_FILE | LOCAL_AUTH, low, high, rest @ ..] => {
+            rest.split_at_checked(u16::from_le_bytes([*low, *high]).into())?
+        }
         _ => return None,
     };
     let (crc, addresses) = rest.split_first_chunk()?;
@@ -59,16 +67,18 @@ fn read(bytes: &[u8]) -> Option<Invitation> {
         return None;
     }
     let addresses = std::str::from_utf8(addresses).ok()?.split(',').map(str::to_owned).collect();
-    Some(Invitation { key: ClusterKey::decode(key)?, addresses })
+    Some(Invitation { key: ClusterKey::decode(key)?, addresses, local_auth: bytes[0] == LOCAL_AUTH })
 }
 
 impl Invitation {
     /// Encodes the invitation as a single token. It contains the key, and so is a secret.
     pub fn encode(&self) -> String {
         let (key, addresses) = (self.key.encode(), self.addresses.join(","));
-        let head = match key.len() {
-            RAW_KEY_BYTES => [&[RAW_KEY], &key[..]].concat(),
-            len => [&[VERSION], &(len as u16).to_le_bytes()[..], &key].concat(),
+        let len = (key.len() as u16).to_le_bytes();
+        let head = match (key.len(), self.local_auth) {
+            (RAW_KEY_BYTES, false) => [&[RAW_KEY], &key[..]].concat(),
+            (_, false) => [&[KEY_FILE], &len[..], &key].concat(),
+            (_, true) => [&[LOCAL_AUTH], &len[..], &key].concat(),
         };
         let bytes = [&head, &checksum(&head, addresses.as_bytes())[..], addresses.as_bytes()].concat();
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
@@ -86,21 +96,22 @@ impl Invitation {
         Some(read(&bytes).ok_or(InvitationError::Corrupt))
     }
 
-    /// Splits the values of `--join` into addresses and the key of the invitations.
-    pub fn expand(given: Vec<String>) -> Result<(Vec<String>, Option<ClusterKey>), InvitationError> {
-        let (mut addresses, mut key) = (Vec::new(), None);
+    /// Returns the addresses in the values of `--join`, including those of its invitations, and the last invitation.
+    pub fn expand(given: Vec<String>) -> Result<(Vec<String>, Option<Invitation>), InvitationError> {
+        let (mut addresses, mut last) = (Vec::new(), None::<Invitation>);
         for word in given {
             let Some(invitation) = Invitation::decode(quire_node_util::text::unquote(&word)) else {
                 addresses.push(word);
                 continue;
             };
             let invitation = invitation?;
-            if key.replace(invitation.key.clone()).is_some_and(|other| other != invitation.key) {
+            if last.is_some_and(|other| other.key != invitation.key) {
                 return Err(InvitationError::DifferentClusters);
             }
-            addresses.extend(invitation.addresses);
+            addresses.extend(invitation.addresses.clone());
+            last = Some(invitation);
         }
-        Ok((addresses, key))
+        Ok((addresses, last))
     }
 }
 
@@ -113,7 +124,7 @@ mod tests {
 
     fn invitation() -> Invitation {
         let key = ClusterKey::from_bytes(std::array::from_fn(|i| i as u8));
-        Invitation { key, addresses: vec!["10.0.0.1:4002".into(), "[::1]:4002".into()] }
+        Invitation { key, addresses: vec!["10.0.0.1:4002".into(), "[::1]:4002".into()], local_auth: false }
     }
 
     #[test]
@@ -123,7 +134,19 @@ mod tests {
         assert_eq!(Invitation::decode(&word), Some(Ok(invitation())));
         let joined = Invitation::expand(vec!["a:1".into(), format!(" {word}\n")]).unwrap();
         assert_eq!(joined.0, ["a:1", "10.0.0.1:4002", "[::1]:4002"]);
-        assert_eq!(joined.1, Some(invitation().key));
+        assert_eq!(joined.1, Some(invitation()));
+    }
+
+    #[test]
+    fn only_version_3_has_local_auth() {
+        const VERSION_2: &str =
+            "quire-AiAAAAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh-sP8MHMTAuMC4wLjE6NDAwMixbOjoxXTo0MDAy";
+        const VERSION_3: &str =
+            "quire-AyAAAAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh9dOo9uMTAuMC4wLjE6NDAwMixbOjoxXTo0MDAy";
+        assert_eq!(Invitation::decode(VERSION_2), Some(Ok(invitation())));
+        let closed = Invitation { local_auth: true, ..invitation() };
+        assert_eq!(closed.encode(), VERSION_3);
+        assert_eq!(Invitation::decode(VERSION_3), Some(Ok(closed)));
     }
 
     #[test]

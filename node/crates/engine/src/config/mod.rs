@@ -45,6 +45,8 @@ pub struct Config {
     pub join: Vec<String>,
     /// The cluster's key, from an invitation.
     pub invitation_key: Option<ClusterKey>,
+    /// Whether an invitation says that the cluster has the setting `local-auth`.
+    pub is_invited_with_local_auth: bool,
     /// How many nodes start a new cluster together.
     pub bootstrap_expect: Option<usize>,
     /// Whether the node joins as a read replica.
@@ -252,6 +254,7 @@ impl Config {
             raft_adv_addr,
             join: args.join,
             invitation_key: None,
+            is_invited_with_local_auth: false,
             bootstrap_expect: args.bootstrap_expect,
             non_voter: args.non_voter,
             leader_window: Duration::from_millis(args.leader_window_ms.unwrap_or(30_000)),

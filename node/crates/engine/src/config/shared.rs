@@ -12,6 +12,9 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 use url::Url;
 
+/// The key of the setting that closes the HTTP API.
+pub const LOCAL_AUTH: &str = "local-auth";
+
 /// A cluster setting.
 struct Setting {
     /// Its flag: two dashes and its key. Only the key, if it has no flag.
@@ -96,6 +99,13 @@ const SETTINGS: &[Setting] = &[
         },
     },
     Setting {
+        flag: "--local-auth",
+        default: "off",
+        from_args: |args| args.local_auth.then(|| "on".into()),
+        // `node/local_auth.rs` reads the text, so that a value of a later version counts as on.
+        parse: |_, value| value.switch().map(drop),
+    },
+    Setting {
         flag: "--max-transaction-mib",
         default: "no limit",
         from_args: |args| args.max_transaction_mib.map(|mib| mib.to_string()),
@@ -109,12 +119,8 @@ const SETTINGS: &[Setting] = &[
         flag: "--pipeline",
         default: "off",
         from_args: |args| args.pipeline.clone(),
-        parse: |settings, RawValue { flag, text }| {
-            settings.pipeline = match text {
-                "on" => true,
-                "off" => false,
-                _ => return Err(bad(flag, format!("{text:?} is not valid: give on or off"))),
-            };
+        parse: |settings, value| {
+            settings.pipeline = value.switch()?;
             Ok(())
         },
     },
@@ -153,6 +159,14 @@ struct RawValue<'a> {
 }
 
 impl RawValue<'_> {
+    fn switch(self) -> Result<bool, ConfigError> {
+        match self.text {
+            "on" => Ok(true),
+            "off" => Ok(false),
+            text => Err(bad(self.flag, format!("{text:?} is not valid: give on or off"))),
+        }
+    }
+
     fn number(self, range: RangeInclusive<u64>) -> Result<u64, ConfigError> {
         let RawValue { flag, text } = self;
         within(range, flag, text.parse().map_err(|_| bad(flag, format!("{text:?} is not a number")))?)
@@ -263,7 +277,7 @@ mod tests {
             ("pipeline", "on"),
             ("remove-dead-after-s", "3600"),
         ];
-        assert!(keys().filter(|key| *key != VOTERS).eq(examples.map(|(key, _)| key)));
+        assert!(keys().filter(|key| ![VOTERS, LOCAL_AUTH].contains(key)).eq(examples.map(|(key, _)| key)));
         let line =
             ["node".to_owned()].into_iter().chain(examples.map(|(key, value)| format!("--{key}={value}")));
         let matches = NodeArgs::augment_args(Command::new("node")).try_get_matches_from(line).unwrap();

@@ -89,6 +89,7 @@ fn summary(node: &Node) -> NodeSummary {
     NodeSummary {
         console: format!("{}://{}/console/", config.http_scheme(), node.peer.http_addr),
         auth: config.auth.is_some(),
+        local_auth: node.local_auth.is_on(),
         voters: status.voters.len() + usize::from(joining.contains(&node.id())),
         replicas: replicas.len(),
         archive: node.archive().url().is_some(),

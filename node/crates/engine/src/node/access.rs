@@ -227,6 +227,21 @@ impl Access {
         set_mode(db_dir, 0o2770)
     }
 
+    /// Gives a file this content, and lets only its owner and the group read it.
+    pub(crate) fn store_shared(&self, path: &Path, content: &[u8]) -> io::Result<()> {
+        if !std::fs::read(path).is_ok_and(|stored| stored == content) {
+            quire_node_util::files::replace_file(path, content)?;
+        }
+        let (found, mode) = (path.metadata()?, if self.group.is_some() { 0o640 } else { 0o600 });
+        if self.group.is_some_and(|gid| gid.as_raw() != found.gid()) {
+            chown(path, None, self.group)?;
+        }
+        if found.mode() & 0o7777 != mode {
+            std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
+        }
+        Ok(())
+    }
+
     /// Makes a socket accessible to its owner, and to the group if there is one.
     pub(crate) fn share_socket(&self, socket: &Path) -> Result<(), AccessError> {
         if let Some(gid) = self.group {

@@ -9,6 +9,7 @@
 //! DIR/archive       the archive that this node has seen
 //! DIR/flags         the flags for cluster settings at the last start
 //! DIR/http-addr     where commands on this machine find the node
+//! DIR/http-token    with local-auth, the password of those commands
 //! DIR/names         the other members' names
 //! DIR/restore/      databases being restored from the archive, when a cluster is formed
 //! DIR/manifest      the state machine's durable position

@@ -97,12 +97,16 @@ impl Node {
         lock(&self.parts.key).secrets().map(|secret| secret.generation).max().unwrap_or_default()
     }
 
-    /// Keys for the connections that `quire run --listen` forwards between machines: one per trusted secret, the
-    /// signing secret's first. They reveal nothing of the secrets.
+    /// Keys for the connections that `quire run --listen` forwards between machines.
     pub(crate) fn forwarding_keys(&self) -> Vec<String> {
+        self.derive_keys("quire run forwarding v1")
+    }
+
+    /// One key for this purpose per trusted secret, the signing secret's first. They reveal nothing of the secrets.
+    pub(super) fn derive_keys(&self, purpose: &str) -> Vec<String> {
         let derive = |secret: &KeySecret| {
             let key = hmac::Key::new(hmac::HMAC_SHA256, &secret.bytes);
-            hex(hmac::sign(&key, b"quire run forwarding v1").as_ref())
+            hex(hmac::sign(&key, purpose.as_bytes()).as_ref())
         };
         lock(&self.parts.key).secrets().map(derive).collect()
     }
@@ -119,6 +123,7 @@ impl Node {
             record_generation(&self.config().data_dir, &key)?;
             self.raft().set_key(&key)?;
             *lock(&self.parts.key) = key;
+            self.update_local_auth();
             info!(generation = secret.generation, ?phase, "rotating the cluster key");
         }
         Ok(())

@@ -14,6 +14,7 @@ pub mod identity;
 pub mod in_flight;
 pub mod key;
 pub mod leader;
+pub mod local_auth;
 pub(crate) mod log_times;
 pub mod machine;
 pub mod manifest;
@@ -33,6 +34,7 @@ use crate::node::confirmed::Confirmations;
 use crate::node::deletions::Deletions;
 use crate::node::headroom::Headroom;
 use crate::node::in_flight::InFlight;
+use crate::node::local_auth::LocalAuth;
 use crate::node::log_times::LogTimes;
 use crate::node::machine::Machine;
 use crate::node::names::MemberNames;
@@ -133,6 +135,10 @@ pub struct Node {
     pub(crate) reporting: Arc<tokio::sync::Mutex<()>>,
     /// Held while the cluster key is stored.
     rotating: Mutex<()>,
+    /// The setting `local-auth`, as it is in effect.
+    pub local_auth: LocalAuth,
+    /// Held while that is updated.
+    storing_token: Mutex<()>,
     stopping: AtomicBool,
     /// Whether a node has asked for this one's identity, as founders do with the addresses of their `--join`.
     pub(crate) was_greeted: AtomicBool,
@@ -169,6 +175,8 @@ impl Node {
             peer: Peer { raft_addr: raft_adv_addr.clone(), http_addr: http_adv_addr.clone() },
             names: MemberNames::load(data_dir, (*node_id, node_name.clone())),
             apps: LocalApps::load(data_dir),
+            local_auth: LocalAuth::new(&parts.config, raft.is_initialized()),
+            storing_token: Mutex::default(),
             caught_up: AtomicBool::new(false),
             lifecycle: watch::Sender::new((parts.lifecycle, String::new())),
             parts,
@@ -205,6 +213,7 @@ impl Node {
             lease_permits: Semaphore::new(MAX_LEASE_REQUESTS),
         });
         node.context().attach(node.raft(), Arc::downgrade(&node) as Weak<dyn Leases>);
+        node.update_local_auth();
         node
     }
 

@@ -23,6 +23,8 @@ pub struct Profile {
     pub version: String,
     /// Whether its HTTP API has users.
     pub auth: bool,
+    /// Whether the setting `local-auth` is in effect on it.
+    pub local_auth: bool,
     /// Whether it serves HTTPS.
     pub https: bool,
     /// Whether it asks for a vote when it has none, unlike a read replica.
@@ -30,6 +32,11 @@ pub struct Profile {
 }
 
 impl Profile {
+    /// Whether its HTTP API serves anybody who reaches it.
+    pub fn is_open(&self) -> bool {
+        !self.auth && !self.local_auth
+    }
+
     /// The protections that the other node has and this one lacks, each with its flags.
     pub fn lacks(&self, other: &Profile) -> Vec<(&'static str, &'static str)> {
         let users = (other.auth && !self.auth).then_some(("users", "--auth"));
@@ -44,6 +51,7 @@ impl Node {
         Profile {
             version: env!("CARGO_PKG_VERSION").into(),
             auth: self.config().auth.is_some(),
+            local_auth: self.local_auth.is_on(),
             https: self.config().https.is_some(),
             wants_vote: self.lifecycle().wants_vote(),
         }

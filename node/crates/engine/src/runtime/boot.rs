@@ -11,8 +11,6 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tracing::warn;
 
-/// Holds the kernel's random id of the current boot.
-const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// The file in the directory of databases that stores the boot id of the node's last run.
 const FILE: &str = ".boot";
 
@@ -103,7 +101,7 @@ fn now() -> Option<(String, SystemTime)> {
     let uptime = std::fs::read_to_string("/proc/uptime").ok()?;
     let seconds: f64 = uptime.split(' ').next()?.parse().ok()?;
     let began = SystemTime::now().checked_sub(Duration::try_from_secs_f64(seconds).ok()?)?;
-    Some((std::fs::read_to_string(BOOT_ID_PATH).ok()?, began))
+    Some((quire_node_util::process::boot_id().ok()?, began))
 }
 
 #[cfg(test)]

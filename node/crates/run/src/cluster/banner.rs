@@ -46,7 +46,11 @@ impl Banner {
             lines.push(format!("databases: {databases}"));
             match summary {
                 Some(summary) => {
-                    let login = if summary.auth { " (login required)" } else { "" };
+                    let login = match summary {
+                        NodeSummary { local_auth: true, .. } => " (log in with `quire console`)",
+                        NodeSummary { auth: true, .. } => " (login required)",
+                        _ => "",
+                    };
                     lines.push(format!("console: {}{login}", summary.console));
                     lines.push(format!("data: {}", durability(summary)));
                 }

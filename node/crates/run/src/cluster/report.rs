@@ -4,7 +4,7 @@
 use super::banner::Banner;
 use crate::channel::GateChannel;
 use quire_node_core::app::AppPhase;
-use quire_node_core::apps::{AppStartup, NodeSummary, RunReport};
+use quire_node_core::apps::{NodeSummary, RunReport};
 use quire_vfs::gate::proto::{Request, Response};
 use quire_vfs::shim::vfs::SOCKET;
 use std::path::{Path, PathBuf};
@@ -88,12 +88,12 @@ pub(super) async fn ask(socket: &Path, report: &RunReport) -> Option<NodeSummary
     }
 }
 
-/// Asks the node of a data directory how far its command for an app has come. `None` if it has none, or doesn't respond.
-pub fn app_startup(data_dir: &Path, app: &str) -> Option<AppStartup> {
+/// Asks the node of a data directory how far its command for an app has come. `None` if the node doesn't respond.
+pub fn app_startup(data_dir: &Path, app: &str) -> Option<NodeSummary> {
     let question = RunReport { app: app.to_owned(), asks_for_startup: true, ..RunReport::default() };
     let socket = data_dir.join("db").join(SOCKET);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-    runtime.block_on(async { timeout(FINISH_TIMEOUT, ask(&socket, &question)).await }).ok()??.startup
+    runtime.block_on(async { timeout(FINISH_TIMEOUT, ask(&socket, &question)).await }).ok()?
 }
 
 impl Reporter {

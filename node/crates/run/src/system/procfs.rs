@@ -12,8 +12,7 @@ use std::path::{Path, PathBuf};
 
 /// Identifies the kernel's current boot.
 pub(crate) fn boot_id() -> anyhow::Result<String> {
-    const PATH: &str = "/proc/sys/kernel/random/boot_id";
-    Ok(std::fs::read_to_string(PATH).context(PATH)?.trim().to_owned())
+    Ok(quire_node_util::process::boot_id().context("can't read the boot id")?.trim().to_owned())
 }
 
 /// A process that has a file open.

@@ -1,6 +1,7 @@
 //! The audit log: who requested to destroy data or change the cluster, from where, and with what result.
 
-use super::auth::Auth;
+use super::common::Api;
+use super::credentials::Credentials;
 use super::{Params, sender};
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
@@ -35,7 +36,7 @@ pub(super) struct AuditRecord {
 
 impl AuditRecord {
     /// Starts a record, or returns `None` for requests that aren't audited.
-    pub(super) async fn begin(auth: Option<&Auth>, request: &Parts) -> Option<AuditRecord> {
+    pub(super) async fn begin(api: &Api, credentials: &Credentials, request: &Parts) -> Option<AuditRecord> {
         let path = PATHS.into_iter().find(|path| *path == request.uri.path())?;
         if matches!(request.method, Method::GET | Method::HEAD) {
             return None;
@@ -45,12 +46,7 @@ impl AuditRecord {
             return None;
         }
         let from = sender(&request.extensions);
-        let user = match auth {
-            Some(auth) => {
-                auth.user_and_permissions(from, &request.headers).await.ok().and_then(|(user, _)| user)
-            }
-            None => None,
-        };
+        let user = credentials.identify(api).await.ok().and_then(|(user, _)| user);
         let database = path.starts_with("/db/").then(|| params.get("db").unwrap_or("main").to_owned());
         Some(AuditRecord { user, from, path, database, status: None })
     }

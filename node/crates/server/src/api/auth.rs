@@ -133,22 +133,26 @@ impl Auth {
 
     /// Whether a request with these headers, from this address, has all these permissions.
     pub(crate) async fn check(&self, from: IpAddr, headers: &HeaderMap, required: &[&str]) -> Authorization {
-        let users = self.users();
-        let satisfies = |perms: &HashSet<String>| {
-            perms.contains("all") || required.iter().all(|perm| grants(perms, perm))
-        };
-        if satisfies(&users.everyone) {
+        if satisfies(&self.users().everyone, required) {
             return Authorization::Allowed;
         }
+        self.check_user(from, headers, required).await
+    }
+
+    /// Like [`Auth::check`], but the request must have a user's password.
+    pub(crate) async fn check_user(
+        &self,
+        from: IpAddr,
+        headers: &HeaderMap,
+        required: &[&str],
+    ) -> Authorization {
+        let users = self.users();
         let user = match self.user(&users, from, headers).await {
             Ok(user) => user,
             Err(verdict) => return verdict,
         };
-        let all = |user: &User| {
-            satisfies(&user.perms)
-                || required.iter().all(|perm| grants(&user.perms, perm) || grants(&users.everyone, perm))
-        };
-        if all(user) { Authorization::Allowed } else { Authorization::Forbidden }
+        let is_granted = |perm: &&str| [&user.perms, &users.everyone].iter().any(|it| satisfies(it, &[perm]));
+        if required.iter().all(is_granted) { Authorization::Allowed } else { Authorization::Forbidden }
     }
 
     /// Returns the authenticated user's name (`None` if the credentials are missing or wrong), and the request's
@@ -251,9 +255,10 @@ pub fn hash(password: &str) -> Result<String, argon2::password_hash::Error> {
     Argon2::default().hash_password(password.as_bytes()).map(|hash| hash.to_string())
 }
 
-/// Whether `perms` satisfies `required`, which may list alternatives, such as `status or leader-ops`.
-fn grants(perms: &HashSet<String>, required: &str) -> bool {
-    required.split(" or ").any(|perm| perms.contains(perm))
+/// Whether `perms` has each of `required`, which may list alternatives, such as `status or leader-ops`.
+fn satisfies(perms: &HashSet<String>, required: &[&str]) -> bool {
+    let has = |required: &&str| required.split(" or ").any(|perm| perms.contains(perm));
+    perms.contains("all") || required.iter().all(has)
 }
 
 /// The permissions that a request needs.

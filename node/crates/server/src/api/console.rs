@@ -20,7 +20,8 @@
 
 use super::auth::Authorization;
 use super::common::ApiState;
-use super::{Params, body, error, sender};
+use super::credentials::Credentials;
+use super::{Params, body, error};
 use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
@@ -94,18 +95,13 @@ fn static_file(kind: &str, text: &'static str) -> Response {
 /// a name and a password, even if the page needs no login.
 pub(super) async fn session(State(api): ApiState, params: Params, request: Request) -> Response {
     let (node, auth) = (&api.node, &api.auth);
-    let (user, permissions) = match auth {
-        None => (None, ["all".to_owned()].into()),
-        Some(auth) => {
-            match auth.user_and_permissions(sender(request.extensions()), request.headers()).await {
-                Ok(rights) => rights,
-                Err(Authorization::RetryAfter(seconds)) => {
-                    let retry = [(header::RETRY_AFTER, seconds.to_string())];
-                    return (StatusCode::TOO_MANY_REQUESTS, retry).into_response();
-                }
-                Err(_) => return StatusCode::UNAUTHORIZED.into_response(),
-            }
+    let (user, permissions) = match Credentials::of(&request.into_parts().0).identify(&api).await {
+        Ok(rights) => rights,
+        Err(Authorization::RetryAfter(seconds)) => {
+            let retry = [(header::RETRY_AFTER, seconds.to_string())];
+            return (StatusCode::TOO_MANY_REQUESTS, retry).into_response();
         }
+        Err(_) => return StatusCode::UNAUTHORIZED.into_response(),
     };
     if params.flag("login") && auth.is_some() && user.is_none() {
         let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"quire\"")];

@@ -4,10 +4,10 @@
 //! allocations.
 
 use super::audit::AuditRecord;
-use super::auth::{self, Auth, Authorization};
+use super::auth::{Auth, Authorization};
 use super::common::Api;
-use super::revocation::Credentials;
-use super::{RQLITE_VERSION, console, counts, error, monitor, origin, sender};
+use super::credentials::Credentials;
+use super::{RQLITE_VERSION, console, counts, error, monitor, origin, token};
 use crate::backup::convert::BackupConverter;
 use crate::feed::store::Feeds;
 use crate::health::monitor::Evaluations;
@@ -16,7 +16,7 @@ use axum::Router;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt as _;
 use hyper::service::Service;
@@ -27,6 +27,10 @@ use std::time::Duration;
 
 /// Timeout of routes that have none of their own.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+const NO_PERMISSION: &str = "this user lacks the required permission, or the password has changed";
+const NO_TOKEN: &str = "this cluster has local-auth, and the request has neither its current token nor a user's password. \
+                        To open the console, run `quire console` on a node";
 
 /// Which of a node's listeners a request has reached.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,27 +70,24 @@ impl Middleware {
     pub(crate) async fn handle(&self, port: Port, mut request: Request) -> Response {
         strip_trailing_slash(&mut request);
         if port == Port::Monitor {
-            return Box::pin(monitor::handle(&self.api, request)).await;
+            return Box::pin(monitor::handle(&self.api, &request.into_parts().0)).await;
         }
         let (parts, body) = request.into_parts();
         // A request for changes may wait for a commit that never comes, and its client can resume on another node.
         let in_flight = (parts.uri.path() != "/db/changes").then(|| self.api.node.requests.enter(None));
         let site = origin::allowed_site(&parts.headers, &self.api.node.config().http_allow_origin).cloned();
-        let credentials = self.api.auth.as_ref().map(|auth| Credentials::of(auth, &parts));
-        let mut response = match self.intercept(&parts, site.is_some()).await {
+        let credentials = Credentials::of(&parts);
+        let mut response = match self.intercept(&parts, &credentials, site.is_some()).await {
             Some(response) => response,
             None => {
-                let record = AuditRecord::begin(self.api.auth.as_deref(), &parts).await;
+                let record = AuditRecord::begin(&self.api, &credentials, &parts).await;
                 let response = self.dispatch(Request::from_parts(parts, body)).await;
                 if let Some(mut record) = record {
                     record.status = Some(response.status());
                 }
-                response
+                credentials.abort_on_revocation(&self.api, response)
             }
         };
-        if let Some(credentials) = credentials {
-            response = credentials.abort_on_revocation(response);
-        }
         if in_flight.is_some() && response.body().size_hint().exact().is_none() {
             // A streamed response is in flight until its last chunk.
             let hold = move |_: &Result<bytes::Bytes, axum::Error>| {
@@ -103,11 +104,17 @@ impl Middleware {
     }
 
     /// The response, if the request must not reach its route: a rejection, or the reply to OPTIONS.
-    async fn intercept(&self, request: &Parts, is_allowed: bool) -> Option<Response> {
-        let Parts { method, uri, headers, extensions, .. } = request;
-        // Reject DNS rebinding if the node has neither users nor TLS. Reject cross-site writes for any user.
+    async fn intercept(
+        &self,
+        request: &Parts,
+        credentials: &Credentials,
+        is_allowed: bool,
+    ) -> Option<Response> {
+        let Parts { method, uri, headers, .. } = request;
+        let local_auth = &self.api.node.local_auth;
+        // Reject DNS rebinding if the node has neither credentials nor TLS. Reject cross-site writes for any user.
         let has_untrusted_host = || origin::has_untrusted_host(uri, headers, |name| self.is_own_host(name));
-        if !is_allowed && !self.is_rebinding_safe && has_untrusted_host() {
+        if !is_allowed && !self.is_rebinding_safe && !local_auth.is_on() && has_untrusted_host() {
             return Some(error(StatusCode::FORBIDDEN, origin::UNKNOWN_HOST));
         }
         if !is_allowed && origin::is_cross_site_write(method, uri, headers) {
@@ -115,28 +122,29 @@ impl Middleware {
         }
         counts::add(uri.path());
         if *method == Method::OPTIONS {
-            return Some(StatusCode::OK.into_response());
+            return Some(token::respond_to_options(&self.api.node, request));
         }
-        let auth = self.api.auth.as_ref()?;
-        let required = auth::required_permissions(method, uri);
-        match auth.check(sender(extensions), headers, required).await {
+        match credentials.check(&self.api).await {
             Authorization::Allowed => None,
-            Authorization::Denied | Authorization::Forbidden
-                if console::is_request_with_credentials(headers) =>
-            {
-                Some(error(
-                    StatusCode::UNAUTHORIZED,
-                    "this user lacks the required permission, or the password has changed",
-                ))
+            Authorization::Denied if self.api.auth.is_none() && uri.path() == "/readyz" => {
+                Some(Box::pin(monitor::handle(&self.api, request)).await)
             }
-            // The response has no body, as in rqlite.
+            Authorization::Denied if local_auth.is_on() => {
+                let response = ([(token::ACCEPTS_TOKEN, "on")], error(StatusCode::UNAUTHORIZED, NO_TOKEN));
+                Some(unauthorized(headers, "wrong token, user name or password", response.into_response()))
+            }
             refusal @ (Authorization::Denied | Authorization::Forbidden) => {
+                let required = credentials.required_permissions;
                 let why = match refusal {
                     Authorization::Denied => "wrong user name or password".into(),
                     _ => format!("the user lacks a permission: this needs {}", required.join(" and ")),
                 };
-                let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"quire\"")];
-                Some((StatusCode::UNAUTHORIZED, challenge, [("x-quire-denied", why)]).into_response())
+                let response = match console::is_request_with_credentials(headers) {
+                    true => error(StatusCode::UNAUTHORIZED, NO_PERMISSION),
+                    // The response has no body, as in rqlite.
+                    false => StatusCode::UNAUTHORIZED.into_response(),
+                };
+                Some(unauthorized(headers, &why, response))
             }
             Authorization::RetryAfter(seconds) => Some(
                 (StatusCode::TOO_MANY_REQUESTS, [(header::RETRY_AFTER, seconds.to_string())]).into_response(),
@@ -167,6 +175,15 @@ impl Middleware {
             || is(&node.config().http_adv_addr)
             || node.raft_status().peers.values().any(|peer| is(&peer.http_addr))
     }
+}
+
+/// Adds the reason for commands, and the header that makes a browser ask for a password.
+fn unauthorized(request: &HeaderMap, why: &str, response: Response) -> Response {
+    if console::is_request_with_credentials(request) {
+        return response;
+    }
+    ([(header::WWW_AUTHENTICATE, "Basic realm=\"quire\"")], [("x-quire-denied", why)], response)
+        .into_response()
 }
 
 /// rqlite ignores a slash at the end of a path.

@@ -42,6 +42,7 @@ pub(crate) mod changes;
 pub(crate) mod common;
 pub(crate) mod console;
 mod counts;
+mod credentials;
 pub(crate) mod databases;
 pub(crate) mod diff;
 mod expiry;
@@ -62,7 +63,6 @@ mod position;
 mod refused;
 mod revert;
 mod revert_job;
-mod revocation;
 mod rows;
 pub mod server;
 mod settings;
@@ -72,6 +72,7 @@ pub(crate) mod sql;
 pub(crate) mod status;
 mod tally;
 mod throttle;
+pub mod token;
 pub(crate) mod tx;
 mod undo;
 mod upload;
@@ -145,7 +146,7 @@ fn routes(api: Arc<Api>) -> Router {
 
 /// The address that a request comes from; loopback if it didn't come over a socket.
 fn sender(extensions: &Extensions) -> IpAddr {
-    extensions.get::<server::Remote>().map_or(Ipv4Addr::LOCALHOST.into(), |from| from.0)
+    extensions.get::<server::Remote>().map_or(Ipv4Addr::LOCALHOST.into(), |from| from.ip)
 }
 
 fn error(code: StatusCode, message: &str) -> Response {

@@ -1,11 +1,12 @@
-//! `--monitor-addr`: `/readyz` and `/metrics` for load balancers and Prometheus, without users or TLS.
+//! `--monitor-addr`: `/readyz` and `/metrics` for load balancers and Prometheus, without users or TLS. With
+//! `local-auth`, a request for `/readyz` without credentials gets the same response at `--http-addr`.
 //!
 //! The name of a database may identify a user of the app, and the reason for a failure may quote names and paths. So
 //! metrics have the ids of databases, and `/readyz` only says which kinds of checks have failed.
 
 use super::common::Api;
 use super::{Params, error, metrics, status};
-use axum::extract::Request;
+use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use std::time::Duration;
@@ -13,8 +14,7 @@ use std::time::Duration;
 /// Bounds a request, whatever its `timeout`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) async fn handle(api: &Api, request: Request) -> Response {
-    let (request, _) = request.into_parts();
+pub(super) async fn handle(api: &Api, request: &Parts) -> Response {
     let respond = async {
         match (request.uri.path(), &request.method) {
             ("/readyz", &Method::GET | &Method::HEAD) => readyz(api, request.uri.query()).await,

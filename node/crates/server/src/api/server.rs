@@ -16,7 +16,7 @@ use rustls::ServerConfig;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::convert::Infallible;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
@@ -196,7 +196,7 @@ pub(crate) async fn serve(
             _ = closed.changed() => return,
         };
         let (stream, from) = match accepted {
-            Ok((stream, from)) => (stream, Remote(from.ip())),
+            Ok(accepted) => accepted,
             Err(error) => {
                 warn!("can't accept an HTTP connection: {error}");
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -209,6 +209,8 @@ pub(crate) async fn serve(
             debug!("refused an HTTP connection: {limit} are open, or too few file descriptors are left");
             continue;
         };
+        let Ok(local) = stream.local_addr() else { continue };
+        let from = Remote { ip: from.ip(), local };
         let _ = stream.set_nodelay(true);
         let (middleware, acceptor) = (middleware.clone(), tls.as_ref().map(|tls| tls.acceptor()));
         // Detach the socket from this runtime, so that the serving thread's runtime can register it.
@@ -234,9 +236,13 @@ pub(crate) async fn serve(
     }
 }
 
-/// The address that a request comes from, added to each request.
+/// The addresses of a connection, added to each of its requests.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Remote(pub(super) IpAddr);
+pub(super) struct Remote {
+    pub(super) ip: IpAddr,
+    /// The address that the client has connected to.
+    pub(super) local: SocketAddr,
+}
 
 async fn connection(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,

@@ -13,7 +13,7 @@ use quire_node_archive::url::without_credentials;
 use quire_node_core::settings::SettingChange;
 use quire_node_engine::cluster::{names, settings};
 use quire_node_engine::config::shared::keys;
-use quire_node_engine::node::Node;
+use quire_node_engine::node::{Node, local_auth};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tracing::info;
@@ -43,6 +43,7 @@ pub(super) async fn set(State(api): ApiState, params: Params, request: Bytes) ->
     };
     settings::check(&key, value.as_deref()).map_err(|error| error.to_string())?;
     settings::change(&api.node, SettingChange::Set { key: key.clone(), value: value.clone() }).await?;
+    local_auth::update(&api.node).await;
     info!(key, value, "a cluster setting was changed");
     Ok(body(&describe(&api.node), params.flag("pretty")))
 }

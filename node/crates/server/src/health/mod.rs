@@ -29,6 +29,12 @@ const STALL_MS: u64 = 5000;
 /// How much of a finding precedes the state of writes in the summary.
 const MAX_SUMMARY_CHARS: usize = 160;
 
+/// What an HTTP API without credentials means for an app beside it.
+pub const OPEN_API_RISK: &str =
+    "every local user, and any visitor who makes an app fetch a URL, can read all databases and files";
+/// The remedy for that.
+pub const CLOSE_API: &str = "Close it with `quire config set local-auth on`";
+
 /// What the asked node knows apart from the members' reports.
 #[derive(Debug, Default)]
 pub struct RaftView {

@@ -114,7 +114,7 @@ impl ArchiveState {
     /// Tells this node from its copies: the boot id and the identity of the lock file, which only one process can hold.
     pub(crate) fn instance(&self) -> &str {
         self.instance.get_or_init(|| {
-            let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+            let boot = quire_node_util::process::boot_id().unwrap_or_default();
             let (device, inode) =
                 self.directory.join("lock").metadata().map_or((0, 0), |it| (it.dev(), it.ino()));
             format!("{}/{device}/{inode}", boot.trim())
