@@ -188,6 +188,8 @@ causes! {
     CertificateExpired: Protection, Degraded;
     /// A member lacks the users or the HTTPS that others have.
     LessProtected: Protection, Warning;
+    /// The cluster has an app, and an HTTP API that needs no credentials. Scripts wait for the level `ok` of such clusters.
+    OpenApi: Protection, Ok;
 
     /// The members run different versions, or one is too old to report its state.
     MixedVersions: Version, Warning;

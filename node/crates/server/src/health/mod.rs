@@ -18,6 +18,7 @@ pub use quire_node_core::faults::{FaultCause, FaultKind, Severity};
 use quire_node_core::apps::record::AppRecords;
 use quire_node_core::apps::{AppStatus, printable, statuses};
 use quire_node_engine::cluster::report::MemberReport;
+use quire_node_engine::node::names::Profile;
 use quire_raft::{NodeId, RequestError};
 use responses::{Member, MemberList, VoterChange, label_of};
 use serde::{Deserialize, Serialize};
@@ -166,6 +167,7 @@ fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVer
     apps.iter().for_each(|app| apps::check(app, members, &mut findings));
     check_archive(members, &mut findings);
     check_profiles(members, &mut findings);
+    findings.extend(open_api(view, members));
     hints(view, members, &mut findings);
     findings.sort_by_key(|finding| Reverse(finding.level));
     let level = findings.first().map_or(Severity::Ok, |worst| worst.level);
@@ -455,6 +457,19 @@ fn check_profiles(members: &[Member], findings: &mut Vec<Finding>) {
     };
     let advice = "Upgrade one node at a time, the leader last";
     findings.push(Finding::new(FaultCause::MixedVersions, &message).advise(advice));
+}
+
+fn open_api(view: &RaftView, members: &[Member]) -> Option<Finding> {
+    let with =
+        |is: fn(&Profile) -> bool| members.iter().filter(move |it| it.profile.as_ref().is_some_and(is));
+    let open = labels(with(Profile::is_open));
+    let advice = match with(|profile| profile.local_auth).next() {
+        Some(_) => "Versions up to 0.4.0 ignore the setting local-auth: upgrade them",
+        None => CLOSE_API,
+    };
+    let message = format!("warning: the HTTP API of node {open} is open: {OPEN_API_RISK}");
+    (!open.is_empty() && !view.records.is_empty())
+        .then(|| Finding::new(FaultCause::OpenApi, &message).advise(advice))
 }
 
 fn hints(view: &RaftView, members: &[Member], findings: &mut Vec<Finding>) {

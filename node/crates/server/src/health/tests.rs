@@ -383,3 +383,23 @@ fn faults_and_findings_of_other_versions_are_read() {
     assert!(finding.is_archive());
     released.as_object().unwrap().iter().for_each(|(key, value)| assert_eq!(&json!(finding)[key], value));
 }
+
+#[test]
+fn an_open_api_beside_an_app_is_named_but_keeps_the_level() {
+    let with_app = RaftView { records: [("shop".into(), Default::default())].into(), ..confirmed() };
+    let warning = |view: &RaftView, members: &Value| {
+        let verdict = judge(view, members);
+        assert_eq!(verdict.level, Severity::Ok, "{verdict:#?}");
+        let found = verdict.findings.into_iter().find(|it| it.cause == super::FaultCause::OpenApi)?;
+        Some(format!("{}. {}", found.message, found.advice?))
+    };
+    let mut members = cluster(3);
+    assert_eq!(warning(&confirmed(), &members), None);
+    let text = warning(&with_app, &members).unwrap();
+    assert!(text.contains("node a, b, c is open") && text.contains("config set local-auth on"), "{text}");
+    (0..2).for_each(|n| members[n]["profile"]["local_auth"] = json!(true));
+    let text = warning(&with_app, &members).unwrap();
+    assert!(text.contains("node c is open") && text.contains("upgrade"), "{text}");
+    members[2]["profile"]["local_auth"] = json!(true);
+    assert_eq!(warning(&with_app, &members), None);
+}
