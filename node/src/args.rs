@@ -28,7 +28,7 @@ pub use bench::{
     BenchWritersArgs, DemoArgs, HostArgs,
 };
 pub use client::{
-    AppAction, ClientArgs, ConfigAction, LeaderArgs, RemoveArgs, ShellArgs, TxArgs, VerifyArgs,
+    AppAction, ClientArgs, ConfigAction, EventsArgs, LeaderArgs, RemoveArgs, ShellArgs, TxArgs, VerifyArgs,
 };
 pub use common::{ConfirmArgs, DatabaseArgs, RequiredDatabaseArgs};
 pub use data::{
@@ -132,6 +132,13 @@ pub enum CliCommand {
     Demo(DemoArgs),
     /// Show a cluster's nodes and databases.
     Status(ClientArgs),
+    /// List what has happened: elections, failovers, faults and restores.
+    #[command(
+        after_help = "Examples:\n  quire events --since -1h\n  quire events --since 'yesterday 17:00' --json"
+    )]
+    Events(EventsArgs),
+    /// Send a test message to the node's --notify.
+    Notify(ClientArgs),
     /// Print the link that opens the web console.
     #[command(
         long_about = "Print the link that opens the node's web console. With local-auth, the link contains the token, and \

@@ -81,6 +81,16 @@ pub struct ShellArgs {
     pub bail: bool,
 }
 
+/// Flags of `quire events`.
+#[derive(Clone, Debug, Args)]
+pub struct EventsArgs {
+    /// Only events from this time on, such as -1h, yesterday or 11:04 [default: all].
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    pub since: Option<String>,
+    #[command(flatten)]
+    pub client: ClientArgs,
+}
+
 /// Flags of `quire remove`.
 #[derive(Clone, Debug, Args)]
 pub struct RemoveArgs {

@@ -9,8 +9,11 @@ pub(super) const TASKS: [(&str, &[&str]); 7] = [
     ("Work with data", &["shell", "console", "db list", "db create", "db import", "db drop", "changes"]),
     ("Fix a mistake", &["history", "undo", "db diff", "db revert", "db fork", "db extract"]),
     ("Back up and restore", &["backup", "restore"]),
-    ("Manage the cluster", &["status", "invite", "remove", "leader", "config", "rotate-key", "passwd"]),
-    ("Diagnose and repair", &["verify", "tx", "inspect", "recover", "bench"]),
+    (
+        "Manage the cluster",
+        &["status", "invite", "remove", "leader", "config", "notify", "rotate-key", "passwd"],
+    ),
+    ("Diagnose and repair", &["events", "verify", "tx", "inspect", "recover", "bench"]),
     ("Set up your shell", &["completions", "man"]),
 ];
 

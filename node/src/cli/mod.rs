@@ -16,6 +16,7 @@ pub(crate) mod db;
 pub(crate) mod demo;
 mod diff;
 mod display;
+mod events;
 pub(crate) mod extension;
 mod extract;
 mod failover;
@@ -111,8 +112,8 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     // be closed.
     let is_output_only = |command: &CliCommand| {
         use CliCommand::{
-            App, Changes, Completions, Config, Db, History, Inspect, Invite, Leader, Remove, Status, Tx,
-            Undo, Verify,
+            App, Changes, Completions, Config, Db, Events, History, Inspect, Invite, Leader, Remove, Status,
+            Tx, Undo, Verify,
         };
         matches!(
             command,
@@ -122,6 +123,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
                 | Verify(_)
                 | Inspect(_)
                 | Db(_)
+                | Events(_)
                 | Changes(_)
                 | History(_)
                 | Undo(_)
@@ -154,6 +156,8 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         CliCommand::Extension(args) => extension::run(&args),
         CliCommand::Demo(args) => handle_broken_pipe(demo::run(&args)),
         CliCommand::Status(args) => status::run(&args),
+        CliCommand::Events(args) => events::list(&args),
+        CliCommand::Notify(args) => events::test_notification(&args),
         CliCommand::Console(args) => console::run(&args),
         CliCommand::Config(args) => settings::run(&args),
         CliCommand::Verify(args) => verify::run(&args),

@@ -42,6 +42,8 @@ const RULES: &[(&str, &str, &[&str])] = &[
     ("GET", "/readyz", &["ready"]),
     ("GET", "/status", &["status"]),
     ("GET", "/nodes", &["status or leader-ops"]),
+    ("GET", "/events", &["status"]),
+    ("POST", "/notify", &["all"]),
     ("GET", "/metrics", &["status"]),
     ("GET", "/metrics/history", &["status"]),
     ("GET", "/debug/vars", &["status"]),

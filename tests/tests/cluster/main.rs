@@ -25,6 +25,7 @@ mod distance;
 mod django;
 mod empty_writes;
 mod encodings;
+mod events;
 mod failover;
 mod files;
 mod follow;

@@ -193,6 +193,8 @@ fn routine_tasks_work_as_printed() {
     let output = guides.follow("Check its health", [any]);
     assert!(read("docs/guides/operations.md").contains(output.lines().next().unwrap()), "{output}");
 
+    let events = guides.take("See what has happened");
+    wait("the app's event", || any.run(&events).contains("app shop has started on node node1")).unwrap();
     let link = guides.follow("Open the console", [any]);
     any.run(&format!("curl -fsSL {} | grep main.js", link.trim()));
     any.try_run("curl -fsS localhost:4001/console/").unwrap_err();

@@ -126,6 +126,8 @@ causes! {
     DiskFilling: Node, Warning;
     /// The cluster's settings override a flag.
     IgnoredFlag: Node, Warning;
+    /// The receiver of `--notify` doesn't accept a message.
+    NotifyFailing: Node, Warning;
 
     /// A replica is fenced or incomplete.
     ReplicaUnreadable: Replica, Degraded;

@@ -1,5 +1,6 @@
 //! Dispatches requests from other nodes by their first byte.
 
+use crate::events::{EventStore, exchange};
 use crate::feed::member;
 use crate::feed::store::Feeds;
 use crate::sql::forward::{self, Forward, ForwardResponse};
@@ -19,11 +20,13 @@ pub(crate) struct PeerHandler {
     node: OnceLock<Weak<Node>>,
     sql: OnceLock<Arc<Service>>,
     feeds: OnceLock<Arc<Feeds>>,
+    events: OnceLock<Arc<EventStore>>,
 }
 
 impl PeerHandler {
     /// Called once the node has started.
-    pub(crate) fn attach(&self, node: &Arc<Node>) {
+    pub(crate) fn attach(&self, node: &Arc<Node>, events: Arc<EventStore>) {
+        let _ = self.events.set(events);
         let _ = self.node.set(Arc::downgrade(node));
     }
 
@@ -41,8 +44,14 @@ impl PeerHandler {
 impl RequestHandler for PeerHandler {
     fn handle(&self, from: NodeId, request: Bytes) -> BoxFuture<'static, Bytes> {
         let node = self.node.get().and_then(Weak::upgrade);
-        let sql = self.sql.get().cloned();
+        let (sql, events) = (self.sql.get().cloned(), self.events.get().cloned());
         Box::pin(async move {
+            if exchange::is_request(&request) {
+                let served = node
+                    .zip(events)
+                    .and_then(|(node, events)| exchange::serve(&node, &events, from, &request));
+                return served.unwrap_or_default();
+            }
             if forward::is_request(&request) {
                 return serve_sql(node, sql, from, &request).await.encode();
             }

@@ -7,6 +7,7 @@ use crate::api::middleware::{Middleware, Port};
 use crate::api::server::Tls;
 use crate::backup::convert::BackupConverter;
 use crate::dispatch::PeerHandler;
+use crate::events::{self, EventStore};
 use crate::feed;
 use crate::feed::store::{self, Feeds};
 use crate::health::{self, headroom};
@@ -131,6 +132,7 @@ pub struct Http {
 pub struct NodeServer {
     running: RunningNode,
     raft: Raft,
+    events: Arc<EventStore>,
     is_http_closed: watch::Sender<bool>,
 }
 
@@ -167,7 +169,9 @@ pub async fn start(config: Config, http: Http) -> Result<NodeServer, NodeError> 
         Raft::start(raft_config(opened.config(), opened.key()), opened.machine(), peers.clone()).await?;
     let mut running = opened.start(Arc::new(raft.clone()), bootstrap::restorer);
     let node = running.node().clone();
-    peers.attach(&node);
+    let events = Arc::new(EventStore::load(&node));
+    peers.attach(&node, events.clone());
+    running.spawn(events::keep_stored(events.clone()));
     running.spawn(archive_task::run(node.clone()));
     running.spawn(local_auth::follow(node.clone()));
     running.spawn(sampler::run(node.clone()));
@@ -182,8 +186,8 @@ pub async fn start(config: Config, http: Http) -> Result<NodeServer, NodeError> 
     let feeds = Arc::new(Feeds::new(&config.data_dir, config.changes_bytes));
     running.spawn(feed::reader::run(node.clone(), feeds.clone()));
     peers.attach_feeds(feeds.clone());
-    let is_http_closed = serve_http(&node, &peers, feeds, http)?;
-    Ok(NodeServer { running, raft, is_http_closed })
+    let is_http_closed = serve_http(&node, &peers, feeds, events.clone(), http)?;
+    Ok(NodeServer { running, raft, events, is_http_closed })
 }
 
 /// Serves HTTP until the returned flag is set.
@@ -191,6 +195,7 @@ fn serve_http(
     node: &Arc<Node>,
     peers: &PeerHandler,
     feeds: Arc<Feeds>,
+    events: Arc<EventStore>,
     http: Http,
 ) -> Result<watch::Sender<bool>, NodeError> {
     let Http { auth, tls, converter } = http;
@@ -210,8 +215,16 @@ fn serve_http(
     let (is_closed, closed) = watch::channel(false);
     let (latest, evaluations) = watch::channel(None);
     runtime.spawn(health::monitor::run(node.clone(), latest, closed.clone()));
-    let middleware =
-        Arc::new(Middleware::new(node.clone(), sql.clone(), feeds, evaluations, auth.clone(), converter));
+    runtime.spawn(events::run(node.clone(), events.clone(), evaluations.clone()));
+    let middleware = Arc::new(Middleware::new(
+        node.clone(),
+        sql.clone(),
+        feeds,
+        evaluations,
+        events,
+        auth.clone(),
+        converter,
+    ));
     if let Some(monitor) = monitor {
         runtime.spawn(api::server::serve(
             monitor,
@@ -260,7 +273,12 @@ fn raft_config(config: &Config, key: ClusterKey) -> RaftConfig {
 pub async fn stop(server: NodeServer, gate: Option<JoinHandle<()>>) {
     info!("stopping");
     let until = tokio::time::Instant::now() + server.node().config().archive_stop;
-    drain::run(server.node(), || _ = server.is_http_closed.send_replace(true)).await;
+    let record_stop = async {
+        if server.node().fatal.borrow().is_none() && server.node().raft_status().running.is_ok() {
+            server.events.record_stop(server.node()).await;
+        }
+    };
+    tokio::join!(record_stop, drain::run(server.node(), || _ = server.is_http_closed.send_replace(true)));
     if let Some(gate) = gate {
         gate.abort();
     }

@@ -11,18 +11,17 @@
 use super::batch::{Payload, PendingLines};
 use super::lines::LineHead;
 use super::position::Position;
-use crate::cli::client::{authorization, describe_error};
+use crate::cli::client::describe_error;
 use anyhow::{Context as _, ensure};
+use quire_node_server::webhook::{PostError, WebhookClient};
 use quire_node_util::text::hex;
 use ring::hmac;
 use serde_json::json;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::thread::sleep;
 use std::time::Duration;
 use ureq::http::StatusCode;
-use ureq::tls::{RootCerts, TlsConfig};
 use url::Url;
 
 /// Timeout of each phase of a request to the receiver.
@@ -32,27 +31,14 @@ const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// The largest body, unless a single event is larger. By default, Express accepts 100 KiB and nginx 1 MiB.
 const MAX_BODY_BYTES: usize = 100_000;
-/// Up to this much of a response body is drained, so that the connection can be reused.
-const MAX_RESPONSE_BYTES: u64 = 64 << 10;
 /// After this many entries, the command stores the position even if it had nothing to send.
 const IDLE_STORE_ENTRIES: u64 = 100;
 
 /// A line's parsed fields, and the line to send.
 pub(super) type Delivery = (LineHead, Vec<u8>);
 
-/// Why a request wasn't acknowledged.
-#[derive(Debug, thiserror::Error)]
-enum PostError {
-    #[error("is not responding ({0})")]
-    Unreachable(String),
-    #[error("responded with {0}")]
-    Status(StatusCode),
-}
-
 pub(super) struct Webhook {
-    agent: ureq::Agent,
-    url: Url,
-    authorization: Option<String>,
+    client: WebhookClient,
     secret: Option<hmac::Key>,
     /// The JSON of the envelope that precedes the payload.
     envelope_prefix: Vec<u8>,
@@ -68,30 +54,19 @@ pub(super) fn url(text: &str) -> anyhow::Result<Url> {
 impl Webhook {
     /// Creates a webhook whose envelopes name `database` and `node`.
     pub(super) fn new(
-        mut url: Url,
+        url: Url,
         secret: Option<&Path>,
         database: &str,
         node: &str,
     ) -> anyhow::Result<Webhook> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let tls = TlsConfig::builder()
-            .root_certs(RootCerts::PlatformVerifier)
-            .unversioned_rustls_crypto_provider(provider);
-        // A redirect would turn the POST into a GET.
-        let config = ureq::Agent::config_builder().http_status_as_error(false).max_redirects(0);
-        let config = config.tls_config(tls.build()).timeout_connect(Some(REQUEST_TIMEOUT));
-        let config =
-            config.timeout_per_write(Some(REQUEST_TIMEOUT)).timeout_recv_response(Some(REQUEST_TIMEOUT));
-        let agent = config.timeout_recv_body(Some(REQUEST_TIMEOUT)).build().into();
-
-        let user = format!("{}:{}", decoded(url.username()), decoded(url.password().unwrap_or_default()));
-        let authorization = (user != ":").then(|| authorization(&user));
-        let _ = url.set_username("").and_then(|()| url.set_password(None));
-
         let (database, node) = (json!(database), json!(node));
         let envelope_prefix =
             format!("{{\"service_id\":{database},\"node_id\":{node},\"payload\":[").into_bytes();
-        Ok(Webhook { agent, url, authorization, secret: secret.map(key).transpose()?, envelope_prefix })
+        Ok(Webhook {
+            client: WebhookClient::new(url, REQUEST_TIMEOUT),
+            secret: secret.map(key).transpose()?,
+            envelope_prefix,
+        })
     }
 
     /// Sends the queued lines, and stores the position after each request. Returns once the channel is closed.
@@ -128,13 +103,20 @@ impl Webhook {
     fn deliver(&self, payload: &Payload) -> bool {
         let body = [&self.envelope_prefix, &payload.json, &b"]}"[..]].concat();
         let (mut backoff, mut reported) = (MIN_BACKOFF, None);
-        while let Err(why) = self.post(&body) {
+        let signature = self.secret.as_ref().map(|secret| ("x-quire-signature", signature(secret, &body)));
+        while let Err(why) = self.client.post(&body, signature.clone()) {
             let is_too_large = matches!(why, PostError::Status(StatusCode::PAYLOAD_TOO_LARGE));
             if is_too_large && payload.events > 1 {
                 return false;
             }
             if reported.replace(is_too_large) != Some(is_too_large) {
-                let origin = self.url.origin().ascii_serialization();
+                let origin = self.client.origin();
+                let why = match why {
+                    PostError::Unreachable(error) => {
+                        format!("is not responding ({})", describe_error(&error))
+                    }
+                    why => why.to_string(),
+                };
                 match is_too_large {
                     true => eprintln!(
                         "quire: {origin} {why} to a single event of entry {}, which can't be split: raise its body \
@@ -151,24 +133,6 @@ impl Webhook {
             backoff = (2 * backoff).min(MAX_BACKOFF);
         }
         true
-    }
-
-    fn post(&self, body: &[u8]) -> Result<(), PostError> {
-        let mut request = self.agent.post(self.url.as_str()).header("content-type", "application/json");
-        if let Some(value) = &self.authorization {
-            request = request.header("authorization", value);
-        }
-        if let Some(secret) = &self.secret {
-            request = request.header("x-quire-signature", signature(secret, body));
-        }
-        let mut response = request.send(body).map_err(|why| PostError::Unreachable(describe_error(&why)))?;
-        match response.status().as_u16() {
-            200..300 => {
-                let _ = response.body_mut().with_config().limit(MAX_RESPONSE_BYTES).read_to_vec();
-                Ok(())
-            }
-            _ => Err(PostError::Status(response.status())),
-        }
     }
 }
 
@@ -188,12 +152,6 @@ fn signature(key: &hmac::Key, body: &[u8]) -> String {
     format!("sha256={}", hex(hmac::sign(key, body).as_ref()))
 }
 
-/// Percent-decodes the user name or password of a URL.
-fn decoded(text: &str) -> String {
-    let text = text.replace('+', "%2B").replace('&', "%26");
-    form_urlencoded::parse(text.as_bytes()).map(|(text, _)| text.into_owned()).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -207,12 +165,8 @@ mod tests {
     }
 
     #[test]
-    fn the_url_may_contain_credentials() {
-        let url = url("https://ann:a%20b%2B%26c@example.org/x").unwrap();
-        assert_eq!(decoded(url.password().unwrap()), "a b+&c");
-        let webhook = Webhook::new(url, None, "app", "1").unwrap();
-        assert_eq!(webhook.url.as_str(), "https://example.org/x");
-        assert_eq!(webhook.authorization.unwrap(), authorization("ann:a b+&c"));
+    fn the_envelope_names_the_database_and_the_node() {
+        let webhook = Webhook::new(url("https://example.org/x").unwrap(), None, "app", "1").unwrap();
         assert_eq!(webhook.envelope_prefix, br#"{"service_id":"app","node_id":"1","payload":["#);
     }
 

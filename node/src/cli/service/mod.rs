@@ -80,7 +80,7 @@ fn print(plan: &ServicePlan) -> anyhow::Result<()> {
     if plan.has_settings {
         print_line!(
             "### {SETTINGS_FILE}\n{}",
-            syntax::with_block("", &plan.public_settings(), &plan.next_node_flags)
+            syntax::with_block("", &plan.public_settings(), &plan.public_node_flags())
         );
     }
     if plan.join.is_some() {

@@ -219,10 +219,23 @@ impl ServicePlan {
         paths.filter(|path| self.join.is_none() && path.symlink_metadata().is_err())
     }
 
-    /// The settings without the values of `--env-file`.
+    /// [`ServicePlan::next_node_flags`] without the value of `--notify`.
+    pub(super) fn public_node_flags(&self) -> String {
+        let urls = self.settings.iter().filter(|it| it.name == "QUIRE_NOTIFY");
+        let flag = |url: &str| for_next_machine("notify", Some(url));
+        urls.fold(self.next_node_flags.clone(), |flags, url| {
+            flags.replace(&flag(&url.value), &flag("(hidden)"))
+        })
+    }
+
+    /// The settings without the values of `--env-file` and `--notify`.
     pub(super) fn public_settings(&self) -> Vec<Variable> {
         let mut settings = self.settings.clone();
-        settings[..self.secrets].iter_mut().for_each(|secret| secret.value = "(hidden)".into());
+        for (at, setting) in settings.iter_mut().enumerate() {
+            if at < self.secrets || setting.name == "QUIRE_NOTIFY" {
+                setting.value = "(hidden)".into();
+            }
+        }
         settings
     }
 

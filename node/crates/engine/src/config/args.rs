@@ -48,6 +48,10 @@ pub struct NodeArgs {
     #[arg(long, env = "QUIRE_MONITOR_ADDR", value_name = "ADDR", value_parser = parse_listen_addr)]
     #[serde(deserialize_with = "deserialize_listening")]
     pub monitor_addr: Option<SocketAddr>,
+    /// Post a message to this webhook, such as Slack's, when the cluster's health changes or an app fails over. Give it to
+    /// every node [default: off].
+    #[arg(long, env = "QUIRE_NOTIFY", value_name = "URL", hide_env_values = true)]
+    pub notify: Option<String>,
     /// Listen for other nodes here, on UDP [default: 127.0.0.1:4002].
     #[arg(long, env = "QUIRE_RAFT_ADDR", value_name = "ADDR", value_parser = parse_listen_addr)]
     #[serde(deserialize_with = "deserialize_listening")]
@@ -233,7 +237,7 @@ impl NodeArgs {
             max_open_databases idle_timeout_ms log_retain_mib scrub_rate_mib scrub_pause_s http_threads auth
             http_cert http_key archive archive_interval archive_keep_days archive_log_mib archive_stop_s
             restore_from changes_mib catch_up_ms node_name remove_dead_after_s checkpoint_idle_s pipeline leader
-            leader_window_ms default_db monitor_addr
+            leader_window_ms default_db monitor_addr notify
         }
     }
 }

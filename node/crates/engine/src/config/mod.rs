@@ -35,6 +35,8 @@ pub struct Config {
     pub http_addr: SocketAddr,
     /// Where the node serves only `/readyz` and `/metrics`.
     pub monitor_addr: Option<SocketAddr>,
+    /// Where the node sends notifications.
+    pub notify: Option<SecretUrl>,
     /// Where the node listens for other nodes, on UDP.
     pub raft_addr: SocketAddr,
     /// The HTTP address that the node advertises, as `HOST:PORT`.
@@ -101,6 +103,16 @@ pub struct Config {
     pub archive_stop: Duration,
     /// Size limit of the change feed, in bytes.
     pub changes_bytes: u64,
+}
+
+/// A URL that must not be shown.
+#[derive(Clone)]
+pub struct SecretUrl(pub url::Url);
+
+impl std::fmt::Debug for SecretUrl {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SecretUrl(redacted)")
+    }
 }
 
 /// Bounds on one transaction.
@@ -249,6 +261,7 @@ impl Config {
             node_name,
             http_addr,
             monitor_addr: args.monitor_addr,
+            notify: args.notify.as_deref().filter(|url| !url.is_empty()).map(notify_url).transpose()?,
             raft_addr,
             http_adv_addr,
             raft_adv_addr,
@@ -296,6 +309,11 @@ impl Config {
             changes_bytes: mib("--changes-mib", 1..=1 << 30, args.changes_mib, 1024)?,
         })
     }
+}
+
+fn notify_url(text: &str) -> Result<SecretUrl, ConfigError> {
+    let url = url::Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+    url.map(SecretUrl).ok_or_else(|| bad("--notify", "give the URL of a webhook, with https:// or http://"))
 }
 
 /// The name of this machine.

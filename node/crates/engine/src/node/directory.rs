@@ -7,6 +7,7 @@
 //! DIR/cluster.key   unless --cluster-key names another file, and the key was never rotated
 //! DIR/key-generation  how often the key was rotated; refuses an older key
 //! DIR/archive       the archive that this node has seen
+//! DIR/events        what has happened in the cluster
 //! DIR/flags         the flags for cluster settings at the last start
 //! DIR/http-addr     where commands on this machine find the node
 //! DIR/http-token    with local-auth, the password of those commands

@@ -4,6 +4,7 @@
 use super::Node;
 use quire_node_core::faults::FaultCause;
 use quire_node_core::head::UNVERIFIED;
+use quire_node_util::lock::lock;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -42,6 +43,7 @@ impl fmt::Display for NodeFault {
             (DiskStalled, _) => write!(f, "the disk is stalled: {why}"),
             (RolledBack, _) => write!(f, "the log {why}"),
             (Removed, _) => write!(f, "out of service: {why}"),
+            (NotifyFailing, _) => write!(f, "a notification isn't delivered, and is retried: {why}"),
             (Stopping, _) => write!(f, "it {why}"),
             (ReplicaAwaited, Some(name)) => write!(f, "{name} {why}"),
             (ReplicaBlocked, Some(name)) => write!(f, "{name} is blocked: {why}"),
@@ -63,6 +65,7 @@ impl Node {
             (RolledBack, self.raft().rollback_reason()),
             (Starting, (!self.is_ready()).then(|| "is replaying the log".into())),
             (Restoring, self.restoring.borrow().clone()),
+            (NotifyFailing, lock(&self.notify_error).clone()),
         ];
         let own = own.into_iter().filter_map(|(cause, why)| Some(NodeFault::new(cause, why?)));
         let mut faults = Vec::from_iter(own.chain(self.disk_faults()));

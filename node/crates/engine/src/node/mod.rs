@@ -150,6 +150,8 @@ pub struct Node {
     pub(crate) started_at: Instant,
     /// Its free space, and its certificate's expiry.
     pub headroom: Mutex<Headroom>,
+    /// Why its last notification isn't delivered yet.
+    pub notify_error: Mutex<Option<String>>,
     /// Why the databases' disk is full (`maintenance::disk`).
     space_error: Mutex<Option<String>>,
     /// Which write has not finished, while a disk is stalled.
@@ -206,6 +208,7 @@ impl Node {
             started: SystemTime::now(),
             started_at: clock::now(),
             headroom: Mutex::default(),
+            notify_error: Mutex::default(),
             space_error: Mutex::default(),
             disk_stalled: Mutex::default(),
             incarnation,

@@ -27,6 +27,8 @@ pub struct Profile {
     pub local_auth: bool,
     /// Whether it serves HTTPS.
     pub https: bool,
+    /// Whether it has `--notify`.
+    pub notifies: bool,
     /// Whether it asks for a vote when it has none, unlike a read replica.
     pub wants_vote: bool,
 }
@@ -53,6 +55,7 @@ impl Node {
             auth: self.config().auth.is_some(),
             local_auth: self.local_auth.is_on(),
             https: self.config().https.is_some(),
+            notifies: self.config().notify.is_some(),
             wants_vote: self.lifecycle().wants_vote(),
         }
     }

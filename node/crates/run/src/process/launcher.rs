@@ -131,8 +131,11 @@ impl<'a> Launcher<'a> {
     pub(crate) fn spawn(&self, claim: Option<u64>) -> anyhow::Result<Child> {
         let mut command = Command::new("/proc/self/exe");
         command.args(["exec-app", "--"]).args(&self.args.app).envs(self.environment.iter().cloned());
-        // Only the node may see the invitation.
-        command.env_remove("QUIRE_JOIN").env(PARENT_PID_VARIABLE, std::process::id().to_string());
+        // Only the node may see its secrets.
+        command
+            .env_remove("QUIRE_JOIN")
+            .env_remove("QUIRE_NOTIFY")
+            .env(PARENT_PID_VARIABLE, std::process::id().to_string());
         // The claim of an outer `quire run` isn't this app's.
         command.env_remove(CLAIM_VARIABLE).envs(claim.map(|claim| (CLAIM_VARIABLE, claim.to_string())));
         if self.write_mode != WriteMode::Supervisor {

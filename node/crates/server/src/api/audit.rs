@@ -3,6 +3,7 @@
 use super::common::Api;
 use super::credentials::Credentials;
 use super::{Params, sender};
+use crate::events::restore_event;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use std::net::IpAddr;
@@ -31,7 +32,7 @@ pub(super) struct AuditRecord {
     from: IpAddr,
     path: &'static str,
     database: Option<String>,
-    pub(super) status: Option<StatusCode>,
+    status: Option<StatusCode>,
 }
 
 impl AuditRecord {
@@ -49,6 +50,24 @@ impl AuditRecord {
         let user = credentials.identify(api).await.ok().and_then(|(user, _)| user);
         let database = path.starts_with("/db/").then(|| params.get("db").unwrap_or("main").to_owned());
         Some(AuditRecord { user, from, path, database, status: None })
+    }
+
+    /// Writes the record. A request that has replaced or removed data also becomes an event.
+    pub(super) fn finish(mut self, api: &Api, status: StatusCode) {
+        self.status = Some(status);
+        let what = match self.path {
+            _ if !status.is_success() => return,
+            "/boot" | "/db/load" => "a restore",
+            "/db/revert" | "/db/revert/tables" => "a revert",
+            "/db/revert/rows" => "an undo",
+            "/db/drop" => "a drop",
+            _ => return,
+        };
+        api.events.record(restore_event(
+            self.database.as_deref().unwrap_or("main"),
+            what,
+            self.user.as_deref(),
+        ));
     }
 }
 

@@ -293,7 +293,7 @@ fn route_permissions(method: &Method, path: &str) -> &'static [&'static str] {
         "/snapshot" | "/reap" => &["snapshot"],
         "/remove" | "/apps/remove" => &["remove"],
         "/readyz" => &["ready"],
-        "/status" | "/metrics" | "/metrics/history" | "/debug/vars" => &["status"],
+        "/status" | "/events" | "/metrics" | "/metrics/history" | "/debug/vars" => &["status"],
         "/config" if reads => &["status"],
         // `quire leader` and `quire verify` work with `leader-ops` alone, and backups and restores with theirs.
         "/db/list" => &["query or leader-ops or backup or load"],

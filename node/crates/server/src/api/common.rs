@@ -13,6 +13,7 @@ use super::auth::Auth;
 use super::refused::Refused;
 use super::upload::LoadPermit;
 use crate::backup::convert::BackupConverter;
+use crate::events::EventStore;
 use crate::feed::store::Feeds;
 use crate::health::monitor::Evaluations;
 use crate::sql::service::Service;
@@ -44,6 +45,7 @@ pub(super) struct Api {
     pub(super) sql: Arc<Service>,
     pub(super) feeds: Arc<Feeds>,
     pub(super) evaluations: Evaluations,
+    pub(super) events: Arc<EventStore>,
     pub(super) auth: Option<Arc<Auth>>,
     pub(super) staging: PathBuf,
     pub(super) converter: BackupConverter,
@@ -59,6 +61,7 @@ impl Api {
         sql: Arc<Service>,
         feeds: Arc<Feeds>,
         evaluations: Evaluations,
+        events: Arc<EventStore>,
         auth: Option<Arc<Auth>>,
         converter: BackupConverter,
     ) -> Api {
@@ -68,7 +71,7 @@ impl Api {
             node.config().data_dir.join("staging")
         });
         let (backups, loads) = (Arc::new(Semaphore::new(MAX_BACKUPS)), Arc::new(Semaphore::new(MAX_LOADS)));
-        Api { node, sql, feeds, evaluations, auth, staging, converter, backups, loads }
+        Api { node, sql, feeds, evaluations, events, auth, staging, converter, backups, loads }
     }
 
     pub(super) async fn historical_view(

@@ -80,8 +80,15 @@ pub(super) async fn vars(State(api): ApiState, params: Params) -> Response {
     // Variables of Go's runtime, which rqlite's tools read.
     let counts = super::counts::all().map(|(_, name, count)| (name.to_owned(), json!(count)));
     all.insert("http".into(), Value::Object(counts.collect()));
-    let args = std::env::args_os().map(|arg| redacted(&arg.to_string_lossy()));
-    all.insert("cmdline".into(), args.collect());
+    let mut args = Vec::from_iter(std::env::args_os().map(|arg| redacted(&arg.to_string_lossy())));
+    for at in 0..args.len() {
+        if args[at].starts_with("--notify=") {
+            args[at] = "--notify=REDACTED".into();
+        } else if at > 0 && args[at - 1] == "--notify" {
+            args[at] = "REDACTED".into();
+        }
+    }
+    all.insert("cmdline".into(), args.into());
     if let Some(key) = params.get("key") {
         all.retain(|name, _| name == key);
     }

@@ -9,6 +9,7 @@ use super::common::Api;
 use super::credentials::Credentials;
 use super::{RQLITE_VERSION, console, counts, error, monitor, origin, token};
 use crate::backup::convert::BackupConverter;
+use crate::events::EventStore;
 use crate::feed::store::Feeds;
 use crate::health::monitor::Evaluations;
 use crate::sql::service::Service as Sql;
@@ -56,13 +57,14 @@ impl Middleware {
         sql: Arc<Sql>,
         feeds: Arc<Feeds>,
         evaluations: Evaluations,
+        events: Arc<EventStore>,
         auth: Option<Arc<Auth>>,
         converter: BackupConverter,
     ) -> Middleware {
         // Over TLS, a browser only uses names in the certificate.
         let is_rebinding_safe = auth.is_some() || node.config().https.is_some();
         let hostname = quire_node_engine::config::host_name().map(|name| name.to_ascii_lowercase());
-        let api = Arc::new(Api::new(node, sql, feeds, evaluations, auth, converter));
+        let api = Arc::new(Api::new(node, sql, feeds, evaluations, events, auth, converter));
         let routes = TowerToHyperService::new(super::routes(api.clone()));
         Middleware { api, is_rebinding_safe, hostname, routes }
     }
@@ -82,8 +84,8 @@ impl Middleware {
             None => {
                 let record = AuditRecord::begin(&self.api, &credentials, &parts).await;
                 let response = self.dispatch(Request::from_parts(parts, body)).await;
-                if let Some(mut record) = record {
-                    record.status = Some(response.status());
+                if let Some(record) = record {
+                    record.finish(&self.api, response.status());
                 }
                 credentials.abort_on_revocation(&self.api, response)
             }

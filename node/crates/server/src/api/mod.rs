@@ -15,6 +15,7 @@
 //! | `/rotate-key` | POST | gives all members a new cluster key |
 //! | `/apps/move`, `/apps/remove` | POST | moves the app `app=NAME` to another node; forgets it |
 //! | `/config` | GET, POST | the cluster's settings, see `settings` |
+//! | `/events`, `/notify` | GET, POST | what has happened; a test notification. See `events` |
 //! | `/metrics`, `/debug/vars` | GET | metrics, for Prometheus and as JSON |
 //! | `/metrics/history` | GET | the cluster's commits, latency and lag over the last `range=1h`, at most 24 hours |
 //! | `/outcome?id=ID` | GET | the outcome of a transaction; `db=NAME` |
@@ -45,6 +46,7 @@ mod counts;
 mod credentials;
 pub(crate) mod databases;
 pub(crate) mod diff;
+mod events;
 mod expiry;
 #[cfg(fuzzing)]
 #[doc(hidden)]
@@ -112,6 +114,8 @@ fn routes(api: Arc<Api>) -> Router {
         .route("/apps/move", post(apps::move_app))
         .route("/apps/remove", post(apps::remove))
         .route("/config", get(settings::get).post(settings::set))
+        .route("/events", get(events::list))
+        .route("/notify", post(events::test_notification))
         .route("/metrics", get(metrics::metrics))
         .route("/metrics/history", get(metrics::history))
         .route("/debug/vars", get(metrics::vars))

@@ -109,6 +109,11 @@ impl Finding {
         Finding::new(cause, &format!("node {}: {what}", member.label())).at(&member.id)
     }
 
+    /// The part of [`FaultCause::MembersDown`] that is about one member.
+    pub(crate) fn member_down(member: &Member) -> Finding {
+        Finding::new(FaultCause::MembersDown, &format!("node {} is down", member.label())).at(&member.id)
+    }
+
     fn at(self, node: &str) -> Finding {
         Finding { node: Some(node.into()), ..self }
     }

@@ -1,0 +1,253 @@
+use super::log::{EventKind, EventLog, MAX_EVENTS, NewEvent};
+use super::notify::{DueMessage, is_sender, payload};
+use super::observe::{self, Observer};
+use super::tracker::FaultTracker;
+use crate::health::responses::MemberList;
+use crate::health::{RaftView, Severity, assess};
+use proptest::prelude::*;
+use serde_json::{Value, json};
+use std::time::{Duration, Instant};
+
+/// The nodes a, b and c with the app `shop`, as a sees them while it leads. Time is virtual.
+struct Cluster {
+    members: Value,
+    has_quorum: bool,
+    log: EventLog,
+    faults: FaultTracker,
+    began: Instant,
+    millis: u64,
+    sent: Vec<&'static str>,
+}
+
+impl Cluster {
+    /// A healthy cluster whose app runs on c.
+    fn new() -> Cluster {
+        let member = |n: u8| {
+            let run = json!({ "app": "shop", "single": true, "is_service": true, "version": "1" });
+            json!({
+                "id": n.to_string(), "label": char::from(b'a' + n - 1), "voter": true, "leader": n == 1, "reachable": true,
+                "profile": { "version": "1", "notifies": true },
+                "details": { "ready": true, "has_leader": true, "apps": { "runs": [run] } },
+            })
+        };
+        let (log, faults, sent) = Default::default();
+        let members = (1..=3).map(member).collect();
+        let mut cluster =
+            Cluster { members, has_quorum: true, log, faults, began: Instant::now(), millis: 1 << 40, sent };
+        cluster.start_app(2);
+        cluster.run(60);
+        cluster
+    }
+
+    fn app(&mut self, node: usize) -> &mut Value {
+        &mut self.members[node]["details"]["apps"]["runs"][0]
+    }
+
+    fn start_app(&mut self, node: usize) {
+        (0..3).for_each(|other| self.app(other)["since"] = Value::Null);
+        self.app(node)["since"] = json!(self.millis);
+    }
+
+    fn list(&self) -> MemberList {
+        let mut members = self.members.clone();
+        for member in members.as_array_mut().unwrap() {
+            match member["reachable"] == true {
+                true => member["details"]["apps"]["time"] = json!(self.millis),
+                false => member["details"] = Value::Null,
+            }
+        }
+        assess(
+            &RaftView { is_confirmed: self.has_quorum, ..RaftView::default() },
+            serde_json::from_value(members).unwrap(),
+        )
+    }
+
+    fn run(&mut self, seconds: u64) {
+        for _ in 0..seconds / 2 {
+            self.millis += 2000;
+            let (list, now) = (self.list(), self.millis);
+            self.faults.update(self.began + Duration::from_millis(now - (1 << 40)), now, &list);
+            let (settings, records) = Default::default();
+            let (node, term, faults) = ("1".into(), Some(1), &self.faults);
+            let observer =
+                Observer { node, term, list: &list, faults, settings, records, epochs: &[], known_epochs: 0 };
+            observer.record(&mut self.log, |log, event| log.record(1, now, event));
+            if let Some(due) = DueMessage::due(&self.log, &list, &self.faults, now) {
+                self.log.record(1, now, due.delivered());
+                self.sent.push(due.headline);
+            }
+        }
+    }
+
+    /// The events after the first minute.
+    fn story(&self) -> Vec<String> {
+        self.log.list((1 << 40) + 60_000).into_iter().map(|event| event.message).collect()
+    }
+}
+
+#[test]
+fn a_lost_machine_is_one_message_and_its_return_another() {
+    let mut cluster = Cluster::new();
+    cluster.members[2]["reachable"] = json!(false);
+    cluster.run(6);
+    cluster.start_app(1);
+    cluster.run(2);
+    assert_eq!(cluster.sent, ["an app has failed over"]);
+    cluster.run(7200);
+    // A new leader has the events, but hasn't seen the faults begin.
+    cluster.faults = FaultTracker::default();
+    cluster.run(60);
+    cluster.members[2]["reachable"] = json!(true);
+    cluster.run(60);
+    assert_eq!(cluster.sent, ["an app has failed over", "the cluster has recovered"]);
+    let failover = "app shop has failed over from node c to node b: node c doesn't respond";
+    assert_eq!(cluster.story(), ["node c is down", failover, "node c is back"]);
+}
+
+#[test]
+fn a_rolling_restart_sends_nothing() {
+    let mut cluster = Cluster::new();
+    for (node, next) in [(2, 1), (1, 2), (2, 1)] {
+        let id = node as u64 + 1;
+        cluster.log.record(id, cluster.millis, observe::node_stop(id, "x"));
+        cluster.members[node]["reachable"] = json!(false);
+        cluster.run(4);
+        cluster.start_app(next);
+        cluster.run(4);
+        cluster.log.record(id, cluster.millis, observe::node_start(id, "x", cluster.millis));
+        cluster.members[node]["reachable"] = json!(true);
+        cluster.run(2);
+    }
+    cluster.run(600);
+    assert_eq!(cluster.sent, [""; 0], "{:#?}", cluster.story());
+    assert!(cluster.story().contains(&"app shop has moved from node c to node b: node c was stopped".into()));
+}
+
+#[test]
+fn faults_begin_and_end_once_and_a_further_one_is_reported() {
+    let mut cluster = Cluster::new();
+    cluster.members[1]["details"]["disk_full"] = json!("x");
+    cluster.run(600);
+    cluster.members[2]["details"]["disk_stalled"] = json!("y");
+    cluster.run(600);
+    // The fault of a node that is down hasn't ended.
+    cluster.members[1]["reachable"] = json!(false);
+    cluster.run(16);
+    (cluster.members[1]["reachable"], cluster.members[2]["details"]["disk_stalled"]) =
+        (json!(true), Value::Null);
+    cluster.run(600);
+    cluster.members[1]["details"]["disk_full"] = Value::Null;
+    cluster.run(600);
+    let (full, stalled) = ("node b: the disk is full: x", "node c: the disk is stalled: y");
+    let mut story = cluster.story();
+    story.retain(|line| line.contains("disk"));
+    assert_eq!(story, [full, stalled, &format!("resolved: {stalled}"), &format!("resolved: {full}")]);
+    assert_eq!(
+        cluster.sent,
+        ["the cluster is degraded", "the cluster is degraded", "the cluster has recovered"]
+    );
+}
+
+#[test]
+fn a_node_without_a_quorum_records_and_sends() {
+    let mut cluster = Cluster::new();
+    cluster.has_quorum = false;
+    (1..3).for_each(|node| cluster.members[node]["reachable"] = json!(false));
+    cluster.members[0]["leader"] = json!(false);
+    cluster.run(24);
+    assert!(is_sender("1", &cluster.list()));
+    assert_eq!(cluster.sent, ["the cluster is down, as seen from this node"]);
+    assert_eq!(cluster.story(), ["on node a, no quorum: this node reaches 1 of 3 voters"]);
+}
+
+#[test]
+fn one_member_sends() {
+    let mut cluster = Cluster::new();
+    let senders = |cluster: &Cluster| ["1", "2", "3"].map(|id| is_sender(id, &cluster.list()));
+    assert_eq!(senders(&cluster), [true, false, false]);
+    cluster.members[0]["profile"]["notifies"] = json!(false);
+    assert_eq!(senders(&cluster), [false, true, false]);
+    cluster.members[1]["details"]["has_leader"] = json!(false);
+    assert_eq!(senders(&cluster), [false, false, true]);
+}
+
+#[test]
+fn a_crash_loop_is_a_few_events_and_one_message() {
+    let mut cluster = Cluster::new();
+    let mut exits = Vec::new();
+    for _ in 0..300 {
+        exits.insert(0, json!({ "time": cluster.millis, "failed": true, "reason": "exit status: 1" }));
+        exits.truncate(5);
+        cluster.app(2)["exits"] = json!(exits);
+        cluster.start_app(2);
+        cluster.run(2);
+    }
+    let story = cluster.story();
+    assert!(story.len() <= 6 && story.contains(&"app shop is crash-looping".into()), "{story:#?}");
+    assert_eq!(story[0], "app shop has failed on node c: exit status: 1");
+    assert_eq!(cluster.sent, ["the cluster is degraded"]);
+}
+
+#[test]
+fn a_flapping_fault_is_damped() {
+    let mut cluster = Cluster::new();
+    for minute in 0..60 {
+        cluster.members[1]["reachable"] = json!(minute % 2 == 1);
+        cluster.run(60);
+    }
+    assert!((3..=6).contains(&cluster.sent.len()), "{:?}", cluster.sent);
+    cluster.run(3600);
+    assert_eq!(cluster.sent.last(), Some(&"the cluster has recovered"));
+}
+
+#[test]
+fn what_recurs_displaces_only_itself() {
+    let mut log = EventLog::default();
+    let mut record =
+        |kind, subject: &str| log.record(1, 1, NewEvent::new(kind, subject, "").saying(subject.into()));
+    record(EventKind::Election, "leader");
+    record(EventKind::AppFailure, "exit/blog");
+    for n in 0..MAX_EVENTS {
+        record(EventKind::AppFailure, "exit/shop");
+        record(EventKind::Fault, &format!("fault/{n}"));
+    }
+    let kept = log.list(0);
+    assert_eq!((kept.len(), &*kept[0].message, &*kept[1].message), (MAX_EVENTS, "leader", "exit/blog"));
+}
+
+proptest! {
+    /// Nodes with wrong clocks record events, and pass parts of them on, in any order.
+    #[test]
+    fn all_nodes_get_the_same_events(steps in prop::collection::vec((0..3_usize, 0..3_usize, 0..50_u64), 0..60)) {
+        let mut logs: [EventLog; 3] = Default::default();
+        let pass = |logs: &mut [EventLog; 3], from: usize, to: usize, limit: usize| {
+            let events = logs[from].after(logs[to].seen()).take(limit).cloned().collect();
+            logs[to].merge(events);
+        };
+        let mut recorded = 0;
+        for (from, to, number) in steps {
+            if from == to {
+                recorded += 1;
+                logs[from].record(from as u64, number, NewEvent::new(EventKind::Setting, "key", recorded.to_string()));
+                prop_assert_eq!(&logs[from].latest("key").unwrap().state, &recorded.to_string());
+            } else {
+                pass(&mut logs, from, to, number as usize % 4);
+            }
+        }
+        [(0, 1), (1, 2), (2, 0), (2, 1)].into_iter().for_each(|(from, to)| pass(&mut logs, from, to, usize::MAX));
+        prop_assert!(logs.iter().all(|log| log.events() == logs[0].events() && log.events().len() == recorded));
+    }
+}
+
+#[test]
+fn users_text_stays_text_and_fits_each_service() {
+    let lines = ["```<!channel> <https://a.example|b> @here".to_owned(), "é".repeat(5000)];
+    let body = payload("a", Severity::Degraded, "the cluster is degraded", &lines);
+    let text = body["text"].as_str().unwrap();
+    let quoted =
+        text.strip_prefix("Quire: the cluster is degraded\n```\n").unwrap().strip_suffix("\n```").unwrap();
+    assert!(quoted.contains("@here") && !quoted.contains(['`', '<', '>']), "{quoted}");
+    assert!(text.len() < 2000 && body["content"] == text);
+    assert_eq!(body["allowed_mentions"], json!({ "parse": [] }));
+    assert!(body["message"].as_str().unwrap().contains(&lines[0]));
+}
