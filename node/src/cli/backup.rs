@@ -10,6 +10,7 @@ use flate2::read::GzDecoder;
 use quire_node_run::paths::{AppPath, follow};
 use quire_node_run::sqlar;
 use quire_node_util::escape::line;
+use quire_node_util::files::{may_exist, stat};
 use quire_node_util::name::FILES_SUFFIX;
 use quire_node_util::user_files::{self, open_partial, partial};
 use serde_json::{Value, json};
@@ -170,7 +171,7 @@ impl BackupTarget {
         if file == Path::new("-") {
             return Ok(BackupTarget::Stream(stdout));
         }
-        if let Ok(metadata) = file.metadata() {
+        if let Some(metadata) = stat(file)? {
             let kind = metadata.file_type();
             ensure!(!kind.is_dir(), "{shown} is a directory; name a file in it");
             let out = stdout.metadata()?;
@@ -186,7 +187,7 @@ impl BackupTarget {
             ensure!(may_replace, "{shown} exists; name another file, or overwrite it with --force");
         }
         let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
-        if let Some(parent) = parent.filter(|parent| !parent.exists()) {
+        if let Some(parent) = parent.filter(|parent| !may_exist(parent)) {
             bail!("{shown}: there is no directory {}", parent.display());
         }
         match follow(file).with_context(|| shown.to_string())? {
@@ -337,7 +338,7 @@ fn write(
         new.set_len(0)?;
         let bytes = copy(from, expected, &new)?;
         ensure!(
-            !(keeps_content && file.exists() && !is_empty(file) && is_empty(&partial(file))),
+            !(keeps_content && may_exist(file) && !is_empty(file) && is_empty(&partial(file))),
             EmptyBackup
         );
         sqlar::add_archive(&partial(file)).context("can't add the table sqlar")?;

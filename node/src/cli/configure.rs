@@ -8,7 +8,7 @@ use quire_node_engine::config::Config;
 use quire_node_engine::config::args::NodeArgs;
 use quire_node_engine::config::invitation::Invitation;
 use quire_node_engine::node::identity::Identity;
-use quire_node_util::files::replace_file;
+use quire_node_util::files::{exists, replace_file};
 use quire_node_util::text;
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
@@ -38,10 +38,17 @@ pub(super) fn default_app_data_dir() -> anyhow::Result<PathBuf> {
 }
 
 fn user_or_service_dir(own: anyhow::Result<PathBuf>, service: &Path) -> anyhow::Result<PathBuf> {
-    let has_node = own.as_ref().is_ok_and(|own| own.join("identity").exists());
+    // This user can't use an unreadable node, but may mean it.
+    let is_there = |path: PathBuf| {
+        exists(&path).unwrap_or_else(|why| {
+            eprintln!("quire: warning: ignoring a node that may be there; choose one with --data-dir: {why}");
+            false
+        })
+    };
+    let has_node = own.as_ref().is_ok_and(|own| is_there(own.join("identity")));
     // A removed service leaves a directory that belongs to root.
     let has_service =
-        || service.join("db").exists() && service.metadata().is_ok_and(|metadata| metadata.uid() != 0);
+        || service.metadata().is_ok_and(|metadata| metadata.uid() != 0) && is_there(service.join("db"));
     if !has_node && has_service() { Ok(service.to_owned()) } else { own }
 }
 

@@ -6,6 +6,7 @@ use super::{confirm, database, progress};
 use crate::args::{ConfirmArgs, RestoreArgs};
 use anyhow::{Context as _, bail, ensure};
 use quire_node_server::backup::input::Input;
+use quire_node_util::files::{is_absent, may_exist};
 use quire_node_util::user_files::check_self_contained;
 use quire_vfs::format::database::MAGIC;
 use rusqlite::backup::Backup;
@@ -66,11 +67,11 @@ pub fn run(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
 /// Whether to restore from the archive rather than load a backup. If only `QUIRE_ARCHIVE` names the archive, the file
 /// may be a backup that the user wants to load, and must not be overwritten.
 fn reads_archive(args: &RestoreArgs) -> anyhow::Result<bool> {
-    let has_backups = |dir: &&PathBuf| dir.read_dir().is_ok_and(|mut entries| entries.next().is_some());
+    let has_backups = |dir: &&PathBuf| dir.read_dir().map_or_else(|error| !is_absent(&error), |mut entries| entries.next().is_some());
     let input = args
         .file
         .as_ref()
-        .filter(|file| args.force || file.exists() || *file == Path::new("-"))
+        .filter(|file| args.force || may_exist(file) || *file == Path::new("-"))
         .or(args.all.as_ref().filter(has_backups));
     let Some(input) =
         input.filter(|_| args.is_archive_from_env && args.at.is_none() && !args.into && !args.list)

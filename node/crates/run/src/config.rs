@@ -69,3 +69,10 @@ pub enum ClientAddress {
     /// In a header of the PROXY protocol.
     ProxyProtocol,
 }
+
+impl RunConfig {
+    /// The app's name, if a flag gives it.
+    pub(crate) fn given_name(&self) -> Option<&str> {
+        self.app_name.as_deref().or(self.single.as_deref().filter(|name| !name.is_empty()))
+    }
+}

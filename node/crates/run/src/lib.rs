@@ -236,7 +236,7 @@ async fn link(
                 true => databases.eject(file, how),
                 false => guard
                     .remove_copy(file, &stop)
-                    .and_then(|()| databases.adopt(file, args.name.as_deref(), has_extension, &stop)),
+                    .and_then(|()| databases.adopt(file, args.name.as_deref(), args.given_name(), has_extension, &stop)),
             };
             done.with_context(|| file.display().to_string())?;
         }

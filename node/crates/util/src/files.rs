@@ -4,7 +4,7 @@ use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statvfs::fstatvfs;
 use rustix::fs::{AtFlags, StatxFlags, statx};
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
@@ -46,6 +46,31 @@ pub fn allocate(file: &File, length: u64) -> io::Result<()> {
 /// files, and ext4 without a journal then writes the log's inode in each `fdatasync`.
 pub fn allocated_bytes(file: &File) -> Option<u64> {
     Some(statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::BLOCKS).ok()?.stx_blocks * 512)
+}
+
+/// Whether an error proves that nothing is at a path. Any other, such as `EACCES`, leaves that open.
+pub fn is_absent(error: &io::Error) -> bool {
+    let errno = error.raw_os_error().map(Errno::from_raw);
+    matches!(errno, Some(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP | Errno::ENAMETOOLONG))
+}
+
+/// The metadata of what a path leads to; `None` only if it is [absent](is_absent). An error names the path.
+pub fn stat(path: &Path) -> io::Result<Option<Metadata>> {
+    match path.metadata() {
+        Ok(found) => Ok(Some(found)),
+        Err(error) if is_absent(&error) => Ok(None),
+        Err(error) => Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
+    }
+}
+
+/// Like [`Path::exists`], which takes an unreadable path for an absent one, but fails for such a path.
+pub fn exists(path: &Path) -> io::Result<bool> {
+    Ok(stat(path)?.is_some())
+}
+
+/// Whether a path exists or is unreadable.
+pub fn may_exist(path: &Path) -> bool {
+    exists(path).unwrap_or(true)
 }
 
 /// Removes a file, if it exists; returns whether it existed.

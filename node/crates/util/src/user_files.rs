@@ -9,7 +9,7 @@
 //! journals are merged into the old database, or else set aside.
 
 use crate::escape::{line, quoted};
-use crate::files::{beside, remove_if_there};
+use crate::files::{beside, may_exist, remove_if_there};
 use crate::header::has_sqlite_header;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 use rustix::fs::{CWD, RenameFlags, XattrFlags, fremovexattr, fsetxattr, getxattr, renameat_with};
@@ -167,7 +167,7 @@ pub fn link_via(target: &Path, file: &Path, neighbor: &Path) -> io::Result<()> {
 /// Creates the missing directories above a path, each with the owner and the mode of its own parent: the app may be
 /// another user.
 pub fn create_parents(path: &Path) -> io::Result<()> {
-    let Some(parent) = path.parent().filter(|parent| !parent.exists()) else { return Ok(()) };
+    let Some(parent) = path.parent().filter(|parent| !may_exist(parent)) else { return Ok(()) };
     create_parents(parent)?;
     let template = parent.parent().unwrap_or(parent).metadata()?;
     step("create a directory")?;
@@ -348,7 +348,7 @@ pub fn clear_journals(file: &Path) -> io::Result<()> {
 /// Lets SQLite copy a database's journals into the file. Fails if another process uses them.
 fn merge_journals(file: &Path) -> io::Result<()> {
     // Beside an empty file, SQLite would delete them.
-    if !has_sqlite_header(file) || !JOURNAL_SUFFIXES.iter().any(|suffix| beside(file, suffix).exists()) {
+    if !has_sqlite_header(file) || !JOURNAL_SUFFIXES.iter().any(|suffix| may_exist(&beside(file, suffix))) {
         return Ok(());
     }
     step("merge the journals")?;

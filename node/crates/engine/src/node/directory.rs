@@ -103,12 +103,17 @@ fn cluster_key(config: &Config) -> Result<ClusterKey, DataDirError> {
     }
 }
 
+/// Fails for a path that is unreadable, as a node must not found a cluster over its own files.
+pub(super) fn exists(path: &Path) -> Result<bool, DataDirError> {
+    path.try_exists().map_err(|error| DataDirError::Io { path: path.to_owned(), error })
+}
+
 fn find_key(config: &Config) -> Result<ClusterKey, DataDirError> {
     if let Some(path) = &config.cluster_key {
         return Ok(ClusterKey::load(path)?);
     }
     let path = config.data_dir.join(key::KEY_FILE);
-    if path.exists() {
+    if exists(&path)? {
         return Ok(ClusterKey::load(&path)?);
     }
     if let Some(key) = &config.invitation_key {
@@ -118,7 +123,7 @@ fn find_key(config: &Config) -> Result<ClusterKey, DataDirError> {
     if !config.join.is_empty() {
         return Err(DataDirError::NoKey(path));
     }
-    if config.data_dir.join("identity").exists() {
+    if exists(&config.data_dir.join("identity"))? {
         let reason = "the cluster key is missing; restore it from another node of the cluster".into();
         return Err(DataDirError::Identity { path, reason });
     }

@@ -109,7 +109,7 @@ impl Machine {
         let mut dropped = manifest.dropped.clone();
         for database in &manifest.databases {
             let DbDescriptor { id, name, .. } = database;
-            if registry.was_dropped(*id, name) {
+            if registry.was_dropped(*id, name)? {
                 dropped.push(Dropped { id: *id, by: None, name: name.clone() });
             } else {
                 registry.start(database);

@@ -11,7 +11,7 @@
 //!
 //! Versions up to 0.2.0 have the empty files `joiner`, `vote-lent` and `raft/log/admitted` instead.
 
-use super::directory::DataDirError;
+use super::directory::{DataDirError, exists};
 use crate::config::Config;
 use quire_node_core::lifecycle::{Entrance, LifecycleRecord};
 use quire_node_util::files::replace_file;
@@ -80,9 +80,9 @@ pub(crate) fn load(config: &Config) -> Result<LifecycleRecord, DataDirError> {
         Err(error) => return Err(DataDirError::Io { path, error }),
     };
     let markers = ["joiner", "vote-lent", "raft/log/admitted"].map(|name| directory.join(name));
-    let [was_joiner, has_lent, _] = markers.each_ref().map(|marker| marker.exists());
+    let (was_joiner, has_lent) = (exists(&markers[0])?, exists(&markers[1])?);
     let mut record = stored.unwrap_or_default();
-    let is_new = !directory.join("identity").exists();
+    let is_new = !exists(&directory.join("identity"))?;
     record.is_joiner |= was_joiner || is_new && !config.join.is_empty();
     record.wants_vote |= has_lent;
     // A default record says no more than a missing file.

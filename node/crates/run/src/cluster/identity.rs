@@ -4,7 +4,7 @@
 
 use super::report;
 use crate::config::RunConfig;
-use crate::databases::paths::{self, sanitize};
+use crate::databases::paths::{self, RecordedPath, sanitize};
 use crate::system::systemd;
 use anyhow::{bail, ensure};
 use quire_node_core::apps::{NameCheck, RunReport, printable};
@@ -19,10 +19,6 @@ use std::path::Path;
 
 /// Maximum number of databases, and of directories, in a report.
 const MAX_LISTED: usize = 16;
-
-fn given_name(args: &RunConfig) -> Option<String> {
-    args.app_name.clone().or(args.single.clone().filter(|name| !name.is_empty()))
-}
 
 /// The names that the command's databases can give the app. The first one counts.
 fn data_names(args: &RunConfig) -> impl Iterator<Item = Option<String>> {
@@ -56,7 +52,7 @@ fn hash<'a>(words: impl Iterator<Item = &'a OsStr>) -> String {
 
 /// The parts of the command's report that don't change.
 pub(crate) fn describe(args: &RunConfig) -> RunReport {
-    let name = given_name(args);
+    let name = args.given_name().map(str::to_owned);
     let cwd = std::env::current_dir().unwrap_or_default();
     let words = || args.app.iter().map(Path::new);
     let database =
@@ -110,16 +106,15 @@ pub(crate) async fn check(args: &RunConfig, data_dir: &Path) -> anyhow::Result<(
     for (given, path) in args.files.iter().zip(&run.directories).filter(|_| run.has_program_name) {
         let label = given.file_name().unwrap_or_default().to_string_lossy();
         let record = directory.join(sanitize(&format!(".{}.{label}.files-of", run.app)));
-        match record.canonicalize() {
-            Ok(other) => ensure!(
-                other == Path::new(path),
-                "an app that is named {0}, after its program, already replicates {1}. Give this one another name with \
+        match RecordedPath::directory(&record)? {
+            Some(other) => ensure!(
+                other.path == Path::new(path),
+                "an app that is named {0}, after its program, already replicates {other}. Give this one another name with \
                  --single=NAME, on all machines. If it is the same app, add --single={0}",
-                run.app,
-                other.display()
+                run.app
             ),
             // The app runs even if the record can't be written.
-            Err(_) => drop(user_files::link(Path::new(path), &record)),
+            None => drop(user_files::link(Path::new(path), &record)),
         }
     }
     Ok(())

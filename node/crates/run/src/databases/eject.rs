@@ -12,7 +12,7 @@ use quire_node_engine::db::storage::creation;
 use quire_node_engine::db::storage::side_file::side_path;
 use quire_node_server::backup::stop::Stop;
 use quire_node_util::escape::quoted;
-use quire_node_util::files::beside;
+use quire_node_util::files::{beside, exists};
 use quire_node_util::header::has_sqlite_header;
 use quire_node_util::name::FILES_SUFFIX;
 use quire_node_util::user_files::{self, ORIGINAL_SUFFIX};
@@ -132,7 +132,7 @@ impl Databases {
     /// Replaces the link at an app's path with an ordinary file that has the database's content.
     pub(crate) fn eject(&self, file: &Path, how: Eject<'_>) -> anyhow::Result<()> {
         let (link, database) = match follow(file)? {
-            AppPath::Ordinary(file) if !file.exists() => {
+            AppPath::Ordinary(file) if !exists(&file)? => {
                 bail!("there is no such link; to write a database to this path, use quire backup")
             }
             AppPath::Ordinary(file) => {
@@ -183,7 +183,7 @@ impl Databases {
         // Without the record, another eject only compares the content.
         #[expect(clippy::disallowed_methods, reason = "Quire's own file")]
         let _ = self.eject_record(&name, &checksum, &link).and_then(|record| symlink(&link, record));
-        if original_path.exists() {
+        if exists(&original_path)? {
             user_files::remove_database(&original_path)?;
             note!("removed {}, the file as it was before its import", original_path.display());
         } else {
@@ -238,7 +238,7 @@ fn export_to_file(from: &Connection, file: &Path, link: &Path) -> anyhow::Result
     Backup::new(from, &mut to)?.run_to_completion(i32::MAX, POLL_INTERVAL, None)?;
     to.pragma_update(None, "journal_mode", "DELETE")?;
     drop(to);
-    if original.exists() {
+    if exists(original)? {
         set_journal(file, &journal(&Connection::open(original)?)?)?;
     } else {
         // The app may be another user than root: the one that made the link, or else the owner of its directory.

@@ -32,7 +32,7 @@ use quire_node_engine::db::storage::side_file::side_path;
 use quire_node_server::backup::load::{self, LoadError, Overwrite};
 use quire_node_server::backup::stop::Stop;
 use quire_node_util::escape::quoted;
-use quire_node_util::files::beside;
+use quire_node_util::files::{beside, exists, stat};
 use quire_node_util::name;
 use quire_node_util::user_files::{self, LINK_SUFFIX, ORIGINAL_SUFFIX};
 use quire_vfs::format::PageSize;
@@ -49,11 +49,11 @@ use std::time::{Duration, Instant};
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Databases {
-    /// Warns if `file` links to a database other than `name`. Without `name`, warns once if another file links to the
-    /// same database.
-    fn warn_if_shared(&self, file: &Path, database: &Path, name: Option<&str>) {
-        let Some(found) = database.file_stem().and_then(OsStr::to_str) else { return };
-        let target = LinkTarget { directory: &self.directory, name: found, file };
+    /// Warns if `file` links to a database other than `name`. Without `name`, warns if another file links to the same
+    /// database: once, unless that file is unreadable, which earlier versions have overlooked.
+    fn warn_if_shared(&self, file: &Path, database: &Path, name: Option<&str>, app: Option<&str>) -> std::io::Result<()> {
+        let Some(found) = database.file_stem().and_then(OsStr::to_str) else { return Ok(()) };
+        let target = LinkTarget { directory: &self.directory, name: found, file, app };
         let (is_new, shown) = (target.record(), file.display());
         match name {
             Some(name) if name != found => note!(
@@ -61,23 +61,21 @@ impl Databases {
             ),
             Some(_) => {}
             None => {
-                if let Some(other) = is_new.then(|| target.other_linked_path()).flatten() {
-                    note!(
-                        "{shown} links to the database {found}, as {} does. To give this app its own database, \
-                         remove this link, and use --name",
-                        other.display()
-                    );
+                if let Some(other) = target.other_linked_path()?.filter(|it| is_new || it.unverified.is_some()) {
+                    target.warn_of(&other);
                 }
             }
         }
+        Ok(())
     }
 
     /// Links an app's path to a replicated database with the file's content, unless it is linked already.
-    /// `has_extension` means that the app can create the database itself.
+    /// `app` is the app's name, if a flag gives it. `has_extension` means that the app can create the database itself.
     pub(crate) fn adopt(
         &self,
         file: &Path,
         name: Option<&str>,
+        app: Option<&str>,
         has_extension: bool,
         stop: &Stop,
     ) -> anyhow::Result<()> {
@@ -92,19 +90,19 @@ impl Databases {
                 self.resume(&link, &database, stop)?;
                 // Stat the file before asking the node: if another app creates the database in between, the node knows
                 // of it.
-                let found = database.metadata();
-                let exists = self.exists_in_cluster(&database)?;
+                let found = stat(&database)?;
+                let is_in_cluster = self.exists_in_cluster(&database)?;
                 // For a missing database, a record tells `--eject` that the link was made in this data directory.
-                if exists {
-                    self.warn_if_shared(&link, &database, name);
+                if is_in_cluster {
+                    self.warn_if_shared(&link, &database, name, app)?;
                 }
-                let is_new = has_extension && !exists;
+                let is_new = has_extension && !is_in_cluster && !exists(&side_path(&database))?;
                 match found {
-                    Ok(found) if is_new && found.len() > 0 && !side_path(&database).exists() => {
+                    Some(found) if is_new && found.len() > 0 => {
                         move_to_link(&database, &link)?;
                         (link, Some(name_of(&database)?))
                     }
-                    _ if is_new && !side_path(&database).exists() => {
+                    _ if is_new => {
                         check_import_not_lost(&link, None)?;
                         return self.guard(&database);
                     }
@@ -118,15 +116,15 @@ impl Databases {
         let may_share = name.is_some();
         let name = name.map(str::to_owned).or(previous_name).map_or_else(|| name_of(&file), Ok)?;
         name::check(&name)?;
-        let target = LinkTarget { directory: &self.directory, name: &name, file: &file };
+        let target = LinkTarget { directory: &self.directory, name: &name, file: &file, app };
         if !may_share {
             target.check_not_shared()?;
         }
         let shown = file.display();
-        match file.metadata() {
-            Ok(found) if found.is_dir() => bail!("this is a directory"),
+        match stat(&file)? {
+            Some(found) if found.is_dir() => bail!("this is a directory"),
             // A missing file counts as an empty database.
-            Ok(found) if found.len() > 0 => {
+            Some(found) if found.len() > 0 => {
                 ImportSource::with(&file, |source| self.import(source, target, may_share, stop))?;
                 let original_path = beside(&file, ORIGINAL_SUFFIX);
                 let original_path = original_path.display();
@@ -137,7 +135,7 @@ impl Databases {
                 // An empty file stays empty.
                 let app_creates_it = has_extension
                     && !self.exists_in_cluster(&database)?
-                    && (found.is_err() || reserve(&database)?);
+                    && (found.is_none() || reserve(&database)?);
                 let found = (!app_creates_it)
                     .then(|| self.open_or_create(&database, PageSize::DEFAULT))
                     .transpose()?;
@@ -382,7 +380,7 @@ pub(super) fn check_import_not_lost(file: &Path, database: Option<&Connection>) 
     // An import increments the schema version, even that of a file without tables.
     let is_new =
         "SELECT page_count <= 1 AND schema_version = 0 FROM pragma_page_count, pragma_schema_version";
-    if original_path.exists()
+    if exists(&original_path)?
         && database.map_or(Ok(true), |found| found.query_row(is_new, [], |row| row.get(0)))?
     {
         let (original_path, file) = (original_path.display(), file.display());

@@ -3,9 +3,10 @@
 //! extension and the supervisor refuse to open that file for writing; other programs don't.
 
 use super::import::restore_advice;
-use super::paths::{AppPath, follow};
+use super::paths::{AppPath, follow, is_unreadable};
 use crate::system::procfs::users;
 use quire_node_engine::db::storage::side_file::side_path;
+use quire_node_util::files::may_exist;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::task::spawn_blocking;
@@ -20,6 +21,7 @@ enum LinkState {
     /// The link to its database, which may not exist yet.
     Database,
     Missing,
+    Unreadable(String),
     File(PathBuf),
     Other(PathBuf),
     /// The link's target is an ordinary file in the node's directory, which the node doesn't manage.
@@ -78,10 +80,11 @@ impl WatchedPath {
             }
             Ok(AppPath::Replicated { database, .. }) => {
                 let is_stray =
-                    database.metadata().is_ok_and(|found| found.len() > 0) && !side_path(&database).exists();
+                    database.metadata().is_ok_and(|found| found.len() > 0) && !may_exist(&side_path(&database));
                 if is_stray { LinkState::Stray } else { LinkState::Database }
             }
-            Ok(AppPath::Ordinary(file)) if file.exists() => LinkState::File(file),
+            Ok(AppPath::Ordinary(file)) if may_exist(&file) => LinkState::File(file),
+            Err(why) if is_unreadable(&why) => LinkState::Unreadable(format!("{why:#}")),
             Ok(AppPath::Ordinary(_) | AppPath::Interrupted { .. }) | Err(_) => LinkState::Missing,
         }
     }
@@ -110,6 +113,9 @@ impl WatchedPath {
                 "ATTENTION: {shown} was removed. It linked to the database {name}; what the app creates there now \
                  is NOT REPLICATED. Restart this command to restore the link"
             ),
+            LinkState::Unreadable(why) => {
+                format!("ATTENTION: can't tell whether {shown} still links to the database {name}: {why}")
+            }
             LinkState::File(file) => format!(
                 "ATTENTION: {shown} no longer links to the database {name}: there is another file{}, \
                  and what is written to it is NOT REPLICATED. Stop the app. To keep that file, {}. To keep the \

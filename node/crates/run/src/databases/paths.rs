@@ -6,21 +6,26 @@
 //! So an app keeps its database if its directory is moved or replaced. Each machine has its own records, as the same
 //! app may have another path there.
 //!
+//! A recorded path that this user can't read may still link to the database, so it keeps a new app out too. But it may
+//! as well be gone for good, so an app or a user that has used the database here before only gets a warning.
+//!
 //! Records are symlinks because a node refuses to start if its directory has another user's files, but ignores
 //! symlinks.
 
 use anyhow::{Context as _, bail};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
-use quire_node_util::files::beside;
+use nix::unistd::geteuid;
+use quire_node_util::files::{beside, is_absent, stat};
 use quire_node_util::name;
 use quire_node_util::text::hex;
-use quire_node_util::user_files::{JOURNAL_SUFFIXES, LINK_SUFFIX, ORIGINAL_SUFFIX};
+use quire_node_util::user_files::{self, JOURNAL_SUFFIXES, LINK_SUFFIX, ORIGINAL_SUFFIX};
 use quire_vfs::gate::MARKER;
 use ring::digest::{SHA256, digest};
 use std::fs::File;
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -49,7 +54,7 @@ pub enum AppPath {
     Replicated { link: Option<PathBuf>, database: PathBuf },
 }
 
-/// Follows the links at a path.
+/// Follows the links at a path. Fails if a directory on the way is missing or unreadable.
 pub fn follow(file: &Path) -> anyhow::Result<AppPath> {
     let (mut path, mut link) = (std::path::absolute(file)?, None);
     for _ in 0..MAX_LINKS {
@@ -58,10 +63,14 @@ pub fn follow(file: &Path) -> anyhow::Result<AppPath> {
         };
         let parent = parent.canonicalize().with_context(|| parent.display().to_string())?;
         let resolved = parent.join(name);
-        if parent.join(MARKER).is_file() {
+        let found = user_files::find(&resolved).with_context(|| resolved.display().to_string())?;
+        if stat(&parent.join(MARKER))?.is_some_and(|marker| marker.is_file()) {
             return Ok(AppPath::Replicated { link, database: resolved });
         }
-        let Ok(target) = std::fs::read_link(&resolved) else { return Ok(AppPath::Ordinary(resolved)) };
+        if !found.is_some_and(|found| found.is_symlink()) {
+            return Ok(AppPath::Ordinary(resolved));
+        }
+        let target = std::fs::read_link(&resolved)?;
         if target.parent() == Some(&beside(Path::new(name), IMPORT_SUFFIX)) {
             let name = target.file_name().unwrap_or_default().to_string_lossy().into_owned();
             return Ok(AppPath::Interrupted { link: resolved, name });
@@ -70,6 +79,42 @@ pub fn follow(file: &Path) -> anyhow::Result<AppPath> {
         link = Some(resolved);
     }
     bail!("too many levels of symbolic links")
+}
+
+/// Whether an error of [`follow`] leaves open what is at the path.
+pub(crate) fn is_unreadable(error: &anyhow::Error) -> bool {
+    error.downcast_ref().is_some_and(|error| !is_absent(error))
+}
+
+/// A path that has a name on this machine, according to a record.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct RecordedPath {
+    pub path: PathBuf,
+    /// The record, if this user can't tell whether it is still valid.
+    pub unverified: Option<PathBuf>,
+}
+
+impl RecordedPath {
+    /// The directory that a record links to, unless the record or the directory is absent.
+    pub(crate) fn directory(record: &Path) -> anyhow::Result<Option<RecordedPath>> {
+        match record.canonicalize() {
+            Ok(path) => Ok(Some(RecordedPath { path, unverified: None })),
+            Err(error) if is_absent(&error) => Ok(None),
+            Err(_) => {
+                let path = record.read_link().with_context(|| record.display().to_string())?;
+                Ok(Some(RecordedPath { path, unverified: Some(record.to_owned()) }))
+            }
+        }
+    }
+}
+
+impl std::fmt::Display for RecordedPath {
+    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(to, "{}", self.path.display())?;
+        self.unverified.as_ref().map_or(Ok(()), |record| {
+            write!(to, " (this user can't read that path; if it is no longer in use, remove {})", record.display())
+        })
+    }
 }
 
 /// A file's absolute path, with all links resolved except the last component.
@@ -113,7 +158,11 @@ pub(super) fn recorded_names(directory: &Path, file: &Path) -> std::io::Result<V
 }
 
 fn record_suffix(file: &Path) -> String {
-    format!("{RECORD_INFIX}{}", hex(&digest(&SHA256, file.as_os_str().as_bytes()).as_ref()[..8]))
+    format!("{RECORD_INFIX}{}", short_hash(file.as_os_str().as_bytes()))
+}
+
+fn short_hash(bytes: &[u8]) -> String {
+    hex(&digest(&SHA256, bytes).as_ref()[..8])
 }
 
 /// Replaces the characters that a database name can't have.
@@ -137,26 +186,58 @@ pub(crate) struct LinkTarget<'a> {
     pub name: &'a str,
     /// The app's file. The path of its parent directory is canonical.
     pub file: &'a Path,
+    /// The app's name, if a flag gives it.
+    pub app: Option<&'a str>,
 }
 
 impl LinkTarget<'_> {
-    /// Another path on this machine that links to the database.
-    pub(crate) fn other_linked_path(&self) -> Option<PathBuf> {
-        let mut recorded = self.recorded();
-        if recorded.is_empty() {
-            recorded = self.sibling_files();
+    /// Another path on this machine that links to the database, or else one that may.
+    pub(crate) fn other_linked_path(&self) -> io::Result<Option<RecordedPath>> {
+        let (records, mut unverified) = (self.records()?, None);
+        let verified = |path| RecordedPath { path, unverified: None };
+        if records.is_empty() {
+            // These are only candidates: nothing suggests that an unreadable one has ever used Quire.
+            return Ok(self.sibling_files().iter().find_map(|path| self.other_link(path).ok()?).map(verified));
         }
-        recorded.into_iter().find_map(|path| self.other_link(&path))
+        for record in records {
+            let path = record.read_link()?;
+            match self.other_link(&path) {
+                Ok(Some(link)) => return Ok(Some(verified(link))),
+                Err(why) if is_unreadable(&why) => {
+                    unverified = Some(RecordedPath { path, unverified: Some(record) });
+                }
+                Ok(None) | Err(_) => {}
+            }
+        }
+        Ok(unverified)
     }
 
-    fn recorded(&self) -> Vec<PathBuf> {
-        let prefix = format!(".{}{RECORD_INFIX}", self.name);
+    fn records(&self) -> io::Result<Vec<PathBuf>> {
+        let (prefix, mut records) = (format!(".{}{RECORD_INFIX}", self.name), Vec::new());
         let is_record = |name: &str| {
             name.strip_prefix(&prefix).is_some_and(|hash| hash.bytes().all(|byte| byte.is_ascii_hexdigit()))
         };
-        let entries = std::fs::read_dir(self.directory).into_iter().flatten().flatten();
-        let records = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_record));
-        records.filter_map(|record| std::fs::read_link(record.path()).ok()).collect()
+        for entry in self.directory.read_dir()? {
+            let entry = entry?;
+            if entry.file_name().to_str().is_some_and(is_record) && entry.file_type()?.is_symlink() {
+                records.push(entry.path());
+            }
+        }
+        Ok(records)
+    }
+
+    /// The link which records that an app with a given name has used the database.
+    fn app_record(&self) -> Option<PathBuf> {
+        Some(self.directory.join(format!(".{}.app-{}", self.name, short_hash(self.app?.as_bytes()))))
+    }
+
+    /// Whether this app has used the database on this machine, or this user has from a path that it can still check.
+    pub(crate) fn has_used(&self) -> io::Result<bool> {
+        let is_own = |record: &PathBuf| {
+            record.symlink_metadata().is_ok_and(|found| found.uid() == geteuid().as_raw())
+                && stat(record).is_ok()
+        };
+        Ok(self.app_record().is_some_and(|record| record.is_symlink()) || self.records()?.iter().any(is_own))
     }
 
     /// Files of the same name in the siblings of the app's directory, which versions without records may have linked to
@@ -176,38 +257,52 @@ impl LinkTarget<'_> {
     }
 
     /// The link through which a path reaches the database, unless that is the app's own file.
-    fn other_link(&self, path: &Path) -> Option<PathBuf> {
-        let link = match follow(path).ok()? {
-            AppPath::Replicated { link, database } if database == self.database() => link?,
-            AppPath::Interrupted { link, name } if name == self.name => link,
-            _ => return None,
+    fn other_link(&self, path: &Path) -> anyhow::Result<Option<PathBuf>> {
+        let link = match follow(path)? {
+            AppPath::Replicated { link, database } if database == self.database() => link,
+            AppPath::Interrupted { link, name } if name == self.name => Some(link),
+            _ => None,
         };
-        (link != self.file).then_some(link)
+        Ok(link.filter(|link| link != self.file))
     }
 
     pub(crate) fn database(&self) -> PathBuf {
         self.directory.join(format!("{}.db", self.name))
     }
 
-    /// Fails if another app on this machine uses the database.
-    pub(crate) fn check_not_shared(&self) -> anyhow::Result<()> {
-        let Some(other) = self.other_linked_path() else { return Ok(()) };
+    /// Fails if another app on this machine uses the database, or may. Returns a path that only deserves a warning.
+    pub(crate) fn check_not_shared(&self) -> anyhow::Result<Option<RecordedPath>> {
+        let Some(other) = self.other_linked_path()? else { return Ok(None) };
+        if other.unverified.is_some() && self.has_used()? {
+            return Ok(Some(other));
+        }
+        // `--name` would share a database that a third app has, whose directory has this name too.
+        let is_free = |name: &str| LinkTarget { name, ..*self }.other_linked_path().is_ok_and(|it| it.is_none());
         let app = self.file.parent().and_then(Path::file_name).unwrap_or_default().to_string_lossy();
-        let own = Some(sanitize(&app)).filter(|own| own != self.name && name::check(own).is_ok());
+        let own = Some(sanitize(&app)).filter(|own| name::check(own).is_ok() && is_free(own));
         let (name, own) = (self.name, own.unwrap_or_else(|| "NAME".to_owned()));
         bail!(
-            "the database {name} is already used by {}. Give this file its own database with --name {own}, on all \
-             machines. To share the database instead, add --name {name}",
-            other.display()
+            "the database {name} is already used by {other}. Give this file its own database with --name {own}, on all \
+             machines. To share the database instead, add --name {name}"
         )
+    }
+
+    /// Warns that the file shares its database with another path, although no `--name` asks for that.
+    pub(crate) fn warn_of(&self, other: &RecordedPath) {
+        note!(
+            "{} links to the database {name}, as {other} does. To give this app its own database, remove this link, and \
+             use --name. To share it on purpose, add --name {name}",
+            self.file.display(),
+            name = self.name
+        );
     }
 
     /// Records that the file links to the database. The returned lock keeps other `quire run` processes from doing the
     /// same, so that two apps that start at the same time don't both find the name free.
     pub(crate) fn reserve(&self, may_share: bool) -> anyhow::Result<Option<Flock<File>>> {
         let lock = self.lock();
-        if !may_share {
-            self.check_not_shared()?;
+        if !may_share && let Some(other) = self.check_not_shared()? {
+            self.warn_of(&other);
         }
         self.record();
         Ok(lock)
@@ -233,7 +328,14 @@ impl LinkTarget<'_> {
     /// written, the app runs anyway.
     #[expect(clippy::disallowed_methods, reason = "Quire's own file")]
     pub(crate) fn record(&self) -> bool {
+        self.record_app();
         symlink(self.file, self.directory.join(format!(".{}{}", self.name, record_suffix(self.file)))).is_ok()
+    }
+
+    /// Records that the app has used the database. Without the record, another of its commands may need `--name`.
+    #[expect(clippy::disallowed_methods, reason = "Quire's own file")]
+    pub(crate) fn record_app(&self) {
+        let _ = self.app_record().zip(self.app).map(|(record, app)| symlink(app, record));
     }
 }
 
@@ -251,28 +353,35 @@ mod tests {
         }
         std::fs::write(directory.join(MARKER), "").unwrap();
         let (shop, blog) = (root.join("apps/shop/db.sqlite3"), root.join("apps/blog/db.sqlite3"));
-        let target = |file| LinkTarget { directory: &directory, name: "db", file };
-        assert_eq!(target(&blog).other_linked_path(), None);
+        let target = |file| LinkTarget { directory: &directory, name: "db", file, app: None };
+        let other = |target: LinkTarget<'_>| target.other_linked_path().unwrap().map(|other| other.path);
+        assert_eq!(other(target(&blog)), None);
 
         // A link made by a version without records.
         symlink(directory.join("db.db"), &shop).unwrap();
-        assert_eq!(target(&blog).other_linked_path(), Some(shop.clone()));
-        assert_eq!(target(&shop).other_linked_path(), None);
-        assert_eq!(LinkTarget { name: "d", ..target(&blog) }.other_linked_path(), None);
+        assert_eq!(other(target(&blog)), Some(shop.clone()));
+        assert_eq!(other(target(&shop)), None);
+        assert_eq!(other(LinkTarget { name: "d", ..target(&blog) }), None);
         assert!(target(&shop).record() && !target(&shop).record());
-        assert_eq!(target(&blog).other_linked_path(), Some(shop.clone()));
+        assert_eq!(other(target(&blog)), Some(shop.clone()));
         let message = target(&blog).check_not_shared().unwrap_err().to_string();
         assert!(message.contains("--name blog,") && message.contains("--name db"), "{message}");
         assert!(target(&blog).reserve(false).is_err());
+        // Regression: the advice named a database that a third app had.
+        let third = root.join("apps/third");
+        symlink(directory.join("blog.db"), &third).unwrap();
+        LinkTarget { name: "blog", ..target(&third) }.record();
+        let message = target(&blog).check_not_shared().unwrap_err().to_string();
+        assert!(message.contains("--name NAME,"), "{message}");
 
         // The shop's file is being imported.
         std::fs::remove_file(&shop).unwrap();
         symlink("db.sqlite3.quire-import/db", &shop).unwrap();
-        assert_eq!(target(&blog).other_linked_path(), Some(shop.clone()));
+        assert_eq!(other(target(&blog)), Some(shop.clone()));
         // The shop's file is an ordinary file again.
         std::fs::remove_file(&shop).unwrap();
         std::fs::write(&shop, "").unwrap();
-        assert_eq!(target(&blog).other_linked_path(), None);
+        assert_eq!(other(target(&blog)), None);
         drop(target(&blog).reserve(false).unwrap());
     }
 

@@ -1,7 +1,7 @@
 //! Sets files aside in the node's directory, which may be on another file system than the app's.
 
 use super::attributes::Accounts;
-use quire_node_util::files::beside;
+use quire_node_util::files::{beside, exists};
 use quire_node_util::limits::free_disk_bytes;
 use quire_node_util::user_files;
 use std::fs::File;
@@ -17,7 +17,7 @@ pub(super) fn move_aside(from: &Path, to: &Path) -> io::Result<()> {
     let (found, new) = (from.symlink_metadata()?, to.with_file_name(super::tree::TEMPORARY_NAME));
     if found.is_dir() {
         // An earlier attempt may have begun, or a file may have this name.
-        let to = if to.is_dir() || !to.exists() { to.to_owned() } else { beside(to, ".d") };
+        let to = if to.is_dir() || !exists(to)? { to.to_owned() } else { beside(to, ".d") };
         std::fs::create_dir_all(&to)?;
         for entry in from.read_dir()? {
             let name = entry?.file_name();

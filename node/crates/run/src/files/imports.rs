@@ -10,6 +10,7 @@ use crate::databases::Databases;
 use crate::databases::directory::FileOrigin;
 use anyhow::{Context as _, anyhow};
 use quire_node_server::backup::stop::Stop;
+use quire_node_util::files::exists;
 use quire_node_util::name::{self, FILES_SUFFIX};
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -45,7 +46,7 @@ impl<'a> ImportGuard<'a> {
         if args.files.is_empty() || args.eject {
             return Ok(guard);
         }
-        if guard.databases.path(&guard.database()).exists() {
+        if exists(&guard.databases.path(&guard.database()))? {
             let owners = guard.table().and_then(|table| table.map_or(Ok(HashMap::new()), |it| it.owners()));
             guard.is_imported = owners.map_or(true, |owners| owners.values().any(|it| it.is_complete));
         } else if !args.no_leader {

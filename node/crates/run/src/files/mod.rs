@@ -48,6 +48,7 @@ use crate::databases::Databases;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use progress::WorkProgress;
 use quire_node_core::apps::{FilesReport, RunReport, printable};
+use quire_node_util::files::{exists, may_exist};
 use quire_node_util::name::{self, FILES_SUFFIX};
 use quire_vfs::gate::proto::{FlushState, Request, Response};
 use quire_vfs::shim::vfs::SOCKET;
@@ -112,7 +113,7 @@ pub(crate) fn create_directories(args: &RunConfig) -> anyhow::Result<()> {
 pub(crate) fn check_none(app: &str, data_dir: &Path) -> anyhow::Result<()> {
     let name = format!("{app}{FILES_SUFFIX}");
     ensure!(
-        !data_dir.join("db").join(format!("{name}.db")).exists(),
+        !exists(&data_dir.join("db").join(format!("{name}.db")))?,
         "the cluster has this app's files; add --files, or stop replicating them with: quire db drop {name} --force"
     );
     Ok(())
@@ -252,7 +253,7 @@ impl Files {
         } else {
             Default::default()
         };
-        let aside = replica.roots.iter().map(Root::aside).filter(|aside| aside.exists());
+        let aside = replica.roots.iter().map(Root::aside).filter(|aside| may_exist(aside));
         let set_aside = aside.map(|aside| aside.to_string_lossy().into_owned()).collect();
         let (costly, lock_files) = (replica.costly_files(), replica.lock_files.clone());
         let files =

@@ -13,6 +13,7 @@ use super::transaction::{Diverged, OwnerState};
 use crate::databases::Databases;
 use anyhow::{Context as _, bail, ensure};
 use quire_node_core::apps::CostlyFile;
+use quire_node_util::files::exists;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -161,7 +162,7 @@ impl Replica {
             let table = match replica.table.take().filter(FileTable::is_current) {
                 Some(table) => Some(table),
                 // Until an app has run, there is nothing to follow.
-                None if !replica.databases.path(&replica.name).exists() => None,
+                None if !exists(&replica.databases.path(&replica.name))? => None,
                 None => {
                     replica.role = Role::Standby(None);
                     replica

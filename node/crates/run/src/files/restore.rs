@@ -392,7 +392,7 @@ impl<'a> Restore<'a> {
             if error.kind() != ErrorKind::AlreadyExists {
                 return Err(error.into());
             }
-            if root.tree.fingerprint(name) != replaced {
+            if replaced.is_none() || root.tree.fingerprint(name) != replaced {
                 self.set_aside(name)?;
             }
             user_files::rename(&temporary, &entry.path)?;

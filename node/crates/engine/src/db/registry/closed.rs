@@ -21,6 +21,7 @@ use quire_node_core::command::DbDescriptor;
 use quire_node_core::heads::HeadAt;
 use quire_raft::LogPosition;
 use std::collections::VecDeque;
+use quire_node_util::files::may_exist;
 use std::io;
 use std::path::Path;
 use tracing::error;
@@ -81,8 +82,8 @@ impl Closed {
         let is_complete = durable.target == index && published <= index;
         if !is_complete
             || has_wal
-            || incoming_path(path).exists()
-            || behind_path(path).exists()
+            || may_exist(&incoming_path(path))
+            || may_exist(&behind_path(path))
             || !durable.stamp.matches_file(path)
         {
             return Ok(None);

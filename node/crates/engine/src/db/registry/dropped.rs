@@ -94,7 +94,7 @@ impl Registry {
     /// successor's id if it has been dropped meanwhile, too.
     fn replace(self: &Arc<Self>, id: DbId, name: &str) -> Result<Option<DbId>, DbError> {
         let path = database_path(&self.directory, name);
-        let tombstone = match tombstone::find(&path, id) {
+        let tombstone = match tombstone::find(&path, id)? {
             Some(tombstone) => tombstone,
             None => tombstone::remove_database(&path, id)?,
         };

@@ -417,11 +417,11 @@ impl Registry {
     }
 
     /// Whether a database that the manifest names was dropped after the manifest was stored.
-    pub(crate) fn was_dropped(&self, id: DbId, name: &str) -> bool {
-        let tombstone = tombstone::find(&database_path(&self.directory, name), id);
+    pub(crate) fn was_dropped(&self, id: DbId, name: &str) -> Result<bool, DbError> {
+        let tombstone = tombstone::find(&database_path(&self.directory, name), id)?;
         let found = tombstone.is_some();
         lock(&self.tombstones).extend(tombstone);
-        found
+        Ok(found)
     }
 
     /// Removes the tombstones that the manifest just stored no longer needs. `named` holds that manifest's databases.

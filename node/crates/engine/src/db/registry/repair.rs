@@ -11,7 +11,7 @@ use crate::db::storage::database_path;
 use crate::db::storage::side_file::SideFile;
 use crate::runtime::blocking;
 use quire_node_core::command::{DbDescriptor, DbId};
-use quire_node_util::files::beside;
+use quire_node_util::files::{beside, may_exist};
 use quire_node_util::lock::lock;
 use quire_raft::LogPosition;
 use std::sync::Arc;
@@ -159,7 +159,7 @@ impl Registry {
         };
         for (id, name, stamp) in batch {
             let path = database_path(&self.directory, &name);
-            if stamp.is_none_or(|stamp| !stamp.matches_file(&path) || beside(&path, "-journal").exists()) {
+            if stamp.is_none_or(|stamp| !stamp.matches_file(&path) || may_exist(&beside(&path, "-journal"))) {
                 let mut slots = lock(&self.slots);
                 self.request_open(&mut slots, id);
             }

@@ -54,16 +54,16 @@ pub(super) fn remove_database(database: &Path, id: DbId) -> Result<Tombstone, Db
 }
 
 /// Finds the tombstone of a dropped database, and removes files that a crash may have left.
-pub(super) fn find(database: &Path, id: DbId) -> Option<Tombstone> {
+pub(super) fn find(database: &Path, id: DbId) -> Result<Option<Tombstone>, DbError> {
     let path = tombstone_path(database, id);
-    if !path.exists() {
-        return None;
+    if !path.try_exists().map_err(DbError::io(&path, "looking for it"))? {
+        return Ok(None);
     }
     // If a side file exists, the files belong to a newer database with the same name.
     if matches!(SideFile::identify(database), Ok(None)) {
         remove_files(database);
     }
-    Some(Tombstone { id, path })
+    Ok(Some(Tombstone { id, path }))
 }
 
 /// Removes the tombstones of databases that no manifest names.
@@ -140,8 +140,8 @@ mod tests {
         assert_eq!(names(), left.clone().into());
         // Simulate a crash between writing the tombstone and removing the database file.
         std::fs::write(&database, b"x").unwrap();
-        assert_eq!(find(&database, DbId(7)), Some(tombstone));
-        assert_eq!(find(&database, DbId(8)), None);
+        assert_eq!(find(&database, DbId(7)).unwrap(), Some(tombstone));
+        assert_eq!(find(&database, DbId(8)).unwrap(), None);
         sweep(dir.path(), &[DbId(7)].into()).unwrap();
         assert_eq!(names(), left.clone().into());
         sweep(dir.path(), &BTreeSet::new()).unwrap();

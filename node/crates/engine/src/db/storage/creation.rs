@@ -202,7 +202,8 @@ pub(crate) fn move_aside(file: &Path) -> Result<PathBuf, DbError> {
 /// which apps and interrupted creations leave, aren't kept.
 fn move_existing_files_aside(path: &Path, empty: &[u8]) -> Result<(), DbError> {
     let aside = |file: &Path| -> Result<(), DbError> {
-        let Ok(metadata) = file.symlink_metadata() else { return Ok(()) };
+        let found = quire_node_util::user_files::find(file).map_err(DbError::io(file, "looking for it"))?;
+        let Some(metadata) = found else { return Ok(()) };
         let has_size_of_empty = metadata.len() == empty.len() as u64;
         let is_empty =
             metadata.len() == 0 || has_size_of_empty && std::fs::read(file).is_ok_and(|found| found == empty);

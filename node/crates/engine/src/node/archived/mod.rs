@@ -9,7 +9,7 @@ pub use status::{ArchiveStatus, LeaderReport};
 use crate::runtime::clock;
 use quire_node_archive::store::LeaseWatch;
 use quire_node_core::uncertain::UncertainPeriod;
-use quire_node_util::files::replace_file;
+use quire_node_util::files::{is_absent, replace_file};
 use quire_node_util::lock::lock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
@@ -97,9 +97,9 @@ impl Seen {
     }
 }
 
-/// Whether the node with this data directory has seen the archive at `url` before.
+/// Whether the node with this data directory may have seen the archive at `url` before.
 pub(crate) fn is_known(directory: &Path, url: &str) -> bool {
-    std::fs::read_to_string(marker_path(directory)).is_ok_and(|stored| stored.trim_end() == url)
+    std::fs::read_to_string(marker_path(directory)).map_or_else(|error| !is_absent(&error), |stored| stored.trim_end() == url)
 }
 
 fn marker_path(directory: &Path) -> PathBuf {

@@ -8,6 +8,7 @@ use crate::databases::source::{ImportSource, NOT_A_DATABASE};
 use anyhow::{Context as _, ensure};
 use quire_node_server::backup::stop::Stop;
 use quire_node_supervisor::ManagedDirectory;
+use quire_node_util::files::stat;
 use quire_node_util::header::has_sqlite_header;
 use quire_node_util::lock::lock;
 use quire_node_util::user_files;
@@ -21,7 +22,7 @@ impl AppDirectory {
         if self.databases.linked(path).is_some() {
             return Ok(());
         }
-        let has_content = path.metadata().is_ok_and(|found| found.len() > 0);
+        let has_content = stat(path)?.is_some_and(|found| found.len() > 0);
         ensure!(!has_content || has_sqlite_header(path), "{}; use --ignore to skip it", NOT_A_DATABASE);
         let (catalog, databases) = (self.catalog(claim)?, self.databases.with_claim(claim));
         if has_content {
@@ -195,8 +196,14 @@ impl AppDirectory {
                     links.layout.insert(path, name);
                 }
             }
+            let mut entries = paths.iter().flat_map(|path| self.walk(path));
             for (path, name) in std::mem::take(&mut deleted) {
-                if !catalog.has_path(&name)? && self.mark_deleted(catalog, &name)? {
+                if catalog.has_path(&name)? {
+                    continue;
+                }
+                // Its link may have moved with a directory that this user can't read.
+                entries.try_for_each(|entry| entry.map(drop))?;
+                if self.mark_deleted(catalog, &name)? {
                     deleted.insert(path, name);
                 }
             }
@@ -206,7 +213,7 @@ impl AppDirectory {
         if let (Err(_), [from, to], true) = (&recorded, paths, has_run) {
             if has_exchanged {
                 let _ = operation();
-            } else if from.symlink_metadata().is_err() {
+            } else if matches!(user_files::find(from), Ok(None)) {
                 let _ = user_files::rename(to, from);
             }
             links.layout.retain(|path, _| !is_affected(path));

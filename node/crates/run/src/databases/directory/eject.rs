@@ -6,6 +6,7 @@ use crate::databases::eject::Eject;
 use crate::databases::no_majority_to_eject;
 use crate::databases::paths::{AppPath, follow};
 use anyhow::{Context as _, bail, ensure};
+use quire_node_util::escape::line;
 use quire_node_util::lock::lock;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -96,7 +97,9 @@ impl AppDirectory {
 
     /// Refuses links into another data directory, whether or not that still exists.
     fn check_no_foreign_links(&self) -> anyhow::Result<()> {
-        for entry in self.walk(&self.root).flatten().filter(DirEntry::path_is_symlink) {
+        let warn = |why: &walkdir::Error| note!("warning: can't look for links: {}", line(&why.to_string()));
+        let entries = self.walk(&self.root).filter_map(|entry| entry.inspect_err(warn).ok());
+        for entry in entries.filter(DirEntry::path_is_symlink) {
             let path = entry.path();
             let database = match follow(path) {
                 Ok(AppPath::Replicated { database, .. }) => Some(database),

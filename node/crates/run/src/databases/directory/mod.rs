@@ -22,7 +22,7 @@ mod startup;
 mod sync;
 
 use super::Databases;
-use super::paths::{is_own_file, locate, sanitize};
+use super::paths::{LinkTarget, RecordedPath, is_own_file, locate, sanitize};
 use super::source::ImportSource;
 use crate::config::RunConfig;
 use crate::ignore::Ignored;
@@ -30,7 +30,7 @@ use anyhow::{Context as _, bail, ensure};
 use catalog::{Catalog, ChangeId, Layout};
 use quire_node_server::backup::stop::Stop;
 use quire_node_supervisor::{DirectoryError, ManagedDirectory};
-use quire_node_util::{name, user_files};
+use quire_node_util::{files, name, user_files};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -106,26 +106,34 @@ impl AppDirectory {
         if args.eject && !may_share {
             directory.check_name()?;
         }
-        directory.reserve_name(may_share, !args.eject)?;
+        directory.reserve_name(may_share, args)?;
         Ok(directory)
     }
 
     /// Keeps two apps on one machine, whose directories are both called `data`, from sharing their databases by
     /// accident. `DIR/db/.NAME.dir-of` is a link to the directory that owns the name.
-    fn reserve_name(&self, may_share: bool, records: bool) -> anyhow::Result<()> {
-        let record = self.name_record();
-        match record.canonicalize() {
-            Ok(other) => ensure!(
-                other == self.root || may_share,
-                "the name {0} is already used by {1}. Give this directory another name with --name, on all machines. To \
-                 share the databases instead, add --name {0}. Leave out --db, or --name applies to that file",
-                self.name,
-                other.display()
+    fn reserve_name(&self, may_share: bool, args: &RunConfig) -> anyhow::Result<()> {
+        let (record, name) = (self.name_record(), &self.catalog_name());
+        let catalog = LinkTarget { directory: self.databases.directory(), name, file: &self.root, app: args.given_name() };
+        let has_links = || self.links_at(&self.root).values().any(|name| self.has_prefix(name));
+        match RecordedPath::directory(&record)? {
+            Some(other) if other.path == self.root || may_share => {}
+            // This directory may have taken the place of the unreadable one.
+            Some(other) if other.unverified.is_some() && (catalog.has_used()? || has_links()) => note!(
+                "{} shares its databases with {other}. If that is on purpose, add --name {}",
+                self.root.display(),
+                self.name
             ),
-            Err(_) if !records => {}
+            Some(other) => bail!(
+                "the name {0} is already used by {other}. Give this directory another name with --name, on all machines. To \
+                 share the databases instead, add --name {0}. Leave out --db, or --name applies to that file",
+                self.name
+            ),
+            None if args.eject => {}
             // The app runs even if the record can't be written.
-            Err(_) => drop(user_files::link(&self.root, &record)),
+            None => drop(user_files::link(&self.root, &record)),
         }
+        catalog.record_app();
         Ok(())
     }
 
@@ -245,7 +253,7 @@ impl AppDirectory {
         path.strip_prefix(&self.root).unwrap_or(path)
     }
 
-    /// The managed entries at and below a path. Links aren't followed.
+    /// The managed entries at and below a path, and an error for each unreadable directory. Links aren't followed.
     fn walk(&self, path: &Path) -> impl Iterator<Item = walkdir::Result<DirEntry>> {
         let is_wanted = |entry: &DirEntry| {
             let path = entry.path();
@@ -255,9 +263,8 @@ impl AppDirectory {
         };
         // The app may delete files meanwhile, and `lost+found` is root's.
         let is_absent = |error: &walkdir::Error| {
-            error.io_error().is_some_and(|error| {
-                matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied)
-            })
+            error.io_error().is_some_and(files::is_absent)
+                || error.path().is_some_and(|path| path.ends_with("lost+found"))
         };
         let entries = WalkDir::new(path).follow_root_links(false).into_iter().filter_entry(is_wanted);
         entries.filter(move |entry| !entry.as_ref().is_err_and(is_absent))
@@ -292,8 +299,11 @@ impl ManagedDirectory for AppDirectory {
 
     fn is_affected_by(&self, paths: &[PathBuf]) -> bool {
         let has_links = |path: &PathBuf| {
-            let entries = WalkDir::new(path).follow_root_links(false).into_iter().flatten();
-            entries.filter(DirEntry::path_is_symlink).any(|link| self.databases.linked(link.path()).is_some())
+            let mut entries = WalkDir::new(path).follow_root_links(false).into_iter();
+            entries.any(|entry| match entry {
+                Ok(entry) => entry.path_is_symlink() && self.databases.linked(entry.path()).is_some(),
+                Err(error) => !error.io_error().is_some_and(files::is_absent),
+            })
         };
         paths.iter().any(|path| self.covers(path)) && paths.iter().any(has_links)
     }

@@ -8,9 +8,12 @@ use anyhow::{Context as _, ensure};
 use quire_node_engine::db::storage::creation::is_guarded;
 use quire_node_engine::db::storage::side_file::side_path;
 use quire_node_server::backup::stop::Stop;
+use quire_node_util::escape::line;
+use quire_node_util::files::{exists, may_exist};
 use quire_node_util::header::has_sqlite_header;
 use quire_node_util::lock::lock;
 use quire_node_util::user_files::ORIGINAL_SUFFIX;
+use std::io::ErrorKind;
 use std::path::Path;
 
 impl AppDirectory {
@@ -33,7 +36,13 @@ impl AppDirectory {
             false => Ok(origin.is_replicated(path) || self.is_below_files(path) && !listed.is_empty()),
         };
         for entry in self.walk(&self.root) {
-            let (path, is_link) = entry.map(|entry| (entry.path().to_owned(), entry.path_is_symlink()))?;
+            let (path, is_link) = match entry {
+                Err(why) if why.io_error().is_some_and(|it| it.kind() == ErrorKind::PermissionDenied) => {
+                    note!("warning: databases in an unreadable directory aren't imported; fix it, or use --ignore: {}", line(&why.to_string()));
+                    continue;
+                }
+                entry => entry.map(|entry| (entry.path().to_owned(), entry.path_is_symlink()))?,
+            };
             match is_link.then(|| follow(&path)) {
                 None if has_sqlite_header(&path) && !is_left_to_files(&path)? => files.push(path),
                 Some(Ok(AppPath::Interrupted { link, .. })) if link == path => {
@@ -57,7 +66,7 @@ impl AppDirectory {
                 _ => {}
             }
         }
-        files.retain(|file| file.exists());
+        files.retain(|file| may_exist(file));
         for file in &files {
             let imported = self.import(&catalog, &self.databases, file, true, stop);
             imported.with_context(|| format!("{} (use --ignore to skip it)", file.display()))?;
@@ -98,7 +107,7 @@ impl AppDirectory {
         let name = self.databases.resume(link, database, stop)?;
         if catalog.has(&name)? {
             // If the database was dropped, the app will create it again.
-            if !side_path(database).exists()
+            if !exists(&side_path(database))?
                 && !is_guarded(database)
                 && !self.databases.exists_in_cluster(database)?
             {

@@ -7,6 +7,7 @@ use anyhow::{Context as _, ensure};
 use quire_node_engine::db::storage::creation::is_guarded;
 use quire_node_engine::db::storage::side_file::SideFile;
 use quire_node_supervisor::ManagedDirectory;
+use quire_node_util::files::may_exist;
 use quire_node_util::lock::lock;
 use quire_node_util::user_files;
 use quire_vfs::shim::vfs::{is_uncreated, reserve};
@@ -180,7 +181,7 @@ impl AppDirectory {
             Some(name) => {
                 let database = self.databases.path(name);
                 // The link dangles, as after the node's data directory has moved.
-                let dangles = !path.exists()
+                let dangles = !may_exist(path)
                     && std::fs::read_link(path).is_ok_and(|to| to.file_name() == database.file_name());
                 let is_free = match user_files::find(path)? {
                     Some(found) if found.is_dir() => user_files::remove_directory(path).is_ok(),
