@@ -19,6 +19,7 @@ use quire_node_archive::url::archive_url;
 use quire_node_run::paths::replicated;
 use quire_node_run::sqlar;
 use quire_node_server::backup::convert::NOT_CONVERTED;
+use quire_node_util::user_files::Privacy;
 use quire_vfs::format::PageNo;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -109,8 +110,9 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
         )),
     };
     let files = databases.iter().map(|name| file_of(name)).collect::<anyhow::Result<Vec<_>>>()?;
+    let privacy = Privacy::of(&databases);
     if let Some(directory) = &args.all {
-        std::fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
+        privacy.create_directory(directory).with_context(|| directory.display().to_string())?;
     }
     files.iter().try_for_each(|file| check_outside(file, url))?;
     if args.force {
@@ -119,7 +121,8 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
     let (done, failed) = restore_each(&databases, |name| {
         let file = file_of(name)?;
         let path = target(&file, args.force)?;
-        let restored = source.restore_one(name, &path)?;
+        let restored = source.restore_one(name, &path, privacy)?;
+        privacy.warn_if_public(&path);
         if let Err(why) = sqlar::replace_with_archive(&path) {
             eprintln!("quire: warning: {}: {NOT_CONVERTED}: {why:#}", file.display());
         }
@@ -164,7 +167,7 @@ pub(super) fn verify(flags: &ClientArgs, states: &[(&str, u64, &str)]) -> anyhow
     for &(name, last, checksum) in states {
         let directory = private_directory("quire-verify-")?;
         source.point = PointInTime::Entry(last);
-        match source.restore_one(name, &directory.path().join("restored.db")) {
+        match source.restore_one(name, &directory.path().join("restored.db"), Privacy::Private) {
             Ok(restored) if restored.checksum.to_string() == checksum => {}
             Ok(Restored { checksum: actual, .. }) => {
                 differs = true;
@@ -325,12 +328,12 @@ impl ArchiveSource {
         Ok(existing)
     }
 
-    pub(super) fn restore_one(&self, name: &str, file: &Path) -> anyhow::Result<Restored> {
+    pub(super) fn restore_one(&self, name: &str, file: &Path, privacy: Privacy) -> anyhow::Result<Restored> {
         let ArchiveSource { runtime, archive, point } = self;
         let bar = progress::bytes(name, Some(0));
         let began = Instant::now();
         let restored = loop {
-            match runtime.block_on(restore_to(&archive.of(name), *point, file, &RestoreBar(&bar))) {
+            match runtime.block_on(restore_to(&archive.of(name), *point, file, privacy, &RestoreBar(&bar))) {
                 // A running node updates the archive regularly, so wait and retry.
                 Err(ArchiveError::NotYetArchived(why))
                     if runtime

@@ -10,9 +10,9 @@ use flate2::read::GzDecoder;
 use quire_node_run::paths::{AppPath, follow};
 use quire_node_run::sqlar;
 use quire_node_util::escape::line;
-use quire_node_util::files::{may_exist, stat};
+use quire_node_util::files::{may_exist, path_of, stat};
 use quire_node_util::name::FILES_SUFFIX;
-use quire_node_util::user_files::{self, open_partial, partial};
+use quire_node_util::user_files::{self, Privacy, open_partial, partial};
 use serde_json::{Value, json};
 use std::fs::{File, Metadata};
 use std::io::{self, Read};
@@ -58,7 +58,7 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
             let names = database::names(&databases(&client)?);
             // The names come from the node and become local paths, so validate them.
             names.iter().try_for_each(|name| quire_node_util::name::check(name))?;
-            std::fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
+            Privacy::of(&names).create_directory(dir).with_context(|| dir.display().to_string())?;
             names.into_iter().map(|name| (name.clone(), dir.join(file_name(args, &name)))).collect()
         }
         (None, None) => bail!("name a file, or a directory with --all"),
@@ -66,14 +66,14 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     if args.force {
         confirm_overwrite(args.confirm, files.iter().map(|(_, file)| file))?;
     }
-    let mut done = Vec::new();
+    let (privacy, mut done) = (Privacy::of(files.iter().map(|(name, _)| name)), Vec::new());
     let (mut is_stdout_free, mut code) = (true, ExitCode::SUCCESS);
     for (name, file) in &files {
         let target = BackupTarget::new(file, args.force)?;
         is_stdout_free &= target.is_file();
         target.track_partial(&cleanup);
         let path = path(&client, args, name, at.as_deref())? + check;
-        let saved = match save(&client, &path, name, !args.compress, &target, args.db.is_none()) {
+        let saved = match save(&client, &path, name, !args.compress, &target, privacy, args.db.is_none()) {
             Ok(saved) => saved,
             // The other databases are still backed up.
             Err(why) if why.is::<EmptyBackup>() => {
@@ -271,7 +271,7 @@ pub(super) fn download(
     is_uncompressed: bool,
     target: &BackupTarget,
 ) -> anyhow::Result<Downloaded> {
-    save(client, path, name, is_uncompressed, target, false)
+    save(client, path, name, is_uncompressed, target, Privacy::of([name]), false)
 }
 
 /// Like `download`. With `keeps_content`, an empty backup replaces no file that has content.
@@ -281,6 +281,7 @@ pub(super) fn save(
     name: &str,
     is_uncompressed: bool,
     target: &BackupTarget,
+    privacy: Privacy,
     keeps_content: bool,
 ) -> anyhow::Result<Downloaded> {
     // `write` converts such a file.
@@ -292,13 +293,17 @@ pub(super) fn save(
     let bar = progress::bytes(name, expected);
     let mut body = bar.wrap_read(response.into_body().into_reader());
     let written = match target {
-        BackupTarget::File(file) => {
-            write(&mut body, expected, file, keeps_content).with_context(|| file.display().to_string())
-        }
+        BackupTarget::File(file) => write(&mut body, expected, file, privacy, keeps_content)
+            .with_context(|| file.display().to_string()),
         BackupTarget::Stream(to) => copy(&mut body, expected, to),
     };
     bar.finish_and_clear();
-    Ok(Downloaded { bytes: written?, index })
+    let bytes = written?;
+    match target {
+        BackupTarget::File(file) => privacy.warn_if_public(file),
+        BackupTarget::Stream(to) => privacy.warn_if_public(&path_of(to)),
+    }
+    Ok(Downloaded { bytes, index })
 }
 
 /// The `tables` query parameter; empty if `names` is empty.
@@ -331,9 +336,10 @@ fn write(
     from: &mut impl Read,
     expected: Option<u64>,
     file: &Path,
+    privacy: Privacy,
     keeps_content: bool,
 ) -> anyhow::Result<u64> {
-    let new = open_partial(file).with_context(|| partial(file).display().to_string())?;
+    let new = open_partial(file, privacy).with_context(|| partial(file).display().to_string())?;
     let written = (|| {
         new.set_len(0)?;
         let bytes = copy(from, expected, &new)?;

@@ -13,6 +13,7 @@ use anyhow::{Context as _, ensure};
 use quire_node_archive::ArchiveError;
 use quire_node_archive::history::view::HistoricalView;
 use quire_node_util::journal_mode::{JournalMode, set_journal};
+use quire_node_util::user_files::Privacy;
 use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::page_hash;
 use serde_json::Value;
@@ -63,7 +64,7 @@ impl ArchiveSource {
             ensure!(replaces, "{name} has other content, and was not restored; overwrite it with --force");
         }
         let file = directory.join(format!("{name}.db"));
-        self.restore_one(name, &file).map_err(|why| match why.downcast_ref() {
+        self.restore_one(name, &file, Privacy::Private).map_err(|why| match why.downcast_ref() {
             Some(ArchiveError::Io { error, .. }) if error.kind() == ErrorKind::StorageFull => why.context(
                 "the temporary directory is too small for the restore; name a larger one with TMPDIR",
             ),

@@ -67,7 +67,9 @@ pub fn run(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
 /// Whether to restore from the archive rather than load a backup. If only `QUIRE_ARCHIVE` names the archive, the file
 /// may be a backup that the user wants to load, and must not be overwritten.
 fn reads_archive(args: &RestoreArgs) -> anyhow::Result<bool> {
-    let has_backups = |dir: &&PathBuf| dir.read_dir().map_or_else(|error| !is_absent(&error), |mut entries| entries.next().is_some());
+    let has_backups = |dir: &&PathBuf| {
+        dir.read_dir().map_or_else(|error| !is_absent(&error), |mut entries| entries.next().is_some())
+    };
     let input = args
         .file
         .as_ref()

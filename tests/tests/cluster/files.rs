@@ -628,6 +628,33 @@ fn a_backup_of_files_is_a_sqlite_archive() {
     }
 }
 
+/// Regression: all users could read an app's keys in its backups.
+#[test]
+fn new_copies_of_an_apps_files_are_private() {
+    let archive = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", archive.path().display());
+    let mut site = Site::new(1, &[&format!("--archive {url}")]);
+    site.start_active(1);
+    site.run(1, "put('key', 'secret'); commit()");
+    let out = tempfile::tempdir().unwrap();
+    let script = r#"set -e; umask 022; chmod 755 .
+        "$0" backup --all all; "$0" backup --all sql --format sql --compress
+        "$0" backup files.db --db counter.files; "$0" backup app.db --db app
+        printf '.backup shell.db\n.dump shell.sql\n.output output.sql\n.dump\n' | "$0" shell --db counter.files
+        touch restored.db.quire-partial; "$0" restore --archive "$1" --db counter.files restored.db
+        "$0" restore --archive "$1" --all restored; "$0" restore --archive "$1" --db app restored-app.db
+        touch old.db; "$0" backup old.db --db counter.files --force"#;
+    let mut command = std::process::Command::new("sh");
+    command.args(["-c", script]).arg(&programs().quire).arg(&url).current_dir(out.path());
+    let output = command.env("QUIRE_HTTP_ADDR", &site.test.node(1).http).output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{errors}");
+    let is_public = |name: &PathBuf| out.path().join(name).metadata().unwrap().mode() & 0o077 != 0;
+    let public = Vec::from_iter(listing(out.path()).into_keys().filter(is_public));
+    assert_eq!(public, ["app.db", "old.db", "restored-app.db"].map(PathBuf::from));
+    assert!(errors.matches("chmod o-r").count() == 1 && errors.contains("old.db"), "{errors}");
+}
+
 /// Regression: the app stayed down after a failover, and nothing said why.
 #[test]
 fn the_status_names_the_lock_files_of_an_app_that_fails_to_start() {

@@ -5,6 +5,7 @@ use super::format::{journal, ltx};
 use super::history::point_in_time::PointInTime;
 use super::history::restore::{RestoreProgress, restore};
 use super::store::{Archive, ArchiveManifest, Archived, VERSION};
+use quire_node_util::user_files::Privacy;
 use quire_vfs::format::checksum::{DbChecksum, PageHashes};
 use quire_vfs::format::transaction::{Transaction, TxnId, encode_head};
 use quire_vfs::format::{PageNo, PageSize};
@@ -146,7 +147,9 @@ impl Fixture {
         // Regression: a restore saved its progress through a file of this name.
         let neighbor = dir.path().join("a.db.new");
         std::fs::write(&neighbor, "the user's").unwrap();
-        let done = restore(&self.archive.of("app"), point, &dir.path().join("a.db"), &NoProgress).await;
+        let done =
+            restore(&self.archive.of("app"), point, &dir.path().join("a.db"), Privacy::Umask, &NoProgress)
+                .await;
         assert_eq!(std::fs::read_to_string(neighbor).unwrap(), "the user's");
         done.map(|done| (done.index, done.checksum)).map_err(|error| error.to_string())
     }
@@ -189,10 +192,10 @@ async fn a_restore_that_fails_at_its_rename_can_be_repeated() {
     fixture.write(5, 3).await;
     let (folder, file) = (fixture.archive.of("app"), dir.path().join("app.db"));
     std::fs::create_dir(&file).unwrap();
-    restore(&folder, PointInTime::Newest, &file, &NoProgress).await.unwrap_err();
+    restore(&folder, PointInTime::Newest, &file, Privacy::Umask, &NoProgress).await.unwrap_err();
     let partial = std::fs::read(quire_node_util::user_files::partial(&file)).unwrap();
     assert_eq!(partial[18..20], [1, 1], "it has failed after the change of the header");
     std::fs::remove_dir(&file).unwrap();
-    let restored = restore(&folder, PointInTime::Newest, &file, &NoProgress).await.unwrap();
+    let restored = restore(&folder, PointInTime::Newest, &file, Privacy::Umask, &NoProgress).await.unwrap();
     assert_eq!(restored.checksum, fixture.states[&5]);
 }

@@ -234,9 +234,9 @@ async fn link(
         for file in &args.db {
             let done = match args.eject {
                 true => databases.eject(file, how),
-                false => guard
-                    .remove_copy(file, &stop)
-                    .and_then(|()| databases.adopt(file, args.name.as_deref(), args.given_name(), has_extension, &stop)),
+                false => guard.remove_copy(file, &stop).and_then(|()| {
+                    databases.adopt(file, args.name.as_deref(), args.given_name(), has_extension, &stop)
+                }),
             };
             done.with_context(|| file.display().to_string())?;
         }

@@ -6,6 +6,7 @@ use nix::sys::statvfs::fstatvfs;
 use rustix::fs::{AtFlags, StatxFlags, statx};
 use std::fs::{File, Metadata};
 use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -87,6 +88,11 @@ pub fn beside(file: &Path, suffix: &str) -> PathBuf {
     let mut path = file.as_os_str().to_owned();
     path.push(suffix);
     path.into()
+}
+
+/// A path that leads to an open file, wherever that is by now.
+pub fn path_of(file: &impl AsRawFd) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
 /// The directory that an environment variable names, if the path is absolute.

@@ -11,12 +11,13 @@
 use crate::escape::{line, quoted};
 use crate::files::{beside, may_exist, remove_if_there};
 use crate::header::has_sqlite_header;
+use crate::name::FILES_SUFFIX;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 use rustix::fs::{CWD, RenameFlags, XattrFlags, fremovexattr, fsetxattr, getxattr, renameat_with};
 use rustix::io::Errno;
-use std::fs::{File, Metadata, Permissions, TryLockError};
+use std::fs::{DirBuilder, File, Metadata, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown, symlink};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown, symlink};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -202,11 +203,61 @@ pub fn partial(file: &Path) -> PathBuf {
     beside(file, ".quire-partial")
 }
 
+/// Who may read a new file. One that replaces another gets that file's mode instead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Privacy {
+    /// The umask decides.
+    Umask,
+    /// Only its owner.
+    Private,
+}
+
+impl Privacy {
+    /// That of a copy of these databases. An app's files may include its keys.
+    pub fn of(databases: impl IntoIterator<Item = impl AsRef<str>>) -> Privacy {
+        let has_files = databases.into_iter().any(|name| name.as_ref().ends_with(FILES_SUFFIX));
+        if has_files { Privacy::Private } else { Privacy::Umask }
+    }
+
+    /// Creates a directory and its parents, unless it exists.
+    pub fn create_directory(self, path: &Path) -> io::Result<()> {
+        path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+        DirBuilder::new()
+            .recursive(true)
+            .mode(if self == Privacy::Private { 0o700 } else { 0o777 })
+            .create(path)
+    }
+
+    /// Restricts a file that this command has created. Some file systems have no modes, so see [`Privacy::warn_if_public`].
+    pub fn apply(self, file: &File) {
+        if self == Privacy::Private {
+            let _ = file.set_permissions(Permissions::from_mode(0o600));
+        }
+    }
+
+    /// Warns if all users can read a file that should be private, as it had its mode already.
+    pub fn warn_if_public(self, file: &Path) {
+        let permits = |path: &Path, bit| path.metadata().is_ok_and(|found| found.mode() & bit != 0);
+        if self == Privacy::Private
+            && let Ok(file) = file.canonicalize()
+            && file.is_file()
+            && permits(&file, 0o004)
+            && file.ancestors().skip(1).all(|directory| permits(directory, 0o001))
+        {
+            let file = quoted(&file.to_string_lossy()).to_string();
+            let warning = format!(
+                "all users can read this copy of an app's data; to prevent that, run: chmod o-r {file}"
+            );
+            let _ = writeln!(io::stderr(), "quire: warning: {}", line(&warning));
+        }
+    }
+}
+
 /// Opens the [`partial`] file, keeping the content of any earlier attempt. The file is locked while it is open.
-pub fn open_partial(file: &Path) -> io::Result<File> {
+pub fn open_partial(file: &Path, privacy: Privacy) -> io::Result<File> {
     let path = partial(file);
     // The old file may be private, so keep the new file private until it gets the old file's mode.
-    let mode = if file.exists() { 0o600 } else { 0o666 };
+    let mode = if privacy == Privacy::Private || may_exist(file) { 0o600 } else { 0o666 };
     let mut options = File::options();
     options
         .read(true)
@@ -231,6 +282,8 @@ pub fn open_partial(file: &Path) -> io::Result<File> {
         if path.metadata().is_ok_and(|at_path| {
             (at_path.dev(), at_path.ino()) == (opened_metadata.dev(), opened_metadata.ino())
         }) {
+            // An earlier attempt may have created it.
+            privacy.apply(&opened);
             return Ok(opened);
         }
     }
@@ -238,7 +291,7 @@ pub fn open_partial(file: &Path) -> io::Result<File> {
 
 /// Replaces a file's content.
 pub fn write(file: &Path, content: &[u8]) -> io::Result<()> {
-    let mut new = open_partial(file)?;
+    let mut new = open_partial(file, Privacy::Umask)?;
     new.set_len(0)?;
     new.write_all(content)?;
     replace(file, &new)
@@ -409,7 +462,7 @@ mod tests {
     fn new_database(file: &Path) -> File {
         let made = beside(file, ".made");
         Connection::open(&made).unwrap().execute_batch("CREATE TABLE IF NOT EXISTS new(b)").unwrap();
-        let mut partial = open_partial(file).unwrap();
+        let mut partial = open_partial(file, Privacy::Umask).unwrap();
         partial.write_all(&std::fs::read(made).unwrap()).unwrap();
         partial
     }
@@ -534,10 +587,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("app.db");
         let first = new_database(&file);
-        let why = open_partial(&file).unwrap_err();
+        let why = open_partial(&file, Privacy::Umask).unwrap_err();
         assert!(why.to_string().contains("another command is writing"), "{why}");
         replace(&file, &first).unwrap();
-        drop(open_partial(&file).unwrap());
+        drop(open_partial(&file, Privacy::Umask).unwrap());
         assert_eq!(tables(&file), "new");
     }
 }

@@ -7,6 +7,7 @@ use super::output::ShellOutput;
 use super::{Flow, Shell};
 use crate::cli::backup::{self, BackupTarget};
 use crate::cli::{confirm, database, restore};
+use quire_node_util::user_files::Privacy;
 use serde_json::Value;
 use std::fs::{File, Metadata};
 use std::io::{BufRead, BufReader};
@@ -56,7 +57,8 @@ fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Re
     let client = shell.session.nodes.reachable_client()?;
     let name = shell.session.database()?;
     let path = format!("/db/backup?{state}&{parameters}");
-    let done = backup::save(&client, &path, &name, true, &target, !shell.session.is_named);
+    let done =
+        backup::save(&client, &path, &name, true, &target, Privacy::of([&name]), !shell.session.is_named);
     let done = done.map_err(|error| interrupted(shell, error))?;
     if target.is_file() {
         shell.output.line(&format!("{name}: {} bytes in {file}", done.bytes))?;
@@ -99,8 +101,10 @@ pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError>
     }
     let state = shell.session.database_parameters()?;
     let client = shell.session.nodes.reachable_client()?;
+    let privacy = Privacy::of([shell.session.database()?]);
     let path = format!("/db/backup?{state}&{parameters}");
     let response = backup::fetch(&client, &path).map_err(|error| interrupted(shell, error))?;
+    shell.output.restrict(privacy);
     let mut script = BufReader::new(response.into_body().into_reader());
     let mut line = Vec::new();
     loop {

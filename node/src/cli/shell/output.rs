@@ -3,6 +3,8 @@
 
 use crate::cli::backup;
 use anyhow::Context as _;
+use quire_node_util::files::{may_exist, path_of};
+use quire_node_util::user_files::Privacy;
 use std::borrow::Cow;
 use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal, Write, stdout};
@@ -14,6 +16,8 @@ pub(super) struct ShellOutput {
     to: BufWriter<Box<dyn Write>>,
     /// The same, if that is a regular file.
     file: Option<File>,
+    /// Whether the shell has created that file.
+    is_new: bool,
     is_terminal: bool,
     /// Whether nothing has been written yet.
     is_empty: bool,
@@ -22,7 +26,13 @@ pub(super) struct ShellOutput {
 impl ShellOutput {
     fn to(to: impl Write + IsTerminal + 'static) -> ShellOutput {
         let is_terminal = to.is_terminal();
-        ShellOutput { is_terminal, is_empty: true, file: None, to: BufWriter::new(Box::new(to)) }
+        ShellOutput {
+            is_terminal,
+            is_empty: true,
+            is_new: false,
+            file: None,
+            to: BufWriter::new(Box::new(to)),
+        }
     }
 
     pub(super) fn stdout() -> ShellOutput {
@@ -31,9 +41,16 @@ impl ShellOutput {
 
     /// Creates or truncates a file.
     pub(super) fn file(path: &Path) -> anyhow::Result<ShellOutput> {
+        let is_new = !may_exist(path);
         let to = backup::create(path).with_context(|| path.display().to_string())?;
         let file = to.metadata()?.is_file().then(|| to.try_clone()).transpose()?;
-        Ok(ShellOutput { file, ..ShellOutput::to(to) })
+        Ok(ShellOutput { file, is_new, ..ShellOutput::to(to) })
+    }
+
+    /// Prepares for a dump. Only a file that the shell has created gets another mode.
+    pub(super) fn restrict(&self, privacy: Privacy) {
+        self.file.iter().filter(|_| self.is_new).for_each(|file| privacy.apply(file));
+        privacy.warn_if_public(&self.file.as_ref().map_or_else(|| path_of(&stdout()), path_of));
     }
 
     pub(super) fn is_terminal(&self) -> bool {

@@ -1,6 +1,6 @@
 //! What apps do around their database file works in every mode, or `quire run` says why not.
 
-use super::Machine;
+use super::{Machine, printed, refused};
 use nix::unistd::{Gid, Group, geteuid};
 use quire_tests::hosts::{Program, skip, stock};
 use quire_tests::{KillOnDrop, http, programs, wait};
@@ -209,4 +209,44 @@ fn an_empty_file_stays_empty_until_the_app_uses_it() {
         machine.run(&dir, &["--db", "app.db"], &app);
     }
     assert_eq!(stock(&machine.data().join("db/app.db"), "SELECT a FROM t").unwrap(), "7");
+}
+
+/// Regression: the second app got the first one's databases, as it couldn't read that app's directory.
+#[test]
+fn an_app_in_a_private_directory_keeps_its_names() {
+    if !geteuid().is_root() {
+        return skip("apps of different users: the tests don't run as root");
+    }
+    let site = Site::start(true);
+    let run = |user: u32, path: &str, flags: &str| {
+        let (home, dir) =
+            (site.machine.app_dir(&user.to_string()), site.machine.app_dir(&format!("{user}/{path}")));
+        [&home, &dir].iter().for_each(|dir| chown(dir, Some(user), Some(user)).unwrap());
+        std::fs::set_permissions(&home, PermissionsExt::from_mode(0o700)).unwrap();
+        let mut command = as_user(&site.machine, user, &site.quire, &dir);
+        command.env("XDG_CACHE_HOME", home.join("cache")).arg("run").args(flags.split(' '));
+        command.args(["--", "true"]).output().unwrap()
+    };
+    let (shop, blog, worker) = (61_011, 61_012, 61_013);
+    for (number, flags) in
+        ["--db db.sqlite3", "--dir data", "--single --files uploads"].into_iter().enumerate()
+    {
+        printed(&run(shop, &number.to_string(), flags));
+        let text = refused(&run(blog, &number.to_string(), flags));
+        assert!(
+            text.contains(&format!("/{shop}/{number}/")) && text.contains("can't read"),
+            "{flags}: {text}"
+        );
+    }
+    printed(&run(blog, "0", "--db db.sqlite3 --name blog"));
+
+    // Another user's command of the same app runs, and so does that user's next release.
+    std::fs::remove_file(site.machine.app_dir(&format!("{shop}/0")).join("db.sqlite3")).unwrap();
+    printed(&run(shop, "0", "--app shop --db db.sqlite3"));
+    let output = run(worker, "1", "--app shop --db db.sqlite3");
+    printed(&output);
+    assert!(String::from_utf8_lossy(&output.stderr).contains("on purpose"), "{output:?}");
+    std::fs::remove_dir_all(site.machine.app_dir(&format!("{worker}/1"))).unwrap();
+    printed(&run(worker, "2", "--db db.sqlite3"));
+    printed(&run(blog, "shared", "--db db.sqlite3 --name db"));
 }

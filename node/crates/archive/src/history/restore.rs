@@ -14,7 +14,7 @@ use crate::store::Folder;
 use crate::store::reader::{Journal, LtxPages};
 use quire_node_util::files::beside;
 use quire_node_util::journal_mode::{JournalMode, set_journal};
-use quire_node_util::user_files;
+use quire_node_util::user_files::{self, Privacy};
 use quire_vfs::format::checksum::{DbChecksum, page_hash};
 use quire_vfs::format::transaction::Piece;
 use quire_vfs::format::{PageNo, PageSize};
@@ -78,11 +78,11 @@ fn failed(path: &Path) -> impl Fn(io::Error) -> ArchiveError + use<> {
 
 impl Target {
     /// Resumes a partial file, or starts a new one.
-    fn open(folder: &Folder, path: &Path, through: u64) -> Result<Target, ArchiveError> {
+    fn open(folder: &Folder, path: &Path, through: u64, privacy: Privacy) -> Result<Target, ArchiveError> {
         let partial = user_files::partial(path);
         let progress_path = beside(&partial, "-at");
         let existed = partial.exists();
-        let file = user_files::open_partial(path).map_err(failed(&partial))?;
+        let file = user_files::open_partial(path, privacy).map_err(failed(&partial))?;
         let (folder, path) = (folder.clone(), path.to_owned());
         let mut target =
             Target { folder, through, path, partial, progress_path, file, state: None, durable: None };
@@ -203,6 +203,7 @@ pub async fn restore(
     folder: &Folder,
     point: PointInTime,
     file: &Path,
+    privacy: Privacy,
     progress: &dyn RestoreProgress,
 ) -> Result<Restored, ArchiveError> {
     let file =
@@ -211,7 +212,7 @@ pub async fn restore(
     let (mut history, mut chain) = History::look_up(folder, point, false).await?;
     let (mut attempts, mut previous_durable) = (0, None);
     loop {
-        let mut target = Target::open(folder, file, chain.through)?;
+        let mut target = Target::open(folder, file, chain.through, privacy)?;
         if let Some(durable) = target.durable {
             // Plan only the remainder, as the applied files may have been merged since.
             let remaining_chain = history.files.chain_after(durable.index, chain.through);

@@ -11,6 +11,7 @@ use quire_node_archive::ArchiveError;
 use quire_node_archive::history::point_in_time::PointInTime;
 use quire_node_archive::history::restore::{RestoreProgress, restore};
 use quire_node_archive::store::Archive;
+use quire_node_util::user_files::Privacy;
 use std::sync::Arc;
 use tokio::time::sleep;
 
@@ -76,7 +77,8 @@ async fn check(world: &World) {
 async fn restore_checked(world: &World, name: &str, point: PointInTime) -> Result<u64, ArchiveError> {
     let dir = tempfile::tempdir_in("/dev/shm").expect("a directory in memory");
     let folder = Archive::on_store(world.bucket.files.clone()).of(name);
-    let restored = restore(&folder, point, &dir.path().join("restored.db"), &NoProgress).await;
+    let restored =
+        restore(&folder, point, &dir.path().join("restored.db"), Privacy::Umask, &NoProgress).await;
     if let Err(corrupt @ ArchiveError::Corrupt { .. }) = &restored {
         world.fail(format!("DIFFERENT: {corrupt}"));
     }

@@ -32,6 +32,7 @@ use quire_node_archive::{ArchiveError, TAKEOVERS};
 use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_core::settings::{EPOCH_SPAN, Epoch};
 use quire_node_core::uncertain::{UncertainPeriod, Uncertainty};
+use quire_node_util::user_files::Privacy;
 use quire_raft::LogPosition;
 use quire_vfs::fault;
 use quire_vfs::format::PageNo;
@@ -380,7 +381,10 @@ async fn restore_all(
         let progress =
             StatusProgress { node, label, bytes: Cell::default(), reported: Cell::new(Instant::now()) };
         let file = database_path(&staging, name);
-        restored.push((restore(&archive.of(name), PointInTime::Newest, &file, &progress).await?, file));
+        restored.push((
+            restore(&archive.of(name), PointInTime::Newest, &file, Privacy::Umask, &progress).await?,
+            file,
+        ));
     }
     // A database keeps its id, unless it was created after the manifest was written.
     let used_ids: BTreeSet<_> = manifest.databases.keys().collect();

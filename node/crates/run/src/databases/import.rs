@@ -51,7 +51,13 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 impl Databases {
     /// Warns if `file` links to a database other than `name`. Without `name`, warns if another file links to the same
     /// database: once, unless that file is unreadable, which earlier versions have overlooked.
-    fn warn_if_shared(&self, file: &Path, database: &Path, name: Option<&str>, app: Option<&str>) -> std::io::Result<()> {
+    fn warn_if_shared(
+        &self,
+        file: &Path,
+        database: &Path,
+        name: Option<&str>,
+        app: Option<&str>,
+    ) -> std::io::Result<()> {
         let Some(found) = database.file_stem().and_then(OsStr::to_str) else { return Ok(()) };
         let target = LinkTarget { directory: &self.directory, name: found, file, app };
         let (is_new, shown) = (target.record(), file.display());
@@ -61,7 +67,9 @@ impl Databases {
             ),
             Some(_) => {}
             None => {
-                if let Some(other) = target.other_linked_path()?.filter(|it| is_new || it.unverified.is_some()) {
+                if let Some(other) =
+                    target.other_linked_path()?.filter(|it| is_new || it.unverified.is_some())
+                {
                     target.warn_of(&other);
                 }
             }

@@ -79,8 +79,8 @@ impl WatchedPath {
                 LinkState::Other(database)
             }
             Ok(AppPath::Replicated { database, .. }) => {
-                let is_stray =
-                    database.metadata().is_ok_and(|found| found.len() > 0) && !may_exist(&side_path(&database));
+                let is_stray = database.metadata().is_ok_and(|found| found.len() > 0)
+                    && !may_exist(&side_path(&database));
                 if is_stray { LinkState::Stray } else { LinkState::Database }
             }
             Ok(AppPath::Ordinary(file)) if may_exist(&file) => LinkState::File(file),

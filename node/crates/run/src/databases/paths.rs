@@ -112,7 +112,11 @@ impl std::fmt::Display for RecordedPath {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(to, "{}", self.path.display())?;
         self.unverified.as_ref().map_or(Ok(()), |record| {
-            write!(to, " (this user can't read that path; if it is no longer in use, remove {})", record.display())
+            write!(
+                to,
+                " (this user can't read that path; if it is no longer in use, remove {})",
+                record.display()
+            )
         })
     }
 }
@@ -197,7 +201,11 @@ impl LinkTarget<'_> {
         let verified = |path| RecordedPath { path, unverified: None };
         if records.is_empty() {
             // These are only candidates: nothing suggests that an unreadable one has ever used Quire.
-            return Ok(self.sibling_files().iter().find_map(|path| self.other_link(path).ok()?).map(verified));
+            return Ok(self
+                .sibling_files()
+                .iter()
+                .find_map(|path| self.other_link(path).ok()?)
+                .map(verified));
         }
         for record in records {
             let path = record.read_link()?;
@@ -277,7 +285,8 @@ impl LinkTarget<'_> {
             return Ok(Some(other));
         }
         // `--name` would share a database that a third app has, whose directory has this name too.
-        let is_free = |name: &str| LinkTarget { name, ..*self }.other_linked_path().is_ok_and(|it| it.is_none());
+        let is_free =
+            |name: &str| LinkTarget { name, ..*self }.other_linked_path().is_ok_and(|it| it.is_none());
         let app = self.file.parent().and_then(Path::file_name).unwrap_or_default().to_string_lossy();
         let own = Some(sanitize(&app)).filter(|own| name::check(own).is_ok() && is_free(own));
         let (name, own) = (self.name, own.unwrap_or_else(|| "NAME".to_owned()));

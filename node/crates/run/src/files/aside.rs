@@ -36,7 +36,7 @@ pub(super) fn move_aside(from: &Path, to: &Path) -> io::Result<()> {
             }
             io::copy(&mut File::open(from)?, &mut copy)?;
             let mut accounts = Accounts::new();
-            let attributes = accounts.attributes(&found)?;
+            let attributes = accounts.attributes(from, &found)?;
             accounts.set(&copy, &attributes)?;
             copy.sync_all()
         };

@@ -1,5 +1,7 @@
-//! Reads and sets a file's mode, owner and modification time. Users and groups are matched by name, or else by number.
+//! Reads and sets a file's mode, owner, ACLs and modification time. Users and groups are matched by name, or else by
+//! number.
 
+use super::acl::{self, AclEntry};
 use super::tree::path_of;
 use super::version::{FileAttributes, FileOwner, Fingerprint, NANOS_PER_SECOND, replicated_mode};
 use nix::errno::Errno;
@@ -11,6 +13,10 @@ use std::collections::HashMap;
 use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+/// The permissions of a file's group and of others.
+pub(super) const SHARED_BITS: u32 = 0o077;
 
 /// The users, or the groups, of this machine.
 struct AccountTable {
@@ -81,38 +87,120 @@ impl Accounts {
         }
     }
 
-    pub(super) fn attributes(&mut self, file: &Metadata) -> io::Result<FileAttributes> {
+    /// The table of the account that an ACL's entry names, if it names one.
+    fn table(&mut self, tag: u16) -> Option<&mut AccountTable> {
+        match tag {
+            acl::USER => Some(&mut self.users),
+            acl::GROUP => Some(&mut self.groups),
+            _ => None,
+        }
+    }
+
+    /// The attributes of the file at `path`, which has this metadata.
+    pub(super) fn attributes(&mut self, path: &Path, file: &Metadata) -> io::Result<FileAttributes> {
         let owner =
             FileOwner { user: self.users.describe(file.uid())?, group: self.groups.describe(file.gid())? };
+        let mut acl = String::new();
+        for kind in acl::kinds(file) {
+            for AclEntry { tag, id, permissions } in acl::read(path, kind)? {
+                let account = self.table(tag).map_or(Ok(String::new()), |table| table.describe(id))?;
+                acl += &format!("{kind} {tag} {permissions} {account}\n");
+            }
+        }
         let (mode, modified) = (replicated_mode(file.mode()), Fingerprint::of(file).modified);
-        Ok(FileAttributes { mode, owner: Some(owner), modified })
+        Ok(FileAttributes { mode, owner: Some(owner), acl: Some(acl), modified })
     }
 
     fn resolve(&mut self, owner: &FileOwner) -> io::Result<(u32, u32)> {
         Ok((self.users.resolve(&owner.user)?, self.groups.resolve(&owner.group)?))
     }
 
-    /// Whether a file has these attributes, so that storing it would tell nothing new.
-    pub(super) fn has(&mut self, file: &Metadata, attributes: &FileAttributes) -> io::Result<bool> {
+    /// The wanted ACLs that a file lacks, with their kinds. An unknown ACL is left as it is.
+    fn missing_acls(
+        &mut self,
+        path: &Path,
+        file: &Metadata,
+        wanted: &FileAttributes,
+    ) -> io::Result<Vec<(&'static str, Vec<AclEntry>)>> {
+        let (Some(stored), mut missing) = (&wanted.acl, Vec::new()) else { return Ok(Vec::new()) };
+        for &kind in acl::kinds(file) {
+            let mut entries = Vec::new();
+            for line in stored.lines().filter_map(|line| line.strip_prefix(kind)) {
+                let mut words = line.trim_start().splitn(3, ' ');
+                let mut number = || words.next().unwrap_or_default().parse::<u16>().map_err(io::Error::other);
+                let (tag, permissions) = (number()?, number()?);
+                let account = words.next().unwrap_or_default();
+                let id = self.table(tag).map_or(Ok(acl::NO_ID), |table| table.resolve(account))?;
+                entries.push(AclEntry { tag, id, permissions });
+            }
+            entries.sort();
+            if acl::read(path, kind)? != entries {
+                missing.push((kind, entries));
+            }
+        }
+        Ok(missing)
+    }
+
+    /// Whether the file at `path` has these attributes. It doesn't if it has gone meanwhile.
+    pub(super) fn has(
+        &mut self,
+        path: &Path,
+        file: &Metadata,
+        attributes: &FileAttributes,
+    ) -> io::Result<bool> {
         Ok(replicated_mode(file.mode()) == attributes.mode
             && Fingerprint::of(file).modified == attributes.modified
             && self.resolve(attributes.owner.as_ref().unwrap_or(&FileOwner::default()))?
-                == (file.uid(), file.gid()))
+                == (file.uid(), file.gid())
+            && self.missing_acls(path, file, attributes).is_ok_and(|missing| missing.is_empty()))
     }
 
-    /// Gives attributes to a file, which may be open with `O_PATH`. Returns false if this user may not set all.
+    /// Whether storing a file's attributes would tell nothing new.
+    pub(super) fn is_stored(
+        &mut self,
+        path: &Path,
+        file: &Metadata,
+        stored: &FileAttributes,
+    ) -> io::Result<bool> {
+        Ok(stored.acl.is_some() && self.has(path, file, stored)?)
+    }
+
+    /// Gives attributes to a file, which may be open with `O_PATH`. Returns false if this user may not set all. The mode
+    /// is then narrowed, so that the wrong group or a missing ACL gives nobody access.
     pub(super) fn set(&mut self, file: &File, attributes: &FileAttributes) -> io::Result<bool> {
-        let (found, path, mut has_all) = (file.metadata()?, path_of(file), true);
-        if let Some((user, group)) = attributes.owner.as_ref().map(|owner| self.resolve(owner)).transpose()? {
-            let chown = |user, group| is_permitted(fchownat(file, "", user, group, AtFlags::AT_EMPTY_PATH));
-            has_all &= found.gid() == group || chown(None, Some(Gid::from_raw(group)))?;
-            has_all &= found.uid() == user || chown(Some(Uid::from_raw(user)), None)?;
+        let (found, path) = (file.metadata()?, path_of(file));
+        let chmod = |mode| {
+            let (now, bits) = (file.metadata()?, Mode::from_bits_truncate(mode));
+            io::Result::Ok(
+                now.is_symlink()
+                    || replicated_mode(now.mode()) == mode
+                    || is_permitted(fchmodat(AT_FDCWD, &path, bits, FchmodatFlags::FollowSymlink))?,
+            )
+        };
+        let chown = |user, group| is_permitted(fchownat(file, "", user, group, AtFlags::AT_EMPTY_PATH));
+        let owner = attributes.owner.as_ref().map(|owner| self.resolve(owner)).transpose()?;
+        let (user, group) = owner.unwrap_or((found.uid(), found.gid()));
+        let acls = self.missing_acls(&path, &found, attributes)?;
+        if found.gid() != group || !acls.is_empty() {
+            // The old mode isn't meant for the new group or ACL.
+            chmod(replicated_mode(found.mode()) & !SHARED_BITS)?;
         }
-        let mode = replicated_mode(attributes.mode);
-        if !found.is_symlink() && replicated_mode(found.mode()) != mode {
-            let mode = Mode::from_bits_truncate(mode);
-            has_all &= is_permitted(fchmodat(AT_FDCWD, &path, mode, FchmodatFlags::FollowSymlink))?;
+        let has_group = found.gid() == group || chown(None, Some(Gid::from_raw(group)))?;
+        let mut has_acls = true;
+        for (kind, entries) in &acls {
+            has_acls &= (has_group || entries.is_empty()) && acl::write(&path, kind, entries)?;
         }
+        let has_user = found.uid() == user || chown(Some(Uid::from_raw(user)), None)?;
+        let mut mode = replicated_mode(attributes.mode);
+        if !has_acls || !has_group && attributes.acl.as_ref().is_some_and(|acl| acl.starts_with(acl::ACCESS))
+        {
+            mode &= !SHARED_BITS;
+        } else if !has_group {
+            // Anybody may be in either group, so both classes get what both had.
+            let common = mode & mode >> 3 & 0o007;
+            mode = mode & !SHARED_BITS | common << 3 | common;
+        }
+        let mut has_all = chmod(mode)? && has_group && has_acls && has_user;
         if Fingerprint::of(&found).modified != attributes.modified {
             let time = attributes.modified;
             let time = TimeSpec::new(time.div_euclid(NANOS_PER_SECOND), time.rem_euclid(NANOS_PER_SECOND));

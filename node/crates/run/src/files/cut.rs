@@ -14,6 +14,7 @@ use super::index::Indexed;
 use super::root::{Found, LocalFile, Root};
 use super::rules::Skip;
 use super::transaction::FileTransaction;
+use super::tree::path_of;
 use super::version::{BLOCK_BYTES, FileAttributes, FileContent, Fingerprint, NANOS_PER_SECOND, sha256};
 use super::watcher::{ContentChange, Watcher};
 use crate::system::procfs::write_descriptors;
@@ -175,16 +176,16 @@ impl<'a> Cut<'a> {
         accounts: &mut Accounts,
     ) -> anyhow::Result<Vec<PathBuf>> {
         let index = &self.root.index;
-        let now = if let Found::Present(file) = found { Some(&file.metadata) } else { None };
-        let linked = now.filter(|it| !it.is_dir() && it.nlink() > 1);
+        let now = if let Found::Present(file) = found { Some(&**file) } else { None };
+        let linked = now.filter(|it| !it.metadata.is_dir() && it.metadata.nlink() > 1);
         let former = index.get(name).map(|it| it.fingerprint.inode).filter(|inode| *inode != 0);
-        let former = former.filter(|inode| now.is_none_or(|it| it.ino() != *inode));
+        let former = former.filter(|inode| now.is_none_or(|it| it.metadata.ino() != *inode));
         let mut outdated = former.map_or_else(Vec::new, |inode| index.names_of(inode));
-        if let Some(file) = linked {
+        if let Some(LocalFile { handle, metadata: file, .. }) = linked {
             for other in index.names_of(file.ino()) {
                 if let Some(indexed) = index.get(&other)
                     && !(indexed.fingerprint.has_same_data(Fingerprint::of(file))
-                        && accounts.has(file, &indexed.file.attributes)?)
+                        && accounts.is_stored(&path_of(handle), file, &indexed.file.attributes)?)
                 {
                     outdated.push(other);
                 }
@@ -202,17 +203,19 @@ impl<'a> Cut<'a> {
         accounts: &mut Accounts,
     ) -> anyhow::Result<SeenFile> {
         let (index, now) = (&self.root.index, Fingerprint::of(&file.metadata));
-        let mut attributes = accounts.attributes(&file.metadata)?;
+        let path = path_of(&file.handle);
+        let mut attributes = accounts.attributes(&path, &file.metadata)?;
         let is_base = |it: &Indexed| {
             it.fingerprint.inode == now.inode && it.file.attributes.kind() == attributes.kind()
         };
         let renamed = || index.names_of(now.inode).iter().filter_map(|name| index.get(name)).find(is_base);
         let base = index.get(name).filter(is_base).or_else(renamed);
-        // Another machine may have other names for the same accounts.
+        // Another machine may have other names for the same accounts, or be able to restore what this one couldn't.
         if let Some(base) = &base
-            && accounts.has(&file.metadata, &base.file.attributes)?
+            && (self.root.rules.is_unrestored(&file.metadata)
+                || accounts.is_stored(&path, &file.metadata, &base.file.attributes)?)
         {
-            attributes = base.file.attributes.clone();
+            attributes = FileAttributes { modified: attributes.modified, ..base.file.attributes.clone() };
         }
         let is_racy = !attributes.is_dir() && is_in_current_tick(now)?;
         let is_changed_link = !attributes.is_dir()

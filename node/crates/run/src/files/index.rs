@@ -78,9 +78,12 @@ impl Indexed {
 
     fn read(row: &Row<'_>) -> rusqlite::Result<Indexed> {
         let unsigned = |column| row.get(column).map(i64::cast_unsigned);
+        let group = row.get::<_, Option<String>>(5)?;
+        let mut parts = group.iter().flat_map(|text| text.splitn(2, '\n')).map(str::to_owned);
+        let (group, acl) = (parts.next(), parts.next());
         let owner =
-            row.get::<_, Option<String>>(4)?.zip(row.get(5)?).map(|(user, group)| FileOwner { user, group });
-        let attributes = FileAttributes { mode: row.get(3)?, owner, modified: row.get(6)? };
+            row.get::<_, Option<String>>(4)?.zip(group).map(|(user, group)| FileOwner { user, group });
+        let attributes = FileAttributes { mode: row.get(3)?, owner, acl, modified: row.get(6)? };
         let content = FileContent { size: unsigned(7)?, hash: row.get(8)? };
         let (modified, changed) = (row.get(11)?, row.get(12)?);
         Ok(Indexed {
@@ -90,9 +93,12 @@ impl Indexed {
     }
 
     fn write(&self, saved: &Connection, name: &[u8]) -> rusqlite::Result<usize> {
-        let StoredFile { id, seq, attributes: FileAttributes { mode, owner, modified }, content } =
+        let StoredFile { id, seq, attributes: FileAttributes { mode, owner, acl, modified }, content } =
             &self.file;
         let (user, group) = owner.as_ref().map(|owner| (&owner.user, &owner.group)).unzip();
+        // Version 0.4.0 can't save an index with another column. It takes this for an outdated group, and corrects it.
+        let group =
+            group.map(|group| acl.as_ref().map_or_else(|| group.clone(), |acl| format!("{group}\n{acl}")));
         let (local, hash) = (self.fingerprint, content.hash);
         let [size, inode, local_size] = [content.size, local.inode, local.size].map(u64::cast_signed);
         let values = (

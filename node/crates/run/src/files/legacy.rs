@@ -68,7 +68,7 @@ impl FileTable {
             let name = parts.try_fold(PathBuf::new(), |path, part| join(&path, part))?;
             let file = row.get::<_, Option<_>>(5)?.map(|hash| {
                 let modified = row.get::<_, i64>(3)?.saturating_mul(NANOS_PER_SECOND);
-                let attributes = FileAttributes { mode: row.get(2)?, owner: None, modified };
+                let attributes = FileAttributes { mode: row.get(2)?, owner: None, acl: None, modified };
                 let content = FileContent { size: row.get::<_, i64>(4)?.cast_unsigned(), hash };
                 anyhow::Ok(StoredFile { id: row.get(1)?, seq: row.get(1)?, attributes, content })
             });
@@ -135,7 +135,7 @@ pub(super) fn import_index(file: &Path, inode: u64, index: &Index) -> anyhow::Re
     while let Some(row) = rows.next()? {
         // The third number of a fingerprint is the size.
         let size = u64::from_le_bytes(row.get::<_, [u8; 32]>(3)?[16..24].try_into()?);
-        let attributes = FileAttributes { mode: row.get(1)?, owner: None, modified: 0 };
+        let attributes = FileAttributes { mode: row.get(1)?, owner: None, acl: None, modified: 0 };
         let file = StoredFile { id: 0, seq: 0, attributes, content: FileContent { size, hash: row.get(2)? } };
         let name = Path::new(OsStr::from_bytes(row.get_ref(0)?.as_blob()?));
         index.set(name, Some(Indexed::unmatched(file)));

@@ -12,11 +12,12 @@
 //! | `extract`, `sqlar` | from a point in time or a backup to any path |
 //! | `table`, `chunks`, `legacy` | the database: its names, its content, and format 1 |
 //! | `version`, `index` | what is replicated of a file, and what this machine knows to be in the database |
-//! | `root`, `tree`, `attributes`, `rules` | a directory, safe access to it, and what is skipped |
+//! | `root`, `tree`, `attributes`, `acl`, `rules` | a directory, safe access to it, and what is skipped |
 //! | `imports` | at a start: which machine imports the files, and which of them may become databases |
 //! | `progress` | tells slow work from stalled work |
 //! | `unreplicated` | reports the files that the app changes on this machine only |
 
+mod acl;
 mod aside;
 mod attributes;
 mod chunks;

@@ -10,6 +10,7 @@ use super::rules::{abridge, is_lock_file};
 use super::store::ActiveStore;
 use super::table::{FileTable, MAX_LAG, Owner};
 use super::transaction::{Diverged, OwnerState};
+use super::tree::path_of;
 use crate::databases::Databases;
 use anyhow::{Context as _, bail, ensure};
 use quire_node_core::apps::CostlyFile;
@@ -298,7 +299,9 @@ impl Replica {
 /// Converts the database from format 1, in the open transaction. The files keep their ids, so only the top directories are
 /// new to the indexes.
 pub(super) fn convert(roots: &[Root], table: &FileTable) -> anyhow::Result<()> {
-    let top = |root: &Root| Accounts::new().attributes(&root.tree.directory.metadata()?);
+    let top = |root: &Root| {
+        Accounts::new().attributes(&path_of(&root.tree.directory), &root.tree.directory.metadata()?)
+    };
     let tops = roots.iter().map(|root| Ok((root.label.as_str(), top(root)?)));
     let tops = table.convert(&tops.collect::<anyhow::Result<Vec<_>>>()?)?;
     roots

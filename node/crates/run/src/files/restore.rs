@@ -17,7 +17,7 @@ use super::attributes::Accounts;
 use super::index::Indexed;
 use super::legacy;
 use super::progress::WorkProgress;
-use super::root::{Found, LocalFile, Root};
+use super::root::{Found, LocalFile, Root, ScannedFile};
 use super::rules::Skip;
 use super::table::{FileChanges, FileTable};
 use super::tree::{self, TEMPORARY_NAME, is_missing, path_of};
@@ -30,7 +30,7 @@ use quire_node_core::apps::printable;
 use quire_node_engine::runtime::clock::{rfc3339, unix_millis};
 use quire_node_util::user_files;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::fs::{DirBuilder, File, Metadata};
+use std::fs::{DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -128,12 +128,12 @@ impl<'a> Restore<'a> {
         remove_temporary_directory(root)?;
         let mut wanted: FileChanges = root.index.names_at(top).into_iter().map(|name| (name, None)).collect();
         wanted.extend(self.table.files(&root.label)?.into_iter().map(|(name, file)| (name, Some(file))));
-        let mut visit = |name: PathBuf, found: Option<&Metadata>| {
+        let mut visit = |name: PathBuf, found: Option<ScannedFile<'_>>| {
             match (root.index.get(&name), found) {
-                (Some(Indexed { fingerprint, file }), Some(found))
+                (Some(Indexed { fingerprint, file }), Some((path, found)))
                     if fingerprint == Fingerprint::of(found)
                         && wanted.get(&name).is_some_and(|wanted| wanted.as_ref() == Some(&file))
-                        && self.accounts.has(found, &file.attributes)? =>
+                        && self.accounts.has(path, found, &file.attributes)? =>
                 {
                     wanted.remove(&name);
                 }
@@ -274,7 +274,9 @@ impl<'a> Restore<'a> {
         // Changing a file in place would change its other links, too.
         let is_shared = !local.metadata.is_dir() && local.metadata.nlink() > 1;
         if let Some(wanted) = wanted.filter(|_| is_wanted) {
-            if !self.keeps_changes && !self.accounts.has(&local.metadata, &wanted.attributes)? {
+            if self.accounts.has(&path_of(&local.handle), &local.metadata, &wanted.attributes)? {
+                root.record_attributes(name, &local.metadata, true);
+            } else if !self.keeps_changes {
                 return match is_shared {
                     true => Ok(Remaining::Write),
                     false => self.finish(name, &local.handle, wanted).map(|()| Remaining::Nothing),
@@ -412,8 +414,9 @@ impl<'a> Restore<'a> {
 
     fn set_attributes(&mut self, name: &Path, handle: &File, file: StoredFile) -> anyhow::Result<()> {
         let has_all = self.accounts.set(handle, &file.attributes)?;
-        self.root.record(name, (!has_all).then_some(Skip::Owner));
-        self.root.index.set(name, Some(Indexed { fingerprint: Fingerprint::of(&handle.metadata()?), file }));
+        let metadata = handle.metadata()?;
+        self.root.record_attributes(name, &metadata, has_all);
+        self.root.index.set(name, Some(Indexed { fingerprint: Fingerprint::of(&metadata), file }));
         Ok(())
     }
 

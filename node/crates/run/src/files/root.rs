@@ -47,6 +47,9 @@ pub(super) struct Root {
     pub boot: String,
 }
 
+/// A path to a file, which is valid while its directory is scanned, and its metadata.
+pub(super) type ScannedFile<'a> = (&'a Path, &'a Metadata);
+
 /// What a name is on this machine.
 pub(super) enum Found {
     Missing,
@@ -246,8 +249,19 @@ impl Root {
             Err(error) => Found::Skipped(skip_for(&error).ok_or(error)?),
             Ok(found) => found,
         };
-        self.record(name, if let Found::Skipped(skip) = found { Some(skip) } else { None });
+        let skip = match &found {
+            Found::Skipped(skip) => Some(*skip),
+            Found::Present(file) => self.rules.is_unrestored(&file.metadata).then_some(Skip::Owner),
+            Found::Missing => None,
+        };
+        self.record(name, skip);
         Ok(found)
+    }
+
+    /// Records whether a file has got all its stored attributes.
+    pub(super) fn record_attributes(&self, name: &Path, file: &Metadata, has_all: bool) {
+        self.rules.set_unrestored(file, !has_all);
+        self.record(name, (!has_all).then_some(Skip::Owner));
     }
 
     pub(super) fn record(&self, name: &Path, skip: Option<Skip>) {
@@ -290,7 +304,7 @@ impl Root {
         &self,
         top: &Path,
         watch: &mut dyn FnMut(&File, &Path) -> anyhow::Result<()>,
-        visit: &mut dyn FnMut(PathBuf, Option<&Metadata>) -> io::Result<()>,
+        visit: &mut dyn FnMut(PathBuf, Option<ScannedFile<'_>>) -> io::Result<()>,
     ) -> anyhow::Result<()> {
         let mut directories = vec![top.to_owned()];
         while let Some(parent) = directories.pop() {
@@ -310,7 +324,7 @@ impl Root {
                 if self.rules.record_exclusion(&self.path, &name).is_none() {
                     let metadata = entry.metadata().ok();
                     directories.extend(metadata.as_ref().is_some_and(Metadata::is_dir).then(|| name.clone()));
-                    visit(name, metadata.as_ref())?;
+                    visit(name, Some(entry.path().as_path()).zip(metadata.as_ref()))?;
                 }
             }
         }

@@ -7,10 +7,13 @@ use crate::databases::paths::{AppPath, database_of_own_file, follow};
 use crate::ignore::Ignored;
 use quire_node_core::apps::{SPECIAL_FILE, SkippedFile, printable};
 use quire_node_util::lock::lock;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::SystemTime;
 
 /// How many skipped files are remembered, and how many of them are printed and reported.
 const MAX_REMEMBERED: usize = 1000;
@@ -22,7 +25,7 @@ pub(super) const MAX_PATH_CHARS: usize = 200;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Skip {
     Unreadable,
-    /// On a standby: its content is there, but not its owner or mode.
+    /// Its content is there, but not its owner, mode or ACL.
     Owner,
     /// On a standby: the link to a database has its place.
     Linked,
@@ -46,7 +49,9 @@ impl Skip {
     pub(super) fn reason(self) -> &'static str {
         match self {
             Skip::Unreadable => "unreadable",
-            Skip::Owner => "another user's or group's, which only root can restore",
+            Skip::Owner => {
+                "without its owner, group or ACL here: only root can restore another user's or group's file, and an ACL needs a file system that has them"
+            }
             Skip::Linked => "a database's link here, but another file on the machine that runs the app",
             Skip::Mapped => "written through a memory mapping; a SQLite database needs --db or --dir",
             Skip::MountPoint => "a mount point, which needs its own --files",
@@ -76,6 +81,15 @@ pub(super) struct Rules {
     skipped: Mutex<BTreeMap<PathBuf, Skip>>,
     /// The paths with [`Skip::LockFile`].
     excluded: Mutex<BTreeSet<PathBuf>>,
+    /// The files with [`Skip::Owner`]. They keep it across renames and a takeover, until their mode or owner changes.
+    unrestored: Mutex<HashSet<AccessState>>,
+}
+
+/// A file's inode and time of creation, and its mode, user and group.
+type AccessState = (u64, Option<SystemTime>, [u32; 3]);
+
+fn access_state(file: &Metadata) -> AccessState {
+    (file.ino(), file.created().ok(), [file.mode(), file.uid(), file.gid()])
 }
 
 /// Whether a name is `*.lock` or `*.pid`.
@@ -126,7 +140,7 @@ impl Rules {
         let separate = archives.chain(roots).chain([data_dir.clone()]).collect();
         let included =
             ignore.iter().filter_map(|pattern| pattern.strip_prefix('!').filter(|it| !it.is_empty()));
-        let (excludes_lock_files, linked, directory, skipped, excluded) = Default::default();
+        let (excludes_lock_files, linked, directory, skipped, excluded, unrestored) = Default::default();
         Ok(Rules {
             ignored: Ignored::new(ignore)?,
             excludes_lock_files,
@@ -138,6 +152,7 @@ impl Rules {
             directory,
             skipped,
             excluded,
+            unrestored,
         })
     }
 
@@ -210,6 +225,20 @@ impl Rules {
         if similar < MAX_REMEMBERED {
             skipped.insert(path, skip);
         }
+    }
+
+    pub(super) fn set_unrestored(&self, file: &Metadata, is_unrestored: bool) {
+        let (mut all, state) = (lock(&self.unrestored), access_state(file));
+        if is_unrestored {
+            all.insert(state);
+        } else {
+            all.remove(&state);
+        }
+    }
+
+    /// Whether a file still has the attributes that it got instead of the stored ones.
+    pub(super) fn is_unrestored(&self, file: &Metadata) -> bool {
+        lock(&self.unrestored).contains(&access_state(file))
     }
 
     /// Replaces the list of files that are written through a mapping.

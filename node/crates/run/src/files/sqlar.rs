@@ -13,7 +13,7 @@ use super::version::{FileContent, NANOS_PER_SECOND, StoredFile};
 use anyhow::Context as _;
 use nix::libc::S_IFLNK;
 use quire_node_server::backup::convert::{BackupConverter, GrowthCheck, HeaderBytes};
-use quire_node_util::user_files;
+use quire_node_util::user_files::{self, Privacy};
 use quire_vfs::format::database::MAGIC;
 use ring::digest::{Context, SHA256};
 use rusqlite::{Connection, MAIN_DB};
@@ -41,7 +41,7 @@ pub fn replace_with_archive(backup: &Path) -> anyhow::Result<()> {
     if !applies_to(&read_header(backup)?) {
         return Ok(());
     }
-    let (new, partial) = (user_files::open_partial(backup)?, user_files::partial(backup));
+    let (new, partial) = (user_files::open_partial(backup, Privacy::Private)?, user_files::partial(backup));
     let replace = || {
         new.set_len(0)?;
         io::copy(&mut File::open(backup)?, &mut &new)?;

@@ -3,6 +3,8 @@
 //! - `nodes` has a row for each file, directory and link, so a rename changes one row. The top of a `--files` directory
 //!   has no parent, and its label as its name. `seq` numbers the transactions that change rows; standbys follow it.
 //!   A link's content is its target, with a [prefix](super::version::DATABASE_PREFIX) if that is a replicated database.
+//! - `acls` has each node's [ACLs](FileAttributes::acl). Version 0.4.0 neither writes nor reads this table. So the table
+//!   may be missing, and a row counts only if it has its node's `seq`.
 //! - `removed` has the nodes that the last [`MAX_LAG`] of those transactions have deleted.
 //! - `extents`, `chunks`, `candidates` and `members` hold the content: see [`chunks`](super::chunks).
 //! - `roots` has the last [`Owner`] of each label.
@@ -41,6 +43,7 @@ pub(super) const SCHEMA: &str = "\
     CREATE TABLE roots(label TEXT PRIMARY KEY, claim INT, machine TEXT, boot TEXT, complete INT);
     CREATE TABLE IF NOT EXISTS takeovers(id INTEGER PRIMARY KEY, token INT, seq INT);
     PRAGMA user_version = 2";
+const ACL_SCHEMA: &str = "CREATE TABLE IF NOT EXISTS acls(node INTEGER PRIMARY KEY, seq INT, entries TEXT)";
 /// A standby that lags by this many changes compares all files.
 pub(super) const MAX_LAG: i64 = 10_000;
 /// A machine that has missed this many takeovers sets its differences aside.
@@ -92,7 +95,8 @@ impl NamedFile {
     fn read(row: &Row<'_>) -> rusqlite::Result<NamedFile> {
         let owner =
             row.get::<_, Option<String>>(3)?.zip(row.get(4)?).map(|(user, group)| FileOwner { user, group });
-        let attributes = FileAttributes { mode: row.get(2)?, owner, modified: row.get(5)? };
+        let attributes =
+            FileAttributes { mode: row.get(2)?, owner, acl: row.get(10)?, modified: row.get(5)? };
         let content = FileContent { size: row.get::<_, i64>(6)?.cast_unsigned(), hash: row.get(7)? };
         let file = StoredFile { id: row.get(0)?, seq: row.get(1)?, attributes, content };
         Ok(NamedFile {
@@ -214,9 +218,17 @@ impl FileTable {
         })?)
     }
 
+    fn has_acls(&self) -> rusqlite::Result<bool> {
+        Ok(self.number("SELECT count(*) FROM sqlite_schema WHERE name = 'acls'")? > 0)
+    }
+
     fn nodes(&self, condition: &str, values: impl rusqlite::Params) -> rusqlite::Result<Vec<NamedFile>> {
+        let acl = match self.has_acls()? {
+            true => "(SELECT entries FROM acls WHERE node = nodes.id AND acls.seq = nodes.seq)",
+            false => "NULL",
+        };
         let mut nodes =
-            self.db.prepare_cached(&format!("SELECT {NODE_COLUMNS} FROM nodes WHERE {condition}"))?;
+            self.db.prepare_cached(&format!("SELECT {NODE_COLUMNS}, {acl} FROM nodes WHERE {condition}"))?;
         nodes.query_map(values, NamedFile::read)?.collect()
     }
 
@@ -290,19 +302,27 @@ impl FileTable {
         name: &OsStr,
         file: &StoredFile,
     ) -> rusqlite::Result<i64> {
-        let StoredFile { id, seq, attributes: FileAttributes { mode, owner, modified }, content } = file;
+        let StoredFile { id, seq, attributes: FileAttributes { mode, owner, acl, modified }, content } = file;
         let (user, group) = owner.as_ref().map(|owner| (&owner.user, &owner.group)).unzip();
         let (name, size) = (name.as_bytes(), content.size.cast_signed());
         self.change(
             "REPLACE INTO nodes VALUES (nullif(?, 0), ?, ?, ?, ?, ?, ?, ?, ?, ?)",
             (id, parent, name, seq, mode, user, group, modified, size, content.hash),
         )?;
-        Ok(self.db.last_insert_rowid())
+        let id = self.db.last_insert_rowid();
+        if let Some(acl) = acl {
+            self.change(ACL_SCHEMA, [])?;
+            self.change("REPLACE INTO acls VALUES (?, ?, ?)", (id, seq, acl))?;
+        }
+        Ok(id)
     }
 
     pub(super) fn remove_node(&self, id: i64, seq: i64) -> anyhow::Result<()> {
         self.set_extents(id, &[], seq)?;
         self.change("DELETE FROM nodes WHERE id = ?", [id])?;
+        if self.has_acls()? {
+            self.change("DELETE FROM acls WHERE node = ?", [id])?;
+        }
         self.change("INSERT INTO removed VALUES (?, ?)", [seq, id])?;
         self.change("DELETE FROM removed WHERE seq < ?", [seq - MAX_LAG])?;
         Ok(())

@@ -3,6 +3,7 @@
 #[path = "../../../../../tests/golden/golden.rs"]
 mod golden;
 
+use super::acl::{self, AclEntry};
 use super::attributes::Accounts;
 use super::extract::Extraction;
 use super::progress::WorkProgress;
@@ -55,8 +56,9 @@ fn open_root(dir: &Path, machine: &str) -> Root {
 fn listing(top: &Path) -> BTreeMap<PathBuf, (String, Vec<u8>)> {
     let read = |entry: walkdir::DirEntry| {
         let (it, path) = (entry.metadata().unwrap(), entry.path());
+        let acls = Vec::from_iter(acl::kinds(&it).iter().map(|kind| acl::read(path, kind).unwrap()));
         let attributes =
-            format!("{:o} {}:{} {}.{}", it.mode(), it.uid(), it.gid(), it.mtime(), it.mtime_nsec());
+            format!("{:o} {}:{} {}.{} {acls:?}", it.mode(), it.uid(), it.gid(), it.mtime(), it.mtime_nsec());
         // Each machine's databases are beside its files.
         let databases = top.with_extension("").join("db");
         let target = fs::read_link(path)
@@ -323,6 +325,98 @@ fn all_hard_links_of_a_file_change() {
     pair.check(&"the removal");
 }
 
+/// Sets an ACL that lets one other user read and write, and keeps the file's group out.
+fn share_with(user: u32, path: &Path, kind: &str) {
+    let entries = [
+        (1, acl::NO_ID, 7),
+        (acl::USER, user, 6),
+        (4, acl::NO_ID, 0),
+        (16, acl::NO_ID, 6),
+        (32, acl::NO_ID, 0),
+    ];
+    assert!(
+        acl::write(path, kind, &entries.map(|(tag, id, permissions)| AclEntry { tag, id, permissions }))
+            .unwrap()
+    );
+}
+
+/// Regression: on a standby, the ACL's user lost its access and the group gained it, as did the user of a default ACL.
+#[test]
+fn a_standby_has_the_acls_of_the_active_machine_and_no_others() {
+    let mut pair = Pair::new();
+    share_with(61_001, &pair.standby.path, "default");
+    fs::create_dir(pair.path("d")).unwrap();
+    ["plain", "shared"].iter().for_each(|name| fs::write(pair.path(name), name).unwrap());
+    share_with(61_002, &pair.path("shared"), "access");
+    share_with(61_003, &pair.path("d"), "default");
+    fs::write(pair.path("d/inherited"), "").unwrap();
+    pair.check(&"the first files");
+    assert_eq!(acl::read(&pair.standby.path.join("shared"), "access").unwrap()[1].id, 61_002);
+    share_with(61_004, &pair.path("shared"), "access");
+    assert!(acl::write(&pair.path("d"), "default", &[]).unwrap());
+    pair.check(&"changes of only the ACLs");
+    share_with(61_001, &pair.standby.path.join("plain"), "access");
+    pair.followed = None;
+    pair.check(&"a change on the standby");
+    pair.standby = open_root(pair.dir.path(), "standby");
+    assert_eq!(
+        pair.standby.index.get(Path::new("shared")).unwrap().file,
+        pair.table.files("uploads").unwrap()[Path::new("shared")]
+    );
+
+    // Version 0.4.0 changes rows without their ACLs. A standby then keeps its own, and the next start stores them.
+    pair.table.execute("UPDATE nodes SET seq = seq + 100").unwrap();
+    pair.follow();
+    assert_equal(&pair.active[0].path, &pair.standby.path, &"rows without ACLs");
+    let is_known =
+        |pair: &Pair| pair.table.files("uploads").unwrap()[Path::new("plain")].attributes.acl.is_some();
+    assert!(!is_known(&pair));
+    assert!(is_known(&Pair::open(pair.dir)));
+}
+
+#[test]
+fn golden_acls() {
+    let mut pair = Pair::new();
+    share_with(61_001, &pair.path(""), "default");
+    fs::write(pair.path("file"), "").unwrap();
+    pair.flush();
+    let rows = dump(&pair.table.db);
+    let rows = Vec::from_iter(rows.split_inclusive(";\n").filter(|it| it.contains(" acls"))).concat();
+    golden::golden("files-2-acls.sql", rows.as_bytes());
+}
+
+/// Regression: the standby's group got the access of the stored group, and a takeover ended the report.
+#[test]
+fn a_file_whose_group_can_not_be_set_is_narrowed_and_reported() {
+    let mut pair = Pair::new();
+    fs::write(pair.path("file"), "x").unwrap();
+    fs::set_permissions(pair.path("file"), Permissions::from_mode(0o664)).unwrap();
+    pair.flush();
+    pair.table.execute("UPDATE nodes SET grp = ':61234' WHERE parent NOT NULL").unwrap();
+    fs::remove_file(pair.path("file")).unwrap();
+    // Capabilities belong to a thread.
+    let takeover = std::thread::spawn(|| {
+        // Version 3 of the call, for this thread; twice the effective, permitted and inheritable ones.
+        let (header, none) = ([0x2008_0522_u32, 0], [0_u32; 6]);
+        // SAFETY: both arrays have the layout that the call expects.
+        assert_eq!(unsafe { nix::libc::syscall(nix::libc::SYS_capset, header.as_ptr(), none.as_ptr()) }, 0);
+        Pair::open(pair.dir)
+    });
+    let mut pair = takeover.join().unwrap();
+    let reported = |pair: &Pair| {
+        Vec::from_iter(pair.active[0].rules.skipped().0.into_iter().map(|it| PathBuf::from(it.path)))
+    };
+    assert_eq!(pair.path("file").metadata().unwrap().mode() & 0o777, 0o644);
+    assert_eq!(reported(&pair), [pair.path("file")]);
+    fs::rename(pair.path("file"), pair.path("renamed")).unwrap();
+    pair.flush();
+    assert_eq!(reported(&pair), [pair.path("renamed")]);
+    assert_eq!(pair.number("SELECT mode FROM nodes WHERE grp = ':61234'"), 0o100_664);
+    fs::set_permissions(pair.path("renamed"), Permissions::from_mode(0o600)).unwrap();
+    pair.flush();
+    assert!(reported(&pair).is_empty());
+}
+
 /// Regression: a standby filled the hole of a file that had grown.
 #[test]
 fn a_hole_takes_no_space_on_a_standby() {
@@ -485,6 +579,30 @@ fn an_extraction_replaces_no_link_and_keeps_no_wal() {
     );
 }
 
+/// Regression: all users could read what a private directory had protected.
+#[test]
+fn an_extraction_keeps_the_files_of_a_private_directory_private() {
+    let mut pair = Pair::new();
+    fs::create_dir(pair.path("keys")).unwrap();
+    ["keys/key", "public"].iter().for_each(|name| fs::write(pair.path(name), name).unwrap());
+    let out = tempfile::tempdir().unwrap();
+    let chmod = |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+    chmod(out.path(), 0o755);
+    for (name, mode) in [("", 0o751), ("keys", 0o700), ("keys/key", 0o644), ("public", 0o644)] {
+        chmod(&pair.path(name), mode);
+    }
+    pair.flush();
+    for (from, to) in [("uploads/keys/key", "key"), ("uploads/public", "public"), ("uploads", "all")] {
+        let extraction = Extraction::from_backup(&pair.dir.path().join("files.db"), Path::new(from)).unwrap();
+        extraction.write(&out.path().join(to), false).unwrap();
+    }
+    let mode = |name| out.path().join(name).metadata().unwrap().mode() & 0o777;
+    assert_eq!(
+        ["key", "public", "all", "all/keys", "all/keys/key"].map(mode),
+        [0o600, 0o644, 0o751, 0o700, 0o644]
+    );
+}
+
 /// Regression: a single database lacked its WAL, and a name between the two ended the extraction of a directory.
 #[test]
 fn a_database_is_extracted_with_its_wal() {
@@ -547,6 +665,10 @@ fn golden_converted_files() {
     let fixed = "UPDATE nodes SET mtime_ns = 1777630830000000001, seq = 9; UPDATE takeovers SET token = 42;
                  UPDATE nodes SET mode = 16872 WHERE parent IS NULL";
     pair.table.execute(fixed).unwrap();
+    // The first flush has added what format 1 lacks.
+    pair.table
+        .execute("DROP TABLE acls; UPDATE nodes SET user = NULL, grp = NULL WHERE parent NOT NULL")
+        .unwrap();
     let kept = golden::golden("files-2-converted.sql", dump(&pair.table.db).as_bytes());
 
     let mut pair = open(str::from_utf8(&kept).unwrap());
@@ -594,6 +716,8 @@ fn golden_files() {
     let fixed = "UPDATE nodes SET mtime_ns = 1777630830000000001, seq = 3; UPDATE takeovers SET token = 42;
                  UPDATE nodes SET user = 'www-data:33', grp = ':61234' WHERE name = CAST('link' AS BLOB)";
     pair.table.execute(fixed).unwrap();
+    // Without this table, the database is as version 0.4.0 writes it.
+    pair.table.execute("DROP TABLE acls").unwrap();
     let kept = golden::golden("files-2.sql", dump(&pair.table.db).as_bytes());
 
     let dir = tempfile::tempdir().unwrap();
@@ -604,6 +728,7 @@ fn golden_files() {
     let pair = Pair::open(dir);
     assert_eq!(fs::read(pair.path("a/link")).unwrap(), b"a/file, appended");
     assert_eq!(fs::read_link(pair.path("app.db")).unwrap(), pair.active[0].rules.databases.join("shop.db"));
-    let file = Accounts::new().attributes(&pair.path("a/file").metadata().unwrap()).unwrap();
+    let file =
+        Accounts::new().attributes(&pair.path("a/file"), &pair.path("a/file").metadata().unwrap()).unwrap();
     assert_eq!((file.mode, file.modified), (0o100_750, 1_777_630_830_000_000_001));
 }

@@ -7,21 +7,16 @@ use super::version::{Fingerprint, StoredFile};
 use anyhow::ensure;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
+pub(super) use quire_node_util::files::path_of;
 use std::ffi::OsStr;
 use std::fs::{File, Permissions};
 use std::io;
-use std::os::fd::AsRawFd as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 /// The name under which files are written, before they are renamed. It exists only meanwhile.
 pub(super) const TEMPORARY_NAME: &str = ".quire-part";
-
-/// A path that leads to an open file, wherever that is by now.
-pub(super) fn path_of(file: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
-}
 
 /// Whether an error means that a name leads to nothing, or only through a link.
 pub(super) fn is_missing(error: &io::Error) -> bool {

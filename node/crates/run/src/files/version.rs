@@ -47,6 +47,9 @@ pub(super) struct FileAttributes {
     pub mode: u32,
     /// Format 1 has none.
     pub owner: Option<FileOwner>,
+    /// The entries of its POSIX ACLs, each as a line `KIND TAG PERMISSIONS ACCOUNT`; the account is as in [`FileOwner`].
+    /// `None` if that is unknown, as versions up to 0.4.0 store no ACLs.
+    pub acl: Option<String>,
     /// In nanoseconds since 1970.
     pub modified: i64,
 }

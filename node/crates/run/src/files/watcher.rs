@@ -6,7 +6,7 @@
 use super::attributes::Accounts;
 use super::index::at_and_below;
 use super::progress::WorkProgress;
-use super::root::Root;
+use super::root::{Root, ScannedFile};
 use super::tree::path_of;
 use super::version::Fingerprint;
 use anyhow::anyhow;
@@ -14,7 +14,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::inotify::{AddWatchFlags as Event, InitFlags, Inotify, InotifyEvent, WatchDescriptor};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::fs::{File, Metadata};
+use std::fs::File;
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
@@ -214,18 +214,18 @@ impl Watcher {
         while let Some(top) = self.unscanned.first().cloned() {
             let mut due: HashSet<PathBuf> =
                 root.index.names_at(&top).into_iter().chain([top.clone()]).collect();
-            let mut visit = |name: PathBuf, found: Option<&Metadata>| {
+            let mut visit = |name: PathBuf, found: Option<ScannedFile<'_>>| {
                 match (root.index.get(&name), found) {
-                    (Some(indexed), Some(found))
+                    (Some(indexed), Some((path, found)))
                         if indexed.fingerprint == Fingerprint::of(found)
-                            && accounts.has(found, &indexed.file.attributes)? =>
+                            && accounts.is_stored(path, found, &indexed.file.attributes)? =>
                     {
                         due.remove(&name)
                     }
                     _ => {
                         progress
                             .found_bytes
-                            .fetch_add(found.map_or(0, |it| Fingerprint::of(it).size), Relaxed);
+                            .fetch_add(found.map_or(0, |(_, it)| Fingerprint::of(it).size), Relaxed);
                         due.insert(name)
                     }
                 };

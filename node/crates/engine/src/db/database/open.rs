@@ -52,7 +52,8 @@ impl Database {
             Ok(incoming) => (incoming, None),
             Err(error) => (None, Some(error.to_string())),
         };
-        let is_behind = behind_path(path).try_exists().map_err(DbError::io(path, "looking for its marker"))?;
+        let is_behind =
+            behind_path(path).try_exists().map_err(DbError::io(path, "looking for its marker"))?;
         let attached = holder.others_attached()?;
         #[cfg(test)]
         let attached = attached || context.sim.is_attached(path);

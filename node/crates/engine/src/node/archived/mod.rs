@@ -99,7 +99,8 @@ impl Seen {
 
 /// Whether the node with this data directory may have seen the archive at `url` before.
 pub(crate) fn is_known(directory: &Path, url: &str) -> bool {
-    std::fs::read_to_string(marker_path(directory)).map_or_else(|error| !is_absent(&error), |stored| stored.trim_end() == url)
+    std::fs::read_to_string(marker_path(directory))
+        .map_or_else(|error| !is_absent(&error), |stored| stored.trim_end() == url)
 }
 
 fn marker_path(directory: &Path) -> PathBuf {

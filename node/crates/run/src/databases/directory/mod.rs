@@ -114,7 +114,12 @@ impl AppDirectory {
     /// accident. `DIR/db/.NAME.dir-of` is a link to the directory that owns the name.
     fn reserve_name(&self, may_share: bool, args: &RunConfig) -> anyhow::Result<()> {
         let (record, name) = (self.name_record(), &self.catalog_name());
-        let catalog = LinkTarget { directory: self.databases.directory(), name, file: &self.root, app: args.given_name() };
+        let catalog = LinkTarget {
+            directory: self.databases.directory(),
+            name,
+            file: &self.root,
+            app: args.given_name(),
+        };
         let has_links = || self.links_at(&self.root).values().any(|name| self.has_prefix(name));
         match RecordedPath::directory(&record)? {
             Some(other) if other.path == self.root || may_share => {}

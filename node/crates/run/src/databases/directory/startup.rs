@@ -38,7 +38,10 @@ impl AppDirectory {
         for entry in self.walk(&self.root) {
             let (path, is_link) = match entry {
                 Err(why) if why.io_error().is_some_and(|it| it.kind() == ErrorKind::PermissionDenied) => {
-                    note!("warning: databases in an unreadable directory aren't imported; fix it, or use --ignore: {}", line(&why.to_string()));
+                    note!(
+                        "warning: databases in an unreadable directory aren't imported; fix it, or use --ignore: {}",
+                        line(&why.to_string())
+                    );
                     continue;
                 }
                 entry => entry.map(|entry| (entry.path().to_owned(), entry.path_is_symlink()))?,
