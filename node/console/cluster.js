@@ -5,6 +5,7 @@ import { yieldToBrowser, reason } from './api.js';
 import { appElement } from './apps.js';
 import { button, dot, fill, h, icon, prose } from './dom.js';
 import { notify, openDialog } from './dialog.js';
+import { Timeline } from './events.js';
 import { compareReplicas, describeArchive, namesOf, nodeName, severityOf, versionOf, work } from './members.js';
 import { Plots } from './plots.js';
 import { count, size } from './value.js';
@@ -41,6 +42,7 @@ export class ClusterView {
     this.work = h('section', { hidden: true });
     this.archive = h('section', { hidden: true });
     this.plots = app.api.may('status') ? new Plots(app.api) : null;
+    this.timeline = new Timeline(app.api);
     this.replicas = h('div', { class: 'wide', tabindex: 0 });
     this.more = h('p', { class: 'faint' });
     this.verified = h('p', { class: 'verified', role: 'status', hidden: true });
@@ -70,6 +72,7 @@ export class ClusterView {
       this.work,
       this.apps,
       this.archive,
+      app.api.may('status') && this.timeline.element,
       app.api.may('status') && h('section', {}, h('h2', {}, 'Replicas'), this.replicas, this.more),
     );
     /** The nodes that were reachable during the last verification. */
@@ -87,7 +90,10 @@ export class ClusterView {
       fill(this.summary, `Cluster status requires the status permission. You are connected to ${api.session.name}.`);
       return;
     }
-    if (watch.isResponding) this.plots.update();
+    if (watch.isResponding) {
+      this.plots.update();
+      this.timeline.update();
+    }
     // What is left on the page is the last known state.
     this.element.classList.toggle('stale', !clusterStatus);
     const summary = verdictElements(clusterStatus?.verdict);
@@ -107,7 +113,7 @@ export class ClusterView {
     if (this.isNew('apps', [apps, names]))
       fill(this.apps, h('h2', {}, 'Apps'), ...apps.map((one) => appElement(one, names, api)));
     // These come and go, so they are below the plots, which they would move.
-    const hints = clusterStatus.verdict.findings.filter(({ level }) => level === 'ok');
+    const hints = clusterStatus.verdict.findings.filter(isHint);
     const lines = [...work(members), ...hints.map(({ message, advice }) => (advice ? `${message}. ${advice}` : message))];
     this.work.hidden = lines.length === 0;
     if (this.isNew('work', lines))
@@ -347,11 +353,19 @@ function there(clusterStatus) {
 function verdictElements(verdict) {
   if (!verdict) return [h('p', { class: 'busy' }, icon('refresh'), 'Waiting for the node to report the cluster’s health…')];
   const { level, summary, findings } = verdict;
-  const rest = findings.filter((finding) => finding.level !== 'ok' && !summary.includes(finding.message));
+  const rest = findings.filter((finding) => !isHint(finding) && !summary.includes(finding.message));
   const line = (/** @type {typeof rest[0]} */ finding) =>
-    h('li', {}, dot(severityOf(finding.level)), prose(finding.message), h('span', { class: 'faint' }, prose(finding.advice ?? '')));
+    h('li', {}, dot(severityOf(finding.level === 'ok' ? 'warning' : finding.level)), prose(finding.message), h('span', { class: 'faint' }, prose(finding.advice ?? '')));
   return [
     h('p', { class: severityOf(level) }, icon(level === 'ok' ? 'check' : 'warning'), prose(summary)),
     h('ul', { hidden: rest.length === 0 }, ...rest.map(line)),
   ];
+}
+
+/**
+ * Whether a finding is no warning. An open API is one, although it leaves the level `ok`.
+ * @param {{ level: string, kind: string }} finding
+ */
+function isHint({ level, kind }) {
+  return level === 'ok' && kind !== 'protection';
 }

@@ -536,6 +536,8 @@ async function cluster({ page }) {
   await page.keyboard.press('Escape');
   await shows(page, '.legend', /web-1.*web-2.*web-3/);
   await shows(page, '.legend', /upload\d/);
+  await page.getByRole('button', { name: 'Show all events' }).click();
+  await shows(page, '.timeline li', /node web-\d was elected leader/);
   await suits(page, 'the cluster');
 }
 
