@@ -17,7 +17,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::json;
 use std::time::Duration;
 
-/// A database whose only purpose is to fill the log.
+/// A database whose content doesn't matter.
 pub const BALLAST: &str = "ballast";
 /// All databases of a run.
 pub const DATABASES: [&str; 6] = [IDLE, MAIN, BANK, POLLED, COUNTED, BALLAST];
@@ -26,7 +26,8 @@ pub const TABLE: &str = "CREATE TABLE probe(id INTEGER PRIMARY KEY, body BLOB)";
 /// How long [`stall_log`] waits for the leader to purge its log, before it is skipped.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn probe(database: &'static str, bytes: u64) -> Request {
+/// A write of so many bytes to [`TABLE`].
+pub(super) fn probe(database: &'static str, bytes: u64) -> Request {
     let statements = vec![json!(["REPLACE INTO probe VALUES (1, randomblob(?))", bytes])];
     Request { database, statements, reads: None }
 }

@@ -8,7 +8,8 @@
 //! Further clients, the [`pollers`], mostly run write transactions that change nothing.
 //!
 //! The nemesis also corrupts a node's [`files`]. The [`idle`] database, which no client writes, shows what that leaves behind.
-//! After a recovery, every node must commit to every database ([`liveness`]).
+//! After a recovery, every node must commit to every database ([`liveness`]). The nodes' [`verdict`] must agree
+//! with what a client sees.
 //!
 //! [`archive`] tests point-in-time recovery from a [`store`] that fails intermittently. [`feed`] replicates a
 //! database through its change feed. [`resumed`] counts the transactions that survived a leader change.
@@ -39,5 +40,6 @@ pub mod single;
 pub mod store;
 pub mod tally;
 pub mod tun;
+pub mod verdict;
 pub mod wipes;
 pub mod workload;

@@ -14,6 +14,7 @@ use super::pollers::{self, Poller};
 use super::resumed;
 use super::store::Store;
 use super::tally::Tally;
+use super::verdict::{self, Observers, RECOVERY_INTERVAL};
 use super::workload::{BANK, DATABASES, MAIN, POLLED, SELECT_VERSION, schema};
 use crate::cluster::create;
 use crate::feed::Replica;
@@ -269,6 +270,7 @@ fn run_on_this_thread(config: &Config, steps: impl Iterator<Item = Step>) -> any
     }
     let mut nemesis = Nemesis::new(&shared, nodes, apps, &pollers, &store);
     let mut replica = Replica::new(&dir.path().join("replica.db"), 0);
+    let observers = Observers::default();
     let (counts, idle_reads, resumed) = std::thread::scope(|scope| {
         scope.spawn(|| feed::follow(&shared, &mut replica));
         let counts = scope.spawn(|| archive::count(&shared));
@@ -279,7 +281,10 @@ fn run_on_this_thread(config: &Config, steps: impl Iterator<Item = Step>) -> any
         }
         let mut samplers = Vec::new();
         for (slot, poller) in pollers.iter().enumerate() {
-            let shared = &shared;
+            let (shared, observers) = (&shared, &observers);
+            scope.spawn(move || {
+                observers.observe(|| shared.endpoint(slot), || Ok(()), || shared.should_stop())
+            });
             samplers.push(scope.spawn(move || resumed::count(shared, slot)));
             scope.spawn(move || pollers::run(shared, slot, poller));
         }
@@ -292,6 +297,7 @@ fn run_on_this_thread(config: &Config, steps: impl Iterator<Item = Step>) -> any
         "{idle_reads} reads of {IDLE} during faults; {} large transactions have committed",
         nemesis.large_commits
     );
+    observers.finish().into_iter().for_each(|why| shared.report_violation(why));
     let last = verify_final_state(&shared, &mut nemesis);
     if let Err(why) = feed::verify(&nemesis.nodes, &mut replica) {
         shared.report_violation(format!("the change feed: {why:#}"));
@@ -351,7 +357,7 @@ fn inject_faults(
     shared: &Shared,
     nemesis: &mut Nemesis<'_>,
 ) {
-    let deadline = Instant::now() + config.duration;
+    let (deadline, mut recovered_at) = (Instant::now() + config.duration, Instant::now());
     for (number, step) in steps.enumerate() {
         shared.phase.store(number as u64 / 2, Ordering::Relaxed);
         println!("{:7.1?} {:?}", shared.history.now(), step);
@@ -359,7 +365,7 @@ fn inject_faults(
         nemesis.limit_exit_window(&step);
         shared.rotate_writer();
         sleep(step.cooldown);
-        if let Err(why) = check_step(shared, nemesis, &step) {
+        if let Err(why) = check_step(shared, nemesis, &step, &mut recovered_at) {
             shared.report_violation(format!("after {step:?}: {why:#}"));
             return;
         }
@@ -370,7 +376,12 @@ fn inject_faults(
 }
 
 /// Checks the effects of a step. If it needs no check, the next step starts without waiting for recovery.
-fn check_step(shared: &Shared, nemesis: &mut Nemesis<'_>, step: &Step) -> anyhow::Result<()> {
+fn check_step(
+    shared: &Shared,
+    nemesis: &mut Nemesis<'_>,
+    step: &Step,
+    recovered_at: &mut Instant,
+) -> anyhow::Result<()> {
     let changes_files = step.faults.iter().any(Fault::changes_files);
     if !step.awaits_recovery && !changes_files && !step.faults.iter().any(Fault::is_large) {
         return Ok(());
@@ -385,6 +396,10 @@ fn check_step(shared: &Shared, nemesis: &mut Nemesis<'_>, step: &Step) -> anyhow
     if step.awaits_recovery {
         let goal = shared.history.done_writes() + 5;
         nemesis.nodes.wait_until("writes to get through", |_| shared.history.done_writes() >= goal)?;
+        if recovered_at.elapsed() >= RECOVERY_INTERVAL {
+            verdict::await_recovery(&mut nemesis.nodes, |_| false)?;
+            *recovered_at = Instant::now();
+        }
     }
     Ok(())
 }
@@ -393,6 +408,7 @@ fn check_step(shared: &Shared, nemesis: &mut Nemesis<'_>, step: &Step) -> anyhow
 fn verify_final_state(shared: &Shared, nemesis: &mut Nemesis<'_>) -> anyhow::Result<FinalState> {
     let verified = idle::check(shared, &mut nemesis.nodes)
         .and_then(|()| liveness::check(shared, &mut nemesis.nodes))
+        .and_then(|()| verdict::await_recovery(&mut nemesis.nodes, |_| false))
         .and_then(|()| nemesis.nodes.verify(&[MAIN, BANK, POLLED, IDLE]))
         .and_then(|()| idle::check_filler(&mut nemesis.nodes));
     nemesis.nodes.violations.drain(..).for_each(|why| shared.report_violation(why));

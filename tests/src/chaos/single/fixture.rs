@@ -4,6 +4,7 @@
 use super::super::links::Link;
 use super::super::nodes::Nodes;
 use super::super::tally::Tally;
+use super::super::verdict::{GRACE_PERIOD, await_recovery};
 use super::check::{Ack, Journal};
 use super::plan::{Fault, FaultDuration, Part, Step, Target};
 use super::power::{FORMAT_1_STATE, Snapshot, with_boot_id};
@@ -36,6 +37,10 @@ const CANNOT_START: &str = "cannot-start";
 const MOVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The directory with each run's log of file operations.
 pub const LOGS: &str = "runs";
+/// The file in which the app logs its commits.
+pub const JOURNAL: &str = "journal";
+/// A crash loop counts until the app has run this long.
+const STABLE_UPTIME: Duration = Duration::from_secs(60);
 
 /// Whether the app's commits are pipelined.
 pub fn is_pipelined(seed: u64) -> bool {
@@ -100,7 +105,7 @@ impl Fixture {
         let version = Command::new(&nodes.program).arg("--version").output()?.stdout;
         let mut fixture = Fixture {
             nodes,
-            journal: Journal::create(&dir.join("journal"))?,
+            journal: Journal::create(&dir.join(JOURNAL))?,
             tally: Tally::default(),
             damage: BTreeMap::new(),
             dir: dir.to_owned(),
@@ -127,7 +132,7 @@ impl Fixture {
     }
 
     /// The proxy's address on a node, and the app's own address there.
-    fn addresses(&self, id: u64) -> anyhow::Result<[String; 2]> {
+    pub fn addresses(&self, id: u64) -> anyhow::Result<[String; 2]> {
         let http = &self.nodes.cluster.node(id)?.http;
         let host = http.rsplit_once(':').context("an address without a port")?.0;
         Ok([0, 1].map(|port| format!("{host}:{}", 8000 + 2 * id + port)))
@@ -140,7 +145,7 @@ impl Fixture {
         let socket = node.dir.join("db/quire.sock");
         wait("a node to take apps", || UnixStream::connect(&socket).is_ok())?;
         let text = |name: &str| self.dir.join(name).display().to_string();
-        let (script, journal, id_text) = (text("app.py"), text("journal"), id.to_string());
+        let (script, journal, id_text) = (text("app.py"), text(JOURNAL), id.to_string());
         let (logs, seed) = (text(LOGS), self.seed.to_string());
         let pipeline = if is_pipelined(self.seed) { "on" } else { "off" };
         let (python, ticks) = match is_supervised(self.seed) {
@@ -248,6 +253,30 @@ impl Fixture {
             .with_context(|| format!("{listen} returned {response}\n{}", self.logs()))?;
         }
         Ok(())
+    }
+
+    /// Waits until no node's verdict shows a fault that has been healed.
+    pub fn wait_verdict(&mut self) -> anyhow::Result<()> {
+        // Until the upgrade is complete, the verdict rightly says so.
+        let is_new = |node: &LocalNode| node.program == programs().quire && self.upgraded.contains(&node.id);
+        if self.nodes.program != programs().quire && !self.nodes.cluster.nodes.iter().all(is_new) {
+            return Ok(());
+        }
+        let journal = &mut self.journal;
+        let may_last = |cause: &str| match cause {
+            // Only another start on that standby shows that it is repaired.
+            "app-failed-to-start" => true,
+            "app-failing" => {
+                let acks = journal.acks();
+                let run = acks
+                    .iter()
+                    .rev()
+                    .take_while(|ack| Some(&ack.write.run) == acks.last().map(|last| &last.write.run));
+                run.last().is_some_and(|first| now() < first.ended + STABLE_UPTIME + GRACE_PERIOD)
+            }
+            _ => false,
+        };
+        await_recovery(&mut self.nodes, may_last).with_context(|| self.logs())
     }
 
     /// The last lines of the commands' and nodes' logs.

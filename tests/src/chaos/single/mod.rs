@@ -10,15 +10,18 @@ pub mod plan;
 pub mod power;
 pub mod ticks;
 
+use super::clients::Endpoint;
+use super::liveness::{self, BALLAST};
 use super::nodes::Nodes;
 use super::run::{Config, run_on_own_thread, write_verdict};
 use super::tally::Tally;
+use super::verdict::{self, Observers, RECOVERY_INTERVAL};
 use crate::Programs;
 use crate::cluster::create;
 use crate::hosts::rows;
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use check::{Ack, Write, check};
-use fixture::{Fixture, LOGS, is_pipelined, is_supervised, now};
+use fixture::{Fixture, JOURNAL, LOGS, is_pipelined, is_supervised, now};
 use plan::{Step, plan};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -180,12 +183,21 @@ fn run_on_this_thread(
     }
     nodes.start_all(config.nodes)?;
     create(&nodes.cluster, DATABASE, &serde_json::json!([TABLE, ticks::TABLE]))?;
+    create(&nodes.cluster, BALLAST, &serde_json::json!([liveness::TABLE]))?;
     let mut fixture = Fixture::start(dir.path(), nodes, config.seed)?;
     let mut injections = Vec::new();
     let addresses = fixture.nodes.cluster.nodes.iter().filter(|_| is_supervised(config.seed));
     let (addresses, stop) = (Vec::from_iter(addresses.map(|node| node.http.clone())), AtomicBool::new(false));
     let tick_log = dir.path().join(ticks::LOG);
+    let (observers, journal) = (Observers::default(), dir.path().join(JOURNAL));
+    // The verdicts of released versions have known faults.
+    let observed = fixture.nodes.cluster.ids().into_iter().filter(|_| released.is_none());
+    let observed = observed.map(|id| Ok((fixture.nodes.endpoint(id)?, fixture.addresses(id)?)));
+    let observed = observed.collect::<anyhow::Result<Vec<_>>>()?;
     let (survived, ticks) = std::thread::scope(|scope| {
+        for (node, [listen, _]) in &observed {
+            scope.spawn(|| observe(&observers, node, listen, &journal, &stop));
+        }
         let writers = Vec::from_iter(
             addresses.iter().map(|address| scope.spawn(|| ticks::write(address, &tick_log, &stop))),
         );
@@ -203,6 +215,7 @@ fn run_on_this_thread(
     acks.sort_by_key(|ack| ack.ended);
     let history = read(&fixture.nodes.cluster.nodes[0].database(DATABASE))?;
     let mut violations = std::mem::take(&mut fixture.nodes.violations);
+    violations.extend(observers.finish());
     // A node that has not caught up proves nothing.
     violations.extend(if verified.is_ok() { check(&history, &acks) } else { Vec::new() });
     let (files, differences) = files::check(&dir.path().join(LOGS), &history)
@@ -235,6 +248,17 @@ fn run_on_this_thread(
     })
 }
 
+/// Compares a node's verdict with the app: that must respond through the node's proxy, and must keep writing.
+fn observe(observers: &Observers, node: &Endpoint, listen: &str, journal: &Path, stop: &AtomicBool) {
+    let mut length = 0;
+    let use_app = || {
+        verdict::get(listen, "/")?;
+        ensure!(std::mem::replace(&mut length, journal.metadata()?.len()) != length, "it hasn't written");
+        Ok(())
+    };
+    observers.observe(|| Some(node.clone()), use_app, || stop.load(Relaxed));
+}
+
 /// Injects the planned faults for the configured duration, then waits until the app writes again.
 fn inject_faults(
     config: &Config,
@@ -242,7 +266,7 @@ fn inject_faults(
     fixture: &mut Fixture,
     injections: &mut Vec<Injection>,
 ) -> anyhow::Result<()> {
-    let start = Instant::now();
+    let (start, mut recovered_at) = (Instant::now(), Instant::now());
     let mut steps = steps.peekable();
     while let Some(step) = steps.next() {
         let is_last = start.elapsed() >= config.duration || steps.peek().is_none();
@@ -255,6 +279,10 @@ fn inject_faults(
             let settled =
                 fixture.wait_write("the app to write", now(), None).and_then(|()| fixture.wait_addresses());
             settled.with_context(|| format!("after {step:?}"))?;
+            if is_last || recovered_at.elapsed() >= RECOVERY_INTERVAL {
+                fixture.wait_verdict().with_context(|| format!("after {step:?}"))?;
+                recovered_at = Instant::now();
+            }
         }
         if is_last {
             break;
