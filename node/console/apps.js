@@ -16,7 +16,7 @@ import { nodeName } from './members.js';
  * @property {string[]} [failed_starts] the standbys on which its last start has failed
  * @property {string[]} [stopped]
  * @property {string | null} [moving_to]
- * @property {{ node: string, problem: string }[]} [faults]
+ * @property {{ node: string, problem: string, level?: string }[]} [faults]
  * @property {{ node: string, time: number, uptime_ms: number, reason: string }[]} exits
  * @property {{ node: string, databases: string[], files: string[], truncated: boolean }[]} unreplicated
  * @property {FilesReport[]} [files]
@@ -80,10 +80,10 @@ export function describeApp(app, names) {
  * @returns {import('./members.js').Severity}
  */
 export function appSeverity({ state, unreplicated, faults = [], files = [], stopped = [], failed_starts: failed = [] }) {
-  const hasFault = faults.length > 0 || files.some(({ problem, skipped }) => problem !== null || skipped.length > 0);
+  const hasFault = faults.some(({ level }) => level !== 'warning') || files.some(({ problem, skipped }) => problem !== null || skipped.length > 0);
   if (hasFault || !['running', 'starting', 'moving', 'failing'].includes(state)) return 'bad';
   const hasUnreplicated = unreplicated.some(({ databases }) => databases.length > 0);
-  return state !== 'running' || stopped.length + failed.length > 0 || hasUnreplicated ? 'busy' : 'good';
+  return state !== 'running' || stopped.length + failed.length + faults.length > 0 || hasUnreplicated ? 'busy' : 'good';
 }
 
 /**

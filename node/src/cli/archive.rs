@@ -148,8 +148,12 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
 }
 
 /// Restores each database in `states` as of its last entry, and returns a message for each checksum mismatch or
-/// failure.
-pub(super) fn verify(flags: &ClientArgs, states: &[(&str, u64, &str)]) -> anyhow::Result<ArchiveFaults> {
+/// failure. Has the cluster repair the archive if a file is bad, or if it differs from replicas that `are_identical`.
+pub(super) fn verify(
+    flags: &ClientArgs,
+    states: &[(&str, u64, &str)],
+    are_identical: bool,
+) -> anyhow::Result<ArchiveFaults> {
     let status = || Client::with(flags)?.get("/status?key=store.archive");
     let url = status()?["url"].as_str().context("--archive: the cluster has no archive")?.to_owned();
     let runtime = Builder::new_current_thread().enable_all().build()?;
@@ -171,16 +175,33 @@ pub(super) fn verify(flags: &ClientArgs, states: &[(&str, u64, &str)]) -> anyhow
             Ok(restored) if restored.checksum.to_string() == checksum => {}
             Ok(Restored { checksum: actual, .. }) => {
                 differs = true;
+                let repair = if are_identical { request_repair(flags, name) } else { String::new() };
                 problems.push(format!(
-                    "{name} in the archive: its checksum at entry {last} is {actual}, not {checksum}"
+                    "{name} in the archive: its checksum at entry {last} is {actual}, not {checksum}{repair}"
                 ));
             }
-            Err(why) => problems.push(format!("{name} in the archive: {why:#}")),
+            Err(why) => {
+                let is_lost = why.downcast_ref().is_some_and(ArchiveError::is_lost);
+                let repair = if is_lost { request_repair(flags, name) } else { String::new() };
+                problems.push(format!("{name} in the archive: {why:#}{repair}"));
+            }
         }
     }
     // Only the uploader knows whether the archive's later states belong to this cluster.
     problems.extend(status()?["error"].as_str().map(|why| format!("the archive: {why}")));
     Ok(ArchiveFaults { faults: problems, differs })
+}
+
+/// Requests a new snapshot of a database, and returns a sentence with the result.
+fn request_repair(flags: &ClientArgs, name: &str) -> String {
+    match Client::with(flags).and_then(|client| client.post(&format!("/verify?damaged={name}"))) {
+        Ok(response) if response["repairing"] == name => {
+            ". The leader uploads a new snapshot; verify again after that".into()
+        }
+        // Versions up to 0.4.0 ignore the parameter.
+        Ok(_) => ". Upgrade the nodes and verify again, to have the leader upload a new snapshot".into(),
+        Err(why) => format!(". No new snapshot could be requested: {why:#}"),
+    }
 }
 
 /// The result of [`verify`].

@@ -36,7 +36,8 @@ pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
     let mut report = verify_with(&client, args.files, args.scrub, Duration::from_secs(args.timeout))?;
     let mut is_restorable = false;
     if args.archive {
-        let ArchiveFaults { faults, differs } = super::archive::verify(&args.client, &states(&report))?;
+        let ArchiveFaults { faults, differs } =
+            super::archive::verify(&args.client, &states(&report), report.identical)?;
         is_restorable = faults.is_empty();
         report.identical &= is_restorable;
         report.differs |= differs;

@@ -6,6 +6,7 @@ use nix::sys::signal::{Signal, kill};
 use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::cluster::{TestCluster, unique_loopback_address};
 use quire_tests::crash::have_app;
+use quire_tests::hosts::stock;
 use quire_tests::http::{self, get};
 use quire_tests::standby::Standby;
 use quire_tests::toolchains::ProgramGroup;
@@ -14,8 +15,9 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::IpAddr;
+use std::net::{IpAddr, TcpStream};
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
@@ -130,6 +132,120 @@ impl Site {
         site.expect("ok", "", json!({ "ready": ["2", "3"] }));
         site
     }
+}
+
+/// Regression: each of these faults was only logged, or not noticed, while the status was healthy.
+#[test]
+fn an_app_that_does_not_listen_or_has_lost_its_link_is_a_fault_until_that_is_repaired() {
+    let mut site = Site::new(1);
+    let (listen, address) = (site.listen(1), format!("{}:8001", site.ip));
+    site.start(1, &["--single=web", "--db", "app.db", "--listen", &listen, "--app-addr", &address], IDLE);
+    let app = site.expect("degraded", "nothing listens at --app-addr", json!({ "state": "running" }));
+    let listener = std::net::TcpListener::bind(&address).unwrap();
+    site.expect("ok", "healthy", json!({ "since": app["since"], "exits": [] }));
+    listener.set_nonblocking(true).unwrap();
+    // One check may have been under way when the socket appeared.
+    assert!(listener.incoming().map_while(Result::ok).count() <= 1);
+
+    let (link, aside) = (site.file(1, "app.db"), site.file(1, "link"));
+    fs::rename(&link, &aside).unwrap();
+    site.expect("degraded", "app.db was removed", json!({}));
+    site.wait_metric("quire_findings{kind=\"app\",level=\"degraded\"} 1");
+    fs::rename(&aside, &link).unwrap();
+    site.expect("ok", "healthy", json!({}));
+}
+
+/// Regression: the status said "writes work" while each write of the app was refused.
+#[test]
+fn an_app_whose_writes_are_refused_is_a_fault_until_it_writes() {
+    const APP: &str = "
+import os, sqlite3, time
+while True:
+    db = sqlite3.connect('app.db', timeout=0, isolation_level=None)
+    try:
+        db.execute('SELECT * FROM sqlite_schema')
+        if not os.path.exists('repaired'): db.execute('PRAGMA locking_mode = EXCLUSIVE')
+        db.execute('INSERT INTO t VALUES (1)')
+    except sqlite3.Error:
+        time.sleep(0.1)
+        try: db.execute('INSERT INTO t VALUES (1)')
+        except sqlite3.Error: pass
+    db.close()
+    time.sleep(0.1)
+";
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::new(1);
+    stock(&site.file(1, "app.db"), "CREATE TABLE t(n)").unwrap();
+    site.start(1, &["--app", "shop", "--supervise", "--db", "app.db"], &["/usr/bin/python3", "-c", APP]);
+    let app = site.expect("degraded", "writes of app shop may fail", json!({}));
+    assert!(app["faults"][0]["problem"].as_str().unwrap().contains("must stay in WAL mode"), "{app}");
+    fs::write(site.file(1, "repaired"), "").unwrap();
+    site.expect("ok", "writes work", json!({ "since": app["since"] }));
+}
+
+#[test]
+fn a_process_without_the_extension_is_a_fault_until_it_ends() {
+    // With -I, Python loads no hook.
+    const APP: &str = "
+import subprocess, sys, time
+subprocess.run([sys.executable, '-I', '-c', '''
+import os, sqlite3, time
+db = sqlite3.connect('app.db')
+db.execute('SELECT * FROM t')
+while not os.path.exists('end'): time.sleep(0.1)'''])
+time.sleep(600)
+";
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::new(1);
+    stock(&site.file(1, "app.db"), "CREATE TABLE t(n)").unwrap();
+    site.start(1, &["--app", "shop", "--db", "app.db"], &["/usr/bin/python3", "-c", APP]);
+    let app = site.expect("degraded", "writes of app shop may fail", json!({}));
+    fs::write(site.file(1, "end"), "").unwrap();
+    site.expect("ok", "writes work", json!({ "since": app["since"] }));
+}
+
+/// Regression: a standby that responded to each request with 503 was healthy.
+#[test]
+fn a_standby_that_cannot_forward_is_a_fault_until_it_can() {
+    let mut site = Site::new(2);
+    let start = |site: &mut Site, node| {
+        let (listen, address) = (site.listen(node), format!("{}:8000", site.ip));
+        site.start(node, &["--single=web", "--listen", &listen, "--app-addr", &address], IDLE);
+    };
+    let _app = std::net::TcpListener::bind((site.ip, 8000)).unwrap();
+    start(&mut site, 1);
+    site.expect("ok", "", json!({ "state": "running", "node": "1" }));
+    start(&mut site, 2);
+    site.expect("ok", "", json!({ "ready": ["2"] }));
+    // Without descriptors the active proxy accepts nothing, and its queue fills up.
+    let pid = site.commands[&1].pid().to_string();
+    let set_limit = |limit: &str| {
+        assert!(
+            Command::new("prlimit")
+                .args(["--pid", &pid, &format!("--nofile={limit}:")])
+                .status()
+                .unwrap()
+                .success()
+        );
+    };
+    let has_fault = |node: &str, cause: &str| {
+        let list = get(&site.test.node(1).http, "/nodes?ver=2&details").json();
+        let findings = list["verdict"]["findings"].as_array().unwrap();
+        findings.iter().any(|it| it["node"] == node && it["cause"] == cause && it["level"] == "degraded")
+    };
+    set_limit("0");
+    let active = site.listen(1).parse().unwrap();
+    while TcpStream::connect_timeout(&active, Duration::from_secs(1)).is_ok() {}
+    let mut client = http::connect(&site.listen(2), scaled_timeout()).unwrap();
+    http::send(&mut client, "GET", "/", &[], b"").unwrap();
+    site.wait("the active proxy's fault", || has_fault("1", "proxy-at-limit"));
+    site.wait("the standby's fault", || has_fault("2", "proxy-unreachable"));
+    set_limit("1024");
+    site.wait("the repair", || !has_fault("1", "proxy-at-limit") && !has_fault("2", "proxy-unreachable"));
 }
 
 /// Regression: the status was healthy as soon as the last `quire run` had gone.

@@ -120,6 +120,50 @@ fn wait_status(test: &TestCluster, node: u64, pointer: &str, words: &str) {
     test.wait(words, || test.node(node).store().pointer(pointer).is_some_and(matches));
 }
 
+/// Regression: no later commit could be restored, and the status was healthy.
+#[test]
+fn a_bad_file_that_a_verification_finds_is_followed_by_a_snapshot() {
+    let site = Site::new();
+    let test = TestCluster::start(2, &["--archive", &site.path()]);
+    test.make_leader(1);
+    // A snapshot is otherwise due only when the later files are as large.
+    let ballast = r#"["CREATE TABLE ballast AS SELECT randomblob(2000000)"]"#;
+    assert!(post(&test.node(1).http, "/db/execute", ballast).is_done());
+    (1..=3).for_each(|row| site.wait_recorded(&test, write(&test, "main", row)));
+    let files =
+        Path::new(&site.path()).join("main/ltx/0").read_dir().unwrap().map(|file| file.unwrap().path());
+    let mut files = Vec::from_iter(files.filter(|file| file.extension().is_some_and(|it| it == "ltx")));
+    files.sort();
+    std::fs::File::options().write(true).open(&files[files.len() - 2]).unwrap().set_len(150).unwrap();
+
+    let verify = ["verify", "--archive", "--http-addr", &test.node(2).http];
+    let printed = String::from_utf8(quire(&verify).stdout).unwrap();
+    assert!(
+        printed.contains("is corrupt") && printed.contains("The leader uploads a new snapshot"),
+        "{printed}"
+    );
+    test.wait("the repair", || quire(&["status", "--http-addr", &test.node(2).http]).status.success());
+    site.wait_recorded(&test, write(&test, "main", 4));
+    assert_eq!(site.rows(&[]), "1,2,3,4");
+    quire_json(&verify);
+    assert_eq!(post(&test.node(2).http, "/verify?damaged=other", "").status, 400);
+}
+
+/// Regression: this failure was only logged.
+#[test]
+fn an_archive_that_cannot_be_listed_is_a_fault_until_it_can() {
+    let site = Site::new();
+    let test = site.start(&[]);
+    let has_fault = || get(&test.node(1).http, "/nodes?ver=2&details").body.contains("archive-unlisted");
+    // Even root can't list a link to itself.
+    let looping = Path::new(&site.path()).join("main/ltx/1");
+    symlink(&looping, &looping).unwrap();
+    test.wait("the fault", has_fault);
+    assert_eq!(quire(&["status", "--http-addr", &test.node(1).http]).status.code(), Some(3));
+    std::fs::remove_file(looping).unwrap();
+    test.wait("its end", || !has_fault());
+}
+
 /// Regression: the node served an empty database, and later mixed its history into the archive.
 #[test]
 fn a_new_disk_restores_the_archive_and_continues_it() {

@@ -3,6 +3,7 @@
 
 use nix::sys::signal::{Signal, kill};
 use quire_tests::admin::{quire, quire_fails, quire_json};
+use quire_tests::chaos::disk::{self, Disk};
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster, unique_loopback_address};
 use quire_tests::http::{get, post};
 use quire_tests::standby::{Standby, files_state};
@@ -228,6 +229,29 @@ fn a_commit_waits_for_a_large_file() {
     site.run(1, "os.remove('large')");
     let database = site.test.node(1).database("counter.files");
     site.wait("the space", || database.metadata().unwrap().len() < 10 << 20);
+}
+
+/// Regression: the status was healthy while all responses waited.
+#[test]
+fn responses_that_wait_for_files_are_a_fault() {
+    let mut test = TestCluster::prepare(2, &[]);
+    let disk = Disk::create(test.dir.path().join("control")).unwrap();
+    test.node_mut(2).env = disk.environment(&disk::build(test.dir.path()).unwrap(), &test.node(2).dir);
+    test.cluster.start().unwrap();
+    test.make_leader(1);
+    let mut site = Site { commands: BTreeMap::new(), test, ip: unique_loopback_address(), flags: Vec::new() };
+    site.start_active(1);
+    site.run(1, "commit()");
+    // Claims are still renewed, but nothing is committed.
+    disk.hang(false).unwrap();
+    site.put(1, "f", "x");
+    let mut client =
+        quire_tests::http::connect(&site.addresses(1)[1], quire_tests::scaled_timeout()).unwrap();
+    quire_tests::http::send(&mut client, "POST", "/", &[], b"pass").unwrap();
+    let is_reported = || site.status().contains("wait until its files are stored");
+    site.wait("the fault", is_reported);
+    disk.heal().unwrap();
+    site.wait("its end", || !is_reported());
 }
 
 #[test]

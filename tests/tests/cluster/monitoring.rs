@@ -163,27 +163,37 @@ fn an_expiring_certificate_is_reported_and_an_expired_one_is_not_reloaded() {
             .contains(&format!("\nquire_http_certificate_expiry_timestamp_seconds {at}\n"))
     };
     test.wait("the expiry", || expires(soon));
-    let warns = || {
+    let status = || {
         let mut status = Command::new(&quire_tests::programs().quire);
         status
             .arg("status")
             .env_clear()
             .env("QUIRE_DATA_DIR", &test.node(1).dir)
             .env("QUIRE_CACERT", &trusted);
-        String::from_utf8(status.output().unwrap().stdout)
-            .unwrap()
-            .contains("certificate expires within 5 days")
+        String::from_utf8(status.output().unwrap().stdout).unwrap()
     };
+    let warns = || status().contains("certificate expires within 5 days");
     test.wait("the warning", warns);
 
     issue(now - 86_400);
     test.wait("the refusal", || test.node(1).log().contains("cert.pem: it has expired"));
     assert!(expires(soon));
     test.wait("a connection with the previous certificate", warns);
+    test.wait("the failed reload in the status", || status().contains("certificate not reloaded"));
 
     // From 2050 on, a certificate has another format of times.
     let renewed = issue(4_000_000_000);
     test.wait("the renewal", || expires(4_000_000_000));
+    let is_repaired = "quire_findings{kind=\"protection\",level=\"warning\"} 0\n";
+    test.wait("the end of both warnings", || get(&monitor, "/metrics").body.contains(is_repaired));
+
+    std::fs::write(
+        cert.with_extension("new"),
+        renewed.clone() + "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n",
+    )
+    .unwrap();
+    std::fs::rename(cert.with_extension("new"), &cert).unwrap();
+    test.wait("a warning of the malformed issuer", || !get(&monitor, "/metrics").body.contains(is_repaired));
 
     // An issuer that expires first counts, unless it has expired already.
     std::fs::write(cert.with_extension("new"), renewed + &[now - 86_400, soon + 1].map(sign).concat())

@@ -70,6 +70,8 @@ pub struct RunReport {
     pub health_error: Option<String>,
     /// Why the last hook has failed, if that still matters.
     pub hook_error: Option<String>,
+    /// Whatever else the command knows to be broken. Nodes up to 0.4.0 drop this key.
+    pub faults: Vec<AppFault>,
     /// Whether the app's last start under this command has ended before it was healthy.
     pub has_failed_to_start: bool,
     /// How many starts have failed under this command.

@@ -124,6 +124,8 @@ causes! {
     DiskStalled: Node, Degraded;
     /// Little space is left.
     DiskFilling: Node, Warning;
+    /// The free space can't be measured.
+    DiskUnmeasured: Node, Warning;
     /// The cluster's settings override a flag.
     IgnoredFlag: Node, Warning;
     /// The receiver of `--notify` doesn't accept a message.
@@ -170,6 +172,22 @@ causes! {
     CommandOutdated: App, Warning;
     /// A hook of `quire run` has failed.
     HookFailed: App, Degraded;
+    /// Nothing listens at `--app-addr`.
+    AppNotListening: App, Degraded;
+    /// An app can't write its databases.
+    WritesRefused: App, Degraded;
+    /// The supervisor has refused a call, and the app hasn't written since.
+    CallRefused: App, Warning;
+    /// A path of `--db` no longer links to its replicated database.
+    LinkBroken: App, Degraded;
+    /// The links of `--dir` don't match the cluster's catalog.
+    DirectoryOutOfSync: App, Degraded;
+    /// A standby can't forward its clients to the active machine.
+    ProxyUnreachable: App, Degraded;
+    /// A proxy can't accept further connections.
+    ProxyAtLimit: App, Degraded;
+    /// Responses or commits wait long for an app's files to be stored.
+    FilesSlow: App, Degraded;
     /// An app writes databases that aren't replicated.
     DatabaseUnreplicated: App, Warning;
     /// A machine can't store or restore an app's files.
@@ -181,6 +199,12 @@ causes! {
 
     /// The archive can't be written or read, or lacks commits.
     ArchiveFailing: Archive, Degraded;
+    /// A database can't be restored until its new snapshot is uploaded.
+    ArchiveDamaged: Archive, Degraded;
+    /// The archive's files can't be listed, so missing ones would go unnoticed.
+    ArchiveUnlisted: Archive, Degraded;
+    /// The store refuses to return the archive's oldest file.
+    HistoryUnreadable: Archive, Warning;
     /// The leader hasn't read the archive yet.
     ArchiveUnverified: Archive, Warning;
 
@@ -188,6 +212,10 @@ causes! {
     CertificateExpiring: Protection, Warning;
     /// The HTTPS certificate has expired.
     CertificateExpired: Protection, Degraded;
+    /// The expiry of the HTTPS certificate can't be read.
+    CertificateUnreadable: Protection, Warning;
+    /// The changed file of the certificate or of the users was rejected, so the previous one is in use.
+    ReloadFailed: Protection, Warning;
     /// A member lacks the users or the HTTPS that others have.
     LessProtected: Protection, Warning;
     /// The cluster has an app, and an HTTP API that needs no credentials. Scripts wait for the level `ok` of such clusters.

@@ -452,6 +452,14 @@ fn golden_identities_of_members() {
 }
 
 #[test]
+fn golden_repair_of_the_archive() {
+    let request = PeerRequest::RepairArchive { database: "app".into() };
+    let kept = golden("peers-7-repair.json", &serde_json::to_vec(&request).unwrap());
+    let read: PeerRequest = serde_json::from_slice(&kept).unwrap();
+    assert_eq!(format!("{read:?}"), format!("{request:?}"));
+}
+
+#[test]
 fn golden_requests_about_apps() {
     use crate::cluster::apps::AppRequest;
     use quire_node_core::apps::record::{AppDeclaration, AppMove, AppRecord, MoveEnd, MoveStage};

@@ -8,7 +8,7 @@
 //! | `cluster` | its place in the cluster: the node, the claim, reports and the proxy |
 //! | `files` | its files |
 //! | `databases` | its databases: import, eject and `--dir` |
-//! | `channel`, `ignore`, `config` | a connection to the node's gate, the patterns of `--ignore`, and the settings |
+//! | `channel`, `faults`, `ignore`, `config` | a connection to the node's gate, what is broken, the patterns of `--ignore`, and the settings |
 //! | `system` | the extension's file, the C library, processes and systemd |
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
@@ -25,6 +25,7 @@ mod channel;
 mod cluster;
 mod config;
 mod databases;
+mod faults;
 mod files;
 mod ignore;
 mod process;

@@ -3,6 +3,7 @@
 use super::Supervisor;
 use super::kernel::SyscallReply;
 use super::notification::Notification;
+use super::refusals::RefusalSubject;
 use nix::errno::Errno;
 use nix::libc;
 use nix::unistd::{AccessFlags, access, geteuid};
@@ -11,6 +12,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// The values in the line `name` of `/proc/PID/status`.
 fn status_values<'a>(status: &'a str, name: &str) -> impl Iterator<Item = &'a str> {
@@ -122,15 +124,23 @@ impl Supervisor {
     /// user.
     pub(super) fn check_user(&self, notification: &Notification<'_>, user: u32) -> SyscallReply {
         notification.yield_listener();
-        let databases = &self.settings.databases;
-        let reach = || Ok(access(databases, AccessFlags::R_OK | AccessFlags::X_OK)?);
-        if user != u32::MAX && as_user_of(notification.thread(), Some(user), reach).is_err() {
-            self.warn_once(&format!(
+        if user != u32::MAX && !self.has_access(notification.thread(), Some(user)) {
+            let text = format!(
                 "the app switches to user {user}, who may not open {}, so its databases will seem to be missing. Start quire \
                  run as that user, or give it --socket-group with a group of that user and a --data-dir that the user can reach",
-                databases.display()
-            ));
+                self.settings.databases.display()
+            );
+            // Once the app has used a database, this process may be a helper that needs none.
+            if self.warn_once(&text) {
+                self.refusals.record(RefusalSubject::User, text, !self.has_used_database.load(Relaxed));
+            }
         }
         SyscallReply::Continue
+    }
+
+    /// Whether a thread can reach the databases. `user` overrides the thread's user id.
+    pub(super) fn has_access(&self, thread: u32, user: Option<u32>) -> bool {
+        let databases = &self.settings.databases;
+        as_user_of(thread, user, || Ok(access(databases, AccessFlags::R_OK | AccessFlags::X_OK)?)).is_ok()
     }
 }

@@ -21,6 +21,7 @@ use super::locks::{ReadMarks, ReaderSlots, iter_slots};
 use super::notification::Notification;
 use super::paths::{DbFile, FileKind};
 use super::process::{OpenFile, Process, last_pid};
+use super::refusals::Refusals;
 use memmap2::{MmapOptions, MmapRaw};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
@@ -83,14 +84,16 @@ pub(super) struct SupervisedDb {
     state: Mutex<State>,
     target: DbFile,
     confirmations: Arc<ConfirmationPolicy>,
+    refusals: Arc<Refusals>,
     /// The inode of the mapped wal-index.
     index_inode: u64,
     /// Whether the process has loaded the extension, whose connections get their grants themselves.
     has_extension: AtomicBool,
     /// Whether the process may have a descriptor of the WAL whose writes are not intercepted.
     has_unintercepted_wal: AtomicBool,
-    /// When the exclusive lock of the file was refused, unless a connection has closed since.
-    exclusive_refused_at: Mutex<Option<Instant>>,
+    /// When the exclusive lock of the file was refused, unless a connection has closed since; and whether a transaction
+    /// needed it, unlike a change of the journal mode.
+    exclusive_refused_at: Mutex<Option<(Instant, bool)>>,
     has_logged_mode: AtomicBool,
 }
 
@@ -141,6 +144,7 @@ impl SupervisedDb {
         create: bool,
         (pid, claim): (u32, Option<u64>),
         confirmations: &Arc<ConfirmationPolicy>,
+        refusals: &Arc<Refusals>,
     ) -> Result<SupervisedDb, AttachError> {
         let path = target.path();
         let reads = ReadLevel::Local;
@@ -185,6 +189,7 @@ impl SupervisedDb {
             state,
             target,
             confirmations: confirmations.clone(),
+            refusals: refusals.clone(),
             index_inode,
             has_extension: false.into(),
             has_unintercepted_wal: false.into(),
@@ -249,7 +254,7 @@ impl SupervisedDb {
             libc::F_WRLCK if !process.has_wal(self) => {
                 // Either the locking mode needs the lock before the WAL, or a forked child closes its parent's connection.
                 if lock(&open.awaits_wal).is_some() {
-                    self.log_refused_mode();
+                    self.log_refused_mode(true);
                 }
                 SyscallReply::Fail(EAGAIN)
             }
@@ -258,7 +263,8 @@ impl SupervisedDb {
                 if notification.call().1[1] as c_int == libc::F_SETLK && notification.is_pending() {
                     self.report_refused_mode(|_| true);
                 }
-                *lock(&self.exclusive_refused_at) = notification.is_pending().then(Instant::now);
+                let refused = notification.is_pending().then(|| (Instant::now(), process.is_reading(self)));
+                *lock(&self.exclusive_refused_at) = refused;
                 SyscallReply::Fail(EAGAIN)
             }
             libc::F_RDLCK if !self.has_index(notification) => SyscallReply::Fail(EAGAIN),
@@ -270,21 +276,23 @@ impl SupervisedDb {
     /// once, to delete the WAL, and then closes the WAL. Any other request is for a mode that a replicated database
     /// can't have.
     pub(super) fn report_refused_mode(&self, is_due: impl FnOnce(Duration) -> bool) {
-        if lock(&self.exclusive_refused_at).take_if(|at| is_due(at.elapsed())).is_some() {
-            self.log_refused_mode();
+        let refused = lock(&self.exclusive_refused_at).take_if(|(at, _)| is_due(at.elapsed()));
+        if let Some((_, fails_transaction)) = refused {
+            self.log_refused_mode(fails_transaction);
         }
     }
 
-    fn log_refused_mode(&self) {
-        if self.has_logged_mode.swap(true, Relaxed) {
-            return;
-        }
-        report::log(&format!(
+    fn log_refused_mode(&self, fails_transaction: bool) {
+        let text = format!(
             "{} must stay in WAL mode, so PRAGMA journal_mode=DELETE (or TRUNCATE, PERSIST, MEMORY, OFF) and \
              locking_mode=EXCLUSIVE fail with \"database is locked\". Set the app's journal mode to WAL, and its locking \
              mode to NORMAL",
             self.path().display()
-        ));
+        );
+        if !self.has_logged_mode.swap(true, Relaxed) {
+            report::log(&text);
+        }
+        self.refusals.record_mode(&self.path(), text, fails_transaction);
     }
 
     /// Called when a connection closes its WAL.
@@ -455,6 +463,7 @@ impl SupervisedDb {
         let marks = std::array::from_fn(|slot| wal_index::read_mark(state.index, slot));
         let is_backfilled = wal_index::backfilled(state.index) == wal_index::raw_max_frame(&state.header());
         lock(&open.locks).lock_write(ReadMarks { marks, is_backfilled }, notification.interrupted());
+        self.refusals.record_write(|| self.path());
         SyscallReply::Done(0)
     }
 

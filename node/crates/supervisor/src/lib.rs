@@ -19,6 +19,7 @@
 //! | `descriptor` | calls on a database's descriptors |
 //! | `database`, `locks` | a process's locks and writes, handed to the shim |
 //! | `confirmation` | write transactions that change nothing |
+//! | `refusals` | tracks the refusals that may keep the program from writing |
 //! | `slow_disk` | delays syncs, for benchmarks |
 //!
 //! | a call on | handling |
@@ -52,12 +53,14 @@ mod notification;
 mod open;
 mod paths;
 mod process;
+mod refusals;
 mod slow_disk;
 
 pub use confirmation::KillHandler;
 pub use credentials::loses_privileges;
 pub use directory::{DirectoryError, ManagedDirectory};
 pub use launch::{SUPERVISED, Unsupported, VARIABLE, attach, check};
+pub use refusals::{RefusalHandler, WriteRefusal};
 pub use slow_disk::delay_syncs;
 
 use confirmation::ConfirmationPolicy;
@@ -71,11 +74,13 @@ use process::Process;
 use quire_node_util::lock::lock;
 use quire_node_util::process::is_stopped;
 use quire_vfs::shim::ffi::Api;
+use refusals::{RefusalSubject, Refusals};
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -107,6 +112,8 @@ pub struct SupervisorSettings {
     pub restarts_syscalls: bool,
     /// Restarts a program with a claim if one of its processes has to be killed.
     pub on_kill: KillHandler,
+    /// Learns whether the program may be unable to write.
+    pub on_refusal: RefusalHandler,
     /// Prints a warning for the user.
     pub warn: fn(&str),
 }
@@ -120,6 +127,9 @@ struct Supervisor {
     /// The process of each thread, and when it was looked up.
     threads: Mutex<HashMap<u32, (u32, Instant)>>,
     warnings: Mutex<HashSet<String>>,
+    refusals: Arc<Refusals>,
+    /// Whether any process has tried to open a database.
+    has_used_database: AtomicBool,
 }
 
 /// A program that is about to start with a supervisor.
@@ -156,10 +166,21 @@ impl Supervisor {
         settings: SupervisorSettings,
         is_interruptible: bool,
     ) -> Arc<Supervisor> {
-        let (processes, threads, warnings) = Default::default();
+        let (processes, threads, warnings, has_used_database) = Default::default();
+        let refusals = Arc::new(Refusals::new(settings.on_refusal.clone()));
         let links = Links::new(&settings.links);
         let confirmations = Arc::new(ConfirmationPolicy::new(&settings, is_interruptible));
-        Arc::new(Supervisor { reserved_fds, settings, links, confirmations, processes, threads, warnings })
+        Arc::new(Supervisor {
+            reserved_fds,
+            settings,
+            links,
+            confirmations,
+            processes,
+            threads,
+            warnings,
+            refusals,
+            has_used_database,
+        })
     }
 
     /// Handles a call. Returns `None` if the reply was already sent.
@@ -179,20 +200,24 @@ impl Supervisor {
 
     /// Warns that the supervisor, or a process of the program, can't open more files.
     fn warn_of_limit(&self, error: Errno) {
-        self.warn_once(&format!(
+        let text = format!(
             "a program can't open all of its files: {} in the program or in quire run, which opens one file for each \
              database connection. Raise the limit with LimitNOFILE= or ulimit -Hn",
             error.desc()
-        ));
+        );
+        self.warn_once(&text);
+        self.refusals.record(RefusalSubject::Process, text, false);
     }
 
-    /// Prints a warning, unless the same warning was printed before.
-    fn warn_once(&self, text: &str) {
+    /// Prints a warning, unless the same warning was printed before. Returns whether it is new.
+    fn warn_once(&self, text: &str) -> bool {
         let mut warnings = lock(&self.warnings);
-        if warnings.len() < MAX_WARNINGS && warnings.insert(text.to_owned()) {
-            drop(warnings);
+        let is_new = warnings.len() < MAX_WARNINGS && warnings.insert(text.to_owned());
+        drop(warnings);
+        if is_new {
             (self.settings.warn)(text);
         }
+        is_new
     }
 
     /// The process of a thread, if it has a database open.

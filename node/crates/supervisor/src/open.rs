@@ -15,6 +15,7 @@ use super::kernel::SyscallReply;
 use super::notification::Notification;
 use super::paths::{self, DbFile, FileKind, Resolved};
 use super::process::{self, EmptyFile, Mappings, OpenFile, Process, TrackedFd};
+use super::refusals::RefusalSubject;
 use super::{CANT_OPEN, Supervisor};
 use nix::errno::Errno;
 use nix::libc;
@@ -27,6 +28,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 
 impl Supervisor {
@@ -43,10 +45,13 @@ impl Supervisor {
         let path = match process::read_path(thread, address) {
             Ok(path) => path,
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {
-                self.warn_once(&format!(
+                let text = format!(
                     "can't read the memory of one of the app's processes, so it can read databases but not write them: \
                      {error}. Start it as the same user as quire run, without setuid or file capabilities"
-                ));
+                );
+                if self.warn_once(&text) {
+                    self.refusals.record(RefusalSubject::Process, text, false);
+                }
                 return Ok(Some(SyscallReply::Continue));
             }
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOMEM)) => return Err(error),
@@ -123,6 +128,8 @@ impl Supervisor {
         flags: i32,
     ) -> io::Result<Option<SyscallReply>> {
         let (thread, main, kind) = (notification.thread(), target.path(), target.kind);
+        self.has_used_database.store(true, Relaxed);
+        self.refusals.record_open(|| self.has_access(thread, None));
         let mappings = Mappings::of(thread)?;
         // SQLite never opens a file write-only or to truncate it. Such a program is copying, even if it has the extension.
         let is_copying =
@@ -262,8 +269,14 @@ impl Supervisor {
             return Ok(open);
         }
         let user = (process.pid, self.settings.claim);
-        let database =
-            Arc::new(SupervisedDb::open(self.settings.api, target, create, user, &self.confirmations)?);
+        let database = Arc::new(SupervisedDb::open(
+            self.settings.api,
+            target,
+            create,
+            user,
+            &self.confirmations,
+            &self.refusals,
+        )?);
         process.register_database(&main, &database);
         // From here on, the supervisor opens all of the process's files of this database. If the extension has already
         // opened some of them, writes to those files aren't intercepted.

@@ -267,6 +267,15 @@ impl Process {
         lock(&self.tracked).values().any(is_database_wal)
     }
 
+    /// Whether a connection of the process has a transaction on a database.
+    pub(super) fn is_reading(&self, database: &Arc<SupervisedDb>) -> bool {
+        let is_reader =
+            |open: &OpenFile| Arc::ptr_eq(&open.database, database) && lock(&open.locks).is_reading();
+        lock(&self.tracked)
+            .values()
+            .any(|tracked| matches!(tracked, TrackedFd::File(open) if is_reader(open)))
+    }
+
     /// Whether the process has a database's file open since before the database was created.
     pub(super) fn has_empty(&self, main: &Path) -> bool {
         lock(&self.tracked)

@@ -34,6 +34,8 @@ pub struct Survey {
     pub ahead: Vec<(String, File)>,
     /// Snapshots that a restore needs and that may be intact, but couldn't be read, by database.
     pub unreadable: BTreeMap<String, (File, ArchiveError)>,
+    /// Why the store refuses to return the oldest file.
+    pub history_error: Option<String>,
 }
 
 /// The result for one database.
@@ -131,6 +133,10 @@ pub async fn survey(
             // One unreadable file must not end the survey of all databases.
             Err(why) => {
                 debug!(database = name, "can't read the oldest archived file: {why}");
+                // Compaction may have removed the file, and old files may be meant to be cold.
+                let is_gone = matches!(why, ArchiveError::Store(object_store::Error::NotFound { .. }));
+                let is_refused = !is_gone && !why.is_lost() && !why.is_absent();
+                found.history_error = is_refused.then(|| format!("{name}: {why}"));
                 let is_corrupt = matches!(why, ArchiveError::Corrupt { .. });
                 if let Some(database) = found.databases.get_mut(&name).filter(|_| is_corrupt) {
                     database.holes += 1;

@@ -6,7 +6,7 @@ use super::{
     elapsed,
 };
 use crate::app::AppPhase;
-use crate::faults::FaultCause;
+use crate::faults::{FaultCause, Severity};
 use quire_node_util::name::CATALOG_SUFFIX;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,7 +51,7 @@ pub struct AppStatus {
     pub unversioned: Vec<String>,
     /// The node that it is moving to.
     pub moving_to: Option<String>,
-    /// Failed commands, hooks and health checks.
+    /// Failed commands, hooks and health checks, and the faults that its commands report.
     pub faults: Vec<OnNode<AppFault>>,
     /// How often it has failed in the last five minutes, up to five times per command.
     pub recent_failures: usize,
@@ -102,12 +102,27 @@ impl AppState {
 
 /// Something that has failed on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct AppFault {
     /// What is wrong.
-    #[serde(default)]
     pub cause: FaultCause,
+    /// How bad it is.
+    pub level: Severity,
     /// As shown to the user.
     pub problem: String,
+}
+
+/// Versions up to 0.4.0 send only the problem.
+impl Default for AppFault {
+    fn default() -> AppFault {
+        AppFault { cause: FaultCause::Unknown, level: Severity::Degraded, problem: String::new() }
+    }
+}
+
+impl AppFault {
+    fn new(cause: FaultCause, problem: String) -> AppFault {
+        AppFault { cause, level: cause.severity(), problem }
+    }
 }
 
 /// An item with the node that reported it.
@@ -172,7 +187,13 @@ impl Run<'_> {
             None if *is_silent => vec![(CommandSilent, Some("its `quire run` doesn't respond".into()))],
             None => vec![(HookFailed, hook_error.clone()), (AppUnhealthy, health_error.clone())],
         };
-        problems.into_iter().filter_map(|(cause, problem)| Some(AppFault { cause, problem: problem? }))
+        let derived =
+            problems.into_iter().filter_map(|(cause, problem)| Some(AppFault::new(cause, problem?)));
+        // Nothing that a one-off command does fails the status.
+        let worst = if self.is_one_off() { Severity::Warning } else { Severity::Degraded };
+        let is_current = ending.is_none() && !is_silent;
+        let reported = self.report.faults.iter().filter(move |_| is_current);
+        derived.chain(reported.map(move |fault| AppFault { level: fault.level.min(worst), ..fault.clone() }))
     }
 }
 
@@ -276,7 +297,7 @@ fn single_status(
             false => run.report.mismatch(&data),
         };
         let cause = FaultCause::CommandMismatch;
-        status.faults.extend(problem.map(|problem| run.on_node(AppFault { cause, problem })));
+        status.faults.extend(problem.map(|problem| run.on_node(AppFault::new(cause, problem))));
     }
     status.faults.dedup();
     for id in ids.into_iter().filter(|id| status.node != Some(id.to_string())) {

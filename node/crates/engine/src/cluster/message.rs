@@ -196,6 +196,11 @@ pub enum PeerRequest {
         /// A log index.
         index: u64,
     },
+    /// Requests a new snapshot of a database whose archived files are damaged. For the leader; returns a dummy index.
+    RepairArchive {
+        /// The database's name.
+        database: String,
+    },
     /// Requests the state of uploads to the archive. For the leader; returns [`PeerResponse::Report`].
     Archive,
     /// Checks whether a node has met an archive's writer as a member. Returns 1 if so, and otherwise 0.
@@ -362,6 +367,7 @@ impl PeerRequest {
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
+            PeerRequest::RepairArchive { .. } => 7,
             PeerRequest::App { .. }
             | PeerRequest::Claim { is_impaired: true, .. }
             | PeerRequest::Apps

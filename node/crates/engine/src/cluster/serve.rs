@@ -156,6 +156,14 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             return apps::handle(node, node_id, &app, request).boxed().await;
         }
         PeerRequest::Apps => return Ok(PeerResponse::Apps(node.app_report().into())),
+        PeerRequest::RepairArchive { database } => {
+            node.leadership().leading()?;
+            if node.registry().id_of(&database).is_none() || node.archive().url().is_none() {
+                return Err(PeerResponse::Refused(format!("the cluster archives no database {database}")));
+            }
+            node.archive().update(|status| _ = status.damaged.entry(database).or_default());
+            return Ok(PeerResponse::Index(0));
+        }
         PeerRequest::Archive => {
             return Ok(PeerResponse::Report(json!(node.archive().status().filter(|_| leads(node)))));
         }

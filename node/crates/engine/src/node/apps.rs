@@ -132,7 +132,8 @@ impl LocalApps {
         if departed.len() >= MAX_LISTED {
             departed.remove(departed.iter().position(|old| !old.is_service).unwrap_or(0));
         }
-        departed.push(RunReport { since: None, files: None, unreplicated: Default::default(), ..last });
+        let (since, files, unreplicated, faults) = Default::default();
+        departed.push(RunReport { since, files, unreplicated, faults, ..last });
         true
     }
 

@@ -69,6 +69,8 @@ impl Node {
         ];
         let own = own.into_iter().filter_map(|(cause, why)| Some(NodeFault::new(cause, why?)));
         let mut faults = Vec::from_iter(own.chain(self.disk_faults()));
+        faults.extend(lock(&self.recorded_faults).iter().map(|(cause, why)| NodeFault::new(*cause, why)));
+        faults.extend(self.archive().findings());
         let mut add = |name: &str, cause, why: &str| faults.push(NodeFault::of(name, cause, why));
         let registry = self.registry();
         registry.faults().iter().for_each(|(name, why)| add(name, ReplicaUnreadable, why));
@@ -78,6 +80,15 @@ impl Node {
             add(&database.name, ReplicaLagging, "a stalled app blocks it");
         }
         faults
+    }
+
+    /// Adds a fault to the list, or removes it if `why` is `None`.
+    pub fn set_fault(&self, cause: FaultCause, why: Option<String>) {
+        let mut faults = lock(&self.recorded_faults);
+        match why {
+            Some(why) => faults.insert(cause, why),
+            None => faults.remove(&cause),
+        };
     }
 
     fn disk_faults(&self) -> impl Iterator<Item = NodeFault> {

@@ -44,6 +44,7 @@ use crate::runtime::clock;
 use crate::runtime::consensus::Consensus;
 use crate::runtime::leadership::Leadership;
 use nix::fcntl::Flock;
+use quire_node_core::faults::FaultCause;
 use quire_node_core::head::Decision;
 use quire_node_core::lease::SessionId;
 use quire_node_core::lifecycle::{Lifecycle, Phase};
@@ -51,6 +52,7 @@ use quire_node_util::lock::lock;
 use quire_node_util::text::hex;
 use quire_raft::{ClusterKey, Latencies, NodeId, Peer, RaftStatus};
 use quire_vfs::shim::vfs::SOCKET;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -152,6 +154,8 @@ pub struct Node {
     pub headroom: Mutex<Headroom>,
     /// Why its last notification isn't delivered yet.
     pub notify_error: Mutex<Option<String>>,
+    /// The faults that tasks have found, and that nothing else holds.
+    recorded_faults: Mutex<BTreeMap<FaultCause, String>>,
     /// Why the databases' disk is full (`maintenance::disk`).
     space_error: Mutex<Option<String>>,
     /// Which write has not finished, while a disk is stalled.
@@ -209,6 +213,7 @@ impl Node {
             started_at: clock::now(),
             headroom: Mutex::default(),
             notify_error: Mutex::default(),
+            recorded_faults: Mutex::default(),
             space_error: Mutex::default(),
             disk_stalled: Mutex::default(),
             incarnation,

@@ -5,6 +5,7 @@ use super::monitor::record_manifest;
 use super::{MANIFEST_INTERVAL, POLL_INTERVAL, Uploader, lineage};
 use crate::cluster::voters;
 use crate::node::archived::{ArchiveStatus, ShutdownPhase};
+use crate::runtime::clock;
 use quire_node_archive::compaction::retention::Retention;
 use quire_node_archive::compaction::survey::{DatabaseSurvey, Survey, survey};
 use quire_node_archive::store::{Archive, ArchiveManifest, Archived, MANIFEST_REFRESH_INTERVAL};
@@ -65,6 +66,7 @@ impl Uploader<'_> {
         if self.node.archive().shutdown_phase() == ShutdownPhase::FinalUpload {
             return Ok(());
         }
+        self.repair_damaged().await?;
         self.start_due_snapshot().await;
         self.poll_survey().await?;
         self.poll_compaction();
@@ -249,7 +251,17 @@ impl Uploader<'_> {
                     self.next_idle_survey_at = Instant::now() + self.idle_survey_interval(&found);
                     self.apply_survey(found).await?;
                 }
-                Err(why) => warn!("failed to list the archive's files: {why}"),
+                Err(why) => {
+                    warn!("failed to list the archive's files: {why}");
+                    let mut since = clock::now();
+                    self.node.archive().update(|status| {
+                        since = status.survey_error.as_ref().map_or(since, |(first, _)| *first);
+                        status.survey_error = Some((since, why.to_string()));
+                    });
+                    // The status shows the failure until a survey succeeds, so retry soon at first.
+                    let backoff = clock::since(since).clamp(DIRECTORY_SURVEY_INTERVAL, STORE_SURVEY_INTERVAL);
+                    self.next_survey_at = Instant::now() + backoff;
+                }
             }
         }
         // The first files of a new archive may have been written since the last survey.
@@ -294,6 +306,7 @@ impl Uploader<'_> {
         if self.archive.is_directory()
             || !found.to_compact.is_empty()
             || !found.unreadable.is_empty()
+            || found.history_error.is_some()
             || !found.databases.values().all(is_settled)
         {
             return Duration::ZERO;
@@ -316,6 +329,7 @@ impl Uploader<'_> {
         let holes = found.databases.values().map(|found| found.holes).sum();
         self.node.archive().update(|status| {
             (status.size, status.oldest, status.holes) = (found.size, found.oldest, holes);
+            (status.survey_error, status.history_error) = (None, found.history_error.take());
         });
         self.node.archive().uncertain().retain(|period| Some(period.to) >= found.oldest);
         if self.to_compact.is_empty() {

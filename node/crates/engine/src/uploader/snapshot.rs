@@ -80,6 +80,31 @@ impl Uploader<'_> {
         Ok(())
     }
 
+    /// Snapshots the databases that a verification has found damaged. Each counts as damaged until that has succeeded.
+    pub(super) async fn repair_damaged(&mut self) -> Result<(), ArchiveError> {
+        let node = self.node;
+        for name in node.archive().status().unwrap_or_default().damaged.into_keys() {
+            let id = node.registry().id_of(&name);
+            let state = id.and_then(|id| self.states.get(&id));
+            // A database that was dropped or is empty gets no snapshot.
+            let Some(id) = id.filter(|_| state.is_none_or(|state| state.archived > 0 || !state.has_base))
+            else {
+                node.archive().update(|status| _ = status.damaged.remove(&name));
+                continue;
+            };
+            // A running snapshot may be older than the bad file.
+            if state.is_some_and(|state| state.is_uploading_snapshot) {
+                continue;
+            }
+            node.archive().update(|status| _ = status.damaged.insert(name.clone(), true));
+            if state.is_some() {
+                warn!(database = name, "the archive has a bad file; continuing with a full snapshot");
+                self.snapshot_after_gap(id).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Starts uploading a snapshot of a database, or schedules a retry.
     pub(super) async fn snapshot_or_defer(&mut self, id: DbId, name: &str) {
         let view = self.open_view(id).await;
@@ -163,6 +188,10 @@ impl Uploader<'_> {
                     info!(database = state.name, index, "archived a full snapshot");
                     (state.has_base, state.is_uploading_snapshot) = (true, false);
                     state.snapshot_not_before = Instant::now();
+                    let is_repaired = |name: &String, has_begun: bool| has_begun && *name == state.name;
+                    self.node
+                        .archive()
+                        .update(|status| status.damaged.retain(|name, begun| !is_repaired(name, *begun)));
                     state.unreadable.take_if(|it| it.file.level == SNAPSHOT && it.file.max < index);
                 }
                 // A database that has an earlier snapshot continues without this one.

@@ -11,17 +11,19 @@ mod http;
 
 use super::report::SummaryReceiver;
 use crate::config::ClientAddress;
+use crate::faults::{self, STALL_TIME};
 use crate::files::Files;
 use anyhow::{Context as _, bail};
 use drain::{DrainGuards, ProxyDrain, UntilMoved};
 use hop::{Endpoints, Nonce, PREAMBLE_1, PREAMBLE_2};
+use quire_node_core::faults::FaultCause;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
 const MAX_CONNECTIONS: usize = 4096;
@@ -32,10 +34,12 @@ const LAST_BYTES_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long data from the app's last node may still arrive after a move.
 const MOVED_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a connection waits while the app fails over or starts, or after `quire app move` has ended.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for connecting to the app or another node, and for sending a 503 response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
+/// How often a standby tries the active machine, while it reports that it can't reach it.
+const HOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The most bytes of a response that are read before the app's files are flushed.
 const BUFFER_BYTES: usize = 64 << 10;
 /// The app's files are flushed after each such part of a request. So an upload is no faster than its replication, and
@@ -69,6 +73,10 @@ struct Target {
     drain: Arc<ProxyDrain>,
     /// The address that the app sees its connections come from, for messages.
     seen_as: &'static str,
+    /// This proxy's own address.
+    bound: SocketAddr,
+    /// Signals that a connection has waited long for the app.
+    is_slow: Notify,
 }
 
 /// A connection towards the app.
@@ -109,7 +117,8 @@ impl Forwarder {
         let is_loopback =
             resolved.iter().any(|resolved| resolved.ip().is_loopback() || resolved.ip().is_unspecified());
         let seen_as = if is_loopback { "loopback" } else { "this machine" };
-        let target = Target { app, mode, location, summaries, files, drain: Arc::default(), seen_as };
+        let (drain, is_slow) = Default::default();
+        let target = Target { app, mode, location, summaries, files, drain, seen_as, bound, is_slow };
         Ok(Forwarder { listener, target: Arc::new(target) })
     }
 
@@ -149,16 +158,34 @@ impl Forwarder {
             };
             let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
             let accept = async {
-                while let Ok(permit) = permits.clone().acquire_owned().await {
+                let full =
+                    format!("--listen has its limit of {MAX_CONNECTIONS} connections, so new clients wait");
+                let acquire = || permits.clone().acquire_owned();
+                while let Ok(permit) =
+                    faults::while_waiting(FaultCause::ProxyAtLimit, &full, STALL_TIME, acquire()).await
+                {
                     match listener.accept().await {
                         Ok((client, _)) => spawn(client, Some(permit)),
-                        // For example, too many files are open.
-                        Err(_) => sleep(RETRY_BACKOFF).await,
+                        Err(error) => {
+                            let problem = format!(
+                                "--listen can't accept connections: {error}. Check its limit on open files"
+                            );
+                            let retried = faults::while_waiting(
+                                FaultCause::ProxyAtLimit,
+                                &problem,
+                                STALL_TIME,
+                                retry_accept(&listener),
+                            );
+                            if let Some(client) = retried.await {
+                                spawn(client, Some(permit));
+                            }
+                        }
                     }
                 }
             };
             tokio::select! {
                 () = accept => {}
+                () = target.watch_hop() => {}
                 () = target.drain.wait_closed() => {}
             }
             // Closing the listener would reset the connections that the kernel has accepted.
@@ -188,6 +215,7 @@ impl Target {
             _ = peek(&client), if caller == Caller::Standby => return Ok(()),
             // A standby that gets no nonce sends the 503 response to its client itself.
             () = self.give_up() => return if caller == Caller::Standby { Ok(()) } else { refuse(client).await },
+            never = async { sleep(CONNECT_TIMEOUT).await; self.is_slow.notify_one(); std::future::pending().await } => never,
         };
         if caller == Caller::Standby {
             let signed = timeout(FIRST_BYTES_TIMEOUT, hop::challenge(&mut client, &self.keys())).await??;
@@ -201,6 +229,37 @@ impl Target {
             NextHop::Active(active, location) => {
                 Box::pin(self.relay(client, endpoints, active, location, guards)).await
             }
+        }
+    }
+
+    /// Reports that this standby can't reach the active machine, from when a client has waited for it. A standby without
+    /// clients has no fault, as a balancer may send them all to the active machine.
+    async fn watch_hop(&self) {
+        let mut location = self.location.clone();
+        loop {
+            self.is_slow.notified().await;
+            let AppLocation::There(address) = location.borrow_and_update().clone() else { continue };
+            let Err(why) = self.check_hop(&address).await else { continue };
+            let problem = format!(
+                "this standby can't forward its clients to {address}: {why}. The other machines must be able to reach each --listen"
+            );
+            let repaired = async {
+                while timeout(HOP_CHECK_INTERVAL, location.changed()).await.is_err()
+                    && self.check_hop(&address).await.is_err()
+                {}
+            };
+            faults::while_waiting(FaultCause::ProxyUnreachable, &problem, STALL_TIME, repaired).await;
+        }
+    }
+
+    /// Checks that another process accepts connections at the active machine's address.
+    async fn check_hop(&self, address: &str) -> io::Result<()> {
+        let Endpoints { source: peer, destination: local } = Endpoints::of(&dial(address).await?)?;
+        let is_local = peer.ip().is_loopback() || peer.ip() == local.ip();
+        let is_own_ip = peer.ip() == self.bound.ip() || self.bound.ip().is_unspecified() && is_local;
+        match is_own_ip && peer.port() == self.bound.port() {
+            true => Err(io::Error::other("that address leads back to this machine")),
+            false => Ok(()),
         }
     }
 
@@ -374,6 +433,16 @@ impl Target {
 pub(crate) fn proxy_header(stream: &TcpStream) -> io::Result<String> {
     let Endpoints { source, destination } = Endpoints::of(stream)?;
     Ok(Endpoints { source: destination, destination: source }.proxy_header())
+}
+
+/// Retries after a failure to accept, as when too many files are open. Returns `None` once no client waits.
+async fn retry_accept(listener: &TcpListener) -> Option<TcpStream> {
+    loop {
+        sleep(RETRY_BACKOFF).await;
+        if let Ok((client, _)) = timeout(RETRY_BACKOFF, listener.accept()).await.ok()? {
+            return Some(client);
+        }
+    }
 }
 
 async fn dial(address: &str) -> io::Result<TcpStream> {

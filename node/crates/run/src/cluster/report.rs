@@ -3,6 +3,7 @@
 
 use super::banner::Banner;
 use crate::channel::GateChannel;
+use crate::faults;
 use quire_node_core::app::AppPhase;
 use quire_node_core::apps::{NodeSummary, RunReport};
 use quire_vfs::gate::proto::{Request, Response};
@@ -123,7 +124,7 @@ impl Reporter {
             if is_refused || is_last || !std::mem::take(&mut is_first) && !self.wait().await {
                 return Ok(());
             }
-            let report = self.report.borrow_and_update().clone();
+            let report = RunReport { faults: faults::current(), ..self.report.borrow_and_update().clone() };
             is_last = report.ending.is_some();
             channel.send(&Request::Report(serde_json::to_string(&report)?)).await?;
         }

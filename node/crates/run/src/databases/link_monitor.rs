@@ -1,10 +1,12 @@
-//! Warns when an app's path no longer links to its replicated database. An app, a script or a person may put
+//! Reports when an app's path no longer links to its replicated database. An app, a script or a person may put
 //! another file there: by a restore that ends in a rename, or to replace a database that seemed corrupt. The
 //! extension and the supervisor refuse to open that file for writing; other programs don't.
 
 use super::import::restore_advice;
 use super::paths::{AppPath, follow, is_unreadable};
+use crate::faults::{self, RaisedFault};
 use crate::system::procfs::users;
+use quire_node_core::faults::FaultCause;
 use quire_node_engine::db::storage::side_file::side_path;
 use quire_node_util::files::may_exist;
 use std::path::{Path, PathBuf};
@@ -29,16 +31,17 @@ enum LinkState {
 }
 
 /// A path that should link to a replicated database.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct WatchedPath {
     file: PathBuf,
     database: PathBuf,
     last: LinkState,
     reported: LinkState,
+    _fault: Option<RaisedFault>,
 }
 
 /// The paths of an app's databases.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct LinkMonitor(Vec<WatchedPath>);
 
 impl LinkMonitor {
@@ -49,6 +52,7 @@ impl LinkMonitor {
                 database,
                 last: LinkState::Database,
                 reported: LinkState::Database,
+                _fault: None,
             }),
             _ => None,
         };
@@ -97,7 +101,10 @@ impl WatchedPath {
             return None;
         }
         self.reported = state;
-        Some(self.text())
+        let text = self.text();
+        let raise = || faults::raise(FaultCause::LinkBroken, text.trim_start_matches("ATTENTION: "));
+        self._fault = (self.reported != LinkState::Database).then(raise);
+        Some(text)
     }
 
     fn text(&self) -> String {

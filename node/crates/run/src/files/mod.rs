@@ -46,9 +46,11 @@ mod watcher;
 use crate::channel::GateChannel;
 use crate::config::RunConfig;
 use crate::databases::Databases;
+use crate::faults;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use progress::WorkProgress;
 use quire_node_core::apps::{FilesReport, RunReport, printable};
+use quire_node_core::faults::FaultCause;
 use quire_node_util::files::{exists, may_exist};
 use quire_node_util::name::{self, FILES_SUFFIX};
 use quire_vfs::gate::proto::{FlushState, Request, Response};
@@ -76,6 +78,7 @@ const MAX_READY_DELAY: Duration = Duration::from_secs(2);
 /// How often a takeover that stores files reports its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const COPYING: &str = "it is still copying files";
+const SLOW: &str = "its responses and commits wait until its files are stored. Add --ignore for large files that needn't fail over";
 const MAX_PROBLEM_CHARS: usize = 500;
 
 /// The files of an app.
@@ -334,11 +337,14 @@ impl Files {
 
     /// Waits until a quorum has all earlier changes of the app's files.
     pub(crate) async fn flush(&self) -> anyhow::Result<()> {
-        let mut replica = self.replica.clone().lock_owned().await;
-        if replica.is_flushed() || self.has_ended_cleanly.load(Relaxed) {
-            return Ok(());
-        }
-        self.run(replica, |replica| replica.flush(true)).await.map(drop)
+        let flush = async {
+            let mut replica = self.replica.clone().lock_owned().await;
+            if replica.is_flushed() || self.has_ended_cleanly.load(Relaxed) {
+                return Ok(());
+            }
+            self.run(replica, |replica| replica.flush(true)).await.map(drop)
+        };
+        faults::while_waiting(FaultCause::FilesSlow, SLOW, faults::STALL_TIME, flush).await
     }
 
     /// Waits until the app has to stop, and returns the reason.

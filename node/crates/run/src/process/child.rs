@@ -3,16 +3,20 @@
 use super::diagnosis::Diagnosis;
 use super::launcher::Launcher;
 use super::orphans::Orphans;
+use super::probe;
 use super::signals::{as_stop_signal, forward, is_from_terminal};
 use super::state::RunState;
 use crate::config::RunConfig;
+use crate::faults::RaisedFault;
 use crate::system::procfs::with_descendants;
 use nix::sys::signal::Signal;
 use quire_node_util::process::is_stopped;
 use std::io::{self, IsTerminal};
 use std::process::ExitStatus;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::process::Child;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 pub(super) struct RunningApp {
@@ -20,6 +24,10 @@ pub(super) struct RunningApp {
     orphans: Orphans,
     state: RunState,
     diagnosis: Diagnosis,
+    /// The supervisor's fault, which ends with this run.
+    _refusal: Arc<Mutex<Option<RaisedFault>>>,
+    /// Checks that the app listens, unless `--health` does.
+    listening: JoinSet<()>,
     stop_timeout: Duration,
     has_terminal: bool,
     /// Whether the orphans of a failed app keep running.
@@ -43,8 +51,14 @@ impl RunningApp {
     ) -> anyhow::Result<RunningApp> {
         let (orphans, diagnosis, has_terminal) =
             (Orphans::new()?, launcher.diagnosis(), io::stdin().is_terminal());
+        let (refusal, mut listening) = (Arc::default(), JoinSet::new());
+        if let Some(address) = args.app_addr.clone().filter(|_| args.health.is_none()) {
+            listening.spawn(probe::watch_listener(address));
+        }
         Ok(RunningApp {
-            child: launcher.spawn(claim)?,
+            child: launcher.spawn(claim, Arc::downgrade(&refusal))?,
+            _refusal: refusal,
+            listening,
             orphans,
             state: RunState::default(),
             diagnosis,
@@ -67,6 +81,7 @@ impl RunningApp {
     /// Sends SIGTERM, and SIGKILL after the timeout.
     pub(super) fn terminate(&mut self) {
         self.child.id().into_iter().for_each(|pid| forward(Signal::SIGTERM as i32, pid));
+        self.listening.abort_all();
         self.state.record_termination();
         self.state.set_deadline(self.stop_timeout);
         self.orphans.forget_signals();

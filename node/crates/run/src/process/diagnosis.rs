@@ -5,9 +5,11 @@
 //! database is opened, and the app's processes are inspected then. For each database that it opens, the extension
 //! leaves a mark in the process's memory mappings.
 
+use crate::faults::{self, RaisedFault};
 use crate::system::procfs;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use nix::unistd::geteuid;
+use quire_node_core::faults::FaultCause;
 use quire_node_engine::db::storage::side_file::side_path;
 use quire_vfs::gate::lock::{gate_path, is_marked_in};
 use quire_vfs::shim::vfs::{is_empty_file, is_uncreated};
@@ -54,6 +56,8 @@ pub(crate) struct Diagnosis {
     /// `None` if there is nothing to diagnose.
     expectation: Option<ExpectedSetup>,
     is_reported: bool,
+    /// The process that lacks the extension, for as long as it runs.
+    culprit: Option<(u32, RaisedFault)>,
     began: Instant,
     /// Reports opened files. `None` if inotify is unavailable; inspections are then periodic.
     events: Option<AsyncFd<Events>>,
@@ -74,6 +78,7 @@ impl Diagnosis {
         Diagnosis {
             expectation,
             is_reported: false,
+            culprit: None,
             began: Instant::now(),
             events,
             opened: BTreeSet::new(),
@@ -84,12 +89,12 @@ impl Diagnosis {
 
     /// Returns when the app's processes should be inspected. Cancel safe.
     pub(crate) async fn due(&mut self) {
-        if self.expectation.is_none() || self.is_reported {
+        if self.expectation.is_none() {
             return std::future::pending().await;
         }
         loop {
             sleep_until(self.next).await;
-            let Some(events) = &self.events else { return };
+            let Some(events) = self.events.as_ref().filter(|_| self.culprit.is_none()) else { return };
             match events.readable().await {
                 Ok(mut ready) => ready.clear_ready(),
                 Err(_) => return,
@@ -124,6 +129,10 @@ impl Diagnosis {
         self.interval = MAX_INSPECTION_INTERVAL.min(self.interval * 5 / 4);
         self.next = Instant::now() + self.interval;
         let Some(expectation) = &self.expectation else { return };
+        let processes = procfs::with_descendants(app);
+        if self.culprit.as_ref().is_some_and(|(pid, _)| processes.contains(pid)) {
+            return;
+        }
         let lacks_extension = |pid: u32| {
             // A SQLite that writes opens the file to read and write, unlike a program that creates or copies it.
             let open = procfs::databases(pid, &expectation.databases, 0o600);
@@ -139,9 +148,9 @@ impl Diagnosis {
                 found.display()
             ))
         };
-        if let Some(found) = procfs::with_descendants(app).into_iter().find_map(lacks_extension) {
-            self.report(&found);
-        }
+        let found = processes.into_iter().find_map(|pid| Some((pid, lacks_extension(pid)?)));
+        self.culprit =
+            found.map(|(pid, found)| (pid, faults::raise(FaultCause::WritesRefused, &self.report(&found))));
     }
 
     /// Runs a final check after the app has exited, as it may have exited before any inspection.
@@ -179,13 +188,14 @@ impl Diagnosis {
         }
     }
 
-    fn report(&mut self, found: &str) {
-        let Some(ExpectedSetup { remedy, .. }) = self.expectation.as_ref().filter(|_| !self.is_reported)
-        else {
-            return;
-        };
-        note!("{found} writes fail with \"database is locked\" or \"disk I/O error\". {remedy}");
-        (self.events, self.is_reported) = (None, true);
+    /// Completes a message, and prints it unless one was printed before.
+    fn report(&mut self, found: &str) -> String {
+        let remedy = self.expectation.as_ref().map_or("", |expectation| &expectation.remedy);
+        let text = format!("{found} writes fail with \"database is locked\" or \"disk I/O error\". {remedy}");
+        if !std::mem::replace(&mut self.is_reported, true) {
+            note!("{text}");
+        }
+        text
     }
 }
 

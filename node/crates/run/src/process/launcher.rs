@@ -5,17 +5,22 @@ use super::hooks::{self, WriteMode};
 use crate::config::RunConfig;
 use crate::databases::directory::{AppDirectory, POLL_INTERVAL};
 use crate::databases::paths::{AppPath, follow};
+use crate::faults::{self, RaisedFault};
 use crate::system::parent::PARENT_PID_VARIABLE;
 use anyhow::Context as _;
+use quire_node_core::faults::FaultCause;
 use quire_node_engine::config::Config;
 use quire_node_engine::db::sql;
-use quire_node_supervisor::{self as supervisor, Launch, ManagedDirectory, SupervisorSettings};
+use quire_node_supervisor::{
+    self as supervisor, Launch, ManagedDirectory, RefusalHandler, SupervisorSettings, WriteRefusal,
+};
+use quire_node_util::lock::lock;
 use quire_vfs::gate::client::CLAIM_VARIABLE;
 use quire_vfs::shim::report;
 use quire_vfs::shim::vfs::LINKS_VARIABLE;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Weak};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -127,8 +132,12 @@ impl<'a> Launcher<'a> {
         }
     }
 
-    /// Starts the app, through [`crate::exec_app`].
-    pub(crate) fn spawn(&self, claim: Option<u64>) -> anyhow::Result<Child> {
+    /// Starts the app, through [`crate::exec_app`]. `refusal` holds the supervisor's fault, until the caller drops it.
+    pub(crate) fn spawn(
+        &self,
+        claim: Option<u64>,
+        refusal: Weak<Mutex<Option<RaisedFault>>>,
+    ) -> anyhow::Result<Child> {
         let mut command = Command::new("/proc/self/exe");
         command.args(["exec-app", "--"]).args(&self.args.app).envs(self.environment.iter().cloned());
         // Only the node may see its secrets.
@@ -146,6 +155,16 @@ impl<'a> Launcher<'a> {
         report::begin_with(Some(std::env::var_os(report::VARIABLE).unwrap_or_else(|| "stderr".into())));
         let kill_reason = self.kill_reason.clone();
         kill_reason.send_replace(None);
+        let on_refusal: RefusalHandler = Arc::new(move |found| {
+            let raise = |found: &WriteRefusal| {
+                let cause =
+                    if found.is_certain { FaultCause::WritesRefused } else { FaultCause::CallRefused };
+                faults::raise(cause, &found.text)
+            };
+            if let Some(refusal) = refusal.upgrade() {
+                *lock(&refusal) = found.map(raise);
+            }
+        });
         let settings = SupervisorSettings {
             api: sql::api(),
             claim,
@@ -154,12 +173,18 @@ impl<'a> Launcher<'a> {
             directory: self.directory.clone().map(|directory| directory as Arc<dyn ManagedDirectory>),
             restarts_syscalls: self.args.restart_syscalls,
             on_kill: Arc::new(move |why| _ = kill_reason.send_replace(Some(why))),
+            on_refusal: on_refusal.clone(),
             warn: |text| note!("{text}"),
         };
         let offer = Launch::new(command.as_std_mut(), settings).context("can't start the app")?;
         let child = command.spawn().context("can't start the app")?;
         let (program, remedy) = (self.program.display().to_string(), self.expectation.remedy.clone());
-        offer.supervise(move |why| note!("{program} can read databases but not write them: {why}. {remedy}"));
+        offer.supervise(move |why| {
+            let text = format!("{program} can read databases but not write them: {why}. {remedy}");
+            note!("{text}");
+            // The app may load the extension itself.
+            on_refusal(Some(&WriteRefusal { text, is_certain: false }));
+        });
         Ok(child)
     }
 

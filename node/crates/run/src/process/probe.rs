@@ -1,20 +1,25 @@
 //! Asks the app whether it works.
 
-use crate::cluster::forward::proxy_header;
+use crate::cluster::forward::{MOVE_TIMEOUT, proxy_header};
 use crate::cluster::report::SummaryReceiver;
 use crate::config::{ClientAddress, RunConfig};
-use quire_node_core::app::health::PROBE_TIMEOUT;
+use crate::faults;
+use crate::system::procfs;
+use quire_node_core::app::health::{PROBE_INTERVAL, PROBE_TIMEOUT};
 use quire_node_core::apps::Whereabouts;
+use quire_node_core::faults::FaultCause;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// Without `--health`, an app counts as started after this long. A move never ends sooner.
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// The delay between attempts while the app doesn't listen yet.
 pub(super) const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the sockets are listed while the app doesn't listen.
+const LISTENER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How much of a response is read.
 const MAX_RESPONSE_BYTES: u64 = 1 << 20;
 
@@ -79,6 +84,30 @@ pub(super) async fn settle(args: &RunConfig, summaries: &SummaryReceiver) {
     {
         sleep(CONNECT_INTERVAL).await;
     }
+}
+
+/// Reports an app that doesn't listen at this address, until the future is dropped. That fails the status once the proxy
+/// has begun to refuse clients.
+pub(super) async fn watch_listener(address: String) {
+    let problem = format!(
+        "nothing listens at --app-addr {address}. Check the app's output, and the address that it uses"
+    );
+    loop {
+        let listens = async {
+            while !is_listening(&address).await {
+                sleep(LISTENER_POLL_INTERVAL).await;
+            }
+        };
+        faults::while_waiting(FaultCause::AppNotListening, &problem, MOVE_TIMEOUT, listens).await;
+        sleep(PROBE_INTERVAL).await;
+    }
+}
+
+/// Apps may log a connection without a request, so this connects only if the kernel lists no such socket. The app may
+/// then be in a container.
+async fn is_listening(address: &str) -> bool {
+    let is_listed = lookup_host(address).await.is_ok_and(|mut resolved| resolved.any(procfs::has_listener));
+    is_listed || matches!(timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)))
 }
 
 #[cfg(test)]

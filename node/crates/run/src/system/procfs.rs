@@ -5,7 +5,9 @@ use nix::libc;
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fmt;
-use std::fs::Metadata;
+use std::fs::{File, Metadata};
+use std::io::{BufRead as _, BufReader};
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -13,6 +15,30 @@ use std::path::{Path, PathBuf};
 /// Identifies the kernel's current boot.
 pub(crate) fn boot_id() -> anyhow::Result<String> {
     Ok(quire_node_util::process::boot_id().context("can't read the boot id")?.trim().to_owned())
+}
+
+/// Whether a TCP socket of this network namespace listens at an address, or on all addresses with its port.
+pub(crate) fn has_listener(address: SocketAddr) -> bool {
+    // The kernel prints an address as 32-bit words in its own byte order.
+    let words = |bytes: &[u8]| -> String {
+        bytes.as_chunks::<4>().0.iter().map(|word| format!("{:08X}", u32::from_ne_bytes(*word))).collect()
+    };
+    let (own, tables) = match address.ip() {
+        IpAddr::V4(ip) => (words(&ip.octets()), &["/proc/net/tcp", "/proc/net/tcp6"][..]),
+        IpAddr::V6(ip) => (words(&ip.octets()), &["/proc/net/tcp6"][..]),
+    };
+    let port = format!(":{:04X}", address.port());
+    let is_match = |local: &str| {
+        local
+            .strip_suffix(&port)
+            .is_some_and(|ip| ip.ends_with(&own) || ip.bytes().all(|digit| digit == b'0'))
+    };
+    tables.iter().flat_map(File::open).any(|table| {
+        // Listening sockets have the state 0A, and precede all connections.
+        let lines = BufReader::new(table).lines().map_while(Result::ok).skip(1);
+        let mut listening = lines.take_while(|line| line.split_whitespace().nth(3) == Some("0A"));
+        listening.any(|line| line.split_whitespace().nth(1).is_some_and(is_match))
+    })
 }
 
 /// A process that has a file open.
@@ -147,8 +173,15 @@ pub(crate) fn foreign_process(directory: &Path) -> Option<(FileUser, PathBuf)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::fs::File;
     use std::process::{Command, Stdio};
+
+    #[test]
+    fn a_listener_is_found_at_its_address_only() {
+        let listener = std::net::TcpListener::bind("127.0.0.77:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        assert!(has_listener(address));
+        assert!(!has_listener(SocketAddr::new([127, 0, 0, 78].into(), address.port())));
+    }
 
     #[test]
     fn users_of_a_file_are_found() {

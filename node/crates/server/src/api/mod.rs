@@ -19,7 +19,7 @@
 //! | `/metrics`, `/debug/vars` | GET | metrics, for Prometheus and as JSON |
 //! | `/metrics/history` | GET | the cluster's commits, latency and lag over the last `range=1h`, at most 24 hours |
 //! | `/outcome?id=ID` | GET | the outcome of a transaction; `db=NAME` |
-//! | `/verify` | POST | appends a verification, `files` with file hashes; `{"index":N}` |
+//! | `/verify` | POST | appends a verification, `files` with file hashes; `{"index":N}`. `damaged=NAME` archives a new snapshot of that database instead |
 //! | `/verify?index=N` | GET | the checksums of this node's databases at that entry; with `nodes`, those of each member, or of `node=ID` |
 //! | `/db/backup` | GET | a database as a file or a script, see `backup` |
 //! | `/db/changes` | GET, POST | the rows that each transaction has changed, see `changes` |

@@ -4,6 +4,7 @@
 use super::auth::Auth;
 use super::expiry;
 use super::middleware::{Middleware, Port};
+use crate::health::FaultCause;
 use crate::sql::service::Service;
 use axum::body::Body;
 use hyper::service::service_fn;
@@ -99,6 +100,8 @@ struct Loaded {
     config: Arc<ServerConfig>,
     /// When the node's own certificate expires, in seconds since 1970. Clients may not need the rest of the chain.
     expiry: Option<i64>,
+    /// Why that may be wrong.
+    unreadable: Option<String>,
 }
 
 impl Tls {
@@ -156,6 +159,12 @@ fn read(cert: &Path, key: &Path) -> Result<Loaded, TlsError> {
         .enumerate()
         .filter_map(|(at, it)| expiry::not_after(it).filter(|end| at == 0 || *end >= now));
     let expiry = expiries.min();
+    let unreadable = chain.iter().any(|it| expiry::not_after(it).is_none()).then(|| {
+        format!(
+            "{} has a certificate whose expiry can't be read, so nothing warns of its end",
+            cert.display()
+        )
+    });
     let secret = read_pem(key)
         .and_then(|pem| PrivateKeyDer::from_pem_slice(&pem))
         .map_err(|why| TlsError::Pem(pem_error("key", key, why)))?;
@@ -165,7 +174,7 @@ fn read(cert: &Path, key: &Path) -> Result<Loaded, TlsError> {
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, secret))
         .map_err(|error| TlsError::Rejected { cert: cert.to_owned(), error })?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(Loaded { config: Arc::new(config), expiry })
+    Ok(Loaded { config: Arc::new(config), expiry, unreadable })
 }
 
 /// The connection limit, chosen to leave enough file descriptors for the log, the databases and other nodes,
@@ -272,11 +281,14 @@ async fn connection(
     }
 }
 
-fn log_reload(what: &str, result: Result<(), impl std::fmt::Display>) {
-    match result {
-        Ok(()) => info!("{what} reloaded"),
-        Err(why) => warn!("{what} not reloaded; keeping the previous version: {why}"),
+/// Logs the result of a reload, and returns its failure.
+fn log_reload(what: &str, result: Result<(), impl std::fmt::Display>) -> Option<String> {
+    let failure = result.err().map(|why| format!("{what} not reloaded; keeping the previous version: {why}"));
+    match &failure {
+        None => info!("{what} reloaded"),
+        Some(failure) => warn!("{failure}"),
     }
+    failure
 }
 
 /// Reloads the users, the certificate and the key when their files change, or on SIGHUP.
@@ -299,6 +311,8 @@ pub(crate) async fn watch(node: Arc<Node>, auth: Option<Arc<Auth>>, tls: Option<
     loop {
         let expiry = tls.as_ref().and_then(|tls| lock(&tls.loaded).expiry);
         lock(&node.headroom).certificate_expiry = expiry;
+        let unreadable = tls.as_ref().and_then(|tls| lock(&tls.loaded).unreadable.clone());
+        node.set_fault(FaultCause::CertificateUnreadable, unreadable);
         let is_sighup = tokio::select! {
             _ = hangup.recv() => true,
             () = tokio::time::sleep(FILE_POLL_INTERVAL) => false,
@@ -309,11 +323,8 @@ pub(crate) async fn watch(node: Arc<Node>, auth: Option<Arc<Auth>>, tls: Option<
         }
         seen = now;
 
-        if let Some(auth) = &auth {
-            log_reload("users", auth.reload());
-        }
-        if let Some(tls) = &tls {
-            log_reload("certificate", tls.reload());
-        }
+        let users = auth.as_ref().and_then(|auth| log_reload("users", auth.reload()));
+        let certificate = tls.as_ref().and_then(|tls| log_reload("certificate", tls.reload()));
+        node.set_fault(FaultCause::ReloadFailed, users.or(certificate));
     }
 }

@@ -6,15 +6,20 @@ use super::refused::HttpResult;
 use super::{Params, body};
 use crate::health::survey::PROBE_TIMEOUT;
 use axum::extract::State;
-use quire_node_engine::cluster::catalog;
-use quire_node_engine::cluster::report;
+use quire_node_engine::cluster::{PeerRequest, call_leader, catalog, report};
 use serde_json::json;
 use std::time::Duration;
 
 /// Timeout for the leader to append the entry.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Starts a verification. With `damaged=NAME`, has the leader archive a new snapshot of that database instead.
 pub(super) async fn start(State(api): ApiState, params: Params) -> HttpResult {
+    if let Some(name) = params.get("damaged") {
+        quire_node_util::name::check(name).map_err(|why| why.to_string())?;
+        call_leader(&api.node, PeerRequest::RepairArchive { database: name.into() }, APPEND_TIMEOUT).await?;
+        return Ok(body(&json!({ "repairing": name }), params.flag("pretty")));
+    }
     let index =
         catalog::verify(&api.node, params.flag("files"), params.flag("scrub"), APPEND_TIMEOUT).await?;
     Ok(body(&json!({ "index": index }), params.flag("pretty")))

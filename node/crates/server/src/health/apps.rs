@@ -3,7 +3,7 @@
 use super::responses::{Member, label_of};
 use super::{FaultCause, FaultKind, Finding, Severity};
 use quire_node_core::apps::{
-    AppState, AppStatus, FilesReport, NEEDS_UPGRADE, OnNode, SPECIAL_FILE, printable,
+    AppFault, AppState, AppStatus, FilesReport, NEEDS_UPGRADE, OnNode, SPECIAL_FILE, printable,
 };
 
 fn finding(app: &AppStatus, cause: FaultCause, what: &str) -> Finding {
@@ -48,8 +48,14 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
     }
     for it in &app.faults {
         let what = format!("has a fault on node {}: {}", label_of(members, &it.node), it.item.problem);
+        let found = Finding { level: it.item.level, ..fault(it.item.cause, &what).at(&it.node) };
+        // The other faults name their remedy.
+        let needs_advice = matches!(
+            it.item.cause,
+            CommandFailed | CommandSilent | CommandMismatch | HookFailed | AppUnhealthy
+        );
         let advice = "See the output of its `quire run` there, then restart that";
-        findings.push(fault(it.item.cause, &what).at(&it.node).advise(advice));
+        findings.push(if needs_advice { found.advise(advice) } else { found });
     }
     let too_old = app.files.iter().filter(|files| files.item.problem.as_deref() == Some(NEEDS_UPGRADE));
     let too_old = Vec::from_iter(too_old.map(|files| files.node.clone()));
@@ -130,8 +136,14 @@ pub(crate) fn is_degraded(app: &AppStatus) -> bool {
     findings.iter().any(|finding| finding.level >= Severity::Degraded)
 }
 
-/// Says that an app's commits fail, if they wait for files that its machine can't store.
+/// Says that an app's commits fail: they are refused, or wait for files that its machine doesn't store.
 pub(super) fn failing_writes(app: &AppStatus) -> Option<String> {
-    let active = app.files.iter().find(|files| app.node.as_ref() == Some(&files.node))?;
-    active.item.problem.as_ref().map(|_| format!("writes of app {} may fail", printable(&app.name)))
+    let is_active = |node: &String| app.node.as_ref() == Some(node);
+    let stops_writes = |fault: &AppFault| match fault.cause {
+        FaultCause::FilesSlow => fault.level >= Severity::Degraded,
+        cause => cause == FaultCause::WritesRefused,
+    };
+    let fails = app.files.iter().any(|files| is_active(&files.node) && files.item.problem.is_some())
+        || app.faults.iter().any(|fault| is_active(&fault.node) && stops_writes(&fault.item));
+    fails.then(|| format!("writes of app {} may fail", printable(&app.name)))
 }

@@ -8,9 +8,11 @@ use quire_node_engine::cluster::report::MemberReport;
 use quire_node_engine::node::Node;
 use quire_node_engine::node::headroom::DiskSpace;
 use quire_node_util::lock::lock;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
 
 const DAY_S: i64 = 86_400;
 /// Leaves time for a renewal, also over holidays.
@@ -20,25 +22,42 @@ const LOW_PERCENT: u64 = 10;
 /// A tenth of a large disk lasts long. This is more than the log keeps for an unreachable archive by default.
 const LOW_BYTES: u64 = 5 << 30;
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
+/// The last measurement is discarded once the next one has taken this long.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Measures the node's disks for as long as it runs. A stalled disk blocks only this task.
 pub(crate) async fn measure_disks(node: Arc<Node>) {
     loop {
         let directories = ["raft", "db"].map(|name| node.config().data_dir.join(name));
-        let share = |disk: &DiskSpace| u128::from(disk.free_bytes) * 1000 / u128::from(disk.total_bytes);
-        let fullest = move || directories.iter().filter_map(|path| space(path)).min_by_key(share);
-        let disk = tokio::task::spawn_blocking(fullest).await.ok().flatten();
-        lock(&node.headroom).disk = disk;
-        tokio::time::sleep(MEASURE_INTERVAL).await;
+        let mut measured = spawn_blocking(move || fullest(&directories));
+        let measured = match timeout(MEASURE_TIMEOUT, &mut measured).await {
+            Ok(measured) => measured,
+            Err(_) => {
+                record(&node, Err(format!("no response within {MEASURE_TIMEOUT:?}")));
+                measured.await
+            }
+        };
+        record(&node, measured.unwrap_or_else(|panic| Err(panic.to_string())));
+        sleep(MEASURE_INTERVAL).await;
     }
 }
 
-/// `None` if the file system reports no size.
-fn space(path: &Path) -> Option<DiskSpace> {
-    let found = statvfs(path).ok()?;
+fn record(node: &Node, measured: Result<DiskSpace, String>) {
+    lock(&node.headroom).disk = measured.as_ref().ok().copied();
+    let why = measured.err().map(|why| format!("the free space on its disk is unknown: {why}"));
+    node.set_fault(FaultCause::DiskUnmeasured, why);
+}
+
+fn fullest([log, databases]: &[PathBuf; 2]) -> Result<DiskSpace, String> {
+    let share = |disk: &DiskSpace| u128::from(disk.free_bytes) * 1000 / u128::from(disk.total_bytes);
+    Ok(std::cmp::min_by_key(space(log)?, space(databases)?, share))
+}
+
+fn space(path: &Path) -> Result<DiskSpace, String> {
+    let found = statvfs(path).map_err(|error| format!("{}: {}", path.display(), error.desc()))?;
     let bytes = |blocks: u64| blocks.saturating_mul(found.fragment_size());
     let disk = DiskSpace { free_bytes: bytes(found.blocks_available()), total_bytes: bytes(found.blocks()) };
-    (disk.total_bytes > 0).then_some(disk)
+    (disk.total_bytes > 0).then_some(disk).ok_or_else(|| format!("{} reports no size", path.display()))
 }
 
 pub(super) fn check(member: &Member, report: &MemberReport, findings: &mut Vec<Finding>) {

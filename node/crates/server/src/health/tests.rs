@@ -403,3 +403,20 @@ fn an_open_api_beside_an_app_is_named_but_keeps_the_level() {
     members[2]["profile"]["local_auth"] = json!(true);
     assert_eq!(warning(&with_app, &members), None);
 }
+
+#[test]
+fn the_faults_of_a_command_count_by_their_level_and_only_warn_for_a_one_off() {
+    let with = |is_service: bool, cause: &str, level: &str| {
+        let faults = [json!({ "cause": cause, "level": level, "problem": "why" })];
+        let run =
+            json!({ "app": "shop", "since": 1, "version": "1", "is_service": is_service, "faults": faults });
+        let mut members = cluster(3);
+        members[1]["details"]["apps"] = json!({ "runs": [run] });
+        members
+    };
+    let refused = "app shop has a fault on node b: why; writes of app shop may fail";
+    check(&with(true, "writes-refused", "degraded"), Severity::Degraded, "limited", 1, refused);
+    check(&with(false, "writes-refused", "degraded"), Severity::Warning, "limited", 1, refused);
+    check(&with(true, "files-slow", "warning"), Severity::Warning, "available", 1, "why; writes work");
+    check(&with(true, "of-a-later-version", "new"), Severity::Degraded, "available", 1, "why; writes work");
+}

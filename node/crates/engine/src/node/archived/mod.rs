@@ -6,6 +6,7 @@ mod status;
 
 pub use status::{ArchiveStatus, LeaderReport};
 
+use super::faults::NodeFault;
 use crate::runtime::clock;
 use quire_node_archive::store::LeaseWatch;
 use quire_node_core::uncertain::UncertainPeriod;
@@ -174,6 +175,11 @@ impl ArchiveState {
         let status = self.status()?;
         let (why, on) = (status.error?, status.failed_on?);
         Some(if on == self.node { why } else { format!("node {on}: {why}") })
+    }
+
+    /// What this node, as the uploader, has found wrong with the archive's files.
+    pub(super) fn findings(&self) -> Vec<NodeFault> {
+        self.status.borrow().as_ref().map(ArchiveStatus::findings).unwrap_or_default()
     }
 
     /// Modifies the status and notifies its subscribers. Does nothing if there is no archive.

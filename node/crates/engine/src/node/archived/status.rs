@@ -1,6 +1,8 @@
 //! The archive's status: how far it has come, and which fault delays it.
 
+use crate::node::faults::NodeFault;
 use crate::runtime::clock::{self, rfc3339, unix_millis};
+use quire_node_core::faults::FaultCause;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -62,6 +64,15 @@ pub struct ArchiveStatus {
     /// A database that can't be read, with the reason.
     #[serde(skip)]
     pub delayed: Option<String>,
+    /// The databases that a verification couldn't restore, and whether a snapshot has begun since.
+    #[serde(skip)]
+    pub(crate) damaged: BTreeMap<String, bool>,
+    /// Since when surveys have failed, and the last reason.
+    #[serde(skip)]
+    pub(crate) survey_error: Option<(Instant, String)>,
+    /// Why the last survey couldn't read the oldest file.
+    #[serde(skip)]
+    pub(crate) history_error: Option<String>,
     /// When this node, as a follower, began its last successful read of the record.
     #[serde(skip)]
     pub read_at: Option<Instant>,
@@ -234,6 +245,26 @@ impl ArchiveStatus {
     /// Whether an attempt has failed, and the archive still lacks the commits that were pending then.
     pub fn has_failed(&self) -> bool {
         self.fault.is_some()
+    }
+
+    /// What the uploader has found wrong with the archive's files. Another leader would find the same, so unlike
+    /// `error`, these faults don't move the leadership.
+    pub(super) fn findings(&self) -> Vec<NodeFault> {
+        let damaged = self.damaged.keys().next().map(|name| {
+            format!("the archive has a bad file of {name}, which can't be restored until its new snapshot is uploaded")
+        });
+        let unlisted =
+            self.survey_error.as_ref().map(|(_, why)| format!("the archive's files can't be listed: {why}"));
+        let history =
+            self.history_error.as_ref().map(|why| format!("the archive's oldest file can't be read: {why}"));
+        [
+            (FaultCause::ArchiveDamaged, damaged),
+            (FaultCause::ArchiveUnlisted, unlisted),
+            (FaultCause::HistoryUnreadable, history),
+        ]
+        .into_iter()
+        .filter_map(|(cause, why)| Some(NodeFault::new(cause, why.filter(|_| self.uploads)?)))
+        .collect()
     }
 
     /// Since when all attempts have failed.

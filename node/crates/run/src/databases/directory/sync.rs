@@ -3,7 +3,9 @@
 use super::catalog::{Catalog, Layout};
 use super::{AppDirectory, Links, POLL_INTERVAL};
 use crate::databases::import::link;
+use crate::faults;
 use anyhow::{Context as _, ensure};
+use quire_node_core::faults::FaultCause;
 use quire_node_engine::db::storage::creation::is_guarded;
 use quire_node_engine::db::storage::side_file::SideFile;
 use quire_node_supervisor::ManagedDirectory;
@@ -21,7 +23,7 @@ impl AppDirectory {
     /// Starts a thread that applies other machines' catalog changes to the links, until the process exits.
     pub(crate) fn follow_catalog(self: Arc<Self>) {
         std::thread::spawn(move || {
-            let mut failures = 0;
+            let (mut failures, mut blocked_polls, mut _fault) = (0, 0_u32, None);
             loop {
                 std::thread::sleep(POLL_INTERVAL);
                 let result = self.refresh();
@@ -38,6 +40,19 @@ impl AppDirectory {
                     _ => {}
                 }
                 failures = if result.is_ok() { 0 } else { failures.saturating_add(1) };
+                let blocked = lock(&self.blocked).first().map(|path| self.root.join(path));
+                blocked_polls = if blocked.is_none() { 0 } else { blocked_polls.saturating_add(1) };
+                let problem = match (result, blocked) {
+                    (Err(why), _) if failures > MAX_SILENT_FAILURES => {
+                        Some(format!("{} is out of sync with the cluster: {why:#}", self.root.display()))
+                    }
+                    (_, Some(path)) if blocked_polls > MAX_SILENT_FAILURES => Some(format!(
+                        "{} can't be linked to its replicated database. If another file is there, move that away",
+                        path.display()
+                    )),
+                    _ => None,
+                };
+                _fault = problem.map(|problem| faults::raise(FaultCause::DirectoryOutOfSync, &problem));
             }
         });
     }

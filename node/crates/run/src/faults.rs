@@ -1,0 +1,99 @@
+//! What this command knows to be broken. Each report to the node carries the list, and the verdict shows it.
+//!
+//! A fault is listed for as long as its [`RaisedFault`] exists. So it can't outlive the task, the request or the run of
+//! the app that has found it. Like standard error, the list belongs to the process.
+
+use quire_node_core::apps::AppFault;
+use quire_node_core::faults::{FaultCause, Severity};
+use quire_node_util::lock::lock;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// The length of a fault's text, so that a report fits into one message.
+const MAX_PROBLEM_BYTES: usize = 700;
+/// A shorter wait is ordinary.
+const WARN_AFTER: Duration = Duration::from_secs(2);
+/// How long clients may wait before that counts as a failure, like a stalled commit.
+pub(crate) const STALL_TIME: Duration = Duration::from_secs(5);
+
+static FAULTS: Mutex<BTreeMap<u64, AppFault>> = Mutex::new(BTreeMap::new());
+static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+
+/// Keeps a fault in the list, until it is dropped.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct RaisedFault(u64);
+
+impl Drop for RaisedFault {
+    fn drop(&mut self) {
+        lock(&FAULTS).remove(&self.0);
+    }
+}
+
+/// Lists a fault. `problem` says what is wrong, and what to do.
+pub(crate) fn raise(cause: FaultCause, problem: &str) -> RaisedFault {
+    raise_at(cause.severity(), cause, problem)
+}
+
+fn raise_at(level: Severity, cause: FaultCause, problem: &str) -> RaisedFault {
+    let fitting = problem.char_indices().take_while(|(at, _)| *at < MAX_PROBLEM_BYTES);
+    let (id, problem) = (NEXT_ID.fetch_add(1, Relaxed), fitting.map(|(_, c)| c).collect());
+    lock(&FAULTS).insert(id, AppFault { cause, level, problem });
+    RaisedFault(id)
+}
+
+/// Awaits `work`. While that takes long, lists a fault: first as a warning, and fully once `limit` has passed.
+pub(crate) async fn while_waiting<T>(
+    cause: FaultCause,
+    problem: &str,
+    limit: Duration,
+    work: impl Future<Output = T>,
+) -> T {
+    let escalate = async {
+        sleep(WARN_AFTER).await;
+        let _warning = raise_at(Severity::Warning, cause, problem);
+        sleep(limit.saturating_sub(WARN_AFTER)).await;
+        let _fault = raise(cause, problem);
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        result = work => result,
+        never = escalate => never,
+    }
+}
+
+/// The worst fault of each cause; of equal ones, the oldest.
+pub(crate) fn current() -> Vec<AppFault> {
+    let (faults, mut causes) = (lock(&FAULTS), BTreeSet::new());
+    let mut all = Vec::from_iter(faults.values());
+    all.sort_by_key(|fault| Reverse(fault.level));
+    all.into_iter().filter(|fault| causes.insert(fault.cause)).cloned().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_wait_is_a_warning_and_then_a_fault_until_it_ends() {
+        // No other test raises this cause.
+        let cause = FaultCause::NoReport;
+        let levels = || Vec::from_iter(current().iter().filter(|it| it.cause == cause).map(|it| it.level));
+        let work = async {
+            for expected in [&[][..], &[Severity::Warning], &[Severity::Degraded]] {
+                assert_eq!(levels(), expected);
+                sleep(Duration::from_secs(3)).await;
+            }
+        };
+        tokio::join!(
+            while_waiting(cause, "slow", STALL_TIME, work),
+            while_waiting(cause, "", STALL_TIME, sleep(STALL_TIME))
+        );
+        assert_eq!(levels(), []);
+    }
+}
