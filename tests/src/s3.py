@@ -4,16 +4,21 @@ Its arguments are HOST:PORT, the key, the secret, its faults as JSON, and how ma
 /faults` changes the faults: each with how often it happens, such as 9 for every ninth time. `GET /uploads` has the
 ids of the uploads that are open, `GET /parts` the sizes of the parts that files were made of. `PUT /load` and `PUT
 /save` copy a bucket from and to a directory. `GET /traffic` counts the requests by kind, and the bytes of
-all responses.
+all responses. `PUT /tls` adds a port with HTTPS.
+
+It enforces which headers of server-side encryption each operation needs or may not have. `GET /operations` lists the
+operations that have passed that check, and `GET /keys` the keys that objects are encrypted with.
 """
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import hmac
 import itertools
 import json
 import re
+import ssl
 import sys
 import threading
 import time
@@ -48,11 +53,18 @@ FAULTS = {
     "whole": "responds to a request for a range with status 200",
     "slow": "takes a second for each MiB",
 }
+SSE = "x-amz-server-side-encryption"
+# The only key that KMS has.
+KMS_KEY = "alias/archive"
+# A status, a code and a message.
+Refusal = tuple[int, str, str]
 
 
 @dataclass
 class Upload:
     key: str
+    encryption: str
+    has_checksum: bool
     parts: dict[int, bytes] = field(default_factory=dict)
 
 
@@ -60,6 +72,9 @@ objects: dict[str, bytes] = {}
 # When each object was written. Those from `/load` are as old as the server.
 modified: dict[str, float] = {}
 STARTED = time.time()
+# The key of each encrypted object: `sse-c MD5`, or `aws:kms ID`.
+encrypted: dict[str, str] = {}
+operations: set[str] = set()
 uploads: dict[str, Upload] = {}
 made_of: dict[str, list[int]] = {}
 cold: set[str] = set()
@@ -75,8 +90,10 @@ def happens(fault: str) -> bool:
     return faults.get(fault, 0) > 0 and next(counts[fault]) % faults[fault] == 0
 
 
-def etag(content: bytes) -> str:
-    return f'"{hashlib.sha256(content).hexdigest()[:32]}"'
+def etag(key: str, content: bytes) -> str:
+    """Not the content's MD5. That of an encrypted object changes with each write."""
+    salt = str(modified.get(key)).encode() if encrypted.get(key) else b""
+    return f'"{hashlib.sha256(content + salt).hexdigest()[:32]}"'
 
 
 def signature(secret: str, date: str, scope: list[str], canonical: str) -> str:
@@ -129,12 +146,12 @@ class Handler(BaseHTTPRequestHandler):
         else:
             self.wfile.write(body)
 
-    def refuse(self, code: int, name: str) -> None:
-        self.reply(code, f"<Error><Code>{name}</Code><Message>{name}</Message></Error>".encode())
+    def refuse(self, code: int, name: str, message: str = "", details: str = "") -> None:
+        self.reply(code, f"<Error><Code>{name}</Code><Message>{message or name}</Message>{details}</Error>".encode())
 
     def serve(self) -> None:
         size = int(self.headers.get("content-length") or 0)
-        if self.path in ("/faults", "/uploads", "/parts", "/traffic", "/load", "/save"):
+        if self.path in ("/faults", "/uploads", "/parts", "/traffic", "/load", "/save", "/tls", "/operations", "/keys"):
             return self.control(self.rfile.read(size))
         if size > 1 and happens("drop"):
             self.rfile.read(size // 2)
@@ -142,7 +159,8 @@ class Handler(BaseHTTPRequestHandler):
             return None
         body = self.rfile.read(size)
         if not self.is_signed(body):
-            return self.refuse(403, "SignatureDoesNotMatch")
+            echo = "".join(f"{name}:{value}\n" for name, value in self.headers.items() if SSE in name)
+            return self.refuse(403, "SignatureDoesNotMatch", details=f"<CanonicalRequest>{echo}</CanonicalRequest>")
         if happens("silence"):
             # Until the client gives up.
             self.connection.recv(1)
@@ -176,7 +194,19 @@ class Handler(BaseHTTPRequestHandler):
                     file = Path(args["directory"], name)
                     file.parent.mkdir(parents=True, exist_ok=True)
                     file.write_bytes(found)
-        state = {"/uploads": list(uploads), "/parts": made_of, "/traffic": dict(traffic)}.get(self.path, faults)
+        elif self.path == "/tls":
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(args["pem"])
+            secure = ThreadingHTTPServer((sys.argv[1].rpartition(":")[0], args["port"]), Handler)
+            secure.socket = context.wrap_socket(secure.socket, server_side=True, do_handshake_on_connect=False)
+            threading.Thread(target=secure.serve_forever, daemon=True).start()
+        state = {
+            "/uploads": list(uploads),
+            "/parts": made_of,
+            "/traffic": dict(traffic),
+            "/operations": sorted(operations),
+            "/keys": sorted(set(encrypted.values())),
+        }.get(self.path, faults)
         body = json.dumps(state).encode()
         self.send_response(200)
         self.send_header("content-length", str(len(body)))
@@ -187,6 +217,11 @@ class Handler(BaseHTTPRequestHandler):
         url = urlsplit(self.path)
         key = unquote(url.path).lstrip("/")
         query = {name: values[0] for name, values in parse_qs(url.query, keep_blank_values=True).items()}
+        operation = self.operation(query)
+        refusal = self.check_headers(operation) or self.check_key(operation, key, query)
+        if refusal:
+            return self.refuse(*refusal)
+        operations.add(" ".join([operation, *(name for name in ("if-none-match", "range") if name in self.headers)]))
         if "list-type" in query:
             return self.list(key.rstrip("/"), query)
         if "/denied/" in key and ("unreadable" if self.command == "GET" else "denied") in faults:
@@ -201,6 +236,60 @@ class Handler(BaseHTTPRequestHandler):
             return self.reply(204)
         return self.read(key)
 
+    def operation(self, query: dict[str, str]) -> str:
+        if "list-type" in query:
+            return "list"
+        if "x-amz-copy-source" in self.headers:
+            return "copy"
+        if "uploads" in query or "uploadId" in query:
+            post = "create" if "uploads" in query else "complete"
+            return {"POST": post, "PUT": "part", "DELETE": "abort"}.get(self.command, "list-parts")
+        return self.command.lower()
+
+    def encryption(self) -> str:
+        """The key that the request names."""
+        if f"{SSE}-customer-key" in self.headers:
+            return f"sse-c {self.headers[f'{SSE}-customer-key-md5']}"
+        return f"{self.headers.get(SSE, '')} {self.headers.get(f'{SSE}-aws-kms-key-id', '')}".strip()
+
+    def check_headers(self, operation: str) -> Refusal | None:
+        """Whether the headers of encryption are valid, and belong to this operation."""
+        if operation in ("copy", "list-parts"):
+            return 501, "NotImplemented", ""
+        given = {name.lower(): value for name, value in self.headers.items() if name.lower().startswith(SSE)}
+        customer = {name.removeprefix(f"{SSE}-customer-"): it for name, it in given.items() if "-customer-" in name}
+        if not customer:
+            allowed = not given or operation in ("put", "create")
+            return None if allowed else (400, "InvalidArgument", f"{SSE} header is not supported for this operation")
+        key = base64.b64decode(customer.get("key", ""))
+        digest = base64.b64encode(hashlib.md5(key).digest()).decode()
+        rules = {
+            "is not supported for this operation": operation not in ("list", "delete", "abort"),
+            "is incompatible with the encryption method specified": len(customer) == len(given),
+            "must be made over a secure connection": isinstance(self.connection, ssl.SSLSocket),
+            "must provide a valid encryption algorithm": customer.get("algorithm") == "AES256",
+            "must provide a valid key and its MD5": len(key) == 32 and customer.get("key-md5") == digest,
+        }
+        broken = [rule for rule, holds in rules.items() if not holds]
+        return (400, "InvalidArgument", f"A request with a customer's key {broken[0]}") if broken else None
+
+    def check_key(self, operation: str, key: str, query: dict[str, str]) -> Refusal | None:
+        """Whether the request has the key of its object or upload."""
+        given, upload = self.encryption(), uploads.get(query.get("uploadId", ""))
+        if given.startswith("aws:kms ") and given != f"aws:kms {KMS_KEY}":
+            return 400, "KMS.NotFoundException", "Invalid keyId"
+        if operation in ("get", "head") and key in objects:
+            stored, lack = encrypted.get(key, ""), "The object was stored using a form of Server Side Encryption."
+        elif upload and (operation == "part" or (operation == "complete" and (given or upload.has_checksum))):
+            stored, lack = upload.encryption, "The multipart upload initiate requested encryption."
+        else:
+            return None
+        if given == (stored if stored.startswith("sse-c") else ""):
+            return None
+        if not stored.startswith("sse-c"):
+            return 400, "InvalidRequest", "The encryption parameters are not applicable to this object."
+        return (403, "AccessDenied", "Access Denied") if given else (400, "InvalidRequest", lack)
+
     def read(self, key: str) -> None:
         found = objects.get(key)
         if found is None:
@@ -210,7 +299,7 @@ class Handler(BaseHTTPRequestHandler):
         if key in cold and self.command == "GET":
             return self.refuse(403, "InvalidObjectState")
         wanted = re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("range", ""))
-        headers = {"etag": etag(found), "last_modified": formatdate(modified.get(key, STARTED), usegmt=True)}
+        headers = {"etag": etag(key, found), "last_modified": formatdate(modified.get(key, STARTED), usegmt=True)}
         if self.headers.get("if-none-match") == headers["etag"]:
             return self.reply(304, b"", **headers)
         if not wanted:
@@ -222,25 +311,26 @@ class Handler(BaseHTTPRequestHandler):
     def write(self, key: str, query: dict[str, str], body: bytes) -> None:
         if "uploads" in query or "partNumber" in query:
             return self.take_part(key, query, body)
+        encryption = self.encryption()
         if "uploadId" in query:
             if "stall" in faults:
                 return self.refuse(503, "SlowDown")
             upload = uploads.pop(query["uploadId"], None)
             if not upload:
                 return self.refuse(*((400, "InvalidBlockList") if "blocks" in faults else (404, "NoSuchUpload")))
-            parts = [part for _, part in sorted(upload.parts.items())]
+            parts, encryption = [part for _, part in sorted(upload.parts.items())], upload.encryption
             body, made_of[key] = b"".join(parts), [len(part) for part in parts]
         with lock:
             objection = self.objection(key)
             if objection:
                 return self.refuse(*objection)
-            modified[key], objects[key] = time.time(), body
+            modified[key], objects[key], encrypted[key] = time.time(), body, encryption
             cold.discard(key)
         if happens("deaf") or ("blocks" in faults and "uploadId" in query):
             self.close_connection = True
             return None
         text = "<CompleteMultipartUploadResult><ETag>whole</ETag></CompleteMultipartUploadResult>"
-        return self.reply(200, text.encode() if "uploadId" in query else b"", etag=etag(body))
+        return self.reply(200, text.encode() if "uploadId" in query else b"", etag=etag(key, body))
 
     def objection(self, key: str) -> tuple[int, str] | None:
         """Why a file can't be written."""
@@ -259,7 +349,7 @@ class Handler(BaseHTTPRequestHandler):
                 if "stall" in faults and uploads:
                     return self.refuse(503, "SlowDown")
                 number = str(next(numbers))
-                uploads[number] = Upload(key)
+                uploads[number] = Upload(key, self.encryption(), "x-amz-checksum-algorithm" in self.headers)
             text = f"<InitiateMultipartUploadResult><UploadId>{number}</UploadId></InitiateMultipartUploadResult>"
             return self.reply(200, text.encode())
         if query["partNumber"] == "2" and happens("forget"):

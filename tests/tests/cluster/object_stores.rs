@@ -63,6 +63,16 @@ impl S3 {
         assert_eq!(response.status, 200, "{response:?}");
     }
 
+    /// Has all programs use HTTPS, which SSE-C requires.
+    fn use_https(&mut self) {
+        let made = rcgen::generate_simple_self_signed(vec![self.ip.to_string()]).unwrap();
+        let pem = self.dir.path().join("store.pem");
+        std::fs::write(&pem, made.cert.pem() + &made.signing_key.serialize_pem()).unwrap();
+        self.control("/tls", &json!({ "pem": pem, "port": 9443 }));
+        self.variables.push(("SSL_CERT_FILE", pem.display().to_string()));
+        self.variables.push(("AWS_ENDPOINT_URL", format!("https://{}:9443", self.ip)));
+    }
+
     /// The ids of the uploads that the server has open.
     fn uploads(&self) -> Vec<Value> {
         serde_json::from_value(get(&self.address, "/uploads").json()).unwrap()
@@ -509,6 +519,90 @@ fn a_bucket_with_object_lock_works_with_the_setting_that_its_error_names() {
     store.write("INSERT INTO t(x) VALUES (1)");
     store.await_archive();
     assert_rows(&store.restore(), 1);
+}
+
+const ENCRYPTION: &str = "AWS_SERVER_SIDE_ENCRYPTION";
+const CUSTOMER_KEY: &str = "AWS_SSE_CUSTOMER_KEY_BASE64";
+
+/// Makes every kind of request with these settings, and checks that all files are encrypted with `key`.
+fn encrypted_archive(variables: &[(&'static str, &str)], key: &str) -> S3 {
+    let mut store = S3::start(&json!({}));
+    store.use_https();
+    store.variables.extend(variables.iter().map(|(name, value)| (*name, (*value).to_owned())));
+    store.start_node();
+    store.await_archive();
+    store.control("/faults", &json!({ "forget": 1 }));
+    store.write(&rows(200));
+    let operations = || get(&store.address, "/operations").json();
+    wait("an aborted upload", || operations().to_string().contains("abort")).unwrap();
+    store.control("/faults", &json!({}));
+    store.await_archive();
+    let (_, printed) = store.quire(&["shell", "--at", "-0s", &store.http(), "SELECT count(*) FROM t"]);
+    assert_eq!(printed, "200\n");
+
+    // A node on an empty directory reads the store's clock from a file of its own. With the flag, it restores the archive.
+    store.end_node(Signal::SIGKILL);
+    std::fs::remove_dir_all(store.dir.path().join("node")).unwrap();
+    store.spawn_node("secret", &[]);
+    wait("a deletion", || get(&store.address, "/operations").body.contains("delete")).unwrap();
+    store.end_node(Signal::SIGKILL);
+    store.spawn_node("secret", &["--archive-takeover"]);
+    store.wait_writable();
+    store.write(&rows(1));
+    store.await_archive();
+    let (done, printed) = store.quire(&["restore", "--from", URL, "ours.db"]);
+    assert!(done, "{printed}");
+    assert_rows(&[store.dir.path().join("ours.db")], 201);
+    let all =
+        "abort,complete,create,delete,get,get if-none-match,get range,head,list,part,put,put if-none-match";
+    let expected = json!(Vec::from_iter(all.split(',')));
+    wait(all, || get(&store.address, "/operations").json() == expected).unwrap();
+    assert_eq!(get(&store.address, "/keys").json(), json!([key]));
+    store
+}
+
+#[test]
+fn an_archive_is_encrypted_with_a_key_of_kms() {
+    let variables = [(ENCRYPTION, "aws:kms"), ("AWS_SSE_KMS_KEY_ID", "alias/archive")];
+    let mut store = encrypted_archive(&variables, "aws:kms alias/archive");
+    store.end_node(Signal::SIGKILL);
+    store.variables.push(("AWS_SSE_KMS_KEY_ID", "alias/other".into()));
+    store.start_node();
+    store.write(&rows(1));
+    let error = || store.status("store.archive.error").to_string();
+    wait("the remedy", || error().contains("check AWS_SSE_KMS_KEY_ID")).unwrap();
+    store.variables.extend([(ENCRYPTION, "sse-c".into()), (CUSTOMER_KEY, "A".repeat(43) + "=")]);
+    let (done, printed) = store.quire(&["restore", "--from", URL, "--list"]);
+    assert!(!done && printed.contains("written without a customer's key"), "{printed}");
+}
+
+/// Regression: with a checksum, as for Object Lock, no multipart upload could be completed.
+#[test]
+fn an_archive_is_encrypted_with_a_customers_key() {
+    let (key, other) = ("A".repeat(43) + "=", "B".repeat(42) + "A=");
+    let variables = [(ENCRYPTION, "sse-c"), (CUSTOMER_KEY, &key), ("AWS_CHECKSUM_ALGORITHM", "sha256")];
+    let mut store = encrypted_archive(&variables, "sse-c cLyPS3KoaSFGi/joRB3OUQ==");
+    for (variable, value, remedy) in [
+        (ENCRYPTION, None, "the archive is encrypted: set"),
+        (ENCRYPTION, Some("kms"), "use aws:kms"),
+        (CUSTOMER_KEY, None, "needs 32 bytes"),
+        (CUSTOMER_KEY, Some(&key[4..]), "needs 32 bytes"),
+        (CUSTOMER_KEY, Some(&other), "is the key that the archive was written with"),
+        // Regression: the error had the key.
+        ("AWS_SECRET_ACCESS_KEY", Some("wrong"), "SignatureDoesNotMatch"),
+    ] {
+        let mut restore = store.with_key(&programs().quire, "secret");
+        restore.env_remove(variable).envs(value.map(|value| (variable, value)));
+        let (done, printed) = run(restore.args(["restore", "--from", URL, "other.db"]));
+        assert!(!done && printed.contains(remedy) && !printed.contains(&key), "{printed}");
+    }
+    // A node with another key neither starts empty, nor writes.
+    store.end_node(Signal::SIGKILL);
+    std::fs::remove_dir_all(store.dir.path().join("node")).unwrap();
+    store.variables.push((CUSTOMER_KEY, other));
+    store.spawn_node("secret", &["--archive-takeover"]);
+    store.wait_restoring("is the key that the archive was written with");
+    assert_eq!(get(&store.address, "/keys").json().as_array().unwrap().len(), 1);
 }
 
 /// Like Backblaze B2, which responds with 501. The archive still belongs to only one cluster.

@@ -15,6 +15,7 @@
 //! |---|---|
 //! | `format` | LTX files, journals, and how they chain |
 //! | `store` | the object store or directory, the manifest, and file names |
+//! | `encryption` | S3's server-side encryption |
 //! | `compaction` | merges files, and removes expired ones |
 //! | `history` | restore, historical views, diffs and row changes |
 //! | `url` | how users name an archive |
@@ -22,6 +23,7 @@
 //! Nothing in this crate needs a running node; the uploader is in `quire-node-engine`.
 
 pub mod compaction;
+mod encryption;
 pub mod format;
 #[cfg(fuzzing)]
 #[doc(hidden)]
@@ -108,7 +110,7 @@ const INVALID_CERTIFICATE: &str = "invalid peer certificate";
 const COLD_CODES: &[&str] = &["InvalidObjectState", "BlobArchived"];
 
 /// Formats a store error with the causes that its own text omits, such as a refused connection, and the
-/// remedy for an unknown CA or a missing checksum.
+/// remedy for an unknown CA, a missing checksum or a wrong key.
 fn with_causes(error: &object_store::Error) -> String {
     let (mut text, mut cause) = (error.to_string(), std::error::Error::source(error));
     while let Some(error) = cause {
@@ -117,6 +119,11 @@ fn with_causes(error: &object_store::Error) -> String {
             text = format!("{text}: {message}");
         }
         cause = error.source();
+    }
+    // With a wrong signature, S3 echoes the request's headers, which may hold a key or a session token.
+    text.truncate(text.find("<CanonicalRequest").unwrap_or(text.len()));
+    if let Some(advice) = encryption::advice(&text) {
+        text = format!("{text}; {advice}");
     }
     if text.contains(INVALID_CERTIFICATE) {
         text += "; if this machine lacks the store's CA, install the package ca-certificates, or name a file \

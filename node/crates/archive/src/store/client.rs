@@ -7,8 +7,8 @@ use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::multipart::MultipartStore;
 use object_store::{
-    Attribute, ClientConfigKey, ClientOptions, CredentialProvider, Error, ObjectStore, ObjectStoreScheme,
-    Result, RetryConfig,
+    Attribute, ClientConfigKey, ClientOptions, CredentialProvider, Error, HeaderMap, ObjectStore,
+    ObjectStoreScheme, Result, RetryConfig,
 };
 use std::pin::Pin;
 use std::sync::Arc;
@@ -49,6 +49,9 @@ pub(super) struct StoreClient {
     pub(super) store: Arc<dyn ObjectStore>,
     /// The client for uploads. It has no request timeout, as a part may be large and the network slow.
     pub(super) uploads: Arc<dyn UploadStore>,
+    /// The client that completes multipart uploads. With SSE-C it adds the key, which `object_store` omits there. S3
+    /// requires it with a checksum, and so does a bucket policy that demands SSE-C.
+    pub(super) completions: Arc<dyn UploadStore>,
     pub(super) dialect: Dialect,
 }
 
@@ -62,11 +65,22 @@ impl StoreClient {
                 // Files are deleted one by one, as not all stores support bulk deletes.
                 let builder = AmazonS3Builder::from_env().with_url(url).with_retry(retry);
                 let builder = builder.with_disable_bulk_delete(true);
-                StoreClient::new(Dialect::S3, |options| {
-                    let builder = builder.clone().with_client_options(from_env("AWS_", options));
-                    let credentials = CredentialsWithAdvice(builder.clone().build()?.credentials().clone());
-                    builder.with_credentials(Arc::new(credentials)).build()
-                })
+                let connect = |headers: HeaderMap| {
+                    StoreClient::new(Dialect::S3, |options| {
+                        let options = from_env("AWS_", options);
+                        // Requests for credentials must not get the headers.
+                        let plain = builder.clone().with_client_options(options.clone()).build()?;
+                        let credentials = Arc::new(CredentialsWithAdvice(plain.credentials().clone()));
+                        let options = options.with_default_headers(headers.clone());
+                        builder.clone().with_client_options(options).with_credentials(credentials).build()
+                    })
+                };
+                let key = crate::encryption::customer_key_headers()?;
+                let mut client = connect(HeaderMap::new())?;
+                if let Some(headers) = key {
+                    client.completions = connect(headers)?.uploads;
+                }
+                Ok(client)
             }
             ObjectStoreScheme::GoogleCloudStorage => {
                 let builder = GoogleCloudStorageBuilder::from_env().with_url(url).with_retry(retry);
@@ -97,13 +111,18 @@ impl StoreClient {
         // Self-hosted stores often use HTTP.
         let plain = ClientOptions::new().with_timeout_disabled().with_allow_http(true);
         let store = Arc::new(build(plain.clone().with_read_timeout(READ_TIMEOUT))?);
-        Ok(StoreClient { store, uploads: Arc::new(build(plain)?), dialect })
+        let uploads = Arc::new(build(plain)?);
+        Ok(StoreClient { store, completions: uploads.clone(), uploads, dialect })
+    }
+
+    /// The client of a store that behaves like S3.
+    pub(super) fn of<S: UploadStore>(store: Arc<S>) -> StoreClient {
+        StoreClient { store: store.clone(), uploads: store.clone(), completions: store, dialect: Dialect::S3 }
     }
 
     #[cfg(test)]
     pub(super) fn in_memory() -> StoreClient {
-        let store = Arc::new(object_store::memory::InMemory::new());
-        StoreClient { store: store.clone(), uploads: store, dialect: Dialect::S3 }
+        StoreClient::of(Arc::new(object_store::memory::InMemory::new()))
     }
 }
 

@@ -117,11 +117,7 @@ impl Archive {
 
     /// An archive at the root of any store that behaves like S3, such as a simulated one.
     pub fn on_store<S: ObjectStore + MultipartStore>(store: Arc<S>) -> Archive {
-        Archive::new(
-            "",
-            StoreClient { store: store.clone(), uploads: store, dialect: Dialect::S3 },
-            Path::default(),
-        )
+        Archive::new("", StoreClient::of(store), Path::default())
     }
 
     #[cfg(test)]

@@ -35,6 +35,7 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct UploadClient {
     url: String,
     store: Arc<dyn UploadStore>,
+    completions: Arc<dyn UploadStore>,
     permits: Arc<Semaphore>,
     pub(super) retrier: Retrier,
     /// The multipart uploads that this node has started.
@@ -50,6 +51,7 @@ impl UploadClient {
         UploadClient {
             url: url.to_owned(),
             store: client.uploads.clone(),
+            completions: client.completions.clone(),
             permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT_MIB as usize)),
             retrier: Retrier::default(),
             unfinished: None,
@@ -180,7 +182,7 @@ impl StoreUpload {
     }
 
     async fn send_remainder(&mut self) -> object_store::Result<()> {
-        let UploadClient { store, retrier, .. } = &self.uploads.clone();
+        let UploadClient { store, completions, retrier, .. } = &self.uploads.clone();
         if self.parts.is_none() {
             let payload = PutPayload::from(std::mem::take(&mut self.buffer));
             let put = || {
@@ -195,7 +197,7 @@ impl StoreUpload {
             parts.record_part(part)?;
         }
         let ids: Vec<PartId> = parts.uploaded.values().cloned().collect();
-        let complete = || store.complete_multipart(&self.path, &parts.upload, ids.clone());
+        let complete = || completions.complete_multipart(&self.path, &parts.upload, ids.clone());
         match retrier.retry_within(COMPLETE_TIMEOUT, 0, complete).await {
             Ok(_) => Ok(()),
             // The response to an earlier attempt may have been lost.
