@@ -307,16 +307,75 @@ fn every_copy_of_an_apps_files_is_a_sqlite_archive_and_can_be_restored() {
     assert!(user.file("f") == content);
 }
 
+/// Regression: an undo in `APP.files` left a row without its content, and the app never started again.
+#[test]
+fn quires_own_databases_change_only_as_a_whole() {
+    let user = User::new();
+    let node = user.test.node(1).dir.display();
+    let app = format!("run --data-dir {node} --single=shop --files data --dir data --");
+    user.ok(&format!("{app} sh -c 'echo first >data/f; sqlite3 data/a.db \"CREATE TABLE t(x)\"'"));
+    for (name, table) in [("shop.files", "nodes"), ("data.dir", "databases")] {
+        let advice = format!("`quire db revert --db {name} --at TIME`");
+        let rows = || user.ok(&format!("shell --db {name} 'BEGIN; SELECT count(*) FROM {table}; COMMIT'"));
+        let (before, index) = (rows(), user.commits(&format!("--db {name} --table {table}"))[0]);
+        let delete = format!("DELETE FROM {table}");
+        let statements = json!([delete]).to_string();
+        for (route, body) in [
+            ("execute?", &*statements),
+            ("execute?transaction&", &statements),
+            ("execute?queue&", &statements),
+            ("request?", &statements),
+            ("execute?", &json!(["PRAGMA recursive_triggers = ON", delete]).to_string()),
+            ("load?", &delete),
+            ("load/rows?table=new&", "a,b\n1,2\n"),
+        ] {
+            assert_contains(&post(user.address(), &format!("/db/{route}db={name}"), body).body, &advice);
+        }
+        for line in [
+            format!("shell 'BEGIN; {delete}; COMMIT'"),
+            format!("undo {index} --yes"),
+            format!("undo {index} --dry-run"),
+            format!("db revert --table {table} --at {index} --yes"),
+        ] {
+            assert_contains(&user.fails(&format!("{line} --db {name}")), &advice);
+        }
+        assert_eq!(rows(), before);
+        for line in [
+            "backup dump.sql --format sql --force",
+            "restore dump.sql --force",
+            &format!("db revert --at {index} --yes"),
+        ] {
+            user.ok(&format!("{line} --db {name}"));
+        }
+        user.ok(&format!("db drop {name} --force"));
+        user.ok(&format!("db create {name}"));
+        user.ok(&format!("shell --db {name} <dump.sql"));
+        assert_eq!(rows(), before);
+
+        // A user's database may have such a name, and such tables.
+        let own = format!("my-{name}");
+        user.ok(&format!("db create {own}"));
+        user.ok(&format!("shell --db {own} 'CREATE TABLE {table}(name, path); CREATE TABLE roots(label)'"));
+        assert!(
+            post(user.address(), &format!("/db/load?db={own}"), "INSERT INTO roots VALUES (1)").is_done()
+        );
+        let index = user.commits(&format!("--db {own}"))[0];
+        user.ok(&format!("undo {index} --yes --db {own}"));
+        assert!(post(user.address(), &format!("/db/execute?queue&wait&db={own}"), &statements).is_done());
+    }
+    user.ok(&format!("{app} grep first data/f"));
+}
+
 /// Regression: the backup lacked the first bytes of a restored file that had grown too large for `sqlar`.
 #[test]
 fn a_backup_keeps_a_large_file_that_begins_in_sqlar() {
     let user = User::new();
     let node = user.test.node(1).dir.display();
     user.ok(&format!("run --data-dir {node} --single=shop --files data -- sh -c 'echo first >data/f'"));
-    user.ok("db fork copy.files --db shop.files");
+    user.ok("db fork copy --db shop.files");
     // The size stands for the appended blocks.
-    user.ok("shell --db copy.files 'UPDATE nodes SET size = 200000000 WHERE size > 0'");
-    user.ok("backup copy --db copy.files");
+    user.ok("shell --db copy 'UPDATE nodes SET size = 200000000 WHERE size > 0'");
+    user.ok("backup copy --db copy");
     let sql = "SELECT CAST(data AS TEXT) FROM extents JOIN chunks USING (hash)";
     assert_eq!(quire_tests::hosts::stock(&user.test.dir.path().join("copy"), sql).unwrap().trim(), "first");
 }

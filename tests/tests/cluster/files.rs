@@ -358,15 +358,56 @@ fn no_stored_name_leads_outside_the_directory() {
     site.start_active(1);
     site.stop(1);
     for name in ["link/f", "../../outside/f"] {
-        let rename =
-            json!([["UPDATE nodes SET name = CAST(? AS BLOB), seq = seq + 10 WHERE size = 1", name]]);
-        assert!(post(&site.test.node(1).http, "/db/execute?db=counter.files", &rename.to_string()).is_done());
+        let rename = "UPDATE nodes SET name = CAST(? AS BLOB), seq = seq + 10 WHERE size = 1";
+        site.test.open(1, "counter.files").execute(rename, [name]).unwrap();
         site.start(2);
         let refusal = format!("{name:?} is not below the directory");
         site.wait("the refusal", || site.commands[&2].stderr_text().contains(&refusal));
         assert!(listing(&outside).is_empty());
         site.stop(2);
     }
+}
+
+/// Regression: after an undo had left a row without its chunks, the app never started again.
+#[test]
+fn damaged_content_is_named_and_each_way_out_works() {
+    let archive = tempfile::tempdir().unwrap();
+    let mut site = Site::new(2, &[&format!("--archive {}", archive.path().display())]);
+    let (http, dir) = (site.test.node(1).http.clone(), site.test.node(1).dir.clone());
+    ["a", "b", "c"].iter().for_each(|name| site.put(1, name, &name.repeat(9)));
+    site.start_active(1);
+    let at = site.test.node(1).database_status("counter.files")["index"].to_string();
+    let damage = |site: &mut Site, sql: &str, name: &str| {
+        site.stop(1);
+        site.test.open(1, "counter.files").execute_batch(sql).unwrap();
+        fs::remove_file(site.data(1).join(name)).unwrap();
+        site.start(1);
+        let problem = format!("data/{name} is damaged. Put that file back");
+        site.wait("the status", || site.status().contains(&problem));
+        assert!(site.status().contains("quire db drop counter.files --force"));
+    };
+
+    // The file that is put back is stored again, and so is one that this machine still has.
+    damage(&mut site, "DELETE FROM chunks WHERE CAST(data AS TEXT) < 'c'", "a");
+    let to = site.data(1).join("a");
+    let (dir, to) = (dir.to_str().unwrap(), to.to_str().unwrap());
+    let extract =
+        ["db", "extract", "data/a", "--app", "counter", "--at", &at, "--data-dir", dir, "--output", to];
+    assert!(quire(&extract).status.success());
+    site.wait_active(1);
+    assert_eq!([site.stored("a"), site.stored("b")], ["aaaaaaaaa", "bbbbbbbbb"]);
+
+    // A new machine gets all other files, so that it can import them if it is the only one left.
+    damage(&mut site, "DELETE FROM chunks WHERE CAST(data AS TEXT) < 'b'", "a");
+    site.start(2);
+    site.wait("the standby", || site.commands[&2].stderr_text().contains("data/a is damaged"));
+    [1, 2].into_iter().for_each(|node| site.stop(node));
+    quire_json(&["db", "drop", "counter.files", "--force", "--http-addr", &http]);
+    site.start_active(2);
+    site.start(1);
+    site.wait("the standby", || listing(&site.data(1)) == listing(&site.data(2)));
+    site.wait("a good verdict", || quire(&["status", "--http-addr", &http]).status.success());
+    assert_eq!([site.stored("a"), site.stored("c")], [Value::Null, json!("ccccccccc")]);
 }
 
 #[test]

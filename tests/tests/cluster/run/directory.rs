@@ -2,9 +2,10 @@
 
 use super::{Machine, printed, refused};
 use anyhow::ensure;
+use quire_node::cli::host;
 use quire_tests::admin::quire_json;
 use quire_tests::cluster::TestCluster;
-use quire_tests::hosts::stock;
+use quire_tests::hosts::{stock, uri};
 use quire_tests::http::{ok, post};
 use quire_tests::{KillOnDrop, programs, retry};
 use std::io::{BufRead, BufReader};
@@ -275,9 +276,8 @@ fn a_rename_that_the_catalog_refuses_keeps_its_source() {
     let machines = Machines::start(1);
     machines.run(1, "sql a.db 'CREATE TABLE t AS SELECT 1 AS a'");
     create(&machines.data(1).join("scratch/new.db"), 2);
-    let refuse =
-        r#"["CREATE TRIGGER refuse BEFORE UPDATE ON databases BEGIN SELECT RAISE(ABORT, 'no'); END"]"#;
-    ok(&machines.0.node(1).http, "/db/execute?db=data.dir", refuse);
+    let refuse = "CREATE TRIGGER refuse BEFORE UPDATE ON databases BEGIN SELECT RAISE(ABORT, 'no'); END";
+    machines.0.open(1, "data.dir").execute_batch(refuse).unwrap();
     let script = "if mv scratch/new.db a.db; then exit 1; fi
         sql scratch/new.db 'SELECT a FROM t'; sql a.db 'UPDATE t SET a = a + 10 RETURNING a'";
     assert_eq!(printed(&machines.command(1, script).output().unwrap()), "2\n11");
@@ -290,16 +290,16 @@ fn an_app_does_not_restart_while_the_catalog_is_unreadable() {
     let machine = Machine::new();
     let script = "echo up; test ! -e go || exit 0; while test ! -e go; do sleep 0.05; done; exit 1";
     let running = machine.start(&["--restart", "--dir", "data"], script);
-    ok(
-        &machine.http(),
-        "/db/execute?db=data.dir",
-        r#"["INSERT INTO databases VALUES ('data.a', '../outside.db')"]"#,
-    );
+    let catalog =
+        host::open(Some(&programs().extension), &uri(&machine.data().join("db/data.dir.db"))).unwrap();
+    catalog.busy_timeout(quire_tests::scaled_timeout()).unwrap();
+    catalog.execute_batch("INSERT INTO databases VALUES ('data.a', '../outside.db')").unwrap();
     std::fs::write(machine.app_dir("app").join("go"), "").unwrap();
     let errors = || std::fs::read_to_string(&running.errors).unwrap();
     quire_tests::wait("the app to wait", || errors().contains("the app waits")).unwrap();
     // The node ends with the app, perhaps before it responds.
-    let _ = post(&machine.http(), "/db/execute?db=data.dir", r#"["UPDATE databases SET path = 'a.db'"]"#);
+    let _ = catalog.execute_batch("UPDATE databases SET path = 'a.db'");
+    drop(catalog);
     assert_eq!(running.end().0, Some(0));
     assert!(machine.app_dir("app").join("data/a.db").is_symlink());
 }
@@ -403,7 +403,7 @@ fn a_kill_during_a_rename_over_a_database_loses_neither_database() {
     machines.run(1, "sql a.db 'CREATE TABLE t AS SELECT 1 AS a'");
     let (source, target) = (machines.data(1).join("scratch/new.db"), machines.data(1).join("a.db"));
     create(&source, 2);
-    let execute = |sql| ok(&machines.0.node(1).http, "/db/execute?db=data.dir", &format!(r#"["{sql}"]"#));
+    let execute = |sql| machines.0.open(1, "data.dir").execute_batch(sql).unwrap();
     execute(
         "CREATE TRIGGER stall BEFORE UPDATE ON databases BEGIN \
          SELECT count(*) FROM (WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT i FROM n); END",

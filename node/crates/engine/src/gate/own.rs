@@ -39,6 +39,11 @@ impl WriteTarget {
         WriteTarget { node, database, last_commit: Arc::default() }
     }
 
+    /// The database's name.
+    pub fn name(&self) -> &str {
+        &self.database.name
+    }
+
     /// The log index of the last commit through this target's connections. The database's latest index may belong to
     /// another writer.
     pub fn last_commit(&self) -> Option<u64> {

@@ -32,6 +32,13 @@ const MAX_REBUILT_PAGES: i64 = 8192;
 const AUTO_VACUUM: &str = "SELECT auto_vacuum FROM pragma_auto_vacuum";
 const INCREMENTAL: i64 = 2;
 
+/// The database lacks some of a file's bytes, or has others. Up to version 0.4.0, an undo could cause that.
+#[derive(Debug, thiserror::Error)]
+#[error("its stored content {0}")]
+pub(super) struct DamagedContent(&'static str);
+
+const INCOMPLETE: DamagedContent = DamagedContent("is incomplete");
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct FileExtent {
     pub start: u64,
@@ -67,6 +74,16 @@ impl FileTable {
         Ok(())
     }
 
+    /// The nodes that lack an extent or its bytes. This reads only indexes.
+    pub(super) fn incomplete_nodes(&self) -> rusqlite::Result<Vec<i64>> {
+        let mut nodes = self.db.prepare(
+            "SELECT id FROM nodes WHERE size > (
+                 SELECT ifnull(sum(extents.size), 0) FROM extents WHERE node = nodes.id
+                 AND (extents.hash IN (SELECT hash FROM chunks) OR extents.hash IN (SELECT hash FROM members)))",
+        )?;
+        nodes.query_map([], |row| row.get(0))?.collect()
+    }
+
     pub(super) fn has_chunk(&self, hash: &Sha256) -> rusqlite::Result<bool> {
         self.db.prepare_cached("SELECT 1 FROM chunks WHERE hash = ?")?.exists([hash])
     }
@@ -93,7 +110,9 @@ impl FileTable {
         let member = "SELECT sqlar.rowid FROM members JOIN sqlar USING (name) WHERE hash = ?";
         match self.open_blob("chunks", "SELECT id FROM chunks WHERE hash = ?", hash)? {
             Some(chunk) => Ok(chunk),
-            None => self.open_blob("sqlar", member, hash)?.context("its stored content is incomplete"),
+            // Without members, that table may not exist.
+            None if self.number("SELECT EXISTS (SELECT 1 FROM members)")? == 0 => Err(INCOMPLETE.into()),
+            None => self.open_blob("sqlar", member, hash)?.context(INCOMPLETE),
         }
     }
 
@@ -131,15 +150,16 @@ impl FileTable {
         let whole = FileExtent { start: 0, size: file.content.size, hash: file.content.hash };
         let extents = if is_legacy { vec![whole] } else { self.extents(file.id, seq)? };
         let size: u64 = extents.iter().map(|extent| extent.size).sum();
-        ensure!(seq > 0 || size == whole.size, "its stored content is incomplete");
+        ensure!(seq > 0 || size == whole.size, INCOMPLETE);
         let mut buffer = vec![0; whole.size.min(BLOCK_BYTES) as usize];
         for extent in extents {
             let blob = if is_legacy {
                 let sql = "SELECT sqlar.rowid FROM changes JOIN sqlar ON sqlar.name = CAST(changes.name AS TEXT) WHERE seq = ?";
-                self.open_blob("sqlar", sql, file.id)?.context("its stored content is missing")?
+                self.open_blob("sqlar", sql, file.id)?.context(INCOMPLETE)?
             } else {
                 self.open_chunk(&extent.hash)?
             };
+            ensure!(blob.len() as u64 >= extent.size, INCOMPLETE);
             let (mut hasher, step) = (Context::new(&SHA256), buffer.len());
             for offset in (0..extent.size as usize).step_by(step) {
                 progress.advance()?;
@@ -150,7 +170,7 @@ impl FileTable {
             }
             // A member that is being split is longer than its extent.
             let is_intact = blob.len() as u64 > extent.size || hasher.finish().as_ref() == extent.hash;
-            ensure!(is_intact, "its stored content doesn't match its hash");
+            ensure!(is_intact, DamagedContent("doesn't match its hash"));
         }
         Ok(())
     }

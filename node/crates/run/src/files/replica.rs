@@ -11,6 +11,7 @@ use super::store::ActiveStore;
 use super::table::{FileTable, MAX_LAG, Owner};
 use super::transaction::{Diverged, OwnerState};
 use super::tree::path_of;
+use super::version::{FileContent, Sha256, StoredFile};
 use crate::databases::Databases;
 use anyhow::{Context as _, bail, ensure};
 use quire_node_core::apps::CostlyFile;
@@ -50,6 +51,21 @@ fn advance_index(root: &Root, table: &FileTable, is_new: bool) -> anyhow::Result
     let continues = !is_new && table.descends_from(token, seq)?;
     root.index.advance((table.token()?, table.last_change()?), continues);
     Ok(continues)
+}
+
+/// Has the next flush read and store the files that are intact here, but incomplete in the database.
+fn mark_incomplete(roots: &[Root], table: &FileTable) -> anyhow::Result<()> {
+    for id in table.incomplete_nodes()? {
+        for Root { index, .. } in roots {
+            if let Some(name) = index.path_of(id)
+                && let Some(Indexed { file, .. }) = index.get(&name)
+            {
+                let content = FileContent { hash: Sha256::default(), ..file.content };
+                index.set(&name, Some(Indexed::unmatched(StoredFile { content, ..file })));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// The paths of a directory's replicated lock files.
@@ -153,6 +169,18 @@ impl Replica {
         Ok(())
     }
 
+    /// Fails if a restore has left files out, as their stored content is damaged.
+    fn check_intact(&self, damaged: Vec<PathBuf>) -> anyhow::Result<()> {
+        let others =
+            if damaged.len() > 1 { format!(" and {} more", damaged.len() - 1) } else { String::new() };
+        let Some(first) = abridge(damaged.into_iter()).into_iter().next() else { return Ok(()) };
+        bail!(
+            "the stored content of {first}{others} is damaged. Put that file back here, as with `quire db extract`. Or \
+             give it up: stop the app on all machines, run `quire db drop {} --force`, and start it first where it last ran",
+            self.name
+        )
+    }
+
     /// As a standby, writes the changes that this node has applied.
     pub(super) fn follow(&mut self) -> anyhow::Result<()> {
         self.with_locks(|replica| {
@@ -195,17 +223,18 @@ impl Replica {
             state = (table.owners()?, table.last_change()?);
             self.check_owners(&state.0)?;
         }
-        let (owners, seq) = &state;
+        let ((owners, seq), mut damaged) = (&state, Vec::new());
         for root in self.roots.iter().filter(|_| since != Some(*seq)) {
             if owners.get(&root.label).is_none_or(|owner| is_last_owner(root, owner)) {
                 continue;
             }
             let restore = Restore::new(root, table, false, &self.progress);
-            match (advance_index(root, table, false)?, since) {
+            damaged.extend(match (advance_index(root, table, false)?, since) {
                 (true, Some(since)) => restore.apply(&table.changes(&root.label, since, &root.index)?)?,
                 _ => restore.all()?,
-            }
+            });
         }
+        self.check_intact(damaged)?;
         table.execute("COMMIT")?;
         self.role = Role::Standby(Some(state));
         Ok(())
@@ -221,16 +250,17 @@ impl Replica {
             let (before, seq, claim) = (table.owners()?, table.last_change()?, claim.cast_signed());
             replica.check_owners(&before)?;
             let token = table.token()?;
-            let mut owners = Vec::new();
+            let (mut owners, mut damaged) = (Vec::new(), Vec::new());
             for root in &replica.roots {
                 let last = before.get(&root.label);
                 let is_complete = last.is_some_and(|last| last.is_complete);
                 advance_index(root, &table, last.is_none())?;
                 let keeps_changes = !is_complete || last.is_some_and(|last| is_last_owner(root, last));
-                Restore::new(root, &table, keeps_changes, &replica.progress).all()?;
+                damaged.extend(Restore::new(root, &table, keeps_changes, &replica.progress).all()?);
                 Restore::new(root, &table, keeps_changes, &replica.progress).set_hidden_files_aside()?;
                 owners.push(Owner { claim, machine: root.index.id(), boot: root.boot.clone(), is_complete });
             }
+            replica.check_intact(damaged)?;
             table.execute("COMMIT; BEGIN IMMEDIATE")?;
             ensure!(
                 (table.owners()?, table.token()?, table.last_change()?) == (before, token, seq),
@@ -240,6 +270,7 @@ impl Replica {
                 convert(&replica.roots, &table)?;
             }
             commit_takeover(&replica.roots, &table, &owners)?;
+            mark_incomplete(&replica.roots, &table)?;
             let mut store = ActiveStore::new(&replica.roots, OwnerState { claim, seq, is_confirmed: true })?;
             let progress = &replica.progress;
             [&progress.found_bytes, &progress.read_bytes].iter().for_each(|bytes| bytes.store(0, Relaxed));

@@ -12,8 +12,11 @@
 //!
 //! Files are written in a temporary directory, and renamed. One that has been changed or renamed moves there to get its
 //! new extents. So after a kill, no file is half written, and all in that directory is redundant.
+//!
+//! A file whose stored content is damaged doesn't keep the others from being written. Its path is returned.
 
 use super::attributes::Accounts;
+use super::chunks::DamagedContent;
 use super::index::Indexed;
 use super::legacy;
 use super::progress::WorkProgress;
@@ -53,6 +56,8 @@ pub(super) struct Restore<'a> {
     /// Where differences are set aside, and their names.
     aside: PathBuf,
     moved: Vec<PathBuf>,
+    /// The paths that can't be written, as their stored content is damaged.
+    damaged: Vec<PathBuf>,
 }
 
 /// What is left to do for a name.
@@ -104,7 +109,7 @@ impl<'a> Restore<'a> {
         progress: &'a WorkProgress,
     ) -> Restore<'a> {
         let (aside, accounts) = (root.aside().join(rfc3339(unix_millis() / 1000)), Accounts::new());
-        let (wanted_ids, temporary, reused, directories, moved) = Default::default();
+        let (wanted_ids, temporary, reused, directories, moved, damaged) = Default::default();
         Restore {
             root,
             table,
@@ -117,11 +122,12 @@ impl<'a> Restore<'a> {
             directories,
             aside,
             moved,
+            damaged,
         }
     }
 
     /// Compares all files. Each takeover and each standby begins with this.
-    pub(super) fn all(mut self) -> anyhow::Result<()> {
+    pub(super) fn all(mut self) -> anyhow::Result<Vec<PathBuf>> {
         let (root, top) = (self.root, Path::new(""));
         root.rules.excludes_lock_files.store(self.table.began_as_legacy()?, Relaxed);
         // A killed command may have left it.
@@ -169,8 +175,8 @@ impl<'a> Restore<'a> {
         Ok(())
     }
 
-    /// Gives these names their files.
-    pub(super) fn apply(mut self, wanted: &FileChanges) -> anyhow::Result<()> {
+    /// Gives these names their files. Returns the paths of those whose stored content is damaged.
+    pub(super) fn apply(mut self, wanted: &FileChanges) -> anyhow::Result<Vec<PathBuf>> {
         let applied = self.apply_in_order(wanted);
         let cleaned = self.temporary.take().map_or(Ok(()), |_| remove_temporary_directory(self.root));
         let applied = applied.and(cleaned).and_then(|()| self.set_directory_attributes());
@@ -189,7 +195,7 @@ impl<'a> Restore<'a> {
             );
             note!("warning: {}", printable(&message));
         }
-        applied
+        applied.map(|()| self.damaged)
     }
 
     /// Clears children before their parents, and writes in the opposite order.
@@ -200,8 +206,11 @@ impl<'a> Restore<'a> {
         let mut missing = BTreeMap::new();
         for (name, file) in wanted.iter().rev() {
             self.progress.advance()?;
-            let remaining = with_write_access(root, name, || self.clear(name, file.as_ref()))
-                .with_context(|| shown(name))?;
+            let remaining = match with_write_access(root, name, || self.clear(name, file.as_ref())) {
+                // Writing it fails in the same way.
+                Err(error) if error.is::<DamagedContent>() => Remaining::Write,
+                cleared => cleared.with_context(|| shown(name))?,
+            };
             missing.extend(
                 file.clone().filter(|_| remaining != Remaining::Nothing).map(|file| (name.clone(), file)),
             );
@@ -218,6 +227,7 @@ impl<'a> Restore<'a> {
                 Err(error) if self.keeps_changes && error.downcast_ref().is_some_and(is_missing) => {
                     self.leave(name, Some(file));
                 }
+                Err(error) if error.is::<DamagedContent>() => self.damaged.push(root.path.join(name)),
                 written => written.with_context(|| shown(name))?,
             }
         }

@@ -89,7 +89,12 @@ fn convert(backup: &Path, check: GrowthCheck<'_>) -> anyhow::Result<()> {
             {
                 check(file.content.size)?;
                 let name = member_name(label, &name);
-                members.push((move_to_archive(&table, &name, &file)?, name, file));
+                let moved = move_to_archive(&table, &name, &file);
+                members.push((
+                    moved.with_context(|| String::from_utf8_lossy(&name).into_owned())?,
+                    name,
+                    file,
+                ));
             }
         }
     }

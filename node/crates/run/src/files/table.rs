@@ -13,7 +13,8 @@
 //! - `converted` exists only after a conversion from format 1. Such an app may rely on `*.lock` and `*.pid` staying on
 //!   their machine, so they remain excluded. Version 0.4.0 neither writes nor reads this table, and replicates them.
 //!
-//! A revert can bring [format 1](super::legacy) back at any time, so each read checks the version.
+//! A revert can bring [format 1](super::legacy) back at any time, so each read checks the version. A node
+//! recognizes the database by the text of `roots`, and refuses its clients' writes (`server/src/sql/protected.rs`).
 
 use super::index::Index;
 use super::version::{FileAttributes, FileContent, FileOwner, StoredFile};

@@ -79,6 +79,7 @@ impl From<LoadError> for Refused {
             | LoadError::Foreign(_)
             | LoadError::Corrupt(_)
             | LoadError::Script(_)
+            | LoadError::Protected(_)
             | LoadError::Rows(_) => StatusCode::BAD_REQUEST,
             LoadError::NotEmpty(_) => StatusCode::CONFLICT,
             LoadError::Stopped(_) => StatusCode::REQUEST_TIMEOUT,

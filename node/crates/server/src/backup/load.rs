@@ -15,6 +15,7 @@
 use crate::backup::input::Input;
 use crate::backup::script::{self, ScriptError};
 use crate::backup::stop::Stop;
+use crate::sql::protected;
 use flate2::read::MultiGzDecoder;
 use quire_node_engine::db::DbError;
 use quire_node_engine::db::own_writer::{GateLog, GateResponses};
@@ -78,6 +79,9 @@ pub enum LoadError {
     /// The database with this name has content, which the request may not overwrite.
     #[error("{0} exists and is not empty")]
     NotEmpty(String),
+    /// The database is one of Quire's own, and the request would change only a part of it.
+    #[error("{0}")]
+    Protected(String),
     /// The request was cancelled or timed out before the commit.
     #[error("the operation was cancelled, and nothing was changed: {0}")]
     Stopped(String),
@@ -482,13 +486,29 @@ pub fn copy(
     }
 }
 
+/// Opens a connection that changes rows or tables, unless the database is [one of Quire's own](protected).
+pub(super) fn connect_to_edit(at: &WriteTarget) -> Result<(Connection, GateLog), LoadError> {
+    let (to, gate_log) = at.connect()?;
+    if protected::has_own_name(at.name()) {
+        // A replica that lags may still be empty.
+        to.busy_timeout(WRITE_LOCK_TIMEOUT).map_err(sqlite("beginning to write"))?;
+        to.execute_batch("BEGIN IMMEDIATE").map_err(|error| write_failure(&error, gate_log.take()))?;
+        let refusal = protected::refusal(at.name(), &to);
+        gate_log.roll_back(|| to.execute_batch("ROLLBACK")).map_err(sqlite("beginning to write"))?;
+        if let Some(why) = refusal.map_err(sqlite("reading the schema"))? {
+            return Err(LoadError::Protected(why));
+        }
+    }
+    Ok((to, gate_log))
+}
+
 /// Runs the script on the existing database, in one transaction.
 pub(crate) fn apply_script(
     staged: &Staged,
     at: &WriteTarget,
     stop: &Stop,
 ) -> Result<ScriptResult, LoadError> {
-    let (mut to, gate_log) = at.connect()?;
+    let (mut to, gate_log) = connect_to_edit(at)?;
     to.busy_timeout(WRITE_LOCK_TIMEOUT).map_err(sqlite("beginning to write"))?;
     let script: BufReader<Box<dyn Read>> = BufReader::new(Box::new(File::open(&staged.path)?));
     script::run(&mut to, script, stop).map_err(|error| match error {

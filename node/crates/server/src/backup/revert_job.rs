@@ -1,7 +1,7 @@
 //! Runs an undo or a revert of tables on a replicated database: attaches the earlier states, takes the write lock,
 //! and reads the history of keys when the checks need it.
 
-use super::load::{LoadError, WRITE_LOCK_TIMEOUT, sqlite, write_failure};
+use super::load::{LoadError, WRITE_LOCK_TIMEOUT, connect_to_edit, sqlite, write_failure};
 use super::revert::{KeyHistory, Policy, RevertError};
 use super::stop::Stop;
 use quire_node_archive::history::changes::{ChangeFilter, Changes, Event};
@@ -28,7 +28,7 @@ impl RevertJob {
         stop: &Stop,
         work: impl FnOnce(&mut Connection, &Policy) -> Result<T, RevertError>,
     ) -> Result<Result<T, RevertError>, LoadError> {
-        let (mut db, gate_log) = target.connect()?;
+        let (mut db, gate_log) = connect_to_edit(target)?;
         for (schema, state) in &self.states {
             state.attach_to(&db, schema).map_err(sqlite("opening the historical state"))?;
         }

@@ -126,6 +126,8 @@ pub(super) enum CommitResult {
 /// A write connection with its guard.
 pub(super) struct WriteConnection {
     pub(super) connection: Connection,
+    /// The database's name.
+    name: String,
     guard: Guard,
     gate_log: GateLog,
     /// The transactions and savepoints that the client's SQL has opened.
@@ -522,7 +524,13 @@ impl WriteConnection {
         let guard = Guard::install(&mut connection, settings.foreign_keys)?;
         // No busy timeout: the caller does the retrying, so that it can report why the gate refused.
         connection.busy_timeout(Duration::ZERO)?;
-        Ok(WriteConnection { connection, guard, gate_log, nesting: RefCell::default() })
+        Ok(WriteConnection {
+            connection,
+            name: database.name.clone(),
+            guard,
+            gate_log,
+            nesting: RefCell::default(),
+        })
     }
 
     /// Runs a client's statement until it completes, times out or is cancelled.
@@ -535,6 +543,10 @@ impl WriteConnection {
         json: &mut Json,
     ) -> Result<(), Failure> {
         let is_outermost = self.connection.is_autocommit();
+        if is_outermost && let Err(error) = self.guard.protect(&self.name, &self.connection) {
+            write_error(json, &error.to_string());
+            return Err(Failure::sqlite(&error));
+        }
         let has_savepoint =
             may_return_rows(&statement.sql) && self.execute_internal("SAVEPOINT results").is_ok();
         self.guard.enter(mode, Some(deadline));
@@ -623,7 +635,8 @@ impl WriteConnection {
         self.guard.leave();
         self.gate_log.take();
         self.nesting.take();
-        let Err(error) = self.execute_internal("BEGIN IMMEDIATE") else { return Ok(()) };
+        let protect = |()| self.guard.protect(&self.name, &self.connection).inspect_err(|_| self.rollback());
+        let Err(error) = self.execute_internal("BEGIN IMMEDIATE").and_then(protect) else { return Ok(()) };
         let busy = error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy);
         Err(match self.gate_log.take().refusal {
             Some(Refusal { code: RefusalCode::NotLeader, message, .. }) => {

@@ -7,6 +7,7 @@
 //! permitted only if the connection is closed after the request (`SqlOrigin::Exclusive`).
 
 use super::nesting::is_internal_savepoint;
+use super::protected;
 use super::run::UNBALANCED_TRANSACTION;
 use quire_node_engine::db::memory::{self, StatementScope};
 use quire_node_util::lock::lock;
@@ -78,6 +79,8 @@ struct State {
     cancellation: Mutex<Option<Cancellation>>,
     /// Why the last statement was denied.
     denial: Mutex<Option<String>>,
+    /// Why clients may not change the database, if it is one of Quire's own.
+    protection: Mutex<Option<String>>,
     /// Whether a new connection enforces foreign keys.
     foreign_keys: bool,
     /// The `foreign_keys` setting of the open transaction, if any. SQLite ignores changes to it within a transaction.
@@ -101,6 +104,7 @@ impl Guard {
             interrupt_flag: Arc::default(),
             cancellation: Mutex::default(),
             denial: Mutex::new(None),
+            protection: Mutex::new(None),
             foreign_keys,
             pinned_foreign_keys: Mutex::default(),
             denied_foreign_keys: Mutex::default(),
@@ -129,6 +133,18 @@ impl Guard {
         if mode != SqlOrigin::Internal {
             *lock(&self.0.last_switch) = None;
         }
+    }
+
+    /// Denies changes from now on if the database `name` is [one of Quire's own](protected), and otherwise allows them.
+    pub(crate) fn protect(&self, name: &str, connection: &Connection) -> rusqlite::Result<()> {
+        let refusal = protected::refusal(name, connection)?;
+        let is_protected = refusal.is_some();
+        let was_protected = std::mem::replace(&mut *lock(&self.0.protection), refusal).is_some();
+        if is_protected && !was_protected {
+            // SQLite doesn't authorize a prepared statement again.
+            connection.flush_prepared_statement_cache();
+        }
+        Ok(())
     }
 
     /// Records whether the open transaction enforces foreign keys; `None` outside of a transaction.
@@ -250,6 +266,10 @@ impl Guard {
         }
         let verdict = if let Some((name, on)) = requested {
             Err(Denial::ForeignKeysInTransaction(flag_hint(name, *on)))
+        } else if protected::is_change(context)
+            && let Some(why) = &*lock(&self.0.protection)
+        {
+            Err(Denial::Protected(why.clone()))
         } else {
             check_action(&context.action, mode)
         };
@@ -302,6 +322,8 @@ pub fn is_on(value: &str) -> bool {
 enum Denial {
     #[error("{}", UNBALANCED_TRANSACTION)]
     UnbalancedTransaction,
+    #[error("{0}")]
+    Protected(String),
     #[error(
         "PRAGMA foreign_keys has no effect within a transaction: send it before BEGIN and before any \
          statement that changes keys{0}"
@@ -642,6 +664,44 @@ mod tests {
             connection.execute_batch(sql).unwrap_or_else(|error| panic!("{sql}: {error}"));
         }
         assert!(connection.execute("INSERT INTO sqlite_master VALUES(1,2,3,4,5)", []).is_err());
+    }
+
+    #[test]
+    fn quires_own_databases_can_only_be_read() {
+        let (connection, guard) = guarded(SqlOrigin::Exclusive);
+        guard.protect("a.dir", &connection).unwrap();
+        let schema = "CREATE TABLE databases(name TEXT PRIMARY KEY, path TEXT UNIQUE) WITHOUT ROWID;
+            ALTER TABLE t ADD y; CREATE INDEX i ON t(x); CREATE VIEW v AS SELECT 1";
+        connection.execute_batch(schema).unwrap();
+        guard.protect("a", &connection).unwrap();
+        connection.prepare_cached("DELETE FROM t").unwrap().execute([]).unwrap();
+        guard.protect("a.dir", &connection).unwrap();
+        for sql in [
+            "DELETE FROM t",
+            "REPLACE INTO t VALUES (1, 2)",
+            "UPDATE t SET x = 1",
+            "CREATE TABLE u AS SELECT 1",
+            "CREATE INDEX j ON t(y)",
+            "CREATE TRIGGER r AFTER INSERT ON t BEGIN SELECT 1; END",
+            "ALTER TABLE t RENAME TO u",
+            "ALTER TABLE t DROP COLUMN y",
+            "DROP TABLE t",
+            "DROP INDEX i",
+            "DROP VIEW v",
+            "PRAGMA User_Version = 3",
+        ] {
+            assert!(connection.prepare_cached(sql).is_err(), "{sql}");
+            assert!(guard.take_denial().is_some_and(|why| why.contains("revert --db a.dir")), "{sql}");
+        }
+        for sql in [
+            "SELECT * FROM pragma_table_info('t'), json_each('[1]')",
+            "PRAGMA user_version",
+            "CREATE TEMP TABLE copy AS SELECT * FROM t; DELETE FROM copy; DROP TABLE copy",
+            "VACUUM",
+        ] {
+            guard.allow_vacuum(sql);
+            connection.execute_batch(sql).unwrap_or_else(|error| panic!("{sql}: {error}"));
+        }
     }
 
     #[test]

@@ -24,6 +24,7 @@
 //! | `results` | the results of a write, from this node or a remote leader |
 //! | [`splitter`] | where a statement of a text ends |
 //! | [`guard`] | what a client's SQL may do, and for how long |
+//! | `protected` | Quire's own databases, whose rows clients may not change |
 //! | `nesting` | transactions that a client's SQL begins and ends |
 //! | [`words`] | a tokenizer, for checks before SQLite parses a statement |
 //! | `keywords` | names that have to be quoted |
@@ -48,6 +49,7 @@ pub mod keywords;
 pub(crate) mod nesting;
 pub(crate) mod options;
 pub mod params;
+pub(crate) mod protected;
 pub(crate) mod queue;
 pub(crate) mod reader;
 mod reader_pool;

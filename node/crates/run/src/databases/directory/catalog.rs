@@ -1,7 +1,8 @@
 //! The catalog of a directory: which database is at which path.
 //!
 //! It is itself a replicated database, `NAME.dir`, so it is archived and restored with the others, and its write lock
-//! serializes changes from all machines.
+//! serializes changes from all machines. A node recognizes it by the text of `databases`, and refuses its clients' writes
+//! (`server/src/sql/protected.rs`).
 //!
 //! ```sql
 //! PRAGMA user_version = 1;

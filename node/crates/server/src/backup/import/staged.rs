@@ -1,7 +1,7 @@
 //! Imports the rows of a file that a node has received, in one transaction on an ordinary connection.
 
 use super::{ImportColumn, ImportError, ImportOptions, ImportTarget, Plan};
-use crate::backup::load::{LoadError, Staged, WRITE_LOCK_TIMEOUT, sqlite, write_failure};
+use crate::backup::load::{LoadError, Staged, WRITE_LOCK_TIMEOUT, connect_to_edit, sqlite, write_failure};
 use crate::backup::stop::Stop;
 use crate::sql::request::parse_json;
 use quire_node_engine::db::own_writer::GateLog;
@@ -76,7 +76,7 @@ pub(crate) fn import(
     at: &WriteTarget,
     stop: &Stop,
 ) -> Result<Imported, LoadError> {
-    let (mut to, gate_log) = at.connect()?;
+    let (mut to, gate_log) = connect_to_edit(at)?;
     let begin = || sqlite("beginning to write");
     let table_columns = columns(&to, &options.table).map_err(sqlite("reading the table's columns"))?;
     let input = staged.input()?;

@@ -1,0 +1,62 @@
+//! Recognizes Quire's own databases, `APP.files` and `NAME.dir`, whose rows only `quire run` may change. One row that is
+//! edited or undone there can keep an app from starting.
+//!
+//! Clients may still read such a database, and replace or drop it as a whole. The state before a transaction decides, so
+//! a dump can be run into an empty database. The name alone doesn't, as users may have chosen it for their own data.
+
+use quire_node_util::name::{CATALOG_SUFFIX, FILES_SUFFIX};
+use rusqlite::Connection;
+use rusqlite::hooks::{AuthAction, AuthContext};
+
+/// A table of each format of an app's files, and of a catalog, exactly as `quire run` creates it.
+const FILES_TABLES: &[&str] = &[
+    "CREATE TABLE directories(label TEXT PRIMARY KEY, claim INT, machine TEXT, boot TEXT, complete INT)",
+    "CREATE TABLE roots(label TEXT PRIMARY KEY, claim INT, machine TEXT, boot TEXT, complete INT)",
+];
+const CATALOG_TABLES: &[&str] =
+    &["CREATE TABLE databases(name TEXT PRIMARY KEY, path TEXT UNIQUE) WITHOUT ROWID"];
+
+/// Whether a database has the name of one of Quire's own.
+pub(crate) fn has_own_name(name: &str) -> bool {
+    name.ends_with(FILES_SUFFIX) || name.ends_with(CATALOG_SUFFIX)
+}
+
+/// Why clients may not change the rows of the database `name`; `None` if they may.
+pub(crate) fn refusal(name: &str, connection: &Connection) -> rusqlite::Result<Option<String>> {
+    let (tables, content, advice) = if let Some(app) = name.strip_suffix(FILES_SUFFIX) {
+        let advice = format!("Get a file back with `quire db extract PATH --app {app} --at TIME`");
+        (FILES_TABLES, "an app's files", advice)
+    } else if name.ends_with(CATALOG_SUFFIX) {
+        let advice = "Rename or delete a database's file under `quire run --dir`".into();
+        (CATALOG_TABLES, "the paths of a directory's databases", advice)
+    } else {
+        return Ok(None);
+    };
+    let mut find = connection.prepare("SELECT 1 FROM main.sqlite_schema WHERE sql = ?")?;
+    for table in tables {
+        if find.exists([table])? {
+            return Ok(Some(format!(
+                "{name} holds {content}, and only Quire may change its rows. {advice}, or return all of them to a point \
+                 in time with `quire db revert --db {name} --at TIME`"
+            )));
+        }
+    }
+    Ok(None)
+}
+
+/// Whether an action changes the database, rather than a temporary table. To create or drop anything, SQLite also asks
+/// whether it may insert into or delete from the schema table.
+pub(super) fn is_change(context: &AuthContext<'_>) -> bool {
+    match context.action {
+        // SQLite also asks this when it first reads a table-valued function. Clients can't update that table.
+        AuthAction::Update { table_name: "sqlite_master", .. } => false,
+        AuthAction::Insert { .. } | AuthAction::Update { .. } | AuthAction::Delete { .. } => {
+            context.database_name == Some("main")
+        }
+        AuthAction::AlterTable { database_name, .. } => database_name == "main",
+        AuthAction::Pragma { pragma_name, pragma_value: Some(_) } => {
+            ["user_version", "application_id"].iter().any(|name| name.eq_ignore_ascii_case(pragma_name))
+        }
+        _ => false,
+    }
+}
