@@ -349,6 +349,7 @@ async function read(response, sink) {
 /** What is forbidden without a permission, by the beginning of the path. */
 const REQUIRED_PERMISSIONS = [
   ['/db/backup', 'backup'],
+  ['/apps/files', 'backup'],
   ['/db/load', 'load'],
   ['/db/revert/rows', 'query and execute'],
   ['/db/revert', 'load'],

@@ -3,6 +3,7 @@
 
 import { openDialog } from './dialog.js';
 import { button, dot, h } from './dom.js';
+import { filesHash } from './files.js';
 import { nodeName } from './members.js';
 
 /**
@@ -117,11 +118,18 @@ function askToMove({ name, ready = [], failed_starts: failed = [] }, names, api)
 export function appElement(app, names, api) {
   const { text, details } = describeApp(app, names);
   const hasTarget = (app.ready ?? []).length + (app.failed_starts ?? []).length > 0;
+  const hasFiles = api.may('backup') && (app.files ?? []).length > 0;
   const canMove = api.may('leader-ops') && app.node !== null && !app.moving_to && hasTarget;
   return h(
     'div',
-    {},
-    h('p', {}, dot(appSeverity(app)), text, ' ', canMove && button(null, 'Move', () => askToMove(app, names, api))),
+    { class: 'app' },
+    h(
+      'div',
+      { class: 'bar' },
+      h('p', {}, dot(appSeverity(app)), text),
+      hasFiles && h('a', { href: filesHash({ app: app.name }), 'aria-label': `Files of ${app.name}` }, 'Files'),
+      canMove && button(null, 'Move', () => askToMove(app, names, api)),
+    ),
     details.length > 0 && h('ul', { class: 'faint details' }, ...details.map((line) => h('li', {}, line))),
   );
 }

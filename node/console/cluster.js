@@ -67,10 +67,10 @@ export class ClusterView {
       ),
       this.summary,
       this.verified,
+      this.apps,
       this.nodes,
       this.plots?.element,
       this.work,
-      this.apps,
       this.archive,
       app.api.may('status') && this.timeline.element,
       app.api.may('status') && h('section', {}, h('h2', {}, 'Replicas'), this.replicas, this.more),
@@ -110,8 +110,9 @@ export class ClusterView {
     const cards = members.map((member) => this.card(member, clusterStatus));
     if (this.isNew('nodes', cards.map(({ outerHTML }) => outerHTML))) fill(this.nodes, ...cards);
     this.apps.hidden = apps.length === 0;
+    // The nodes need a heading only below the apps.
     if (this.isNew('apps', [apps, names]))
-      fill(this.apps, h('h2', {}, 'Apps'), ...apps.map((one) => appElement(one, names, api)));
+      fill(this.apps, h('h2', {}, 'Apps'), ...apps.map((one) => appElement(one, names, api)), h('h2', {}, 'Nodes'));
     // These come and go, so they are below the plots, which they would move.
     const hints = clusterStatus.verdict.findings.filter(isHint);
     const lines = [...work(members), ...hints.map(({ message, advice }) => (advice ? `${message}. ${advice}` : message))];

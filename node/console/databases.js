@@ -4,11 +4,16 @@ import { Failure, CONSOLE_HEADER, reason, refusal } from './api.js';
 import { hasRows, importRows } from './csv.js';
 import { button, fill, h, icon } from './dom.js';
 import { nameField, notify, openDialog } from './dialog.js';
+import { appOf, filesHash } from './files.js';
 import { save } from './save.js';
 import { size } from './value.js';
 
 /** @typedef {import('./main.js').App} App */
-/** @typedef {{ name: string, id: number, page_size: number, pages: number, bytes: number, index: number, fenced: string | null }} Database */
+/**
+ * `internal` marks Quire's own databases, whose tables the console doesn't show.
+ * @typedef {{ name: string, id: number, page_size: number, pages: number, bytes: number, index: number, fenced: string | null,
+ *   internal?: boolean }} Database
+ */
 
 /** Larger backups go straight to the browser's downloads, without passing through the page. */
 const MAX_BUFFERED_BYTES = 512 * 1024 * 1024;
@@ -37,14 +42,14 @@ export class DatabasesView {
 
   update() {
     const { api, databases, database } = this.app;
-    const rows = databases.map((one) =>
+    const rows = [...databases.filter(({ internal }) => !internal), ...databases.filter(({ internal }) => internal)].map((one) =>
       h(
         'tr',
         {},
         h(
           'th',
           { scope: 'row' },
-          button(null, one.name, () => this.app.setDatabase(one.name), { class: 'link', title: `Open ${one.name}` }),
+          ...this.title(one),
           one.name === database && h('span', { class: 'tag' }, 'open'),
         ),
         h('td', { class: 'right' }, size(one.bytes)),
@@ -79,6 +84,17 @@ export class DatabasesView {
           )
         : h('table', {}, h('thead', {}, h('tr', {}, ...heads)), h('tbody', {}, ...rows)),
     );
+  }
+
+  /** @param {Database} database */
+  title(database) {
+    const { name, internal } = database;
+    if (!internal) return [button(null, name, () => this.app.setDatabase(name), { class: 'link', title: `Open ${name}` })];
+    const app = appOf(database);
+    return [
+      app && this.app.api.may('backup') ? h('a', { href: filesHash({ app }) }, name) : name,
+      h('span', { class: 'tag' }, app ? `the files of ${app}` : 'the paths of a directory'),
+    ];
   }
 
   create() {

@@ -5,7 +5,7 @@
 // | requests | api.js, response.js (streamed results), watch.js (polling), failover.js (another node) |
 // | SQL | split.js (statements), sql.js (tokens, names), complete.js, browse.js (statements about rows), schema.js |
 // | values | value.js, save.js (export), spreadsheet.js (text that stays text) |
-// | views | query.js with editor.js and result.js, table.js, databases.js, cluster.js with members.js, plots.js and apps.js; tree.js at the side |
+// | views | query.js with editor.js and result.js, table.js, files.js, databases.js, cluster.js with members.js, plots.js and apps.js; tree.js at the side |
 // | editing a table | typing.js (cells), edits.js (unsaved), delete.js, references.js (foreign keys), definition.js, csv.js, filters.js |
 // | history | history.js (commits) with search.js and feed.js, snapshot.js (a historical view), undo.js, restore.js |
 // | parts of views | grid.js, cell.js, differences.js, plan.js, chart.js, dialog.js, dom.js |
@@ -19,6 +19,7 @@ import { button, dot, fill, h, icon, prose } from './dom.js';
 import { notify, openDialog } from './dialog.js';
 import { Edits } from './edits.js';
 import { admit, arrived, findOther, moveTo } from './failover.js';
+import { FilesView, appOf } from './files.js';
 import { HistoryView } from './history.js';
 import { namesOf, nodeName, severityOf } from './members.js';
 import { showSnapshotBanner } from './snapshot.js';
@@ -76,10 +77,11 @@ export class App {
       ...[
         ['query', 'Query', 'sql'],
         ['history', 'History', 'history'],
+        ['files', 'Files', 'folder'],
         ['databases', 'Databases', 'database'],
         ['cluster', 'Cluster', 'cluster'],
       ].map(([view, text, clusterStatus]) =>
-        h('a', { href: `#${view}` }, icon(/** @type {any} */ (clusterStatus)), h('span', {}, text)),
+        h('a', { href: `#${view}`, hidden: view === 'files' }, icon(/** @type {any} */ (clusterStatus)), h('span', {}, text)),
       ),
     );
     fill(
@@ -178,6 +180,10 @@ export class App {
     const { view, database, table, filter, query } = parseRoute();
     document.body.classList.remove('with-side');
     this.shownTable = '';
+    if (this.isInternal(database)) {
+      location.replace('#databases');
+      return;
+    }
     if (database !== '' && database !== this.database) {
       // Once the database is read, this runs again.
       this.view?.close?.();
@@ -193,6 +199,8 @@ export class App {
       else this.show({ element: h('p', { class: 'empty' }, this.schemaError || (this.schema && missing)) });
     } else if (view === 'history') {
       this.show(new HistoryView(this, query));
+    } else if (view === 'files') {
+      this.show(new FilesView(this, query));
     } else if (view === 'databases') {
       this.show(new DatabasesView(this));
     } else if (view === 'cluster') {
@@ -308,10 +316,19 @@ export class App {
    * empty permanently.
    */
   get ownDatabase() {
-    const last = this.databases.find(({ name }) => name === this.database);
+    const offered = this.databases.filter(({ internal }) => !internal);
+    const last = offered.find(({ name }) => name === this.database);
     if (last && (last.name !== 'main' || last.pages > 1)) return last.name;
-    const [largest] = this.databases.filter(({ name }) => !name.endsWith('.files')).sort((one, other) => other.bytes - one.bytes);
+    const [largest] = offered.sort((one, other) => other.bytes - one.bytes);
     return largest?.name ?? 'main';
+  }
+
+  /**
+   * Whether a database is one of Quire's own, which aren't opened.
+   * @param {string} database
+   */
+  isInternal(database) {
+    return this.databases.some(({ name, internal }) => internal && name === database);
   }
 
   /** Opens another database if the one that is open has been dropped. */
@@ -321,17 +338,20 @@ export class App {
 
   async reload() {
     await this.readDatabases();
+    if (this.isInternal(this.database)) this.database = this.ownDatabase;
     await this.readSchema();
     if (this.view !== this.query) this.route();
   }
 
   async readDatabases() {
-    if (!this.api.may('query')) return;
+    if (!this.api.may('query', 'backup')) return;
     try {
-      this.databases = (await this.api.json('/db/list')).databases;
+      this.databases = (await this.api.json('/db/list?internal')).databases;
     } catch (why) {
       notify(reason(why), 'error');
     }
+    const hasFiles = this.api.may('backup') && this.databases.some(appOf);
+    this.nav.querySelector('[href="#files"]')?.toggleAttribute('hidden', !hasFiles);
     this.tree.update();
     if (this.view instanceof DatabasesView) this.view.update();
   }
@@ -509,12 +529,14 @@ async function start() {
       for (const { text, name } of [...sheets].reverse()) if (text.trim() !== '') app.query.add(text, name);
       if (notice) notify(notice, 'error');
       if (database) app.database = database;
-      if (/^#(query|history|databases|cluster|table)/.test(view)) history.replaceState(null, '', view);
+      if (/^#(query|history|files|databases|cluster|table)/.test(view)) history.replaceState(null, '', view);
     });
   }
   await app.readDatabases();
   app.database = app.ownDatabase;
   await app.readSchema();
+  if (location.hash === '') await app.watch.firstPoll;
+  if (location.hash === '' && app.watch.clusterStatus?.apps.length) history.replaceState(null, '', '#cluster');
   app.route();
 }
 

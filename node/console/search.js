@@ -65,7 +65,7 @@ export function matches({ commit_timestamp: time, tables, dropped }, { table, ki
  * A time as a `datetime-local` field takes it.
  * @param {string} iso
  */
-function localTime(iso) {
+export function localTime(iso) {
   const date = new Date(iso);
   return iso && new Date(date.getTime() - date.getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
 }

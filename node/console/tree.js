@@ -48,7 +48,7 @@ export class Tree {
   /** Redraws the databases and the schema. */
   update() {
     const { database, databases, schema, shownTable } = this.app;
-    const names = [...new Set([database, ...databases.map(({ name }) => name)])].sort();
+    const names = [...new Set([database, ...databases.filter(({ internal }) => !internal).map(({ name }) => name)])].sort();
     fill(this.databases, ...names.map((name) => h('option', { value: name, selected: name === database }, name)));
     const wanted = this.filter.value.toLowerCase();
     const has = (/** @type {string} */ name) => name.toLowerCase().includes(wanted);

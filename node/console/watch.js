@@ -37,12 +37,13 @@ export class Watch {
     this.wake = () => {};
     document.addEventListener('visibilitychange', () => this.wake());
     api.onunreachable = () => this.wake();
+    this.firstPoll = this.poll();
     this.go();
   }
 
   async go() {
+    await this.firstPoll;
     for (;;) {
-      await this.poll();
       await new Promise((resolve) => {
         const delay = this.misses > 0 ? RETRY_DELAY : document.hidden ? HIDDEN_POLL_INTERVAL : POLL_INTERVAL;
         const timer = setTimeout(resolve, delay);
@@ -51,6 +52,7 @@ export class Watch {
           resolve(undefined);
         };
       });
+      await this.poll();
     }
   }
 

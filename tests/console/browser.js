@@ -26,7 +26,7 @@ async function sql(address, statements, database = 'main') {
 }
 
 /** A page with the console, of a browser that complains of nothing. */
-async function open(browser, address, options = {}) {
+async function open(browser, address, options = {}, firstView = '#sql') {
   const context = await browser.newContext({ viewport: { width: 1600, height: 900 }, ...options });
   context.setDefaultTimeout(TIMEOUT);
   const page = await context.newPage();
@@ -37,7 +37,7 @@ async function open(browser, address, options = {}) {
     if (message.type() === 'error' && !/Failed to load resource|ERR_/.test(message.text())) faults.push(message.text());
   });
   await page.goto(`http://${address}/console/`);
-  await page.locator('#sql').waitFor();
+  await page.locator(firstView).waitFor();
   return { browser, context, page, faults };
 }
 

@@ -13,6 +13,7 @@ const { promisify } = require('node:util');
 const { chromium } = require('playwright-core');
 const { HUMAN, cells, directory, download, exported, first, guarded, open, run, shows, sql, suits } = require('./browser.js');
 const editing = require('./editing.js');
+const files = require('./files.js');
 const recovery = require('./recovery.js');
 const units = require('./units.js');
 
@@ -706,6 +707,7 @@ async function main() {
       databases,
       ...editing,
       ...recovery,
+      ...files,
       rights,
       link,
       pictures,

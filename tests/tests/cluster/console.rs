@@ -5,6 +5,7 @@ use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::skip;
 use quire_tests::http::request;
 use quire_tests::matrix::{MatrixHost, read_until};
+use quire_tests::standby::Standby;
 use quire_tests::toolchains::{ProgramGroup, require};
 use quire_tests::{programs, scaled_timeout};
 use serde_json::json;
@@ -68,6 +69,17 @@ fn the_console_works_in_a_browser() {
     let mut nodes: Vec<_> = test.cluster.nodes.iter().map(|node| (node.id != leader, &node.http)).collect();
     nodes.sort();
     command.args(nodes.iter().map(|(_, address)| address)).arg(&guarded.cluster.nodes[0].http);
+    let site_archive = tempfile::tempdir().unwrap();
+    let site = TestCluster::start(1, &[&format!("--archive {}", site_archive.path().display())]);
+    let flags = ["--single=shop", "--dir", "data", "--files", "uploads"];
+    let app = Standby::with_flags(
+        &programs().quire,
+        site.node(1),
+        &flags,
+        &["sh", "-c", "touch up; exec sleep 9999"],
+    );
+    site.wait("the app", || app.dir.join("up").exists());
+    command.env("APP_NODE", &site.node(1).http).env("APP_FILES", app.dir.join("uploads"));
     let (tx, lines) = channel();
     let errors = test.dir.path().join("console.errors");
     let browser = [MatrixHost::start("console", command, &errors, tx)];

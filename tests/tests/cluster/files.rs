@@ -411,6 +411,46 @@ fn damaged_content_is_named_and_each_way_out_works() {
 }
 
 #[test]
+fn files_are_listed_and_downloaded_over_http() {
+    let archive = tempfile::tempdir().unwrap();
+    let mut site = Site::new(1, &[&format!("--archive {}", archive.path().display())]);
+    (0..1000).for_each(|number| site.put(1, &format!("n{number:03}"), ""));
+    site.start_active(1);
+    site.run(1, r#"put(b'a"\r\n+ \xff.html', '<script>'); put('z', 'z' * 2_000_000 + 'end'); commit()"#);
+    let http = site.test.node(1).http.clone();
+    let list = |query: &str| get(&http, &format!("/apps/files?app=counter&{query}")).json();
+    let download = |query: &str| get(&http, &format!("/apps/files/download?app=counter&{query}"));
+    assert_eq!(list("")["entries"][0]["type"], "directory");
+    let first = list("path=data");
+    assert_eq!((first["entries"].as_array().unwrap().len(), &first["next"]), (1000, &json!("n998")));
+    let last = list("path=data&after=n998");
+    assert_eq!((&last["entries"][1]["size"], &last["next"]), (&json!(2_000_003), &Value::Null));
+
+    let path = format!("path={}", first["entries"][0]["path"].as_str().unwrap());
+    let page = download(&path);
+    assert_eq!((page.status, &*page.body), (200, "<script>"));
+    let name = "a%22%0d%0a%2b%20%ef%bf%bd.html";
+    let attachment = format!("attachment; filename=\"{name}\"; filename*=utf-8''{name}");
+    assert_eq!(page.header("content-disposition"), Some(&*attachment));
+    assert_eq!(page.header("content-type"), Some("application/octet-stream"));
+    assert_eq!(page.header("content-security-policy"), Some("default-src 'none'; sandbox"));
+
+    let at = site.test.node(1).database_status("counter.files")["index"].to_string();
+    site.stop(1);
+    let damage =
+        "UPDATE chunks SET data = CAST(upper(CAST(data AS TEXT)) AS BLOB) WHERE length(data) < 262144";
+    site.test.open(1, "counter.files").execute_batch(damage).unwrap();
+    let (small, large) = (download(&path), download("path=data/z"));
+    assert!(small.status == 500 && small.body.contains("doesn't match its hash"), "{small:?}");
+    assert_eq!(large.header("content-length"), Some("2000003"));
+    assert!(large.body.len() < 2_000_003);
+    assert!(download(&format!("path=data/z&at={at}")).body == "z".repeat(2_000_000) + "end");
+    for (query, status) in [("path=data", 404), ("path=data/../data/z", 404), ("path=data/z&at=soon", 400)] {
+        assert_eq!(download(query).status, status, "{query}");
+    }
+}
+
+#[test]
 fn skipped_files_are_reported_and_old_ones_can_be_extracted() {
     let archive = tempfile::tempdir().unwrap();
     let mut site = Site::new(1, &[&format!("--archive file://{} --changes *", archive.path().display())]);

@@ -35,7 +35,7 @@ const INCREMENTAL: i64 = 2;
 /// The database lacks some of a file's bytes, or has others. Up to version 0.4.0, an undo could cause that.
 #[derive(Debug, thiserror::Error)]
 #[error("its stored content {0}")]
-pub(super) struct DamagedContent(&'static str);
+pub(super) struct DamagedContent(pub &'static str);
 
 const INCOMPLETE: DamagedContent = DamagedContent("is incomplete");
 

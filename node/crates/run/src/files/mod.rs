@@ -10,6 +10,7 @@
 //! | `watcher`, `cut`, `publish`, `transaction`, `store` | from the directory to the database |
 //! | `restore`, `aside` | from the database to the directory |
 //! | `extract`, `sqlar` | from a point in time or a backup to any path |
+//! | `browse` | from the database to a client of the node |
 //! | `table`, `chunks`, `legacy` | the database: its names, its content, and format 1 |
 //! | `version`, `index` | what is replicated of a file, and what this machine knows to be in the database |
 //! | `root`, `tree`, `attributes`, `acl`, `rules` | a directory, safe access to it, and what is skipped |
@@ -20,6 +21,7 @@
 mod acl;
 mod aside;
 mod attributes;
+mod browse;
 mod chunks;
 mod cut;
 pub mod extract;

@@ -29,6 +29,7 @@ const APPLICATION_ID_OFFSET: usize = 68;
 pub const CONVERTER: BackupConverter = BackupConverter {
     applies_to,
     convert: |backup, check| convert(backup, check).map_err(|why| io::Error::other(format!("{why:#}"))),
+    open: super::browse::open,
 };
 
 /// Adds the table `sqlar` to a backup, if that is one of an app's files. After an error, the file is unusable.

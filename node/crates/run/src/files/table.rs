@@ -70,10 +70,10 @@ pub(super) struct Owner {
 pub(super) type FileChanges = BTreeMap<PathBuf, Option<StoredFile>>;
 
 /// A row of `nodes`.
-struct NamedFile {
+pub(super) struct NamedFile {
     parent: Option<i64>,
-    name: OsString,
-    file: StoredFile,
+    pub name: OsString,
+    pub file: StoredFile,
 }
 
 pub(super) struct FileTable {
@@ -224,12 +224,23 @@ impl FileTable {
     }
 
     fn nodes(&self, condition: &str, values: impl rusqlite::Params) -> rusqlite::Result<Vec<NamedFile>> {
+        self.select("nodes", condition, values)
+    }
+
+    /// Reads rows from a table or subquery that has the columns of `nodes`.
+    pub(super) fn select(
+        &self,
+        source: &str,
+        condition: &str,
+        values: impl rusqlite::Params,
+    ) -> rusqlite::Result<Vec<NamedFile>> {
         let acl = match self.has_acls()? {
             true => "(SELECT entries FROM acls WHERE node = nodes.id AND acls.seq = nodes.seq)",
             false => "NULL",
         };
-        let mut nodes =
-            self.db.prepare_cached(&format!("SELECT {NODE_COLUMNS}, {acl} FROM nodes WHERE {condition}"))?;
+        let mut nodes = self.db.prepare_cached(&format!(
+            "SELECT {NODE_COLUMNS}, {acl} FROM {source} AS nodes WHERE {condition}"
+        ))?;
         nodes.query_map(values, NamedFile::read)?.collect()
     }
 

@@ -623,6 +623,45 @@ fn a_database_is_extracted_with_its_wal() {
 }
 
 #[test]
+fn both_formats_can_be_browsed() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = dir.path().join("files.db");
+    Connection::open(&database).unwrap().execute_batch(FORMAT_1).unwrap();
+    let open = || super::browse::open(Connection::open(&database).unwrap()).unwrap().unwrap();
+    let read = |path: &str| {
+        let mut content = Vec::new();
+        open().copy(path.as_bytes(), &mut content).map(|()| content).map_err(|error| error.to_string())
+    };
+    let check = || {
+        let names = |path: &str, after: &str, search, limit| {
+            let entries = open().list(path.as_bytes(), after.as_bytes(), search, limit).unwrap();
+            Vec::from_iter(entries.into_iter().map(|entry| String::from_utf8(entry.name).unwrap())).join(" ")
+        };
+        assert_eq!([names("", "", "", 9), names("uploads", "", "", 9)], ["uploads", "a"]);
+        let pages = [("", "", 9), ("", "", 1), ("file", "", 9), ("", "IN", 9)];
+        let pages = pages.map(|(after, search, limit)| names("uploads/a", after, search, limit));
+        assert_eq!(pages, ["file link", "file", "link", "link"]);
+        assert_eq!(open().file(b"uploads/a/file").unwrap().modified, 1_777_630_830_000);
+        assert_eq!(read("uploads/a/file").unwrap(), b"content");
+        for path in ["", "uploads/a", "uploads/a/link", "uploads/deleted", "uploads/a/../a/file"] {
+            assert!(read(path).unwrap_err().contains("there is no"), "{path}");
+        }
+    };
+    check();
+    let mut pair = Pair::open(dir);
+    check();
+    let content = bytes(&mut Rng::new(1), 2 * BLOCK + 5);
+    for size in [0, BLOCK, 2 * BLOCK, content.len()] {
+        fs::write(pair.path("large"), &content[..size]).unwrap();
+        pair.flush();
+        assert!(read("uploads/large").unwrap() == content[..size], "{size}");
+    }
+    // Each extent still matches its own hash.
+    pair.table.execute(&format!("UPDATE extents SET start = -1 WHERE start = {BLOCK}")).unwrap();
+    assert!(read("uploads/large").unwrap_err().contains("doesn't match its hash"));
+}
+
+#[test]
 fn format_1_is_read_and_converted() {
     let dir = tempfile::tempdir().unwrap();
     Connection::open(dir.path().join("files.db")).unwrap().execute_batch(FORMAT_1).unwrap();

@@ -288,7 +288,7 @@ fn route_permissions(method: &Method, path: &str) -> &'static [&'static str] {
         "/db/execute" | "/db/create" | "/db/drop" | "/db/load/rows" => &["execute"],
         "/db/query" | "/db/diff" | "/db/changes" | "/outcome" => &["query"],
         "/db/request" | "/db/revert/rows" => &["query", "execute"],
-        "/db/backup" => &["backup"],
+        "/db/backup" | "/apps/files" | "/apps/files/download" => &["backup"],
         "/db/load" | "/db/revert" | "/db/revert/tables" | "/db/revert/tables/preview" | "/boot" => &["load"],
         "/snapshot" | "/reap" => &["snapshot"],
         "/remove" | "/apps/remove" => &["remove"],

@@ -240,7 +240,11 @@ pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> Ht
 }
 
 /// Opens the database. Unless `skip_catch_up` is set, first waits for all commits made before the request.
-async fn open_current(api: &Arc<Api>, name: &str, skip_catch_up: bool) -> Result<Arc<Database>, Refused> {
+pub(super) async fn open_current(
+    api: &Arc<Api>,
+    name: &str,
+    skip_catch_up: bool,
+) -> Result<Arc<Database>, Refused> {
     let node = &api.node;
     if !skip_catch_up {
         let up_to_date = Box::pin(async {

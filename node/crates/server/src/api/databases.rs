@@ -4,7 +4,8 @@
 //! "default": …, "chosen": …}`, sorted by name. `default` is the setting `default-db`, and `chosen` the database of
 //! commands that name none, or null if there are several.
 //! With `sync`, the node first tries to catch up
-//! with the cluster, and `"stale": true` says that it couldn't.
+//! with the cluster, and `"stale": true` says that it couldn't. With `internal`, Quire's own databases have
+//! `"internal": true`.
 //! `POST /db/create?db=NAME&page_size=N` creates a database on all nodes, whichever node receives
 //! the request; 409 if the name is taken. `POST /db/drop?db=NAME` drops a database on all nodes; with `id=N`, only if
 //! it has that id; with `ifempty`, only if it has no content. 409 otherwise.
@@ -12,6 +13,7 @@
 use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::{Params, body};
+use crate::sql::protected;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -33,7 +35,7 @@ pub(super) async fn list(State(api): ApiState, params: Params) -> Response {
     databases.sort_by(|one, other| one.name.cmp(&other.name));
     let default = api.node.settings().get(|settings| settings.default_db.clone());
     let chosen = default_database(default.as_deref(), databases.iter().map(|db| db.name.as_str()));
-    let databases: Vec<Value> = databases
+    let mut described: Vec<Value> = databases
         .iter()
         .map(|db| {
             let bytes = u64::from(db.pages) * u64::from(db.page_size);
@@ -43,7 +45,17 @@ pub(super) async fn list(State(api): ApiState, params: Params) -> Response {
             })
         })
         .collect();
-    let mut list = json!({ "databases": databases, "default": default, "chosen": chosen });
+    for (db, described) in databases.iter().zip(&mut described) {
+        if params.flag("internal") && protected::has_own_name(&db.name) {
+            // Only its content can show that a database with such a name is a user's.
+            let is_users = match api.node.registry().find(&db.name).await {
+                Ok(Some(database)) => protected::read_refusal(database).await == Some(None),
+                _ => false,
+            };
+            described["internal"] = (!is_users).into();
+        }
+    }
+    let mut list = json!({ "databases": described, "default": default, "chosen": chosen });
     if is_stale {
         list["stale"] = true.into();
     }

@@ -14,6 +14,7 @@
 //! | `/remove` | DELETE | removes the member of the body, `{"id":"2"}`; `timeout=30s` |
 //! | `/rotate-key` | POST | gives all members a new cluster key |
 //! | `/apps/move`, `/apps/remove` | POST | moves the app `app=NAME` to another node; forgets it |
+//! | `/apps/files`, `/apps/files/download` | GET | lists and sends an app's files, see `files` |
 //! | `/config` | GET, POST | the cluster's settings, see `settings` |
 //! | `/events`, `/notify` | GET, POST | what has happened; a test notification. See `events` |
 //! | `/metrics`, `/debug/vars` | GET | metrics, for Prometheus and as JSON |
@@ -48,6 +49,7 @@ pub(crate) mod databases;
 pub(crate) mod diff;
 mod events;
 mod expiry;
+mod files;
 #[cfg(fuzzing)]
 #[doc(hidden)]
 pub mod fuzzing;
@@ -113,6 +115,8 @@ fn routes(api: Arc<Api>) -> Router {
         .route("/rotate-key", post(members::rotate_key))
         .route("/apps/move", post(apps::move_app))
         .route("/apps/remove", post(apps::remove))
+        .route("/apps/files", get(files::list))
+        .route("/apps/files/download", get(files::download))
         .route("/config", get(settings::get).post(settings::set))
         .route("/events", get(events::list))
         .route("/notify", post(events::test_notification))

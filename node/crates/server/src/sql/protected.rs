@@ -4,9 +4,12 @@
 //! Clients may still read such a database, and replace or drop it as a whole. The state before a transaction decides, so
 //! a dump can be run into an empty database. The name alone doesn't, as users may have chosen it for their own data.
 
+use super::connect::open_reader;
+use quire_node_engine::db::database::Database;
 use quire_node_util::name::{CATALOG_SUFFIX, FILES_SUFFIX};
 use rusqlite::Connection;
 use rusqlite::hooks::{AuthAction, AuthContext};
+use std::sync::Arc;
 
 /// A table of each format of an app's files, and of a catalog, exactly as `quire run` creates it.
 const FILES_TABLES: &[&str] = &[
@@ -42,6 +45,12 @@ pub(crate) fn refusal(name: &str, connection: &Connection) -> rusqlite::Result<O
         }
     }
     Ok(None)
+}
+
+/// The [`refusal`] as of this node's replica; `None` if that can't be read.
+pub(crate) async fn read_refusal(database: Arc<Database>) -> Option<Option<String>> {
+    let read = move || refusal(&database.name, &open_reader(&database).ok()?).ok();
+    tokio::task::spawn_blocking(read).await.ok()?
 }
 
 /// Whether an action changes the database, rather than a temporary table. To create or drop anything, SQLite also asks

@@ -5,7 +5,6 @@
 //! A batch is first tried as one transaction. If that succeeds, each request has the same effect as if it had run
 //! alone. Otherwise the transaction changes nothing, and the requests are retried one by one.
 
-use super::connect::open_reader;
 use super::options::Options;
 use super::protected;
 use super::request::{Kind, Output, Request, Statement};
@@ -84,11 +83,10 @@ impl Queues {
             Err(reply) => return reply,
         };
         // The writer decides, but could report its refusal only in the log.
-        if protected::has_own_name(&database.name) {
-            let refusal = move || protected::refusal(&database.name, &open_reader(&database).ok()?).ok()?;
-            if let Ok(Some(why)) = tokio::task::spawn_blocking(refusal).await {
-                return Reply::bad_request(why);
-            }
+        if protected::has_own_name(&database.name)
+            && let Some(Some(why)) = protected::read_refusal(database).await
+        {
+            return Reply::bad_request(why);
         }
         let kib = u32::try_from(request.size() >> 10).unwrap_or(u32::MAX).saturating_add(1);
         let Ok(permit) = self.capacity_kib.clone().try_acquire_many_owned(kib) else { return full() };
