@@ -162,7 +162,8 @@ impl Accounts {
         file: &Metadata,
         stored: &FileAttributes,
     ) -> io::Result<bool> {
-        Ok(stored.acl.is_some() && self.has(path, file, stored)?)
+        let lacks = |kind: &&str| acl::read(path, kind).is_ok_and(|entries| entries.is_empty());
+        Ok((stored.acl.is_some() || acl::kinds(file).iter().all(lacks)) && self.has(path, file, stored)?)
     }
 
     /// Gives attributes to a file, which may be open with `O_PATH`. Returns false if this user may not set all. The mode

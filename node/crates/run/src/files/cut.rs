@@ -217,6 +217,10 @@ impl<'a> Cut<'a> {
         {
             attributes = FileAttributes { modified: attributes.modified, ..base.file.attributes.clone() };
         }
+        // An ACL that was never stored may be on another machine, which would erase it if told that there is none.
+        if base.as_ref().is_some_and(|base| base.file.attributes.acl.is_none()) {
+            attributes.acl.take_if(|acl| acl.is_empty());
+        }
         let is_racy = !attributes.is_dir() && is_in_current_tick(now)?;
         let is_changed_link = !attributes.is_dir()
             && file.metadata.nlink() > 1

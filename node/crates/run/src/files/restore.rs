@@ -453,12 +453,12 @@ impl<'a> Restore<'a> {
 
     fn vacate(&self, name: &Path) -> Remaining {
         self.root.index.set(name, None);
+        self.root.record(name, None);
         Remaining::Write
     }
 
     fn set_aside(&mut self, name: &Path) -> anyhow::Result<Remaining> {
         self.root.set_aside(name, &self.aside).context("can't set it aside")?;
-        self.root.record(name, None);
         self.moved.push(name.to_owned());
         Ok(self.vacate(name))
     }

@@ -369,9 +369,31 @@ fn a_standby_has_the_acls_of_the_active_machine_and_no_others() {
     pair.follow();
     assert_equal(&pair.active[0].path, &pair.standby.path, &"rows without ACLs");
     let is_known =
-        |pair: &Pair| pair.table.files("uploads").unwrap()[Path::new("plain")].attributes.acl.is_some();
+        |pair: &Pair| pair.table.files("uploads").unwrap()[Path::new("shared")].attributes.acl.is_some();
     assert!(!is_known(&pair));
     assert!(is_known(&Pair::open(pair.dir)));
+}
+
+/// Regression: in a rolling upgrade, a machine that had never got the ACLs erased their only copy.
+#[test]
+fn a_machine_without_acls_does_not_erase_those_that_were_never_stored() {
+    let mut pair = Pair::new();
+    fs::create_dir(pair.path("d")).unwrap();
+    fs::write(pair.path("shared"), "").unwrap();
+    fs::set_permissions(pair.path("shared"), Permissions::from_mode(0o760)).unwrap();
+    pair.check(&"the first files");
+    // As under version 0.4.0, only one machine has the ACLs.
+    pair.table.execute("DROP TABLE acls; UPDATE nodes SET seq = seq + 100").unwrap();
+    share_with(61_001, &pair.standby.path.join("shared"), "access");
+    share_with(61_002, &pair.standby.path.join("d"), "default");
+    let mut pair = Pair::open(pair.dir);
+    fs::write(pair.path("d/new"), "").unwrap();
+    pair.flush();
+    pair.follow();
+    assert!(pair.standby.path.join("d/new").exists());
+    for (name, kind) in [("shared", "access"), ("d", "default")] {
+        assert!(!acl::read(&pair.standby.path.join(name), kind).unwrap().is_empty(), "{name}");
+    }
 }
 
 #[test]
@@ -385,6 +407,37 @@ fn golden_acls() {
     golden::golden("files-2-acls.sql", rows.as_bytes());
 }
 
+/// Runs `work` as a user that can't give files away.
+fn without_capabilities<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    // Capabilities belong to a thread.
+    let thread = std::thread::spawn(|| {
+        // Version 3 of the call, for this thread; twice the effective, permitted and inheritable ones.
+        let (header, none) = ([0x2008_0522_u32, 0], [0_u32; 6]);
+        // SAFETY: both arrays have the layout that the call expects.
+        assert_eq!(unsafe { nix::libc::syscall(nix::libc::SYS_capset, header.as_ptr(), none.as_ptr()) }, 0);
+        work()
+    });
+    thread.join().unwrap()
+}
+
+/// Regression: the report outlasted the file, and the app couldn't be moved to that standby.
+#[test]
+fn a_standby_reports_a_wrong_owner_only_while_the_file_exists() {
+    without_capabilities(|| {
+        let mut pair = Pair::new();
+        ["removed", "renamed"].iter().for_each(|name| fs::write(pair.path(name), name).unwrap());
+        pair.flush();
+        pair.table.execute("UPDATE nodes SET grp = ':61234' WHERE parent NOT NULL").unwrap();
+        pair.follow();
+        assert_eq!(pair.standby.rules.skipped().0.len(), 2);
+        fs::remove_file(pair.path("removed")).unwrap();
+        fs::rename(pair.path("renamed"), pair.path("new")).unwrap();
+        fs::set_permissions(pair.path("new"), Permissions::from_mode(0o600)).unwrap();
+        pair.check(&"the removal");
+        assert_eq!(pair.standby.rules.skipped().0.len(), 0);
+    });
+}
+
 /// Regression: the standby's group got the access of the stored group, and a takeover ended the report.
 #[test]
 fn a_file_whose_group_can_not_be_set_is_narrowed_and_reported() {
@@ -394,15 +447,7 @@ fn a_file_whose_group_can_not_be_set_is_narrowed_and_reported() {
     pair.flush();
     pair.table.execute("UPDATE nodes SET grp = ':61234' WHERE parent NOT NULL").unwrap();
     fs::remove_file(pair.path("file")).unwrap();
-    // Capabilities belong to a thread.
-    let takeover = std::thread::spawn(|| {
-        // Version 3 of the call, for this thread; twice the effective, permitted and inheritable ones.
-        let (header, none) = ([0x2008_0522_u32, 0], [0_u32; 6]);
-        // SAFETY: both arrays have the layout that the call expects.
-        assert_eq!(unsafe { nix::libc::syscall(nix::libc::SYS_capset, header.as_ptr(), none.as_ptr()) }, 0);
-        Pair::open(pair.dir)
-    });
-    let mut pair = takeover.join().unwrap();
+    let mut pair = without_capabilities(|| Pair::open(pair.dir));
     let reported = |pair: &Pair| {
         Vec::from_iter(pair.active[0].rules.skipped().0.into_iter().map(|it| PathBuf::from(it.path)))
     };
@@ -704,10 +749,7 @@ fn golden_converted_files() {
     let fixed = "UPDATE nodes SET mtime_ns = 1777630830000000001, seq = 9; UPDATE takeovers SET token = 42;
                  UPDATE nodes SET mode = 16872 WHERE parent IS NULL";
     pair.table.execute(fixed).unwrap();
-    // The first flush has added what format 1 lacks.
-    pair.table
-        .execute("DROP TABLE acls; UPDATE nodes SET user = NULL, grp = NULL WHERE parent NOT NULL")
-        .unwrap();
+    pair.table.execute("DROP TABLE IF EXISTS acls").unwrap();
     let kept = golden::golden("files-2-converted.sql", dump(&pair.table.db).as_bytes());
 
     let mut pair = open(str::from_utf8(&kept).unwrap());
