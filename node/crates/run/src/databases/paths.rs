@@ -16,7 +16,7 @@ use anyhow::{Context as _, bail};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::geteuid;
-use quire_node_util::files::{beside, is_absent, stat};
+use quire_node_util::files::{beside, is_absent, may_exist, stat};
 use quire_node_util::name;
 use quire_node_util::text::hex;
 use quire_node_util::user_files::{self, JOURNAL_SUFFIXES, LINK_SUFFIX, ORIGINAL_SUFFIX};
@@ -284,9 +284,11 @@ impl LinkTarget<'_> {
         if other.unverified.is_some() && self.has_used()? {
             return Ok(Some(other));
         }
-        // `--name` would share a database that a third app has, whose directory has this name too.
-        let is_free =
-            |name: &str| LinkTarget { name, ..*self }.other_linked_path().is_ok_and(|it| it.is_none());
+        // `--name` would share a database that exists, or that a third app is about to create.
+        let is_free = |name: &str| {
+            let own = LinkTarget { name, ..*self };
+            !may_exist(&own.database()) && own.other_linked_path().is_ok_and(|it| it.is_none())
+        };
         let app = self.file.parent().and_then(Path::file_name).unwrap_or_default().to_string_lossy();
         let own = Some(sanitize(&app)).filter(|own| name::check(own).is_ok() && is_free(own));
         let (name, own) = (self.name, own.unwrap_or_else(|| "NAME".to_owned()));
@@ -376,6 +378,11 @@ mod tests {
         let message = target(&blog).check_not_shared().unwrap_err().to_string();
         assert!(message.contains("--name blog,") && message.contains("--name db"), "{message}");
         assert!(target(&blog).reserve(false).is_err());
+        // Regression: the advice named a database of an app on another machine.
+        std::fs::write(directory.join("blog.db"), "").unwrap();
+        let message = target(&blog).check_not_shared().unwrap_err().to_string();
+        assert!(message.contains("--name NAME,"), "{message}");
+        std::fs::remove_file(directory.join("blog.db")).unwrap();
         // Regression: the advice named a database that a third app had.
         let third = root.join("apps/third");
         symlink(directory.join("blog.db"), &third).unwrap();
