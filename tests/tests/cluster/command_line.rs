@@ -333,6 +333,8 @@ fn quires_own_databases_change_only_as_a_whole() {
         }
         for line in [
             format!("shell 'BEGIN; {delete}; COMMIT'"),
+            format!("shell 'CREATE INDEX i ON {table}(name)'"),
+            format!("shell 'DROP TABLE {table}'"),
             format!("undo {index} --yes"),
             format!("undo {index} --dry-run"),
             format!("db revert --table {table} --at {index} --yes"),
@@ -341,6 +343,7 @@ fn quires_own_databases_change_only_as_a_whole() {
         }
         assert_eq!(rows(), before);
         for line in [
+            "shell 'ANALYZE; ANALYZE; PRAGMA optimize; VACUUM'",
             "backup dump.sql --format sql --force",
             "restore dump.sql --force",
             &format!("db revert --at {index} --yes"),

@@ -53,15 +53,23 @@ pub(crate) async fn read_refusal(database: Arc<Database>) -> Option<Option<Strin
     tokio::task::spawn_blocking(read).await.ok()?
 }
 
-/// Whether an action changes the database, rather than a temporary table. To create or drop anything, SQLite also asks
-/// whether it may insert into or delete from the schema table.
+/// Whether an action changes the database, rather than a temporary table or one of SQLite's own, as `ANALYZE` does.
 pub(super) fn is_change(context: &AuthContext<'_>) -> bool {
+    let is_main = context.database_name == Some("main");
     match context.action {
-        // SQLite also asks this when it first reads a table-valued function. Clients can't update that table.
-        AuthAction::Update { table_name: "sqlite_master", .. } => false,
-        AuthAction::Insert { .. } | AuthAction::Update { .. } | AuthAction::Delete { .. } => {
-            context.database_name == Some("main")
-        }
+        AuthAction::Insert { table_name }
+        | AuthAction::Update { table_name, .. }
+        | AuthAction::Delete { table_name }
+        | AuthAction::CreateTable { table_name }
+        | AuthAction::DropTable { table_name } => is_main && !table_name.starts_with("sqlite_"),
+        AuthAction::CreateIndex { .. }
+        | AuthAction::CreateTrigger { .. }
+        | AuthAction::CreateView { .. }
+        | AuthAction::CreateVtable { .. }
+        | AuthAction::DropIndex { .. }
+        | AuthAction::DropTrigger { .. }
+        | AuthAction::DropView { .. }
+        | AuthAction::DropVtable { .. } => is_main,
         AuthAction::AlterTable { database_name, .. } => database_name == "main",
         AuthAction::Pragma { pragma_name, pragma_value: Some(_) } => {
             ["user_version", "application_id"].iter().any(|name| name.eq_ignore_ascii_case(pragma_name))
