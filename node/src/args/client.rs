@@ -85,7 +85,7 @@ pub struct ShellArgs {
 #[derive(Clone, Debug, Args)]
 pub struct EventsArgs {
     /// Only events from this time on, such as -1h, yesterday or 11:04 [default: all].
-    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    #[arg(long, alias = "from", value_name = "TIME", allow_hyphen_values = true)]
     pub since: Option<String>,
     #[command(flatten)]
     pub client: ClientArgs,

@@ -28,6 +28,10 @@ fn all_commands_share_one_grammar() {
                 assert!(value != "NAME" || ["db create", "db drop"].contains(&path), "{context}");
                 continue;
             };
+            // As in `journalctl` and `docker events`; `--from` is its alias.
+            if (path, flag) == ("events", "since") {
+                continue;
+            }
             let former = ["database", "tables", "since", "until", "replace", "overwrite", "fmt", "preview"];
             assert!(!former.contains(&flag) && value != "MOMENT", "{context}");
             match (path, flag) {

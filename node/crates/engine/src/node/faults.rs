@@ -65,7 +65,6 @@ impl Node {
             (RolledBack, self.raft().rollback_reason()),
             (Starting, (!self.is_ready()).then(|| "is replaying the log".into())),
             (Restoring, self.restoring.borrow().clone()),
-            (NotifyFailing, lock(&self.notify_error).clone()),
         ];
         let own = own.into_iter().filter_map(|(cause, why)| Some(NodeFault::new(cause, why?)));
         let mut faults = Vec::from_iter(own.chain(self.disk_faults()));

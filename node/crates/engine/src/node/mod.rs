@@ -152,8 +152,6 @@ pub struct Node {
     pub(crate) started_at: Instant,
     /// Its free space, and its certificate's expiry.
     pub headroom: Mutex<Headroom>,
-    /// Why its last notification isn't delivered yet.
-    pub notify_error: Mutex<Option<String>>,
     /// The faults that tasks have found, and that nothing else holds.
     recorded_faults: Mutex<BTreeMap<FaultCause, String>>,
     /// Why the databases' disk is full (`maintenance::disk`).
@@ -212,7 +210,6 @@ impl Node {
             started: SystemTime::now(),
             started_at: clock::now(),
             headroom: Mutex::default(),
-            notify_error: Mutex::default(),
             recorded_faults: Mutex::default(),
             space_error: Mutex::default(),
             disk_stalled: Mutex::default(),

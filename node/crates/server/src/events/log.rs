@@ -28,7 +28,7 @@ pub enum EventKind {
     FaultEnd,
     Restore,
     Setting,
-    /// The state of notifications, which isn't shown. Also stands for kinds that this version doesn't know.
+    /// State that isn't shown, such as that of notifications. Also stands for kinds that this version doesn't know.
     #[serde(other)]
     Other,
 }

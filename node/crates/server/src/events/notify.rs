@@ -8,12 +8,11 @@ use super::EventStore;
 use super::log::{EventKind, EventLog, NewEvent};
 use super::tracker::FaultTracker;
 use crate::health::responses::{Member, MemberList};
-use crate::health::{FindingId, Severity};
+use crate::health::{FaultCause, FindingId, Severity};
 use crate::webhook::WebhookClient;
 use futures_util::FutureExt as _;
 use quire_node_engine::node::Node;
 use quire_node_engine::runtime::clock::{rfc3339, unix_millis};
-use quire_node_util::lock::lock;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -90,11 +89,11 @@ impl DueMessage {
 
         let headline = match verdict.level {
             Severity::Down => "the cluster is down, as seen from this node",
-            _ if !failovers.is_empty() => "an app has failed over",
-            Severity::Degraded => "the cluster is degraded",
             Severity::Warning if is_better => "the cluster has recovered, but needs attention",
-            Severity::Warning => "the cluster needs attention",
-            Severity::Ok => "the cluster has recovered",
+            Severity::Ok if is_better || failovers.is_empty() => "the cluster has recovered",
+            Severity::Degraded if failovers.is_empty() => "the cluster is degraded",
+            Severity::Warning if failovers.is_empty() => "the cluster needs attention",
+            _ => "an app has failed over",
         };
         let others = verdict
             .findings
@@ -208,17 +207,18 @@ impl Notifier {
                     self.pending = None;
                 }
                 Err(why) => {
-                    delivery.backoff = (2 * delivery.backoff).clamp(MIN_BACKOFF, MAX_BACKOFF);
-                    (delivery.attempt, delivery.retry_at) = (None, Instant::now() + delivery.backoff);
-                    if lock(&node.notify_error).replace(why.clone()).is_none() {
+                    if delivery.backoff.is_zero() {
                         warn!("a notification isn't delivered yet: {why}");
                     }
+                    node.set_fault(FaultCause::NotifyFailing, Some(why));
+                    delivery.backoff = (2 * delivery.backoff).clamp(MIN_BACKOFF, MAX_BACKOFF);
+                    (delivery.attempt, delivery.retry_at) = (None, Instant::now() + delivery.backoff);
                 }
             }
         }
         let is_sender = is_sender(&node.id().to_string(), list);
         if !is_sender || self.pending.is_none() {
-            *lock(&node.notify_error) = None;
+            node.set_fault(FaultCause::NotifyFailing, None);
             let due =
                 events.read(|log| DueMessage::due(log, list, faults, unix_millis())).filter(|_| is_sender);
             self.pending = due.map(|notification| {

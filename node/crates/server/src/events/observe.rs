@@ -9,7 +9,7 @@
 //! | `epoch` | its id | |
 //! | `setting/KEY` | the value, or empty | |
 //! | `move/APP` | the move's id, and whether it has failed | |
-//! | `app/APP`, without `--single` `app/APP/ID` | the node's id, and the start time by its clock | |
+//! | `app/APP`, without `--single` `app/APP/ID` | the node's id, the start time by its clock, and whether the event is hidden | |
 //! | `exit/APP/ID` | the time of the last failure | |
 //! | `fault/FAULT` | as for `quorum/ID` | |
 
@@ -164,63 +164,80 @@ impl Observer<'_> {
                     events.push(event.saying(message).at(exit.time));
                 }
             }
-            events.extend(self.app_start(log, app).filter(|_| app.state != AppState::CrashLooping));
+            events.extend(self.app_start(log, app));
         }
         events
     }
 
+    /// In a crash loop, only the loss of a machine is shown. The start that ends the loop is shown afterwards.
     fn app_start(&self, log: &EventLog, app: &AppStatus) -> Option<NewEvent> {
         let (name, (node, since)) = (&app.name, app.node.as_deref().zip(app.since)?);
         let subject = if app.single { format!("app/{name}") } else { format!("app/{name}/{node}") };
         let previous = log.latest(&subject).and_then(|event| {
-            let (node, since) = event.state.split_once(' ')?;
-            Some((event, node, since.parse::<u64>().ok()?))
+            let mut words = event.state.split(' ');
+            Some((event, words.next()?, words.next()?.parse::<u64>().ok()?))
         });
-        let to = self.label(node);
-        let (kind, what) = match previous {
-            // Without `--single`, several commands of a node may have one name.
-            Some((_, from, last)) if from == node && (last == since || last > since && !app.single) => {
-                return None;
-            }
-            Some((start, from, last)) if from != node => {
-                let route = format!("from node {} to node {to}", self.label(from));
-                match self.why_left(log, app, start, from, last) {
-                    Ok(why) => (EventKind::AppMove, format!("has moved {route}: {why}")),
-                    Err(why) => (EventKind::AppFailover, format!("has failed over {route}: {why}")),
-                }
-            }
-            _ => (EventKind::AppStart, format!("has started on node {to}")),
+        // Without `--single`, several commands of a node may have one name.
+        let is_shown = |(start, from, last): (&StoredEvent, &str, u64)| {
+            start.kind != EventKind::Other && from == node && (last == since || last > since && !app.single)
         };
-        let event =
-            NewEvent::new(kind, subject, format!("{node} {since}")).saying(format!("app {name} {what}"));
-        // A move follows the events that this node has just recorded as its cause.
-        Some(if kind == EventKind::AppStart { event.at(since) } else { event })
+        if previous.is_some_and(is_shown) {
+            return None;
+        }
+        let left = previous.filter(|(_, from, _)| *from != node);
+        if app.state == AppState::CrashLooping && !left.is_some_and(|(_, from, _)| self.is_down(from)) {
+            return Some(NewEvent::new(EventKind::Other, subject, format!("{node} {since} hidden")));
+        }
+        let (to, state) = (self.label(node), format!("{node} {since}"));
+        let Some((start, from, last)) = left else {
+            let event = NewEvent::new(EventKind::AppStart, subject, state);
+            return Some(event.saying(format!("app {name} has started on node {to}")).at(since));
+        };
+        let why = self.requested_move(log, name, start, from, node);
+        let (kind, what, why) = match why.map_or_else(|| self.why_left(log, app, from, last), Ok) {
+            Ok(why) => (EventKind::AppMove, "moved", why),
+            Err(why) => (EventKind::AppFailover, "failed over", why),
+        };
+        // It has no time of its own, so that it follows the events that this node has just recorded as its cause.
+        let message = format!("app {name} has {what} from node {} to node {to}: {why}", self.label(from));
+        Some(NewEvent::new(kind, subject, state).saying(message))
+    }
+
+    /// The reason, if `quire app move` has taken an app on this route since its last start.
+    fn requested_move(
+        &self,
+        log: &EventLog,
+        app: &str,
+        start: &StoredEvent,
+        from: &str,
+        to: &str,
+    ) -> Option<String> {
+        let last = self.records.get(app)?.last_move.as_ref()?;
+        let is_running = last.target().is_some();
+        let is_recent = log.latest(&format!("move/{app}")).is_some_and(|it| it.sequence > start.sequence);
+        let (origin, target) = (last.from.node.to_string(), last.to.node.to_string());
+        if target == to && (is_running || is_recent && last.error.is_none()) {
+            return Some("a move was requested".into());
+        }
+        let has_returned = last.error.is_some() && target == from && origin == to;
+        (has_returned && (is_running || is_recent)).then(|| "the requested move has failed".into())
     }
 
     /// Why an app has left the node `from`, where it had run `since` then. An error if nobody had asked for that.
-    fn why_left(
-        &self,
-        log: &EventLog,
-        app: &AppStatus,
-        start: &StoredEvent,
-        from: &str,
-        since: u64,
-    ) -> Result<String, String> {
-        let after_start = |subject: String| {
-            log.events().iter().find(move |event| event.subject == subject && event.sequence > start.sequence)
-        };
+    fn why_left(&self, log: &EventLog, app: &AppStatus, from: &str, since: u64) -> Result<String, String> {
         let exit =
             app.exits.iter().find(|exit| exit.node == from && exit.item.time >= since).map(|exit| &exit.item);
-        let own = log
-            .events()
-            .iter()
-            .filter(|event| event.subject == format!("node/{from}") && event.time >= since);
-        let starts_and_stops = Vec::from_iter(own.map(|event| event.state.as_str()));
+        let own = log.events().iter().filter(|event| event.subject == format!("node/{from}"));
+        let (earlier, later): (Vec<_>, Vec<_>) = own.partition(|event| event.time < since);
+        let starts_and_stops = Vec::from_iter(later.iter().map(|event| event.state.as_str()));
         let (label, is_down) = (self.label(from), self.is_down(from));
         match (exit, &starts_and_stops[..]) {
-            _ if after_start(format!("move/{}", app.name)).is_some() => Ok("a move was requested".into()),
             (Some(exit), _) if exit.failed => Err(exit.reason.clone()),
             (_, [.., STOPPING]) => Ok(format!("node {label} was stopped")),
+            // Versions up to 0.4.0 don't record their stop. If such a node stays down, that is reported as a fault.
+            _ if earlier.is_empty() && (is_down || !later.is_empty()) => {
+                Ok(format!("node {label} was stopped, or has failed"))
+            }
             _ if is_down => Err(format!("node {label} doesn't respond")),
             (_, [.., STOPPING, _]) => Ok(format!("node {label} was restarted")),
             (_, [.., _]) => Err(format!("node {label} has restarted after a crash")),

@@ -5,6 +5,7 @@ use super::tracker::FaultTracker;
 use crate::health::responses::MemberList;
 use crate::health::{RaftView, Severity, assess};
 use proptest::prelude::*;
+use quire_node_core::apps::record::AppRecords;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -12,6 +13,7 @@ use std::time::{Duration, Instant};
 struct Cluster {
     members: Value,
     has_quorum: bool,
+    records: AppRecords,
     log: EventLog,
     faults: FaultTracker,
     began: Instant,
@@ -22,6 +24,11 @@ struct Cluster {
 impl Cluster {
     /// A healthy cluster whose app runs on c.
     fn new() -> Cluster {
+        Cluster::with_events_of(1..=3)
+    }
+
+    /// The other nodes have a version that records no events.
+    fn with_events_of(nodes: std::ops::RangeInclusive<u64>) -> Cluster {
         let member = |n: u8| {
             let run = json!({ "app": "shop", "single": true, "is_service": true, "version": "1" });
             json!({
@@ -30,10 +37,19 @@ impl Cluster {
                 "details": { "ready": true, "has_leader": true, "apps": { "runs": [run] } },
             })
         };
-        let (log, faults, sent) = Default::default();
+        let (records, log, faults, sent) = Default::default();
         let members = (1..=3).map(member).collect();
-        let mut cluster =
-            Cluster { members, has_quorum: true, log, faults, began: Instant::now(), millis: 1 << 40, sent };
+        let mut cluster = Cluster {
+            members,
+            has_quorum: true,
+            records,
+            log,
+            faults,
+            began: Instant::now(),
+            millis: 1 << 40,
+            sent,
+        };
+        nodes.for_each(|id| cluster.log.record(id, 1, observe::node_start(id, "x", 1)));
         cluster.start_app(2);
         cluster.run(60);
         cluster
@@ -46,6 +62,20 @@ impl Cluster {
     fn start_app(&mut self, node: usize) {
         (0..3).for_each(|other| self.app(other)["since"] = Value::Null);
         self.app(node)["since"] = json!(self.millis);
+    }
+
+    fn fail_app(&mut self, node: usize) {
+        let exit = json!({ "time": self.millis, "failed": true, "reason": "exit status: 1" });
+        let mut exits = self.app(node)["exits"].as_array().cloned().unwrap_or_default();
+        exits.insert(0, exit);
+        exits.truncate(5);
+        self.app(node)["exits"] = json!(exits);
+    }
+
+    fn set_move(&mut self, [from, to]: [usize; 2], stage: &str, error: Option<&str>) {
+        let end = |node| json!({ "node": node + 1, "failures": 0 });
+        let last = json!({ "id": 7, "from": end(from), "to": end(to), "timeout_ms": 1, "stage": stage, "error": error });
+        self.records.insert("shop".into(), serde_json::from_value(json!({ "last_move": last })).unwrap());
     }
 
     fn list(&self) -> MemberList {
@@ -67,7 +97,7 @@ impl Cluster {
             self.millis += 2000;
             let (list, now) = (self.list(), self.millis);
             self.faults.update(self.began + Duration::from_millis(now - (1 << 40)), now, &list);
-            let (settings, records) = Default::default();
+            let (settings, records) = (Default::default(), self.records.clone());
             let (node, term, faults) = ("1".into(), Some(1), &self.faults);
             let observer =
                 Observer { node, term, list: &list, faults, settings, records, epochs: &[], known_epochs: 0 };
@@ -174,11 +204,8 @@ fn one_member_sends() {
 #[test]
 fn a_crash_loop_is_a_few_events_and_one_message() {
     let mut cluster = Cluster::new();
-    let mut exits = Vec::new();
     for _ in 0..300 {
-        exits.insert(0, json!({ "time": cluster.millis, "failed": true, "reason": "exit status: 1" }));
-        exits.truncate(5);
-        cluster.app(2)["exits"] = json!(exits);
+        cluster.fail_app(2);
         cluster.start_app(2);
         cluster.run(2);
     }
@@ -186,6 +213,90 @@ fn a_crash_loop_is_a_few_events_and_one_message() {
     assert!(story.len() <= 6 && story.contains(&"app shop is crash-looping".into()), "{story:#?}");
     assert_eq!(story[0], "app shop has failed on node c: exit status: 1");
     assert_eq!(cluster.sent, ["the cluster is degraded"]);
+}
+
+/// Regression: the end of the loop was reported as a failover, and a real one during the loop not at all.
+#[test]
+fn only_a_lost_machine_is_a_failover_during_a_crash_loop() {
+    let looping = || {
+        let mut cluster = Cluster::new();
+        for (failed, next) in [(2, 0), (0, 1), (1, 2)].repeat(5).into_iter().chain([(2, 1)]) {
+            cluster.fail_app(failed);
+            cluster.start_app(next);
+            cluster.run(4);
+        }
+        cluster
+    };
+    let failovers =
+        |cluster: &Cluster| cluster.story().iter().filter(|it| it.contains("failed over")).count();
+    let mut cluster = looping();
+    let before = failovers(&cluster);
+    cluster.run(600);
+    assert_eq!((failovers(&cluster), cluster.sent.last()), (before, Some(&"the cluster has recovered")));
+    assert!(cluster.story().contains(&"app shop has started on node b".into()), "{:#?}", cluster.story());
+
+    let mut cluster = looping();
+    cluster.members[1]["reachable"] = json!(false);
+    cluster.start_app(2);
+    cluster.run(2);
+    let failover = "app shop has failed over from node b to node c: node b doesn't respond";
+    assert_eq!(cluster.story().last().unwrap(), failover);
+}
+
+/// Regression: after a move to the node that had the app, the next failover counted as requested.
+#[test]
+fn a_move_explains_only_its_own_route() {
+    let mut cluster = Cluster::new();
+    cluster.set_move([2, 2], "done", None);
+    cluster.run(60);
+    cluster.fail_app(2);
+    cluster.start_app(1);
+    cluster.run(2);
+    assert_eq!(cluster.sent, ["an app has failed over"]);
+
+    let mut cluster = Cluster::new();
+    cluster.set_move([2, 1], "out", None);
+    cluster.start_app(1);
+    cluster.run(4);
+    cluster.fail_app(1);
+    cluster.set_move([2, 1], "done", Some("exit status: 1"));
+    cluster.start_app(2);
+    cluster.run(2);
+    let story = cluster.story();
+    assert_eq!(story[0], "app shop has moved from node c to node b: a move was requested");
+    assert_eq!(
+        story.last().unwrap(),
+        "app shop has moved from node b to node c: the requested move has failed"
+    );
+}
+
+/// Regression: a node of 0.4.0 doesn't record its stop, so its upgrade was reported as a failover.
+#[test]
+fn an_earlier_version_is_reported_only_if_it_stays_down() {
+    for (seconds, expected) in [(6, &[][..]), (24, &["the cluster is degraded", "the cluster has recovered"])]
+    {
+        let mut cluster = Cluster::with_events_of(1..=2);
+        cluster.members[2]["reachable"] = json!(false);
+        cluster.start_app(1);
+        cluster.run(seconds);
+        cluster.members[2]["reachable"] = json!(true);
+        cluster.run(600);
+        assert_eq!(cluster.sent, expected);
+    }
+}
+
+/// Regression: a failover that was still to be reported took the headline of the recovery.
+#[test]
+fn a_recovery_has_its_own_headline() {
+    let mut cluster = Cluster::new();
+    cluster.members[1]["reachable"] = json!(false);
+    cluster.run(60);
+    cluster.members[1]["reachable"] = json!(true);
+    cluster.run(18);
+    cluster.fail_app(2);
+    cluster.start_app(1);
+    cluster.run(2);
+    assert_eq!(cluster.sent, ["the cluster is degraded", "the cluster has recovered"]);
 }
 
 #[test]
