@@ -208,6 +208,34 @@ time.sleep(600)
     site.expect("ok", "writes work", json!({ "since": app["since"] }));
 }
 
+/// Regression: the refusal was recorded after the write that had disproved it.
+#[test]
+fn an_app_that_ignores_a_refused_journal_mode_has_no_fault() {
+    const APP: &str = "
+import sqlite3, time
+db = sqlite3.connect('app.db', timeout=0, isolation_level=None)
+db.execute('SELECT * FROM t')
+try: db.execute('PRAGMA journal_mode = DELETE')
+except sqlite3.Error: pass
+db.execute('PRAGMA busy_timeout = 60000')
+db.execute('INSERT INTO t VALUES (1)')
+time.sleep(3600)
+";
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::new(1);
+    stock(&site.file(1, "app.db"), "CREATE TABLE t(n)").unwrap();
+    site.start(1, &["--app", "shop", "--supervise", "--db", "app.db"], &["/usr/bin/python3", "-c", APP]);
+    site.wait("the refusal", || site.commands[&1].stderr_text().contains("must stay in WAL mode"));
+    // This fault is in a later report than the refusal.
+    let (link, aside) = (site.file(1, "app.db"), site.file(1, "link"));
+    fs::rename(&link, &aside).unwrap();
+    site.expect("degraded", "app.db was removed", json!({}));
+    fs::rename(&aside, &link).unwrap();
+    site.expect("ok", "healthy", json!({}));
+}
+
 /// Regression: a standby that responded to each request with 503 was healthy.
 #[test]
 fn a_standby_that_cannot_forward_is_a_fault_until_it_can() {

@@ -91,10 +91,17 @@ pub(super) struct SupervisedDb {
     has_extension: AtomicBool,
     /// Whether the process may have a descriptor of the WAL whose writes are not intercepted.
     has_unintercepted_wal: AtomicBool,
-    /// When the exclusive lock of the file was refused, unless a connection has closed since; and whether a transaction
-    /// needed it, unlike a change of the journal mode.
-    exclusive_refused_at: Mutex<Option<(Instant, bool)>>,
+    /// `None` if a connection has closed since.
+    exclusive_refusal: Mutex<Option<ExclusiveRefusal>>,
     has_logged_mode: AtomicBool,
+}
+
+/// A refusal of the file's exclusive lock, which isn't explained yet.
+struct ExclusiveRefusal {
+    at: Instant,
+    /// Whether a transaction needed the lock, unlike a change of the journal mode.
+    fails_transaction: bool,
+    has_written_since: bool,
 }
 
 struct State {
@@ -193,7 +200,7 @@ impl SupervisedDb {
             index_inode,
             has_extension: false.into(),
             has_unintercepted_wal: false.into(),
-            exclusive_refused_at: Mutex::default(),
+            exclusive_refusal: Mutex::default(),
             has_logged_mode: false.into(),
         })
     }
@@ -263,8 +270,12 @@ impl SupervisedDb {
                 if notification.call().1[1] as c_int == libc::F_SETLK && notification.is_pending() {
                     self.report_refused_mode(|_| true);
                 }
-                let refused = notification.is_pending().then(|| (Instant::now(), process.is_reading(self)));
-                *lock(&self.exclusive_refused_at) = refused;
+                let refused = notification.is_pending().then(|| ExclusiveRefusal {
+                    at: Instant::now(),
+                    fails_transaction: process.is_reading(self),
+                    has_written_since: false,
+                });
+                *lock(&self.exclusive_refusal) = refused;
                 SyscallReply::Fail(EAGAIN)
             }
             libc::F_RDLCK if !self.has_index(notification) => SyscallReply::Fail(EAGAIN),
@@ -276,9 +287,12 @@ impl SupervisedDb {
     /// once, to delete the WAL, and then closes the WAL. Any other request is for a mode that a replicated database
     /// can't have.
     pub(super) fn report_refused_mode(&self, is_due: impl FnOnce(Duration) -> bool) {
-        let refused = lock(&self.exclusive_refused_at).take_if(|(at, _)| is_due(at.elapsed()));
-        if let Some((_, fails_transaction)) = refused {
-            self.log_refused_mode(fails_transaction);
+        let refusal = lock(&self.exclusive_refusal).take_if(|it| is_due(it.at.elapsed()));
+        if let Some(refusal) = refusal {
+            self.log_refused_mode(refusal.fails_transaction);
+            if refusal.has_written_since {
+                self.refusals.record_write(|| self.path());
+            }
         }
     }
 
@@ -297,7 +311,7 @@ impl SupervisedDb {
 
     /// Called when a connection closes its WAL.
     pub(super) fn close_wal(&self, notification: &Notification<'_>) {
-        *lock(&self.exclusive_refused_at) = None;
+        *lock(&self.exclusive_refusal) = None;
         if try_lock(&self.state).is_some_and(|mut state| state.connection.take_rewritten()) {
             notification.yield_listener();
             checkpoint(&self.path());
@@ -463,6 +477,7 @@ impl SupervisedDb {
         let marks = std::array::from_fn(|slot| wal_index::read_mark(state.index, slot));
         let is_backfilled = wal_index::backfilled(state.index) == wal_index::raw_max_frame(&state.header());
         lock(&open.locks).lock_write(ReadMarks { marks, is_backfilled }, notification.interrupted());
+        lock(&self.exclusive_refusal).iter_mut().for_each(|refusal| refusal.has_written_since = true);
         self.refusals.record_write(|| self.path());
         SyscallReply::Done(0)
     }
