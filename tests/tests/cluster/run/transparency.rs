@@ -141,9 +141,10 @@ for _ in range(2):
 fn restarted_syscalls_take_effect_once() {
     let machine = Machine::new();
     let script = "
+# On a busy machine, an open takes longer than the timer's interval, and would be restarted forever.
+db = write()
 signal.signal(signal.SIGALRM, lambda *_: None)
 signal.setitimer(signal.ITIMER_REAL, .001, .001)
-db = write()
 for _ in range(499):
     db.execute('INSERT INTO t VALUES (randomblob(5000))')
 signal.setitimer(signal.ITIMER_REAL, 0)
