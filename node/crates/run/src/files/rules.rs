@@ -7,7 +7,7 @@ use crate::databases::paths::{AppPath, database_of_own_file, follow};
 use crate::ignore::Ignored;
 use quire_node_core::apps::{SPECIAL_FILE, SkippedFile, printable};
 use quire_node_util::lock::lock;
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -82,14 +82,16 @@ pub(super) struct Rules {
     /// The paths with [`Skip::LockFile`].
     excluded: Mutex<BTreeSet<PathBuf>>,
     /// The files with [`Skip::Owner`]. They keep it across renames and a takeover, until their mode or owner changes.
-    unrestored: Mutex<HashSet<AccessState>>,
+    unrestored: Mutex<HashMap<FileIdentity, AccessState>>,
 }
 
-/// A file's inode and time of creation, and its mode, user and group.
-type AccessState = (u64, Option<SystemTime>, [u32; 3]);
+/// A file's inode and time of creation.
+type FileIdentity = (u64, Option<SystemTime>);
+/// Its mode, user and group.
+type AccessState = [u32; 3];
 
-fn access_state(file: &Metadata) -> AccessState {
-    (file.ino(), file.created().ok(), [file.mode(), file.uid(), file.gid()])
+fn access_state(file: &Metadata) -> (FileIdentity, AccessState) {
+    ((file.ino(), file.created().ok()), [file.mode(), file.uid(), file.gid()])
 }
 
 /// Whether a name is `*.lock` or `*.pid`.
@@ -228,17 +230,22 @@ impl Rules {
     }
 
     pub(super) fn set_unrestored(&self, file: &Metadata, is_unrestored: bool) {
-        let (mut all, state) = (lock(&self.unrestored), access_state(file));
+        let (mut all, (identity, state)) = (lock(&self.unrestored), access_state(file));
         if is_unrestored {
-            all.insert(state);
+            all.insert(identity, state);
         } else {
-            all.remove(&state);
+            all.remove(&identity);
         }
     }
 
-    /// Whether a file still has the attributes that it got instead of the stored ones.
+    /// Whether a file still has the attributes that it got instead of the stored ones. Any change ends that for good.
     pub(super) fn is_unrestored(&self, file: &Metadata) -> bool {
-        lock(&self.unrestored).contains(&access_state(file))
+        let (mut all, (identity, state)) = (lock(&self.unrestored), access_state(file));
+        let is_unchanged = all.get(&identity) == Some(&state);
+        if !is_unchanged {
+            all.remove(&identity);
+        }
+        is_unchanged
     }
 
     /// Replaces the list of files that are written through a mapping.

@@ -460,6 +460,10 @@ fn a_file_whose_group_can_not_be_set_is_narrowed_and_reported() {
     fs::set_permissions(pair.path("renamed"), Permissions::from_mode(0o600)).unwrap();
     pair.flush();
     assert!(reported(&pair).is_empty());
+    // Regression: a later change to the narrowed mode wasn't stored.
+    fs::set_permissions(pair.path("renamed"), Permissions::from_mode(0o644)).unwrap();
+    pair.check(&"the same mode as during the fault");
+    assert!(reported(&pair).is_empty());
 }
 
 /// Regression: a standby filled the hole of a file that had grown.
