@@ -144,7 +144,8 @@ fn a_new_node_is_closed_before_it_has_the_setting() {
     test.start_node(invited);
     test.wait("its port", || status(test.node(invited), "/readyz", &[]).is_some());
     assert_eq!(status(test.node(invited), "/status", &[]), Some(401));
-    assert_eq!(test.node(invited).store()["phase"], "empty");
+    test.wait("its phase", || test.node(invited).store()["phase"] == "empty");
+    assert_eq!(status(test.node(invited), "/status", &[]), Some(401));
     test.node(1).signal(Signal::SIGCONT).unwrap();
 
     // With only the key, from before it gets any entry.
