@@ -341,6 +341,12 @@ fn quires_own_databases_change_only_as_a_whole() {
         ] {
             assert_contains(&user.fails(&format!("{line} --db {name}")), &advice);
         }
+        if name == "shop.files" {
+            assert_contains(
+                &user.fails(&format!("shell 'DELETE FROM sqlite_sequence' --db {name}")),
+                &advice,
+            );
+        }
         assert_eq!(rows(), before);
         for line in [
             "shell 'ANALYZE; ANALYZE; PRAGMA optimize; VACUUM'",

@@ -53,7 +53,8 @@ pub(crate) async fn read_refusal(database: Arc<Database>) -> Option<Option<Strin
     tokio::task::spawn_blocking(read).await.ok()?
 }
 
-/// Whether an action changes the database, rather than a temporary table or one of SQLite's own, as `ANALYZE` does.
+/// Whether an action changes the database, rather than a temporary table or the statistics of `ANALYZE`. SQLite also
+/// asks about the schema table, which clients can't write directly.
 pub(super) fn is_change(context: &AuthContext<'_>) -> bool {
     let is_main = context.database_name == Some("main");
     match context.action {
@@ -61,7 +62,9 @@ pub(super) fn is_change(context: &AuthContext<'_>) -> bool {
         | AuthAction::Update { table_name, .. }
         | AuthAction::Delete { table_name }
         | AuthAction::CreateTable { table_name }
-        | AuthAction::DropTable { table_name } => is_main && !table_name.starts_with("sqlite_"),
+        | AuthAction::DropTable { table_name } => {
+            is_main && table_name != "sqlite_master" && !table_name.starts_with("sqlite_stat")
+        }
         AuthAction::CreateIndex { .. }
         | AuthAction::CreateTrigger { .. }
         | AuthAction::CreateView { .. }
