@@ -7,7 +7,7 @@ use std::ffi::OsStr;
 use std::fmt;
 use std::fs::{File, Metadata};
 use std::io::{BufRead as _, BufReader};
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -28,12 +28,10 @@ pub(crate) fn has_listener(address: SocketAddr) -> bool {
         IpAddr::V6(ip) => (words(&ip.octets()), &["/proc/net/tcp6"][..]),
     };
     let port = format!(":{:04X}", address.port());
-    // Only this machine's addresses can be bound.
-    let is_own = || UdpSocket::bind((address.ip(), 0)).is_ok();
     let is_match = |local: &str| {
         local
             .strip_suffix(&port)
-            .is_some_and(|ip| ip.ends_with(&own) || ip.bytes().all(|digit| digit == b'0') && is_own())
+            .is_some_and(|ip| ip.ends_with(&own) || ip.bytes().all(|digit| digit == b'0'))
     };
     tables.iter().flat_map(File::open).any(|table| {
         // Listening sockets have the state 0A, and precede all connections.
@@ -183,11 +181,6 @@ mod tests {
         let address = listener.local_addr().unwrap();
         assert!(has_listener(address));
         assert!(!has_listener(SocketAddr::new([127, 0, 0, 78].into(), address.port())));
-        let wildcard = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
-        let at =
-            |ip: [u8; 4]| has_listener(SocketAddr::new(ip.into(), wildcard.local_addr().unwrap().port()));
-        // The second address is reserved for documentation, so it isn't this machine's.
-        assert!(at([127, 0, 0, 78]) && !at([203, 0, 113, 7]));
     }
 
     #[test]

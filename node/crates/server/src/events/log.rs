@@ -68,7 +68,7 @@ pub(crate) struct NewEvent {
     kind: EventKind,
     pub(super) subject: String,
     pub(super) state: String,
-    message: String,
+    pub(super) message: String,
     time: Option<u64>,
 }
 

@@ -22,7 +22,7 @@ use quire_node_core::apps::{AppState, AppStatus, CRASH_LOOP_FAILURES, OnNode};
 use quire_node_core::settings::Epoch;
 use quire_raft::NodeId;
 use serde_json::json;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// A fault becomes an event once it has lasted this long, and ends once it has been gone as long. Each failover has shorter
@@ -30,6 +30,8 @@ use std::time::Duration;
 const MIN_FAULT_DURATION: Duration = Duration::from_secs(10);
 /// The most faults that are recorded as open. All replicas of a node may fail at once.
 const MAX_OPEN_FAULTS: usize = 50;
+/// How long a crash loop doesn't repeat a failure with the same reason.
+const REPEAT_FAILURE_MILLIS: u64 = 3_600_000;
 const STOPPING: &str = "stopping";
 
 pub(super) fn node_start(id: NodeId, label: &str, time: u64) -> NewEvent {
@@ -153,15 +155,22 @@ impl Observer<'_> {
     fn apps(&self, log: &EventLog) -> Vec<NewEvent> {
         let mut events = Vec::new();
         for app in self.list.apps.iter().filter(|app| app.service) {
-            // The first failures tell the cause of a crash loop, and its fault tells how long it lasts.
-            let exits = app.exits.iter().rev().filter(|_| app.recent_failures <= CRASH_LOOP_FAILURES);
-            for OnNode { node, item: exit } in exits.filter(|exit| exit.item.failed) {
+            let (is_looping, mut told) = (app.recent_failures > CRASH_LOOP_FAILURES, BTreeSet::new());
+            for OnNode { node, item: exit } in app.exits.iter().rev().filter(|exit| exit.item.failed) {
                 let subject = format!("exit/{}/{node}", app.name);
-                if log.latest(&subject).and_then(|latest| latest.state.parse().ok()) < Some(exit.time) {
-                    let message =
-                        format!("app {} has failed on node {}: {}", app.name, self.label(node), exit.reason);
-                    let event = NewEvent::new(EventKind::AppFailure, subject, exit.time.to_string());
-                    events.push(event.saying(message).at(exit.time));
+                let message =
+                    format!("app {} has failed on node {}: {}", app.name, self.label(node), exit.reason);
+                let event =
+                    NewEvent::new(EventKind::AppFailure, &subject, exit.time.to_string()).saying(message);
+                let latest = log.latest(&subject);
+                // A crash loop tells each cause once, and its fault tells how long it lasts.
+                let is_told = |latest: &StoredEvent| {
+                    latest.message == event.message && exit.time.abs_diff(latest.time) < REPEAT_FAILURE_MILLIS
+                };
+                if latest.is_none_or(|latest| latest.time < exit.time)
+                    && (!is_looping || !latest.is_some_and(is_told) && told.insert(event.message.clone()))
+                {
+                    events.push(event.at(exit.time));
                 }
             }
             events.extend(self.app_start(log, app));

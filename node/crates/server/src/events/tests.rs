@@ -215,6 +215,18 @@ fn a_crash_loop_is_a_few_events_and_one_message() {
     assert_eq!(cluster.sent, ["the cluster is degraded"]);
 }
 
+/// Regression: with standbys, the loop was over its limit before the leader had seen any failure.
+#[test]
+fn a_quick_crash_loop_shows_its_cause() {
+    let mut cluster = Cluster::new();
+    for _ in 0..100 {
+        [2, 0, 1, 2].into_iter().for_each(|node| cluster.fail_app(node));
+        cluster.run(2);
+    }
+    let causes = cluster.story().iter().filter(|line| line.ends_with("exit status: 1")).count();
+    assert_eq!(causes, 3, "{:#?}", cluster.story());
+}
+
 /// Regression: the end of the loop was reported as a failover, and a real one during the loop not at all.
 #[test]
 fn only_a_lost_machine_is_a_failover_during_a_crash_loop() {
