@@ -92,9 +92,10 @@ pub(super) async fn watch_listener(address: String) {
     let problem = format!(
         "nothing listens at --app-addr {address}. Check the app's output, and the address that it uses"
     );
+    let mut has_connected = false;
     loop {
         let listens = async {
-            while !is_listening(&address).await {
+            while !is_listening(&address, &mut has_connected).await {
                 sleep(LISTENER_POLL_INTERVAL).await;
             }
         };
@@ -103,17 +104,40 @@ pub(super) async fn watch_listener(address: String) {
     }
 }
 
-/// Apps may log a connection without a request, so this connects only if the kernel lists no such socket. The app may
-/// then be in a container.
-async fn is_listening(address: &str) -> bool {
+/// Apps may log a connection without a request, so after the first one, it suffices that the kernel lists the socket.
+/// The list alone proves nothing: it lacks sockets in containers, and doesn't say whether one for IPv6 accepts IPv4.
+async fn is_listening(address: &str, has_connected: &mut bool) -> bool {
     let is_listed = lookup_host(address).await.is_ok_and(|mut resolved| resolved.any(procfs::has_listener));
-    is_listed || matches!(timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)))
+    *has_connected = *has_connected && is_listed
+        || matches!(timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)));
+    *has_connected
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nix::libc::{IPPROTO_IPV6, IPV6_V6ONLY, setsockopt};
+    use std::os::fd::AsRawFd as _;
     use tokio::net::TcpListener;
+
+    /// Regression: an app that listened only with IPv6 was healthy, while the proxy couldn't reach it.
+    #[tokio::test]
+    async fn a_listed_socket_counts_only_after_a_connection() {
+        // A machine without IPv6 has no such app.
+        let Ok(socket) = tokio::net::TcpSocket::new_v6() else { return };
+        let (fd, on) = (socket.as_raw_fd(), 1_i32);
+        // SAFETY: the option's value is an `int`, which outlives the call.
+        assert_eq!(unsafe { setsockopt(fd, IPPROTO_IPV6, IPV6_V6ONLY, (&raw const on).cast(), 4) }, 0);
+        // This keeps other programs from the port, without listening.
+        let reserved = tokio::net::TcpSocket::new_v4().unwrap();
+        reserved.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = reserved.local_addr().unwrap();
+        socket.bind((std::net::Ipv6Addr::UNSPECIFIED, address.port()).into()).unwrap();
+        let (_other, mut has_connected) = (socket.listen(1).unwrap(), false);
+        assert!(!is_listening(&address.to_string(), &mut has_connected).await);
+        let _listener = reserved.listen(1).unwrap();
+        assert!(is_listening(&address.to_string(), &mut has_connected).await && has_connected);
+    }
 
     /// The result of a probe that gets this response, and what the app has received.
     async fn probe(mode: ClientAddress, response: &'static str) -> (Result<(), String>, String) {
