@@ -9,6 +9,7 @@ use quire_node_core::app::health::{PROBE_INTERVAL, PROBE_TIMEOUT};
 use quire_node_core::apps::Whereabouts;
 use quire_node_core::faults::FaultCause;
 use std::io;
+use std::net::Ipv6Addr;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpStream, lookup_host};
@@ -92,10 +93,10 @@ pub(super) async fn watch_listener(address: String) {
     let problem = format!(
         "nothing listens at --app-addr {address}. Check the app's output, and the address that it uses"
     );
-    let mut has_connected = false;
+    let mut is_dual_stack = false;
     loop {
         let listens = async {
-            while !is_listening(&address, &mut has_connected).await {
+            while !is_listening(&address, &mut is_dual_stack).await {
                 sleep(LISTENER_POLL_INTERVAL).await;
             }
         };
@@ -104,13 +105,18 @@ pub(super) async fn watch_listener(address: String) {
     }
 }
 
-/// Apps may log a connection without a request, so after the first one, it suffices that the kernel lists the socket.
-/// The list alone proves nothing: it lacks sockets in containers, and doesn't say whether one for IPv6 accepts IPv4.
-async fn is_listening(address: &str, has_connected: &mut bool) -> bool {
-    let is_listed = lookup_host(address).await.is_ok_and(|mut resolved| resolved.any(procfs::has_listener));
-    *has_connected = *has_connected && is_listed
+/// Apps may log a connection without a request, so this connects only if the kernel lists no such socket. The app may
+/// then be in a container. The list doesn't say whether a socket for IPv6 accepts IPv4, so that takes one connection.
+async fn is_listening(address: &str, is_dual_stack: &mut bool) -> bool {
+    let resolved = Vec::from_iter(lookup_host(address).await.into_iter().flatten());
+    if resolved.iter().copied().any(procfs::has_listener) {
+        return true;
+    }
+    let has_ipv6 = resolved.iter().any(|it| procfs::has_listener((Ipv6Addr::UNSPECIFIED, it.port()).into()));
+    let listens = has_ipv6 && *is_dual_stack
         || matches!(timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)));
-    *has_connected
+    *is_dual_stack = has_ipv6 && listens;
+    listens
 }
 
 #[cfg(test)]
@@ -122,7 +128,7 @@ mod tests {
 
     /// Regression: an app that listened only with IPv6 was healthy, while the proxy couldn't reach it.
     #[tokio::test]
-    async fn a_listed_socket_counts_only_after_a_connection() {
+    async fn a_socket_for_only_ipv6_does_not_count_for_ipv4() {
         // A machine without IPv6 has no such app.
         let Ok(socket) = tokio::net::TcpSocket::new_v6() else { return };
         let (fd, on) = (socket.as_raw_fd(), 1_i32);
@@ -132,11 +138,13 @@ mod tests {
         let reserved = tokio::net::TcpSocket::new_v4().unwrap();
         reserved.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = reserved.local_addr().unwrap();
-        socket.bind((std::net::Ipv6Addr::UNSPECIFIED, address.port()).into()).unwrap();
-        let (_other, mut has_connected) = (socket.listen(1).unwrap(), false);
-        assert!(!is_listening(&address.to_string(), &mut has_connected).await);
-        let _listener = reserved.listen(1).unwrap();
-        assert!(is_listening(&address.to_string(), &mut has_connected).await && has_connected);
+        socket.bind((Ipv6Addr::UNSPECIFIED, address.port()).into()).unwrap();
+        let (_other, mut is_dual_stack) = (socket.listen(1).unwrap(), false);
+        assert!(!is_listening(&address.to_string(), &mut is_dual_stack).await);
+        let listener = reserved.listen(1).unwrap();
+        assert!(is_listening(&address.to_string(), &mut is_dual_stack).await);
+        drop(listener);
+        assert!(!is_listening(&address.to_string(), &mut is_dual_stack).await);
     }
 
     /// The result of a probe that gets this response, and what the app has received.

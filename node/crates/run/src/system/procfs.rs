@@ -7,7 +7,7 @@ use std::ffi::OsStr;
 use std::fmt;
 use std::fs::{File, Metadata};
 use std::io::{BufRead as _, BufReader};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ pub(crate) fn boot_id() -> anyhow::Result<String> {
     Ok(quire_node_util::process::boot_id().context("can't read the boot id")?.trim().to_owned())
 }
 
-/// Whether a TCP socket of this network namespace listens at an address, or on all addresses with its port.
+/// Whether a TCP socket of this network namespace listens at an address, or on all addresses of its family with its port.
 pub(crate) fn has_listener(address: SocketAddr) -> bool {
     // The kernel prints an address as 32-bit words in its own byte order.
     let words = |bytes: &[u8]| -> String {
@@ -28,11 +28,10 @@ pub(crate) fn has_listener(address: SocketAddr) -> bool {
         IpAddr::V6(ip) => (words(&ip.octets()), &["/proc/net/tcp6"][..]),
     };
     let port = format!(":{:04X}", address.port());
-    let is_match = |local: &str| {
-        local
-            .strip_suffix(&port)
-            .is_some_and(|ip| ip.ends_with(&own) || ip.bytes().all(|digit| digit == b'0'))
-    };
+    // Only this machine's addresses can be bound.
+    let is_wildcard = |ip: &str| ip == "0".repeat(own.len()) && UdpSocket::bind((address.ip(), 0)).is_ok();
+    let is_match =
+        |local: &str| local.strip_suffix(&port).is_some_and(|ip| ip.ends_with(&own) || is_wildcard(ip));
     tables.iter().flat_map(File::open).any(|table| {
         // Listening sockets have the state 0A, and precede all connections.
         let lines = BufReader::new(table).lines().map_while(Result::ok).skip(1);
@@ -181,6 +180,11 @@ mod tests {
         let address = listener.local_addr().unwrap();
         assert!(has_listener(address));
         assert!(!has_listener(SocketAddr::new([127, 0, 0, 78].into(), address.port())));
+        let wildcard = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
+        let at =
+            |ip: [u8; 4]| has_listener(SocketAddr::new(ip.into(), wildcard.local_addr().unwrap().port()));
+        // The second address is reserved for documentation, so it isn't this machine's.
+        assert!(at([127, 0, 0, 78]) && !at([203, 0, 113, 7]));
     }
 
     #[test]
