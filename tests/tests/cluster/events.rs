@@ -93,3 +93,18 @@ fn a_failed_delivery_shows_in_the_status_and_is_retried() {
         "{texts:?}"
     );
 }
+
+/// Regression: a fork was recorded as a revert of its source.
+#[test]
+fn a_revert_is_an_event_but_a_fork_is_not() {
+    let archive = tempfile::tempdir().unwrap();
+    let test = TestCluster::start(1, &[&format!("--archive {}", archive.path().display())]);
+    let node = test.node(1);
+    assert!(http::post(&node.http, "/db/execute", r#"["CREATE TABLE t(n)"]"#).is_done());
+    let at = node.database_status("main")["index"].to_string();
+    assert!(http::post(&node.http, "/db/execute", r#"["INSERT INTO t VALUES (1)"]"#).is_done());
+    quire_json(&["db", "fork", "copy", "--db", "main", "--at", &at, "--http-addr", &node.http]);
+    assert!(!story(node, "-1h").contains("revert"));
+    quire_json(&["db", "revert", "--db", "main", "--at", &at, "--yes", "--http-addr", &node.http]);
+    assert!(story(node, "-1h").contains("database main: a revert was requested"));
+}

@@ -32,6 +32,8 @@ pub(super) struct AuditRecord {
     from: IpAddr,
     path: &'static str,
     database: Option<String>,
+    /// Whether the request writes to another database, and leaves this one as it is.
+    is_fork: bool,
     status: Option<StatusCode>,
 }
 
@@ -49,14 +51,16 @@ impl AuditRecord {
         let from = sender(&request.extensions);
         let user = credentials.identify(api).await.ok().and_then(|(user, _)| user);
         let database = path.starts_with("/db/").then(|| params.get("db").unwrap_or("main").to_owned());
-        Some(AuditRecord { user, from, path, database, status: None })
+        let is_fork =
+            path == "/db/revert" && params.get("to").is_some_and(|to| Some(to) != database.as_deref());
+        Some(AuditRecord { user, from, path, database, is_fork, status: None })
     }
 
     /// Writes the record. A request that has replaced or removed data also becomes an event.
     pub(super) fn finish(mut self, api: &Api, status: StatusCode) {
         self.status = Some(status);
         let what = match self.path {
-            _ if !status.is_success() => return,
+            _ if !status.is_success() || self.is_fork => return,
             "/boot" | "/db/load" => "a restore",
             "/db/revert" | "/db/revert/tables" => "a revert",
             "/db/revert/rows" => "an undo",
@@ -73,7 +77,7 @@ impl AuditRecord {
 
 impl Drop for AuditRecord {
     fn drop(&mut self) {
-        let AuditRecord { user, from, path, database, status } = &*self;
+        let AuditRecord { user, from, path, database, status, .. } = &*self;
         // Don't change the target: it is documented, and users' log filters depend on it.
         info!(target: "quire_node::api::audit", user, %from, path, database, status = status.map(|status| status.as_u16()), "audit");
     }
