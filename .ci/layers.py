@@ -13,6 +13,8 @@ LAYERS = {
     "run/src": "process cluster files databases channel faults ignore config system",
     "server/src": "recover start api dispatch events webhook health backup feed sql",
     "engine/src": "startup tasks uploader gate maintenance cluster node transfer config db runtime",
+    "engine/src/cluster": "serve vote_lending lifecycle announce membership handover fitness clocks discovery "
+    "rotation settings voters catalog outcome leases holders apps names report sampler catch_up client message",
     "engine/src/db": "registry database apply repair storage",
 }
 # The directory's own root file.
@@ -38,7 +40,7 @@ def without_tests(text: str) -> str:
 
 
 def imported(text: str, parent: str) -> set[str]:
-    """The children of the module `parent` that a source names."""
+    """The children of a module that a source names. `parent` is a pattern for the paths of that module."""
     found = set(re.findall(rf"\b{parent}::(\w+)", text))
     for group in re.findall(rf"\b{parent}::\{{([^;]*)\}};", text):
         while "{" in group:
@@ -55,7 +57,9 @@ def layer_errors(sources: dict[Path, str], directory: str, layers: list[str]) ->
     errors = [f"{root}: there is no module {layer}" for layer in layers if layer not in modules.values()]
     for file, module in modules.items():
         if module in layers:
-            above = imported(sources[file], parent) & set(layers[: layers.index(module)])
+            depth = len(file.relative_to(root).parts) - (file.name == "mod.rs")
+            relative = "(?<!::)" + "::".join(["super"] * depth)
+            above = imported(sources[file], f"(?:{parent}|{relative})") & set(layers[: layers.index(module)])
             errors += [f"{file}: {module} imports {other}, which is above it" for other in sorted(above)]
         elif module not in UNLAYERED:
             errors.append(f"{file}: {module} is in no layer; see LAYERS in {sys.argv[0]}")

@@ -420,7 +420,7 @@ fn golden_request_to_check_an_address() {
 
 #[test]
 fn golden_request_for_lease_holders() {
-    let holder = crate::cluster::holders::LeaseHolder { database: 4, session: 5, term: 2, token: 9 };
+    let holder = crate::cluster::LeaseHolder { database: 4, session: 5, term: 2, token: 9 };
     let dialogue = (PeerRequest::Holders { term: 3 }, PeerResponse::Holders(vec![holder]));
     let kept = golden("peers-5-holders.json", &serde_json::to_vec(&dialogue).unwrap());
     let read: (PeerRequest, PeerResponse) = serde_json::from_slice(&kept).unwrap();
@@ -461,7 +461,7 @@ fn golden_repair_of_the_archive() {
 
 #[test]
 fn golden_requests_about_apps() {
-    use crate::cluster::apps::AppRequest;
+    use crate::cluster::AppRequest;
     use quire_node_core::apps::record::{AppDeclaration, AppMove, AppRecord, MoveEnd, MoveStage};
     use quire_node_core::apps::{Placement, Whereabouts};
     let data = || ["app".to_owned()].into();

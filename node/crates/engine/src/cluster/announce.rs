@@ -7,11 +7,10 @@
 //! A member's address isn't changed while the member still responds at the old one. The announcing node is then a
 //! duplicate, such as a cloned VM, and stops: two processes with one id could both be elected in a term.
 
-use super::client::{ATTEMPT_TIMEOUT, call_address};
+use super::client::{ATTEMPT_TIMEOUT, PROBE_TIMEOUT, ServeLocally as _, call_address};
 use super::discovery::{describe_failure, describe_foreign, greet, seeds};
-use super::membership::{PROBE_TIMEOUT, find_running_original};
+use super::membership::find_running_original;
 use super::message::{PeerRequest, PeerResponse};
-use super::serve::serve;
 use crate::node::{Node, local_auth};
 use futures_util::future::{join_all, join3};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -62,7 +61,7 @@ async fn ask_leader(node: &Arc<Node>, request: PeerRequest, timeout: Duration) -
     let request = &request;
     // A leader without a quorum asks, too: empty nodes at its members' addresses must hear of it.
     if node.raft().leader() == Ok(node.id()) {
-        let response = serve(node, request.clone()).await;
+        let response = node.serve_locally(request.clone()).await;
         return interpret(node, request, &node.peer.raft_addr, response);
     }
     let send = async |address: String| (contact(node, &address, request, timeout).await, address);

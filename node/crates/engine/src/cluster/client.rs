@@ -1,7 +1,6 @@
 //! Sends requests to the leader, whichever node that is, or to another node.
 
 use super::message::{PeerRequest, PeerResponse};
-use super::serve::serve;
 use crate::node::Node;
 use crate::node::confirmed::Confirmation;
 use crate::runtime::consensus::replaced;
@@ -15,8 +14,15 @@ use tokio::time::{Instant, sleep, timeout};
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Timeout for one attempt at one node.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a member has to be silent before its address is changed or it is replaced.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the leader's read index. It is short, as the leader may be dead and this node may succeed it.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Serves a request that a node sends to itself. `serve` implements it, so that senders don't depend on all handlers.
+pub(super) trait ServeLocally {
+    fn serve_locally(&self, request: PeerRequest) -> BoxFuture<'_, PeerResponse>;
+}
 
 /// Why the leader did not serve a request.
 #[derive(Debug, thiserror::Error)]
@@ -128,7 +134,7 @@ pub(super) async fn attempt(
     let status = node.raft_status();
     match status.leader {
         Some(leader) if leader == node.id() => {
-            let served = timeout(local_timeout, serve(node, request.clone())).await;
+            let served = timeout(local_timeout, node.serve_locally(request.clone())).await;
             served.unwrap_or_else(|_| PeerResponse::Unavailable("no quorum responded in time".into()))
         }
         Some(leader) => {

@@ -1,7 +1,6 @@
 //! Finds the nodes that `--join` names, and asks who they are.
 
-use super::client::call_address;
-use super::membership::PROBE_TIMEOUT;
+use super::client::{PROBE_TIMEOUT, call_address};
 use super::message::{PeerRequest, PeerResponse};
 use crate::node::Node;
 use crate::runtime::clock;

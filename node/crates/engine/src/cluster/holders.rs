@@ -6,13 +6,13 @@
 //!
 //! The lists only order the writers. A wrong or missing list can fail a transaction, but can't commit one.
 
+use super::message::LeaseHolder;
 use super::{PeerRequest, PeerResponse, call};
 use crate::node::Node;
 use futures_util::future::join_all;
 use quire_node_core::command::DbId;
-use quire_node_core::lease::{SessionId, Who};
+use quire_node_core::lease::Who;
 use quire_raft::NodeId;
-use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -22,15 +22,6 @@ use tracing::debug;
 const SILENT_MEMBER_TIMEOUT: Duration = Duration::from_millis(50);
 /// The same for any other member, which may be busy, or still syncing its vote.
 const BUSY_MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// A writer whose transaction is open or undecided, under a lease of an earlier term.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct LeaseHolder {
-    pub(crate) database: u64,
-    pub(crate) session: SessionId,
-    pub(crate) term: u64,
-    pub(crate) token: u64,
-}
 
 /// On each member: ends the leases from before `term`, and lists the writers that request them again.
 pub(super) fn list(node: &Node, term: u64) -> Vec<LeaseHolder> {

@@ -22,7 +22,7 @@ pub(crate) mod message;
 mod proposal;
 mod settle;
 
-use crate::cluster::claims;
+use crate::cluster::apps::claims;
 use crate::db::context::Leases;
 use crate::db::database::Database;
 use crate::node::Node;

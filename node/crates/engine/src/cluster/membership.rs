@@ -1,9 +1,10 @@
 //! Changes the membership on the leader: nodes join, move and are removed, and leadership is transferred.
 
-use super::client::{Attempts, LeaderError, attempt, call, call_address};
-use super::message::{PeerRequest, PeerResponse};
-use super::serve::nonce;
-use super::{discovery, fitness, handover, replacement, settings, voters};
+mod replacement;
+
+use super::client::{Attempts, LeaderError, PROBE_TIMEOUT, attempt, call, call_address};
+use super::message::{PeerRequest, PeerResponse, nonce};
+use super::{discovery, fitness, handover, settings, voters};
 use crate::node::Node;
 use quire_node_core::command::Command;
 use quire_raft::{LogPosition, NodeId, Peer, RaftError, RaftStatus, ServerState};
@@ -17,8 +18,6 @@ use tracing::{debug, info, warn};
 const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a removal waits for the upload of entries that only the leaving member has.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a member has to be silent before its address is changed or it is replaced.
-pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a leader checks for a joint configuration.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -4,19 +4,19 @@
 //! protocol version that a request needs, and a request with a newer field has a [`PeerRequest::fallback`].
 //! `tests/tests/cluster/protocol.rs` checks both against the released programs.
 
-use super::apps::AppRequest;
-use super::holders::LeaseHolder;
-use super::rotation::RotationStep;
 use crate::node::names::Profile;
 use crate::node::time_series::Counters;
 use bytes::Bytes;
+use quire_node_core::apps::record::AppDeclaration;
 use quire_node_core::apps::{NodeApps, Placement};
 use quire_node_core::leadership::Fitness;
+use quire_node_core::lease::SessionId;
 use quire_node_core::settings::SettingChange;
 use quire_raft::{Message, NodeId, RaftError, RequestError};
 use quire_vfs::gate::proto::Refusal;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 /// A request from one node to another.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -221,6 +221,57 @@ pub enum PeerRequest {
         /// Requests the results of this verification, too.
         verification: Option<u64>,
     },
+}
+
+/// A request about one app. All but the last are for the leader.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum AppRequest {
+    /// Sets the sender's part of the record; returns the index to wait for.
+    Declare(Option<AppDeclaration>),
+    /// Returns [`PeerResponse::Placement`].
+    Locate {
+        /// A claim of the sender to release first.
+        ended_claim: Option<u64>,
+        /// The app's databases; empty for all.
+        data: BTreeSet<String>,
+    },
+    /// Begins a move, unless it has begun; returns the index to wait for.
+    Move {
+        /// The move's id.
+        id: u64,
+        /// The new node, if the caller chooses one.
+        to: Option<NodeId>,
+        /// How long the app may take to become healthy.
+        timeout_ms: u64,
+    },
+    /// Deletes the record; returns the index to wait for.
+    Remove,
+    /// Has any node forget the departed commands; returns the number of the others as an index.
+    Forget,
+}
+
+/// A writer whose transaction is open or undecided, under a lease of an earlier term.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct LeaseHolder {
+    pub(crate) database: u64,
+    pub(crate) session: SessionId,
+    pub(crate) term: u64,
+    pub(crate) token: u64,
+}
+
+/// The request that makes a member apply one phase.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct RotationStep {
+    /// The phase's index in `rotation::PHASES`.
+    pub(super) phase: usize,
+    pub(super) generation: u64,
+    pub(super) bytes: [u8; 32],
+}
+
+impl std::fmt::Debug for RotationStep {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "RotationStep(phase {} of generation {})", self.phase, self.generation)
+    }
 }
 
 /// The response to a [`PeerRequest`].
@@ -435,4 +486,10 @@ impl From<Refusal> for PeerResponse {
     fn from(refusal: Refusal) -> PeerResponse {
         PeerResponse::Unavailable(refusal.message)
     }
+}
+
+/// A random number that tells a request or a log entry from an equal one.
+pub(super) fn nonce() -> u64 {
+    use std::hash::{BuildHasher, RandomState};
+    RandomState::new().hash_one(0)
 }

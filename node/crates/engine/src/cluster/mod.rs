@@ -1,39 +1,38 @@
 //! Requests between the nodes of a cluster, apart from Raft itself: those that only the leader can serve, and the first
 //! contact of nodes that start or join a cluster. They are sent as JSON over Raft's mutually authenticated connections.
 //!
+//! Each module imports only from the rows below its own.
+//!
 //! | module | purpose |
 //! |---|---|
-//! | `message` | the requests and responses |
-//! | `client` | sends requests to the leader, or to another node |
 //! | [`serve`] | handles requests on this node |
+//! | `vote_lending` | one of two voters lends its vote before it stops |
 //! | [`lifecycle`] | runs the state machine that takes a node into its cluster |
-//! | `discovery` | finds the nodes that `--join` names |
-//! | [`membership`] | on the leader: members join, move and are removed |
-//! | `fitness` | how fit this node and the other voters are to lead |
+//! | `announce` | a node's requests about its own entry in the membership |
+//! | [`membership`] | on the leader: members join, move, and are removed or replaced |
 //! | [`handover`] | on the leader: transfers the leadership between transactions |
-//! | [`catalog`] | the cluster's databases: created, opened, dropped, verified |
-//! | [`catch_up`] | when a node has everything that is committed |
+//! | `fitness` | how fit this node and the other voters are to lead |
+//! | `clocks` | the median time of all voters' clocks |
+//! | `discovery` | finds the nodes that `--join` names |
+//! | `rotation` | all members get a new cluster key |
 //! | `settings` | the settings that all nodes share |
-//! | [`claims`] | apps that run on one node at a time |
-//! | [`apps`], [`moves`] | the records of the apps that should run; `quire app move` |
+//! | [`voters`] | the intended number of voters |
+//! | [`catalog`] | the cluster's databases: created, opened, dropped, verified |
+//! | `outcome` | finds the outcome of a transaction |
 //! | [`leases`] | leases and proposals, for the writers of this node |
 //! | `holders` | a new leader lets the writers that had leases go first |
-//! | `replacement` | on the leader: a node with a new disk replaces its old member |
-//! | `rotation` | all members get a new cluster key |
+//! | [`apps`] | the apps' records, claims and moves |
 //! | `names` | the members' names |
-//! | `clocks` | the median time of all voters' clocks |
 //! | `report` | the progress of a node's databases, for the status of the cluster |
 //! | [`sampler`] | polls the members' counters, for the console's plots |
-//! | `outcome` | finds the outcome of a transaction |
-//! | `vote_lending` | one of two voters lends its vote before it stops |
-//! | [`voters`] | the intended number of voters |
-//! | `announce` | a node's requests about its own entry in the membership |
+//! | [`catch_up`] | when a node has everything that is committed |
+//! | `client` | sends requests to the leader, or to another node |
+//! | `message` | the requests and responses |
 
 pub(crate) mod announce;
 pub mod apps;
 pub mod catalog;
 pub mod catch_up;
-pub mod claims;
 mod client;
 pub mod clocks;
 mod discovery;
@@ -44,10 +43,8 @@ pub mod leases;
 pub mod lifecycle;
 pub mod membership;
 mod message;
-pub mod moves;
 pub mod names;
 pub mod outcome;
-mod replacement;
 pub mod report;
 pub mod rotation;
 pub mod sampler;
@@ -58,4 +55,4 @@ pub mod voters;
 
 pub use client::LeaderError;
 pub use client::{call, call_leader, read_index};
-pub use message::{PeerRequest, PeerResponse};
+pub use message::{AppRequest, LeaseHolder, PeerRequest, PeerResponse};

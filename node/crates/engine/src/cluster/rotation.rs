@@ -4,13 +4,11 @@
 //! up: a member that missed the secret would be locked out. An interrupted rotation leaves a working cluster that may
 //! still trust the old key, and the next rotation cleans up after it.
 
-use super::client::{ATTEMPT_TIMEOUT, Attempts, LeaderError, call, call_leader};
-use super::message::{PeerRequest, PeerResponse};
-use super::serve;
+use super::client::{ATTEMPT_TIMEOUT, Attempts, LeaderError, ServeLocally as _, call, call_leader};
+use super::message::{PeerRequest, PeerResponse, RotationStep};
 use crate::node::Node;
 use futures_util::future::try_join_all;
 use quire_raft::{KeyPhase, KeySecret, NodeId};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,21 +17,6 @@ use tokio::task::spawn_blocking;
 /// How long a member may take for one phase.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(10);
 const PHASES: [KeyPhase; 3] = [KeyPhase::Trust, KeyPhase::Use, KeyPhase::Retire];
-
-/// The request that makes a member apply one phase.
-#[derive(Clone, Serialize, Deserialize)]
-pub struct RotationStep {
-    /// The phase's index in `PHASES`.
-    phase: usize,
-    generation: u64,
-    bytes: [u8; 32],
-}
-
-impl std::fmt::Debug for RotationStep {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "RotationStep(phase {} of generation {})", self.phase, self.generation)
-    }
-}
 
 /// Rotates the key. Returns the new generation, once no member trusts an earlier one.
 pub async fn rotate(node: &Arc<Node>) -> Result<u64, LeaderError> {
@@ -71,7 +54,7 @@ async fn call_all(
         let failed = loop {
             let Some(left) = attempts.next().await else { break attempts.into_error() };
             let response = match id == node.id() {
-                true => serve::serve(node, request.clone()).await,
+                true => node.serve_locally(request.clone()).await,
                 false => call(node, id, request, left.min(ATTEMPT_TIMEOUT)).await,
             };
             match attempts.definite_result(response) {

@@ -1,15 +1,14 @@
 //! Handles requests of other nodes, and this node's own requests while it leads.
 
-use super::apps;
-use super::claims;
-use super::client::ATTEMPT_TIMEOUT;
+use super::apps::{self, claims};
+use super::client::{ATTEMPT_TIMEOUT, ServeLocally};
 use super::discovery;
 use super::fitness;
 use super::handover;
 use super::holders;
 use super::leases;
 use super::membership;
-use super::message::{PeerRequest, PeerResponse};
+use super::message::{PeerRequest, PeerResponse, nonce};
 use super::report;
 use super::rotation;
 use super::sampler;
@@ -18,6 +17,7 @@ use super::vote_lending;
 use crate::node::Node;
 use crate::runtime::clock;
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use quire_node_core::command::{Command, DbId};
 use quire_node_core::leadership::Rank;
 use quire_node_core::lease::Who;
@@ -45,12 +45,13 @@ pub async fn handle(node: &Arc<Node>, from: NodeId, request: PeerRequest) -> Pee
         // A reader on the requesting node waits for the entry that the response names.
         node.raft().notify_eagerly(from);
     }
-    serve(node, request).await
+    node.serve_locally(request).await
 }
 
-/// Serves a request on this node.
-pub(super) async fn serve(node: &Arc<Node>, request: PeerRequest) -> PeerResponse {
-    try_serve(node, request).await.unwrap_or_else(|refusal| refusal)
+impl ServeLocally for Arc<Node> {
+    fn serve_locally(&self, request: PeerRequest) -> BoxFuture<'_, PeerResponse> {
+        Box::pin(async move { try_serve(self, request).await.unwrap_or_else(|refusal| refusal) })
+    }
 }
 
 async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerResponse, PeerResponse> {
@@ -221,9 +222,4 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
 
 fn leads(node: &Node) -> bool {
     node.raft_status().state == ServerState::Leader
-}
-
-pub(crate) fn nonce() -> u64 {
-    use std::hash::{BuildHasher, RandomState};
-    RandomState::new().hash_one(0)
 }

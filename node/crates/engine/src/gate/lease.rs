@@ -1,7 +1,7 @@
 //! A session's wait for the lease, and the checks that admit its writer.
 
 use super::session::{MAX_WAIT, RETRY_WINDOW, Session, SessionError};
-use crate::cluster::claims;
+use crate::cluster::apps::claims;
 use crate::db::database::Database;
 use quire_vfs::gate::proto::{self, Refusal, RefusalCode, Response};
 use std::io;

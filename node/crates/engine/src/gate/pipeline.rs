@@ -4,7 +4,8 @@
 use super::parts::omit_known_pages;
 use super::resume::await_later_term;
 use super::session::{MAX_WAIT, RETRY_WINDOW, Session, SessionError};
-use crate::cluster::{claims, leases};
+use crate::cluster::apps::claims;
+use crate::cluster::leases;
 use crate::db::database::Database;
 use crate::runtime::clock;
 use bytes::BytesMut;

@@ -10,7 +10,8 @@
 
 use super::confirm::{confirmed_index, wait_for_log};
 use super::session::{Session, SessionError};
-use crate::cluster::{claims, leases};
+use crate::cluster::apps::claims;
+use crate::cluster::leases;
 use crate::db::database::Database;
 use crate::node::Node;
 use futures_util::FutureExt as _;

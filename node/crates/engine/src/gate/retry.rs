@@ -14,7 +14,7 @@
 
 use super::resume::await_later_term;
 use super::session::Session;
-use crate::cluster::claims;
+use crate::cluster::apps::claims;
 use crate::cluster::leases::{self, ProposalFate};
 use crate::db::database::Database;
 use crate::node::Node;

@@ -3,7 +3,6 @@
 pub mod access;
 pub(crate) mod apps;
 pub mod archived;
-pub(crate) mod claims;
 pub(crate) mod commit_clock;
 pub mod confirmed;
 pub mod deletions;
@@ -28,8 +27,8 @@ use crate::db::context::{Context, Leases};
 use crate::db::registry::Registry;
 use crate::node::access::Access;
 use crate::node::apps::LocalApps;
+use crate::node::apps::claims::Claims;
 use crate::node::archived::ArchiveState;
-use crate::node::claims::Claims;
 use crate::node::confirmed::Confirmations;
 use crate::node::deletions::Deletions;
 use crate::node::headroom::Headroom;

@@ -5,7 +5,8 @@ use super::refused::{HttpResult, Refused};
 use super::{Params, body};
 use axum::extract::State;
 use axum::http::StatusCode;
-use quire_node_engine::cluster::{apps, catalog, moves, names};
+use quire_node_engine::cluster::apps::{self, moves};
+use quire_node_engine::cluster::{catalog, names};
 use serde_json::json;
 use std::time::Duration;
 

@@ -5,7 +5,7 @@
 
 use super::RESPONSE_MARGIN;
 use super::message::{LeaseRequest, LeaseResponse};
-use crate::cluster::serve::nonce;
+use crate::cluster::message::nonce;
 use crate::db::database::Database;
 use crate::db::registry::OpenFailed;
 use crate::node::Node;

@@ -2,10 +2,9 @@
 //! with its next report and leaves, and only the target gets the claim. Whichever node leads then watches the target,
 //! so a move ends even if its caller or the leader is lost. A new leader restarts its timeout.
 
-use super::apps::{AppRequest, CHANGE_TIMEOUT, fetch, request, update};
-use super::client::{LeaderError, call_leader};
-use super::message::PeerResponse;
-use super::serve::nonce;
+use super::{CHANGE_TIMEOUT, fetch, request, update};
+use crate::cluster::client::{LeaderError, call_leader};
+use crate::cluster::message::{AppRequest, PeerResponse, nonce};
 use crate::node::Node;
 use crate::runtime::clock;
 use futures_util::future::join_all;

@@ -4,9 +4,9 @@
 //! removed only if it doesn't respond, and the other voters form a quorum without it. So a wrong guess loses no commit:
 //! the member learns that it was removed when it returns.
 
-use super::client::{call, call_address};
-use super::membership::{PROBE_TIMEOUT, Removal, remove_other};
-use super::message::{PeerRequest, PeerResponse};
+use super::{Removal, remove_other};
+use crate::cluster::client::{PROBE_TIMEOUT, call, call_address};
+use crate::cluster::message::{PeerRequest, PeerResponse};
 use crate::node::Node;
 use quire_raft::{NodeId, Peer, RaftError};
 use std::sync::Arc;

@@ -4,6 +4,8 @@
 //! exits. So the status sees a crash loop that a service manager drives. `DIR/apps` has those reports as a JSON array.
 //! If it can't be read, the node starts without them.
 
+pub(crate) mod claims;
+
 use super::Node;
 use crate::runtime::clock;
 use quire_node_core::apps::record::{AppDeclaration, AppRecord, AppRecords};

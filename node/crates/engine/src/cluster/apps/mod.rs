@@ -1,13 +1,18 @@
 //! Keeps the apps' records ([`quire_node_core::apps::record`]). Each node declares its own commands to the leader,
 //! whenever their reports differ from the record. A leader of 0.3.0 or earlier refuses that, so nothing is recorded.
+//!
+//! [`claims`] decides where an app runs, and [`moves`] changes that on request. `node::apps` holds the state of all three.
 
-use super::client::{LeaderError, attempt, call, call_leader};
-use super::message::{PeerRequest, PeerResponse};
-use super::{moves, report, serve};
+pub mod claims;
+pub mod moves;
+
+use super::client::{LeaderError, ServeLocally as _, attempt, call, call_leader};
+use super::message::{AppRequest, PeerRequest, PeerResponse};
+use super::report;
 use crate::node::Node;
 use crate::runtime::clock;
 use futures_util::future::join_all;
-use quire_node_core::apps::record::{AppDeclaration, AppRecord, KEY_PREFIX};
+use quire_node_core::apps::record::{AppRecord, KEY_PREFIX};
 use quire_node_core::apps::{
     self, AppStatus, Ending, NameCheck, NodeApps, Placement, RunReport, Whereabouts, uses_database,
 };
@@ -15,8 +20,6 @@ use quire_node_core::command::Command;
 use quire_node_core::settings::SettingChange;
 use quire_node_util::name::FILES_SUFFIX;
 use quire_raft::NodeId;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -30,33 +33,6 @@ pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETIRE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of records. Each manifest and snapshot has them all.
 const MAX_RECORDS: usize = 1000;
-
-/// A request about one app. All but the last are for the leader.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum AppRequest {
-    /// Sets the sender's part of the record; returns the index to wait for.
-    Declare(Option<AppDeclaration>),
-    /// Returns [`PeerResponse::Placement`].
-    Locate {
-        /// A claim of the sender to release first.
-        ended_claim: Option<u64>,
-        /// The app's databases; empty for all.
-        data: BTreeSet<String>,
-    },
-    /// Begins a move, unless it has begun; returns the index to wait for.
-    Move {
-        /// The move's id.
-        id: u64,
-        /// The new node, if the caller chooses one.
-        to: Option<NodeId>,
-        /// How long the app may take to become healthy.
-        timeout_ms: u64,
-    },
-    /// Deletes the record; returns the index to wait for.
-    Remove,
-    /// Has any node forget the departed commands; returns the number of the others as an index.
-    Forget,
-}
 
 pub(super) fn request(node: &Node, app: &str, request: AppRequest) -> PeerRequest {
     PeerRequest::App { node_id: node.id(), app: app.to_owned(), request }
@@ -263,7 +239,7 @@ async fn has_traces(node: &Arc<Node>, app: &str) -> bool {
 /// Sends a request to any member, including this one.
 async fn ask(node: &Arc<Node>, id: NodeId, request: PeerRequest) -> PeerResponse {
     match id == node.id() {
-        true => Box::pin(serve::serve(node, request)).await,
+        true => node.serve_locally(request).await,
         false => call(node, id, &request, request_timeout(node, Some(id))).await,
     }
 }

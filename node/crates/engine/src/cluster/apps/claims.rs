@@ -1,10 +1,9 @@
 //! Acquires and renews claims: the right to run an app that runs on one node at a time. The leader grants claims
 //! ([`quire_node_core::claim`]).
 
-use super::catch_up;
-use super::client::{ATTEMPT_TIMEOUT, attempt, call};
-use super::message::{PeerRequest, PeerResponse};
-use super::serve::nonce;
+use crate::cluster::catch_up;
+use crate::cluster::client::{ATTEMPT_TIMEOUT, attempt, call};
+use crate::cluster::message::{PeerRequest, PeerResponse, nonce};
 use crate::node::Node;
 use futures_util::future::join_all;
 use quire_node_core::claim::{ClaimResponse, EXPIRY, Renewal};
@@ -66,7 +65,7 @@ pub(crate) async fn wait_until_allowed(node: &Node, claim: Option<u64>) -> bool 
 }
 
 /// On the leader: grants a node a claim, or renews it.
-pub(super) async fn serve(
+pub(crate) async fn serve(
     node: &Arc<Node>,
     who: Who,
     app: &str,
