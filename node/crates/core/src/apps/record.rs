@@ -14,6 +14,8 @@ use std::time::Duration;
 
 /// The key of a record is this prefix and the app's name.
 pub const KEY_PREFIX: &str = "app/";
+/// Stands for the nodes of the cluster that a record was restored from. No member has this id.
+const FORMER_NODES: u64 = 0;
 /// The least time that an app gets to return after a failed move.
 const MIN_RETURN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -98,6 +100,34 @@ impl AppRecord {
     pub fn all(settings: &ClusterSettings) -> AppRecords {
         let names = settings.values.keys().filter_map(|key| key.strip_prefix(KEY_PREFIX));
         names.filter_map(|app| Some((app.to_owned(), AppRecord::find(settings, app)?))).collect()
+    }
+
+    /// The record for a cluster that is restored from the archive. That expects the app, but on no particular node.
+    pub fn without_nodes(&self) -> AppRecord {
+        let former = AppDeclaration {
+            single: self.nodes.values().any(|it| it.single),
+            multiple: self.nodes.values().any(|it| it.multiple),
+            is_optional: self.nodes.values().all(|it| it.is_optional),
+            data: self.databases(),
+            ..AppDeclaration::default()
+        };
+        AppRecord { nodes: [(FORMER_NODES, former)].into(), last_move: None }
+    }
+
+    /// The [`RunReport::data`] of all the app's commands.
+    pub fn databases(&self) -> BTreeSet<String> {
+        self.nodes.values().flat_map(|it| it.data.iter().cloned()).collect()
+    }
+
+    /// Sets or removes a node's commands, and forgets the nodes that have left the cluster.
+    pub fn declare(&mut self, node: u64, declared: Option<AppDeclaration>, is_member: impl Fn(u64) -> bool) {
+        if let Some((former, declared)) = self.nodes.get_mut(&FORMER_NODES).zip(declared.as_ref()) {
+            former.single &= !declared.single;
+            former.multiple &= !declared.multiple;
+        }
+        self.nodes.remove(&node);
+        self.nodes.extend(declared.map(|declared| (node, declared)));
+        self.nodes.retain(|&id, it| is_member(id) || id == FORMER_NODES && (it.single || it.multiple));
     }
 
     /// The only node that may get the claim, during a move.

@@ -52,12 +52,8 @@ pub(super) async fn handle(
     match request {
         AppRequest::Declare(declared) => {
             update(node, app, |record| {
-                match declared {
-                    Some(declared) => record.nodes.insert(from, declared),
-                    None => record.nodes.remove(&from),
-                };
                 let members = node.raft_status().peers;
-                record.nodes.retain(|id, _| members.contains_key(id));
+                record.declare(from, declared, |id| members.contains_key(&id));
                 Ok(())
             })
             .await
