@@ -4,8 +4,9 @@ use super::ClientArgs;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgGroup, ArgMatches, Args, Command, ValueEnum};
 use quire_node_engine::config::args::NodeArgs;
+use quire_node_run::{IpNet, ProxyRoute};
 use std::ffi::{OsStr, OsString};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 const SINGLE: &str = "On one node at a time";
@@ -87,6 +88,14 @@ pub struct RunArgs {
     /// How the app learns the addresses of the clients of --listen.
     #[arg(long, value_enum, default_value_t, value_name = "MODE", requires = "listen", help_heading = SINGLE)]
     pub client_address: ClientAddressArg,
+    /// With --client-address headers: take the client's address and scheme from the headers of a load balancer at this
+    /// address or in this network. May be given several times.
+    #[arg(long, value_name = "CIDR", value_parser = parse_network, requires = "listen", help_heading = SINGLE)]
+    pub trusted_proxy: Vec<IpNet>,
+    /// Listen at ADDR, on every node, and forward any TCP protocol to the app's APP_ADDR, wherever it runs. May be given
+    /// several times.
+    #[arg(long, value_name = "ADDR=APP_ADDR", value_parser = parse_route, requires = "single", help_heading = SINGLE)]
+    pub forward: Vec<ProxyRoute>,
     /// The loadable extension [default: the extension embedded in this program].
     #[arg(long, env = "QUIRE_EXTENSION", value_name = "FILE")]
     pub extension: Option<PathBuf>,
@@ -107,6 +116,32 @@ fn parse_app_name(name: &str) -> Result<String, &'static str> {
 fn parse_path(path: &str) -> Result<String, &'static str> {
     let is_valid = path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic());
     is_valid.then(|| path.to_owned()).ok_or("give a URL's path, such as /health")
+}
+
+fn parse_network(text: &str) -> Result<IpNet, &'static str> {
+    text.parse()
+        .or_else(|_| text.parse::<IpAddr>().map(IpNet::from))
+        .map_err(|_| "give an address or a network, such as 10.0.0.0/24")
+}
+
+fn parse_route(text: &str) -> Result<ProxyRoute, &'static str> {
+    let advice = "give two addresses with ports, such as 0.0.0.0:22=127.0.0.1:2222";
+    let (listen, app) = text.split_once('=').ok_or(advice)?;
+    app.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok()).ok_or(advice)?;
+    let listen = quire_node_engine::config::args::parse_listen_addr(listen).map_err(|_| advice)?;
+    Ok(ProxyRoute { listen, app: app.into() })
+}
+
+impl RunArgs {
+    /// Checks what clap's rules can't express.
+    pub fn check(&self) -> anyhow::Result<()> {
+        let has_headers = self.client_address == ClientAddressArg::Headers;
+        anyhow::ensure!(
+            has_headers || self.trusted_proxy.is_empty(),
+            "--trusted-proxy needs --client-address headers"
+        );
+        Ok(())
+    }
 }
 
 /// The node's settings as they were given, for the node that `quire run` starts.

@@ -5,6 +5,7 @@ use quire_node_run::{ClientAddress, RunConfig};
 use std::process::ExitCode;
 
 pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
+    args.check()?;
     let node = super::configure::configure_for_app(args.node.clone())?;
     super::temp_dir::fall_back_to(&node.data_dir);
     let config = RunConfig {
@@ -33,6 +34,8 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
             ClientAddressArg::Headers => ClientAddress::Headers,
             ClientAddressArg::ProxyProtocol => ClientAddress::ProxyProtocol,
         },
+        trusted_proxy: args.trusted_proxy,
+        forward: args.forward,
         extension: args.extension,
         archive: args.node.archive,
         node_flags: args.raw.flags,

@@ -49,6 +49,7 @@ mod outcomes;
 mod paused;
 mod pipeline;
 mod protocol;
+mod proxy;
 mod quorum;
 mod reads;
 mod recover;

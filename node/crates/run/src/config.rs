@@ -1,5 +1,6 @@
 //! The settings of `quire run`.
 
+pub use ipnet::IpNet;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -49,6 +50,10 @@ pub struct RunConfig {
     pub app_addr: Option<String>,
     /// How the app learns its clients' addresses.
     pub client_address: ClientAddress,
+    /// The balancers whose headers name the client.
+    pub trusted_proxy: Vec<IpNet>,
+    /// Further ports of the app, with any protocol.
+    pub forward: Vec<ProxyRoute>,
     /// The loadable extension, instead of the embedded one.
     pub extension: Option<PathBuf>,
     /// The URL of the node's archive, if it was given.
@@ -57,6 +62,15 @@ pub struct RunConfig {
     pub node_flags: Vec<String>,
     /// That node's settings, as environment variables.
     pub node_env: Vec<(OsString, OsString)>,
+}
+
+/// A port of the proxy.
+#[derive(Clone, Debug)]
+pub struct ProxyRoute {
+    /// Where to accept connections.
+    pub listen: SocketAddr,
+    /// Where the app itself listens.
+    pub app: String,
 }
 
 /// How the proxy passes a client's address to the app.

@@ -32,7 +32,7 @@ mod process;
 pub mod system;
 
 pub use cluster::report::app_startup;
-pub use config::{ClientAddress, RunConfig};
+pub use config::{ClientAddress, IpNet, ProxyRoute, RunConfig};
 pub use databases::paths;
 pub use files::{extract, sqlar};
 pub use process::state::exit_code;

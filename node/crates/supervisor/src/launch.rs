@@ -7,7 +7,7 @@ use super::kernel::{Installed, Listener, install};
 use nix::cmsg_space;
 use nix::errno::Errno;
 use nix::libc::{self, SECCOMP_RET_ALLOW, sock_filter};
-use nix::sys::resource::{Resource, getrlimit, rlim_t, setrlimit};
+use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use quire_node_util::limits;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -15,7 +15,6 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
-use std::sync::OnceLock;
 
 /// Environment variable with the socket's descriptor number, followed by the `Extras` to enable.
 pub const VARIABLE: &str = "QUIRE_SUPERVISOR";
@@ -79,17 +78,6 @@ impl From<io::Error> for Unsupported {
     }
 }
 
-/// The open-file limits that programs start with. The supervisor raises its own limit to the maximum, as it opens one
-/// file for each database connection of a program.
-fn original_open_file_limits() -> nix::Result<(rlim_t, rlim_t)> {
-    static ORIGINAL: OnceLock<nix::Result<(rlim_t, rlim_t)>> = OnceLock::new();
-    *ORIGINAL.get_or_init(|| {
-        let original = getrlimit(Resource::RLIMIT_NOFILE);
-        limits::raise_open_file_limit();
-        original
-    })
-}
-
 /// Passes one end of a socket pair to a command that will call [`attach`]. Returns the other end.
 pub(super) fn prepare_command(
     command: &mut Command,
@@ -99,13 +87,15 @@ pub(super) fn prepare_command(
     let renames = if settings.directory.is_some() { RENAMES } else { "" };
     let handlers = if settings.restarts_syscalls { HANDLERS } else { "" };
     command.env(VARIABLE, format!("{}{renames}{handlers}", program_end.as_raw_fd()));
-    let (soft, hard) = original_open_file_limits()?;
+    // The supervisor opens one file for each database connection of a program.
+    limits::raise_open_file_limit();
+    limits::restore_open_file_limit(command);
     let before_exec = move || {
         // SAFETY: `fcntl` takes only integers, and is async-signal-safe. This closure owns the descriptor.
         Errno::result(unsafe { libc::fcntl(program_end.as_raw_fd(), libc::F_SETFD, 0) })?;
-        Ok(setrlimit(Resource::RLIMIT_NOFILE, soft, hard)?)
+        Ok(())
     };
-    // SAFETY: between fork and exec, the closure only makes two async-signal-safe system calls.
+    // SAFETY: between fork and exec, the closure only makes one async-signal-safe system call.
     unsafe { command.pre_exec(before_exec) };
     Ok(supervisor_end)
 }

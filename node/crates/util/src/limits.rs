@@ -5,18 +5,33 @@ use nix::sys::statvfs::statvfs;
 use std::fs::read_to_string;
 use std::io;
 use std::os::fd::AsRawFd;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
+use std::process::Command;
+use std::sync::OnceLock;
 
 /// The node needs no more open files than this.
 const MAX_OPEN_FILES: u64 = 65_536;
 /// The limit on open files that is assumed if the real limit can't be read.
 const ASSUMED_OPEN_FILES: u64 = 1024;
 
+/// The soft limit on open files before it was raised.
+static ORIGINAL_OPEN_FILES: OnceLock<u64> = OnceLock::new();
+
 /// Raises the soft limit on open files as far as possible, and returns it.
 pub fn raise_open_file_limit() -> u64 {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return ASSUMED_OPEN_FILES };
+    ORIGINAL_OPEN_FILES.get_or_init(|| soft);
     let raised = hard.min(MAX_OPEN_FILES).max(soft);
     if setrlimit(Resource::RLIMIT_NOFILE, raised, hard).is_ok() { raised } else { soft }
+}
+
+/// Gives a command the limit on open files that this process began with. A higher one breaks programs that use `select`.
+pub fn restore_open_file_limit(command: &mut Command) {
+    if let (Some(&soft), Ok((_, hard))) = (ORIGINAL_OPEN_FILES.get(), getrlimit(Resource::RLIMIT_NOFILE)) {
+        // SAFETY: between fork and exec, the closure only makes one async-signal-safe system call.
+        unsafe { command.pre_exec(move || Ok(setrlimit(Resource::RLIMIT_NOFILE, soft.min(hard), hard)?)) };
+    }
 }
 
 /// Whether accepting a connection still leaves 1/`divisor` of the descriptors for the node's own files, without which

@@ -41,7 +41,7 @@ const LOCAL: [&str; 9] = [
     "restore-from",
 ];
 /// Flags whose value may be one of this machine's addresses.
-const ADDRESSES: [&str; 4] = ["http-addr", "monitor-addr", "listen", "app-addr"];
+const ADDRESSES: [&str; 5] = ["http-addr", "monitor-addr", "listen", "app-addr", "forward"];
 
 /// What is to be installed.
 #[derive(Clone, Debug)]
@@ -70,6 +70,7 @@ pub(super) struct ServicePlan {
 
 impl ServicePlan {
     pub(super) fn new(args: &InstallArgs) -> anyhow::Result<ServicePlan> {
+        args.run.check()?;
         let app = app_name(args)?;
         let user = &args.run_as;
         let is_plain = user.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
@@ -300,9 +301,14 @@ fn flag_words(name: &str, value: Option<&str>) -> Vec<String> {
 
 /// A flag for the shell of another machine, after a space. That shell fills in its own address.
 fn for_next_machine(name: &str, value: Option<&str>) -> String {
-    let address = value.filter(|_| ADDRESSES.contains(&name)).and_then(|value| parse_listen_addr(value).ok());
-    match address.filter(|address| !address.ip().is_loopback() && !address.ip().is_unspecified()) {
-        Some(own) => format!(" --{name} \"${{ip:?set it to the address of this machine}}:{}\"", own.port()),
+    let portable = |text| match parse_listen_addr(text) {
+        Ok(own) if !own.ip().is_loopback() && !own.ip().is_unspecified() => {
+            format!("\"${{ip:?set it to the address of this machine}}:{}\"", own.port())
+        }
+        _ => quoted(text).to_string(),
+    };
+    match value.filter(|_| ADDRESSES.contains(&name)) {
+        Some(value) => format!(" --{name} {}", Vec::from_iter(value.split('=').map(portable)).join("=")),
         None => flag_words(name, value).iter().map(|word| format!(" {}", quoted(word))).collect(),
     }
 }

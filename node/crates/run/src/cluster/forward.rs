@@ -1,53 +1,59 @@
-//! `--listen`: a proxy on every node that forwards to the app, wherever the app runs. The active `quire run` connects
-//! clients to the app, and passes the clients' addresses to it. A standby forwards connections to the active `quire
-//! run` ([`hop`]), which never forwards them again, so no connection can loop while the app moves.
+//! `--listen` and `--forward`: a proxy on every node that forwards to the app, wherever the app runs. The active `quire
+//! run` connects clients to the app ([`relay`]). A standby forwards connections to the active `quire run` ([`hop`]),
+//! which never forwards them again, so no connection can loop while the app moves.
 //!
-//! While the app runs nowhere, new connections wait. With `--client-address headers` the proxy sees requests, and closes
-//! a connection between two of them when its app is about to stop, or this command is ([`drain`]).
+//! While the app runs nowhere, new connections wait. None of their bytes is read until the app has been reached, so they
+//! can follow it anywhere. The proxy sees requests ([`http`]), and closes a connection between two of them when its app is
+//! about to stop, or this command is ([`drain`]).
 
+mod capacity;
 pub(crate) mod drain;
+mod headers;
 mod hop;
 mod http;
+mod relay;
+mod reply;
+mod socket;
 
 use super::report::SummaryReceiver;
-use crate::config::ClientAddress;
+use crate::config::{ClientAddress, ProxyRoute};
 use crate::faults::{self, STALL_TIME};
 use crate::files::Files;
 use anyhow::{Context as _, bail};
-use drain::{DrainGuards, ProxyDrain, UntilMoved};
-use hop::{Endpoints, Nonce, PREAMBLE_1, PREAMBLE_2};
+use capacity::{MAX_CONNECTIONS, ProxyCapacity};
+use drain::{DrainGuards, ProxyDrain};
+use headers::ClientHeaders;
+use hop::{Caller, Endpoints};
+use http::{HttpTracker, Traffic};
+use ipnet::IpNet;
+use nix::libc::{EMFILE, ENFILE};
 use quire_node_core::faults::FaultCause;
+use quire_node_util::lock::lock;
+use relay::ProxyRelay;
+use socket::{CONNECT_TIMEOUT, dial, keep_alive, peek, wait_failed};
+use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
-use tokio::sync::{Notify, Semaphore, watch};
-use tokio::time::{sleep, timeout};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
 
-const MAX_CONNECTIONS: usize = 4096;
 /// How long to wait for a client's first bytes.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same once the command is about to exit.
 const LAST_BYTES_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long data from the app's last node may still arrive after a move.
 const MOVED_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a connection waits while the app fails over or starts, or after `quire app move` has ended.
+/// How long the app gets to fail over or start while connections wait.
 pub(crate) const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout for connecting to the app or another node, and for sending a 503 response.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How much longer connections wait during a move. It exceeds the default timeout of `quire app move`.
+const MAX_MOVE_TIME: Duration = Duration::from_secs(360);
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 /// How often a standby tries the active machine, while it reports that it can't reach it.
 const HOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The most bytes of a response that are read before the app's files are flushed.
-const BUFFER_BYTES: usize = 64 << 10;
-/// The app's files are flushed after each such part of a request. So an upload is no faster than its replication, and
-/// other clients' commits don't wait for a long backlog.
-const UPLOAD_STEP_BYTES: u64 = 1 << 20;
-const UNAVAILABLE_RESPONSE: &[u8] =
-    b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain\r\nRetry-After: 1\r\n\
-                         Connection: close\r\nContent-Length: 34\r\n\r\nthe app runs on no node at present";
 
 /// Where the app runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,206 +64,328 @@ pub(crate) enum AppLocation {
     There(String),
 }
 
+pub(crate) struct ProxyConfig {
+    pub listen: Option<ProxyRoute>,
+    pub forwards: Vec<ProxyRoute>,
+    pub mode: ClientAddress,
+    pub trusted: Arc<[IpNet]>,
+    /// How long a connection waits for the app, not counting a move.
+    pub hold_time: Duration,
+    /// The limit on open files.
+    pub descriptors: usize,
+}
+
 /// Listens for connections to the app.
 pub(crate) struct Forwarder {
-    listener: TcpListener,
+    /// In the order of [`Target::ports`].
+    listeners: Vec<TcpListener>,
     target: Arc<Target>,
 }
 
 struct Target {
-    app: String,
-    mode: ClientAddress,
+    config: ProxyConfig,
+    /// First the port that standbys connect to, which is that of `--listen` if there is one. Then each `--forward`.
+    ports: Vec<Arc<Port>>,
     location: watch::Receiver<AppLocation>,
     summaries: SummaryReceiver,
+    /// The last keys of [`hop`] that the node has sent. They are still needed while the node restarts.
+    keys: Mutex<Vec<String>>,
     files: Option<Arc<Files>>,
     drain: Arc<ProxyDrain>,
+    capacity: ProxyCapacity,
     /// The address that the app sees its connections come from, for messages.
     seen_as: &'static str,
-    /// This proxy's own address.
+}
+
+struct Port {
     bound: SocketAddr,
+    /// The app's address; `None` if this port is only for standbys.
+    app: Option<String>,
+    /// The position among the `--forward` flags.
+    forward: Option<u16>,
     /// Signals that a connection has waited long for the app.
     is_slow: Notify,
 }
 
-/// A connection towards the app.
+/// Where a connection towards the app leads.
 enum NextHop {
     /// To the app, with a receiver of [`ProxyDrain::delivered`].
-    App(TcpStream, watch::Receiver<()>),
+    App(watch::Receiver<()>),
     /// To the active `quire run`, at this location.
-    Active(TcpStream, AppLocation),
-}
-
-/// The kind of peer that has connected.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Caller {
-    Client,
-    /// A standby with version 1 of the handshake.
-    OldStandby,
-    Standby,
+    Active(AppLocation),
 }
 
 impl Forwarder {
     pub(crate) async fn bind(
-        listen: SocketAddr,
-        (app, mode): (String, ClientAddress),
+        config: ProxyConfig,
         location: watch::Receiver<AppLocation>,
         summaries: SummaryReceiver,
         files: Option<Arc<Files>>,
     ) -> anyhow::Result<Forwarder> {
-        let listener = TcpListener::bind(listen).await.with_context(|| format!("--listen {listen}"))?;
-        let bound = listener.local_addr()?;
-        let is_listen_address = |address: &SocketAddr| {
-            address.port() == bound.port() && (bound.ip().is_unspecified() || address.ip() == bound.ip())
+        let first = match &config.listen {
+            Some(route) => Some((route.listen, Some(route.app.clone()), None)),
+            None => config.forwards.first().map(|route| ((route.listen.ip(), 0).into(), None, None)),
         };
-        let resolved: Vec<_> =
-            lookup_host(&app).await.with_context(|| format!("--app-addr {app}"))?.collect();
-        if resolved.iter().any(is_listen_address) {
-            bail!("--listen and --app-addr are the same address: have the app listen on another port");
+        let forwards = config
+            .forwards
+            .iter()
+            .zip(0..)
+            .map(|(route, n)| (route.listen, Some(route.app.clone()), Some(n)));
+        let (mut listeners, mut ports, mut seen_as) = (Vec::new(), Vec::new(), "this machine");
+        for (listen, app, forward) in first.into_iter().chain(forwards) {
+            let flag = if app.is_some() && forward.is_none() { "--listen" } else { "--forward" };
+            let listener = TcpListener::bind(listen).await.with_context(|| format!("{flag} {listen}"))?;
+            keep_alive(&listener)?;
+            ports.push(Arc::new(Port {
+                bound: listener.local_addr()?,
+                app,
+                forward,
+                is_slow: Notify::new(),
+            }));
+            listeners.push(listener);
         }
-        let is_loopback =
-            resolved.iter().any(|resolved| resolved.ip().is_loopback() || resolved.ip().is_unspecified());
-        let seen_as = if is_loopback { "loopback" } else { "this machine" };
-        let (drain, is_slow) = Default::default();
-        let target = Target { app, mode, location, summaries, files, drain, seen_as, bound, is_slow };
-        Ok(Forwarder { listener, target: Arc::new(target) })
+        for port in &ports {
+            let Some(app) = &port.app else { continue };
+            let flag = if port.forward.is_some() { "the target of --forward" } else { "--app-addr" };
+            for address in lookup_host(app).await.with_context(|| format!("{flag} {app}"))? {
+                let is_own = |bound: SocketAddr| {
+                    bound == address || bound.port() == address.port() && bound.ip().is_unspecified()
+                };
+                if let Some(own) = ports.iter().find(|port| is_own(port.bound)) {
+                    let own = if own.forward.is_some() { "--forward" } else { "--listen" };
+                    bail!("{own} and {flag} are the same address: have the app listen on another port");
+                }
+                if address.ip().is_loopback() || address.ip().is_unspecified() {
+                    seen_as = "loopback";
+                }
+            }
+        }
+        let (drain, capacity) = (Arc::default(), ProxyCapacity::new(config.descriptors));
+        let target = Target {
+            config,
+            ports,
+            location,
+            summaries,
+            keys: Mutex::default(),
+            files,
+            drain,
+            capacity,
+            seen_as,
+        };
+        Ok(Forwarder { listeners, target: Arc::new(target) })
     }
 
-    pub(crate) fn address(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
+    /// Where standbys connect.
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.target.ports[0].bound
     }
 
     pub(crate) fn drain(&self) -> Arc<ProxyDrain> {
         self.target.drain.clone()
     }
 
-    /// A warning for the user if the app doesn't see its clients' real addresses.
-    pub(crate) fn warning(&self) -> Option<String> {
-        let remedy = match self.target.mode {
-            ClientAddress::ProxyProtocol => return None,
-            ClientAddress::None => "add --client-address headers or proxy-protocol",
-            ClientAddress::Headers => "have it read X-Forwarded-For",
-        };
-        let seen_as = self.target.seen_as;
-        Some(format!(
-            "warning: the app sees every client as {seen_as}, which defeats rules by address; {remedy}"
-        ))
+    /// Warnings for the user if the app doesn't see its clients' real addresses.
+    pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
+        let Target { config, seen_as, .. } = &*self.target;
+        let listen = config.listen.as_ref().and(match config.mode {
+            ClientAddress::ProxyProtocol => None,
+            ClientAddress::None => Some("add --client-address headers or proxy-protocol"),
+            ClientAddress::Headers => Some("have it read X-Forwarded-For"),
+        });
+        let forward =
+            config.forwards.first().map(|_| "it must not trust that address on a port of --forward");
+        listen.into_iter().chain(forward).map(move |remedy| {
+            format!(
+                "warning: the app sees every client as {seen_as}, which defeats rules by address; {remedy}"
+            )
+        })
     }
 
-    /// Accepts and forwards connections, until the command is about to exit.
-    pub(crate) fn serve(self) -> impl Future<Output = ()> {
-        let Forwarder { listener, target } = self;
-        let open = target.drain.open.subscribe();
-        async move {
-            let spawn = |client, permit| {
-                let (target, open) = (target.clone(), open.clone());
-                tokio::spawn(async move {
-                    // Either end may disconnect at any time.
-                    let _ = target.forward(client, vec![open]).await;
-                    drop(permit);
-                });
-            };
-            let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-            let accept = async {
-                let full =
-                    format!("--listen has its limit of {MAX_CONNECTIONS} connections, so new clients wait");
-                let acquire = || permits.clone().acquire_owned();
-                while let Ok(permit) =
-                    faults::while_waiting(FaultCause::ProxyAtLimit, &full, STALL_TIME, acquire()).await
-                {
-                    match listener.accept().await {
-                        Ok((client, _)) => spawn(client, Some(permit)),
-                        Err(error) => {
-                            let problem = format!(
-                                "--listen can't accept connections: {error}. Check its limit on open files"
-                            );
-                            let retried = faults::while_waiting(
-                                FaultCause::ProxyAtLimit,
-                                &problem,
-                                STALL_TIME,
-                                retry_accept(&listener),
-                            );
-                            if let Some(client) = retried.await {
-                                spawn(client, Some(permit));
-                            }
-                        }
-                    }
-                }
-            };
-            tokio::select! {
-                () = accept => {}
-                () = target.watch_hop() => {}
-                () = target.drain.wait_closed() => {}
-            }
-            // Closing the listener would reset the connections that the kernel has accepted.
-            let Ok(listener) = listener.into_std() else { return };
-            let queued: Vec<_> = listener.incoming().map_while(Result::ok).take(MAX_CONNECTIONS).collect();
-            drop(listener);
-            let register =
-                |client: std::net::TcpStream| client.set_nonblocking(true).and(TcpStream::from_std(client));
-            queued.into_iter().flat_map(register).for_each(|client| spawn(client, None));
+    /// Starts to accept and forward connections, until the command is about to exit.
+    pub(crate) fn start(self) {
+        let Forwarder { listeners, target } = self;
+        for (listener, port) in listeners.into_iter().zip(&target.ports) {
+            tokio::spawn(target.clone().serve(listener, port.clone(), target.drain.open.subscribe()));
         }
+        tokio::spawn(async move { tokio::join!(target.watch_keys(), target.capacity.watch()) });
     }
 }
 
 impl Target {
-    async fn forward(self: Arc<Self>, mut client: TcpStream, mut guards: DrainGuards) -> io::Result<()> {
-        client.set_nodelay(true)?;
-        let mut endpoints = Endpoints::of(&client)?;
-        let caller = tokio::select! {
-            biased;
-            caller = timeout(FIRST_BYTES_TIMEOUT, identify(&mut client)) => caller??,
-            () = async { self.drain.wait_closed().await; sleep(LAST_BYTES_TIMEOUT).await } => return Ok(()),
+    async fn serve(self: Arc<Self>, listener: TcpListener, port: Arc<Port>, open: watch::Receiver<()>) {
+        // Errors are ignored, as either end may disconnect at any time.
+        let spawn = |client| match self.capacity.admit(&client) {
+            Some(permit) => {
+                let (target, port, open) = (self.clone(), port.clone(), open.clone());
+                tokio::spawn(async move {
+                    let _ = target.forward(client, &port, open).await;
+                    drop(permit);
+                });
+            }
+            None if port.forward.is_none() => _ = self.capacity.refuse(client),
+            None => {}
         };
+        let accept = async {
+            loop {
+                match listener.accept().await {
+                    Ok((client, _)) => spawn(client),
+                    Err(error) => {
+                        let problem = format!(
+                            "the proxy can't accept connections: {error}. Check its limit on open files"
+                        );
+                        let retry = retry_accept(&listener);
+                        let client =
+                            faults::while_waiting(FaultCause::ProxyAtLimit, &problem, STALL_TIME, retry)
+                                .await;
+                        client.into_iter().for_each(spawn);
+                    }
+                }
+            }
+        };
+        tokio::select! {
+            () = accept => {}
+            () = self.watch_hop(&port) => {}
+            () = self.drain.wait_closed() => {}
+        }
+        // Closing the listener would reset the connections that the kernel has accepted.
+        let Ok(listener) = listener.into_std() else { return };
+        let queued: Vec<_> = listener.incoming().map_while(Result::ok).take(MAX_CONNECTIONS).collect();
+        drop(listener);
+        let register =
+            |client: std::net::TcpStream| client.set_nonblocking(true).and(TcpStream::from_std(client));
+        queued.into_iter().flat_map(register).for_each(spawn);
+    }
+
+    async fn forward(&self, mut client: TcpStream, port: &Port, open: watch::Receiver<()>) -> io::Result<()> {
+        client.set_nodelay(true)?;
+        let (mut endpoints, mut port) = (Endpoints::of(&client)?, port);
+        let caller = if port.forward.is_some() { Caller::Client } else { self.identify(&mut client).await? };
+        if let Caller::Forwarding(position) = caller {
+            let Some(signed) = self.challenge(&mut client).await? else { return Ok(()) };
+            let Some(found) = self.find_forward(position, signed.destination.port(), endpoints) else {
+                return Ok(());
+            };
+            port = found;
+            client.write_u8(0).await?;
+        }
+        let Some(app) = &port.app else { return Ok(()) };
+        let awaits_handshake = matches!(caller, Caller::Standby | Caller::Forwarding(_));
         let next = tokio::select! {
             biased;
-            next = self.connect(caller, endpoints) => next,
-            // A standby sends nothing before it gets a nonce, so it has left, as when the app has moved.
-            _ = peek(&client), if caller == Caller::Standby => return Ok(()),
-            // A standby that gets no nonce sends the 503 response to its client itself.
-            () = self.give_up() => return if caller == Caller::Standby { Ok(()) } else { refuse(client).await },
-            never = async { sleep(CONNECT_TIMEOUT).await; self.is_slow.notify_one(); std::future::pending().await } => never,
+            next = self.connect(caller, endpoints, app, port.forward) => next.ok_or(reply::AT_LIMIT),
+            // A standby sends nothing before the app is reached, so it has left, as when the app has moved.
+            _ = peek(&client), if awaits_handshake => return Ok(()),
+            error = wait_failed(&client) => return Err(error),
+            // A standby tries again, or sends the 503 response to its client itself.
+            () = self.give_up() => if awaits_handshake { return Ok(()) } else { Err(reply::NO_APP) },
+            never = async { sleep(CONNECT_TIMEOUT).await; port.is_slow.notify_one(); pending().await } => never,
         };
-        if caller == Caller::Standby {
-            let signed = timeout(FIRST_BYTES_TIMEOUT, hop::challenge(&mut client, &self.keys())).await??;
-            endpoints = signed.unwrap_or(endpoints);
+        match caller {
+            Caller::Standby => endpoints = self.challenge(&mut client).await?.unwrap_or(endpoints),
+            Caller::Forwarding(_) => client.write_u8(0).await?,
+            Caller::Client | Caller::OldStandby => {}
         }
-        match next {
-            NextHop::App(app, delivered) => {
-                guards.push(delivered);
-                Box::pin(self.deliver(client, endpoints, app, guards)).await
+        let (mut upstream, next) = match next {
+            Ok(next) => next,
+            Err(reply) => {
+                let is_http = port.forward.is_none()
+                    && timeout(CONNECT_TIMEOUT, peek(&client)).await??.is_ascii_uppercase();
+                return if is_http { reply::close(client, Some(reply)).await } else { Ok(()) };
             }
-            NextHop::Active(active, location) => {
-                Box::pin(self.relay(client, endpoints, active, location, guards)).await
+        };
+        let mode = if port.forward.is_some() { ClientAddress::None } else { self.config.mode };
+        let rewriter = || ClientHeaders { peer: endpoints.source.ip(), trusted: self.config.trusted.clone() };
+        let mut http = HttpTracker::new((mode == ClientAddress::Headers).then(rewriter));
+        if port.forward.is_some() {
+            http.tunnel(Traffic::Opaque);
+        }
+        let relay = |delivered, files| {
+            ProxyRelay::new(http, DrainGuards { _open: Some(open), delivered }, self.drain.clone(), files)
+        };
+        match next {
+            NextHop::App(delivered) => {
+                if mode == ClientAddress::ProxyProtocol {
+                    upstream.write_all(endpoints.proxy_header().as_bytes()).await?;
+                }
+                let draining = self.wait_location(|now| *now != AppLocation::Here);
+                relay(Some(delivered), self.files.clone()).run((client, upstream), draining, pending()).await
+            }
+            NextHop::Active(location) => {
+                let moved = async {
+                    self.wait_moved(&location).await;
+                    sleep(MOVED_TIMEOUT).await;
+                };
+                relay(None, None).run((client, upstream), self.drain.wait_closed(), moved).await
             }
         }
     }
 
+    /// Finds out who has connected to `--listen`, and tells the user once if that may be a client of another protocol.
+    async fn identify(&self, client: &mut TcpStream) -> io::Result<Caller> {
+        static NOTED: Once = Once::new();
+        let began = Instant::now();
+        let caller = tokio::select! {
+            biased;
+            caller = hop::identify(client) => caller,
+            () = sleep(FIRST_BYTES_TIMEOUT) => Err(io::ErrorKind::TimedOut.into()),
+            () = async { self.drain.wait_closed().await; sleep(LAST_BYTES_TIMEOUT).await } => return Err(io::ErrorKind::TimedOut.into()),
+        };
+        // A balancer's check of the port leaves at once.
+        if caller
+            .as_ref()
+            .is_err_and(|it| it.kind() == io::ErrorKind::InvalidData || began.elapsed() > CONNECT_TIMEOUT)
+        {
+            NOTED.call_once(|| {
+                note!("a client of --listen sent no HTTP request. If it uses another protocol, use --forward")
+            });
+        }
+        caller
+    }
+
+    async fn challenge(&self, standby: &mut TcpStream) -> io::Result<Option<Endpoints>> {
+        timeout(FIRST_BYTES_TIMEOUT, hop::challenge(standby, &self.keys())).await?
+    }
+
+    /// The `--forward` with the port number of a standby's. The flag's position decides among several, and for a standby
+    /// on this machine, which needs other numbers.
+    fn find_forward(&self, position: u16, number: u16, hop: Endpoints) -> Option<&Port> {
+        let (forwards, has_number) = (&self.ports[1..], |port: &&Arc<Port>| port.bound.port() == number);
+        let positioned = forwards.get(usize::from(position));
+        let numbered = positioned.into_iter().chain(forwards).find(has_number);
+        numbered.or(positioned.filter(|_| hop.is_local())).map(Arc::as_ref)
+    }
+
     /// Reports that this standby can't reach the active machine, from when a client has waited for it. A standby without
     /// clients has no fault, as a balancer may send them all to the active machine.
-    async fn watch_hop(&self) {
+    async fn watch_hop(&self, port: &Port) {
         let mut location = self.location.clone();
         loop {
-            self.is_slow.notified().await;
+            port.is_slow.notified().await;
             let AppLocation::There(address) = location.borrow_and_update().clone() else { continue };
-            let Err(why) = self.check_hop(&address).await else { continue };
+            let Err(why) = self.check_hop(&address, port).await else { continue };
             let problem = format!(
-                "this standby can't forward its clients to {address}: {why}. The other machines must be able to reach each --listen"
+                "this standby can't forward its clients to {address}: {why}. The other machines must be able to reach each --listen, and need the same --forward ports"
             );
             let repaired = async {
                 while timeout(HOP_CHECK_INTERVAL, location.changed()).await.is_err()
-                    && self.check_hop(&address).await.is_err()
+                    && self.check_hop(&address, port).await.is_err()
                 {}
             };
             faults::while_waiting(FaultCause::ProxyUnreachable, &problem, STALL_TIME, repaired).await;
         }
     }
 
-    /// Checks that another process accepts connections at the active machine's address.
-    async fn check_hop(&self, address: &str) -> io::Result<()> {
-        let Endpoints { source: peer, destination: local } = Endpoints::of(&dial(address).await?)?;
-        let is_local = peer.ip().is_loopback() || peer.ip() == local.ip();
-        let is_own_ip = peer.ip() == self.bound.ip() || self.bound.ip().is_unspecified() && is_local;
-        match is_own_ip && peer.port() == self.bound.port() {
+    /// Checks that another process accepts this port's connections at the active machine's address.
+    async fn check_hop(&self, address: &str, port: &Port) -> io::Result<()> {
+        let sign =
+            |nonce: &_| Endpoints { source: port.bound, destination: port.bound }.sign(nonce, &self.keys());
+        let stream = match port.forward {
+            Some(_) => timeout(CONNECT_TIMEOUT, hop::open(address, port.forward, sign)).await??,
+            None => dial(address).await?,
+        };
+        let (hop, bound) = (Endpoints::of(&stream)?, self.ports[0].bound);
+        let is_own_ip = hop.source.ip() == bound.ip() || bound.ip().is_unspecified() && hop.is_local();
+        match is_own_ip && hop.source.port() == bound.port() {
             true => Err(io::Error::other("that address leads back to this machine")),
             false => Ok(()),
         }
@@ -267,7 +395,10 @@ impl Target {
     async fn give_up(&self) {
         let (mut is_moving, mut location) = (self.drain.is_moving.subscribe(), self.location.clone());
         let timed_out = async {
-            while timeout(MOVE_TIMEOUT, async { _ = is_moving.wait_for(|is| *is).await }).await.is_ok() {
+            while timeout(self.config.hold_time, async { _ = is_moving.wait_for(|is| *is).await })
+                .await
+                .is_ok()
+            {
                 _ = is_moving.wait_for(|is| !*is).await;
             }
         };
@@ -276,156 +407,80 @@ impl Target {
             _ = location.wait_for(|now| *now == AppLocation::Nowhere).await;
         };
         tokio::select! {
-            () = timed_out => {}
+            _ = timeout(self.config.hold_time.saturating_add(MAX_MOVE_TIME), timed_out) => {}
             () = closed => {}
         }
     }
 
-    /// Connects a client to the active `quire run`, until the app has moved. The client can then reconnect.
-    async fn relay(
-        self: &Arc<Self>,
-        mut client: TcpStream,
-        endpoints: Endpoints,
-        active: TcpStream,
-        location: AppLocation,
-        guards: DrainGuards,
-    ) -> io::Result<()> {
-        let (target, (stream, writer)) = (self.clone(), active.into_split());
-        let moved = async move {
-            target.wait_moved(&location).await;
-            sleep(MOVED_TIMEOUT).await;
-        };
-        let mut active = tokio::io::join(UntilMoved { stream, moved: Some(Box::pin(moved)) }, writer);
-        match self.mode {
-            ClientAddress::Headers => {
-                http::proxy(client, endpoints.source.ip(), active, self.drain.wait_closed(), guards).await
-            }
-            _ => copy_bidirectional(&mut client, &mut active).await.map(drop),
-        }
-    }
-
-    /// Connects a client to the app on this machine.
-    async fn deliver(
-        &self,
-        client: TcpStream,
-        endpoints: Endpoints,
-        app: TcpStream,
-        guards: DrainGuards,
-    ) -> io::Result<()> {
-        let Some(files) = &self.files else { return self.proxy(client, endpoints, app, guards).await };
-        let (outer, inner) = tokio::io::duplex(BUFFER_BYTES);
-        let ((mut from_client, mut to_client), (mut from_app, mut to_app)) =
-            (tokio::io::split(inner), app.into_split());
-        let requests = async {
-            // An app may respond before it has read all of a request.
-            while let Ok(UPLOAD_STEP_BYTES) =
-                tokio::io::copy(&mut (&mut from_client).take(UPLOAD_STEP_BYTES), &mut to_app).await
-            {
-                // An error closes the connection at its response.
-                let _ = files.flush().await;
-            }
-            let _ = to_app.shutdown().await;
-            let _ = tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await;
-            std::future::pending().await
-        };
-        // A response may acknowledge any earlier change of a file, and so may its end.
-        let responses = async {
-            let mut buffer = vec![0; BUFFER_BYTES];
-            loop {
-                let read = from_app.read(&mut buffer).await;
-                files.flush().await.map_err(io::Error::other)?;
-                match read {
-                    Ok(0) | Err(_) => break,
-                    Ok(n) => to_client.write_all(&buffer[..n]).await?,
-                }
-            }
-            to_client.shutdown().await?;
-            std::future::pending().await
-        };
-        tokio::select! {
-            result = self.proxy(client, endpoints, outer, guards) => result,
-            result = requests => result,
-            result = responses => result,
-        }
-    }
-
-    async fn proxy(
-        &self,
-        mut client: TcpStream,
-        endpoints: Endpoints,
-        mut app: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        guards: DrainGuards,
-    ) -> io::Result<()> {
-        match self.mode {
-            ClientAddress::None => {}
-            ClientAddress::ProxyProtocol => app.write_all(endpoints.proxy_header().as_bytes()).await?,
-            ClientAddress::Headers => {
-                let mut location = self.location.clone();
-                let draining = async move {
-                    if location.wait_for(|now| *now != AppLocation::Here).await.is_err() {
-                        std::future::pending().await
-                    }
-                };
-                return Box::pin(http::proxy(client, endpoints.source.ip(), app, draining, guards)).await;
+    async fn watch_keys(&self) {
+        let mut summaries = self.summaries.clone();
+        summaries.mark_changed();
+        while summaries.changed().await.is_ok() {
+            if let Some(summary) = summaries.borrow().as_ref().filter(|it| !it.forwarding_keys.is_empty()) {
+                lock(&self.keys).clone_from(&summary.forwarding_keys);
             }
         }
-        copy_bidirectional(&mut client, &mut app).await.map(drop)
     }
 
     fn keys(&self) -> Vec<String> {
-        self.summaries.borrow().as_ref().map(|summary| summary.forwarding_keys.clone()).unwrap_or_default()
+        lock(&self.keys).clone()
+    }
+
+    async fn wait_location(&self, condition: impl FnMut(&AppLocation) -> bool) {
+        if self.location.clone().wait_for(condition).await.is_err() {
+            pending().await
+        }
     }
 
     /// Returns once the app runs elsewhere.
     async fn wait_moved(&self, last: &AppLocation) {
-        let mut location = self.location.clone();
-        if location.wait_for(|now| now != last && *now != AppLocation::Nowhere).await.is_err() {
-            std::future::pending().await
-        }
+        self.wait_location(|now| now != last && *now != AppLocation::Nowhere).await
     }
 
-    /// Connects to the app, or to the active `quire run`. Retries until it succeeds.
-    async fn connect(&self, caller: Caller, endpoints: Endpoints) -> NextHop {
+    /// Connects to the app, or to the active `quire run` once that has reached the app. Retries until it succeeds, or
+    /// either proxy is at a limit.
+    async fn connect(
+        &self,
+        caller: Caller,
+        endpoints: Endpoints,
+        app: &str,
+        forward: Option<u16>,
+    ) -> Option<(TcpStream, NextHop)> {
         loop {
             let location = self.location.borrow().clone();
             let attempt = async {
-                let stream = match &location {
+                match &location {
                     AppLocation::Here => {
                         let delivered = self.drain.delivered.subscribe();
-                        dial(&self.app).await.map(|app| NextHop::App(app, delivered))
+                        io::Result::Ok((dial(app).await?, NextHop::App(delivered)))
                     }
-                    AppLocation::There(address) if caller == Caller::Client => self
-                        .hop(address, endpoints)
-                        .await
-                        .map(|active| NextHop::Active(active, location.clone())),
-                    AppLocation::There(_) | AppLocation::Nowhere => std::future::pending().await,
-                };
-                if stream.is_err() {
-                    sleep(RETRY_BACKOFF).await;
+                    AppLocation::There(address) if caller == Caller::Client => {
+                        let _held = self.drain.held.subscribe();
+                        let mut active =
+                            hop::open(address, forward, |nonce| endpoints.sign(nonce, &self.keys())).await?;
+                        if forward.is_some() {
+                            active.read_u8().await?;
+                        }
+                        Ok((active, NextHop::Active(location.clone())))
+                    }
+                    AppLocation::There(_) | AppLocation::Nowhere => pending().await,
                 }
-                stream
             };
-            tokio::select! {
-                stream = attempt => if let Ok(stream) = stream {
-                    return stream;
-                },
-                () = self.wait_moved(&location) => {}
+            let result = tokio::select! {
+                biased;
+                () = self.wait_moved(&location) => continue,
+                result = attempt => result,
+            };
+            match result {
+                Ok(next) => return Some(next),
+                Err(error) if error.kind() == io::ErrorKind::QuotaExceeded => return None,
+                Err(error) if matches!(error.raw_os_error(), Some(EMFILE | ENFILE)) => {
+                    self.capacity.refused.notify_one();
+                    return None;
+                }
+                Err(_) => _ = timeout(RETRY_BACKOFF, self.wait_moved(&location)).await,
             }
         }
-    }
-
-    /// Connects to the active `quire run`. No client data is sent before that process has reached the app.
-    async fn hop(&self, address: &str, endpoints: Endpoints) -> io::Result<TcpStream> {
-        let mut stream = dial(address).await?;
-        stream.write_all(PREAMBLE_2).await?;
-        let mut nonce = Nonce::default();
-        if stream.read_exact(&mut nonce).await.is_ok() {
-            stream.write_all(&endpoints.sign(&nonce, &self.keys())).await?;
-        } else {
-            stream = dial(address).await?;
-            stream.write_all(PREAMBLE_1).await?;
-        }
-        Ok(stream)
     }
 }
 
@@ -443,45 +498,6 @@ async fn retry_accept(listener: &TcpListener) -> Option<TcpStream> {
             return Some(client);
         }
     }
-}
-
-async fn dial(address: &str) -> io::Result<TcpStream> {
-    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
-    stream.set_nodelay(true)?;
-    Ok(stream)
-}
-
-/// Waits for a connection's first byte, and consumes its preamble if it has one.
-async fn identify(stream: &mut TcpStream) -> io::Result<Caller> {
-    if peek(stream).await? != PREAMBLE_1[0] {
-        return Ok(Caller::Client);
-    }
-    let mut preamble = [0; PREAMBLE_1.len()];
-    stream.read_exact(&mut preamble).await?;
-    match &preamble {
-        PREAMBLE_1 => Ok(Caller::OldStandby),
-        PREAMBLE_2 => Ok(Caller::Standby),
-        _ => Err(io::ErrorKind::InvalidData.into()),
-    }
-}
-
-async fn peek(stream: &TcpStream) -> io::Result<u8> {
-    let mut first = [0];
-    match stream.peek(&mut first).await? {
-        0 => Err(io::ErrorKind::UnexpectedEof.into()),
-        _ => Ok(first[0]),
-    }
-}
-
-/// Responds to an HTTP client with 503, as the app runs nowhere; other clients can only be disconnected. The client's
-/// data is drained for a short time, as closing a socket with unread bytes would discard the response.
-async fn refuse(mut client: TcpStream) -> io::Result<()> {
-    if !timeout(CONNECT_TIMEOUT, peek(&client)).await??.is_ascii_uppercase() {
-        return Ok(());
-    }
-    client.write_all(UNAVAILABLE_RESPONSE).await?;
-    client.shutdown().await?;
-    timeout(CONNECT_TIMEOUT, tokio::io::copy(&mut client, &mut tokio::io::sink())).await?.map(drop)
 }
 
 #[cfg(test)]

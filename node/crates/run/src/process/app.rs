@@ -8,16 +8,17 @@ use crate::cluster::banner::Banner;
 use crate::cluster::catch_up::CatchUpWaiter;
 use crate::cluster::claim::ClaimRequest;
 use crate::cluster::forward::drain::ProxyDrain;
-use crate::cluster::forward::{AppLocation, Forwarder};
+use crate::cluster::forward::{AppLocation, Forwarder, MOVE_TIMEOUT, ProxyConfig};
 use crate::cluster::node_process::NodeProcess;
 use crate::cluster::report::{Reporting, SummaryReceiver};
 use crate::cluster::{identity, neighbors};
-use crate::config::{ClientAddress, RunConfig};
+use crate::config::{ProxyRoute, RunConfig};
 use crate::files::unreplicated::FileMonitor;
 use crate::files::{self, Files, FlushServer};
 use anyhow::Context as _;
 use quire_node_core::apps::{Ending, ExitRecord, RunReport};
 use quire_node_engine::runtime::clock::unix_millis;
+use quire_node_util::limits::raise_open_file_limit;
 use quire_vfs::shim::vfs::SOCKET;
 use std::path::Path;
 use std::sync::Arc;
@@ -27,8 +28,6 @@ use tokio::time::timeout;
 
 /// How long a node may take to catch up while it has the claim. After that, a standby gets its chance.
 const CLAIMED_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Where the proxy can't see requests, the app gets this long to accept the last connections before SIGTERM.
-const ACCEPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long the proxy gets to refuse the connections that still wait when the command exits.
 const REFUSE_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -102,19 +101,27 @@ pub(crate) async fn run(
 }
 
 impl App<'_> {
-    /// Starts the proxy of `--listen`.
+    /// Starts the proxy of `--listen` and `--forward`.
     async fn listen(&mut self) -> anyhow::Result<()> {
-        let (Some(listen), Some(address)) = (self.args.listen, self.args.app_addr.clone()) else {
+        let args = self.args;
+        if args.listen.is_none() && args.forward.is_empty() {
             return Ok(());
-        };
-        let (target, location) = ((address, self.args.client_address), self.location.subscribe());
-        let forwarder =
-            Forwarder::bind(listen, target, location, self.summaries.clone(), self.files.clone()).await?;
-        if let Some(warning) = forwarder.warning().filter(|_| !self.args.quiet) {
-            note!("{warning}");
         }
-        (self.address, self.proxy) = (forwarder.address()?.to_string(), forwarder.drain());
-        tokio::spawn(forwarder.serve());
+        let config = ProxyConfig {
+            listen: args.listen.zip(args.app_addr.clone()).map(|(listen, app)| ProxyRoute { listen, app }),
+            forwards: args.forward.clone(),
+            mode: args.client_address,
+            trusted: args.trusted_proxy.clone().into(),
+            // A drain, a stop that takes twice as long, and a start.
+            hold_time: self.drain_timeout().saturating_mul(3).saturating_add(MOVE_TIMEOUT),
+            descriptors: raise_open_file_limit() as usize,
+        };
+        let forwarder =
+            Forwarder::bind(config, self.location.subscribe(), self.summaries.clone(), self.files.clone())
+                .await?;
+        forwarder.warnings().filter(|_| !args.quiet).for_each(|warning| note!("{warning}"));
+        (self.address, self.proxy) = (forwarder.address().to_string(), forwarder.drain());
+        forwarder.start();
         Ok(())
     }
 
@@ -144,10 +151,9 @@ impl App<'_> {
         Ok(Some(server))
     }
 
-    /// Waits until the app may be stopped. New connections are held already.
+    /// Waits until the app may be stopped, and closes its streams. New connections are held already.
     pub(super) async fn drain(&self) {
-        let sees_requests = self.args.client_address == ClientAddress::Headers;
-        self.proxy.wait_delivered(if sees_requests { self.drain_timeout() } else { ACCEPT_TIMEOUT }).await;
+        self.proxy.drain_app(self.drain_timeout()).await;
     }
 
     /// A container's runtime kills the command after the same 10 s as the default of `--stop-timeout`, and the app needs
@@ -158,8 +164,8 @@ impl App<'_> {
 
     /// Stops listening, and lets the proxy finish its connections.
     pub(super) async fn close(&self) {
-        self.proxy.close(self.drain_timeout()).await;
+        self.proxy.close(MOVE_TIMEOUT, self.drain_timeout()).await;
         self.location.send_replace(AppLocation::Nowhere);
-        self.proxy.close(REFUSE_TIMEOUT).await;
+        self.proxy.close(Duration::ZERO, REFUSE_TIMEOUT).await;
     }
 }

@@ -149,6 +149,7 @@ impl<'a> Launcher<'a> {
         command.env_remove(CLAIM_VARIABLE).envs(claim.map(|claim| (CLAIM_VARIABLE, claim.to_string())));
         if self.write_mode != WriteMode::Supervisor {
             command.env_remove(supervisor::VARIABLE);
+            quire_node_util::limits::restore_open_file_limit(command.as_std_mut());
             return command.spawn().context("can't start the app");
         }
         // Database drivers often hide the reason of an error, so the extension prints it.

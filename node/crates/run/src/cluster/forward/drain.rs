@@ -1,16 +1,17 @@
 //! Lets the proxy's connections end without a failed request, when the app moves or the command stops.
 
-use std::io;
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use quire_node_util::lock::lock;
+use std::sync::Mutex;
 use std::time::Duration;
-use tokio::io::{AsyncRead, ReadBuf};
-use tokio::net::tcp::OwnedReadHalf;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// The receivers by which a connection delays a drain.
-pub(super) type DrainGuards = Vec<watch::Receiver<()>>;
+#[derive(Default)]
+pub(super) struct DrainGuards {
+    pub _open: Option<watch::Receiver<()>>,
+    pub delivered: Option<watch::Receiver<()>>,
+}
 
 /// The state that a proxy shares with its command. Each connection holds receivers, so the senders count them.
 #[derive(Debug, Default)]
@@ -19,10 +20,15 @@ pub(crate) struct ProxyDrain {
     pub(super) is_closed: watch::Sender<bool>,
     /// Whether `quire app move` is under way.
     pub(super) is_moving: watch::Sender<bool>,
-    /// The listener, and all connections.
+    /// The listeners, and all connections but streams.
     pub(super) open: watch::Sender<()>,
-    /// The connections to the app on this machine.
+    /// The connections that may have a request at the app on this machine.
     pub(super) delivered: watch::Sender<()>,
+    /// The connections that another machine holds until its app has started.
+    pub(super) held: watch::Sender<()>,
+    /// Changes when a drain ends. The value is the time that is left for protocols other than HTTP.
+    pub(super) ended: watch::Sender<Duration>,
+    pub(super) upload_progress: Mutex<Option<Instant>>,
 }
 
 impl ProxyDrain {
@@ -30,45 +36,30 @@ impl ProxyDrain {
         self.is_moving.send_if_modified(|last| std::mem::replace(last, is_moving) != is_moving);
     }
 
-    /// Waits until the app on this machine has no connections.
-    pub(crate) async fn wait_delivered(&self, limit: Duration) {
-        let _ = timeout(limit, self.delivered.closed()).await;
+    /// When the app on this machine last accepted more of a request's body that had been arriving for some seconds.
+    pub(crate) fn last_upload_progress(&self) -> Option<Instant> {
+        *lock(&self.upload_progress)
     }
 
-    /// Stops listening, and waits until all connections have ended.
-    pub(crate) async fn close(&self, limit: Duration) {
+    /// Waits until the app on this machine has no requests, and then closes its connections, so that it can exit. Only
+    /// the app can end other protocols in order, so it gets `limit` again for those.
+    pub(crate) async fn drain_app(&self, limit: Duration) {
+        let _ = timeout(limit, self.delivered.closed()).await;
+        self.ended.send_replace(limit);
+    }
+
+    /// Stops listening, waits for the app to start elsewhere if clients need it, and then up to `limit` until all
+    /// connections have ended. Closes the rest.
+    pub(crate) async fn close(&self, start_limit: Duration, limit: Duration) {
         self.is_closed.send_replace(true);
+        // Connections first follow the app's new location.
+        tokio::task::yield_now().await;
+        let _ = timeout(start_limit, self.held.closed()).await;
         let _ = timeout(limit, self.open.closed()).await;
+        self.ended.send_replace(Duration::ZERO);
     }
 
     pub(super) async fn wait_closed(&self) {
         let _ = self.is_closed.subscribe().wait_for(|is_closed| *is_closed).await;
-    }
-}
-
-/// Reads from another machine, and fails instead of waiting once `moved` is ready. A machine that loses power doesn't
-/// close its connections, whereas the rest of a response from one that has drained is in the socket's buffer.
-pub(super) struct UntilMoved {
-    pub stream: OwnedReadHalf,
-    /// `None` once it has been ready.
-    pub moved: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
-}
-
-impl AsyncRead for UntilMoved {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let read = Pin::new(&mut self.stream).poll_read(context, buffer);
-        // A read is also pending if the task has to yield.
-        if read.is_ready()
-            || !tokio::task::coop::has_budget_remaining()
-            || self.moved.as_mut().is_some_and(|moved| moved.as_mut().poll(context).is_pending())
-        {
-            return read;
-        }
-        self.moved = None;
-        Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()))
     }
 }

@@ -1,4 +1,4 @@
-//! The handshake of a connection that a standby forwards to the active `quire run`, version 2.
+//! The handshake of a connection that a standby forwards to the active `quire run`. Clients of `--listen` use version 2:
 //!
 //! ```text
 //! standby → active   "\0quire run 2\n"
@@ -10,18 +10,45 @@
 //! key the nodes derive from the cluster key. Otherwise the sender itself counts as the client, as it does in version
 //! 1, `"\0quire run 1\n"`, where the client's bytes follow the preamble directly. A `quire run` that only knows version
 //! 1 closes the connection at the preamble of version 2.
+//!
+//! Clients of `--forward` use version 3. They go to the same address, as a preamble can't be told from the bytes of an
+//! arbitrary protocol. The MAC must be valid, since `--listen` may be public while a `--forward` isn't.
+//!
+//! ```text
+//! standby → active   "\0quire run 3\n", u16 position of the flag among the standby's --forward flags, big-endian
+//! active → standby   16 random bytes
+//! standby → active   the addresses and their MAC, as above
+//! active → standby   a zero byte if it has that --forward, and another once it has connected to the app
+//! ```
+//!
+//! A proxy at its limit may send a 503 response in place of the random bytes.
 
+use super::reply::AT_LIMIT;
+use super::socket::{CONNECT_TIMEOUT, dial, keep_alive, peek};
 use ring::hmac;
 use std::io;
 use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 
-/// No HTTP or TLS connection begins with either preamble.
-pub(super) const PREAMBLE_1: &[u8; 13] = b"\0quire run 1\n";
+/// No HTTP or TLS connection begins with a preamble.
+const PREAMBLE_1: &[u8; 13] = b"\0quire run 1\n";
 pub(super) const PREAMBLE_2: &[u8; 13] = b"\0quire run 2\n";
+const PREAMBLE_3: &[u8; 13] = b"\0quire run 3\n";
 
 pub(super) type Nonce = [u8; 16];
+
+/// The kind of peer that has connected.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Caller {
+    Client,
+    /// A standby with version 1 of the handshake.
+    OldStandby,
+    Standby,
+    /// A standby with a client of the `--forward` at this position.
+    Forwarding(u16),
+}
 
 /// The two ends of a client's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +64,11 @@ impl Endpoints {
         Ok(Endpoints { source: canonical(stream.peer_addr()?), destination: canonical(stream.local_addr()?) })
     }
 
+    /// Whether both ends are on this machine.
+    pub(super) fn is_local(&self) -> bool {
+        self.source.ip().is_loopback() || self.source.ip() == self.destination.ip()
+    }
+
     /// The header of the PROXY protocol, version 1.
     pub(super) fn proxy_header(&self) -> String {
         let Endpoints { source: from, destination: to } = self;
@@ -50,6 +82,51 @@ impl Endpoints {
         let key = hmac::Key::new(hmac::HMAC_SHA256, keys.first().map_or(b"", String::as_bytes));
         let mac = hmac::sign(&key, &[nonce, text.as_bytes()].concat());
         [&[text.len() as u8], text.as_bytes(), mac.as_ref()].concat()
+    }
+}
+
+/// Connects to the active `quire run`. Without `forward`, the app has been reached when this returns; with it, one more
+/// byte says so. `QuotaExceeded` means that the active proxy is at its limit.
+pub(super) async fn open(
+    address: &str,
+    forward: Option<u16>,
+    sign: impl FnOnce(&Nonce) -> Vec<u8>,
+) -> io::Result<TcpStream> {
+    let (mut stream, began, mut nonce) = (dial(address).await?, Instant::now(), Nonce::default());
+    keep_alive(&stream)?;
+    let preamble =
+        forward.map_or(PREAMBLE_2.to_vec(), |position| [&PREAMBLE_3[..], &position.to_be_bytes()].concat());
+    stream.write_all(&preamble).await?;
+    let unknown = |_| io::Error::other("it accepts no --forward for that port");
+    match stream.read_exact(&mut nonce).await {
+        Ok(_) if AT_LIMIT.encode().starts_with(&nonce) => return Err(io::ErrorKind::QuotaExceeded.into()),
+        Ok(_) => stream.write_all(&sign(&nonce)).await?,
+        Err(error) if forward.is_some() => return Err(unknown(error)),
+        // It has held the connection, so it knows version 2. With version 1, the client couldn't follow the app.
+        Err(error) if began.elapsed() >= CONNECT_TIMEOUT => return Err(error),
+        Err(_) => {
+            stream = dial(address).await?;
+            stream.write_all(PREAMBLE_1).await?;
+        }
+    }
+    if forward.is_some() {
+        stream.read_u8().await.map_err(unknown)?;
+    }
+    Ok(stream)
+}
+
+/// Waits for a connection's first byte, and consumes its preamble if it has one.
+pub(super) async fn identify(stream: &mut TcpStream) -> io::Result<Caller> {
+    if peek(stream).await? != PREAMBLE_1[0] {
+        return Ok(Caller::Client);
+    }
+    let mut preamble = [0; PREAMBLE_1.len()];
+    stream.read_exact(&mut preamble).await?;
+    match &preamble {
+        PREAMBLE_1 => Ok(Caller::OldStandby),
+        PREAMBLE_2 => Ok(Caller::Standby),
+        PREAMBLE_3 => stream.read_u16().await.map(Caller::Forwarding),
+        _ => Err(io::ErrorKind::InvalidData.into()),
     }
 }
 

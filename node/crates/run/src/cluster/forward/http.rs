@@ -1,197 +1,348 @@
-//! Proxies an HTTP/1 connection to the app, and adds the client's address to the headers of every request.
+//! Follows the HTTP/1 messages of one connection, without I/O. Bytes pass as they were sent, so interim responses, chunks
+//! and trailers reach the other end. The proxy only needs to know where each message ends (RFC 9112, 6.3).
+//!
+//! With `--client-address headers`, each request's head is rewritten, so no byte may reach the app outside a request:
+//! ambiguous framing is an error, and a pipelined request waits for the previous response. In the other modes, the
+//! client's bytes are never delayed or changed, and a connection that can't be followed becomes [`Traffic::Opaque`].
 
-use super::drain::DrainGuards;
-use hyper::body::Incoming;
-use hyper::client::conn::http1::{self as client, SendRequest};
-use hyper::header::{
-    CONNECTION, CONTENT_TYPE, FORWARDED, HeaderMap, HeaderName, HeaderValue, TRAILER, UPGRADE,
-};
-use hyper::server::conn::http1 as server;
-use hyper::service::service_fn;
-use hyper::upgrade::OnUpgrade;
-use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::{TokioIo, TokioTimer};
-use std::io;
-use std::net::IpAddr;
-use std::pin::pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
-use tokio::net::TcpStream;
-use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep_until};
+use super::headers::{ClientHeaders, has_name, list, offers_upgrade, write_header};
+use httparse::{EMPTY_HEADER, Header, ParserConfig, Status};
+use std::mem::{MaybeUninit, take};
+use tokio::time::Instant;
 
-/// Timeout for a request's head, which includes the idle time before it. It exceeds the idle timeouts of load
-/// balancers.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(620);
-/// A drain closes a connection only if it has been idle this long. A busier client might be sending a request at that
-/// moment, so it gets `Connection: close` with its next response instead.
-const DRAIN_IDLE_TIME: Duration = Duration::from_secs(1);
 /// Maximum number of headers in a request or a response.
 const MAX_HEADERS: usize = 1000;
-const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
+/// Maximum size of a head, of a chunk's first line, or of the trailers.
+const MAX_HEAD_BYTES: usize = 408 << 10;
 
-/// The app's side of a client's connection.
-struct Upstream {
-    sender: SendRequest<Incoming>,
-    /// Both ends of a connection that has switched protocols, such as a WebSocket.
-    upgrade: Option<(OnUpgrade, OnUpgrade)>,
-    /// When the last response began; initially, when the client connected.
-    responded_at: Instant,
-    /// Dropped at a response that may never end. Its client reconnects once the app has stopped.
-    guards: DrainGuards,
+/// The sender of some bytes.
+#[derive(Clone, Copy)]
+pub(super) enum HttpSide {
+    Client,
+    App,
 }
 
-/// Serves a client until it or the app closes its connection. Once `draining` is ready, the connection ends between
-/// two requests.
-pub(super) async fn proxy(
-    client: TcpStream,
-    source: IpAddr,
-    app: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    draining: impl Future<Output = ()>,
-    guards: DrainGuards,
-) -> io::Result<()> {
-    let mut builder = client::Builder::new();
-    builder.preserve_header_case(true).title_case_headers(true).max_headers(MAX_HEADERS);
-    builder
-        .allow_obsolete_multiline_headers_in_responses(true)
-        .allow_spaces_after_header_name_in_responses(true);
-    let (sender, app) = builder.handshake(TokioIo::new(app)).await.map_err(io::Error::other)?;
-    // This task also ends when the sender and the last response are dropped.
-    let app = tokio::spawn(app.with_upgrades());
-    let upstream =
-        Arc::new(Mutex::new(Upstream { sender, upgrade: None, responded_at: Instant::now(), guards }));
-    let is_draining = Arc::new(AtomicBool::new(false));
-    let shared = (upstream.clone(), is_draining.clone());
-    // An error means that the app has closed its connection, and closes the client's connection too.
-    let service = service_fn(move |request| {
-        let (upstream, is_draining) = shared.clone();
-        async move {
-            let mut response = upstream.lock().await.send(request, source).await?;
-            if is_draining.load(Relaxed) && response.status() != StatusCode::SWITCHING_PROTOCOLS {
-                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-            }
-            Ok::<_, io::Error>(response)
-        }
-    });
-    let mut builder = server::Builder::new();
-    // A half-close by the client counts as a disconnect: it closes the app's connection too, which ends a long poll.
-    builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_headers(MAX_HEADERS);
-    builder.preserve_header_case(true).auto_date_header(false);
-    let mut connection = pin!(builder.serve_connection(TokioIo::new(client), service).with_upgrades());
-    let is_closed = async {
-        let _ = app.await;
-        upstream.lock().await.upgrade.is_none()
-    };
-    let is_drained = async {
-        draining.await;
-        is_draining.store(true, Relaxed);
-        let responded_at = upstream.lock().await.responded_at;
-        sleep_until(responded_at + DRAIN_IDLE_TIME).await;
-        upstream.lock().await.upgrade.is_none()
-    };
-    let served = tokio::select! {
-        biased;
-        served = &mut connection => Some(served),
-        true = is_closed => None,
-        true = is_drained => None,
-    };
-    let served = match served {
-        Some(served) => served,
-        None => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
-        }
-    };
-    served.map_err(io::Error::other)?;
-    let Some((client, app)) = upstream.lock().await.upgrade.take() else { return Ok(()) };
-    let (client, app) = tokio::try_join!(client, app).map_err(io::Error::other)?;
-    copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(app)).await.map(drop)
+/// What a connection carries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Traffic {
+    Requests,
+    /// An event stream or a WebSocket, which may never end.
+    Stream,
+    /// Another protocol, such as TLS.
+    Opaque,
 }
 
-impl Upstream {
-    async fn send(
+/// Why a message can't be forwarded.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum MessageError {
+    Malformed,
+    TooLarge,
+}
+
+impl From<httparse::Error> for MessageError {
+    fn from(error: httparse::Error) -> Self {
+        if error == httparse::Error::TooManyHeaders { Self::TooLarge } else { Self::Malformed }
+    }
+}
+
+/// What a side sends next.
+#[derive(Clone, Copy)]
+enum Expected {
+    Head,
+    Body(u64),
+    ChunkSize,
+    Chunk(u64),
+    ChunkEnd,
+    Trailers,
+    UntilClose,
+}
+
+/// A request whose response the client hasn't got in full.
+#[derive(Clone, Copy)]
+struct OpenRequest {
+    is_head: bool,
+    offers_upgrade: bool,
+    /// Whether the final response has begun.
+    has_response: bool,
+}
+
+pub(super) struct HttpTracker {
+    rewriter: Option<ClientHeaders>,
+    /// By [`HttpSide`].
+    expected: [Expected; 2],
+    /// By [`HttpSide`], the bytes that can't be parsed yet.
+    buffered: [Vec<u8>; 2],
+    request: Option<OpenRequest>,
+    /// Whether the proxy has added `Connection: close` to the current response.
+    is_last: bool,
+    /// When the last response ended; initially, when the client was connected.
+    pub responded_at: Instant,
+    pub traffic: Traffic,
+    /// Whether the next response should be the last.
+    pub is_draining: bool,
+}
+
+impl HttpTracker {
+    pub(super) fn new(rewriter: Option<ClientHeaders>) -> HttpTracker {
+        HttpTracker {
+            rewriter,
+            expected: [Expected::Head; 2],
+            buffered: Default::default(),
+            request: None,
+            is_last: false,
+            responded_at: Instant::now(),
+            traffic: Traffic::Requests,
+            is_draining: false,
+        }
+    }
+
+    /// Passes all further bytes on unchanged.
+    pub(super) fn tunnel(&mut self, traffic: Traffic) {
+        (self.expected, self.traffic) = ([Expected::UntilClose; 2], traffic);
+    }
+
+    pub(super) fn rewrites(&self) -> bool {
+        self.rewriter.is_some()
+    }
+
+    /// Whether only the way in which the connection ends shows if this side's data is complete.
+    pub(super) fn ends_at_close(&self, side: HttpSide) -> bool {
+        matches!(self.expected[side as usize], Expected::UntilClose)
+    }
+
+    pub(super) fn is_uploading(&self) -> bool {
+        !matches!(self.expected[HttpSide::Client as usize], Expected::Head | Expected::UntilClose)
+    }
+
+    pub(super) fn awaits_request(&self) -> bool {
+        self.request.is_none() && matches!(self.expected, [Expected::Head, _])
+    }
+
+    pub(super) fn awaits_response(&self) -> bool {
+        matches!(
+            (self.request, self.expected),
+            (Some(OpenRequest { has_response: false, .. }), [_, Expected::Head])
+        )
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.awaits_request() && self.buffered[HttpSide::Client as usize].is_empty()
+    }
+
+    /// Whether bytes of the client wait for the current response. Feed an empty input after it.
+    pub(super) fn is_pipelined(&self) -> bool {
+        matches!((self.request, self.expected), (Some(_), [Expected::Head, _]))
+            && !self.buffered[HttpSide::Client as usize].is_empty()
+    }
+
+    /// The incomplete end of what the app has sent.
+    pub(super) fn take_remainder(&mut self) -> Vec<u8> {
+        take(&mut self.buffered[HttpSide::App as usize])
+    }
+
+    /// Records that the client has got all output so far. Returns whether the connection has to end.
+    pub(super) fn record_delivery(&mut self) -> bool {
+        if let (Some(OpenRequest { has_response: true, .. }), [_, Expected::Head]) =
+            (self.request, self.expected)
+        {
+            (self.request, self.responded_at) = (None, Instant::now());
+            return self.is_last;
+        }
+        false
+    }
+
+    /// Appends to `output` what the other side should get. After an error, that is what came before the error.
+    pub(super) fn feed(
         &mut self,
-        mut request: Request<Incoming>,
-        source: IpAddr,
-    ) -> io::Result<Response<Incoming>> {
-        // An app that responds with 200 to every method would turn the connection into a tunnel for unchecked requests.
-        if request.method() == Method::CONNECT {
-            return Err(io::Error::other("CONNECT is not forwarded"));
+        side: HttpSide,
+        input: &[u8],
+        output: &mut Vec<u8>,
+    ) -> Result<(), MessageError> {
+        let only_observes = match side {
+            HttpSide::Client if self.is_last => return Ok(()),
+            HttpSide::Client => !self.rewrites(),
+            HttpSide::App => false,
+        };
+        let mut buffered = take(&mut self.buffered[side as usize]);
+        // Parsing a long line again for each of its bytes would take quadratic time.
+        let may_advance =
+            buffered.is_empty() || input.is_empty() || self.ends_at_close(side) || input.contains(&b'\n');
+        let mut rest = input;
+        if !buffered.is_empty() {
+            buffered.extend_from_slice(input);
+            rest = &buffered;
         }
-        set_client(request.headers_mut(), source)?;
-        let client = hyper::upgrade::on(&mut request);
-        self.sender.ready().await.map_err(io::Error::other)?;
-        let mut response = self.sender.send_request(request).await.map_err(io::Error::other)?;
-        self.responded_at = Instant::now();
-        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            self.upgrade = Some((client, hyper::upgrade::on(&mut response)));
+        if only_observes {
+            output.extend_from_slice(input);
         }
-        let content_type =
-            response.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
-        let is_event_stream = content_type.starts_with(b"text/event-stream");
-        if is_event_stream {
-            // If it does end, a drain wouldn't wait for this connection's next request.
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        while !rest.is_empty() {
+            let before = output.len();
+            let parsed = if may_advance || rest.len() > MAX_HEAD_BYTES {
+                self.parse(side, rest, output)
+            } else {
+                Ok(0)
+            };
+            match parsed {
+                Ok(0) if rest.len() <= MAX_HEAD_BYTES => break,
+                Ok(0) | Err(_) if !self.rewrites() => self.tunnel(Traffic::Opaque),
+                Ok(0) => return Err(MessageError::TooLarge),
+                Err(error) => return Err(error),
+                Ok(length) => {
+                    if !only_observes && output.len() == before {
+                        output.extend_from_slice(&rest[..length]);
+                    }
+                    rest = &rest[length..];
+                }
+            }
         }
-        if is_event_stream || self.upgrade.is_some() {
-            self.guards.clear();
+        if !rest.is_empty() {
+            self.buffered[side as usize] =
+                if rest.len() == buffered.len() { buffered } else { rest.to_vec() };
         }
-        Ok(response)
+        Ok(())
+    }
+
+    /// Returns the length of the next part of a message, or 0 if it has to wait. If that part must change, appends its
+    /// replacement to `output`.
+    fn parse(&mut self, side: HttpSide, bytes: &[u8], output: &mut Vec<u8>) -> Result<usize, MessageError> {
+        let available = bytes.len() as u64;
+        let (length, next) = match self.expected[side as usize] {
+            Expected::Head if matches!(side, HttpSide::Client) => return self.parse_request(bytes, output),
+            Expected::Head => return self.parse_response(bytes, output),
+            Expected::UntilClose => return Ok(bytes.len()),
+            Expected::Body(left) if left > available => (bytes.len(), Expected::Body(left - available)),
+            Expected::Body(left) => (left as usize, Expected::Head),
+            Expected::Chunk(left) if left > available => (bytes.len(), Expected::Chunk(left - available)),
+            Expected::Chunk(left) => (left as usize, Expected::ChunkEnd),
+            Expected::ChunkEnd => match bytes {
+                [b'\r'] => return Ok(0),
+                [b'\r', b'\n', ..] => (2, Expected::ChunkSize),
+                _ => return Err(MessageError::Malformed),
+            },
+            Expected::ChunkSize => {
+                // Parsers disagree on a bare line feed in an extension, and on an empty size.
+                let Some(end) = bytes.iter().position(|byte| *byte == b'\n') else { return Ok(0) };
+                match httparse::parse_chunk_size(&bytes[..=end]) {
+                    Ok(Status::Complete((length, size))) if bytes[0].is_ascii_hexdigit() => {
+                        (length, if size == 0 { Expected::Trailers } else { Expected::Chunk(size) })
+                    }
+                    _ => return Err(MessageError::Malformed),
+                }
+            }
+            Expected::Trailers if bytes.starts_with(b"\r\n") => (2, Expected::Head),
+            Expected::Trailers => {
+                let mut trailers = vec![EMPTY_HEADER; MAX_HEADERS];
+                let Status::Complete((length, trailers)) = httparse::parse_headers(bytes, &mut trailers)?
+                else {
+                    return Ok(0);
+                };
+                if matches!(side, HttpSide::Client) && self.rewrites() {
+                    ClientHeaders::write_trailers(trailers, output);
+                }
+                (length, Expected::Head)
+            }
+        };
+        self.expected[side as usize] = next;
+        Ok(length)
+    }
+
+    fn parse_request(&mut self, bytes: &[u8], output: &mut Vec<u8>) -> Result<usize, MessageError> {
+        if self.request.is_some() {
+            return if self.rewrites() { Ok(0) } else { Err(MessageError::Malformed) };
+        }
+        // A client may send an empty line before a request. Any number of them would be parsed again and again.
+        if bytes.first_chunk::<8>().is_some_and(|start| start.trim_ascii_start().is_empty()) {
+            return Err(MessageError::Malformed);
+        }
+        let (mut head, mut headers) =
+            (httparse::Request::new(&mut []), [const { MaybeUninit::uninit() }; MAX_HEADERS]);
+        let (Status::Complete(length), Some(method), Some(path), Some(version)) =
+            (head.parse_with_uninit_headers(bytes, &mut headers)?, head.method, head.path, head.version)
+        else {
+            return Ok(0);
+        };
+        let body = body_of(head.headers)?.unwrap_or(Expected::Head);
+        // An app might read a list of equal lengths as no length.
+        if head.headers.iter().any(|it| has_name(it, "content-length") && it.value.contains(&b',')) {
+            return Err(MessageError::Malformed);
+        }
+        // An app that responds with 200 to every method would turn CONNECT into a tunnel for unchecked requests.
+        if method == "CONNECT"
+            || matches!((body, version), (Expected::UntilClose, _) | (Expected::ChunkSize, 0))
+        {
+            return Err(MessageError::Malformed);
+        }
+        if let Some(rewriter) = &self.rewriter {
+            output.reserve(bytes.len() + 256);
+            for part in [method, " ", path, if version == 0 { " HTTP/1.0\r\n" } else { " HTTP/1.1\r\n" }] {
+                output.extend_from_slice(part.as_bytes());
+            }
+            rewriter.write(head.headers, matches!(body, Expected::ChunkSize), output);
+        }
+        let (is_head, offers_upgrade) = (method == "HEAD", offers_upgrade(head.headers));
+        self.request = Some(OpenRequest { is_head, offers_upgrade, has_response: false });
+        self.expected[HttpSide::Client as usize] = body;
+        Ok(length)
+    }
+
+    fn parse_response(&mut self, bytes: &[u8], output: &mut Vec<u8>) -> Result<usize, MessageError> {
+        let Some(request @ OpenRequest { has_response: false, .. }) = self.request else {
+            return Err(MessageError::Malformed);
+        };
+        let (mut head, mut headers) =
+            (httparse::Response::new(&mut []), [const { MaybeUninit::uninit() }; MAX_HEADERS]);
+        let parsed = ParserConfig::default()
+            .allow_obsolete_multiline_headers_in_responses(true)
+            .allow_spaces_after_header_name_in_responses(true)
+            .parse_response_with_uninit_headers(&mut head, bytes, &mut headers)?;
+        let (Status::Complete(length), Some(status)) = (parsed, head.code) else { return Ok(0) };
+        let body = match status {
+            101 if request.offers_upgrade => {
+                self.tunnel(Traffic::Stream);
+                return Ok(length);
+            }
+            ..100 | 101 => return Err(MessageError::Malformed),
+            100..200 => return Ok(length),
+            204 | 304 => Expected::Head,
+            _ if request.is_head => Expected::Head,
+            _ => body_of(head.headers)?.unwrap_or(Expected::UntilClose),
+        };
+        self.request = Some(OpenRequest { has_response: true, ..request });
+        self.expected[HttpSide::App as usize] = body;
+        let is_stream = head
+            .headers
+            .iter()
+            .any(|it| has_name(it, "content-type") && it.value.starts_with(b"text/event-stream"));
+        // A drain doesn't wait for a stream's connection, so no request may follow on it.
+        if (is_stream || self.is_draining) && !self.is_uploading() {
+            (self.is_last, self.traffic) =
+                (true, if is_stream { Traffic::Stream } else { Traffic::Requests });
+            output.extend(bytes.trim_ascii_start().split_inclusive(|byte| *byte == b'\n').take(1).flatten());
+            for header in head.headers.iter().filter(|it| !has_name(it, "connection")) {
+                write_header(header.name, header.value, output);
+            }
+            output.extend_from_slice(b"Connection: close\r\n\r\n");
+        }
+        Ok(length)
     }
 }
 
-/// Replaces whatever the client claims about its address.
-fn set_client(headers: &mut HeaderMap, source: IpAddr) -> io::Result<()> {
-    // CGI and WSGI treat `_` and `-` in a header name as the same character.
-    let is_address = |name: &str| {
-        let name = name.trim().replace('_', "-");
-        [FORWARDED, X_FORWARDED_FOR, X_REAL_IP].iter().any(|ours| name.eq_ignore_ascii_case(ours.as_str()))
-    };
-    let claimed: Vec<HeaderName> = headers.keys().filter(|name| is_address(name.as_str())).cloned().collect();
-    for name in claimed {
-        headers.remove(name);
-    }
-    // These headers could defeat the address headers. `Connection` can make a proxy in the app drop them. `Trailer`
-    // can add forged ones after the body. After an `Upgrade` to HTTP/2, requests would pass unchecked.
-    for name in [CONNECTION, TRAILER, UPGRADE] {
-        let is_unsafe =
-            |token: &str| is_address(token) || token.trim().to_ascii_lowercase().starts_with("h2");
-        let lists = headers.get_all(&name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
-        if lists.into_iter().any(|list| list.split(',').any(is_unsafe)) {
-            headers.remove(name);
+/// What follows a head, if its headers say so.
+fn body_of(headers: &[Header<'_>]) -> Result<Option<Expected>, MessageError> {
+    let (mut length, mut encoded) = (None, None);
+    for header in headers {
+        if has_name(header, "transfer-encoding") {
+            let is_chunked =
+                list(header).next_back().is_some_and(|last| last.eq_ignore_ascii_case("chunked"));
+            encoded = Some(if is_chunked { Expected::ChunkSize } else { Expected::UntilClose });
+        } else if has_name(header, "content-length") {
+            for text in list(header) {
+                let value: u64 = text.parse().map_err(|_| MessageError::Malformed)?;
+                if text.starts_with('+') || length.replace(value).is_some_and(|other| other != value) {
+                    return Err(MessageError::Malformed);
+                }
+            }
         }
     }
-    let value = |text: String| HeaderValue::try_from(text).map_err(io::Error::other);
-    let node = if source.is_ipv4() { source.to_string() } else { format!("\"[{source}]\"") };
-    headers.insert(FORWARDED, value(format!("for={node}"))?);
-    headers.insert(X_FORWARDED_FOR, value(source.to_string())?);
-    headers.insert(X_REAL_IP, value(source.to_string())?);
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_client_can_not_name_its_own_address() {
-        let mut headers = HeaderMap::new();
-        for (name, value) in [
-            ("x-forwarded-for", "127.0.0.1"),
-            ("x-forwarded-for", "127.0.0.2"),
-            ("x_forwarded_for", "127.0.0.1"),
-            ("connection", "upgrade, X-Real-IP"),
-            ("trailer", "Forwarded"),
-            ("upgrade", "h2c"),
-        ] {
-            headers.append(name, HeaderValue::from_static(value));
-        }
-        set_client(&mut headers, "2001:db8::1".parse().unwrap()).unwrap();
-        assert_eq!(headers.len(), 3, "{headers:?}");
-        assert_eq!(headers["x-forwarded-for"], "2001:db8::1");
-        assert_eq!(headers["forwarded"], "for=\"[2001:db8::1]\"");
-    }
+    Ok(encoded.or(length.map(|length| if length == 0 { Expected::Head } else { Expected::Body(length) })))
 }

@@ -1,3 +1,4 @@
+use super::hop::{Nonce, PREAMBLE_2};
 use super::*;
 use quire_node_core::apps::NodeSummary;
 use tokio::net::TcpSocket;
@@ -56,19 +57,56 @@ async fn web() -> String {
     .await
 }
 
+fn route(app: String) -> ProxyRoute {
+    ProxyRoute { listen: "127.0.0.1:0".parse().unwrap(), app }
+}
+
+fn config(app: String, mode: ClientAddress) -> ProxyConfig {
+    ProxyConfig {
+        listen: Some(route(app)),
+        forwards: Vec::new(),
+        mode,
+        trusted: Arc::default(),
+        hold_time: MOVE_TIMEOUT,
+        descriptors: 1024,
+    }
+}
+
+struct TestProxy {
+    address: String,
+    location: watch::Sender<AppLocation>,
+    target: Arc<Target>,
+}
+
+/// Starts a proxy, whose node then goes away.
+async fn start(config: ProxyConfig, location: AppLocation) -> TestProxy {
+    let location = watch::Sender::new(location);
+    let summary = NodeSummary { forwarding_keys: vec!["secret".into()], ..NodeSummary::default() };
+    let node = watch::Sender::new(Some(summary));
+    let forwarder = Forwarder::bind(config, location.subscribe(), node.subscribe(), None).await.unwrap();
+    let (address, target) = (forwarder.address().to_string(), forwarder.target.clone());
+    forwarder.start();
+    until(|| !target.keys().is_empty()).await;
+    node.send_replace(None);
+    TestProxy { address, location, target }
+}
+
+async fn until(condition: impl Fn() -> bool) {
+    let poll = async {
+        while !condition() {
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    timeout(Duration::from_secs(120), poll).await.unwrap();
+}
+
 async fn forwarder(
     app: String,
     mode: ClientAddress,
     location: AppLocation,
 ) -> (String, watch::Sender<AppLocation>) {
-    let location = watch::Sender::new(location);
-    let summary = NodeSummary { forwarding_keys: vec!["secret".into()], ..NodeSummary::default() };
-    let (listen, summaries) = ("127.0.0.1:0".parse().unwrap(), watch::channel(Some(summary)).1);
-    let forwarder =
-        Forwarder::bind(listen, (app, mode), location.subscribe(), summaries, None).await.unwrap();
-    let address = forwarder.address().unwrap().to_string();
-    tokio::spawn(forwarder.serve());
-    (address, location)
+    let proxy = start(config(app, mode), location).await;
+    (proxy.address, proxy.location)
 }
 
 /// Starts an active forwarder and a standby, and returns their addresses.
@@ -296,14 +334,8 @@ async fn a_drain_does_not_wait_for_streams() {
             stream.write_all(format!("HTTP/1.1 {response}\r\n\r\n").as_bytes()).await.unwrap();
             std::future::pending().await
         });
-        let (listen, target) = ("127.0.0.1:0".parse().unwrap(), (app.await, ClientAddress::Headers));
-        let location = watch::Sender::new(AppLocation::Here);
-        let forwarder = Forwarder::bind(listen, target, location.subscribe(), watch::channel(None).1, None)
-            .await
-            .unwrap();
-        let (mut client, drain) =
-            (connect(&forwarder.address().unwrap().to_string()).await, forwarder.drain());
-        tokio::spawn(forwarder.serve());
+        let proxy = start(config(app.await, ClientAddress::Headers), AppLocation::Here).await;
+        let (mut client, drain) = (connect(&proxy.address).await, &proxy.target.drain);
         client
             .write_all(b"GET / HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n")
             .await
@@ -338,15 +370,184 @@ async fn a_connection_to_a_lost_machine_ends_when_the_app_moves() {
 /// Regression: such connections delayed the exit of a stopped command until `--stop-timeout`.
 #[tokio::test]
 async fn a_waiting_connection_ends_when_its_standby_leaves() {
-    let (listen, target) = ("127.0.0.1:0".parse().unwrap(), (echo("").await, ClientAddress::None));
-    let location = watch::Sender::new(AppLocation::There("127.0.0.1:1".into()));
-    let forwarder =
-        Forwarder::bind(listen, target, location.subscribe(), watch::channel(None).1, None).await.unwrap();
-    let mut standby = TcpStream::connect(forwarder.address().unwrap()).await.unwrap();
-    let (accepted, _) = forwarder.listener.accept().await.unwrap();
-    standby.write_all(PREAMBLE_2).await.unwrap();
-    drop(standby);
+    let proxy =
+        start(config(echo("").await, ClientAddress::None), AppLocation::There("127.0.0.1:1".into())).await;
     // The connection would time out only after the move.
-    forwarder.drain().set_moving(true);
-    timeout(Duration::from_secs(120), forwarder.target.forward(accepted, Vec::new())).await.unwrap().unwrap();
+    proxy.target.drain.set_moving(true);
+    let mut standby = connect(&proxy.address).await;
+    standby.write_all(PREAMBLE_2).await.unwrap();
+    until(|| proxy.target.drain.open.receiver_count() == 2).await;
+    drop(standby);
+    until(|| proxy.target.drain.open.receiver_count() == 1).await;
+}
+
+/// Sends a head, and returns both ends of its connection.
+async fn begin(address: &str, app: &TcpListener, head: &str) -> (TcpStream, TcpStream) {
+    let mut client = connect(address).await;
+    client.write_all(head.as_bytes()).await.unwrap();
+    let (mut served, _) = app.accept().await.unwrap();
+    read_head(&mut served).await.unwrap();
+    (client, served)
+}
+
+/// Regression: streams and long polls kept the app from exiting, and only `headers` waited for requests.
+#[tokio::test]
+async fn a_drain_finishes_requests_and_then_closes_the_rest() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let app = listener.local_addr().unwrap().to_string();
+    for mode in [ClientAddress::None, ClientAddress::Headers, ClientAddress::ProxyProtocol] {
+        let active = start(config(app.clone(), mode), AppLocation::Here).await;
+        let standby = start(config(app.clone(), mode), AppLocation::There(active.address.clone())).await;
+        for address in [&active.address, &standby.address] {
+            active.location.send_replace(AppLocation::Here);
+            let get = || begin(address, &listener, "GET / HTTP/1.1\r\n\r\n");
+            let (mut short, poll, mut stream, mut download) =
+                (get().await, get().await, get().await, get().await);
+            let mut other = begin(address, &listener, "GET / HTTP/1.1\r\nUpgrade: other\r\n\r\n").await;
+            for (ends, head) in [
+                (&mut stream, "200 OK\r\nContent-Type: text/event-stream"),
+                (&mut download, "200 OK"),
+                (&mut other, "101 OK"),
+            ] {
+                ends.1.write_all(format!("HTTP/1.1 {head}\r\n\r\n").as_bytes()).await.unwrap();
+                read_head(&mut ends.0).await.unwrap();
+            }
+            active.location.send_replace(AppLocation::Nowhere);
+            tokio::task::yield_now().await;
+            assert_eq!(active.target.drain.delivered.receiver_count(), 3);
+            short.1.write_all(b"HTTP/1.1 204 OK\r\nConnection: keep-alive\r\n\r\n").await.unwrap();
+            assert_eq!(request(short.0, "").await, "HTTP/1.1 204 OK\r\nConnection: close\r\n\r\n");
+
+            active.target.drain.drain_app(Duration::ZERO).await;
+            assert!(request(poll.0, "").await.starts_with("HTTP/1.1 502 "));
+            assert_eq!([request(stream.0, "").await, request(other.0, "").await], [""; 2]);
+            assert_eq!(download.0.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+            for mut served in [short.1, poll.1, stream.1, download.1, other.1] {
+                served.read_u8().await.unwrap_err();
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn held_connections_follow_a_move_that_goes_back() {
+    let app = echo("app ").await;
+    let start = async |location| {
+        let forwards = vec![route(echo("first ").await), route(echo("second ").await)];
+        let proxy = start(
+            ProxyConfig {
+                forwards,
+                hold_time: Duration::from_millis(1),
+                ..config(app.clone(), ClientAddress::None)
+            },
+            location,
+        )
+        .await;
+        proxy.target.drain.set_moving(true);
+        proxy
+    };
+    let target = start(AppLocation::Nowhere).await;
+    let there = AppLocation::There(target.address.clone());
+    let (source, standby) = (start(there.clone()).await, start(there).await);
+    let ports = [&source, &target, &standby].into_iter().flat_map(|proxy| &proxy.target.ports);
+    let addresses = ports.map(|port| port.bound.to_string());
+    let clients =
+        Vec::from_iter(addresses.map(|it| tokio::spawn(async move { round_trip(&it, "GET").await })));
+    until(|| target.target.drain.open.receiver_count() >= 3 + clients.len()).await;
+    for proxy in [&target, &standby] {
+        proxy.location.send_replace(AppLocation::There(source.address.clone()));
+    }
+    source.location.send_replace(AppLocation::Here);
+    for (client, expected) in clients.into_iter().zip(["app GET", "first GET", "second GET"].repeat(3)) {
+        assert_eq!(client.await.unwrap(), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_forwarded_port_needs_no_listen_and_admits_only_standbys() {
+    let app = echo("").await;
+    let alone = || ProxyConfig {
+        listen: None,
+        forwards: vec![route(app.clone())],
+        ..config(app.clone(), ClientAddress::None)
+    };
+    let active = start(alone(), AppLocation::Here).await;
+    let standby = start(alone(), AppLocation::There(active.address.clone())).await;
+    let port = standby.target.ports[1].bound;
+    assert_eq!(round_trip(&port.to_string(), "\0").await, "\0");
+    for (key, position, is_admitted) in [("secret", 0, true), ("guess", 0, false), ("secret", 1, false)] {
+        let sign = |nonce: &_| Endpoints { source: port, destination: port }.sign(nonce, &[key.into()]);
+        assert_eq!(hop::open(&active.address, Some(position), sign).await.is_ok(), is_admitted);
+    }
+    let remote = Endpoints { source: "192.0.2.1:1".parse().unwrap(), destination: port };
+    assert!(active.target.find_forward(0, port.port(), remote).is_none());
+    assert!(standby.target.find_forward(5, port.port(), remote).is_some());
+}
+
+#[tokio::test]
+async fn a_malformed_response_becomes_502() {
+    let app = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    for address in pair(app.local_addr().unwrap().to_string(), ClientAddress::Headers).await {
+        for response in
+            ["Traceback", "HTTP/1.1 200 OK\r\nContent-Length: x\r\n\r\n", "HTTP/1.1 101 Unasked\r\n\r\n"]
+        {
+            let (client, mut served) = begin(&address, &app, REQUEST).await;
+            served.write_all(response.as_bytes()).await.unwrap();
+            assert!(request(client, "").await.starts_with("HTTP/1.1 502 "), "{response}");
+        }
+    }
+}
+
+#[test]
+fn ambiguous_requests_are_refused_only_where_they_are_rewritten() {
+    let feed = |rewrites: bool, text: &str, step: usize| {
+        let rewriter = ClientHeaders { peer: CLIENT.parse().unwrap(), trusted: Arc::default() };
+        let (mut http, mut output) = (HttpTracker::new(rewrites.then_some(rewriter)), Vec::new());
+        text.as_bytes()
+            .chunks(step)
+            .try_for_each(|part| http.feed(http::HttpSide::Client, part, &mut output))
+            .ok()?;
+        String::from_utf8(output).ok()
+    };
+    let chunked = "POST / HTTP/1.1\r\nContent-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n";
+    let heads = [
+        "Content-Length: 1\r\nContent-Length: 2",
+        "Content-Length: +1",
+        "Content-Length: 1, 1",
+        "Content-Length:",
+        "Content-Length : 1",
+        "Transfer-Encoding: chunked, gzip",
+        "A: b\r\n Content-Length: 1",
+        "A: b\rContent-Length: 1",
+    ];
+    let heads = heads.map(|headers| format!("POST / HTTP/1.1\r\n{headers}\r\n\r\n"));
+    let bodies =
+        ["\r\n", "1\na\r\n", "1;\na\r\n", "1\r\nabc\r\n", "10000000000000000\r\n", "0\r\nGET / HTTP/1.1\r\n"];
+    let others = [chunked.replace("1.1", "1.0"), "CONNECT a:1 HTTP/1.1\r\n\r\n".into(), "A".repeat(420_000)];
+    for step in [1, 7, 1 << 16] {
+        for text in heads.iter().chain(&bodies.map(|body| format!("{chunked}{body}"))).chain(&others) {
+            assert_eq!((feed(true, text, step), feed(false, text, step).as_ref()), (None, Some(text)));
+        }
+        let sent =
+            feed(true, &format!("{chunked}0\r\nX-Real-IP: forged\r\nA: b\r\n\r\n{REQUEST}"), step).unwrap();
+        assert!(!sent.contains("Length") && sent.ends_with("\r\n\r\n0\r\nA: b\r\n\r\n"), "{sent}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_long_upload_counts_as_progress() {
+    let app = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let proxy =
+        start(config(app.local_addr().unwrap().to_string(), ClientAddress::None), AppLocation::Here).await;
+    for length in [1, 1200] {
+        let head = format!("PUT / HTTP/1.1\r\nContent-Length: {length}\r\n\r\n");
+        let (mut client, mut served) = begin(&proxy.address, &app, &head).await;
+        let has_progress = || proxy.target.drain.last_upload_progress().is_some();
+        for _ in (0..length).take_while(|_| !has_progress()) {
+            client.write_u8(0).await.unwrap();
+            served.read_u8().await.unwrap();
+            sleep(Duration::from_millis(100)).await;
+        }
+        assert_eq!(has_progress(), length > 1);
+    }
 }

@@ -1,0 +1,182 @@
+//! `--listen` and `--forward` of real commands. The test itself is both the client and the app.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
+
+mod differential;
+
+use nix::sys::signal::{Signal, kill};
+use nix::sys::socket::{setsockopt, sockopt::ReceiveTimeout};
+use nix::sys::time::TimeVal;
+use quire_tests::cluster::{TestCluster, unique_loopback_address};
+use quire_tests::standby::Standby;
+use quire_tests::{Programs, for_each_release, http, programs, scaled_timeout, wait};
+use std::fs;
+use std::io::{self, Read as _, Write as _};
+use std::net::{IpAddr, TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+const STREAM: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n";
+const EMPTY: &[u8] = b"HTTP/1.1 204 None\r\n\r\n";
+
+/// Node 1 is active, and node 2 stands by. Node N listens on port 9000 + N, and forwards port 7000 + N.
+struct Proxies {
+    commands: Vec<Standby>,
+    test: TestCluster,
+    ip: IpAddr,
+    app: TcpListener,
+    /// The target of `--forward`.
+    second_app: TcpListener,
+}
+
+impl Proxies {
+    fn start(programs: [&Path; 2], flags: &[&str], forwards: bool) -> Proxies {
+        let (test, ip) = (TestCluster::start(2, &[]), unique_loopback_address());
+        let [app, second_app] = [8000, 6000].map(|port| TcpListener::bind((ip, port)).unwrap());
+        let start = |node: u64| {
+            fs::create_dir_all(test.node(node).dir.with_extension("app").join("data")).unwrap();
+            let mut own = format!("--single=web --listen {ip}:900{node} --app-addr {ip}:8000");
+            if forwards {
+                own += &format!(" --forward {ip}:700{node}={ip}:6000");
+            }
+            let flags = Vec::from_iter(own.split(' ').chain(flags.iter().copied()));
+            let app = ["perl", "-e", "system 'echo limit $(ulimit -Sn).'; sleep 3600"];
+            let command = Standby::with_flags(programs[node as usize - 1], test.node(node), &flags, &app);
+            let text = if node == 1 { "limit " } else { "standing by" };
+            wait(text, || command.stderr_text().contains(text))
+                .unwrap_or_else(|_| panic!("{}", command.stderr_text()));
+            command
+        };
+        Proxies { commands: vec![start(1), start(2)], test, ip, app, second_app }
+    }
+
+    fn address(&self, port: u16) -> String {
+        format!("{}:{port}", self.ip)
+    }
+
+    fn send(&self, port: u16, headers: &str) -> TcpStream {
+        let mut client = connect(&self.address(port));
+        client.write_all(format!("GET / HTTP/1.1\r\n{headers}\r\n").as_bytes()).unwrap();
+        client
+    }
+
+    /// Returns both ends of a connection after its first response, and the head that the app has got.
+    fn exchange(&self, port: u16, headers: &str, response: &[u8]) -> (TcpStream, TcpStream, String) {
+        let (client, mut app) = (self.send(port, headers), accept(&self.app));
+        let head = read_until(&app, "\r\n\r\n").unwrap();
+        app.write_all(response).unwrap();
+        assert!(read_until(&client, "\r\n\r\n").unwrap().starts_with("HTTP/1.1 20"));
+        (client, app, head)
+    }
+}
+
+fn connect(address: &str) -> TcpStream {
+    let stream = http::connect(address, scaled_timeout()).unwrap();
+    stream.set_nodelay(true).unwrap();
+    stream
+}
+
+fn accept(listener: &TcpListener) -> TcpStream {
+    setsockopt(listener, ReceiveTimeout, &TimeVal::new(scaled_timeout().as_secs() as _, 0)).unwrap();
+    let (stream, _) = listener.accept().unwrap();
+    stream.set_read_timeout(Some(scaled_timeout())).unwrap();
+    stream.set_write_timeout(Some(scaled_timeout())).unwrap();
+    stream.set_nodelay(true).unwrap();
+    stream
+}
+
+fn read_until(mut stream: &TcpStream, end: &str) -> io::Result<String> {
+    let (mut text, mut byte) = (Vec::new(), [0]);
+    while !text.ends_with(end.as_bytes()) {
+        stream.read_exact(&mut byte)?;
+        text.push(byte[0]);
+    }
+    Ok(String::from_utf8_lossy(&text).into())
+}
+
+#[test]
+fn a_forwarded_port_passes_any_protocol_and_waits_for_files() {
+    let site =
+        Proxies::start([&programs().quire; 2], &["--files", "data", "--client-address", "headers"], true);
+    for (port, stored) in [(7001, 1), (7002, 2)] {
+        let (mut client, mut app) = (connect(&site.address(port)), accept(&site.second_app));
+        fs::write(site.commands[0].dir.join(format!("data/{port}")), "x").unwrap();
+        app.write_all(b"220 hello\n").unwrap();
+        assert_eq!(read_until(&client, "\n").unwrap(), "220 hello\n");
+        let size = http::post(
+            &site.test.node(1).http,
+            "/db/query?db=web.files",
+            r#"["SELECT sum(size) FROM extents"]"#,
+        );
+        assert_eq!(size.json()["results"][0]["values"][0][0], stored);
+        client.write_all(b"\0quire run 2\n").unwrap();
+        assert_eq!(read_until(&app, "\n").unwrap(), "\0quire run 2\n");
+    }
+    for (bytes, hint) in
+        [([0; 20], "If it uses another protocol"), ([0x16; 20], "For TLS or another protocol")]
+    {
+        let mut client = connect(&site.address(9001));
+        client.write_all(&bytes).unwrap();
+        wait(hint, || site.commands[0].stderr_text().contains(&format!("{hint}, use --forward"))).unwrap();
+    }
+}
+
+#[test]
+fn a_trusted_proxy_names_the_client_and_the_scheme() {
+    let flags = ["--client-address", "headers", "--trusted-proxy", "::1", "--trusted-proxy", "127.0.0.0/8"];
+    let site = Proxies::start([&programs().quire; 2], &flags, false);
+    for port in [9001, 9002] {
+        let (.., head) = site.exchange(
+            port,
+            "X-Forwarded-For: 10.1.1.1, 192.0.2.7\r\nX-Forwarded-Proto: https\r\n",
+            EMPTY,
+        );
+        assert!(
+            head.contains(
+                "Proto: https\r\nForwarded: for=192.0.2.7;proto=https\r\nX-Forwarded-For: 192.0.2.7\r\n"
+            ),
+            "{head}"
+        );
+    }
+}
+
+/// Regression: streams used up the soft limit on descriptors, so that clients waited and the health check failed.
+#[test]
+fn a_proxy_raises_only_its_own_descriptor_limit_and_refuses_clients_beyond_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let limited = dir.path().join("quire");
+    fs::write(&limited, format!("#!/bin/sh\nexec prlimit --nofile=100:400 {:?} \"$@\"", programs().quire))
+        .unwrap();
+    fs::set_permissions(&limited, fs::Permissions::from_mode(0o755)).unwrap();
+    let site = Proxies::start([&limited, &programs().quire], &[], false);
+    assert!(site.commands[0].stderr_text().contains("limit 100."));
+    let streams = Vec::from_iter((0..175).map(|_| site.exchange(9001, "", STREAM)));
+    let refused = Vec::from_iter((0..60).map(|n| site.send(9001 + n % 2, "")));
+    for client in &refused {
+        assert!(read_until(client, "too many connections").unwrap().starts_with("HTTP/1.1 503 "));
+    }
+    assert!(fs::read_dir(format!("/proc/{}/fd", site.commands[0].pid())).unwrap().count() < 395);
+    let has_fault =
+        || http::get(&site.test.node(1).http, "/nodes?ver=2&details").body.contains("proxy-at-limit");
+    wait("the fault", has_fault).unwrap();
+    drop(streams);
+    wait("the repair", || !has_fault()).unwrap();
+    site.exchange(9002, "", EMPTY);
+}
+
+for_each_release!(with files: proxies_of_two_versions_forward_to_each_other);
+
+fn proxies_of_two_versions_forward_to_each_other(old: &Programs) {
+    for versions in [[&*old.quire, &programs().quire], [&programs().quire, &old.quire]] {
+        let mut site = Proxies::start(versions, &["--client-address", "headers"], false);
+        let (client, mut app, head) = site.exchange(9002, "X-Forwarded-For: 192.0.2.7\r\n", STREAM);
+        assert!(
+            head.contains(&format!("X-Forwarded-For: {}\r\n", client.local_addr().unwrap().ip())),
+            "{head}"
+        );
+        app.write_all(b"data: 1\n\n").unwrap();
+        read_until(&client, "data: 1\n\n").unwrap();
+        kill(site.commands[0].pid(), Signal::SIGTERM).unwrap();
+        site.commands[0].child.wait().unwrap();
+        site.exchange(9002, "", EMPTY);
+    }
+}
