@@ -17,10 +17,13 @@
 
 use crate::db::DbError;
 use crate::db::storage::behind::behind_path;
+use crate::db::storage::creation::move_aside;
 use crate::db::storage::incoming::incoming_path;
 use crate::db::storage::side_file::{SideFile, side_path};
 use quire_node_core::command::DbId;
-use quire_node_util::files::{beside, remove_if_there, sync_dir};
+use quire_node_util::files::{beside, remove_if_there, stat, sync_dir};
+use quire_vfs::format::PageSize;
+use quire_vfs::format::database::empty_database;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
@@ -53,31 +56,51 @@ pub(super) fn remove_database(database: &Path, id: DbId) -> Result<Tombstone, Db
     Ok(tombstone)
 }
 
-/// Finds the tombstone of a dropped database, and removes files that a crash may have left.
+/// Finds the tombstone of a dropped database, and [clears its path](clear_path).
 pub(super) fn find(database: &Path, id: DbId) -> Result<Option<Tombstone>, DbError> {
     let path = tombstone_path(database, id);
     if !path.try_exists().map_err(DbError::io(&path, "looking for it"))? {
         return Ok(None);
     }
-    // If a side file exists, the files belong to a newer database with the same name.
-    if matches!(SideFile::identify(database), Ok(None)) {
-        remove_files(database);
-    }
+    clear_path(database);
     Ok(Some(Tombstone { id, path }))
 }
 
-/// Removes the tombstones of databases that no manifest names.
+/// Removes the tombstones of databases that no manifest names, and [clears their paths](clear_path).
 pub(super) fn sweep(directory: &Path, named: &BTreeSet<DbId>) -> Result<(), DbError> {
     for entry in std::fs::read_dir(directory).map_err(DbError::io(directory, "reading it"))? {
         let path = entry.map_err(DbError::io(directory, "reading it"))?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let id = name.rsplit_once(INFIX).filter(|(before, _)| before.ends_with(".db"));
-        let id = id.and_then(|(_, id)| id.parse().ok()).map(DbId);
-        if let Some(id) = id.filter(|id| !named.contains(id)) {
+        if let Some((database, id)) = name.rsplit_once(INFIX).filter(|(before, _)| before.ends_with(".db"))
+            && let Some(id) = id.parse().ok().map(DbId).filter(|id| !named.contains(id))
+        {
+            clear_path(&directory.join(database));
             Tombstone { id, path }.remove();
         }
     }
     Ok(())
+}
+
+/// Frees a dropped database's path. A crash may have left a file there, but a user may as well have put it there since. So
+/// it is moved aside with its journals, unless it is an empty database, as an interrupted creation leaves.
+fn clear_path(database: &Path) {
+    // If a side file exists, the files belong to a newer database with the same name.
+    if !matches!(SideFile::identify(database), Ok(None)) {
+        return;
+    }
+    let keep = |file: PathBuf| {
+        let size = stat(&file).map_err(DbError::io(&file, "looking for it"))?.map_or(0, |found| found.len());
+        let empty = u32::try_from(size).ok().and_then(PageSize::new).map(empty_database);
+        if size > 0 && (empty.is_none() || std::fs::read(&file).ok() != empty) {
+            let moved = move_aside(&file)?;
+            warn!("{} is at the path of a dropped database; moved to {}", file.display(), moved.display());
+        }
+        Ok::<_, DbError>(())
+    };
+    match ["", "-wal", "-journal"].into_iter().try_for_each(|suffix| keep(beside(database, suffix))) {
+        Ok(()) => remove_files(database),
+        Err(error) => warn!("{error}"),
+    }
 }
 
 impl Tombstone {
@@ -122,6 +145,22 @@ fn remove_files(database: &Path) {
 mod tests {
     use super::*;
 
+    /// Regression: the file was deleted or left in place, depending on the manifest's age.
+    #[test]
+    fn a_file_at_a_dropped_databases_path_is_moved_aside() {
+        for named in [BTreeSet::new(), [DbId(7)].into()] {
+            let dir = tempfile::tempdir().unwrap();
+            let database = dir.path().join("a.db");
+            remove_database(&database, DbId(7)).unwrap();
+            std::fs::write(&database, "a user's copy").unwrap();
+            sweep(dir.path(), &named).unwrap();
+            find(&database, DbId(7)).unwrap();
+            let mut files =
+                dir.path().read_dir().unwrap().map(|it| std::fs::read(it.unwrap().path()).unwrap());
+            assert!(!database.exists() && files.any(|content| content == b"a user's copy"), "{named:?}");
+        }
+    }
+
     #[test]
     fn tombstones_stay_while_they_are_needed() {
         let dir = tempfile::tempdir().unwrap();
@@ -139,7 +178,7 @@ mod tests {
         let left = ["a-dropped-1.db-dropped-7", "other.db-quire"].map(String::from);
         assert_eq!(names(), left.clone().into());
         // Simulate a crash between writing the tombstone and removing the database file.
-        std::fs::write(&database, b"x").unwrap();
+        std::fs::write(&database, empty_database(PageSize::DEFAULT)).unwrap();
         assert_eq!(find(&database, DbId(7)).unwrap(), Some(tombstone));
         assert_eq!(find(&database, DbId(8)).unwrap(), None);
         sweep(dir.path(), &[DbId(7)].into()).unwrap();
