@@ -18,6 +18,7 @@ use std::process::{ChildStdout, Command, Output, Stdio};
 use tempfile::TempDir;
 
 mod catch_up;
+mod deployment;
 mod directory;
 mod drivers;
 mod eject;

@@ -182,6 +182,8 @@ causes! {
     LinkBroken: App, Degraded;
     /// The links of `--dir` don't match the cluster's catalog.
     DirectoryOutOfSync: App, Degraded;
+    /// A start can't use the present working directory or environment file.
+    StartOutdated: App, Degraded;
     /// A standby can't forward its clients to the active machine.
     ProxyUnreachable: App, Degraded;
     /// A proxy can't accept further connections.

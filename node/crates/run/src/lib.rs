@@ -35,6 +35,7 @@ pub use cluster::report::app_startup;
 pub use config::{ClientAddress, IpNet, ProxyRoute, RunConfig};
 pub use databases::paths;
 pub use files::{extract, sqlar};
+pub use process::deployment::working_directory;
 pub use process::state::exit_code;
 
 use anyhow::{Context as _, ensure};
@@ -75,6 +76,7 @@ const LINK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs the app, or ejects its databases. `config` is that of its node.
 pub fn run(args: &RunConfig, config: &Config) -> anyhow::Result<ExitCode> {
+    process::deployment::record_initial();
     // Checked before a node is started.
     let program = args.app.first().map(|program| hooks::find(program)).transpose()?;
     ensure!(args.name.is_none() || args.db.len() <= 1, "--name can't be used with more than one --db");

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// Runs a script, in which `$0` is `quire`, as process 1 of new namespaces. `None` if this user may not.
-fn in_container(machine: &Machine, script: &str) -> Option<Command> {
+pub(super) fn in_container(machine: &Machine, script: &str) -> Option<Command> {
     let flags = ["--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
     if let Err(why) = require_with_args("unshare", &[&flags[..], &["true"]].concat()) {
         skip(&format!("no namespaces: {why}"));

@@ -7,6 +7,7 @@ use super::import::{check_import_not_lost, keep_original, move_to_link, roll_bac
 use super::paths::{AppPath, EJECT_SUFFIX, follow, name_of, recorded_names};
 use super::source::{are_same, check_unused, has_content, journal, set_journal};
 use super::{Databases, POLL_INTERVAL};
+use crate::system::inode;
 use anyhow::{Context as _, bail, ensure};
 use quire_node_engine::db::storage::creation;
 use quire_node_engine::db::storage::side_file::side_path;
@@ -21,7 +22,6 @@ use rusqlite::backup::Backup;
 use rusqlite::{Connection, OpenFlags};
 use std::os::unix::fs::{MetadataExt, fchown, symlink};
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
 
 /// SQLite's error code if the node can't currently guarantee a read's consistency level (`SQLITE_IOERR_SHMLOCK`).
 const READ_UNCONFIRMED: i32 = 5130;
@@ -95,10 +95,8 @@ impl Databases {
     /// The link which records that a state of a database was ejected to a file. The file's inode and time of creation tell
     /// it from another at its path.
     fn eject_record(&self, name: &str, checksum: &str, file: &Path) -> std::io::Result<PathBuf> {
-        let file = file.metadata()?;
-        let created = file.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-        let (inode, created) = (file.ino(), created.unwrap_or_default().as_nanos());
-        Ok(self.directory.join(format!(".{name}.ejected-{checksum}-{inode}-{created}")))
+        let file = inode::identity(&file.metadata()?, '-');
+        Ok(self.directory.join(format!(".{name}.ejected-{checksum}-{file}")))
     }
 
     /// Fails if an ordinary file may lack commits of a database that it was, or would be, linked to.

@@ -11,7 +11,7 @@ use std::path::Path;
 
 /// The kinds of ACL: a file's own, and the one that a directory gives to new files.
 pub(super) const ACCESS: &str = "access";
-const DEFAULT: &str = "default";
+pub(super) const DEFAULT: &str = "default";
 /// The tags of the entries that name a user, and a group. The others have [`NO_ID`].
 pub(super) const USER: u16 = 2;
 pub(super) const GROUP: u16 = 8;

@@ -115,6 +115,21 @@ impl Accounts {
         Ok((self.users.resolve(&owner.user)?, self.groups.resolve(&owner.group)?))
     }
 
+    /// The entries of one kind in [`FileAttributes::acl`].
+    fn resolve_acl(&mut self, stored: &str, kind: &str) -> io::Result<Vec<AclEntry>> {
+        let mut entries = Vec::new();
+        for line in stored.lines().filter_map(|line| line.strip_prefix(kind)) {
+            let mut words = line.trim_start().splitn(3, ' ');
+            let mut number = || words.next().unwrap_or_default().parse::<u16>().map_err(io::Error::other);
+            let (tag, permissions) = (number()?, number()?);
+            let account = words.next().unwrap_or_default();
+            let id = self.table(tag).map_or(Ok(acl::NO_ID), |table| table.resolve(account))?;
+            entries.push(AclEntry { tag, id, permissions });
+        }
+        entries.sort();
+        Ok(entries)
+    }
+
     /// The wanted ACLs that a file lacks, with their kinds. An unknown ACL is left as it is.
     fn missing_acls(
         &mut self,
@@ -124,16 +139,7 @@ impl Accounts {
     ) -> io::Result<Vec<(&'static str, Vec<AclEntry>)>> {
         let (Some(stored), mut missing) = (&wanted.acl, Vec::new()) else { return Ok(Vec::new()) };
         for &kind in acl::kinds(file) {
-            let mut entries = Vec::new();
-            for line in stored.lines().filter_map(|line| line.strip_prefix(kind)) {
-                let mut words = line.trim_start().splitn(3, ' ');
-                let mut number = || words.next().unwrap_or_default().parse::<u16>().map_err(io::Error::other);
-                let (tag, permissions) = (number()?, number()?);
-                let account = words.next().unwrap_or_default();
-                let id = self.table(tag).map_or(Ok(acl::NO_ID), |table| table.resolve(account))?;
-                entries.push(AclEntry { tag, id, permissions });
-            }
-            entries.sort();
+            let entries = self.resolve_acl(stored, kind)?;
             if acl::read(path, kind)? != entries {
                 missing.push((kind, entries));
             }
@@ -162,8 +168,23 @@ impl Accounts {
         file: &Metadata,
         stored: &FileAttributes,
     ) -> io::Result<bool> {
-        let lacks = |kind: &&str| acl::read(path, kind).is_ok_and(|entries| entries.is_empty());
-        Ok((stored.acl.is_some() || acl::kinds(file).iter().all(lacks)) && self.has(path, file, stored)?)
+        // The file may have gone meanwhile.
+        self.attributes(path, file).map_or(Ok(false), |found| self.are_equivalent(&found, stored))
+    }
+
+    /// Whether two sets of attributes mean the same on this machine. An unknown ACL counts as none.
+    pub(super) fn are_equivalent(
+        &mut self,
+        one: &FileAttributes,
+        other: &FileAttributes,
+    ) -> io::Result<bool> {
+        let mut resolve = |it: &FileAttributes| {
+            let acls = [acl::ACCESS, acl::DEFAULT]
+                .map(|kind| self.resolve_acl(it.acl.as_deref().unwrap_or(""), kind).ok());
+            let owner = self.resolve(it.owner.as_ref().unwrap_or(&FileOwner::default()))?;
+            io::Result::Ok((owner, acls))
+        };
+        Ok((one.mode, one.modified) == (other.mode, other.modified) && resolve(one)? == resolve(other)?)
     }
 
     /// Gives attributes to a file, which may be open with `O_PATH`. Returns false if this user may not set all. The mode

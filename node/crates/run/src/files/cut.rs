@@ -55,6 +55,8 @@ pub(super) struct SeenFile {
     pub extents: SeenExtents,
     /// Whether to look at it once more: a write in this tick of the clock, or through another link, might be missed.
     pub is_unsettled: bool,
+    /// Whether `attributes` are the stored ones, which this machine couldn't give it.
+    pub is_unrestored: bool,
 }
 
 pub(super) enum SeenExtents {
@@ -203,19 +205,18 @@ impl<'a> Cut<'a> {
         accounts: &mut Accounts,
     ) -> anyhow::Result<SeenFile> {
         let (index, now) = (&self.root.index, Fingerprint::of(&file.metadata));
-        let path = path_of(&file.handle);
-        let mut attributes = accounts.attributes(&path, &file.metadata)?;
+        let mut attributes = accounts.attributes(&path_of(&file.handle), &file.metadata)?;
         let is_base = |it: &Indexed| {
             it.fingerprint.inode == now.inode && it.file.attributes.kind() == attributes.kind()
         };
         let renamed = || index.names_of(now.inode).iter().filter_map(|name| index.get(name)).find(is_base);
         let base = index.get(name).filter(is_base).or_else(renamed);
         // Another machine may have other names for the same accounts, or be able to restore what this one couldn't.
-        if let Some(base) = &base
-            && (self.root.rules.is_unrestored(&file.metadata)
-                || accounts.is_stored(&path, &file.metadata, &base.file.attributes)?)
+        let unrestored = index.unrestored(name, &file.metadata);
+        if let Some(stored) = unrestored.as_ref().or(base.as_ref().map(|base| &base.file.attributes))
+            && (unrestored.is_some() || accounts.are_equivalent(&attributes, stored)?)
         {
-            attributes = FileAttributes { modified: attributes.modified, ..base.file.attributes.clone() };
+            attributes = FileAttributes { modified: attributes.modified, ..stored.clone() };
         }
         // An ACL that was never stored may be on another machine, which would erase it if told that there is none.
         if base.as_ref().is_some_and(|base| base.file.attributes.acl.is_none()) {
@@ -231,6 +232,7 @@ impl<'a> Cut<'a> {
             content: FileContent::new(0, &[]),
             extents: SeenExtents::New(Vec::new()),
             is_unsettled: is_racy || is_changed_link,
+            is_unrestored: unrestored.is_some(),
         };
         let is_unchanged = |base: &&Indexed| match change {
             ContentChange::Metadata => base.fingerprint.has_same_data(now),

@@ -5,20 +5,24 @@
 //! index nothing is lost: more is hashed and set aside.
 
 use super::version::{FileAttributes, FileContent, FileOwner, Fingerprint, StoredFile};
+use crate::system::inode::identity;
 use quire_node_util::user_files;
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, Row};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::OsStr;
+use std::fs::Metadata;
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Bound::{Included, Unbounded};
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 const SCHEMA: &str = "\
     PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL;
     CREATE TABLE IF NOT EXISTS files(name BLOB PRIMARY KEY, id INT, seq INT, mode INT, user TEXT, grp TEXT, mtime_ns INT,
         size INT, hash BLOB, inode INT, local_size INT, local_mtime_ns INT, local_ctime_ns INT) WITHOUT ROWID;
+    CREATE TABLE IF NOT EXISTS unrestored(id INTEGER PRIMARY KEY, access TEXT);
     CREATE TABLE IF NOT EXISTS state(one INTEGER PRIMARY KEY, id TEXT, directory TEXT, boot TEXT, token INT, seq INT)";
 
 /// A row of the database, and the fingerprint of the local file when it had that row's content.
@@ -48,6 +52,9 @@ struct State {
     paths: HashMap<i64, PathBuf>,
     /// The local inode and the id of each file.
     inodes: BTreeSet<(u64, i64)>,
+    /// By id, the [`access`] of the files that couldn't get their stored attributes, and the ids to save of those.
+    unrestored: HashMap<i64, String>,
+    unsaved_ids: BTreeSet<i64>,
     /// What differs from the saved index; `None` if anything may.
     unsaved: Option<BTreeSet<PathBuf>>,
 }
@@ -58,6 +65,11 @@ pub(super) fn at_and_below<'a, T>(
     top: &'a Path,
 ) -> impl Iterator<Item = (&'a PathBuf, &'a T)> {
     map.range::<Path, _>((Included(top), Unbounded)).take_while(move |(name, _)| name.starts_with(top))
+}
+
+/// Identifies a file for as long as it keeps its mode and owner.
+fn access(file: &Metadata) -> String {
+    format!("{} {:o} {}:{}", identity(file, ' '), file.mode(), file.uid(), file.gid())
 }
 
 fn data_version(file: &Connection) -> rusqlite::Result<i64> {
@@ -141,6 +153,10 @@ impl State {
             Ok(())
         };
         file.prepare("SELECT * FROM files")?.query_map([], read)?.collect::<rusqlite::Result<()>>()?;
+        state.unrestored = file
+            .prepare("SELECT id, access FROM unrestored")?
+            .query_map([], |row| <(i64, String)>::try_from(row))?
+            .collect::<Result<_, _>>()?;
         Ok(State { file: Some((file, version)), unsaved: (!has_rebooted).then(BTreeSet::new), ..state })
     }
 
@@ -153,7 +169,16 @@ impl State {
         let file = self.file.take().map_or_else(|| open(path), Ok)?;
         let transaction = self.file.insert(file).0.transaction()?;
         if self.unsaved.is_none() {
-            transaction.execute("DELETE FROM files", [])?;
+            transaction.execute_batch("DELETE FROM files; DELETE FROM unrestored")?;
+            self.unsaved_ids.extend(self.unrestored.keys());
+        }
+        for id in std::mem::take(&mut self.unsaved_ids) {
+            if let Some(access) = self.unrestored.get(&id).filter(|_| self.paths.contains_key(&id)) {
+                transaction.execute("REPLACE INTO unrestored VALUES (?, ?)", (id, access))?;
+            } else {
+                self.unrestored.remove(&id);
+                transaction.execute("DELETE FROM unrestored WHERE id = ?", [id])?;
+            }
         }
         let all = self.unsaved.is_none().then(|| self.files.keys()).into_iter().flatten();
         for name in all.chain(self.unsaved.iter().flatten()) {
@@ -174,6 +199,7 @@ impl State {
             && self.paths.get(&old.file.id).is_some_and(|path| path == name)
         {
             self.paths.remove(&old.file.id);
+            self.unsaved_ids.extend(self.unrestored.contains_key(&old.file.id).then_some(old.file.id));
             self.inodes.remove(&(old.fingerprint.inode, old.file.id));
         }
         if let Some(new) = new {
@@ -251,7 +277,7 @@ impl Index {
     /// Saves the changes, once the database has all up to `seq`.
     pub(super) fn commit(&self, seq: i64) {
         let state = &mut *self.state.borrow_mut();
-        if state.unsaved.as_ref().is_none_or(|unsaved| !unsaved.is_empty()) {
+        if state.unsaved.as_ref().is_none_or(|unsaved| !unsaved.is_empty()) || !state.unsaved_ids.is_empty() {
             state.seq = seq;
             state.save(&self.path, &self.boot);
         }
@@ -274,6 +300,24 @@ impl Index {
             .filter(|name| state.files.get(*name).is_some_and(|it| it.fingerprint.inode == inode))
             .cloned()
             .collect()
+    }
+
+    /// Records the file that has got other attributes than those of its row, or that there is none.
+    pub(super) fn set_unrestored(&self, id: i64, file: Option<&Metadata>) {
+        let state = &mut *self.state.borrow_mut();
+        if state.unrestored.remove(&id).is_some() || file.is_some() {
+            state.unrestored.extend(file.map(|file| (id, access(file))));
+            state.unsaved_ids.insert(id);
+        }
+    }
+
+    /// The stored attributes of a file that still has those that it got instead. It may have been renamed.
+    pub(super) fn unrestored(&self, name: &Path, file: &Metadata) -> Option<FileAttributes> {
+        let state = self.state.borrow();
+        let access = (!state.unrestored.is_empty()).then(|| access(file))?;
+        let names = self.names_of(file.ino()).into_iter().chain([name.to_owned()]);
+        let mut rows = names.filter_map(|name| Some(&state.files.get(&name)?.file));
+        rows.find(|row| state.unrestored.get(&row.id) == Some(&access)).map(|row| row.attributes.clone())
     }
 
     /// The names at and below a path; the empty one is the top.

@@ -118,6 +118,7 @@ impl Replica {
     fn with_locks<T>(&mut self, work: impl FnOnce(&mut Replica) -> anyhow::Result<T>) -> anyhow::Result<T> {
         let lock = |root: &mut Root| {
             root.try_lock().with_context(|| format!("another command uses {}", root.path.display()))?;
+            root.follow_working_directory();
             let is_replaced = !root.is_present();
             if is_replaced {
                 root.reopen(false)?;

@@ -7,6 +7,9 @@
 //! | is missing | writes it | writes it |
 //! | has any other content | keeps it, to store it | sets it aside |
 //!
+//! A directory counts as another machine's if anything in it is older than when it was indexed. It was rolled back, as
+//! in a recreated container, so its differences aren't changes.
+//!
 //! A link to a database is a file like any other, except at the paths of `--db` and `--dir`. Those flags alone create and
 //! remove it there.
 //!
@@ -33,7 +36,7 @@ use quire_node_core::apps::printable;
 use quire_node_engine::runtime::clock::{rfc3339, unix_millis};
 use quire_node_util::user_files;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::fs::{DirBuilder, File};
+use std::fs::{DirBuilder, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -134,7 +137,12 @@ impl<'a> Restore<'a> {
         remove_temporary_directory(root)?;
         let mut wanted: FileChanges = root.index.names_at(top).into_iter().map(|name| (name, None)).collect();
         wanted.extend(self.table.files(&root.label)?.into_iter().map(|(name, file)| (name, Some(file))));
+        let is_older = |name: &Path, found: &Metadata| {
+            root.index.get(name).is_some_and(|indexed| Fingerprint::of(found).precedes(indexed.fingerprint))
+        };
+        let mut is_rolled_back = is_older(top, &root.tree.directory.metadata()?);
         let mut visit = |name: PathBuf, found: Option<ScannedFile<'_>>| {
+            is_rolled_back |= self.keeps_changes && found.is_some_and(|(_, found)| is_older(&name, found));
             match (root.index.get(&name), found) {
                 (Some(Indexed { fingerprint, file }), Some((path, found)))
                     if fingerprint == Fingerprint::of(found)
@@ -148,6 +156,10 @@ impl<'a> Restore<'a> {
             self.progress.advance()
         };
         root.scan(top, &mut |_, _| Ok(()), &mut visit)?;
+        // Before the first import has ended, the database isn't the newer state.
+        if is_rolled_back && self.table.owners()?.get(&root.label).is_some_and(|owner| owner.is_complete) {
+            self.keeps_changes = false;
+        }
         self.apply(&wanted)
     }
 
@@ -285,8 +297,10 @@ impl<'a> Restore<'a> {
         let is_shared = !local.metadata.is_dir() && local.metadata.nlink() > 1;
         if let Some(wanted) = wanted.filter(|_| is_wanted) {
             if self.accounts.has(&path_of(&local.handle), &local.metadata, &wanted.attributes)? {
-                root.record_attributes(name, &local.metadata, true);
-            } else if !self.keeps_changes {
+                root.record_attributes(name, wanted.id, &local.metadata, true);
+            } else if !self.keeps_changes
+                || !is_shared && root.index.unrestored(name, &local.metadata).is_some()
+            {
                 return match is_shared {
                     true => Ok(Remaining::Write),
                     false => self.finish(name, &local.handle, wanted).map(|()| Remaining::Nothing),
@@ -425,7 +439,7 @@ impl<'a> Restore<'a> {
     fn set_attributes(&mut self, name: &Path, handle: &File, file: StoredFile) -> anyhow::Result<()> {
         let has_all = self.accounts.set(handle, &file.attributes)?;
         let metadata = handle.metadata()?;
-        self.root.record_attributes(name, &metadata, has_all);
+        self.root.record_attributes(name, file.id, &metadata, has_all);
         self.root.index.set(name, Some(Indexed { fingerprint: Fingerprint::of(&metadata), file }));
         Ok(())
     }

@@ -10,6 +10,7 @@ use super::rules::{Rules, Skip};
 use super::tree::{TEMPORARY_NAME, Tree, is_missing, path_of};
 use super::version::{BLOCK_BYTES, DATABASE_PREFIX, FileContent, sha256};
 use crate::ignore::STATE_DIRECTORY;
+use crate::system::inode::{identity, mount_id, mount_point};
 use crate::system::procfs::{boot_id, is_same};
 use anyhow::{Context as _, bail, ensure};
 use nix::errno::Errno;
@@ -33,9 +34,11 @@ const MAX_ASIDE_PATH_BYTES: usize = 4000;
 pub(super) struct Root {
     /// The directory's name in the database.
     pub label: String,
-    /// The absolute path as it was given, which may lead through links.
+    /// The value of `--files`, and its absolute form, which may lead through links.
+    argument: PathBuf,
     given: PathBuf,
     pub path: PathBuf,
+    mount_point: PathBuf,
     pub tree: Tree,
     /// The directory when it was opened.
     opened: Metadata,
@@ -128,12 +131,6 @@ fn skip_for(error: &io::Error) -> Option<Skip> {
     }
 }
 
-/// Identifies a directory, but not its copies. A device's number may change at a reboot.
-fn identity(directory: &Metadata) -> String {
-    let created = directory.created().ok().and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
-    format!("{} {}", directory.ino(), created.unwrap_or_default().as_nanos())
-}
-
 fn first_byte(kind: libc::c_int) -> libc::flock {
     let (l_type, l_whence) = (kind as libc::c_short, libc::SEEK_SET as libc::c_short);
     libc::flock { l_type, l_whence, l_start: 0, l_len: 1, l_pid: 0 }
@@ -154,7 +151,8 @@ fn lock_directory(directory: &File) -> io::Result<()> {
 impl Root {
     /// Opens a directory, and creates its index if that is missing.
     pub(super) fn open(app: &str, label: String, given: &Path, rules: Arc<Rules>) -> anyhow::Result<Root> {
-        let (given, path) = (std::path::absolute(given)?, given.canonicalize()?);
+        let (argument, given, path) = (given.to_owned(), std::path::absolute(given)?, given.canonicalize()?);
+        let mount_point = mount_point(&path)?.to_owned();
         ensure!(!path.starts_with(&rules.data_dir), "it is inside the node's data directory");
         let tree = Tree::open(&path)?;
         let opened = tree
@@ -168,7 +166,20 @@ impl Root {
             state.and_then(|()| File::open(&state_path)).with_context(|| state_path.display().to_string())?;
         let boot = boot_id()?;
         let index = Index::open(state_path.join(INDEX), &boot);
-        Ok(Root { label, given, path, tree, opened, index, rules, state_path, state, boot })
+        Ok(Root {
+            label,
+            argument,
+            given,
+            path,
+            mount_point,
+            tree,
+            opened,
+            index,
+            rules,
+            state_path,
+            state,
+            boot,
+        })
     }
 
     /// Keeps other commands from changing the files: this app's by a lock on the state, and others' by one on the directory.
@@ -186,7 +197,7 @@ impl Root {
     /// Makes the index that of this directory. The caller has the lock.
     pub(super) fn attach_index(&mut self) -> anyhow::Result<()> {
         self.index.refresh();
-        self.index.set_directory(identity(&self.opened), false);
+        self.index.set_directory(identity(&self.opened, ' '), false);
         self.migrate_state().with_context(|| self.path.join(STATE_DIRECTORY).display().to_string())
     }
 
@@ -209,6 +220,16 @@ impl Root {
         }
     }
 
+    /// Stops depending on an earlier working directory, which a deploy may delete.
+    pub(super) fn follow_working_directory(&mut self) {
+        if let Ok(given) = std::path::absolute(&self.argument)
+            && given != self.given
+            && given.canonicalize().is_ok_and(|path| path == self.path)
+        {
+            self.given = given;
+        }
+    }
+
     /// Whether the path still leads to the directory that was opened.
     pub(super) fn is_present(&self) -> bool {
         self.given.metadata().is_ok_and(|found| is_same(&found, &self.opened))
@@ -216,29 +237,32 @@ impl Root {
 
     /// Switches to the directory that has replaced this one, and locks it. Fails if that may only be what a mount has hidden.
     ///
-    /// While the app runs, the new directory's content replaces the replicated one. So it must not be a mere placeholder:
-    /// it has entries, or the old one was deleted.
+    /// While the app runs, the new directory's content replaces the replicated one. So the app must have made it:
+    /// it is on the same mount, and it has entries or the old one was deleted.
     pub(super) fn reopen(&mut self, is_active: bool) -> anyhow::Result<()> {
         let open = || {
             let tree = Tree::open(&self.given).ok()?;
             let found = tree.directory.metadata().ok()?;
             let is_deleted = self.tree.directory.metadata().is_ok_and(|old| old.nlink() == 0);
             let has_entries = || self.given.read_dir().is_ok_and(|mut entries| entries.next().is_some());
-            (found.dev() == self.opened.dev()
+            let top = mount_point(&self.path).ok()?.to_owned();
+            let is_same_mount =
+                mount_id(&path_of(&tree.directory)).ok()? == mount_id(&path_of(&self.tree.directory)).ok()?;
+            ((found.dev() == self.opened.dev() || top.starts_with(&self.mount_point))
                 && self.given.canonicalize().is_ok_and(|path| path == self.path)
-                && (!is_active || is_deleted || has_entries()))
-            .then_some((tree, found))
+                && (!is_active || is_same_mount && (is_deleted || has_entries())))
+            .then_some((tree, found, top))
         };
         let Some(new) = open() else {
             bail!(
-                "{} was unmounted, moved or removed; bring it back, or restart this command to fill it again",
+                "{} was mounted over, unmounted, moved or removed; bring it back, or restart this command to fill it again",
                 self.given.display()
             )
         };
         lock_directory(&new.0.directory)
             .with_context(|| format!("another command uses {}", self.path.display()))?;
-        (self.tree, self.opened) = new;
-        self.index.set_directory(identity(&self.opened), is_active);
+        (self.tree, self.opened, self.mount_point) = new;
+        self.index.set_directory(identity(&self.opened, ' '), is_active);
         Ok(())
     }
 
@@ -251,16 +275,16 @@ impl Root {
         };
         let skip = match &found {
             Found::Skipped(skip) => Some(*skip),
-            Found::Present(file) => self.rules.is_unrestored(&file.metadata).then_some(Skip::Owner),
+            Found::Present(file) => self.index.unrestored(name, &file.metadata).map(|_| Skip::Owner),
             Found::Missing => None,
         };
         self.record(name, skip);
         Ok(found)
     }
 
-    /// Records whether a file has got all its stored attributes.
-    pub(super) fn record_attributes(&self, name: &Path, file: &Metadata, has_all: bool) {
-        self.rules.set_unrestored(file, !has_all);
+    /// Records whether the file of the row `id` has got all its stored attributes.
+    pub(super) fn record_attributes(&self, name: &Path, id: i64, file: &Metadata, has_all: bool) {
+        self.index.set_unrestored(id, (!has_all).then_some(file));
         self.record(name, (!has_all).then_some(Skip::Owner));
     }
 

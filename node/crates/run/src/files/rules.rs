@@ -7,13 +7,10 @@ use crate::databases::paths::{AppPath, database_of_own_file, follow};
 use crate::ignore::Ignored;
 use quire_node_core::apps::{SPECIAL_FILE, SkippedFile, printable};
 use quire_node_util::lock::lock;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::fs::Metadata;
-use std::os::unix::fs::MetadataExt as _;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::SystemTime;
 
 /// How many skipped files are remembered, and how many of them are printed and reported.
 const MAX_REMEMBERED: usize = 1000;
@@ -81,17 +78,6 @@ pub(super) struct Rules {
     skipped: Mutex<BTreeMap<PathBuf, Skip>>,
     /// The paths with [`Skip::LockFile`].
     excluded: Mutex<BTreeSet<PathBuf>>,
-    /// The files with [`Skip::Owner`]. They keep it across renames and a takeover, until their mode or owner changes.
-    unrestored: Mutex<HashMap<FileIdentity, AccessState>>,
-}
-
-/// A file's inode and time of creation.
-type FileIdentity = (u64, Option<SystemTime>);
-/// Its mode, user and group.
-type AccessState = [u32; 3];
-
-fn access_state(file: &Metadata) -> (FileIdentity, AccessState) {
-    ((file.ino(), file.created().ok()), [file.mode(), file.uid(), file.gid()])
 }
 
 /// Whether a name is `*.lock` or `*.pid`.
@@ -142,7 +128,7 @@ impl Rules {
         let separate = archives.chain(roots).chain([data_dir.clone()]).collect();
         let included =
             ignore.iter().filter_map(|pattern| pattern.strip_prefix('!').filter(|it| !it.is_empty()));
-        let (excludes_lock_files, linked, directory, skipped, excluded, unrestored) = Default::default();
+        let (excludes_lock_files, linked, directory, skipped, excluded) = Default::default();
         Ok(Rules {
             ignored: Ignored::new(ignore)?,
             excludes_lock_files,
@@ -154,7 +140,6 @@ impl Rules {
             directory,
             skipped,
             excluded,
-            unrestored,
         })
     }
 
@@ -227,25 +212,6 @@ impl Rules {
         if similar < MAX_REMEMBERED {
             skipped.insert(path, skip);
         }
-    }
-
-    pub(super) fn set_unrestored(&self, file: &Metadata, is_unrestored: bool) {
-        let (mut all, (identity, state)) = (lock(&self.unrestored), access_state(file));
-        if is_unrestored {
-            all.insert(identity, state);
-        } else {
-            all.remove(&identity);
-        }
-    }
-
-    /// Whether a file still has the attributes that it got instead of the stored ones. Any change ends that for good.
-    pub(super) fn is_unrestored(&self, file: &Metadata) -> bool {
-        let (mut all, (identity, state)) = (lock(&self.unrestored), access_state(file));
-        let is_unchanged = all.get(&identity) == Some(&state);
-        if !is_unchanged {
-            all.remove(&identity);
-        }
-        is_unchanged
     }
 
     /// Replaces the list of files that are written through a mapping.

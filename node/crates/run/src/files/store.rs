@@ -168,6 +168,11 @@ impl ActiveStore {
                 {
                     rewritten.push(path.join(&name));
                 }
+                if let Some(Indexed { file, .. }) = &new
+                    && matches!(cut.seen.get(&name), Some(CutEntry::Present(seen)) if !seen.is_unrestored)
+                {
+                    index.set_unrestored(file.id, None);
+                }
                 index.set(&name, new);
             }
             index.commit(self.position.seq);

@@ -219,11 +219,19 @@ impl FileTable {
         })?)
     }
 
-    fn has_acls(&self) -> rusqlite::Result<bool> {
-        Ok(self.number("SELECT count(*) FROM sqlite_schema WHERE name = 'acls'")? > 0)
+    /// The result of a statement that uses `acls`; `None` without that table, which a revert can remove at any time.
+    fn with_acls<T>(result: rusqlite::Result<T>) -> rusqlite::Result<Option<T>> {
+        match result {
+            Err(error) if error.to_string().contains("no such table: acls") => Ok(None),
+            result => result.map(Some),
+        }
     }
 
-    fn nodes(&self, condition: &str, values: impl rusqlite::Params) -> rusqlite::Result<Vec<NamedFile>> {
+    fn nodes(
+        &self,
+        condition: &str,
+        values: impl rusqlite::Params + Copy,
+    ) -> rusqlite::Result<Vec<NamedFile>> {
         self.select("nodes", condition, values)
     }
 
@@ -232,16 +240,14 @@ impl FileTable {
         &self,
         source: &str,
         condition: &str,
-        values: impl rusqlite::Params,
+        values: impl rusqlite::Params + Copy,
     ) -> rusqlite::Result<Vec<NamedFile>> {
-        let acl = match self.has_acls()? {
-            true => "(SELECT entries FROM acls WHERE node = nodes.id AND acls.seq = nodes.seq)",
-            false => "NULL",
+        let select = |acl: &str| -> rusqlite::Result<Vec<NamedFile>> {
+            let sql = format!("SELECT {NODE_COLUMNS}, {acl} FROM {source} AS nodes WHERE {condition}");
+            self.db.prepare_cached(&sql)?.query_map(values, NamedFile::read)?.collect()
         };
-        let mut nodes = self.db.prepare_cached(&format!(
-            "SELECT {NODE_COLUMNS}, {acl} FROM {source} AS nodes WHERE {condition}"
-        ))?;
-        nodes.query_map(values, NamedFile::read)?.collect()
+        Self::with_acls(select("(SELECT entries FROM acls WHERE node = nodes.id AND acls.seq = nodes.seq)"))?
+            .map_or_else(|| select("NULL"), Ok)
     }
 
     /// Adds a file, and all below it.
@@ -332,9 +338,7 @@ impl FileTable {
     pub(super) fn remove_node(&self, id: i64, seq: i64) -> anyhow::Result<()> {
         self.set_extents(id, &[], seq)?;
         self.change("DELETE FROM nodes WHERE id = ?", [id])?;
-        if self.has_acls()? {
-            self.change("DELETE FROM acls WHERE node = ?", [id])?;
-        }
+        Self::with_acls(self.change("DELETE FROM acls WHERE node = ?", [id]))?;
         self.change("INSERT INTO removed VALUES (?, ?)", [seq, id])?;
         self.change("DELETE FROM removed WHERE seq < ?", [seq - MAX_LAG])?;
         Ok(())

@@ -84,6 +84,7 @@ impl FileMonitor {
                 .chain([unpacked.to_owned()])
                 .collect(),
             ignored: Ignored::new(&args.ignore)?,
+            patterns: args.ignore.clone(),
             cwd,
             parent: Some(std::process::id()),
             ..Scanner::default()
@@ -129,6 +130,7 @@ impl FileMonitor {
         let scanner = self.scanner.clone();
         let stepped = spawn_blocking(move || {
             let mut scanner = lock(&scanner);
+            scanner.follow_working_directory();
             (step(&mut scanner), scanner.found.clone(), scanner.cwd.clone())
         });
         let Ok((is_complete, found, cwd)) = stepped.await else { return true };
@@ -178,6 +180,7 @@ struct Scanner {
     /// Files and directories that are never reported.
     skipped: Vec<PathBuf>,
     ignored: Ignored,
+    patterns: Vec<String>,
     cwd: PathBuf,
     /// The process whose descendants are the app.
     parent: Option<u32>,
@@ -192,6 +195,17 @@ struct Scanner {
 }
 
 impl Scanner {
+    /// Moves on to the directory of a new release.
+    fn follow_working_directory(&mut self) {
+        let Some(new) = std::env::current_dir().ok().filter(|new| *new != self.cwd) else { return };
+        let rebase =
+            |path: &PathBuf| path.strip_prefix(&self.cwd).map_or(path.clone(), |name| new.join(name));
+        self.roots = self.roots.iter().map(|root| rebase(root).components().collect()).collect();
+        self.skipped = self.skipped.iter().map(rebase).collect();
+        self.ignored = Ignored::new(&self.patterns).unwrap_or_default();
+        (self.cwd, self.pending) = (new, None);
+    }
+
     /// Continues the scan, or begins one. Returns whether the scan is complete.
     fn step(&mut self, since: FileTime, entries: usize) -> bool {
         // `--dir` imports a database when the app opens it.

@@ -109,6 +109,13 @@ impl Fingerprint {
         Fingerprint { changed: other.changed, ..self } == other
     }
 
+    /// Whether this is an earlier state of the same file. No program can set a file's status time back.
+    pub(super) fn precedes(self, other: Fingerprint) -> bool {
+        // Without that time, `other` was taken just after a write.
+        let written = (self.modified != other.modified).then_some(other.modified);
+        self.inode == other.inode && self.changed < other.changed.or(written)
+    }
+
     /// Keeps only the file's identity, so that its content is read again.
     pub(super) fn unverified(self) -> Fingerprint {
         Fingerprint { inode: self.inode, ..Fingerprint::default() }

@@ -133,16 +133,21 @@ impl App<'_> {
     pub(super) async fn prepare(&self, claim: Option<u64>) -> anyhow::Result<Option<FlushServer>> {
         let caught_up = async {
             self.waiter.wait().await;
+            self.launcher.refresh(super::probe::is_target(&self.summaries)).await?;
             if let Some(files) = &self.files {
                 files.wait_idle().await;
             }
             self.launcher.refresh_links().await;
+            anyhow::Ok(())
         };
         let Some(claim) = claim else {
-            caught_up.await;
+            caught_up.await?;
             return Ok(None);
         };
-        timeout(CLAIMED_CATCH_UP_TIMEOUT, caught_up).await.ok().context("this node has not caught up yet")?;
+        timeout(CLAIMED_CATCH_UP_TIMEOUT, caught_up)
+            .await
+            .ok()
+            .context("this node has not caught up yet")??;
         let Some(files) = &self.files else {
             return files::check_none(&self.name, self.data_dir).map(|()| None);
         };

@@ -336,6 +336,8 @@ impl<'a> Driver<'a> {
         match (&mut self.start.process, as_stop_signal(number)) {
             // Only the app knows whether other signals stop it.
             (Some(process), signal) if signal != Some(Signal::SIGTERM) => process.forward(number),
+            // `systemctl reload` on a standby.
+            (None, Some(Signal::SIGHUP)) if systemd::is_main_process() => {}
             (process, Some(signal)) => {
                 if process.is_none() {
                     self.code.get_or_insert(128 + signal as u8);

@@ -51,8 +51,8 @@ pub(crate) fn variables(extension: &Path) -> Vec<Variable> {
     ]
 }
 
-/// Unpacks the hooks beside the extension, and returns the variables that make runtimes load them.
-pub(crate) fn install(directory: &Path) -> anyhow::Result<Vec<Variable>> {
+/// Unpacks the hooks beside the extension.
+pub(crate) fn install(directory: &Path) -> anyhow::Result<()> {
     for (name, text) in FILES {
         let path = directory.join(name);
         let parent = path.parent().unwrap_or(directory);
@@ -62,22 +62,28 @@ pub(crate) fn install(directory: &Path) -> anyhow::Result<Vec<Variable>> {
     let php = directory.join("php");
     make_readable(&php).with_context(|| php.display().to_string())?;
     let module = format!("extension=\"{}\"\n", directory.join(extension::NAME).display());
-    write_if_changed(&php.join(PHP_SETTINGS), module.as_bytes())?;
+    write_if_changed(&php.join(PHP_SETTINGS), module.as_bytes())
+}
+
+/// The variables that make runtimes load the hooks in a directory. They extend the user's values, which `lookup` gives.
+pub(crate) fn load_variables(directory: &Path, lookup: impl Fn(&str) -> OsString) -> Vec<Variable> {
+    let prepend = |name, directory: &Path| joined([directory.into(), lookup(name)], ":");
+    let append = |name, addition: String| joined([lookup(name), addition.into()], " ");
     let mut required = directory.join("node/quire.cjs").display().to_string();
     // Node.js supports quotes since version 12; earlier versions take them as part of the path.
     if required.contains([' ', '\\', '"']) {
         required = format!("\"{}\"", required.replace('\\', "\\\\").replace('"', "\\\""));
     }
     let profile = directory.join("r/Rprofile");
-    let given = std::env::var_os("R_PROFILE").filter(|given| !given.is_empty() && given != &profile);
+    let given = Some(lookup("R_PROFILE")).filter(|given| !given.is_empty() && given != &profile);
     let mut variables = vec![
         ("PYTHONPATH", prepend("PYTHONPATH", &directory.join("python"))),
         ("NODE_OPTIONS", append("NODE_OPTIONS", format!("--require {required}"))),
         ("RUBYLIB", prepend("RUBYLIB", &directory.join("ruby"))),
-        ("RUBYOPT", append("RUBYOPT", "-rquire")),
+        ("RUBYOPT", append("RUBYOPT", "-rquire".into())),
         ("PERL5LIB", prepend("PERL5LIB", &directory.join("perl"))),
-        ("PERL5OPT", append("PERL5OPT", "-MQuire")),
-        ("PHP_INI_SCAN_DIR", php_scan_dirs(&php)),
+        ("PERL5OPT", append("PERL5OPT", "-MQuire".into())),
+        ("PHP_INI_SCAN_DIR", php_scan_dirs(&directory.join("php"), &lookup("PHP_INI_SCAN_DIR"))),
         ("R_PROFILE", profile.into()),
     ];
     // The JVM parses anything after a `=` in the agent's path as options.
@@ -87,13 +93,12 @@ pub(crate) fn install(directory: &Path) -> anyhow::Result<Vec<Variable>> {
     }
     // The R hook runs the user's own profile.
     variables.extend(given.map(|given| ("QUIRE_R_PROFILE", given)));
-    Ok(variables)
+    variables
 }
 
 /// The directories that PHP scans for settings; an empty entry stands for its default. Entries added by an outer
 /// `quire run` are removed, as PHP would load the extension twice.
-fn php_scan_dirs(own: &Path) -> OsString {
-    let given = std::env::var_os("PHP_INI_SCAN_DIR").unwrap_or_default();
+fn php_scan_dirs(own: &Path, given: &OsStr) -> OsString {
     let is_other =
         |entry: &&[u8]| entry.is_empty() || !Path::new(OsStr::from_bytes(entry)).join(PHP_SETTINGS).exists();
     let mut all: Vec<_> = given.as_bytes().split(|byte| *byte == b':').filter(is_other).collect();
@@ -105,14 +110,6 @@ fn php_scan_dirs(own: &Path) -> OsString {
 fn joined(parts: [OsString; 2], separator: &str) -> OsString {
     let parts: Vec<OsString> = parts.into_iter().filter(|part| !part.is_empty()).collect();
     parts.join(OsStr::new(separator))
-}
-
-fn prepend(name: &str, directory: &Path) -> OsString {
-    joined([directory.into(), std::env::var_os(name).unwrap_or_default()], ":")
-}
-
-fn append(name: &str, addition: impl Into<OsString>) -> OsString {
-    joined([std::env::var_os(name).unwrap_or_default(), addition.into()], " ")
 }
 
 /// The file of a program, as the shell would find it.

@@ -1,11 +1,12 @@
 //! Starts the app's process, with the extension's hooks or a supervisor.
 
+use super::deployment::{self, Deployment};
 use super::diagnosis::{Diagnosis, ExpectedSetup};
 use super::hooks::{self, WriteMode};
 use crate::config::RunConfig;
 use crate::databases::directory::{AppDirectory, POLL_INTERVAL};
-use crate::databases::paths::{AppPath, follow};
 use crate::faults::{self, RaisedFault};
+use crate::system::env_file;
 use crate::system::parent::PARENT_PID_VARIABLE;
 use anyhow::Context as _;
 use quire_node_core::faults::FaultCause;
@@ -34,8 +35,7 @@ pub(crate) struct Launcher<'a> {
     program: PathBuf,
     /// How the app's writes reach the node.
     write_mode: WriteMode,
-    /// The links to the app's databases.
-    links: Vec<PathBuf>,
+    deployment: Arc<Mutex<Deployment>>,
     environment: Vec<(&'static str, OsString)>,
     directory: Option<Arc<AppDirectory>>,
     expectation: ExpectedSetup,
@@ -65,18 +65,15 @@ impl<'a> Launcher<'a> {
                 extension.display()
             );
         }
-        let replicated = args.db.iter().filter_map(|file| match follow(file) {
-            Ok(AppPath::Replicated { link, database }) => Some((link?, database)),
-            _ => None,
-        });
-        let (links, own): (Vec<_>, _) = replicated.unzip();
-        let mut environment = hooks::variables(&extension);
         if !args.supervise {
-            environment.extend(hooks::install(unpacked.parent().context("the extension has no directory")?)?);
+            hooks::install(unpacked.parent().context("the extension has no directory")?)?;
         }
-        // The list is colon-separated, so paths with a colon are omitted.
-        let listed = links.iter().filter(|link| std::env::join_paths([link]).is_ok());
-        environment.push((LINKS_VARIABLE, std::env::join_paths(listed)?));
+        let (own, environment) = (
+            deployment::linked(&args.db).map(|(_, database)| database).collect(),
+            hooks::variables(&extension),
+        );
+        let deployment = Arc::new(Mutex::new(Deployment::new(args, &config.data_dir)));
+        tokio::spawn(deployment::follow_while_idle(Arc::downgrade(&deployment)));
         let shown = program.display();
         let remedy = match write_mode {
             WriteMode::Direct => SUPERVISE_ADVICE.to_owned(),
@@ -100,7 +97,7 @@ impl<'a> Launcher<'a> {
             args,
             program,
             write_mode,
-            links,
+            deployment,
             environment,
             directory,
             expectation,
@@ -118,12 +115,22 @@ impl<'a> Launcher<'a> {
         self.environment.push(variable);
     }
 
+    /// Before a start: see [`Deployment::refresh`].
+    pub(crate) async fn refresh(&self, is_move: bool) -> anyhow::Result<()> {
+        let deployment = self.deployment.clone();
+        spawn_blocking(move || lock(&deployment).refresh(is_move)).await?
+    }
+
     /// Waits until the links of `--dir` match the catalog: another machine may have changed it just before the app moved
     /// here. An error doesn't end this command, as its node would end with it.
     pub(crate) async fn refresh_links(&self) {
         let mut is_reported = false;
         while let Some(directory) = self.directory.clone() {
-            let refreshed = spawn_blocking(move || directory.refresh()).await;
+            let refreshed = spawn_blocking(move || {
+                directory.rescan_if_replaced();
+                directory.refresh()
+            })
+            .await;
             let Err(why) = refreshed.unwrap_or_else(|panic| Err(panic.into())) else { return };
             if !std::mem::replace(&mut is_reported, true) {
                 note!("the app waits, as the links of --dir may be outdated: {why:#}");
@@ -139,7 +146,22 @@ impl<'a> Launcher<'a> {
         refusal: Weak<Mutex<Option<RaisedFault>>>,
     ) -> anyhow::Result<Child> {
         let mut command = Command::new("/proc/self/exe");
-        command.args(["exec-app", "--"]).args(&self.args.app).envs(self.environment.iter().cloned());
+        command.args(["exec-app", "--"]).args(&self.args.app);
+        let changes = lock(&self.deployment).begin_run(refusal.clone());
+        for (name, value) in &changes {
+            command.env_remove(name).envs(value.as_ref().map(|value| (name, value)));
+        }
+        command.env_remove(env_file::VARIABLE).envs(self.environment.iter().cloned());
+        if !self.args.supervise {
+            command.envs(hooks::load_variables(self.unpacked(), |name| match changes.get(name) {
+                Some(changed) => changed.clone().unwrap_or_default().into(),
+                None => std::env::var_os(name).unwrap_or_default(),
+            }));
+        }
+        let links = lock(&self.deployment).links.clone();
+        // The list is colon-separated, so paths with a colon are omitted.
+        let listed = links.iter().filter(|link| std::env::join_paths([link]).is_ok());
+        command.env(LINKS_VARIABLE, std::env::join_paths(listed)?);
         // Only the node may see its secrets.
         command
             .env_remove("QUIRE_JOIN")
@@ -169,7 +191,7 @@ impl<'a> Launcher<'a> {
         let settings = SupervisorSettings {
             api: sql::api(),
             claim,
-            links: self.links.clone(),
+            links,
             databases: self.expectation.databases.clone(),
             directory: self.directory.clone().map(|directory| directory as Arc<dyn ManagedDirectory>),
             restarts_syscalls: self.args.restart_syscalls,

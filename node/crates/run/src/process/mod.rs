@@ -7,10 +7,12 @@
 //! | `child`, `signals` | one run of the app |
 //! | `state`, `orphans` | why a run ends, and the processes that the app leaves behind |
 //! | `launcher`, `diagnosis` | start the app, and explain why it can't write |
+//! | `deployment` | the working directory and the environment of each start |
 //! | `hooks` | makes the app's runtime load the extension, or decides that the app needs a supervisor |
 
 pub(crate) mod app;
 mod child;
+pub(crate) mod deployment;
 mod diagnosis;
 mod driver;
 pub(crate) mod hooks;

@@ -1,6 +1,8 @@
 //! What `quire run` and other commands need of the machine.
 
+pub mod env_file;
 pub mod extension;
+pub(crate) mod inode;
 pub mod libc;
 pub mod parent;
 pub(crate) mod procfs;

@@ -52,6 +52,11 @@ pub(crate) fn is_service() -> bool {
     std::env::var_os(NOTIFY_SOCKET).is_some_and(|to| !to.as_bytes().starts_with(relay.as_bytes()))
 }
 
+/// Whether systemd has started this very process, which it tells since version 248.
+pub(crate) fn is_main_process() -> bool {
+    std::env::var("SYSTEMD_EXEC_PID") == Ok(std::process::id().to_string())
+}
+
 /// Whether the app has told the service manager that it is ready, as a server does, unlike an `ExecStartPre`.
 pub(crate) fn was_app_ready() -> bool {
     IS_APP_READY.load(Relaxed)

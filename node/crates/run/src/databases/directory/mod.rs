@@ -69,6 +69,8 @@ pub(crate) struct AppDirectory {
 /// The links on this machine. The mutex around this struct serializes changes to them.
 #[derive(Default)]
 struct Links {
+    /// The directory that they were found in.
+    root: Option<std::fs::Metadata>,
     layout: Layout,
     /// The catalog's last change that `layout` reflects, if that is known.
     seen: Option<ChangeId>,
@@ -101,7 +103,8 @@ impl AppDirectory {
         let excluded = args.db.iter().filter_map(|file| locate(file)).chain([data_dir.clone()]).collect();
         let (ignored, databases) = (Ignored::new(&args.ignore)?, Databases::new(&data_dir)?);
         let files = args.files.iter().map(|directory| directory.canonicalize()).collect::<io::Result<_>>()?;
-        let (links, blocked) = Default::default();
+        let (links, blocked) =
+            (Links { root: Some(root.metadata()?), ..Links::default() }.into(), Mutex::default());
         let directory = AppDirectory { root, name, ignored, blocked, excluded, files, databases, links };
         if args.eject && !may_share {
             directory.check_name()?;

@@ -4,6 +4,7 @@ use super::catalog::{Catalog, Layout};
 use super::{AppDirectory, Links, POLL_INTERVAL};
 use crate::databases::import::link;
 use crate::faults;
+use crate::system::inode::identity;
 use anyhow::{Context as _, ensure};
 use quire_node_core::faults::FaultCause;
 use quire_node_engine::db::storage::creation::is_guarded;
@@ -55,6 +56,16 @@ impl AppDirectory {
                 _fault = problem.map(|problem| faults::raise(FaultCause::DirectoryOutOfSync, &problem));
             }
         });
+    }
+
+    /// Has the next refresh start over if the directory was replaced, or mounted over.
+    pub(crate) fn rescan_if_replaced(&self) {
+        let (mut links, Ok(root)) = (lock(&self.links), self.root.metadata()) else { return };
+        if links.root.as_ref().is_some_and(|old| identity(old, ' ') != identity(&root, ' ')) {
+            let mut layout = self.links_at(&self.root);
+            layout.retain(|path, name| self.has_prefix(name) || links.layout.get(path) == Some(name));
+            *links = Links { root: Some(root), layout, ..Links::default() };
+        }
     }
 
     /// Updates the links if the catalog has changed.

@@ -1,0 +1,154 @@
+//! Gives each start of the app the working directory and the environment that a new command would have.
+//!
+//! The directory's path may lead elsewhere by then: a deploy switches a link, or a volume is mounted. This whole process
+//! then changes to it, provided that the app finds the same data there. Otherwise it stays, and raises a fault. A move to
+//! this machine then fails, but a failover doesn't, as the earlier release is better than none.
+
+use crate::config::RunConfig;
+use crate::databases::paths::{AppPath, follow};
+use crate::faults::{self, RaisedFault};
+use crate::system::env_file::{EnvFiles, VariableChanges};
+use crate::system::procfs::is_same;
+use anyhow::{Context as _, bail, ensure};
+use quire_node_core::faults::FaultCause;
+use quire_node_util::files::exists;
+use quire_node_util::lock::lock;
+use quire_node_util::user_files;
+use std::any::Any;
+use std::path::{Path, PathBuf};
+use std::sync::{LazyLock, Mutex, Weak};
+use std::time::Duration;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+static PATH: LazyLock<Option<PathBuf>> = LazyLock::new(working_directory);
+static ENV_FILES: LazyLock<EnvFiles> = LazyLock::new(EnvFiles::read);
+
+/// The working directory's path, with the links that the user has named.
+pub fn working_directory() -> Option<PathBuf> {
+    let mut paths = std::env::var_os("PWD").map(PathBuf::from).into_iter().chain(std::env::current_dir());
+    paths.find(|path| path.is_absolute() && is_current(path))
+}
+
+/// Records what this command was started with. It must not have waited for anything yet.
+pub(crate) fn record_initial() {
+    LazyLock::force(&PATH);
+    LazyLock::force(&ENV_FILES);
+}
+
+fn is_current(path: &Path) -> bool {
+    matches!((path.metadata(), Path::new(".").metadata()), (Ok(one), Ok(other)) if is_same(&one, &other))
+}
+
+/// The links at these paths, and their databases.
+pub(super) fn linked<'a>(
+    files: impl IntoIterator<Item = &'a PathBuf>,
+) -> impl Iterator<Item = (PathBuf, PathBuf)> {
+    files.into_iter().filter_map(|file| match follow(file) {
+        Ok(AppPath::Replicated { link, database }) => Some((link?, database)),
+        _ => None,
+    })
+}
+
+/// Keeps a standby out of old releases, which get deleted, and has it report a fault before it is needed.
+pub(super) async fn follow_while_idle(deployment: Weak<Mutex<Deployment>>) {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let Some(deployment) = deployment.upgrade() else { return };
+        let _ = tokio::task::spawn_blocking(move || {
+            // A link is switched once its release is complete. Any other new directory may still be being filled.
+            let is_complete =
+                |path: &PathBuf| is_current(path) || path.canonicalize().is_ok_and(|it| it != *path);
+            let mut deployment = lock(&deployment);
+            if deployment.run.strong_count() == 0
+                && (deployment.fault.is_some() || PATH.iter().all(is_complete))
+            {
+                let _ = deployment.refresh(false);
+            }
+        })
+        .await;
+    }
+}
+
+pub(super) struct Deployment {
+    /// The paths of `--db` as they were given, and their databases.
+    databases: Vec<(PathBuf, PathBuf)>,
+    /// The paths of `--dir`, `--files` and `--data-dir` as they were given, and their canonical forms.
+    directories: Vec<(PathBuf, PathBuf)>,
+    /// The links to the app's databases.
+    pub links: Vec<PathBuf>,
+    variables: VariableChanges,
+    /// Alive while the app runs.
+    run: Weak<dyn Any + Send + Sync>,
+    /// Why a start would be outdated.
+    fault: Option<(String, RaisedFault)>,
+}
+
+impl Deployment {
+    pub(super) fn new(args: &RunConfig, data_dir: &Path) -> Deployment {
+        let databases =
+            args.db.iter().filter_map(|file| Some((file.clone(), linked([file]).next()?.1))).collect();
+        let links = linked(&args.db).map(|(link, _)| link).collect();
+        let directories = args.dir.iter().chain(&args.files).map(PathBuf::as_path).chain([data_dir]);
+        let directories =
+            directories.filter_map(|it| Some((it.to_owned(), it.canonicalize().ok()?))).collect();
+        Deployment {
+            databases,
+            directories,
+            links,
+            variables: [].into(),
+            run: Weak::<()>::new(),
+            fault: None,
+        }
+    }
+
+    /// Stays in this directory for as long as `run` lives. Returns the changes of its environment.
+    pub(super) fn begin_run(&mut self, run: Weak<dyn Any + Send + Sync>) -> VariableChanges {
+        self.run = run;
+        self.variables.clone()
+    }
+
+    /// Looks again. Fails if the app must not start; with `is_move`, also if it would be outdated. Blocks.
+    pub(super) fn refresh(&mut self, is_move: bool) -> anyhow::Result<()> {
+        let entered = PATH.as_ref().filter(|path| !is_current(path)).map_or(Ok(()), |path| {
+            self.enter(path).with_context(|| format!("the app can't start in the present {}", path.display()))
+        });
+        let can_start = entered.is_ok() || std::env::current_dir().is_ok_and(|it| self.enter(&it).is_ok());
+        let result = entered.and(ENV_FILES.changes().map(|changes| self.variables = changes));
+        let problem = result.as_ref().err().map(|why| format!("{why:#}"));
+        if problem.as_ref() != self.fault.as_ref().map(|(known, _)| known) {
+            self.fault = problem.map(|it| (it.clone(), faults::raise(FaultCause::StartOutdated, &it)));
+            self.fault.iter().for_each(|(problem, _)| note!("warning: {problem}"));
+        }
+        if can_start && !is_move { Ok(()) } else { result }
+    }
+
+    /// Changes the working directory, if the app finds its data from there. Creates what is missing.
+    fn enter(&mut self, top: &Path) -> anyhow::Result<()> {
+        let top = top.canonicalize()?;
+        for (given, real) in &self.directories {
+            let path = top.join(given);
+            if path == *real && given.is_relative() {
+                std::fs::create_dir_all(&path).with_context(|| given.display().to_string())?;
+            }
+            ensure!(
+                path.canonicalize().is_ok_and(|found| found == *real),
+                "{} there isn't {}. Make it a link to that, or restart this command",
+                given.display(),
+                real.display()
+            );
+        }
+        for (given, own) in &self.databases {
+            match follow(&top.join(given))? {
+                AppPath::Replicated { database, .. } if database == *own => {}
+                AppPath::Ordinary(file) if !exists(&file)? => {
+                    user_files::link(own, &file).with_context(|| given.display().to_string())?;
+                }
+                _ => bail!("{} there isn't the replicated database. Move it away", given.display()),
+            }
+        }
+        std::env::set_current_dir(top)?;
+        self.links = linked(self.databases.iter().map(|(given, _)| given)).map(|(link, _)| link).collect();
+        Ok(())
+    }
+}

@@ -1,0 +1,105 @@
+//! Each start of an app uses the working directory, the environment and the mounts as they are then.
+
+use super::Machine;
+use super::namespaces::in_container;
+use quire_tests::{KillOnDrop, wait};
+use std::fs::File;
+
+/// `start FLAGS` runs an app that executes `./start`, and `crash` returns once it has started again.
+const PRELUDE: &str = r#"
+    export top=$PWD; quire=$0
+    await() { until "$@"; do sleep 0.1; done; }
+    start() {
+        rm -f "$top/pid"
+        "$quire" run --restart --single=shop "$@" -- sh -c '. ./start; echo $$ >"$top/pid"; exec sleep 600' &
+        await test -s "$top/pid"
+    }
+    crash() { pid=$(cat "$top/pid"); rm "$top/pid"; kill -KILL "$pid"; await test -s "$top/pid"; }
+    status_has() { "$quire" status | grep -q "$1"; }
+"#;
+
+/// Runs a script in a container, and compares its output.
+fn check(script: &str, expected: &str) {
+    let machine = Machine::new();
+    let Some(mut command) = in_container(&machine, &[PRELUDE, script].concat()) else { return };
+    let paths = [machine.log().with_extension("out"), machine.log()];
+    command.stdout(File::create(&paths[0]).unwrap()).stderr(File::create(&paths[1]).unwrap());
+    let mut running = KillOnDrop(command.spawn().unwrap());
+    let ended = wait("the script", || running.0.try_wait().unwrap().is_some());
+    let [output, errors] = paths.map(|path| std::fs::read_to_string(path).unwrap());
+    assert_eq!(output, expected, "{errors}");
+    assert!(ended.is_ok() && running.0.wait().unwrap().success(), "{errors}");
+}
+
+/// Regression: the app started in the release that its command had started in.
+#[test]
+fn a_start_follows_the_link_to_the_current_release() {
+    let script = r#"
+        mkdir uploads 1 2 3; sqlite3 1/app.db 'CREATE TABLE t(x)'
+        for n in 1 2 3; do
+            ln -s ../uploads $n/
+            echo "sqlite3 -cmd '.timeout 60000' app.db 'INSERT INTO t VALUES ($n); SELECT group_concat(x) FROM t'" >$n/start
+        done
+        ln -s 1 current; cd current; start --db app.db --files uploads; cd "$top"
+        ln -sfn 2 current; crash; rm -r 1
+        echo private >3/app.db; ln -sfn 3 current; crash
+        test "$(sqlite3 2/app.db 'SELECT max(x) FROM t')" = 2
+        await status_has "app.db there isn't the replicated database"
+        rm 3/app.db; crash"#;
+    check(script, "1\n1,2\n1,2,2\n1,2,2,3\n");
+}
+
+#[test]
+fn a_start_fills_a_working_directory_that_was_replaced() {
+    let script = r#"
+        mkdir -p shop/data shop/uploads new; : >shop/start
+        sqlite3 shop/data/a.db 'CREATE TABLE t AS SELECT 7'; echo upload >shop/uploads/a
+        cd shop; start --dir data --files uploads; cd "$top"
+        echo "cat uploads/a; sqlite3 -readonly data/a.db 'SELECT * FROM t'" >new/start
+        mv shop old; mv new shop; crash"#;
+    check(script, "upload\n7\n");
+}
+
+#[test]
+fn a_start_reads_the_environment_file_again() {
+    let script = r#"
+        printf 'CHANGED=old\nREMOVED=old\nOVERRIDDEN=old\n' >env
+        export QUIRE_ENV_FILES=$top/env CHANGED=old REMOVED=old OVERRIDDEN=other PERL5OPT=
+        echo 'echo "$CHANGED ${REMOVED-unset} $OVERRIDDEN $PERL5OPT"' >start; start
+        printf 'CHANGED="a b"\nOVERRIDDEN=old\nPERL5OPT=-w\n' >env; crash"#;
+    check(script, "old old other -MQuire\na b unset other -w -MQuire\n");
+}
+
+/// Regression: a bind mount replaced the replicated files, and another device kept the app down.
+#[test]
+fn a_late_mount_gets_the_replicated_files() {
+    let script = r#"
+        mkdir uploads volume; touch uploads/kept volume/stale
+        echo 'ls uploads' >start; start --files uploads
+        rm pid; mount --bind volume uploads; await test -s pid
+        rm pid; mount -t tmpfs none uploads; await test -s pid"#;
+    check(script, "kept\nkept\nkept\n");
+}
+
+/// Regression: the image's files counted as changes.
+#[test]
+fn a_recreated_container_gets_the_replicated_files() {
+    let script = r#"
+        mkdir layers; mount -t tmpfs none layers; cd layers
+        mkdir -p image/uploads root upper1 upper2 work1 work2
+        echo default | tee image/uploads/settings >image/uploads/sample
+        for n in 1 2; do
+            mount -t overlay -o lowerdir=image,upperdir=upper$n,workdir=work$n overlay root
+            "$quire" run --single=shop --files root/uploads -- sh -c 'cd root/uploads; cat *; rm -f sample; echo own >settings'
+            umount root
+        done"#;
+    check(script, "default\ndefault\nown\n");
+}
+
+#[test]
+fn a_node_without_a_terminal_survives_sighup() {
+    let script = r#"
+        setsid "$quire" node >&2 &
+        await status_has leader; kill -HUP $!; "$quire" shell 'SELECT 1'; kill $!; wait $!"#;
+    check(script, "1\n");
+}
