@@ -20,13 +20,22 @@ pub enum ServiceAction {
     Install(Box<InstallArgs>),
     /// Stop these services and remove their units. All data stays.
     Remove {
-        /// Remove only this app, and keep the node running.
+        /// Remove only this app and its workers, and keep the node running.
         #[arg(value_name = "APP")]
         app: Option<String>,
     },
     /// Record that the node is in its cluster. Its unit runs this after each start.
     #[command(hide = true)]
     Started(Box<NodeArgs>),
+    /// Fail unless the file systems of these paths are mounted. The units run this before each start.
+    #[command(hide = true)]
+    Mounted {
+        /// Only warn, unless the node is empty.
+        #[arg(long)]
+        for_empty_node: bool,
+        /// A directory, and further paths.
+        paths: Vec<PathBuf>,
+    },
 }
 
 /// Flags of `quire service install`.

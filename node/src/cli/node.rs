@@ -105,6 +105,8 @@ pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
     let auth = config.auth.as_deref().map(Auth::load).transpose()?.map(Arc::new);
     let tls = config.https.as_ref().map(|(cert, key)| Tls::load(cert, key)).transpose()?.map(Arc::new);
     let code = raft.block_on(async {
+        // Without a terminal, SIGHUP asks for a reload, even if there is nothing to reload.
+        let _hangup = std::fs::File::open("/dev/tty").is_err().then(|| signal(SignalKind::hangup())).transpose()?;
         let server = start::start(config, Http { auth, tls, converter: quire_node_run::sqlar::CONVERTER }).await?;
         let node = server.node();
         save_address(node.config())?;

@@ -3,9 +3,9 @@
 //!
 //! | file | what it holds |
 //! |---|---|
-//! | `quire-NAME.service` | an app's `quire run` |
+//! | `quire-NAME.service` | the `quire run` of an app, or of a worker |
 //! | `quire.service` | the node, unless a package or the administrator has provided that unit |
-//! | `quire.service.d/archive.conf` | the right to write an archive in a directory |
+//! | `quire.service.d/archive.conf` | the right to write an archive in a directory, and its mounts |
 //! | `quire.service.d/start.conf` | what follows a start of the node, or a failed one |
 //! | `/etc/default/quire` | the node's flags and credentials, in a marked block. Other lines stay |
 //! | `/etc/quire/join` | the invitation; on the first machine, only its own address |
@@ -13,6 +13,7 @@
 //! The last is outside the data directory, so a node that has lost that never starts a second cluster. Units begin with
 //! [`syntax::MARK`]; no other is overwritten or removed.
 
+mod mounts;
 mod plan;
 mod shell_syntax;
 mod syntax;
@@ -60,6 +61,15 @@ pub(super) fn run(action: &ServiceAction) -> anyhow::Result<ExitCode> {
         ServiceAction::Install(args) if args.print => print(&ServicePlan::new(args)?)?,
         ServiceAction::Install(args) => check_machine().and_then(|()| install(args))?,
         ServiceAction::Remove { app } => check_machine().and_then(|()| remove(app.as_deref()))?,
+        ServiceAction::Mounted { for_empty_node, paths } => {
+            // An empty node would take a missing archive for an empty one, and start a new cluster.
+            let is_member =
+                ["manifest", "archive"].iter().any(|it| Path::new(SERVICE_DIR).join(it).is_file());
+            match mounts::check(paths) {
+                Err(why) if *for_empty_node && is_member => eprintln!("quire: warning: {why:#}"),
+                checked => checked?,
+            }
+        }
         ServiceAction::Started(args) => {
             finish_founding(|| Ok(configure(NodeArgs::clone(args))?.raft_adv_addr))?
         }
@@ -88,7 +98,7 @@ fn print(plan: &ServicePlan) -> anyhow::Result<()> {
     }
     let archive = syntax::value(&syntax::with_block("", &plan.settings, ""), "QUIRE_ARCHIVE");
     for (name, text) in [
-        (ARCHIVE_DROP_IN, archive.as_deref().and_then(plan::archive_drop_in)),
+        (ARCHIVE_DROP_IN, archive.as_deref().and_then(|it| plan.archive_drop_in(it))),
         (START_DROP_IN, Some(plan.start_drop_in())),
         (NODE_UNIT, node_unit(plan)?),
     ] {
@@ -135,7 +145,7 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
     let settings = new_settings(&plan)?;
     has_changed |= write_settings(settings.lines())?;
     let archive = syntax::value(&settings, "QUIRE_ARCHIVE");
-    has_changed |= set_unit(ARCHIVE_DROP_IN, archive.as_deref().and_then(plan::archive_drop_in))?;
+    has_changed |= set_unit(ARCHIVE_DROP_IN, archive.as_deref().and_then(|it| plan.archive_drop_in(it)))?;
     has_changed |= set_unit(START_DROP_IN, Some(plan.start_drop_in()))?;
     if !is_foreign(NODE_UNIT)? {
         has_changed |= set_unit(NODE_UNIT, node_unit(&plan)?)?;

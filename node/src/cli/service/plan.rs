@@ -2,7 +2,7 @@
 //! nothing.
 
 use super::syntax::{self, MARK, NEXT_MACHINE, Variable, exec_word, path_word};
-use super::{NODE_USER, shell_syntax};
+use super::{NODE_USER, mounts, shell_syntax};
 use crate::args::{GivenFlag, InstallArgs, NodeArgs};
 use crate::cli::configure::{SERVICE_DIR, configure};
 use crate::cli::display::quoted;
@@ -11,6 +11,7 @@ use quire_node_archive::url::{archive_url, without_credentials};
 use quire_node_engine::config::Config;
 use quire_node_engine::config::args::parse_listen_addr;
 use quire_node_run::paths::{AppPath, follow};
+use quire_node_run::system::env_file::VARIABLE as ENV_FILES_VARIABLE;
 use quire_node_util::text;
 use std::ffi::OsStr;
 use std::io::{Read as _, stdin};
@@ -21,7 +22,7 @@ pub(super) const SETTINGS_FILE: &str = "/etc/default/quire";
 pub(super) const JOIN_FILE: &str = "/etc/quire/join";
 /// Limit for an invitation on standard input.
 const MAX_JOIN_BYTES: u64 = 64 << 10;
-/// What stopping an app may take beyond twice `--stop-timeout`, for its hooks and files.
+/// What stopping an app may take for its files. Its drains, its exit and its hook take one `--stop-timeout` each.
 const STOP_MARGIN_S: u64 = 90;
 
 /// Flags that the service decides.
@@ -80,7 +81,8 @@ impl ServicePlan {
             "--run-as: the user quire can read the cluster's key; give the app its own"
         );
         ensure!(!args.run.undo, "--eject is no service: use `quire run --eject`");
-        let directory = absolute_text(args.chdir.as_deref().unwrap_or(Path::new(".")))?;
+        let here = quire_node_run::working_directory().unwrap_or_default();
+        let directory = absolute_text(&here.join(args.chdir.as_deref().unwrap_or(Path::new("."))))?;
         // systemd has no quotes for this setting.
         let is_literal =
             !directory.contains(|c: char| c.is_control() || c == '\\') && directory.trim() == directory;
@@ -143,19 +145,8 @@ impl ServicePlan {
         let config =
             configure(NodeArgs { data_dir, join: join.clone(), join_file, ..args.run.node.clone() })?;
         let quire = absolute_text(&std::env::current_exe()?)?;
-        let command = Vec::from_iter(run.iter().map(|word| exec_word(word))).join(" ");
-        let app_unit = format!(
-            "{MARK}{NEXT_MACHINE}{next}\n\
-             [Unit]\nDescription={app}, run by Quire\nWants=quire.service\nAfter=quire.service\nStartLimitIntervalSec=0\n\n\
-             [Service]\nType=exec\nUser={user}\nWorkingDirectory={}\n\
-             CacheDirectory=quire-{app}\nEnvironment=XDG_CACHE_HOME=/var/cache/quire-{app}\n\
-             EnvironmentFile=-{SETTINGS_FILE}-{app}\nExecStart={} {command}\n\
-             KillMode=mixed\nTimeoutStopSec={}\nSuccessExitStatus=143\nRestart=always\nRestartSec=2\nLimitNOFILE=65536\n\n\
-             [Install]\nWantedBy=multi-user.target\n",
-            directory.replace('%', "%%"),
-            path_word(&quire),
-            args.run.stop_timeout.min(u32::MAX.into()) * 2 + STOP_MARGIN_S,
-        );
+        let app_unit =
+            format!("{MARK}{NEXT_MACHINE}{next}\n{}", app_unit(args, &app, &quire, &directory, &run));
         let (has_settings, join) = (!settings.is_empty(), (!join.is_empty()).then(|| join.join("\n")));
         let program = args.run.app.first().map(PathBuf::from).unwrap_or_default();
         Ok(ServicePlan {
@@ -251,13 +242,45 @@ impl ServicePlan {
         let quire = path_word(&format!("-+{}", self.quire));
         format!("{MARK}[Unit]\nStartLimitIntervalSec=0\n\n[Service]\nExecStartPost={quire} service started\n")
     }
+
+    /// What the node's unit needs for this archive, if that is a directory. A later mount there is writable as it is.
+    pub(super) fn archive_drop_in(&self, archive: &str) -> Option<String> {
+        let url = url::Url::parse(&archive_url(archive)).ok().filter(|url| url.scheme() == "file")?;
+        let directory = url.to_file_path().ok()?;
+        let writable = path_word(&format!("-{}", directory.to_str()?));
+        // Outside the sandbox, in which that directory is always a mount point.
+        let mounts = mounts::unit_lines(&format!("+{}", self.quire), "--for-empty-node ", &[directory]);
+        Some(format!("{MARK}[Unit]\n{mounts}ReadWritePaths={writable}\n"))
+    }
 }
 
-/// What the node's unit needs for this archive, if that is a directory.
-pub(super) fn archive_drop_in(archive: &str) -> Option<String> {
-    let directory = url::Url::parse(&archive_url(archive)).ok().filter(|url| url.scheme() == "file")?;
-    let directory = path_word(directory.to_file_path().ok()?.to_str()?);
-    Some(format!("{MARK}[Unit]\nRequiresMountsFor={directory}\n\n[Service]\nReadWritePaths={directory}\n"))
+/// The unit of an app. `run` has the arguments of `quire`.
+fn app_unit(args: &InstallArgs, app: &str, quire: &str, directory: &str, run: &[String]) -> String {
+    let (flags, top) = (&args.run, Path::new(directory));
+    let data = flags.db.iter().chain(&flags.dir).chain(&flags.files).map(|path| top.join(path));
+    let mounts = mounts::unit_lines(quire, "", &Vec::from_iter([top.to_owned()].into_iter().chain(data)));
+    let env_files = [format!("{SETTINGS_FILE}-{app}")];
+    let app_port = flags.app_addr.as_ref().and_then(|address| address.rsplit_once(':')?.1.parse().ok());
+    let is_privileged = flags.listen.map(|it| it.port()).into_iter().chain(app_port).any(|port| port < 1024);
+    // Without its `-`, WorkingDirectory would imply RequiresMountsFor. PWD keeps the links in its path.
+    format!(
+        "[Unit]\nDescription={app}, run by Quire\nWants=quire.service\nAfter=quire.service\nStartLimitIntervalSec=0\n\
+         {mounts}Type=exec\nUser={user}\n{capability}WorkingDirectory=-{literal}\nEnvironment={pwd}\n\
+         CacheDirectory=quire-{app}\nEnvironment=XDG_CACHE_HOME=/var/cache/quire-{app}\n\
+         EnvironmentFile=-{read}\nEnvironment={ENV_FILES_VARIABLE}={reread}\n\
+         ExecStart={quire} {command}\nExecReload=/bin/sh -c \"kill -HUP $$MAINPID\"\n\
+         KillMode=mixed\nTimeoutStopSec={timeout}\nSuccessExitStatus=143\nRestart=always\nRestartSec=2\nLimitNOFILE=65536\n\n\
+         [Install]\nWantedBy=multi-user.target\n",
+        user = args.run_as,
+        capability = if is_privileged { "AmbientCapabilities=CAP_NET_BIND_SERVICE\n" } else { "" },
+        literal = directory.replace('%', "%%"),
+        pwd = path_word(&format!("PWD={directory}")),
+        read = env_files.join("\nEnvironmentFile=-"),
+        reread = env_files.join(":"),
+        quire = path_word(quire),
+        command = Vec::from_iter(run.iter().map(|word| exec_word(word))).join(" "),
+        timeout = flags.stop_timeout.min(u32::MAX.into()) * 3 + STOP_MARGIN_S,
+    )
 }
 
 /// A derived name would change with the flags, and so leave a second unit.

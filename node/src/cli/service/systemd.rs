@@ -71,7 +71,8 @@ impl Starting<'_> {
     pub(super) fn begin(app_unit: &str, has_node_changed: bool) -> anyhow::Result<Starting<'_>> {
         let (node, began) = (UnitState::of(NODE_UNIT)?, unix_millis() / 1000);
         let (mut units, mut replaced) = (vec![app_unit], vec![UnitState::of(app_unit)?.invocation]);
-        if has_node_changed || !["start", "start-post", "running"].contains(&node.state.as_str()) {
+        if has_node_changed || !["start-pre", "start", "start-post", "running"].contains(&node.state.as_str())
+        {
             units.push(NODE_UNIT);
             replaced.push(node.invocation);
         }

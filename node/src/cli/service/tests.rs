@@ -82,13 +82,11 @@ fn what_cannot_become_a_service_is_refused() {
 #[test]
 fn only_an_archive_in_a_directory_is_made_writable() {
     let drop_in = |url: &str| {
-        let settings = plan(&format!("--app a --archive {url}"), &["a"]).unwrap().settings;
-        super::plan::archive_drop_in(&super::syntax::value(
-            &super::syntax::with_block("", &settings, ""),
-            "QUIRE_ARCHIVE",
-        )?)
+        let plan = plan(&format!("--app a --archive {url}"), &["a"]).unwrap();
+        plan.archive_drop_in(&super::syntax::value(&with_block("", &plan.settings, ""), "QUIRE_ARCHIVE")?)
     };
-    assert!(drop_in("/mnt/archive").unwrap().ends_with("ReadWritePaths=\"/mnt/archive\"\n"));
+    assert!(drop_in("/mnt/archive").unwrap().ends_with("ReadWritePaths=\"-/mnt/archive\"\n"));
+    assert!(drop_in("/.a-b/c.d/").unwrap().contains(r"After=\x2ea\x2db-c.d.mount \x2ea\x2db.mount"));
     assert_eq!(drop_in("s3://bucket/prefix"), None);
 }
 
