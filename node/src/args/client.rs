@@ -132,9 +132,10 @@ pub enum AppAction {
         /// The new node's id or name [default: the next standby that is ready].
         #[arg(long, value_name = "NODE")]
         to: Option<String>,
-        /// Seconds to wait until the app is healthy there.
-        #[arg(long, default_value_t = 300, value_name = "S")]
-        timeout: u64,
+        /// Seconds to wait until the app is healthy there, whatever it responds meanwhile [default: 300, or until
+        /// its health check has got three errors in a row].
+        #[arg(long, value_name = "S")]
+        timeout: Option<u64>,
         #[command(flatten)]
         client: ClientArgs,
     },

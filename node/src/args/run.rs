@@ -52,10 +52,11 @@ pub struct RunArgs {
     /// program's].
     #[arg(long = "app", value_name = "NAME", value_parser = parse_app_name, conflicts_with = "undo")]
     pub app_name: Option<String>,
-    /// Request this path from --app-addr every 2 s. Once the app has responded with a status below 500, 30 s without such a
-    /// response count as a crash.
-    #[arg(long, value_name = "PATH", value_parser = parse_path, requires = "app_addr", conflicts_with = "undo")]
-    pub health: Option<String>,
+    /// Request this URL, such as https://shop.example/up, from --app-addr every 2 s. It must respond with a 2xx; a mere path
+    /// with any status below 500. Once it has, 30 s without such a response count as a crash.
+    #[arg(long, value_name = "URL", requires = "app_addr", conflicts_with = "undo")]
+    #[allow(rustdoc::bare_urls, reason = "this is the flag's help")]
+    pub health: Option<quire_node_run::HealthCheck>,
     /// Print no summary at the start, and no unreplicated files other than databases. For cron jobs.
     #[arg(long, short)]
     pub quiet: bool,
@@ -68,6 +69,11 @@ pub struct RunArgs {
     #[arg(long, value_name = "NAME", num_args = 0..=1, require_equals = true, default_missing_value = "")]
     #[arg(conflicts_with = "undo", help_heading = SINGLE)]
     pub single: Option<String>,
+    /// Run a job as part of this --single app, with its databases and files. On a standby, the job is skipped. With
+    /// --restart it is a worker, which runs whenever the app is on this machine.
+    #[arg(long, value_name = "APP", help_heading = SINGLE, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(conflicts_with_all = ["single", "databases", "name", "files", "undo", "health", "listen", "forward", "on_active", "on_standby"])]
+    pub with: Option<String>,
     /// Replicate the app's files below this directory, such as uploads and keys, so that they fail over with it. May be
     /// given several times.
     #[arg(long, value_name = "DIR", requires = "single", help_heading = SINGLE)]
@@ -111,11 +117,6 @@ pub struct RunArgs {
 fn parse_app_name(name: &str) -> Result<String, &'static str> {
     let advice = "use 1 to 64 letters, digits, '_', '-' or '.', not starting with '.' or '-'";
     quire_node_util::name::check(name).map(|()| name.to_owned()).map_err(|_| advice)
-}
-
-fn parse_path(path: &str) -> Result<String, &'static str> {
-    let is_valid = path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic());
-    is_valid.then(|| path.to_owned()).ok_or("give a URL's path, such as /health")
 }
 
 fn parse_network(text: &str) -> Result<IpNet, &'static str> {

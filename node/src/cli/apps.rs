@@ -12,7 +12,8 @@ pub(super) fn run(action: &AppAction) -> anyhow::Result<ExitCode> {
     match action {
         AppAction::Move { app, to, timeout, client: args } => {
             let to = to.as_ref().map(|to| format!("&to={}", encode(to))).unwrap_or_default();
-            let path = format!("/apps/move?app={}&timeout={timeout}s{to}", encode(app));
+            let timeout = timeout.map(|timeout| format!("&timeout={timeout}s")).unwrap_or_default();
+            let path = format!("/apps/move?app={}{timeout}{to}", encode(app));
             let moved = Client::with(args)?.post_long(&path)?;
             let message = format!("{app} runs on node {}", text(&moved["to"]));
             print(args.json, &moved, format_args!("{}", printable(&message)));

@@ -22,6 +22,7 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
         quiet: args.quiet,
         stop_timeout: args.stop_timeout,
         single: args.single,
+        with: args.with,
         app_name: args.app_name,
         health: args.health,
         files: args.files,

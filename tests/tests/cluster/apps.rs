@@ -1,6 +1,9 @@
 //! The cluster knows its apps: their records, health checks, hooks and moves.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+mod deploys;
+mod processes;
+
 use anyhow::{Context as _, ensure};
 use nix::sys::signal::{Signal, kill};
 use quire_tests::admin::{quire, quire_fails, quire_json};
@@ -680,7 +683,6 @@ fn a_move_ends_without_its_caller_and_its_leader() {
     let mut caller = http::connect(&site.test.node(3).http, scaled_timeout()).unwrap();
     http::send(&mut caller, "POST", "/apps/move?app=web&to=2", &[], b"").unwrap();
     site.expect("warning", "is moving to node 2", json!({ "state": "moving", "node": "2" }));
-    assert!(quire_fails(&site.app_command(&["move", "web"])).contains("moving already"));
     site.test.stop(3);
     site.test.start_node(3);
     fs::remove_file(site.file(2, "slow")).unwrap();

@@ -6,6 +6,7 @@ use quire_tests::admin::quire;
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::hosts::{Host, Program, skip, stock};
 use quire_tests::http::{get, snapshot};
+use quire_tests::standby::Standby;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -301,4 +302,27 @@ fn a_transfer_waits_for_disk_space() {
     assert!(resumed, "{}", log());
     drop(host);
     test.assert_identical("app", &["SELECT id, hex(b) FROM t"]);
+}
+
+/// Regression: the app stayed where its writes failed, beside a ready standby.
+#[test]
+fn a_node_with_a_full_disk_hands_its_app_over() {
+    let mut test = TestCluster::prepare(3, &["--log-segment-mib 1 --checkpoint-mib 1"]);
+    let dir = test.node(2).dir.clone();
+    let _tmpfs = match Tmpfs::mount(&dir, 24) {
+        Ok(tmpfs) => tmpfs,
+        Err(why) => return skip(&format!("a small tmpfs, which only root may mount: {why}")),
+    };
+    test.cluster.start().unwrap();
+    let app = || get(&test.node(1).http, "/nodes?ver=2&details").json()["apps"][0].take();
+    let _commands = [2, 3].map(|node| {
+        let command = Standby::start(test.node(node), &[], &["sleep", "600"]);
+        test.wait("the app", || app()["node"] == "2");
+        command
+    });
+    assert!(std::fs::write(dir.join("filler"), vec![1; 24 << 20]).is_err());
+    let tables = serde_json::json!(["CREATE TABLE t AS SELECT randomblob(4000000)"]);
+    let written = quire_tests::http::post(&test.node(1).http, "/db/execute", &tables.to_string());
+    assert_eq!(written.status, 200);
+    test.wait("the handover", || app()["node"] == "3");
 }

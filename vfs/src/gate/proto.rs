@@ -29,6 +29,7 @@
 //!  21 Files    u8 kind, 7 × 0, u64 claim, string name of their database
 //!  22 Flushed  u8 kind, u8 (0 done, 1 running, 2 failed), string reason
 //!  23 IsConfirmed u8 kind
+//!  24 Heartbeats u8 kind
 //! node → app
 //!   1 Welcome  u8 kind, u8 pipelining (0 unsupported, 1 off, 2 on) + 4 if it can confirm, u16 version, u32 page size,
 //!              u64 node id, u32 commit deadline in ms, u64 max transaction in bytes, u64 WAL limit in bytes,
@@ -55,7 +56,7 @@
 //! In this table, "header" is the wal-index header, as 12 × `u32`.
 //!
 //! Refused has a [`RefusalCode`] and a [`Cause`], both numbered from 0. A node sends a cause or Publishing only if Hello has
-//! flag 64, which earlier nodes ignore. They refuse Claim, Historical, Report, CatchUp and Files.
+//! flag 64, which earlier nodes ignore. They refuse Claim, Historical, Report, CatchUp, Files and Heartbeats.
 //!
 //! Hello comes first and gets Welcome or Refused. Acquire gets Granted or Refused; Commit and Resolve get Outcome. Part
 //! gets PartAccepted, or a refusing Outcome. Read gets Reached or Refused, and Status gets Status. Release has no
@@ -76,13 +77,17 @@
 //! get no response to it. These connections can write only as long as the claim lasts.
 //!
 //! With `--files`, it then opens a connection that begins with Files. The node sends Flush at once, and again before it
-//! serves a Commit, Submit or Confirm under that claim. `quire run` responds with Flushed once a quorum has the app's files, and
+//! serves a Commit, Submit or Confirm under that claim, or on a database of its app.
+//! `quire run` responds with Flushed once a quorum has the app's files, and
 //! with "running" until then. Meanwhile the node sends Waiting to the app after each half of the commit deadline, which
 //! restarts that deadline. An earlier extension closes its connection at Waiting, and its commit is refused.
 //!
 //! Every `quire run` also opens a connection on which it sends Reports about its app instead of Hello; the first Report
 //! is empty. The node responds to each with a Summary of its own state, and keeps the last Report until the connection
 //! ends. `node/crates/core/src/apps.rs` defines the JSON of both.
+//!
+//! With `--single` or `--with`, it opens another such connection, which begins with Heartbeats.
+//! `node/crates/core/src/app/heartbeat.rs` defines the JSON of its Reports and Summaries.
 //!
 //! Before it starts its app, `quire run` sends CatchUp instead of Hello. The node responds with a Summary of its progress
 //! twice a second, and closes the connection once it has caught up or its leader has refused it. That JSON is in
@@ -319,6 +324,8 @@ pub enum Request {
     },
     /// Asks whether the open transaction's deferred confirmation has succeeded already.
     IsConfirmed,
+    /// Begins a connection whose Reports are the heartbeats of a `quire run`.
+    Heartbeats,
     /// Requests the status of the node and the database.
     Status,
     /// Requests the right to run an app that runs on one node at a time.

@@ -225,9 +225,11 @@ unsafe fn register_one(
 /// The opener that apps use. It finds the node's socket through the URI parameter `node`, the environment variable
 /// `QUIRE_SOCKET`, or the database's directory.
 pub fn socket_opener() -> Opener {
-    Box::new(|request| {
-        let gate = open_gate(request, std::process::id(), claim())?;
-        if links().is_some() && !OrdinaryOpen::is_any_running() {
+    // PHP-FPM loads the extension, and then clears the environment of its workers.
+    let (claim, links) = (claim(), links());
+    Box::new(move |request| {
+        let gate = open_gate(request, std::process::id(), claim)?;
+        if links.is_some() && !OrdinaryOpen::is_any_running() {
             mark(&request.path);
         }
         Ok(gate)

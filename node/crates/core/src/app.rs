@@ -23,6 +23,7 @@
 //! until a command that doesn't defer stands by.
 
 pub mod health;
+pub mod heartbeat;
 #[cfg(test)]
 mod model;
 
@@ -163,7 +164,7 @@ pub enum AppEffect {
     Drain,
     /// Send SIGTERM, and later SIGKILL. Cancels the task.
     Terminate,
-    /// Task: make the files a standby's again.
+    /// Task: wait for the sidecars, and make the files a standby's again.
     Flush {
         /// Whether their last changes can still be committed.
         has_claim: bool,

@@ -68,6 +68,12 @@ pub struct RunReport {
     pub has_health: bool,
     /// Why the app fails that check.
     pub health_error: Option<String>,
+    /// Set while an app that hasn't become healthy keeps responding with this error.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_error: Option<String>,
+    /// The app of `--with`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub with: Option<String>,
     /// Why the last hook has failed, if that still matters.
     pub hook_error: Option<String>,
     /// Whatever else the command knows to be broken. Nodes up to 0.4.0 drop this key.
@@ -153,6 +159,15 @@ pub struct Placement {
     pub is_blocked: bool,
     /// Whether the leader is new, and grants no claim yet.
     pub is_early: bool,
+    /// The holder's id. Leaders up to 0.4.0 send neither this nor the following keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub holder_id: Option<u64>,
+    /// Whether a node without a known fault requests the claim.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_ready_standby: bool,
+    /// The process whose transaction has been open for too long, if it is on the node that asks; 0 if that is unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub overdue_writer: Option<u32>,
 }
 
 /// A `--single` command on the same node.
@@ -163,6 +178,8 @@ pub struct NeighborApp {
     pub app: String,
     /// Whether it runs the app, or is about to.
     pub is_active: bool,
+    /// See [`RunReport::data`].
+    pub data: BTreeSet<String>,
     /// See [`RunReport::directories`].
     pub directories: Vec<String>,
 }

@@ -128,6 +128,11 @@ impl ClaimTable {
         wanted.is_some_and(|at| now.saturating_duration_since(at) < STANDBY_TIMEOUT)
     }
 
+    /// Whether a node without a known fault requests an app's claim.
+    pub fn has_ready_standby(&self, app: &str, now: Instant) -> bool {
+        self.preferred.get(app).is_some_and(|at| now.saturating_duration_since(*at) < STANDBY_TIMEOUT)
+    }
+
     /// Records a request, and returns whether it must leave a free claim to another node. That is so if it `is_impaired`,
     /// and another requester isn't. The last holder may still restart its app.
     pub fn must_yield(&mut self, app: &str, node: u64, is_impaired: bool, now: Instant) -> bool {

@@ -154,6 +154,8 @@ causes! {
     AppUnhealthy: App, Degraded;
     /// An app hasn't passed its health check yet.
     AppStarting: App, Warning;
+    /// An app passes its health check, but never with a 2xx.
+    HealthUnproven: App, Warning;
     /// An app is moving to another node.
     AppMoving: App, Warning;
     /// An app's last start on a standby has failed.
@@ -196,6 +198,8 @@ causes! {
     FilesFailing: App, Degraded;
     /// A file of an app isn't replicated.
     FileSkipped: App, Degraded;
+    /// Files were written on a standby, so the app doesn't have them.
+    StrayFiles: App, Degraded;
     /// Replicated lock files may keep an app from starting.
     LockFiles: App, Warning;
 

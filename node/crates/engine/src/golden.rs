@@ -476,7 +476,7 @@ fn golden_requests_about_apps() {
     let requests = [
         AppRequest::Declare(Some(declared.clone())),
         AppRequest::Locate { ended_claim: Some(7), data: data() },
-        AppRequest::Move { id: 9, to: Some(3), timeout_ms: 1000 },
+        AppRequest::Move { id: 9, to: Some(3), timeout_ms: 1000, fails_fast: false },
         AppRequest::Remove,
         AppRequest::Forget,
     ];
@@ -492,8 +492,15 @@ fn golden_requests_about_apps() {
     assert_eq!(format!("{read:?}"), format!("{dialogue:?}"));
 
     let [from, to] = [2, 3].map(|node| MoveEnd { node, failures: 1 });
-    let last_move =
-        AppMove { id: 9, from, to, timeout_ms: 1000, stage: MoveStage::Back, error: Some("why".into()) };
+    let last_move = AppMove {
+        id: 9,
+        from,
+        to,
+        timeout_ms: 1000,
+        fails_fast: false,
+        stage: MoveStage::Back,
+        error: Some("why".into()),
+    };
     let record = AppRecord { nodes: [(2, declared)].into(), last_move: Some(last_move) };
     let kept = golden("app-record-1.json", &serde_json::to_vec(&record).unwrap());
     assert_eq!(serde_json::from_slice::<AppRecord>(&kept).unwrap(), record);

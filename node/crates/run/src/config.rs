@@ -4,6 +4,7 @@ pub use ipnet::IpNet;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use url::{Position, Url};
 
 /// What to run, and what to replicate.
 #[derive(Clone, Debug)]
@@ -36,8 +37,10 @@ pub struct RunConfig {
     pub single: Option<String>,
     /// The app's name in the cluster, with or without `single`.
     pub app_name: Option<String>,
-    /// The path that is probed at `app_addr`.
-    pub health: Option<String>,
+    /// The app that this command is a job or a worker of.
+    pub with: Option<String>,
+    /// What is probed at `app_addr`.
+    pub health: Option<HealthCheck>,
     /// Directories whose files are replicated.
     pub files: Vec<PathBuf>,
     /// A command to run before the app starts here.
@@ -71,6 +74,35 @@ pub struct ProxyRoute {
     pub listen: SocketAddr,
     /// Where the app itself listens.
     pub app: String,
+}
+
+/// The value of `--health`: a path, or a URL.
+#[derive(Clone, Debug)]
+pub struct HealthCheck {
+    /// A URL's scheme and host.
+    pub(crate) origin: Option<(String, String)>,
+    /// The path and the query.
+    pub(crate) path: String,
+}
+
+impl std::str::FromStr for HealthCheck {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<HealthCheck, &'static str> {
+        let parse = || {
+            if text.starts_with('/') {
+                return Some(HealthCheck { origin: None, path: text.to_owned() });
+            }
+            let url = Url::parse(text).ok()?;
+            let origin =
+                Some((url.scheme().to_owned(), url[Position::BeforeHost..Position::AfterPort].to_owned()));
+            let path = url[Position::BeforePath..Position::AfterQuery].to_owned();
+            (["http", "https"].contains(&url.scheme()) && !url.authority().contains('@'))
+                .then_some(HealthCheck { origin, path })
+        };
+        let check = parse().filter(|_| text.bytes().all(|byte| byte.is_ascii_graphic()));
+        check.ok_or("give a URL's path, such as /health, or a URL without a user, such as https://shop.example/health")
+    }
 }
 
 /// How the proxy passes a client's address to the app.

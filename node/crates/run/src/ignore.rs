@@ -14,16 +14,21 @@ pub(crate) const STATE_DIRECTORY: &str = ".quire-files";
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ignored(Vec<(Pattern, bool)>);
 
+/// Replaces the `./` at the start of a pattern with the working directory.
+pub(crate) fn anchored(pattern: &str) -> std::io::Result<String> {
+    match Path::new(pattern).starts_with(".") {
+        true => Ok(format!("{}/{pattern}", Pattern::escape(&std::env::current_dir()?.to_string_lossy()))),
+        false => Ok(pattern.to_owned()),
+    }
+}
+
 impl Ignored {
     pub(crate) fn new(patterns: &[String]) -> anyhow::Result<Ignored> {
         let parse = |text: &String| {
-            let path = Path::new(text);
+            let text = anchored(text)?;
+            let path = Path::new(&text);
             let names: PathBuf = path.components().filter(|part| *part != Component::CurDir).collect();
             let pattern = match path.components().next().context("the pattern is empty")? {
-                Component::CurDir => {
-                    let here = Pattern::escape(&std::env::current_dir()?.to_string_lossy());
-                    Path::new(&here).join(names)
-                }
                 Component::RootDir => names,
                 _ => Path::new("**").join(names),
             };

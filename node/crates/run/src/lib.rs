@@ -32,7 +32,7 @@ mod process;
 pub mod system;
 
 pub use cluster::report::app_startup;
-pub use config::{ClientAddress, IpNet, ProxyRoute, RunConfig};
+pub use config::{ClientAddress, HealthCheck, IpNet, ProxyRoute, RunConfig};
 pub use databases::paths;
 pub use files::{extract, sqlar};
 pub use process::deployment::working_directory;
@@ -85,10 +85,17 @@ pub fn run(args: &RunConfig, config: &Config) -> anyhow::Result<ExitCode> {
         names.is_none_or(|(one, other)| one == other),
         "--app and --single give different names; give only one"
     );
+    ensure!(
+        args.with.is_none() || args.with != args.app_name,
+        "with --with, --app names the worker; give it a name of its own"
+    );
     ignore::Ignored::new(&args.ignore)?;
     files::create_directories(args)?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let code = runtime.block_on(Box::pin(run_with_node(args, config, program)));
+    let code = match &args.with {
+        Some(app) => runtime.block_on(Box::pin(process::sidecar::run(args, app, config))),
+        None => runtime.block_on(Box::pin(run_with_node(args, config, program))),
+    };
     runtime.shutdown_timeout(ROLLBACK_TIMEOUT);
     code.map(ExitCode::from)
 }
@@ -115,12 +122,7 @@ async fn run_with_node(args: &RunConfig, config: &Config, program: Option<PathBu
     let mut signals = Signals::new()?;
     let mut node = NodeProcess::new(config, args.restart, args.node_env.clone());
     // An app that can't load the extension must find a database that it can't write, rather than create a file.
-    let write_mode = |program| match (&args.dir, args.supervise) {
-        (Some(_), _) => hooks::supervised("--dir", true),
-        (None, true) => hooks::supervised("--supervise", args.single.is_some()),
-        (None, false) => Ok(hooks::write_mode(program, args.single.is_some())),
-    };
-    let write_mode = program.as_deref().map(write_mode).transpose()?;
+    let write_mode = program.as_deref().map(|program| hooks::choose_write_mode(args, program)).transpose()?;
     let has_extension = match (&write_mode, &program) {
         (Some(WriteMode::Extension(_)), Some(program)) => !hooks::has_unhooked_sqlite(program),
         (write_mode, _) => write_mode.is_some(),

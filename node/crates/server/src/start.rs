@@ -269,17 +269,26 @@ fn raft_config(config: &Config, key: ClusterKey) -> RaftConfig {
     raft
 }
 
-/// Stops the node. It [drains](drain), closes the `gate`, and checkpoints all databases, so that the next start has
-/// little to replay. A cluster's last node uploads the commits that are not archived yet.
+/// Stops the node. It hands its apps over, [drains](drain), closes the `gate`, and checkpoints all databases, so that the
+/// next start has little to replay. A cluster's last node uploads the commits that are not archived yet.
 pub async fn stop(server: NodeServer, gate: Option<JoinHandle<()>>) {
     info!("stopping");
-    let until = tokio::time::Instant::now() + server.node().config().archive_stop;
+    let node = server.node();
+    let is_sound = node.fatal.borrow().is_none() && node.raft_status().running.is_ok();
     let record_stop = async {
-        if server.node().fatal.borrow().is_none() && server.node().raft_status().running.is_ok() {
-            server.events.record_stop(server.node()).await;
+        if is_sound {
+            server.events.record_stop(node).await;
         }
     };
-    tokio::join!(record_stop, drain::run(server.node(), || _ = server.is_http_closed.send_replace(true)));
+    let drained = async {
+        if is_sound {
+            apps::evacuation::run(node).await;
+        }
+        let until = tokio::time::Instant::now() + node.config().archive_stop;
+        drain::run(node, || _ = server.is_http_closed.send_replace(true)).await;
+        until
+    };
+    let ((), until) = tokio::join!(record_stop, drained);
     if let Some(gate) = gate {
         gate.abort();
     }

@@ -46,13 +46,18 @@ fn cpu_nanos(pid: u32) -> Option<u64> {
 
 /// Whether a process descends from another one.
 fn is_descendant(pid: u32, from: u32) -> bool {
+    pid != from && ancestors(pid).any(|parent| parent == from)
+}
+
+/// A process's parent, the parent of that, and so on, as far as they are visible.
+pub fn ancestors(pid: u32) -> impl Iterator<Item = u32> {
     /// Maximum number of ancestors to check.
     const MAX_DEPTH: usize = 64;
     let parent = |pid: &u32| {
         let stat = read_to_string(format!("/proc/{pid}/stat")).ok()?;
         stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
     };
-    pid != from && std::iter::successors(parent(&pid), parent).take(MAX_DEPTH).any(|parent| parent == from)
+    std::iter::successors(parent(&pid), parent).take(MAX_DEPTH)
 }
 
 /// Parses state and processor time from `/proc/PID/stat`. The command name before them may contain any character.

@@ -203,6 +203,7 @@ impl Request {
             }
             Request::Status => out.push(8),
             Request::IsConfirmed => out.push(23),
+            Request::Heartbeats => out.push(24),
             Request::Claim { app, address } => {
                 out.push(9);
                 put_string(&mut out, app);
@@ -353,6 +354,7 @@ impl Request {
             }
             8 => Request::Status,
             23 => Request::IsConfirmed,
+            24 => Request::Heartbeats,
             9 => Request::Claim { app: r.string()?, address: r.string()? },
             10 => {
                 r.zeros(7)?;

@@ -44,6 +44,7 @@ fn request() -> impl Strategy<Value = Request> {
         (goal(), any::<u32>()).prop_map(|(goal, wait_ms)| Request::Read { goal, wait_ms }),
         Just(Request::Status),
         Just(Request::IsConfirmed),
+        Just(Request::Heartbeats),
         any::<u64>().prop_map(|token| Request::Confirm { token }),
         any::<(u64, u32)>().prop_map(|(token, wait_ms)| Request::Resume { token, wait_ms }),
         (".{0,80}", ".{0,80}").prop_map(|(app, address)| Request::Claim { app, address }),

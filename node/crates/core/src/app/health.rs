@@ -13,6 +13,11 @@ const RESTART_AFTER: Duration = Duration::from_secs(30);
 /// An app that has passed no probe is reported after this long. It is never killed, as it may be migrating.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// A move goes back after this many errors in a row.
+const MAX_START_ERRORS: u32 = 3;
+/// How long the app's own transaction excuses failed probes, unless the cluster has a lease timeout. It may be a `VACUUM`.
+pub const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(300);
+
 /// What the probes so far say about the app.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProbeVerdict {
@@ -33,6 +38,8 @@ pub struct ProbeHistory {
     failed_for: Duration,
     /// When the app first responded with an error.
     first_error: Option<Duration>,
+    /// How many probes in a row have got a status that doesn't mean "starting".
+    errors: u32,
 }
 
 impl ProbeHistory {
@@ -41,9 +48,17 @@ impl ProbeHistory {
         *self = ProbeHistory { last_pass: Some(uptime), last_probe: uptime, ..ProbeHistory::default() };
     }
 
-    /// Records that the app has responded with an error, unlike one that isn't listening yet.
-    pub fn record_error(&mut self, uptime: Duration) {
-        self.first_error.get_or_insert(uptime);
+    /// Records the status of a failed probe, if it has got a response.
+    pub fn record_status(&mut self, uptime: Duration, status: Option<u16>) {
+        self.first_error = self.first_error.or(status.map(|_| uptime));
+        // A web server sends these while the app behind it starts.
+        let is_starting = matches!(status, None | Some(502..=504));
+        self.errors = if is_starting { 0 } else { self.errors.saturating_add(1) };
+    }
+
+    /// Whether the app has started, but keeps responding with errors.
+    pub fn is_broken(&self) -> bool {
+        self.errors >= MAX_START_ERRORS
     }
 
     /// Records a failed probe. It `is_excused` if a restart can't help, as the app's database is unavailable.
@@ -91,8 +106,21 @@ mod tests {
     #[test]
     fn errors_from_the_start_are_reported_soon() {
         let mut history = ProbeHistory::default();
-        history.record_error(Duration::from_secs(4));
+        history.record_status(Duration::from_secs(4), Some(500));
         assert_eq!(changes(&mut history, 4, 6000, false), [(4, Tolerated), (12, Failing)]);
+    }
+
+    #[test]
+    fn only_consecutive_errors_show_a_broken_release() {
+        let mut history = ProbeHistory::default();
+        for starting in [None, Some(502), Some(503), Some(504)] {
+            for status in [Some(500), Some(500), starting, starting, starting] {
+                history.record_status(Duration::ZERO, status);
+                assert!(!history.is_broken());
+            }
+        }
+        [500, 400, 500].into_iter().for_each(|status| history.record_status(Duration::ZERO, Some(status)));
+        assert!(history.is_broken());
     }
 
     #[test]

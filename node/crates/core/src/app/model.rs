@@ -279,8 +279,15 @@ impl Scenario {
             }
             MoveHere if phase.stands_by() && world.last_move.is_none() => {
                 let [from, to] = [world.holder()?, n].map(|node| MoveEnd { node: node as u64, failures: 0 });
-                world.last_move =
-                    Some(AppMove { id: 0, from, to, timeout_ms: 1, stage: MoveStage::Out, error: None });
+                world.last_move = Some(AppMove {
+                    id: 0,
+                    from,
+                    to,
+                    timeout_ms: 1,
+                    fails_fast: true,
+                    stage: MoveStage::Out,
+                    error: None,
+                });
             }
             _ => return None,
         }

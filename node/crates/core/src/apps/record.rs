@@ -62,6 +62,9 @@ pub struct AppMove {
     pub to: MoveEnd,
     /// How long the app may take to become healthy.
     pub timeout_ms: u64,
+    /// Whether it also goes back if the app responds with errors. A leader of 0.4.0 ignores this key.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fails_fast: bool,
     /// How far the move is.
     pub stage: MoveStage,
     /// Why it has failed.
@@ -208,6 +211,9 @@ impl AppMove {
                 Some(exit.map_or("its `quire run` was restarted".into(), |exit| exit.reason.clone()))
             }
             Some(run) if run.phase == Some(AppPhase::Healthy) => None,
+            Some(RunReport { start_error: Some(why), .. }) if self.fails_fast => {
+                Some(format!("it fails its health check: {why}"))
+            }
             Some(_) if elapsed >= timeout => Some(format!("it wasn't healthy within {timeout:?}")),
             Some(_) => return None,
         };

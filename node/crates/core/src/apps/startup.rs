@@ -40,6 +40,7 @@ impl AppStartup {
             None if run.is_ready_standby(&run.data) && holder == Whereabouts::Elsewhere => {
                 AppStartup::Standby
             }
+            None if run.with.is_some() && holder == Whereabouts::Elsewhere => AppStartup::Standby,
             None => AppStartup::Waiting("it hasn't started yet".into()),
         }
     }

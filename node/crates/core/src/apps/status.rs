@@ -31,6 +31,9 @@ pub struct AppStatus {
     pub service: bool,
     /// Whether it may be down: it is recorded only for its `--restart`, and all its commands were stopped.
     pub optional: bool,
+    /// The app that it is a worker or a job of.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub with: Option<String>,
     /// The app's health.
     pub state: AppState,
     /// The node that runs the app.
@@ -247,6 +250,7 @@ pub fn statuses(nodes: &BTreeMap<u64, NodeApps>, records: &AppRecords) -> Vec<Ap
         }
         all.extend(rows);
     }
+    excuse_workers(&mut all);
     for run in one_offs {
         let status = status(&run.report.app, &[run], None);
         match status.state {
@@ -258,6 +262,21 @@ pub fn statuses(nodes: &BTreeMap<u64, NodeApps>, records: &AppRecords) -> Vec<Ap
     }
     all.sort_by(|one, other| one.name.cmp(&other.name));
     all
+}
+
+/// A worker that waits is down only if its app runs on a node that has no such worker.
+fn excuse_workers(all: &mut [AppStatus]) {
+    let running = all.iter().filter(|app| app.single && app.state == AppState::Running);
+    let nodes: BTreeMap<_, _> =
+        running.filter_map(|app| Some((app.name.clone(), app.node.clone()?))).collect();
+    let apps: BTreeSet<_> = all.iter().filter(|app| app.single).map(|app| app.name.clone()).collect();
+    for worker in all.iter_mut().filter(|it| it.state == AppState::Down && !it.standby.is_empty()) {
+        let is_due =
+            |app| apps.contains(app) && nodes.get(app).is_none_or(|node| worker.ready.contains(node));
+        if worker.with.as_ref().is_some_and(is_due) {
+            worker.state = AppState::Moving;
+        }
+    }
 }
 
 /// The status of an app with `--single`.
@@ -315,17 +334,33 @@ fn single_status(
     AppStatus { single: true, service: true, moving_to: target.map(|id| id.to_string()), ..status }
 }
 
-/// The statuses of an app without `--single`. The first one also has the commands that have departed.
+/// The statuses of an app without `--single`. The first one also has the commands that have departed, and the
+/// workers that wait for their app.
 fn instances(name: &str, runs: &[Run<'_>], is_expected: bool) -> Vec<AppStatus> {
+    let is_waiting = |run: &Run<'_>| {
+        run.report.with.is_some() && run.report.phase == Some(AppPhase::Standby) && !run.has_departed()
+    };
     // Skip a `quire run` that is about to start its app: that is not an outage.
     let has_started = |run: &&Run<'_>| run.report.since.is_some() || !run.report.exits.is_empty();
-    let mut connected = runs.iter().filter(|run| !run.has_departed()).filter(has_started).copied();
+    let is_idle = |run: &Run<'_>| run.has_departed() || is_waiting(run);
+    let mut connected = runs.iter().filter(|run| !is_idle(run)).filter(has_started).copied();
     let first = connected.next();
-    let with_departed: Vec<_> =
-        first.into_iter().chain(runs.iter().copied().filter(Run::has_departed)).collect();
+    let with_departed: Vec<_> = first.into_iter().chain(runs.iter().copied().filter(is_idle)).collect();
+    let waiting = |needs_health: bool| {
+        let is_fit = |run: &&Run<'_>| !needs_health || run.faults().next().is_none();
+        let ids: BTreeSet<_> =
+            runs.iter().filter(|run| is_waiting(run)).filter(is_fit).map(|run| run.id).collect();
+        ids.iter().map(u64::to_string).collect()
+    };
     let first = (first.is_some() || is_expected).then(|| status(name, &with_departed, None));
     let all = first.into_iter().chain(connected.map(|run| status(name, &[run], None)));
-    all.map(|status| AppStatus { service: is_expected, ..status }).collect()
+    all.map(|status| AppStatus {
+        service: is_expected,
+        standby: waiting(false),
+        ready: waiting(true),
+        ..status
+    })
+    .collect()
 }
 
 /// The status of one app. `holder` gives the app's node and start time if none of `runs` is running it.
@@ -362,6 +397,7 @@ fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> A
     let files = connected().filter(|_| has_files);
     AppStatus {
         name: name.to_owned(),
+        with: runs.iter().find_map(|run| run.report.with.clone()),
         state,
         node: location.map(|(id, _)| id.to_string()),
         since: location.and_then(|(_, since)| since),

@@ -243,6 +243,9 @@ pub enum AppRequest {
         to: Option<NodeId>,
         /// How long the app may take to become healthy.
         timeout_ms: u64,
+        /// Whether the move goes back if the app responds with errors. A leader of 0.4.0 ignores this key.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        fails_fast: bool,
     },
     /// Deletes the record; returns the index to wait for.
     Remove,

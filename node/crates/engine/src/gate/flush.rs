@@ -1,8 +1,11 @@
 //! Makes an app's commits wait until a quorum has its files (`quire run --files`), so that no row refers to a file that
-//! a failover would lose.
+//! a failover would lose. That holds for every process that commits to one of the app's databases on its active machine.
 
 use super::session::{Session, SessionError};
 use crate::db::database::Database;
+use crate::node::apps::claims::FlushSender;
+use quire_node_core::apps::{RunReport, uses_database};
+use quire_node_util::name::FILES_SUFFIX;
 use quire_vfs::gate::proto::{FlushState, Request, Response};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -36,6 +39,7 @@ impl Session {
                     _ => return Err(SessionError::Order("another message than Flushed")),
                 }
             };
+            self.node.claims.set_files_ready(claim);
             for commit in waiting.drain(..) {
                 let _ = commit.send(result.clone());
             }
@@ -51,14 +55,39 @@ impl Session {
         &mut self,
         database: &Database,
     ) -> Result<Result<(), String>, SessionError> {
-        let Some(flushes) = self.node.claims.files_of(self.id, &database.name) else { return Ok(Ok(())) };
-        let (sender, flushed) = oneshot::channel();
-        // If `quire run` is gone, the sender is dropped.
-        let _ = flushes.send(sender);
-        let result =
-            self.keep_app_waiting(flushed).await?.unwrap_or_else(|_| Err("quire run has ended".into()));
+        let own = self.node.claims.files_of(self.id, &database.name);
+        // The node's own writers have no files, and must be able to repair an app whose files fail.
+        let is_exempt = self.by_name || database.name.ends_with(FILES_SUFFIX);
+        let mut others = if is_exempt { Vec::new() } else { self.node.claims.files_of_others(self.id) };
+        others.retain(|(app, _)| {
+            let is_user =
+                |run: &RunReport| run.single && run.app == *app && uses_database(&run.data, &database.name);
+            !self.node.apps.connected(is_user).is_empty()
+        });
+        if own.is_none() && others.is_empty() {
+            return Ok(Ok(()));
+        }
+        let flushed = async {
+            for (_, flushes) in &others {
+                // Unlike the app's own processes, this one may write after the app has left.
+                request(flushes).await.or_else(|why| if flushes.is_closed() { Ok(()) } else { Err(why) })?;
+            }
+            match &own {
+                Some(flushes) => request(flushes).await,
+                None => Ok(()),
+            }
+        };
+        let result = self.keep_app_waiting(std::pin::pin!(flushed)).await?;
         // An app that has given up has logged the id, which may have been reported absent.
         self.check_connected().await?;
         Ok(result.map_err(|why| format!("the app's files can't be replicated: {why}")))
     }
+}
+
+/// Waits until a quorum has all earlier changes of an app's files.
+pub(super) async fn request(flushes: &FlushSender) -> Result<(), String> {
+    let (sender, flushed) = oneshot::channel();
+    // If `quire run` is gone, the sender is dropped.
+    let _ = flushes.send(sender);
+    flushed.await.unwrap_or_else(|_| Err("quire run has ended".into()))
 }

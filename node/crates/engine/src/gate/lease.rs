@@ -3,6 +3,7 @@
 use super::session::{MAX_WAIT, RETRY_WINDOW, Session, SessionError};
 use crate::cluster::apps::claims;
 use crate::db::database::Database;
+use quire_node_util::process;
 use quire_vfs::gate::proto::{self, Refusal, RefusalCode, Response};
 use std::io;
 use std::sync::Arc;
@@ -77,13 +78,23 @@ impl Session {
             let why = format!("the disk of node {} is stalled: {why}", self.node.id());
             return Err(Refusal::new(RefusalCode::Unavailable, why));
         }
-        let claim = self.node.claims.of(self.id);
+        let claim = self.node.claims.of(self.id).or_else(|| self.inherit_claim());
         if claim.is_some_and(|claim| !self.node.claims.is_held(claim)) {
             let why =
                 "this app has lost its claim to run on this node (quire run --single); it can't write here";
             return Err(Refusal::new(RefusalCode::Invalid, why));
         }
         Ok(claim)
+    }
+
+    /// Puts a process that has lost its environment under the claim of the `quire run` that it descends from.
+    fn inherit_claim(&mut self) -> Option<u64> {
+        let claims = self.node.claims.inherited();
+        let peer = self.peer.filter(|_| !claims.is_empty())?;
+        let ancestors = self.ancestors.get_or_insert_with(|| process::ancestors(peer).collect());
+        let claim = *ancestors.iter().find_map(|pid| claims.get(pid))?;
+        self.node.claims.bind(self.id, claim);
+        Some(claim)
     }
 
     /// Whether a granted lease must be refused, because this node leads and doesn't know the app's claim. Waits briefly,

@@ -26,6 +26,7 @@ mod commit;
 mod confirm;
 mod file;
 mod flush;
+mod heartbeat;
 pub mod historical;
 mod lease;
 pub mod own;

@@ -1,10 +1,9 @@
 //! The connection on which `quire run` reports its app, and gets a summary of the node ([`quire_node_core::apps`]).
 
 use super::session::{Session, SessionError};
-use crate::cluster::apps;
+use crate::cluster::apps::{self, evacuation};
 use crate::node::Node;
-use quire_node_core::app::AppPhase;
-use quire_node_core::apps::{AppStartup, NeighborApp, NodeSummary, RunReport};
+use quire_node_core::apps::{AppStartup, NeighborApp, NodeSummary, RunReport, Whereabouts};
 use quire_node_core::lease::SessionId;
 use quire_node_util::lock::lock;
 use quire_vfs::gate::proto::{MAX_REPORT, Request, Response};
@@ -42,8 +41,9 @@ async fn respond(node: &Arc<Node>, session: SessionId, report: RunReport) -> Nod
         return NodeSummary { conflict: apps::find_conflict(node, &report, check).await, ..summary(node) };
     }
     if report.asks_for_startup {
-        let holder = apps::locate(node, &report).await.ok().flatten().unwrap_or_default().holder;
         let run = node.app_report().runs.into_iter().find(|run| run.is_service && run.app == report.app);
+        let app = run.as_ref().and_then(|run| run.with.as_ref()).unwrap_or(&report.app);
+        let holder = apps::placement(node, app).await.unwrap_or_default().holder;
         return NodeSummary {
             startup: run.map(|run| AppStartup::of(&run, holder, node.archive().unverified().as_deref())),
             ..summary(node)
@@ -59,19 +59,30 @@ async fn respond(node: &Arc<Node>, session: SessionId, report: RunReport) -> Nod
     }
     let asks = report.version.is_some() && (report.single || report.has_health) && report.ending.is_none();
     let placement = if asks { apps::locate(node, &report).await } else { Ok(None) };
-    NodeSummary { lacks_leader: placement.is_err(), placement: placement.ok().flatten(), ..summary(node) }
+    let (lacks_leader, mut placement) = (placement.is_err(), placement.ok().flatten());
+    if report.single && is_active(&report) && evacuation::is_due(node, &placement.clone().unwrap_or_default())
+    {
+        placement.get_or_insert_default().target = Whereabouts::Elsewhere;
+    }
+    NodeSummary { lacks_leader, placement, ..summary(node) }
+}
+
+/// Whether a `--single` command runs its app, or is about to.
+fn is_active(run: &RunReport) -> bool {
+    run.phase.map_or(run.since.is_some(), |phase| !phase.stands_by() && !phase.observes())
 }
 
 fn neighbors(node: &Node) -> Vec<NeighborApp> {
     let mut bytes = 0;
     let runs = node.apps.connected(|run| run.single).into_iter().take_while(|run| {
-        bytes +=
-            size_of::<NeighborApp>() + run.app.len() + run.directories.iter().map(String::len).sum::<usize>();
+        bytes += size_of::<NeighborApp>()
+            + run.app.len()
+            + run.directories.iter().chain(&run.data).map(String::len).sum::<usize>();
         bytes <= MAX_NEIGHBOR_BYTES
     });
-    let is_active = |phase: AppPhase| !phase.stands_by() && !phase.observes();
     let neighbor = |run: RunReport| NeighborApp {
-        is_active: run.phase.map_or(run.since.is_some(), is_active),
+        is_active: is_active(&run),
+        data: run.data,
         app: run.app,
         directories: run.directories,
     };

@@ -125,6 +125,9 @@ pub(super) struct Session {
     pub(super) pipelined: Pipelined,
     /// The app's process; `None` for the node's own writers.
     pub(super) pid: Option<u32>,
+    /// The process at the other end, if it is visible here, and its ancestors once they were needed.
+    pub(super) peer: Option<u32>,
+    pub(super) ancestors: Option<Vec<u32>>,
     /// Makes a shutdown wait for the app's transaction, from its first request to its end.
     pub(super) transaction: Option<InFlightGuard>,
 }
@@ -160,6 +163,8 @@ impl Session {
             unfinished: None,
             pipelined: Pipelined::default(),
             pid: None,
+            peer: None,
+            ancestors: None,
             transaction: None,
         }
     }
@@ -230,6 +235,11 @@ pub(crate) async fn run(
         Ok(Request::Claim { app, address }) => return session.claim(app, address).await,
         Ok(Request::Files { claim, database }) => return session.serve_flushes(claim, database).await,
         Ok(Request::CatchUp { databases }) => return session.serve_catch_up(&databases).await,
+        Ok(Request::Heartbeats) => {
+            let result = Box::pin(session.serve_heartbeats(pid)).await;
+            session.node.claims.unbind(id);
+            return result;
+        }
         Ok(Request::Report(json)) => {
             let result = Box::pin(session.serve_reports(json)).await;
             if session.node.apps.depart(id) {
@@ -259,7 +269,7 @@ pub(crate) async fn run(
     };
     debug!(session = id, database = database.name, pid = hello.pid, "opened");
     let app = AppProcess { visible: pid.map(|peer| process::app_pid(peer, hello.pid)), reported: hello.pid };
-    session.pid = app.visible.or(Some(app.reported));
+    (session.pid, session.peer) = (app.visible.or(Some(app.reported)), pid);
     database.write_path(|path| path.connect(id, app));
     (session.can_confirm, session.defers_confirmation) = (hello.can_confirm, hello.defers_confirmation);
     let result = session.serve(&database, hello.can_pipeline).await;
@@ -375,6 +385,7 @@ impl Session {
                 | Request::Files { .. }
                 | Request::Flushed(_)
                 | Request::Report(_)
+                | Request::Heartbeats
                 | Request::CatchUp { .. }
                 | Request::Historical { .. }
                 | Request::Page { .. } => {

@@ -5,8 +5,8 @@
 //! | `node_process` | keeps a node running on the data directory |
 //! | `catch_up` | waits for that node before each start of the app |
 //! | `identity` | the app's name |
-//! | `neighbors` | the `--single` apps on the same machine |
-//! | `claim` | the right to run a `--single` app |
+//! | `neighbors`, `strays` | the `--single` apps on the same machine, and files that are written on their standbys |
+//! | `claim`, `heartbeat` | the right to run a `--single` app, and when that ends |
 //! | `forward` | a proxy on every node that forwards to that app |
 //! | `report`, `banner` | what this command and its node report to each other |
 
@@ -14,7 +14,9 @@ pub(crate) mod banner;
 pub(crate) mod catch_up;
 pub(crate) mod claim;
 pub(crate) mod forward;
+pub(crate) mod heartbeat;
 pub(crate) mod identity;
 pub(crate) mod neighbors;
 pub(crate) mod node_process;
 pub(crate) mod report;
+pub(crate) mod strays;

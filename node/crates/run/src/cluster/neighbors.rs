@@ -2,11 +2,17 @@
 //! replicated only if the app is active on this machine.
 
 use super::report::SummaryReceiver;
+use super::{identity, strays};
 use crate::config::RunConfig;
 use crate::databases::paths::locate;
-use quire_node_core::apps::{NeighborApp, printable};
+use quire_node_core::apps::{NeighborApp, printable, uses_database};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// How often a command that keeps running has the standbys search for its files.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(15);
 
 fn current(summaries: &SummaryReceiver) -> Vec<NeighborApp> {
     summaries.borrow().as_ref().map(|summary| summary.neighbors.clone()).unwrap_or_default()
@@ -23,34 +29,79 @@ pub(crate) fn replicated_directories(summaries: &SummaryReceiver) -> Vec<PathBuf
     active.flat_map(|neighbor| neighbor.directories).map(PathBuf::from).collect()
 }
 
-/// Warns once for each directory near this command's paths, when its app is or becomes a standby.
-pub(crate) fn warn_of_standbys(args: &RunConfig, mut summaries: SummaryReceiver) {
-    let databases = args.db.iter().filter_map(|file| Some(locate(file)?.parent()?.to_owned()));
-    // Services and containers start in `/` by default, which isn't theirs.
-    let cwd = std::env::current_dir().ok().filter(|cwd| cwd.parent().is_some());
-    let roots: Vec<_> =
-        databases.chain(args.dir.iter().filter_map(|it| it.canonicalize().ok())).chain(cwd).collect();
-    let mut warned = BTreeSet::new();
-    let mut warn = move |summaries: &SummaryReceiver| {
-        for NeighborApp { app, directories, .. } in current(summaries).into_iter().filter(|it| !it.is_active)
-        {
-            let is_near = |path: &&String| {
-                roots.iter().any(|root| root.starts_with(path) || Path::new(path).starts_with(root))
-            };
-            for path in directories.iter().filter(is_near).filter(|path| warned.insert((*path).clone())) {
-                note!(
-                    "warning: this machine is a standby of {}, so changes of files below {} don't reach that app. Make \
-                     them on its active machine, which `quire status` names",
-                    printable(&app),
-                    printable(path)
-                );
+/// The standbys on this machine whose files a command may change: it uses their databases, or runs near their directories.
+pub(crate) struct NearbyStandbys {
+    roots: Vec<PathBuf>,
+    data: BTreeSet<String>,
+    summaries: SummaryReceiver,
+    is_quiet: bool,
+    printed: BTreeSet<String>,
+}
+
+impl NearbyStandbys {
+    pub(crate) fn new(args: &RunConfig, summaries: SummaryReceiver) -> NearbyStandbys {
+        let databases = args.db.iter().filter_map(|file| Some(locate(file)?.parent()?.to_owned()));
+        // Services and containers start in `/` by default, which isn't theirs.
+        let cwd = std::env::current_dir().ok().filter(|cwd| cwd.parent().is_some());
+        let roots =
+            databases.chain(args.dir.iter().filter_map(|it| it.canonicalize().ok())).chain(cwd).collect();
+        let (data, printed) = (identity::describe(args).data, BTreeSet::new());
+        NearbyStandbys { roots, data, summaries, is_quiet: args.quiet, printed }
+    }
+
+    fn current(&self) -> Vec<NeighborApp> {
+        let is_near = |path: &String| {
+            self.roots.iter().any(|root| root.starts_with(path) || Path::new(path).starts_with(root))
+        };
+        let mut standbys = current(&self.summaries);
+        standbys.retain_mut(|neighbor| {
+            let shares_data = self.data.iter().any(|name| uses_database(&neighbor.data, name));
+            neighbor.directories.retain(|path| shares_data || is_near(path));
+            !neighbor.is_active && !neighbor.directories.is_empty()
+        });
+        standbys
+    }
+
+    fn warn_once(&mut self, text: String) {
+        if self.printed.insert(text.clone()) {
+            note!("warning: {}", printable(&text));
+        }
+    }
+
+    /// Runs the command's app, and warns of the files that it writes on a standby.
+    pub(crate) async fn observe<T>(mut self, data_dir: &Path, run: impl Future<Output = T>) -> T {
+        let mut has_warned = false;
+        let periodically = async {
+            loop {
+                for NeighborApp { app, directories, .. } in
+                    if self.is_quiet { Vec::new() } else { self.current() }
+                {
+                    self.warn_once(format!(
+                        "this machine is a standby of {app}, so changes of files below {} don't reach that app. Make \
+                         them with `quire run --with {app}` on its active machine, which `quire status` names",
+                        directories.join(", ")
+                    ));
+                }
+                sleep(SEARCH_INTERVAL).await;
+                self.search(data_dir, &mut has_warned).await;
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            never = periodically => never,
+            result = run => result,
+        };
+        self.search(data_dir, &mut has_warned).await;
+        result
+    }
+
+    async fn search(&self, data_dir: &Path, has_warned: &mut bool) {
+        for standby in self.current() {
+            if let Some(problem) = strays::request(data_dir, &standby.app).await
+                && !std::mem::replace(has_warned, true)
+            {
+                note!("warning: {}", printable(&problem));
             }
         }
-    };
-    warn(&summaries);
-    tokio::spawn(async move {
-        while summaries.changed().await.is_ok() {
-            warn(&summaries);
-        }
-    });
+    }
 }

@@ -277,6 +277,12 @@ impl Files {
         drop(self.replica.lock().await);
     }
 
+    /// The first files that another program has written on this standby.
+    pub(crate) async fn find_strays(&self) -> anyhow::Result<Vec<String>> {
+        let mut replica = self.replica.clone().lock_owned().await;
+        spawn_blocking(move || replica.find_strays()).await?
+    }
+
     /// Prepares the directories for the app, and makes its commits wait for them.
     pub(crate) async fn take_over(self: &Arc<Self>, claim: u64) -> anyhow::Result<FlushServer> {
         let mut channel =

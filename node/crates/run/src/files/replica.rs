@@ -5,13 +5,13 @@ use super::attributes::Accounts;
 use super::index::Indexed;
 use super::progress::WorkProgress;
 use super::restore::Restore;
-use super::root::Root;
+use super::root::{Found, Root, ScannedFile};
 use super::rules::{abridge, is_lock_file};
 use super::store::ActiveStore;
 use super::table::{FileTable, MAX_LAG, Owner};
 use super::transaction::{Diverged, OwnerState};
 use super::tree::path_of;
-use super::version::{FileContent, Sha256, StoredFile};
+use super::version::{FileContent, Fingerprint, Sha256, StoredFile};
 use crate::databases::Databases;
 use anyhow::{Context as _, bail, ensure};
 use quire_node_core::apps::CostlyFile;
@@ -207,6 +207,30 @@ impl Replica {
             }
             Ok(())
         })
+    }
+
+    /// The first files of a standby whose content it hasn't written itself. A takeover would set them aside.
+    pub(super) fn find_strays(&mut self) -> anyhow::Result<Vec<String>> {
+        let (Role::Standby(Some((owners, _))), mut strays) = (&self.role, Vec::new()) else {
+            return Ok(Vec::new());
+        };
+        let is_copy = |root: &&Root| owners.get(&root.label).is_some_and(|owner| !is_last_owner(root, owner));
+        for root in self.roots.iter().filter(is_copy) {
+            let mut visit = |name: PathBuf, found: Option<ScannedFile<'_>>| {
+                let indexed = root.index.get(&name);
+                let is_known =
+                    |found| indexed.as_ref().is_some_and(|it| it.fingerprint == Fingerprint::of(found));
+                if found.is_some_and(|(_, found)| found.is_file() && !is_known(found))
+                    && let Found::Present(local) = root.inspect(&name)?
+                    && local.matches([indexed.map(|it| it.file.content)], &self.progress)? == [false]
+                {
+                    strays.push(root.path.join(name));
+                }
+                Ok(())
+            };
+            root.scan(Path::new(""), &mut |_, _| Ok(()), &mut visit)?;
+        }
+        Ok(abridge(strays.into_iter()))
     }
 
     fn apply_changes(&mut self, table: &FileTable) -> anyhow::Result<()> {

@@ -1,5 +1,6 @@
 //! The parts of a command that last across the starts of its app, and the tasks that [`super::driver`] runs on them.
 
+use super::child::if_some;
 use super::driver::Driver;
 use super::launcher::Launcher;
 use super::role_hooks::RoleHooks;
@@ -9,13 +10,16 @@ use crate::cluster::catch_up::CatchUpWaiter;
 use crate::cluster::claim::ClaimRequest;
 use crate::cluster::forward::drain::ProxyDrain;
 use crate::cluster::forward::{AppLocation, Forwarder, MOVE_TIMEOUT, ProxyConfig};
+use crate::cluster::heartbeat::Heartbeats;
+use crate::cluster::neighbors::{self, NearbyStandbys};
 use crate::cluster::node_process::NodeProcess;
 use crate::cluster::report::{Reporting, SummaryReceiver};
-use crate::cluster::{identity, neighbors};
+use crate::cluster::{identity, strays};
 use crate::config::{ProxyRoute, RunConfig};
 use crate::files::unreplicated::FileMonitor;
 use crate::files::{self, Files, FlushServer};
 use anyhow::Context as _;
+use quire_node_core::app::heartbeat::AppHeartbeat;
 use quire_node_core::apps::{Ending, ExitRecord, RunReport};
 use quire_node_engine::runtime::clock::unix_millis;
 use quire_node_util::limits::raise_open_file_limit;
@@ -39,6 +43,8 @@ pub(super) struct App<'a> {
     pub hooks: RoleHooks<'a>,
     pub report: &'a watch::Sender<RunReport>,
     pub summaries: SummaryReceiver,
+    /// `None` without `--single`.
+    pub heartbeats: Option<Heartbeats>,
     pub monitor: FileMonitor,
     pub files: Option<Arc<Files>>,
     pub location: watch::Sender<AppLocation>,
@@ -66,11 +72,10 @@ pub(crate) async fn run(
     let summaries = reporting.summaries.clone();
     let ended = async {
         let mut monitored = args.clone();
-        if args.single.is_none() && !args.quiet {
-            neighbors::warn_of_standbys(args, summaries.clone());
-        }
         monitored.files.extend(neighbors::replicated_directories(&summaries));
+        let first = AppHeartbeat { app: name.clone(), ..AppHeartbeat::default() };
         let mut app = App {
+            heartbeats: args.single.is_some().then(|| Heartbeats::start(data_dir, first)),
             args,
             hooks: RoleHooks::new(args, &name, data_dir),
             name,
@@ -86,7 +91,15 @@ pub(crate) async fn run(
             data_dir,
         };
         app.listen().await?;
-        Driver::run(&app, node, signals).await
+        let driver = Box::pin(Driver::run(&app, node, signals));
+        let Some(heartbeats) = &app.heartbeats else {
+            return NearbyStandbys::new(args, app.summaries.clone()).observe(data_dir, driver).await;
+        };
+        let searches = app.files.as_ref().map(|files| strays::serve(&app.name, files, heartbeats));
+        tokio::select! {
+            ended = driver => ended,
+            never = if_some(searches) => match never {},
+        }
     };
     let ended = Box::pin(ended).await;
     report.send_modify(|report| {

@@ -1,8 +1,9 @@
 //! One run of the app: its process and its orphans, until all have exited.
 
 use super::diagnosis::Diagnosis;
+use super::group::GroupGuard;
 use super::launcher::Launcher;
-use super::orphans::Orphans;
+use super::orphans::{Orphans, send_signal};
 use super::probe;
 use super::signals::{as_stop_signal, forward, is_from_terminal};
 use super::state::RunState;
@@ -10,6 +11,7 @@ use crate::config::RunConfig;
 use crate::faults::RaisedFault;
 use crate::system::procfs::with_descendants;
 use nix::sys::signal::Signal;
+use nix::unistd::{Pid, getpgid};
 use quire_node_util::process::is_stopped;
 use std::io::{self, IsTerminal};
 use std::process::ExitStatus;
@@ -21,6 +23,7 @@ use tokio::time::{Instant, sleep_until};
 
 pub(super) struct RunningApp {
     child: Child,
+    _group: GroupGuard,
     orphans: Orphans,
     state: RunState,
     diagnosis: Diagnosis,
@@ -33,6 +36,9 @@ pub(super) struct RunningApp {
     /// Whether the orphans of a failed app keep running.
     is_interactive: bool,
     pub began: Instant,
+    /// When all processes are killed, as their claim is about to expire.
+    pub kill_at: Option<Instant>,
+    is_killed: bool,
 }
 
 /// Awaits a future if there is one, and otherwise never returns.
@@ -55,8 +61,16 @@ impl RunningApp {
         if let Some(address) = args.app_addr.clone().filter(|_| args.health.is_none()) {
             listening.spawn(probe::watch_listener(address));
         }
+        let spawn = |group| launcher.spawn(claim, group, Arc::downgrade(&refusal));
+        let (child, group) = match claim {
+            Some(_) => GroupGuard::spawn(spawn)?,
+            None => (spawn(None)?, GroupGuard::default()),
+        };
         Ok(RunningApp {
-            child: launcher.spawn(claim, Arc::downgrade(&refusal))?,
+            child,
+            _group: group,
+            kill_at: None,
+            is_killed: false,
             _refusal: refusal,
             listening,
             orphans,
@@ -78,6 +92,12 @@ impl RunningApp {
         with_descendants(&self.pids()).into_iter().any(is_stopped)
     }
 
+    /// Whether a process is provably none of the app's. An id from another namespace proves nothing.
+    pub(super) fn is_foreign(&self, pid: u32) -> bool {
+        let is_own = pid == std::process::id() || with_descendants(&self.pids()).contains(&pid);
+        !is_own && pid > 0 && getpgid(Some(Pid::from_raw(pid.cast_signed()))).is_ok()
+    }
+
     /// Sends SIGTERM, and SIGKILL after the timeout.
     pub(super) fn terminate(&mut self) {
         self.child.id().into_iter().for_each(|pid| forward(Signal::SIGTERM as i32, pid));
@@ -94,7 +114,7 @@ impl RunningApp {
             let orphans = self.orphans.pids().filter(|_| app.is_none());
             return app.into_iter().chain(orphans).for_each(|pid| forward(number, pid));
         };
-        app.filter(|_| !is_from_terminal(signal)).into_iter().for_each(|pid| forward(number, pid));
+        app.into_iter().for_each(|pid| send_signal(pid, signal, is_from_terminal(signal)));
         if self.state.record_signal(signal) {
             self.orphans.forget_signals();
         } else if app.is_none() && !(signal == Signal::SIGHUP && self.has_terminal) {
@@ -118,6 +138,10 @@ impl RunningApp {
         tokio::select! {
             status = self.child.wait(), if self.state.status.is_none() => self.state.record_exit(status?),
             () = self.orphans.changed() => {}
+            () = if_some(self.kill_at.map(sleep_until)), if !self.is_killed => {
+                note!("the app is killed, as another node may start it now");
+                self.is_killed = true;
+            }
             () = if_some(self.state.deadline.map(sleep_until)) => {
                 let app = self.child.id();
                 let processes = app.map_or_else(|| self.orphans.names(), |_| "the app".into());
@@ -150,6 +174,9 @@ impl RunningApp {
         if let Some(status) = self.state.status.filter(|_| self.orphans.is_empty()) {
             self.diagnosis.conclude(status);
             return Some(status);
+        }
+        if self.is_killed {
+            with_descendants(&self.pids()).into_iter().for_each(|pid| forward(Signal::SIGKILL as i32, pid));
         }
         let signal = self.state.orphan_signal(self.stop_timeout, self.is_interactive)?;
         self.orphans.signal_new(signal, is_from_terminal(signal));

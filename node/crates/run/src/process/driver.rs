@@ -4,20 +4,23 @@
 use super::app::App;
 use super::child::{RunningApp, if_some};
 use super::probe::{self, HealthError};
+use super::sidecar;
 use super::signals::{Signals, as_stop_signal};
 use super::state::exit_code;
 use crate::cluster::claim::ClaimRequest;
 use crate::cluster::forward::AppLocation;
 use crate::cluster::neighbors;
 use crate::cluster::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF, NodeProcess};
+use crate::faults::{self, RaisedFault};
 use crate::files::{self, FlushServer};
 use crate::system::systemd;
 use nix::sys::signal::Signal;
-use quire_node_core::app::health::{PROBE_INTERVAL, ProbeHistory, ProbeVerdict};
+use quire_node_core::app::health::{PROBE_INTERVAL, PROBE_TIMEOUT, ProbeHistory, ProbeVerdict};
 use quire_node_core::app::{AppEffect, AppEvent, AppExit, AppMachine, AppPhase, RestartPolicy};
 use quire_node_core::apps::{
     CRASH_LOOP_FAILURES, Ending, ExitRecord, Placement, RunReport, Whereabouts, printable,
 };
+use quire_node_core::faults::FaultCause;
 use quire_node_engine::runtime::clock::unix_millis;
 use quire_vfs::gate::proto::ClaimState;
 use std::future::poll_fn;
@@ -29,7 +32,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// After this uptime, the restart backoff is reset.
-const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(10);
+pub(super) const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(10);
 /// How long the standbys get to take a free claim. They request it twice a second.
 const HANDOVER_DELAY: Duration = Duration::from_secs(2);
 /// The length of the first round. It doubles for as long as rounds follow each other.
@@ -43,7 +46,7 @@ enum TaskResult {
     Activated(Result<(), String>),
     Deactivated(Result<(), String>),
     Prepared(anyhow::Result<Option<FlushServer>>),
-    Probed(Result<(), HealthError>),
+    Probed(Result<u16, HealthError>),
     Flushed(anyhow::Result<()>),
     Waited,
 }
@@ -59,6 +62,12 @@ struct Start<'a> {
     scan: Option<(oneshot::Sender<()>, Task<'a, ()>)>,
     is_evicted: bool,
     was_healthy: bool,
+    is_claim_lost: bool,
+    /// Whether a probe has passed, and whether one has got a 2xx.
+    has_passed: bool,
+    has_succeeded: bool,
+    /// The warning that none has.
+    unproven: Option<RaisedFault>,
     /// Whether a move has brought the app here.
     was_target: bool,
     /// Why it ends, unless the app's status says so.
@@ -87,7 +96,7 @@ pub(super) struct Driver<'a> {
     error: Option<anyhow::Error>,
 }
 
-fn ending_of(signal: Signal) -> Ending {
+pub(super) fn ending_of(signal: Signal) -> Ending {
     if signal == Signal::SIGINT { Ending::Retired } else { Ending::Stopped }
 }
 
@@ -122,11 +131,15 @@ impl<'a> Driver<'a> {
         while this.machine.phase() != AppPhase::Ended {
             let files = app.files.as_ref().filter(|_| this.start.process.is_some() && !this.start.is_evicted);
             let round_end = this.round.filter(|_| this.is_in_round).map(|(_, end)| end);
+            let held = app.heartbeats.as_ref().zip(this.start.claim).filter(|_| !this.start.is_claim_lost);
             tokio::select! {
                 biased;
                 number = signals.next() => this.on_signal(number),
                 error = node.keep_running(), if this.error.is_none() => this.fail(error),
                 state = if_some(this.claim.as_mut().map(ClaimRequest::next)) => this.on_claim(state),
+                () = if_some(held.map(|(heartbeats, claim)| heartbeats.wait_lost(claim))) => {
+                    this.lose_claim("its node hasn't renewed it");
+                }
                 why = if_some(files.map(|files| files.wait_diverged())) => this.evict(why),
                 Ok(()) = kills.changed() => this.on_kill(),
                 changed = if_some(this.start.process.as_mut().map(RunningApp::changed)) => {
@@ -180,7 +193,10 @@ impl<'a> Driver<'a> {
 
     fn perform(&mut self, effects: Vec<AppEffect>) {
         let (app, phase) = (self.app, self.machine.phase());
-        if phase.serves() {
+        // A move can still go back, so its requests wait until the new instance has proved itself.
+        let is_withheld =
+            app.args.health.is_some() && !self.start.has_passed && probe::is_target(&app.summaries);
+        if phase.serves() && !is_withheld {
             self.set_location(AppLocation::Here);
         } else if *app.location.borrow() == AppLocation::Here {
             self.set_location(AppLocation::Nowhere);
@@ -225,6 +241,9 @@ impl<'a> Driver<'a> {
                         if let Some(scan) = scan {
                             scan.await;
                         }
+                        if let Some(heartbeats) = &app.heartbeats {
+                            heartbeats.wait_for_sidecars().await;
+                        }
                         TaskResult::Flushed(match &app.files {
                             Some(files) => files.stand_by(has_claim).await,
                             None => Ok(()),
@@ -257,6 +276,16 @@ impl<'a> Driver<'a> {
                 AppEffect::Close => self.wait_for(app.close()),
             }
         }
+        if let Some(heartbeats) = &app.heartbeats {
+            heartbeats.update(|next| {
+                let primary = next.primary.get_or_insert_default();
+                if primary.phase.replace(phase) != Some(phase) && phase == AppPhase::Starting {
+                    (primary.paths, primary.has_health) =
+                        (sidecar::paths_of(app.args), app.args.health.is_some());
+                }
+                next.claim = self.start.claim;
+            });
+        }
     }
 
     async fn spawn(&mut self) {
@@ -283,9 +312,9 @@ impl<'a> Driver<'a> {
     fn probe(&mut self, delay: Duration) {
         let app = self.app;
         match app.args.app_addr.as_ref().zip(app.args.health.as_ref()) {
-            Some((address, path)) => self.set_task(async move {
+            Some((address, check)) => self.set_task(async move {
                 sleep(delay).await;
-                TaskResult::Probed(probe::request(address, path, app.args.client_address).await)
+                TaskResult::Probed(probe::request(address, check, app.args.client_address).await)
             }),
             None => self.wait_for(probe::settle(app.args, &app.summaries)),
         }
@@ -332,6 +361,15 @@ impl<'a> Driver<'a> {
         self.step(AppEvent::Evicted);
     }
 
+    /// Ends the app before another node can start it.
+    fn lose_claim(&mut self, why: &str) {
+        self.start.is_claim_lost = true;
+        if let Some((process, heartbeats)) = self.start.process.as_mut().zip(self.app.heartbeats.as_ref()) {
+            process.kill_at = heartbeats.state().kill_at;
+        }
+        self.evict(format!("lost its claim: {why}"));
+    }
+
     fn on_signal(&mut self, number: i32) {
         match (&mut self.start.process, as_stop_signal(number)) {
             // Only the app knows whether other signals stop it.
@@ -365,7 +403,7 @@ impl<'a> Driver<'a> {
             }
             Ok(ClaimState::Lost(why)) => {
                 self.claim = None;
-                self.evict(format!("lost its claim: {why}"));
+                self.lose_claim(&why);
             }
             Err(error) => {
                 self.claim = None;
@@ -447,14 +485,44 @@ impl<'a> Driver<'a> {
         self.step(AppEvent::Finished { is_ok });
     }
 
-    fn on_probe(&mut self, result: Result<(), HealthError>) {
+    /// Warns for as long as the probes pass only with redirects or client errors, which may come before any of the app's code.
+    fn record_pass(&mut self, status: u16) {
+        self.start.has_passed = true;
+        self.start.has_succeeded |= (200..300).contains(&status);
+        let problem = format!(
+            "its health check gets only status {status}, so a broken release would pass. Give --health a page that \
+             responds with 200, as a URL if the app checks its host or scheme"
+        );
+        self.start.unproven =
+            (!self.start.has_succeeded).then(|| faults::raise(FaultCause::HealthUnproven, &problem));
+    }
+
+    /// Whether a restart can't help an app that fails its probe, or would interrupt work.
+    fn is_excused(&self) -> bool {
+        let (Some(process), Some(summary)) = (&self.start.process, &*self.app.summaries.borrow()) else {
+            return false;
+        };
+        // An app that is frozen or hangs within a transaction holds the database itself.
+        let is_blocked = |placement: &Placement| {
+            placement.is_blocked
+                && placement.overdue_writer.is_none_or(|pid| process.is_foreign(pid))
+                && !process.is_frozen()
+        };
+        // An app that serves one request at a time can't respond during an upload.
+        let is_reading = self.app.proxy.last_upload_progress().is_some_and(|at| at.elapsed() < PROBE_TIMEOUT);
+        is_reading || summary.lacks_leader || summary.placement.as_ref().is_some_and(is_blocked)
+    }
+
+    fn on_probe(&mut self, result: Result<u16, HealthError>) {
         let Some(process) = &self.start.process else { return };
         let uptime = process.began.elapsed();
         let has_problem = self.app.report.borrow().files.as_ref().is_some_and(|it| it.problem.is_some());
         let is_cut_off = has_problem && self.app.args.listen.is_some();
-        let Err(why) = result.and(if is_cut_off { Err(HealthError::Files) } else { Ok(()) }) else {
+        let result = result.and_then(|status| if is_cut_off { Err(HealthError::Files) } else { Ok(status) });
+        let Err(why) = result.map(|status| self.record_pass(status)) else {
             // Another program may respond at that address, while the app is about to fail for that reason.
             if uptime < probe::SETTLE_TIME && probe::is_target(&self.app.summaries) {
+                self.perform(Vec::new());
                 return self.probe(probe::SETTLE_TIME - uptime);
             }
             self.start.probes.pass(uptime);
@@ -462,16 +530,17 @@ impl<'a> Driver<'a> {
             self.probe(PROBE_INTERVAL);
             return self.step(AppEvent::Finished { is_ok: true });
         };
-        let is_excused = self.app.summaries.borrow().as_ref().is_some_and(|summary| {
-            // An app that is frozen within a transaction holds the database itself.
-            summary.lacks_leader
-                || summary.placement.as_ref().is_some_and(|it| it.is_blocked) && !process.is_frozen()
-        });
-        if matches!(why, HealthError::Status(_)) {
-            self.start.probes.record_error(uptime);
-        }
+        self.start.has_passed &= self.machine.phase() != AppPhase::Starting;
+        self.start
+            .probes
+            .record_status(uptime, if let HealthError::Status(status) = why { Some(status) } else { None });
+        let is_excused = self.is_excused();
         let verdict = self.start.probes.fail(uptime, is_excused);
-        let is_early = self.machine.phase() == AppPhase::Starting && matches!(why, HealthError::Connect(_));
+        let is_starting = self.machine.phase() == AppPhase::Starting;
+        let start_error =
+            (is_starting && self.start.probes.is_broken() && !is_excused).then(|| why.to_string());
+        self.update_report(|report| report.start_error = start_error);
+        let is_early = is_starting && matches!(why, HealthError::Connect(_));
         self.probe(if is_early { probe::CONNECT_INTERVAL } else { PROBE_INTERVAL });
         let problem = format!("it fails its health check: {why}");
         if verdict != ProbeVerdict::Tolerated {
@@ -501,7 +570,10 @@ impl<'a> Driver<'a> {
         self.on_kill();
         let Some(process) = self.start.process.take() else { return };
         (self.start.status, self.start.uptime) = (Some(status), process.began.elapsed());
-        self.update_report(|report| (report.since, report.health_error) = (None, None));
+        self.start.unproven = None;
+        self.update_report(|report| {
+            (report.since, report.health_error, report.start_error) = (None, None, None)
+        });
         let is_looping = self.app.report.borrow().recent_failures(unix_millis()) + 1 >= CRASH_LOOP_FAILURES;
         let is_server = self.app.args.app_addr.is_some()
             || systemd::was_app_ready()
@@ -526,6 +598,6 @@ impl<'a> Driver<'a> {
 }
 
 /// Otherwise a service manager would time out a service that stands by.
-fn notify_standby() {
+pub(super) fn notify_standby() {
     let _ = systemd::notify(b"READY=1\nSTATUS=standing by");
 }

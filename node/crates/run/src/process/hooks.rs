@@ -2,6 +2,7 @@
 //! file for each runtime, which this program embeds. Programs that bundle their own SQLite can't be hooked, and get a
 //! supervisor ([`quire_node_supervisor`]).
 
+use crate::config::RunConfig;
 use crate::system::extension::{self, make_readable, write_if_changed};
 use crate::system::libc::{self, Libc};
 use anyhow::{Context as _, anyhow, bail};
@@ -158,9 +159,19 @@ pub(crate) enum WriteMode {
     Extension(String),
 }
 
+/// Chooses a program's write mode by the command's flags.
+pub(crate) fn choose_write_mode(args: &RunConfig, program: &Path) -> anyhow::Result<WriteMode> {
+    let has_claim = args.single.is_some() || args.with.is_some();
+    match (&args.dir, args.supervise) {
+        (Some(_), _) => supervised("--dir", true),
+        (None, true) => supervised("--supervise", has_claim),
+        (None, false) => Ok(write_mode(program, has_claim)),
+    }
+}
+
 /// Chooses a program's write mode; for a script, by its interpreter. With `is_single`, the program can't share an outer
 /// supervisor, which doesn't know its claim.
-pub(crate) fn write_mode(program: &Path, is_single: bool) -> WriteMode {
+fn write_mode(program: &Path, is_single: bool) -> WriteMode {
     let own = std::env::current_exe().ok();
     let Some(executable) = executable(program).filter(|executable| executable.canonicalize().ok() != own)
     else {
@@ -177,7 +188,7 @@ pub(crate) fn write_mode(program: &Path, is_single: bool) -> WriteMode {
 
 /// The write mode of a program that needs a supervisor because of `flag`. With `needs_own`, the program can't share the
 /// supervisor of an outer `quire run`.
-pub(crate) fn supervised(flag: &str, needs_own: bool) -> anyhow::Result<WriteMode> {
+fn supervised(flag: &str, needs_own: bool) -> anyhow::Result<WriteMode> {
     if !needs_own && std::env::var_os(supervisor::SUPERVISED).is_some() {
         return Ok(WriteMode::Direct);
     }

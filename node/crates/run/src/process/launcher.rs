@@ -143,6 +143,7 @@ impl<'a> Launcher<'a> {
     pub(crate) fn spawn(
         &self,
         claim: Option<u64>,
+        group: Option<i32>,
         refusal: Weak<Mutex<Option<RaisedFault>>>,
     ) -> anyhow::Result<Child> {
         let mut command = Command::new("/proc/self/exe");
@@ -162,6 +163,9 @@ impl<'a> Launcher<'a> {
         // The list is colon-separated, so paths with a colon are omitted.
         let listed = links.iter().filter(|link| std::env::join_paths([link]).is_ok());
         command.env(LINKS_VARIABLE, std::env::join_paths(listed)?);
+        if let Some(group) = group {
+            command.process_group(group);
+        }
         // Only the node may see its secrets.
         command
             .env_remove("QUIRE_JOIN")

@@ -2,9 +2,10 @@
 //!
 //! | module | what it does |
 //! |---|---|
+//! | `sidecar` | `--with`: jobs and workers that follow an app |
 //! | `driver`, `app` | perform the effects of [`quire_node_core::app`], which decides when the app starts and stops |
 //! | `role_hooks`, `probe` | `--on-active` and `--on-standby`; `--health` |
-//! | `child`, `signals` | one run of the app |
+//! | `child`, `group`, `signals` | one run of the app |
 //! | `state`, `orphans` | why a run ends, and the processes that the app leaves behind |
 //! | `launcher`, `diagnosis` | start the app, and explain why it can't write |
 //! | `deployment` | the working directory and the environment of each start |
@@ -15,10 +16,12 @@ mod child;
 pub(crate) mod deployment;
 mod diagnosis;
 mod driver;
+mod group;
 pub(crate) mod hooks;
 pub(crate) mod launcher;
 mod orphans;
 mod probe;
 mod role_hooks;
+pub(crate) mod sidecar;
 pub(crate) mod signals;
 pub(crate) mod state;

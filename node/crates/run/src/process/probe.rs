@@ -2,7 +2,7 @@
 
 use crate::cluster::forward::{MOVE_TIMEOUT, proxy_header};
 use crate::cluster::report::SummaryReceiver;
-use crate::config::{ClientAddress, RunConfig};
+use crate::config::{ClientAddress, HealthCheck, RunConfig};
 use crate::faults;
 use crate::system::procfs;
 use quire_node_core::app::health::{PROBE_INTERVAL, PROBE_TIMEOUT};
@@ -11,7 +11,7 @@ use quire_node_core::faults::FaultCause;
 use std::io;
 use std::net::Ipv6Addr;
 use std::time::Duration;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -33,7 +33,7 @@ pub(super) enum HealthError {
     Io(#[from] io::Error),
     #[error("no response within {PROBE_TIMEOUT:?}")]
     TimedOut,
-    #[error("the response isn't HTTP")]
+    #[error("the response isn't HTTP; the app must serve plain HTTP at --app-addr, without TLS")]
     Malformed,
     #[error("status {0}")]
     Status(u16),
@@ -41,33 +41,56 @@ pub(super) enum HealthError {
     Files,
 }
 
-/// Requests the path of `--health`. Any status below 500 passes, as Django responds to an unknown host with 400.
-pub(super) async fn request(address: &str, path: &str, mode: ClientAddress) -> Result<(), HealthError> {
+/// Requests `--health`, and returns the status if that passes. For a mere path, any status below 500 does, as Django
+/// responds to an unknown host with 400.
+pub(super) async fn request(
+    address: &str,
+    check: &HealthCheck,
+    mode: ClientAddress,
+) -> Result<u16, HealthError> {
     let deadline = Instant::now() + PROBE_TIMEOUT;
     let exchange = async {
         let mut stream = TcpStream::connect(address).await.map_err(HealthError::Connect)?;
         let header =
             if mode == ClientAddress::ProxyProtocol { proxy_header(&stream)? } else { String::new() };
+        let fields = match &check.origin {
+            Some((scheme, host)) => {
+                format!("Host: {host}\r\nX-Forwarded-Proto: {scheme}\r\nForwarded: proto={scheme}")
+            }
+            None => format!("Host: {address}"),
+        };
         let head = format!(
-            "GET {path} HTTP/1.1\r\nHost: {address}\r\nUser-Agent: quire\r\nConnection: close\r\n\r\n"
+            "GET {} HTTP/1.1\r\n{fields}\r\nUser-Agent: quire\r\nConnection: close\r\n\r\n",
+            check.path
         );
         stream.write_all((header + &head).as_bytes()).await?;
-        let (mut response, mut line) = (BufReader::new(stream.take(MAX_RESPONSE_BYTES)), Vec::new());
-        response.read_until(b'\n', &mut line).await?;
-        Ok::<_, HealthError>((response, line))
+        let mut response = BufReader::new(stream.take(MAX_RESPONSE_BYTES));
+        read_status(&mut response).await.map(|status| (response, status))
     };
-    let (mut rest, line) = timeout_at(deadline, exchange).await.map_err(|_| HealthError::TimedOut)??;
+    let (mut rest, status) = timeout_at(deadline, exchange).await.map_err(|_| HealthError::TimedOut)??;
     // Apps log an error if their client leaves early.
     tokio::spawn(timeout_at(
         deadline,
         async move { tokio::io::copy(&mut rest, &mut tokio::io::sink()).await },
     ));
-    let line = String::from_utf8_lossy(&line);
-    let status =
-        line.strip_prefix("HTTP/").and_then(|rest| rest.split_ascii_whitespace().nth(1)?.parse().ok());
-    match status.ok_or(HealthError::Malformed)? {
-        ..500 => Ok(()),
-        status => Err(HealthError::Status(status)),
+    let passing = if check.origin.is_some() { 200..300 } else { 0..500 };
+    if passing.contains(&status) { Ok(status) } else { Err(HealthError::Status(status)) }
+}
+
+/// The status of the final response. Only status lines are parsed, so an app with sloppy headers passes.
+async fn read_status(response: impl AsyncBufRead + Unpin) -> Result<u16, HealthError> {
+    let mut lines = response.split(b'\n');
+    loop {
+        let line = lines.next_segment().await?.unwrap_or_default();
+        let line = String::from_utf8_lossy(&line);
+        let status =
+            line.strip_prefix("HTTP/").and_then(|rest| rest.split_ascii_whitespace().nth(1)?.parse().ok());
+        match status.ok_or(HealthError::Malformed)? {
+            100 | 102..200 => {
+                while lines.next_segment().await?.is_some_and(|line| !line.trim_ascii().is_empty()) {}
+            }
+            status => return Ok(status),
+        }
     }
 }
 
@@ -149,6 +172,11 @@ mod tests {
 
     /// The result of a probe that gets this response, and what the app has received.
     async fn probe(mode: ClientAddress, response: &'static str) -> (Result<(), String>, String) {
+        probe_at("/up?x", mode, response).await
+    }
+
+    async fn probe_at(check: &str, mode: ClientAddress, response: &str) -> (Result<(), String>, String) {
+        let check = check.parse().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let app = async {
@@ -159,8 +187,30 @@ mod tests {
             stream.write_all(response.as_bytes()).await.unwrap();
             head
         };
-        let (result, head) = tokio::join!(request(&address, "/up?x", mode), app);
-        (result.map_err(|why| why.to_string()), head)
+        let (result, head) = tokio::join!(request(&address, &check, mode), app);
+        (result.map(drop).map_err(|why| why.to_string()), head)
+    }
+
+    #[tokio::test]
+    async fn a_url_gives_the_host_and_scheme_and_needs_a_final_2xx() {
+        for (status, passes) in [(204, true), (301, false), (400, false), (500, false)] {
+            let response =
+                format!("HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\nHTTP/1.1 {status} X\r\n\r\n");
+            let (result, head) =
+                probe_at("https://shop.example:8443?x", ClientAddress::None, &response).await;
+            assert_eq!(result.is_ok(), passes, "{status}");
+            assert!(
+                head.starts_with(
+                    "GET /?x HTTP/1.1\r\nHost: shop.example:8443\r\nX-Forwarded-Proto: https\r\n"
+                ),
+                "{head}"
+            );
+        }
+        for bad in
+            ["up", "ftp://shop/", "https://", "https://ann:secret@shop/", "/a b", "http://shop/\r\nX: y"]
+        {
+            assert!(bad.parse::<HealthCheck>().is_err(), "{bad}");
+        }
     }
 
     #[tokio::test]
@@ -171,7 +221,7 @@ mod tests {
         assert_eq!(result, Err("status 500".into()));
         assert!(head.starts_with("PROXY TCP4 127.0.0.1 127.0.0.1 "), "{head}");
         for response in ["", "SSH-2.0 200\r\n"] {
-            assert_eq!(probe(ClientAddress::None, response).await.0, Err("the response isn't HTTP".into()));
+            assert_eq!(probe(ClientAddress::None, response).await.0, Err(HealthError::Malformed.to_string()));
         }
     }
 }

@@ -10,8 +10,6 @@ use quire_node_engine::cluster::{catalog, names};
 use serde_json::json;
 use std::time::Duration;
 
-/// Default timeout for an app to become healthy on its new node.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(300);
 const MAX_MOVE_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 /// Timeout for this node to learn the current records.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -22,8 +20,8 @@ fn app(params: &Params) -> Result<&str, Refused> {
 
 pub(super) async fn move_app(State(api): ApiState, params: Params) -> HttpResult {
     let (node, app) = (&api.node, app(&params)?);
-    let timeout = params.duration("timeout")?.unwrap_or(MOVE_TIMEOUT);
-    if timeout.is_zero() || timeout > MAX_MOVE_TIMEOUT {
+    let timeout = params.duration("timeout")?;
+    if timeout.is_some_and(|timeout| timeout.is_zero() || timeout > MAX_MOVE_TIMEOUT) {
         return Err("the timeout must be positive, and at most two hours".into());
     }
     let to = match params.get("to") {

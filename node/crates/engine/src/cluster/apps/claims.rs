@@ -1,6 +1,7 @@
 //! Acquires and renews claims: the right to run an app that runs on one node at a time. The leader grants claims
 //! ([`quire_node_core::claim`]).
 
+use super::{evacuation, placement};
 use crate::cluster::catch_up;
 use crate::cluster::client::{ATTEMPT_TIMEOUT, attempt, call};
 use crate::cluster::message::{PeerRequest, PeerResponse, nonce};
@@ -38,6 +39,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a writer waits for a new leader to learn of its app's claim.
 const FIRST_RENEWAL_TIMEOUT: Duration = Duration::from_millis(500);
 const FIRST_RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 const SILENT_COMMAND: &str = "its `quire run` has stopped responding";
 
@@ -195,6 +197,8 @@ pub(crate) struct Claim {
     address: String,
     state: watch::Sender<ClaimState>,
     number: Option<u64>,
+    /// The claim that was lost, under which processes may still be ending.
+    lost: Option<u64>,
 }
 
 impl Claim {
@@ -204,7 +208,7 @@ impl Claim {
         let address = advertised_address(address, &node.peer.raft_addr);
         let state = watch::Sender::new(ClaimState::StandsBy { node: None, address: String::new() });
         node.apps.update_claim(session, |report| report.app.clone_from(&app));
-        Claim { node, session, app, address, state, number: None }
+        Claim { node, session, app, address, state, number: None, lost: None }
     }
 
     /// Subscribes to the claim's state.
@@ -247,7 +251,10 @@ impl Claim {
             let is_silent = self.node.apps.is_silent(&self.app);
             let response = match is_silent {
                 true => PeerResponse::Unavailable(SILENT_COMMAND.into()),
-                false => attempt(&self.node, &request, limit, limit).await,
+                false => match self.observe().await {
+                    Some(response) => response,
+                    None => attempt(&self.node, &request, limit, limit).await,
+                },
             };
             let holder = match response {
                 PeerResponse::Claim { node_id, .. } => node_id,
@@ -258,8 +265,8 @@ impl Claim {
             let delay = match response {
                 PeerResponse::Claim { number: Some(number), .. } => {
                     renewed_at = sent_at;
+                    self.node.claims.hold(number, sent_at.elapsed());
                     if self.number.replace(number) != Some(number) {
-                        self.node.claims.hold(number);
                         applied = wait_applied(number);
                     }
                     if matches!(*self.state.borrow(), ClaimState::StandsBy { .. }) {
@@ -310,10 +317,24 @@ impl Claim {
         own.any(|run| run.has_failed_to_start || run.obstacle(&data).is_some())
     }
 
+    /// On a node that must not take the app: finds the holder without requesting the claim.
+    async fn observe(&self) -> Option<PeerResponse> {
+        if self.number.is_some() || !evacuation::is_unfit(&self.node) {
+            return None;
+        }
+        let now = placement(&self.node, &self.app).await.unwrap_or_default();
+        evacuation::is_due(&self.node, &now).then_some(PeerResponse::Claim {
+            number: None,
+            node_id: now.holder_id,
+            address: now.address,
+        })
+    }
+
     /// Records that the claim is lost. If `quire run` is still on standby, it never learned that it held the claim, so
     /// it stays on standby and the claim is requested again.
     fn lose(&mut self, why: &str) {
         if let Some(number) = self.number.take() {
+            self.lost = Some(number);
             self.node.claims.lose(number);
         }
         if !matches!(*self.state.borrow(), ClaimState::StandsBy { .. }) {
@@ -337,8 +358,14 @@ impl Drop for Claim {
         // If this request is lost, the claim expires.
         let request =
             PeerRequest::GiveUp { node_id: self.node.id(), session: self.session, app: self.app.clone() };
-        let node = self.node.clone();
-        self.node.spawn(async move { attempt(&node, &request, ATTEMPT_TIMEOUT, ATTEMPT_TIMEOUT).await });
+        let (node, number, expiry) = (self.node.clone(), self.number.or(self.lost), Instant::now() + EXPIRY);
+        self.node.spawn(async move {
+            // Sidecars outlive a command that was killed.
+            while number.is_some_and(|number| node.claims.is_in_use(number)) && Instant::now() < expiry {
+                tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
+            }
+            attempt(&node, &request, ATTEMPT_TIMEOUT, ATTEMPT_TIMEOUT).await
+        });
     }
 }
 

@@ -4,6 +4,7 @@
 //! [`claims`] decides where an app runs, and [`moves`] changes that on request. `node::apps` holds the state of all three.
 
 pub mod claims;
+pub mod evacuation;
 pub mod moves;
 
 use super::client::{LeaderError, ServeLocally as _, attempt, call, call_leader};
@@ -12,6 +13,7 @@ use super::report;
 use crate::node::Node;
 use crate::runtime::clock;
 use futures_util::future::join_all;
+use quire_node_core::app::health::TRANSACTION_TIMEOUT;
 use quire_node_core::apps::record::{AppRecord, KEY_PREFIX};
 use quire_node_core::apps::{
     self, AppStatus, Ending, NameCheck, NodeApps, Placement, RunReport, Whereabouts, uses_database,
@@ -61,25 +63,33 @@ pub(super) async fn handle(
         AppRequest::Locate { ended_claim, data } => {
             let (term, now) = (node.leadership().leading()?, clock::now());
             let is_used = |name: &str| data.is_empty() || uses_database(&data, name);
-            let mut databases = node.registry().open_databases().into_iter().filter(|it| is_used(&it.name));
-            let is_blocked =
-                databases.any(|database| database.write_path(|path| path.long_writer()).is_some());
+            let databases = node.registry().open_databases().into_iter().filter(|it| is_used(&it.name));
+            let writers: Vec<_> =
+                databases.filter_map(|database| database.write_path(|path| path.long_writer())).collect();
+            let limit = node.settings().get(|shared| shared.lease_timeout).unwrap_or(TRANSACTION_TIMEOUT);
+            let overdue_since = (clock::unix_millis() / 1000).saturating_sub(limit.as_secs());
+            let overdue = writers.iter().find(|writer| writer.node == from && writer.since <= overdue_since);
             let target = Whereabouts::of(node.app_record(app).and_then(|record| record.target()), from);
             let mut table = node.claims.table(term);
             ended_claim.into_iter().for_each(|number| table.release_number(app, from, number));
-            let (holder, address) = table.holder(app, now).unzip();
-            let (holder, address) = (Whereabouts::of(holder, from), address.unwrap_or_default());
+            let (holder_id, address) = table.holder(app, now).unzip();
+            let (holder, address) = (Whereabouts::of(holder_id, from), address.unwrap_or_default());
             let (has_standby, is_early) = (table.has_standby(app, now), table.may_have_unknown_holders(now));
             Ok(PeerResponse::Placement(Placement {
                 holder,
                 address,
                 target,
                 has_standby,
-                is_blocked,
+                is_blocked: !writers.is_empty(),
+                overdue_writer: overdue.map(|writer| writer.pid),
+                holder_id,
+                has_ready_standby: table.has_ready_standby(app, now),
                 is_early,
             }))
         }
-        AppRequest::Move { id, to, timeout_ms } => moves::begin(node, app, id, to, timeout_ms).await,
+        AppRequest::Move { id, to, timeout_ms, fails_fast } => {
+            moves::begin(node, app, id, to, timeout_ms, fails_fast).await
+        }
         AppRequest::Remove => {
             update(node, app, |record| match record.target() {
                 Some(_) => Err(format!("{app} is moving; wait until that has ended")),
@@ -178,6 +188,11 @@ pub(crate) async fn locate(node: &Arc<Node>, run: &RunReport) -> Result<Option<P
         PeerResponse::Refused(_) => Ok(None),
         other => Err(LeaderError::Unavailable(format!("{other:?}"))),
     }
+}
+
+/// Where an app runs, if the leader says so in one attempt.
+pub(crate) async fn placement(node: &Arc<Node>, app: &str) -> Option<Placement> {
+    locate(node, &RunReport { app: app.to_owned(), ..RunReport::default() }).await.ok().flatten()
 }
 
 /// Why a `--single` command must not start under its name.

@@ -1,6 +1,7 @@
 //! `quire app move`. The leader checks the target and records the move ([`AppMove`]). The holder's command learns of it
 //! with its next report and leaves, and only the target gets the claim. Whichever node leads then watches the target,
-//! so a move ends even if its caller or the leader is lost. A new leader restarts its timeout.
+//! so a move ends even if its caller or the leader is lost. A new leader restarts its timeout. A second move
+//! replaces the first, and returns to the same node if it fails.
 
 use super::{CHANGE_TIMEOUT, fetch, request, update};
 use crate::cluster::client::{LeaderError, call_leader};
@@ -17,6 +18,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 
+/// Default timeout for an app to become healthy on its new node.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A target counts as gone after this long without a report. That covers a restart of its node.
 const GONE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,6 +49,7 @@ pub(super) async fn begin(
     id: u64,
     to: Option<NodeId>,
     timeout_ms: u64,
+    fails_fast: bool,
 ) -> Result<PeerResponse, PeerResponse> {
     let term = node.leadership().leading()?;
     let record = node.app_record(app).filter(|record| record.nodes.values().any(|it| it.single));
@@ -58,17 +62,15 @@ pub(super) async fn begin(
     if is_repeated(&record) {
         return Ok(PeerResponse::Index(node.dispatched_index()));
     }
-    let refusal = format!("{app} is moving already; wait until that has ended");
-    if record.target().is_some() {
-        return Err(PeerResponse::Refused(refusal));
-    }
+    let origin = record.last_move.as_ref().filter(|last| last.target().is_some()).map(|last| last.from);
     let holder = node.claims.table(term).holder(app, clock::now());
     let (from, _) = holder.ok_or_else(|| PeerResponse::Unavailable(format!("{app} runs on no node")))?;
     let ids = record.nodes.keys().copied().filter(|id| to.is_none() && node.raft().is_responsive(*id));
     let own = record.nodes.contains_key(&node.id()).then(|| node.id()).filter(|_| to.is_none());
     let mut candidates: Vec<NodeId> = ids.chain(own).filter(|id| *id != from).chain(to).collect();
-    // Repeated moves visit every standby.
-    candidates.sort_by_key(|id| (*id < from, *id));
+    // Repeated moves visit every standby. One that cancels another prefers the node where the app has worked.
+    candidates.extend(origin.map(|end| end.node).filter(|_| to.is_none()));
+    candidates.sort_by_key(|id| (origin.is_none_or(|end| end.node != *id), *id < from, *id));
     candidates.dedup();
     let runs = join_all(candidates.iter().chain([&from]).map(|id| command_on(node, *id, app))).await;
     let source = runs.last().and_then(Option::as_ref).filter(|run| run.version.is_some()).ok_or_else(|| {
@@ -90,12 +92,12 @@ pub(super) async fn begin(
         let why = if obstacles.is_empty() { "it has no standby".into() } else { obstacles.join("; ") };
         PeerResponse::Unavailable(format!("{app} can't move: {why}"))
     })?;
-    let from = MoveEnd { node: from, failures: source.failures };
+    let from = origin.unwrap_or(MoveEnd { node: from, failures: source.failures });
     info!(app, from = from.node, to = to.node, "moving the app");
     update(node, app, |record| {
         if !is_repeated(record) {
-            record.target().map_or(Ok(()), |_| Err(refusal))?;
-            record.last_move = Some(AppMove { id, from, to, timeout_ms, stage: MoveStage::Out, error: None });
+            record.last_move =
+                Some(AppMove { id, from, to, timeout_ms, fails_fast, stage: MoveStage::Out, error: None });
         }
         Ok(())
     })
@@ -146,25 +148,35 @@ async fn advance(node: &Arc<Node>, app: &str, Watched { current, began, seen }: 
     timeout(CHANGE_TIMEOUT, updated).await.ok().map(drop)
 }
 
-/// Moves an app, and waits until it is healthy on its new node or has moved back.
+/// Moves an app, and waits until it is healthy on its new node or has moved back. Without a `limit`, it also moves
+/// back if it responds with errors.
 pub async fn move_app(
     node: &Arc<Node>,
     app: &str,
     to: Option<NodeId>,
-    limit: Duration,
+    limit: Option<Duration>,
 ) -> Result<AppMove, LeaderError> {
+    let (fails_fast, limit) = (limit.is_none(), limit.unwrap_or(DEFAULT_TIMEOUT));
     let (id, timeout_ms) = (nonce(), u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
-    let index =
-        call_leader(node, request(node, app, AppRequest::Move { id, to, timeout_ms }), CHANGE_TIMEOUT)
-            .await?;
+    let index = call_leader(
+        node,
+        request(node, app, AppRequest::Move { id, to, timeout_ms, fails_fast }),
+        CHANGE_TIMEOUT,
+    )
+    .await?;
     let ended = async {
         node.wait_dispatched(index).await;
         let mut settings = node.settings().cluster();
         loop {
             settings.mark_unchanged();
-            let last = node.app_record(app)?.last_move.filter(|last| last.id == id)?;
+            let last = node.app_record(app)?.last_move?;
+            if last.id != id {
+                return Some(Err(LeaderError::Refused(format!(
+                    "a later move of {app} has cancelled this one"
+                ))));
+            }
             if last.stage == MoveStage::Done {
-                return Some(last);
+                return Some(Ok(last));
             }
             settings.changed().await.ok()?;
         }
@@ -174,5 +186,5 @@ pub async fn move_app(
         LeaderError::Unavailable(format!(
             "the move has begun, but its outcome is unknown; `quire status` shows {app}"
         ))
-    })
+    })?
 }

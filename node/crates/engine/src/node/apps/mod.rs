@@ -225,7 +225,7 @@ impl Node {
 
     /// The status of the apps that must run on this node, which are those without `--single`.
     pub fn local_apps(&self) -> Vec<AppStatus> {
-        let runs = self.apps.connected(|run| !run.single);
+        let runs = self.apps.connected(|run| !run.single && run.with.is_none());
         let report = NodeApps { time: clock::unix_millis(), runs, ..NodeApps::default() };
         apps::statuses(&BTreeMap::from([(self.id(), report)]), &AppRecords::new())
     }

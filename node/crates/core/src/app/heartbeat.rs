@@ -1,0 +1,120 @@
+//! How the commands of a `--single` app on one machine stay within its claim.
+//!
+//! The *primary* is the `quire run --single` that requests the claim. A *sidecar* is a `quire run --with`. Each sends an
+//! [`AppHeartbeat`] to the node whenever that changes, and at each [`HEARTBEAT_INTERVAL`]. The node only keeps the last
+//! one of each connection, and derives its responses from those. Both are JSON, and unknown keys are ignored.
+//!
+//! - **Expiry.** A response says how long the claim lasts. A command counts that time from when it sent its heartbeat,
+//!   so it can end its processes before the claim passes on, whatever becomes of the node.
+//! - **Joining.** A sidecar names the primary's claim, and starts its process only if the response to *that* heartbeat
+//!   still admits it. The primary first stops admitting, and then waits for a response without sidecars. So one of the
+//!   two always sees the other.
+
+use super::AppPhase;
+use crate::apps::Whereabouts;
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The longest delay between a response and the next heartbeat.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The state of one command, and what it asks of the node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AppHeartbeat {
+    /// The app's name.
+    pub app: String,
+    /// The claim under which the command may have processes.
+    pub claim: Option<u64>,
+    /// Set by the primary.
+    pub primary: Option<PrimaryState>,
+    /// Asks for [`HeartbeatResponse::holder`], which takes a request to the leader.
+    pub locates: bool,
+    /// Asks for a response only once a quorum has the app's files.
+    pub flushes: bool,
+    /// Asks a standby's primary to search for stray files, until [`PrimaryState::searches`] has reached this number.
+    pub wanted_searches: u64,
+}
+
+/// What other commands need to know of the primary.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PrimaryState {
+    /// What it is doing.
+    pub phase: Option<AppPhase>,
+    /// Whether it has `--health`.
+    pub has_health: bool,
+    /// `None` if they don't fit into a message, or aren't UTF-8.
+    pub paths: Option<AppPaths>,
+    /// Twice the number of its searches for stray files; odd during one.
+    pub searches: u64,
+    /// The first files that the last search has found: those that were written on this standby.
+    pub stray_files: Vec<String>,
+}
+
+/// The flags that a sidecar takes from the primary, with absolute paths.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[allow(missing_docs, reason = "the names are those of the flags")]
+pub struct AppPaths {
+    pub db: Vec<PathBuf>,
+    pub dir: Option<PathBuf>,
+    pub files: Vec<PathBuf>,
+    pub ignore: Vec<String>,
+    pub name: Option<String>,
+    pub supervise: bool,
+}
+
+/// The node's response to an [`AppHeartbeat`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HeartbeatResponse {
+    /// For how long no other node can get the sender's claim; 0 if this node has lost it.
+    pub valid_ms: u64,
+    /// For the primary: how many sidecars name its claim.
+    pub sidecars: usize,
+    /// For the primary: the highest [`AppHeartbeat::wanted_searches`].
+    pub wanted_searches: u64,
+    /// For other commands: the primary's last heartbeat.
+    pub primary: Option<AppHeartbeat>,
+    /// Who has the claim, if the leader was asked and has responded.
+    pub holder: Option<Whereabouts>,
+    /// That node's name, if this node knows it.
+    pub holder_name: Option<String>,
+    /// Whether the cluster has a record of such a `--single` app. Set with `holder`.
+    pub is_recorded: bool,
+    /// Why the flush has failed.
+    pub flush_error: Option<String>,
+}
+
+impl AppHeartbeat {
+    fn claim_if(&self, condition: impl FnOnce(AppPhase, &PrimaryState) -> bool) -> Option<u64> {
+        let primary = self.primary.as_ref()?;
+        let is_met = condition(primary.phase?, primary);
+        self.claim.filter(|_| is_met)
+    }
+
+    /// The claim under which this primary lets a sidecar start. A worker waits for the health check, so that a broken
+    /// release takes no work. A job doesn't, as it may be the migration that the app lacks.
+    pub fn admits(&self, is_worker: bool) -> Option<u64> {
+        self.claim_if(|phase, primary| {
+            phase == AppPhase::Healthy || phase == AppPhase::Starting && !(is_worker && primary.has_health)
+        })
+    }
+
+    /// The claim under which this primary lets sidecars keep running.
+    pub fn running_claim(&self) -> Option<u64> {
+        self.claim_if(|phase, _| phase.serves() || phase == AppPhase::Draining)
+    }
+
+    /// The claim under which the command's descendants write. Hooks run outside it.
+    pub fn inherited_claim(&self) -> Option<u64> {
+        match self.primary {
+            Some(_) => {
+                self.claim_if(|phase, _| !matches!(phase, AppPhase::Activating | AppPhase::Deactivating))
+            }
+            None => self.claim,
+        }
+    }
+}

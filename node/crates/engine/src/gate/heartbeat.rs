@@ -1,0 +1,44 @@
+//! The connection on which the commands of a `--single` app follow its claim ([`quire_node_core::app::heartbeat`]).
+
+use super::flush;
+use super::session::{Session, SessionError};
+use crate::cluster::apps;
+use crate::node::Node;
+use quire_node_core::app::heartbeat::{AppHeartbeat, HeartbeatResponse};
+use quire_vfs::gate::proto::{MAX_REPORT, Request, Response};
+use std::sync::Arc;
+
+impl Session {
+    /// Responds to each heartbeat of the process `pid`, until the connection ends.
+    pub(super) async fn serve_heartbeats(&mut self, pid: Option<u32>) -> Result<(), SessionError> {
+        self.inbox.max = MAX_REPORT;
+        let (node, mut response) = (self.node.clone(), HeartbeatResponse::default());
+        loop {
+            let json = serde_json::to_string(&response).map_err(SessionError::Report)?;
+            self.send(&Response::Summary(json)).await?;
+            let Some(message) = self.inbox.next().await? else { return Ok(()) };
+            let Request::Report(json) = Request::decode(&message)? else {
+                return Err(SessionError::Order("another message than Report after Heartbeats"));
+            };
+            let heartbeat: AppHeartbeat = serde_json::from_str(&json).map_err(SessionError::Report)?;
+            response = node.claims.record_heartbeat(self.id, pid, &heartbeat);
+            self.while_app_waits(serve_requests(&node, &heartbeat, &mut response)).await?;
+        }
+    }
+}
+
+async fn serve_requests(node: &Arc<Node>, heartbeat: &AppHeartbeat, response: &mut HeartbeatResponse) {
+    let app = &heartbeat.app;
+    if heartbeat.locates {
+        let placement = apps::placement(node, app).await;
+        response.holder = placement.as_ref().map(|it| it.holder);
+        response.holder_name = placement.and_then(|it| it.holder_id).map(|id| node.label(id));
+        response.is_recorded = node.app_record(app).is_some_and(|it| it.nodes.values().any(|it| it.single));
+    }
+    if let Some(claim) = heartbeat.claim.filter(|_| heartbeat.flushes) {
+        response.flush_error = match node.claims.files_of_claim(claim) {
+            Some(flushes) => flush::request(&flushes).await.err(),
+            None => Some("the app no longer runs on this machine".into()),
+        };
+    }
+}

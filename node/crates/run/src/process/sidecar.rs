@@ -1,0 +1,359 @@
+//! `quire run --with APP`: a job or a worker that runs only beside the active instance of a `--single` app, with its
+//! paths and under its claim ([`quire_node_core::app::heartbeat`]). It never starts a node, and imports nothing.
+
+use super::child::{RunningApp, if_some};
+use super::deployment::Deployment;
+use super::driver::{BACKOFF_RESET_UPTIME, ending_of, notify_standby};
+use super::hooks;
+use super::launcher::Launcher;
+use super::signals::{Signals, as_stop_signal};
+use super::state::exit_code;
+use crate::cluster::banner::Banner;
+use crate::cluster::heartbeat::{self, HeartbeatState, Heartbeats};
+use crate::cluster::identity;
+use crate::cluster::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF, WAIT_NOTICE_DELAY};
+use crate::cluster::report::Reporting;
+use crate::config::RunConfig;
+use crate::databases::directory::AppDirectory;
+use crate::files::{self, unreplicated::FileMonitor};
+use crate::ignore;
+use crate::system::systemd::Relay;
+use anyhow::{Context as _, anyhow, bail};
+use nix::sys::signal::Signal;
+use quire_node_core::app::AppPhase;
+use quire_node_core::app::heartbeat::{AppHeartbeat, AppPaths};
+use quire_node_core::apps::{Ending, ExitRecord, RunReport, Whereabouts, printable};
+use quire_node_engine::config::Config;
+use quire_node_engine::runtime::clock::unix_millis;
+use quire_vfs::gate::proto::MAX_REPORT;
+use quire_vfs::shim::vfs::SOCKET;
+use std::ffi::OsString;
+use std::path::absolute;
+use std::process::ExitStatus;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+/// How long a job waits for an app that runs nowhere. That covers a failover.
+const JOB_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// What the primary's flags give its sidecars.
+pub(super) fn paths_of(args: &RunConfig) -> Option<AppPaths> {
+    let paths = AppPaths {
+        db: args.db.iter().map(absolute).collect::<Result<_, _>>().ok()?,
+        dir: args.dir.as_ref().map(absolute).transpose().ok()?,
+        files: args.files.iter().map(absolute).collect::<Result<_, _>>().ok()?,
+        ignore: args.ignore.iter().map(|pattern| ignore::anchored(pattern)).collect::<Result<_, _>>().ok()?,
+        name: args.name.clone(),
+        supervise: args.supervise,
+    };
+    serde_json::to_vec(&paths).is_ok_and(|json| json.len() <= MAX_REPORT / 2).then_some(paths)
+}
+
+struct Sidecar<'a> {
+    args: &'a RunConfig,
+    config: &'a Config,
+    app: &'a str,
+    heartbeats: Heartbeats,
+    report: watch::Sender<RunReport>,
+    /// The variable through which the process notifies a service manager.
+    relay: Option<(&'static str, OsString)>,
+}
+
+/// How one run of the process has ended.
+struct SidecarExit {
+    status: ExitStatus,
+    /// The signal by which the user has stopped it.
+    signal: Option<Signal>,
+    /// Why Quire has stopped it, or why its files may be lost.
+    interruption: Option<String>,
+}
+
+fn primary(state: &HeartbeatState) -> Option<&AppHeartbeat> {
+    state.response.as_ref()?.primary.as_ref()
+}
+
+/// Runs a job once, or a worker whenever the app is here. Returns the exit status.
+pub(crate) async fn run(args: &RunConfig, app: &str, config: &Config) -> anyhow::Result<u8> {
+    let (mut signals, relay) = (Signals::new()?, Relay::new()?);
+    let first = AppHeartbeat { app: app.to_owned(), ..AppHeartbeat::default() };
+    // Fails at once if this user may not use the node.
+    if let Ok(Err(error)) = timeout(WAIT_NOTICE_DELAY, heartbeat::send_once(&config.data_dir, &first)).await
+        && error
+            .downcast_ref()
+            .is_some_and(|it: &std::io::Error| it.kind() == std::io::ErrorKind::PermissionDenied)
+    {
+        bail!("can't use the node in {}: {error}. Run this as the user of {app}", config.data_dir.display());
+    }
+    let name = format!("{app}.{}", if args.restart { "worker" } else { "job" });
+    let report = watch::Sender::new(RunReport {
+        app: args.app_name.clone().unwrap_or(name),
+        with: Some(app.to_owned()),
+        is_service: args.restart,
+        is_optional: false,
+        has_program_name: false,
+        phase: Some(AppPhase::Standby),
+        ..identity::describe(args)
+    });
+    let banner = Banner::new(&RunConfig { quiet: true, ..args.clone() }, &config.data_dir);
+    let reporting =
+        Reporting::start(config.data_dir.join("db").join(SOCKET), report.subscribe(), banner).await;
+    let heartbeats = Heartbeats::start(&config.data_dir, first);
+    let sidecar =
+        Sidecar { args, config, app, heartbeats, report, relay: relay.as_ref().map(Relay::variable) };
+    relay.into_iter().for_each(|relay| drop(tokio::spawn(relay.run())));
+    let ended = Box::pin(sidecar.supervise(&mut signals)).await;
+    if let Err(error) = &ended {
+        sidecar.record_exit(Duration::ZERO, true, files::describe(error));
+    }
+    let ending = ended.as_ref().map_or(Ending::Failed, |(ending, _)| *ending);
+    sidecar.report.send_modify(|report| report.ending = Some(ending));
+    reporting.finish().await;
+    ended.map(|(_, code)| code)
+}
+
+impl Sidecar<'_> {
+    async fn supervise(&self, signals: &mut Signals) -> anyhow::Result<(Ending, u8)> {
+        let (is_worker, mut backoff) = (self.args.restart, Duration::ZERO);
+        loop {
+            let joined = tokio::select! {
+                signal = signals.next_stop() => return Ok((ending_of(signal), 128 + signal as u8)),
+                joined = async { sleep(backoff).await; self.join().await } => joined?,
+            };
+            let Some((claim, args)) = joined else { return Ok((Ending::Retired, 0)) };
+            let began = Instant::now();
+            let exit = self.run_process(claim, &args, signals).await;
+            self.heartbeats.update(|next| next.claim = None);
+            let (failed, reason) = match exit {
+                Ok(SidecarExit { status, signal: Some(signal), interruption }) => {
+                    return Ok((
+                        ending_of(signal),
+                        exit_code(status).max((interruption.is_some() && !is_worker).into()),
+                    ));
+                }
+                Ok(SidecarExit { interruption: Some(why), .. }) if is_worker => (false, why),
+                Ok(SidecarExit { interruption: Some(why), .. }) => {
+                    bail!("the job may be incomplete: {}", printable(&why))
+                }
+                // Many workers exit with 0 after some work, to be started afresh.
+                Ok(SidecarExit { status, .. }) if is_worker => {
+                    (!status.success() || began.elapsed() < BACKOFF_RESET_UPTIME, status.to_string())
+                }
+                Ok(SidecarExit { status, .. }) if status.success() => return Ok((Ending::Retired, 0)),
+                Ok(SidecarExit { status, .. }) => {
+                    self.record_exit(began.elapsed(), true, status.to_string());
+                    return Ok((Ending::Failed, exit_code(status)));
+                }
+                Err(error) if is_worker => (true, format!("can't start: {}", files::describe(&error))),
+                Err(error) => return Err(error),
+            };
+            let is_repeated = failed && began.elapsed() < BACKOFF_RESET_UPTIME;
+            backoff = (if is_repeated { 2 * backoff } else { Duration::ZERO })
+                .clamp(MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF);
+            note!(
+                "the worker has ended ({}); it starts again while {} runs here",
+                printable(&reason),
+                self.app
+            );
+            self.record_exit(began.elapsed(), failed, reason);
+        }
+    }
+
+    fn record_exit(&self, uptime: Duration, failed: bool, reason: String) {
+        let exit = ExitRecord { time: unix_millis(), uptime_ms: uptime.as_millis() as u64, failed, reason };
+        self.report.send_modify(|report| {
+            (report.since, report.phase) =
+                (None, Some(if failed { AppPhase::Restarting } else { AppPhase::Standby }));
+            report.record_exit(exit);
+        });
+    }
+
+    /// Waits until the primary admits this command. Returns the claim and the full settings; `None` if a job is skipped.
+    async fn join(&self) -> anyhow::Result<Option<(u64, RunConfig)>> {
+        let (heartbeats, is_worker) = (&self.heartbeats, self.args.restart);
+        self.report.send_modify(|report| report.phase = Some(AppPhase::Standby));
+        let admitted = async {
+            loop {
+                let offer = |state: &HeartbeatState| {
+                    primary(state).filter(|_| state.sent.claim.is_none())?.admits(is_worker)
+                };
+                let claim = heartbeats.wait_for(offer).await;
+                heartbeats.update(|next| (next.claim, next.locates) = (Some(claim), false));
+                let state = heartbeats
+                    .wait_for(|state| (state.sent.claim == Some(claim)).then(|| state.clone()))
+                    .await;
+                match primary(&state).filter(|it| it.admits(is_worker) == Some(claim) && !state.is_lost) {
+                    Some(primary) => break (claim, primary.primary.clone().and_then(|it| it.paths)),
+                    None => heartbeats.update(|next| (next.claim, next.locates) = (None, !is_worker)),
+                }
+                sleep(MIN_RESTART_BACKOFF).await;
+            }
+        };
+        heartbeats.update(|next| next.locates = true);
+        let (claim, paths) = tokio::select! {
+            biased;
+            admitted = admitted => admitted,
+            skipped = self.explain_wait() => return skipped.map(|()| None),
+        };
+        let AppPaths { db, dir, files, ignore, name, supervise } = paths
+            .with_context(|| format!("the paths of {} are too many for --with, or aren't UTF-8", self.app))?;
+        let (ignore, supervise) =
+            ([ignore, self.args.ignore.clone()].concat(), supervise || self.args.supervise);
+        Ok(Some((claim, RunConfig { db, dir, files, ignore, name, supervise, ..self.args.clone() })))
+    }
+
+    /// Says why the process doesn't start. Returns only for a job: it is skipped, or fails.
+    async fn explain_wait(&self) -> anyhow::Result<()> {
+        let app = self.app;
+        let located = self.heartbeats.wait_for(|state| {
+            if state.is_unsupported {
+                return Some(Err(anyhow!(
+                    "the node runs an earlier version of Quire, which has no --with; upgrade it"
+                )));
+            }
+            let response = state.response.as_ref()?;
+            match response.holder? {
+                Whereabouts::Elsewhere => Some(Ok(response.holder_name.clone())),
+                Whereabouts::Nowhere if !response.is_recorded && response.primary.is_none() => {
+                    Some(Err(anyhow!("no app with --single is named {app}; `quire status` lists the apps")))
+                }
+                _ => None,
+            }
+        });
+        let located = timeout(JOB_TIMEOUT, located).await.unwrap_or_else(|_| {
+            Err(match self.heartbeats.state().response.map(|it| (it.holder, it.primary)) {
+                None => anyhow!(
+                    "no node responds in {}; start it, or give its --data-dir",
+                    self.config.data_dir.display()
+                ),
+                Some((Some(Whereabouts::Here), None)) => {
+                    anyhow!(
+                        "the `quire run` of {app} is of an earlier version, which has no --with; restart it"
+                    )
+                }
+                Some((None, _)) => anyhow!("no leader says where {app} runs; see `quire status`"),
+                Some(_) => anyhow!("{app} runs on no node; see `quire status`"),
+            })
+        });
+        let place = |name: Option<String>| {
+            name.map_or("another node".into(), |name| format!("node {}", printable(&name)))
+        };
+        match (located, self.args.restart) {
+            (Err(error), false) => return Err(error),
+            (Err(error), true) => note!("the worker waits: {error}"),
+            (Ok(_), _) if self.args.quiet => {}
+            (Ok(name), false) => note!("{app} runs on {}, so this job is skipped here", place(name)),
+            (Ok(name), true) => note!("{app} runs on {}; standing by", place(name)),
+        }
+        if !self.args.restart {
+            return Ok(());
+        }
+        notify_standby();
+        self.heartbeats.update(|next| next.locates = false);
+        std::future::pending().await
+    }
+
+    /// Runs the process until it ends or the app leaves, and has its files stored.
+    async fn run_process(
+        &self,
+        claim: u64,
+        args: &RunConfig,
+        signals: &mut Signals,
+    ) -> anyhow::Result<SidecarExit> {
+        let data_dir = &self.config.data_dir;
+        Deployment::new(args, data_dir).refresh(false)?;
+        let program = hooks::find(args.app.first().context("no command to run was given")?)?;
+        let write_mode = hooks::choose_write_mode(args, &program)?;
+        let directory = args
+            .dir
+            .as_ref()
+            .map(|root| AppDirectory::new(root, args, data_dir).map(Arc::new))
+            .transpose()?;
+        let mut launcher = Launcher::new(args, self.config, program, write_mode, directory)?;
+        launcher.refresh(false).await?;
+        self.relay.iter().for_each(|variable| launcher.set_variable(variable.clone()));
+        tokio::select! {
+            biased;
+            why = self.wait_evicted(claim) => bail!(why),
+            () = launcher.refresh_links() => {}
+        }
+        let monitor = FileMonitor::new(args, data_dir, launcher.unpacked())?;
+        let mut exit = monitor.observe(&self.report, self.drive(claim, args, &launcher, signals)).await?;
+        if !args.files.is_empty() {
+            let flush = AppHeartbeat {
+                app: self.app.to_owned(),
+                claim: Some(claim),
+                flushes: true,
+                ..AppHeartbeat::default()
+            };
+            let error = tokio::select! {
+                response = heartbeat::send_once(data_dir, &flush) => {
+                    response.ok().flatten().map_or(Some("the node has ended".into()), |response| response.flush_error)
+                }
+                () = self.heartbeats.wait_lost(claim) => Some("the app has lost its claim".into()),
+            };
+            exit.interruption =
+                exit.interruption.or(error.map(|why| format!("its files weren't stored: {why}")));
+        }
+        Ok(exit)
+    }
+
+    /// Returns once the process must end, with the reason. Cancel safe.
+    async fn wait_evicted(&self, claim: u64) -> String {
+        let is_over = |state: &HeartbeatState| {
+            state.is_lost || primary(state).and_then(AppHeartbeat::running_claim) != Some(claim)
+        };
+        self.heartbeats
+            .wait_for(|state| is_over(state).then(|| format!("{} has stopped on this machine", self.app)))
+            .await
+    }
+
+    async fn drive(
+        &self,
+        claim: u64,
+        args: &RunConfig,
+        launcher: &Launcher<'_>,
+        signals: &mut Signals,
+    ) -> anyhow::Result<SidecarExit> {
+        let mut kills = launcher.kill_reason.subscribe();
+        let mut process = RunningApp::spawn(args, launcher, Some(claim))?;
+        self.report.send_modify(|report| {
+            (report.since, report.phase) = (Some(unix_millis()), Some(AppPhase::Healthy))
+        });
+        let (mut signal, mut interruption, mut is_lost) = (None, None, false);
+        loop {
+            let interrupted = async {
+                tokio::select! {
+                    why = self.wait_evicted(claim) => Some(why),
+                    Ok(why) = kills.wait_for(Option::is_some) => why.clone(),
+                }
+            };
+            tokio::select! {
+                biased;
+                number = signals.next() => match as_stop_signal(number) {
+                    Some(Signal::SIGTERM) => {
+                        signal = Some(Signal::SIGTERM);
+                        process.terminate();
+                    }
+                    _ => process.forward(number),
+                },
+                changed = process.changed() => changed?,
+                why = if_some(interruption.is_none().then_some(interrupted)) => {
+                    interruption = why;
+                    // A second SIGTERM makes many workers abandon their work.
+                    if signal.is_none() {
+                        process.terminate();
+                    }
+                }
+                () = self.heartbeats.wait_lost(claim), if !is_lost => {
+                    is_lost = true;
+                    process.kill_at = self.heartbeats.state().kill_at;
+                }
+            }
+            if let Some(status) = process.poll_exit(None) {
+                return Ok(SidecarExit { status, signal: signal.or(process.stop_request()), interruption });
+            }
+        }
+    }
+}
