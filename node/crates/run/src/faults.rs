@@ -6,6 +6,7 @@
 use quire_node_core::apps::AppFault;
 use quire_node_core::faults::{FaultCause, Severity};
 use quire_node_util::lock::lock;
+use quire_node_util::text::truncate;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -40,8 +41,7 @@ pub(crate) fn raise(cause: FaultCause, problem: &str) -> RaisedFault {
 }
 
 fn raise_at(level: Severity, cause: FaultCause, problem: &str) -> RaisedFault {
-    let fitting = problem.char_indices().take_while(|(at, _)| *at < MAX_PROBLEM_BYTES);
-    let (id, problem) = (NEXT_ID.fetch_add(1, Relaxed), fitting.map(|(_, c)| c).collect());
+    let (id, problem) = (NEXT_ID.fetch_add(1, Relaxed), truncate(problem, MAX_PROBLEM_BYTES));
     lock(&FAULTS).insert(id, AppFault { cause, level, problem });
     RaisedFault(id)
 }

@@ -50,6 +50,12 @@ pub fn unquote(text: &str) -> &str {
     inner('"').or_else(|| inner('\'')).map_or(text, str::trim)
 }
 
+/// Keeps the characters that begin within the first `max_bytes`, and replaces the others by an ellipsis.
+pub fn truncate(text: &str, max_bytes: usize) -> String {
+    let end = (max_bytes..text.len()).find(|at| text.is_char_boundary(*at));
+    end.map_or_else(|| text.to_owned(), |end| format!("{}…", &text[..end]))
+}
+
 /// Removes the offending value from an error message of serde, as it may be a secret.
 pub fn without_value(message: &str) -> String {
     let kind = ["invalid type", "invalid value"].into_iter().find(|kind| message.starts_with(kind));
@@ -184,6 +190,14 @@ mod tests {
             let n = into.len().min(1);
             self.0.read(&mut into[..n])
         }
+    }
+
+    #[test]
+    fn text_is_truncated_between_characters() {
+        assert_eq!(
+            [0, 1, 2, 3, 4, 9].map(|max| truncate("aéé", max)),
+            ["…", "a…", "aé…", "aé…", "aéé", "aéé"]
+        );
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use quire_node_core::apps::printable;
 use quire_node_engine::runtime::clock::rfc3339;
+use quire_node_util::text::truncate;
 use quire_raft::NodeId;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -10,7 +11,7 @@ use std::collections::BTreeMap;
 /// The number of events that are kept.
 pub(super) const MAX_EVENTS: usize = 1000;
 /// Longer messages are truncated.
-const MAX_MESSAGE_CHARS: usize = 400;
+const MAX_MESSAGE_BYTES: usize = 400;
 
 /// What an event is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -78,11 +79,7 @@ impl NewEvent {
     }
 
     pub(super) fn saying(self, message: String) -> NewEvent {
-        let mut message = printable(&message);
-        if let Some((end, _)) = message.char_indices().nth(MAX_MESSAGE_CHARS) {
-            message.replace_range(end.., "…");
-        }
-        NewEvent { message, ..self }
+        NewEvent { message: truncate(&printable(&message), MAX_MESSAGE_BYTES), ..self }
     }
 
     /// For an event that has happened before it is recorded.

@@ -13,6 +13,7 @@ use crate::webhook::WebhookClient;
 use futures_util::FutureExt as _;
 use quire_node_engine::node::Node;
 use quire_node_engine::runtime::clock::{rfc3339, unix_millis};
+use quire_node_util::text::truncate;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -121,10 +122,7 @@ impl DueMessage {
 /// and Slack's `<…>` for links and mentions. Look-alikes replace those characters, as no escape works in all services.
 pub(super) fn payload(node: &str, level: Severity, headline: &str, lines: &[String]) -> Value {
     let time = rfc3339(unix_millis() / 1000);
-    let mut body = lines.join("\n");
-    if let Some((end, _)) = body.char_indices().find(|(at, _)| *at >= MAX_BODY_BYTES) {
-        body.replace_range(end.., "…");
-    }
+    let mut body = truncate(&lines.join("\n"), MAX_BODY_BYTES);
     body += &format!("\nSent by node {node} at {time}");
     let quoted = body.replace('`', "'").replace('<', "‹").replace('>', "›");
     let text = format!("Quire: {headline}\n```\n{quoted}\n```");
