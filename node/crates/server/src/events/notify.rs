@@ -5,7 +5,7 @@
 //! sender repeats nothing. A message is retried until it is delivered, or another node is the sender.
 
 use super::EventStore;
-use super::log::{EventKind, EventLog, NewEvent};
+use super::log::{EventKind, EventLog, NewEvent, StoredEvent};
 use super::tracker::FaultTracker;
 use crate::health::responses::{Member, MemberList};
 use crate::health::{FaultCause, FindingId, Severity};
@@ -16,7 +16,7 @@ use quire_node_engine::runtime::clock::{rfc3339, unix_millis};
 use quire_node_util::text::truncate;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tracing::warn;
@@ -60,11 +60,17 @@ impl DueMessage {
         now: u64,
     ) -> Option<DueMessage> {
         let verdict = list.verdict.as_ref()?;
-        let age = |time: u64| Duration::from_millis(now.abs_diff(time));
+        // Clocks may differ by hours, so an event's age is by the clock of its own node, if that responds.
+        let clock =
+            |it: &Member| Some((it.id.parse::<u64>().ok()?, it.details.as_ref()?.apps.as_ref()?.time));
+        let clocks = BTreeMap::from_iter(list.nodes.iter().filter_map(clock));
+        let age = |event: &StoredEvent| {
+            Duration::from_millis(clocks.get(&event.node).unwrap_or(&now).abs_diff(event.time))
+        };
         let latest = log.latest(SUBJECT);
         let last = latest.and_then(|event| serde_json::from_str(&event.state).ok());
         let last = last.unwrap_or(Notified { level: Severity::Ok, faults: BTreeSet::new(), failover: 0 });
-        let recent = || log.events().iter().filter(|event| age(event.time) < DAMPING_WINDOW);
+        let recent = || log.events().iter().filter(|event| age(event) < DAMPING_WINDOW);
         let doublings = recent().filter(|event| event.subject == SUBJECT).count() / 2;
         let damping = HOLD_TIME * (1 << doublings.min(MAX_DOUBLINGS));
 
@@ -79,7 +85,7 @@ impl DueMessage {
         // A failover is urgent, unless it continues an incident.
         let is_first_failover = !failovers.is_empty()
             && recent().all(|it| it.kind != EventKind::AppFailover || it.sequence > last.failover);
-        let has_waited = latest.is_none_or(|event| age(event.time) >= damping);
+        let has_waited = latest.is_none_or(|event| age(event) >= damping);
         if !(is_worse
             || is_better
             || is_first_failover

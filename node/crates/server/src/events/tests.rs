@@ -134,6 +134,28 @@ fn a_lost_machine_is_one_message_and_its_return_another() {
     assert_eq!(cluster.story(), ["node c is down", failover, "node c is back"]);
 }
 
+/// Regression: the sender took the age of another node's events from its own clock.
+#[test]
+fn failovers_are_sent_and_damped_whatever_the_senders_clock_says() {
+    const HOURS: i64 = 7_200_000;
+    for offset in [HOURS, -HOURS] {
+        let mut cluster = Cluster::new();
+        let due = |cluster: &Cluster| {
+            let now = cluster.millis.saturating_add_signed(offset);
+            DueMessage::due(&cluster.log, &cluster.list(), &cluster.faults, now)
+        };
+        let failover = || NewEvent::new(EventKind::AppFailover, "app/blog", "");
+        cluster.log.record(2, cluster.millis - HOURS as u64, failover());
+        assert!(due(&cluster).is_none(), "an old failover is no news");
+        cluster.log.record(2, cluster.millis, failover());
+        cluster.log.record(3, cluster.millis, due(&cluster).unwrap().delivered());
+        cluster.log.record(2, cluster.millis, failover());
+        assert!(due(&cluster).is_none());
+        cluster.millis += 20_000;
+        assert_eq!(due(&cluster).unwrap().headline, "an app has failed over");
+    }
+}
+
 #[test]
 fn a_rolling_restart_sends_nothing() {
     let mut cluster = Cluster::new();
