@@ -127,7 +127,8 @@ pub fn verify_idle(shared: &Shared, nodes: &Nodes, store: &Store) -> anyhow::Res
     shared.idle.check(&shared.idle.committed(), &found)
 }
 
-fn wait_archived(nodes: &Nodes, entry: u64) -> anyhow::Result<()> {
+/// Waits until the archive has every entry up to this one.
+pub fn wait_archived(nodes: &Nodes, entry: u64) -> anyhow::Result<()> {
     wait("all to be archived", || {
         let leader = nodes.leader().and_then(|id| nodes.cluster.node(id).ok());
         let archive = leader.map(|node| node.store()["archive"].take()).unwrap_or_default();

@@ -147,6 +147,53 @@ fn a_pipelined_app_finds_its_files_after_power_cuts() {
     files_survive_power_cuts(PIPELINED_SEED);
 }
 
+/// Each fault has a step to itself.
+fn the_whole_app_survives(faults: &[single::plan::Fault]) {
+    if !have_app() {
+        return;
+    }
+    let config = Config { seed: 0, duration: Duration::from_secs(3600), nodes: 3 };
+    let report = single::run_steps(&config, faults.iter().map(|fault| fault.alone())).unwrap();
+    println!("{report}");
+    assert!(report.violations.is_empty());
+    report.faults.require_each_kind();
+}
+
+#[test]
+fn each_process_of_an_app_stores_its_files_before_its_rows() {
+    the_whole_app_survives(&["child", "worker", "job"].map(single::plan::Fault::KillAfterUpload));
+}
+
+#[test]
+fn each_process_of_an_app_ends_before_the_next_instance_starts() {
+    use single::plan::Fault::{Cut, Kill, Pause, Stop};
+    use single::plan::Part::{Command, Machine, Node};
+    use single::plan::Target::Active;
+    the_whole_app_survives(&[
+        Pause(Active, Node),
+        Stop(Active, Node),
+        Cut(Active),
+        Pause(Active, Machine),
+        Kill(Active, Command),
+    ]);
+}
+
+#[test]
+fn added_paths_keep_their_content() {
+    the_whole_app_survives(&[true, false].map(single::plan::Fault::AddPaths));
+}
+
+#[test]
+fn rows_and_files_are_reverted_together() {
+    use single::plan::{Fault, Revert};
+    the_whole_app_survives(&[Revert::Interrupted(2500), Revert::Undone].map(Fault::Revert));
+}
+
+#[test]
+fn rows_and_files_are_restored_together() {
+    the_whole_app_survives(&[single::plan::Fault::Restore; 2]);
+}
+
 #[test]
 fn lost_disks_are_restored_from_the_archive() {
     let report =

@@ -3,7 +3,7 @@
 It logs each successful commit to a journal outside the database: NODE RUN N BEGAN ENDED, in nanoseconds. Over
 HTTP it reports which run it is. It ends by force, or while a file says that it is broken.
 Before each commit but its first, it changes files. If it is supervised, it also runs write transactions that change
-nothing, and logs what they find.
+nothing, and logs what they find. uploads.py has its other processes.
 """
 
 import os
@@ -13,8 +13,10 @@ import sqlite3
 import sys
 import threading
 import time
+from pathlib import Path
 
 from app_files import Files, Format1Files
+from uploads import first_commit
 
 journal, logs, seed, pipeline, node, address, ticks, files_format = sys.argv[1:]
 run = f"{node}-{time.time_ns()}"
@@ -68,14 +70,15 @@ def change_nothing() -> str:
     return f"{found} {began}\n"
 
 
-threading.Thread(target=serve, daemon=True).start()
-db = sqlite3.connect(f"file:app.db?pipeline={pipeline}", timeout=1, isolation_level=None, uri=True)
-log = os.open(journal, os.O_WRONLY | os.O_APPEND)
-files = (Format1Files if files_format == "1" else Files)(f"{logs}/{run}", seed)
-# A plain read: what it finds is all that it ever learns of earlier runs.
-n = persist(last) + 1
-while True:
+with first_commit(Path(journal).parent, node, run):
+    threading.Thread(target=serve, daemon=True).start()
+    db = sqlite3.connect(f"file:app.db?pipeline={pipeline}", timeout=1, isolation_level=None, uri=True)
+    log = os.open(journal, os.O_WRONLY | os.O_APPEND)
+    files = (Format1Files if files_format == "1" else Files)(f"{logs}/{run}", seed)
+    # A plain read: what it finds is all that it ever learns of earlier runs.
+    n = persist(last) + 1
     began = persist(write)
+while True:
     os.write(log, f"{node} {run} {n} {began} {time.time_ns()}\n".encode())
     if os.path.exists("broken"):
         os._exit(3)
@@ -85,3 +88,4 @@ while True:
     time.sleep(0.005)
     n += 1
     files.change(n)
+    began = persist(write)

@@ -40,7 +40,7 @@ def scan(directory=""):
     found = {}
     for leaf in os.listdir(f"data/{directory}"):
         name = os.path.join(directory, leaf)
-        if name in (STORE, ".quire-files"):
+        if name in (STORE, "uploads", ".quire-files"):
             continue
         it = os.lstat(f"data/{name}")
         if stat.S_ISDIR(it.st_mode):

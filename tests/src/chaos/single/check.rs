@@ -2,6 +2,7 @@
 //! counts in memory. So the database alone reveals two concurrent writers, a write after the next run has started,
 //! and a run that started from stale data.
 
+use super::rollback::{Rollback, expects};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
@@ -69,7 +70,7 @@ impl Journal {
 }
 
 /// Returns the violations in a history, which is in commit order.
-pub fn check(history: &[Write], acks: &[Ack]) -> Vec<String> {
+pub fn check(history: &[Write], acks: &[Ack], rollbacks: &[Rollback]) -> Vec<String> {
     let mut errors = Vec::new();
     // Each run's last number.
     let mut runs: BTreeMap<&str, u64> = BTreeMap::new();
@@ -88,8 +89,14 @@ pub fn check(history: &[Write], acks: &[Ack]) -> Vec<String> {
         last = Some(write);
     }
     let written: BTreeSet<(&str, u64)> = history.iter().map(|write| (write.run.as_str(), write.n)).collect();
-    let lost = acks.iter().filter(|ack| !written.contains(&(ack.write.run.as_str(), ack.write.n)));
-    errors.extend(lost.map(|ack| format!("lost: {ack:?} was acknowledged")));
+    for ack in acks {
+        let is_written = written.contains(&(ack.write.run.as_str(), ack.write.n));
+        match expects(rollbacks, &(ack.began..ack.ended), Duration::MAX) {
+            Some(true) if !is_written => errors.push(format!("lost: {ack:?} was acknowledged")),
+            Some(false) if is_written => errors.push(format!("not reverted: {ack:?}")),
+            _ => {}
+        }
+    }
     errors
 }
 
@@ -111,7 +118,10 @@ mod tests {
     #[test]
     fn consecutive_runs_are_valid() {
         // A killed app may not have reported its last commit.
-        assert_eq!(check(&history(&VALID), &acks(&[("a", 1), ("b", 3), ("c", 4)])), Vec::<String>::new());
+        assert_eq!(
+            check(&history(&VALID), &acks(&[("a", 1), ("b", 3), ("c", 4)]), &[]),
+            Vec::<String>::new()
+        );
     }
 
     #[test]
@@ -124,15 +134,15 @@ mod tests {
             // Its number happens to be the next one.
             &[("a", 1), ("b", 2), ("a", 3)],
         ] {
-            assert!(!check(&history(writes), &[]).is_empty(), "{writes:?}");
+            assert!(!check(&history(writes), &[], &[]).is_empty(), "{writes:?}");
         }
     }
 
     #[test]
     fn lost_writes_are_detected() {
-        let errors = check(&history(&VALID), &acks(&[("a", 2), ("c", 6)]));
+        let errors = check(&history(&VALID), &acks(&[("a", 2), ("c", 6)]), &[]);
         assert!(errors.len() == 1 && errors[0].contains("lost"), "{errors:?}");
-        let errors = check(&history(&[("a", 1), ("b", 3)]), &[]);
+        let errors = check(&history(&[("a", 1), ("b", 3)]), &[], &[]);
         assert_eq!(errors.len(), 1, "a gap: {errors:?}");
     }
 

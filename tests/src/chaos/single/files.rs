@@ -2,7 +2,7 @@
 //!
 //! Each run of the app logs what it finds at its start, and then each operation before it does it (`app_files.py`). An
 //! operation precedes a commit, whose number it has. So the model is the previous run's log up to its last commit in
-//! the database. At a start, each name must have its version of the model, or one that a later operation gave it.
+//! the database. At a start, each name must have its version of the model, or one that it got before the next commit.
 //!
 //! A run changes no file before its first commit. One that never commits may have started without a valid claim, and
 //! isn't checked.
@@ -123,6 +123,8 @@ pub fn check(logs: &Path, history: &[Write]) -> anyhow::Result<(Counts, Vec<Stri
 /// Compares what a run has found with the log of the previous one, whose last commit is `committed`.
 fn compare(log: &[Operation], committed: u64, start: &Operation) -> Vec<String> {
     let (durable, later) = log.split_at(log.partition_point(|operation| operation.n <= committed));
+    // The log continues beyond that commit if the app was reverted or restored.
+    let later = &later[..later.partition_point(|operation| operation.n == committed + 1)];
     let model: BTreeMap<&String, &Operation> = durable
         .iter()
         .flat_map(|operation| operation.changes.keys().map(move |name| (name, operation)))
@@ -154,6 +156,7 @@ mod tests {
             json!({"n": 2, "kind": "create", "changes": {"old": "100644 1 o"}, "partial": "old"}),
             json!({"n": 3, "kind": "rename", "changes": {"old": null, "new": "100644 1 o"}}),
             json!({"n": 3, "kind": "create", "changes": {"upload": "100644 9 u"}, "partial": "upload"}),
+            json!({"n": 4, "kind": "create", "changes": {"reverted": "100644 1 r"}}),
         ];
         let mut found = json!({"kept": "100644 1 k", "old": "100644 1 o"});
         found.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
@@ -187,6 +190,7 @@ mod tests {
             json!({"new": "100644 0 x"}),
             json!({"deleted": "100644 1 d"}),
             json!({"upload": "40755 0 x"}),
+            json!({"reverted": "100644 1 r"}),
             json!({"unknown": "100644 1 x"}),
         ] {
             assert_eq!(violations(&changes), 1, "{changes}");

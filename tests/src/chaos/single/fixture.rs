@@ -1,17 +1,23 @@
 //! The machines of a run: each has a node and `quire run --single`, and one runs the app. Injects and heals their
 //! faults.
 
+mod operations;
+mod processes;
+
 use super::super::links::Link;
 use super::super::nodes::Nodes;
 use super::super::tally::Tally;
 use super::super::verdict::{GRACE_PERIOD, await_recovery};
-use super::check::{Ack, Journal};
+use super::check::{Ack, Journal, Write, check};
+use super::overlap::{LIFETIMES, Pause};
 use super::plan::{Fault, FaultDuration, Part, Step, Target};
 use super::power::{FORMAT_1_STATE, Snapshot, with_boot_id};
-use super::ticks;
+use super::rollback::{Point, Rollback};
+use super::uploads::Uploads;
+use super::{DATABASE, files, ticks};
 use crate::hosts::skip;
 use crate::standby::{Standby, files_state};
-use crate::{http, programs, wait};
+use crate::{KillOnDrop, http, programs, retry, wait};
 use anyhow::{Context as _, ensure};
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
@@ -26,8 +32,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
-const SCRIPTS: [(&str, &str); 2] =
-    [("app.py", include_str!("app.py")), ("app_files.py", include_str!("app_files.py"))];
+const SCRIPTS: [(&str, &str); 3] = [
+    ("app.py", include_str!("app.py")),
+    ("app_files.py", include_str!("app_files.py")),
+    ("uploads.py", include_str!("uploads.py")),
+];
+const PYTHON: &str = "/usr/bin/python3";
+/// The app's name.
+const APP: &str = "counter";
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The writes before and after the first write-back, so that even the first fault finds synced and unsynced files.
 const FIRST_WRITES: usize = 12;
 /// The files that make the app exit: at any time, and at its start.
@@ -57,6 +70,14 @@ pub fn now() -> Duration {
     UNIX_EPOCH.elapsed().unwrap()
 }
 
+fn lock_nodes(nodes: &Nodes) -> anyhow::Result<Vec<Flock<File>>> {
+    let lock = |node: &LocalNode| {
+        let file = File::create(node.dir.join("run.lock"))?;
+        Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, error)| error.into())
+    };
+    nodes.cluster.nodes.iter().map(lock).collect()
+}
+
 /// All processes of a run.
 #[derive(Debug)]
 pub struct Fixture {
@@ -68,6 +89,22 @@ pub struct Fixture {
     pub tally: Tally,
     /// What power cuts have done to files, by kind.
     pub damage: BTreeMap<&'static str, usize>,
+    /// The uploads that the app's other processes have reported.
+    pub uploads: Uploads,
+    /// The reverts and restores that are in effect.
+    pub rollbacks: Vec<Rollback>,
+    /// The reverts that were undone.
+    pub undone: Vec<Rollback>,
+    /// The pauses of commands and of whole machines. One that still lasts has no end.
+    pub pauses: Vec<Pause>,
+    /// Where a revert may return to.
+    points: Vec<Point>,
+    /// How many stores of uploads a new command gets. Released versions get none, and their app is a single process.
+    stores: usize,
+    /// Each machine's worker and cron daemon.
+    services: BTreeMap<u64, [KillOnDrop; 2]>,
+    /// Where each machine has the index of the directory `data`.
+    indexes: BTreeMap<u64, PathBuf>,
     dir: PathBuf,
     seed: u64,
     rng: Rng,
@@ -85,7 +122,7 @@ pub struct Fixture {
     /// Commands and apps that were sent SIGSTOP.
     paused: Vec<Pid>,
     /// Holding each node's lock keeps the commands from starting nodes themselves.
-    _locks: Vec<Flock<File>>,
+    locks: Vec<Flock<File>>,
 }
 
 impl Fixture {
@@ -93,18 +130,22 @@ impl Fixture {
     pub fn start(dir: &Path, nodes: Nodes, seed: u64) -> anyhow::Result<Fixture> {
         SCRIPTS.iter().try_for_each(|(name, text)| std::fs::write(dir.join(name), text))?;
         std::fs::create_dir(dir.join(LOGS))?;
+        std::fs::create_dir(dir.join(LIFETIMES))?;
         let probe = with_boot_id(&dir.join("app.py"), || ());
         let can_reboot =
             probe.inspect_err(|why| skip(&format!("power cuts, which need root: {why}"))).is_ok();
-        let lock = |id: u64| {
-            let file = File::create(nodes.cluster.node(id)?.dir.join("run.lock"))?;
-            Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, error)| error.into())
-        };
-        let ids = nodes.cluster.ids();
-        let locks = ids.iter().map(|id| lock(*id)).collect::<anyhow::Result<_>>()?;
+        let (ids, locks) = (nodes.cluster.ids(), lock_nodes(&nodes)?);
         let version = Command::new(&nodes.program).arg("--version").output()?.stdout;
         let mut fixture = Fixture {
+            stores: usize::from(nodes.program == programs().quire),
             nodes,
+            uploads: Uploads::create(dir)?,
+            rollbacks: Vec::new(),
+            undone: Vec::new(),
+            pauses: Vec::new(),
+            points: Vec::new(),
+            services: BTreeMap::new(),
+            indexes: BTreeMap::new(),
             journal: Journal::create(&dir.join(JOURNAL))?,
             tally: Tally::default(),
             damage: BTreeMap::new(),
@@ -118,7 +159,7 @@ impl Fixture {
             began_on_0_3: String::from_utf8_lossy(&version).contains(" 0.3."),
             stopping: BTreeSet::new(),
             paused: Vec::new(),
-            _locks: locks,
+            locks,
         };
         ids.into_iter().try_for_each(|id| fixture.start_command(id))?;
         let fill = |fixture: &mut Fixture| {
@@ -149,8 +190,8 @@ impl Fixture {
         let (logs, seed) = (text(LOGS), self.seed.to_string());
         let pipeline = if is_pipelined(self.seed) { "on" } else { "off" };
         let (python, ticks) = match is_supervised(self.seed) {
-            true => (&["env", "-u", "PYTHONPATH", "/usr/bin/python3"][..], text(ticks::LOG)),
-            false => (&["/usr/bin/python3"][..], String::new()),
+            true => (&["env", "-u", "PYTHONPATH", PYTHON][..], text(ticks::LOG)),
+            false => (&[PYTHON][..], String::new()),
         };
         let format = if self.began_on_0_3 { "1" } else { "2" };
         let app = [python, &[&script, &journal, &logs, &seed, pipeline, &id_text, &address, &ticks, format]]
@@ -159,14 +200,18 @@ impl Fixture {
         if !self.has_command_of_0_3(id) {
             arguments.extend(["--health", "/"]);
         }
+        let stores =
+            Vec::from_iter((0..self.stores).map(|n| [format!("uploads{n}.db"), format!("uploads{n}")]));
+        arguments.extend(stores.iter().flat_map(|[database, _]| ["--db", database]));
+        // The first store's directory is inside `data`.
+        arguments.extend(stores.iter().skip(1).flat_map(|[_, directory]| ["--files", directory]));
+        std::fs::write(text("stores"), self.stores.to_string())?;
+        std::fs::rename(text("stores"), text(&format!("stores{id}")))?;
         let program = if self.upgraded.contains(&id) { &programs().quire } else { &self.nodes.program };
         let start = || Standby::start_program(program, node, &arguments, &app);
         let before = std::fs::read_to_string(node.dir.with_extension("app").join("errors"));
         let before = before.map_or(0, |output| output.len());
-        let namespace = self.nodes.network.as_ref().and_then(|network| network.namespace(id as u8));
-        let start = || namespace.map_or_else(start, |namespace| namespace.run_inside(start));
-        let boot_id = self.boot_id_file(id);
-        let mut command = if boot_id.exists() { with_boot_id(&boot_id, start)? } else { start() };
+        let mut command = self.on_machine(id, start)?;
         let stands_by = || {
             let output = command.stderr_text();
             // `reap_exited` reports an exit.
@@ -176,7 +221,26 @@ impl Fixture {
         wait("a command to stand by", stands_by)
             .with_context(|| command.stderr_text()[before..].to_owned())?;
         self.commands.insert(id, command);
-        Ok(())
+        self.start_services(id)
+    }
+
+    /// Stops a command as an operator would.
+    fn stop_command(&mut self, id: u64) -> anyhow::Result<()> {
+        self.reap_exited();
+        let Some(mut command) = self.commands.remove(&id) else { return Ok(()) };
+        kill(command.pid(), Signal::SIGTERM)?;
+        wait("a command to end", || matches!(command.child.try_wait(), Ok(Some(_))))
+    }
+
+    /// Runs `start`, whose child processes get a machine's network and boot id.
+    fn on_machine<T: Send>(&self, id: u64, start: impl FnOnce() -> T + Send) -> anyhow::Result<T> {
+        let namespace = self.nodes.network.as_ref().and_then(|network| network.namespace(id as u8));
+        let start = || match namespace {
+            Some(namespace) => namespace.run_inside(start),
+            None => start(),
+        };
+        let boot_id = self.boot_id_file(id);
+        if boot_id.exists() { with_boot_id(&boot_id, start) } else { Ok(start()) }
     }
 
     fn has_command_of_0_3(&self, id: u64) -> bool {
@@ -193,11 +257,7 @@ impl Fixture {
     /// Stops a command, a node or both, as an operator would. [`Fixture::heal`] starts the current build.
     fn upgrade(&mut self, id: u64, part: Part) -> anyhow::Result<()> {
         if part != Part::Node {
-            self.reap_exited();
-            if let Some(mut command) = self.commands.remove(&id) {
-                kill(command.pid(), Signal::SIGTERM)?;
-                wait("a command to end", || matches!(command.child.try_wait(), Ok(Some(_))))?;
-            }
+            self.stop_command(id)?;
             self.upgraded.insert(id);
         }
         if part != Part::Command {
@@ -216,9 +276,12 @@ impl Fixture {
     fn write_back(&mut self) -> anyhow::Result<()> {
         for (id, command) in &self.commands {
             let data = command.dir.canonicalize()?.join("data");
-            let state = files_state(command.database.parent().context("no directory")?);
-            self.synced
-                .insert(*id, Snapshot::take(&data, &state.unwrap_or_else(|| data.join(FORMAT_1_STATE))));
+            // The directories that are added later have an index, too.
+            if let Some(state) = files_state(command.database.parent().context("no directory")?) {
+                self.indexes.entry(*id).or_insert(state);
+            }
+            let state = self.indexes.get(id).cloned().unwrap_or_else(|| data.join(FORMAT_1_STATE));
+            self.synced.insert(*id, Snapshot::take(&data, &state));
         }
         Ok(())
     }
@@ -293,6 +356,10 @@ impl Fixture {
 
     /// Injects a step's faults, waits, and heals them. Returns false if none could be injected.
     pub fn step(&mut self, step: &Step) -> anyhow::Result<bool> {
+        if step.faults.iter().any(Fault::is_exclusive) {
+            self.wait_write("the app to write", now(), None)?;
+            self.wait_verdict()?;
+        }
         let active = self.last()?.node;
         let (mut flaps, mut has_injected, began) = (Vec::new(), false, now());
         for fault in &step.faults {
@@ -301,7 +368,7 @@ impl Fixture {
                     has_injected = true;
                     self.tally.add(fault.kind());
                 }
-                Err(why) if matches!(fault, Fault::Upgrade(..)) => return Err(why),
+                Err(why) if fault.is_exclusive() || matches!(fault, Fault::Upgrade(..)) => return Err(why),
                 Err(why) => self.tally.skip(fault.kind(), format!("{why:#}")),
             }
         }
@@ -372,6 +439,10 @@ impl Fixture {
             Fault::Break(target) => std::fs::write(self.app_file(resolve(target)?, BROKEN)?, "")?,
             Fault::Freeze => self.freeze()?,
             Fault::Upgrade(id, part) => self.upgrade(id, part)?,
+            Fault::KillAfterUpload(role) => self.kill_after_upload(active, role)?,
+            Fault::AddPaths(is_active_last) => self.add_paths(is_active_last)?,
+            Fault::Revert(kind) => self.revert(kind)?,
+            Fault::Restore => self.restore()?,
         }
         Ok(())
     }
@@ -382,7 +453,7 @@ impl Fixture {
 
     /// Requests a move from a node. Returns the response if the app has moved in time, and fails if it hasn't begun to.
     fn move_app(&self, id: u64, query: &str, limit: Duration) -> anyhow::Result<Option<Value>> {
-        let path = format!("/apps/move?app=counter&timeout=15s{query}");
+        let path = format!("/apps/move?app={APP}&timeout=15s{query}");
         let mut stream = http::connect(&self.nodes.cluster.node(id)?.http, limit)?;
         http::send(&mut stream, "POST", &path, &[], b"")?;
         let Ok(response) = http::read(&mut stream) else { return Ok(None) };
@@ -434,30 +505,22 @@ impl Fixture {
             Part::Node => ensure!(self.nodes.kill(id)?, "node {id} had ended already"),
             Part::App => self.app(id)?.into_iter().try_for_each(|app| kill(app, Signal::SIGKILL))?,
             Part::Command => drop(self.commands.remove(&id).context("there is no command")?),
-            Part::Machine => {
-                let command = self.commands.remove(&id).context("there is no command")?;
-                for process in command.app().into_iter().chain([command.pid()]) {
-                    // The app may have just ended.
-                    let _ = kill(process, Signal::SIGKILL);
-                }
-                self.nodes.kill(id)?;
-            }
+            Part::Machine => self.kill_machines(&[id])?,
         }
         Ok(())
+    }
+
+    /// The commands get no time to store their last changes.
+    fn kill_machines(&mut self, ids: &[u64]) -> anyhow::Result<()> {
+        ids.iter().try_for_each(|id| self.pause_processes(*id).map(drop))?;
+        ids.iter().try_for_each(|id| self.nodes.kill(*id).map(drop))?;
+        ids.iter().try_for_each(|id| self.kill_processes(*id))
     }
 
     /// Kills all processes of these machines, damages their files, and prepares their next boot.
     fn cut_power(&mut self, ids: &[u64]) -> anyhow::Result<()> {
         ensure!(self.can_reboot, "boot ids can't be changed here");
-        let commands: Vec<Standby> = ids.iter().filter_map(|id| self.commands.remove(id)).collect();
-        let apps: Vec<Pid> = commands.iter().flat_map(Standby::app).collect();
-        // The apps end with their commands, which get no time to store their last changes.
-        drop(commands);
-        for id in ids {
-            self.nodes.kill(*id)?;
-        }
-        let has_ended = |app: &Pid| std::fs::read_link(format!("/proc/{app}/cwd")).is_err();
-        wait("the app to end", || apps.iter().all(has_ended))?;
+        self.kill_machines(ids)?;
         for id in ids {
             let booted = now().as_micros().to_string();
             std::fs::write(self.boot_id_file(*id), &booted)?;
@@ -476,11 +539,11 @@ impl Fixture {
             Part::Node => vec![],
             Part::App => self.app(id)?,
             Part::Command => vec![self.command(id)?.pid()],
-            Part::Machine => {
-                let command = self.command(id)?;
-                command.app().into_iter().chain([command.pid()]).collect()
-            }
+            Part::Machine => self.pause_processes(id)?.into_iter().collect(),
         };
+        if matches!(part, Part::Command | Part::Machine) {
+            self.pauses.push((id, now()..Duration::MAX));
+        }
         for process in processes {
             // The app may have just ended.
             if kill(process, Signal::SIGSTOP).is_ok() {
@@ -500,6 +563,7 @@ impl Fixture {
             // It may have been killed meanwhile.
             let _ = kill(process, Signal::SIGCONT);
         }
+        self.pauses.iter_mut().for_each(|(_, pause)| pause.end = pause.end.min(now()));
         for id in self.nodes.cluster.ids() {
             for name in [BROKEN, CANNOT_START] {
                 let _ = std::fs::remove_file(self.app_file(id, name)?);
@@ -532,12 +596,36 @@ impl Fixture {
             ));
             false
         });
+        self.services.retain(|id, services| {
+            let exit = services.iter_mut().find_map(|service| service.0.try_wait().ok()?);
+            violations.extend(exit.map(|exit| format!("the worker or cron on node {id} has ended: {exit}")));
+            exit.is_none()
+        });
+    }
+
+    /// Checks the rows and files so far, and records the violations. Returns the app's writes in the order of their commits.
+    pub fn check_data(&mut self) -> anyhow::Result<(Vec<Write>, files::Counts)> {
+        self.nodes.violations.extend(self.uploads.check(&self.rollbacks)?);
+        // Read the journal first: everything acknowledged by now must be in the database.
+        let acks = self.journal.acks();
+        let rows: Vec<(String, u64)> = retry(|| {
+            let path = format!("/db/query?db={DATABASE}&level=linearizable");
+            let query = r#"["SELECT run, n FROM history ORDER BY id"]"#;
+            let response = self.nodes.request(1, "POST", &path, query, REQUEST_TIMEOUT)?;
+            ensure!(response.is_done(), "{response:?}");
+            Ok(serde_json::from_value(response.json()["results"][0]["values"].take())?)
+        })?;
+        let history = Vec::from_iter(rows.into_iter().map(|(run, n)| Write { run, n }));
+        self.nodes.violations.extend(check(&history, acks, &self.rollbacks));
+        let (counts, differences) = files::check(&self.dir.join(LOGS), &history)?;
+        self.nodes.violations.extend(differences);
+        Ok((history, counts))
     }
 
     /// Heals all faults, kills the commands, and verifies that all replicas are identical.
     pub fn verify(&mut self) -> anyhow::Result<()> {
         self.heal()?;
-        self.commands.clear();
-        self.nodes.verify(&[super::DATABASE])
+        self.nodes.cluster.ids().into_iter().try_for_each(|id| self.kill_processes(id))?;
+        self.nodes.verify(&[DATABASE])
     }
 }

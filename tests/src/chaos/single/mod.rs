@@ -2,28 +2,34 @@
 //! nodes, commands, apps and links ([`mod@plan`], [`fixture`]), there are never two writers, nothing acknowledged is lost
 //! (`check.rs`), and the app writes again soon. It also changes its [`files`], which must match a model at each start, even
 //! after a cut of [`power`]. A run can begin on a released version, which it then upgrades.
+//!
+//! Otherwise the app also has a child without an environment, a worker and jobs, whose [`uploads`] must keep their rows and
+//! files. No two instances [`overlap`]. Paths are added, and a revert or a restore causes a [`rollback`].
 
 pub mod check;
 pub mod files;
 pub mod fixture;
+pub mod overlap;
 pub mod plan;
 pub mod power;
+pub mod rollback;
 pub mod ticks;
+pub mod uploads;
 
 use super::clients::Endpoint;
 use super::liveness::{self, BALLAST};
 use super::nodes::Nodes;
 use super::run::{Config, run_on_own_thread, write_verdict};
+use super::store::Store;
 use super::tally::Tally;
 use super::verdict::{self, Observers, RECOVERY_INTERVAL};
 use crate::Programs;
 use crate::cluster::create;
-use crate::hosts::rows;
 use anyhow::{Context as _, ensure};
-use check::{Ack, Write, check};
-use fixture::{Fixture, JOURNAL, LOGS, is_pipelined, is_supervised, now};
+use check::Ack;
+use fixture::{Fixture, JOURNAL, is_pipelined, is_supervised, now};
 use plan::{Step, plan};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -106,6 +112,8 @@ pub struct Report {
     pub moves: usize,
     /// The operations on files, and their checks.
     pub files: files::Counts,
+    /// The acknowledged uploads, by the kind of process.
+    pub uploads: BTreeMap<String, usize>,
     /// What power cuts have done to files, by kind.
     pub damage: BTreeMap<&'static str, usize>,
     /// The violations found.
@@ -135,6 +143,7 @@ impl fmt::Display for Report {
             self.moves
         )?;
         write!(f, "{}{}", self.faults, self.files)?;
+        writeln!(f, "  uploads: {:?}", self.uploads)?;
         writeln!(f, "  damage by power cuts: {:?}", self.damage)?;
         let times = |time: fn(&Outage) -> Option<Duration>| {
             distribution(self.outages.iter().filter_map(time).collect())
@@ -178,8 +187,9 @@ fn run_on_this_thread(
 ) -> anyhow::Result<Report> {
     let dir = tempfile::Builder::new().prefix("quire-chaos-").tempdir()?;
     let mut nodes = Nodes::prepare(dir.path(), config.seed)?;
-    if let Some(released) = released {
-        nodes.program.clone_from(&released.quire);
+    match released {
+        Some(released) => nodes.program.clone_from(&released.quire),
+        None => nodes.archive_to(&Store::Directory(dir.path().join("archive"))),
     }
     nodes.start_all(config.nodes)?;
     create(&nodes.cluster, DATABASE, &serde_json::json!([TABLE, ticks::TABLE]))?;
@@ -209,20 +219,22 @@ fn run_on_this_thread(
     });
     let survived = survived.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     let verified = fixture.verify();
-    // Read the journal first: everything acknowledged by now must be in the database.
+    let (history, files) = fixture.check_data().unwrap_or_else(|why| {
+        fixture.nodes.violations.push(format!("{why:#}"));
+        Default::default()
+    });
     let mut acks = fixture.journal.acks().to_vec();
     // A paused app reports its last write late.
     acks.sort_by_key(|ack| ack.ended);
-    let history = read(&fixture.nodes.cluster.nodes[0].database(DATABASE))?;
     let mut violations = std::mem::take(&mut fixture.nodes.violations);
+    // The data is also checked before each rollback.
+    let mut seen = BTreeSet::new();
+    violations.retain(|violation| seen.insert(violation.clone()));
     violations.extend(observers.finish());
-    // A node that has not caught up proves nothing.
-    violations.extend(if verified.is_ok() { check(&history, &acks) } else { Vec::new() });
-    let (files, differences) = files::check(&dir.path().join(LOGS), &history)
-        .unwrap_or_else(|why| (files::Counts::default(), vec![format!("{why:#}")]));
-    violations.extend(differences.into_iter().filter(|_| verified.is_ok()));
+    violations
+        .extend(overlap::check(dir.path(), &fixture.pauses).unwrap_or_else(|why| vec![format!("{why:#}")]));
     if is_supervised(config.seed) {
-        let stale = ticks::check(&tick_log, &ticks);
+        let stale = ticks::check(&tick_log, &ticks, &[&fixture.rollbacks[..], &fixture.undone].concat());
         violations.extend(stale.unwrap_or_else(|why| vec![format!("{why:#}")]));
     }
     violations.extend([survived, verified].into_iter().filter_map(Result::err).map(|why| format!("{why:#}")));
@@ -233,6 +245,7 @@ fn run_on_this_thread(
     hosts.dedup();
     let faults = std::mem::take(&mut fixture.tally);
     let damage = std::mem::take(&mut fixture.damage);
+    let uploads = fixture.uploads.counts();
     drop(fixture);
     Ok(Report {
         config: config.clone(),
@@ -242,6 +255,7 @@ fn run_on_this_thread(
         runs: runs.len(),
         moves: hosts.len().saturating_sub(1),
         files,
+        uploads,
         damage,
         kept: (!violations.is_empty()).then(|| dir.keep()),
         violations,
@@ -270,8 +284,8 @@ fn inject_faults(
     let mut steps = steps.peekable();
     while let Some(step) = steps.next() {
         let is_last = start.elapsed() >= config.duration || steps.peek().is_none();
-        println!("{:7.1?} {step:?}", start.elapsed());
         let began = now();
+        println!("{:7.1?} {began:.1?} {step:?}", start.elapsed());
         if fixture.step(&step).with_context(|| format!("in {step:?}"))? {
             injections.push(Injection { step: step.clone(), began, ended: now() });
         }
@@ -279,8 +293,12 @@ fn inject_faults(
             let settled =
                 fixture.wait_write("the app to write", now(), None).and_then(|()| fixture.wait_addresses());
             settled.with_context(|| format!("after {step:?}"))?;
+            fixture.mark_point()?;
             if is_last || recovered_at.elapsed() >= RECOVERY_INTERVAL {
-                fixture.wait_verdict().with_context(|| format!("after {step:?}"))?;
+                fixture
+                    .wait_uploads()
+                    .and_then(|()| fixture.wait_verdict())
+                    .with_context(|| format!("after {step:?}"))?;
                 recovered_at = Instant::now();
             }
         }
@@ -292,19 +310,10 @@ fn inject_faults(
     Ok(())
 }
 
-/// All that the app has written, in the order of the commits.
-fn read(database: &Path) -> anyhow::Result<Vec<Write>> {
-    let parse = |line: &String| {
-        let (run, n) = line.split_once('|')?;
-        Some(Write { run: run.to_owned(), n: n.parse().ok()? })
-    };
-    let rows = rows(database, "SELECT run, n FROM history ORDER BY id");
-    rows.iter().map(parse).collect::<Option<_>>().context("a write")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use check::Write;
     use plan::{Fault, FaultDuration};
 
     #[test]

@@ -5,6 +5,9 @@ use super::super::plan::{self, Bag};
 use quire_raft::rng::Rng;
 use std::time::Duration;
 
+/// The number of steps between two exclusive faults.
+const EXCLUSIVE_INTERVAL: usize = 4;
+
 /// The node that a fault hits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
@@ -25,8 +28,19 @@ pub enum Part {
     Command,
     /// The app, which `quire run` has started.
     App,
-    /// All of them.
+    /// All of them, and the machine's worker and jobs.
     Machine,
+}
+
+/// How `quire app revert` is used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Revert {
+    /// Once.
+    Plain,
+    /// It is killed after this many milliseconds, and repeated.
+    Interrupted(u64),
+    /// A second revert undoes it.
+    Undone,
 }
 
 /// A fault.
@@ -66,6 +80,14 @@ pub enum Fault {
     Freeze,
     /// Restarts the node with this id, its command, or both, with the current build.
     Upgrade(u64, Part),
+    /// SIGKILL of the active machine, just after its `child`, `worker` or `job` has committed the row of a large file.
+    KillAfterUpload(&'static str),
+    /// A rolling restart adds a database and a directory: with the active machine last (true), or in any order.
+    AddPaths(bool),
+    /// `quire app revert`.
+    Revert(Revert),
+    /// All disks are lost, and the cluster is restored from its archive.
+    Restore,
 }
 
 impl Fault {
@@ -98,6 +120,12 @@ impl Fault {
             Fault::Upgrade(_, Part::Node) => "upgrade of a node",
             Fault::Upgrade(_, Part::Machine) => "upgrade of a machine",
             Fault::Upgrade(..) => "upgrade of a command",
+            Fault::KillAfterUpload(_) => "kill -9 after an upload",
+            Fault::AddPaths(_) => "added paths",
+            Fault::Revert(Revert::Plain) => "revert",
+            Fault::Revert(Revert::Interrupted(_)) => "interrupted revert",
+            Fault::Revert(Revert::Undone) => "undone revert",
+            Fault::Restore => "restore from the archive",
         }
     }
 
@@ -118,7 +146,20 @@ impl Fault {
             Fault::Move(_) | Fault::FailingMove(_) => 6,
             Fault::Break(_) => 7,
             Fault::Upgrade(..) => 8,
+            Fault::KillAfterUpload(_) | Fault::AddPaths(_) | Fault::Revert(_) | Fault::Restore => 9,
         }
+    }
+
+    /// Whether it begins on a working app, and has a step to itself.
+    pub fn is_exclusive(&self) -> bool {
+        self.lane() == 9
+    }
+
+    /// A step with only this fault. If the app must move, the fault lasts until it has.
+    pub fn alone(self) -> Step {
+        let duration =
+            if self.moves() { FaultDuration::UntilMoved } else { FaultDuration::Fixed(Duration::ZERO) };
+        Step { faults: vec![self], duration, cooldown: Duration::from_millis(500), awaits_recovery: true }
     }
 
     /// Whether it needs the virtual network.
@@ -132,6 +173,7 @@ impl Fault {
             Fault::Kill(Target::Active, part) | Fault::Stop(Target::Active, part) => *part != Part::App,
             Fault::Pause(Target::Active, part) => matches!(part, Part::Node | Part::Machine),
             Fault::PowerCut(Target::Active)
+            | Fault::KillAfterUpload(_)
             | Fault::Cut(Target::Active)
             | Fault::OneWay(Target::Active, _) => true,
             _ => false,
@@ -153,6 +195,22 @@ pub type Step = plan::Step<Fault, FaultDuration>;
 
 /// The endless schedule of a seed.
 pub fn plan(seed: u64) -> impl Iterator<Item = Step> {
+    let (mut rng, mut bag, mut others) = (Rng::new(!seed), Bag::default(), combined_faults(seed));
+    let round = move || {
+        let exclusive = bag.draw(&mut rng, exclusive_kinds, Fault::lane).into_iter().map(Fault::alone);
+        Vec::from_iter(others.by_ref().take(EXCLUSIVE_INTERVAL).chain(exclusive))
+    };
+    std::iter::repeat_with(round).flatten()
+}
+
+fn exclusive_kinds(rng: &mut Rng) -> Vec<Fault> {
+    let reverts = [Revert::Plain, Revert::Interrupted(rng.below(6000)), Revert::Undone].map(Fault::Revert);
+    let kills = ["child", "worker", "job"].map(Fault::KillAfterUpload);
+    [&reverts[..], &kills, &[true, false].map(Fault::AddPaths), &[Fault::Restore; 2]].concat()
+}
+
+/// Endless steps of the faults that can be combined.
+fn combined_faults(seed: u64) -> impl Iterator<Item = Step> {
     let (mut rng, mut bag) = (Rng::new(seed), Bag::default());
     std::iter::repeat_with(move || {
         let mut faults = bag.draw(&mut rng, all_kinds, Fault::lane);
@@ -170,9 +228,9 @@ pub fn plan(seed: u64) -> impl Iterator<Item = Step> {
     })
 }
 
-/// A schedule that upgrades all nodes and commands in random order, between and during the faults of [`plan`].
+/// A schedule that upgrades all nodes and commands in random order, between and during other faults.
 pub fn with_upgrades(seed: u64, nodes: u64) -> Vec<Step> {
-    let (mut rng, mut others) = (Rng::new(!seed), plan(seed));
+    let (mut rng, mut others) = (Rng::new(!seed), combined_faults(seed));
     let mut upgrades = Vec::new();
     for id in 1..=nodes {
         let parts = rng.pick(&[&[Part::Machine][..], &[Part::Node, Part::Command]]);
@@ -192,7 +250,7 @@ pub fn with_upgrades(seed: u64, nodes: u64) -> Vec<Step> {
     steps
 }
 
-/// Every kind of fault; those that hit the app's node appear more often.
+/// Every kind of fault that can be combined; those that hit the app's node appear more often.
 fn all_kinds(rng: &mut Rng) -> Vec<Fault> {
     let mut pick = || rng.below(1 << 20);
     let parts = [Part::Node, Part::Command, Part::App, Part::Machine];
@@ -249,7 +307,7 @@ mod tests {
         assert_ne!(steps(1), steps(2));
         let steps = steps(1);
         let kinds: BTreeSet<_> = steps.iter().flat_map(|step| &step.faults).map(Fault::kind).collect();
-        assert_eq!(kinds.len(), 23, "{kinds:?}");
+        assert_eq!(kinds.len(), 29, "{kinds:?}");
         assert!(steps.iter().any(|step| step.duration == FaultDuration::UntilMoved));
     }
 }

@@ -5,6 +5,7 @@
 //! began.
 
 use super::fixture::now;
+use super::rollback::{Rollback, expects};
 use crate::http;
 use anyhow::{Context as _, ensure};
 use std::path::Path;
@@ -48,7 +49,7 @@ pub fn write(address: &str, log: &Path, stop: &AtomicBool) -> Vec<Tick> {
 }
 
 /// Returns the violations in the app's log.
-pub fn check(log: &Path, acks: &[Tick]) -> anyhow::Result<Vec<String>> {
+pub fn check(log: &Path, acks: &[Tick], rollbacks: &[Rollback]) -> anyhow::Result<Vec<String>> {
     let parse = |line: &str| {
         let (n, began) = line.split_once(' ')?;
         Some(Tick { n: n.parse().ok()?, at: Duration::from_nanos(began.parse().ok()?) })
@@ -56,12 +57,15 @@ pub fn check(log: &Path, acks: &[Tick]) -> anyhow::Result<Vec<String>> {
     let found: Option<Vec<_>> = std::fs::read_to_string(log)?.lines().map(parse).collect();
     let found = found.context("a malformed line")?;
     ensure!(found.iter().any(|tick| tick.n > 0), "the app has seen no write of the other writer");
-    Ok(stale(&found, acks))
+    Ok(stale(&found, acks, rollbacks))
 }
 
-fn stale(found: &[Tick], acks: &[Tick]) -> Vec<String> {
+fn stale(found: &[Tick], acks: &[Tick], rollbacks: &[Rollback]) -> Vec<String> {
     let describe = |found: &Tick| {
-        let missed = acks.iter().find(|ack| ack.at < found.at && ack.n > found.n)?;
+        // A number is the time at which its write began.
+        let is_due =
+            |ack: &Tick| expects(rollbacks, &(Duration::from_micros(ack.n)..ack.at), found.at) == Some(true);
+        let missed = acks.iter().find(|ack| ack.n > found.n && is_due(ack))?;
         Some(format!(
             "a transaction without changes has succeeded on a stale snapshot: {found:?} after {missed:?}"
         ))
@@ -77,7 +81,7 @@ mod tests {
     fn only_a_write_that_was_acknowledged_before_must_be_seen() {
         let tick = |n, at| Tick { n, at: Duration::from_secs(at) };
         let acks = [tick(1, 10), tick(2, 20)];
-        assert_eq!(stale(&[tick(0, 9), tick(1, 19), tick(2, 19), tick(2, 21)], &acks).len(), 0);
-        assert_eq!(stale(&[tick(0, 11), tick(1, 21)], &acks).len(), 2);
+        assert_eq!(stale(&[tick(0, 9), tick(1, 19), tick(2, 19), tick(2, 21)], &acks, &[]).len(), 0);
+        assert_eq!(stale(&[tick(0, 11), tick(1, 21)], &acks, &[]).len(), 2);
     }
 }
