@@ -254,8 +254,7 @@ impl HttpTracker {
         if bytes.first_chunk::<8>().is_some_and(|start| start.trim_ascii_start().is_empty()) {
             return Err(MessageError::Malformed);
         }
-        let (mut head, mut headers) =
-            (httparse::Request::new(&mut []), [const { MaybeUninit::uninit() }; MAX_HEADERS]);
+        let (mut head, mut headers) = (httparse::Request::new(&mut []), header_slots(bytes));
         let (Status::Complete(length), Some(method), Some(path), Some(version)) =
             (head.parse_with_uninit_headers(bytes, &mut headers)?, head.method, head.path, head.version)
         else {
@@ -289,8 +288,7 @@ impl HttpTracker {
         let Some(request @ OpenRequest { has_response: false, .. }) = self.request else {
             return Err(MessageError::Malformed);
         };
-        let (mut head, mut headers) =
-            (httparse::Response::new(&mut []), [const { MaybeUninit::uninit() }; MAX_HEADERS]);
+        let (mut head, mut headers) = (httparse::Response::new(&mut []), header_slots(bytes));
         let parsed = ParserConfig::default()
             .allow_obsolete_multiline_headers_in_responses(true)
             .allow_spaces_after_header_name_in_responses(true)
@@ -325,6 +323,11 @@ impl HttpTracker {
         }
         Ok(length)
     }
+}
+
+/// Room for the headers in these bytes. Each takes at least three.
+fn header_slots(bytes: &[u8]) -> Box<[MaybeUninit<Header<'_>>]> {
+    Box::new_uninit_slice(MAX_HEADERS.min(bytes.len() / 3))
 }
 
 /// What follows a head, if its headers say so.

@@ -1,9 +1,9 @@
 //! The proxy's operations on sockets.
 
 use socket2::{SockRef, TcpKeepalive};
+use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
-use std::mem::MaybeUninit;
 use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Poll, ready};
@@ -38,11 +38,14 @@ pub(super) fn read<T>(
     stream: &mut ReadHalf<'_>,
     mut consume: impl FnMut(&[u8]) -> T,
 ) -> impl Future<Output = io::Result<Option<T>>> {
+    thread_local!(static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; BUFFER_BYTES]));
     poll_fn(move |context| {
-        let mut bytes = [const { MaybeUninit::uninit() }; BUFFER_BYTES];
-        let mut buffer = ReadBuf::uninit(&mut bytes);
-        ready!(Pin::new(&mut *stream).poll_read(context, &mut buffer))?;
-        Poll::Ready(Ok(if buffer.filled().is_empty() { None } else { Some(consume(buffer.filled())) }))
+        ready!(stream.as_ref().poll_read_ready(context))?;
+        BUFFER.with_borrow_mut(|bytes| {
+            let mut buffer = ReadBuf::new(bytes);
+            ready!(Pin::new(&mut *stream).poll_read(context, &mut buffer))?;
+            Poll::Ready(Ok(if buffer.filled().is_empty() { None } else { Some(consume(buffer.filled())) }))
+        })
     })
 }
 
