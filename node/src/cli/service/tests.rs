@@ -143,6 +143,13 @@ fn handwritten_settings_outlast_the_block() {
 }
 
 #[test]
+fn the_next_machine_forwards_from_its_own_address() {
+    let plan = plan("--app shop --single --forward 10.0.0.1:2222=127.0.0.1:3022", &["./shop"]).unwrap();
+    let expected = " --forward \"${ip:?set it to the address of this machine}:2222\"=127.0.0.1:3022 ";
+    assert!(next_flags(&plan.app_unit).unwrap().contains(expected), "{}", plan.app_unit);
+}
+
+#[test]
 fn the_next_machine_gets_nothing_that_identifies_this_one() {
     let flags = "--app shop --node-name one --raft-addr 10.0.0.1:4002 --archive-takeover --http-addr 10.0.0.1:4001 --single \
                  --listen 0.0.0.0:80 --app-addr 127.0.0.1:8000 --join 10.0.0.2:4002";
