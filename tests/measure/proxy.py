@@ -3,8 +3,8 @@
     /usr/bin/python3 tests/measure/proxy.py streams target/release/quire --count 10000
     /usr/bin/python3 tests/measure/proxy.py requests OLD_QUIRE NEW_QUIRE
 
-10,000 streams need a hard limit of 23,000 open files (`ulimit -Hn`). `streams` fails if one is refused or gets no event,
-or if the proxy takes 300 MiB. `requests` needs `ab`, from apache2-utils, and lets the programs take turns.
+10,000 streams need a hard limit of 23,000 open files (`ulimit -Hn`). `streams` fails if one is refused or gets no
+event, or if the proxy takes 300 MiB. `requests` needs `ab`, from apache2-utils, and lets the programs take turns.
 """
 
 from __future__ import annotations

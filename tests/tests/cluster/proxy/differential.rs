@@ -4,6 +4,7 @@
 //! The intended differences:
 //!
 //! - `--client-address` adds its headers, or the PROXY header.
+//! - With `headers`, `Connection: close` ends the connection even if the app keeps it open.
 //! - An event stream gets `Connection: close`.
 //! - An app's reset arrives as an ordinary close, unless the data would then look complete.
 //!

@@ -62,6 +62,8 @@ enum Expected {
 struct OpenRequest {
     is_head: bool,
     offers_upgrade: bool,
+    /// Whether the proxy ends the connection after the response, even if the app doesn't.
+    closes: bool,
     /// Whether the final response has begun.
     has_response: bool,
 }
@@ -73,7 +75,7 @@ pub(super) struct HttpTracker {
     /// By [`HttpSide`], the bytes that can't be parsed yet.
     buffered: [Vec<u8>; 2],
     request: Option<OpenRequest>,
-    /// Whether the proxy has added `Connection: close` to the current response.
+    /// Whether the connection ends after the current response.
     is_last: bool,
     /// When the last response ended; initially, when the client was connected.
     pub responded_at: Instant,
@@ -279,7 +281,9 @@ impl HttpTracker {
             rewriter.write(head.headers, matches!(body, Expected::ChunkSize), output);
         }
         let (is_head, offers_upgrade) = (method == "HEAD", offers_upgrade(head.headers));
-        self.request = Some(OpenRequest { is_head, offers_upgrade, has_response: false });
+        let closes = self.rewrites()
+            && (has_option(head.headers, "close") || version == 0 && !has_option(head.headers, "keep-alive"));
+        self.request = Some(OpenRequest { is_head, offers_upgrade, closes, has_response: false });
         self.expected[HttpSide::Client as usize] = body;
         Ok(length)
     }
@@ -311,6 +315,8 @@ impl HttpTracker {
             .headers
             .iter()
             .any(|it| has_name(it, "content-type") && it.value.starts_with(b"text/event-stream"));
+        self.is_last =
+            !self.is_uploading() && (request.closes || self.rewrites() && has_option(head.headers, "close"));
         // A drain doesn't wait for a stream's connection, so no request may follow on it.
         if (is_stream || self.is_draining) && !self.is_uploading() {
             (self.is_last, self.traffic) =
@@ -323,6 +329,12 @@ impl HttpTracker {
         }
         Ok(length)
     }
+}
+
+fn has_option(headers: &[Header<'_>], option: &str) -> bool {
+    headers
+        .iter()
+        .any(|it| has_name(it, "connection") && list(it).any(|token| token.eq_ignore_ascii_case(option)))
 }
 
 /// Room for the headers in these bytes. Each takes at least three.
