@@ -517,7 +517,7 @@ impl<'a> Driver<'a> {
         let Some(process) = &self.start.process else { return };
         let uptime = process.began.elapsed();
         let has_problem = self.app.report.borrow().files.as_ref().is_some_and(|it| it.problem.is_some());
-        let is_cut_off = has_problem && self.app.args.listen.is_some();
+        let is_cut_off = has_problem && (self.app.args.listen.is_some() || !self.app.args.forward.is_empty());
         let result = result.and_then(|status| if is_cut_off { Err(HealthError::Files) } else { Ok(status) });
         let Err(why) = result.map(|status| self.record_pass(status)) else {
             // Another program may respond at that address, while the app is about to fail for that reason.
@@ -576,6 +576,7 @@ impl<'a> Driver<'a> {
         });
         let is_looping = self.app.report.borrow().recent_failures(unix_millis()) + 1 >= CRASH_LOOP_FAILURES;
         let is_server = self.app.args.app_addr.is_some()
+            || !self.app.args.forward.is_empty()
             || systemd::was_app_ready()
             || self.app.args.restart && process.was_daemon();
         if is_server
