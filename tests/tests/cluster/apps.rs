@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 mod deploys;
+mod paths;
 mod processes;
 
 use anyhow::{Context as _, ensure};
@@ -383,9 +384,9 @@ fn a_name_neither_changes_by_accident_nor_is_shared() {
     let named = ["--single", "--app", "store", "--db", "shop.db"];
     assert!(refusal(&site, 2, &named, IDLE).contains("same app, name it with --single=shop"));
     site.start(2, &[&["--single=shop"], &changed[1..]].concat(), IDLE);
-    site.expect("ok", "", json!({ "name": "shop", "node": "1", "ready": ["2"] }));
+    site.expect("warning", "database sessions", json!({ "name": "shop", "node": "1", "standby": ["2"] }));
 
-    // Another program has shared these databases before.
+    // Another program may share these databases.
     let worker = site.spawn(2, &changed, &["sh", "-c", "touch working; exec sleep 600"]);
     site.wait("the worker", || worker.dir.join("working").exists());
 
@@ -447,14 +448,16 @@ fn a_release_in_a_new_directory_cannot_rename_its_app() {
     let mut site = Site::new(1);
     site.start(1, &["--single=shop", "--db", "app.db", "--files", "1/uploads"], &["/bin/sleep", "600"]);
     site.expect("ok", "", json!({ "state": "running" }));
-    for (refusals, flag) in (1..).zip(["--single", "--single=store"]) {
-        let mut new = site.spawn(1, &[flag, "--db", "app.db", "--files", "2/uploads"], IDLE);
-        site.wait("the refusal", || {
-            assert_eq!(new.stderr_text().matches("runs here now").count(), 1, "{}", new.stderr_text());
-            new.child.try_wait().unwrap().is_some()
-        });
-        assert!(new.stderr_text().matches("--single=shop").count() >= refusals, "{}", new.stderr_text());
-    }
+    let start = |flag| site.spawn(1, &[flag, "--db", "app.db", "--files", "2/uploads"], IDLE);
+    let mut new = start("--single");
+    site.wait("the refusal", || {
+        assert_eq!(new.stderr_text().matches("runs here now").count(), 1, "{}", new.stderr_text());
+        new.child.try_wait().unwrap().is_some()
+    });
+    assert!(new.stderr_text().contains("--single=shop"), "{}", new.stderr_text());
+    // Two given names are two apps.
+    let other = start("--single=store");
+    site.wait("the other app", || other.stderr_text().contains("store runs here now"));
 }
 
 /// Regression: it was refused as a second app with the same program's name.

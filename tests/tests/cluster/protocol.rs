@@ -61,7 +61,11 @@ async fn a_released_node_decodes_all_requests_of_nodes(released: &Programs) {
     let mut known = HashMap::new();
     for (text, request) in requests.collect::<BTreeMap<_, _>>() {
         let is_known = was_sent(&text, request.send_by(send).await);
-        let is_variant_known = *known.entry(std::mem::discriminant(&request)).or_insert(is_known);
+        let nested = match &request {
+            PeerRequest::App { request, .. } => Some(std::mem::discriminant(request)),
+            _ => None,
+        };
+        let is_variant_known = *known.entry((std::mem::discriminant(&request), nested)).or_insert(is_known);
         assert_eq!(is_known, is_variant_known, "a field of this request needs a fallback: {text}");
     }
     assert!(known.values().any(|is_known| *is_known));

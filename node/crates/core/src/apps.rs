@@ -7,6 +7,7 @@
 //! All types are JSON on the wire. Unknown keys are ignored and missing ones have defaults, so versions can differ.
 //! Times are milliseconds since 1970, and are only compared with times of the same machine.
 
+pub mod data;
 pub mod record;
 mod startup;
 mod status;
@@ -15,6 +16,7 @@ pub use startup::AppStartup;
 pub use status::{AppFault, AppState, AppStatus, NEEDS_UPGRADE, OnNode, statuses};
 
 use crate::app::AppPhase;
+use crate::faults::FaultCause;
 use quire_node_util::name::CATALOG_SUFFIX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -62,6 +64,8 @@ pub struct RunReport {
     pub data: BTreeSet<String>,
     /// The absolute paths of `--files`.
     pub directories: Vec<String>,
+    /// All paths of a `--single` command. Up to 0.4.0, commands don't send this key, and nodes drop it.
+    pub paths: Option<data::PathNames>,
     /// What the command is doing.
     pub phase: Option<AppPhase>,
     /// Whether the command has `--health`.
@@ -196,6 +200,9 @@ pub struct FilesReport {
     pub more_skipped: usize,
     /// The directories that hold local differences which were set aside.
     pub set_aside: Vec<String>,
+    /// A directory that another machine has imported first, and where its own content was set aside.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost_import: Option<(String, String)>,
     /// On the active machine, the files whose changes have taken the most time to store lately.
     pub costly: Vec<CostlyFile>,
     /// On the active machine of an app that began with version 0.3.0, the first `*.lock` and `*.pid` that stay there.
@@ -308,6 +315,8 @@ pub struct NodeSummary {
     pub neighbors: Vec<NeighborApp>,
     /// The response to a [`NameCheck`]: why the command must not start.
     pub conflict: Option<String>,
+    /// Whether the app's record has all the command's paths; `None` if it has none.
+    pub may_import: Option<bool>,
     /// The response to [`RunReport::asks_for_startup`], if there is such a command.
     pub startup: Option<AppStartup>,
 }
@@ -343,8 +352,13 @@ impl RunReport {
         match self.files.as_ref().and_then(|files| files.problem.as_ref()) {
             Some(why) => Some(format!("its files aren't ready: {why}")),
             None if self.lacks_database => Some("it can't serve one of the app's databases".into()),
-            None => self.mismatch(data),
+            None => self.path_fault().map(|fault| fault.problem.clone()).or_else(|| self.mismatch(data)),
         }
+    }
+
+    /// Why the command's paths aren't those of its app.
+    fn path_fault(&self) -> Option<&AppFault> {
+        self.faults.iter().find(|it| matches!(it.cause, FaultCause::PathsDiffer | FaultCause::ImportFailed))
     }
 
     /// Why this command can't stand in for one with this [`RunReport::data`].

@@ -85,6 +85,8 @@ pub struct ClaimTable {
     all_expired: Option<Instant>,
     /// By app: when a node without a known fault last requested the claim.
     preferred: BTreeMap<String, Instant>,
+    /// By app: when a requester first found the claim free.
+    vacant_since: BTreeMap<String, Instant>,
 }
 
 impl ClaimTable {
@@ -144,6 +146,16 @@ impl ClaimTable {
             && self.preferred.contains_key(app)
             && self.holder(app, now).is_none()
             && self.claims.get(app).is_none_or(|claim| claim.who.node != node)
+    }
+
+    /// Records a request, and returns for how long the claim is known to have been free. An expired claim counts as free for
+    /// ever, since its holder is lost. A new leader can't tell that from a released one.
+    pub fn observe_vacancy(&mut self, app: &str, now: Instant) -> Duration {
+        match self.claims.get(app).and_then(|claim| claim.renewed) {
+            Some(renewed) if now.saturating_duration_since(renewed) >= EXPIRY => Duration::MAX,
+            Some(_) => Duration::ZERO,
+            None => now.saturating_duration_since(*self.vacant_since.entry(app.to_owned()).or_insert(now)),
+        }
     }
 
     /// Handles a node's request to run an app, and reserves the claim if it is free.
@@ -223,6 +235,7 @@ impl ClaimTable {
                 claim.who.node = before;
             }
             (claim.number, claim.renewed, claim.before) = (None, None, None);
+            self.vacant_since.remove(app);
         }
     }
 
@@ -309,6 +322,22 @@ mod tests {
         table.release(APP, who(1));
         assert!(table.must_yield(APP, 2, true, now) && !table.must_yield(APP, 1, true, now));
         assert!(!table.must_yield(APP, 2, true, now + STANDBY_TIMEOUT));
+    }
+
+    #[test]
+    fn a_vacancy_begins_anew_with_each_release() {
+        let mut now = Instant::now();
+        let mut table = table(now);
+        for number in [7, 8] {
+            assert_eq!(table.observe_vacancy(APP, now), Duration::ZERO);
+            now += EXPIRY;
+            assert_eq!(table.observe_vacancy(APP, now), EXPIRY);
+            request(&mut table, 1, now);
+            table.grant(APP, who(1), number, now);
+            assert_eq!(table.observe_vacancy(APP, now), Duration::ZERO);
+            assert_eq!(table.observe_vacancy(APP, now + EXPIRY), Duration::MAX);
+            table.release(APP, who(1));
+        }
     }
 
     #[test]

@@ -168,6 +168,12 @@ causes! {
     CommandSilent: App, Degraded;
     /// A standby's command doesn't match the active one.
     CommandMismatch: App, Degraded;
+    /// A command's paths differ from its app's record. An added path is only a warning.
+    PathsDiffer: App, Degraded;
+    /// A standby can't link a path that was added to its app, as when its own file has other content.
+    ImportFailed: App, Degraded;
+    /// A directory's content was set aside, because another machine had imported that directory first.
+    ImportLost: App, Degraded;
     /// A `quire run` is too old to read its app's files.
     CommandTooOld: App, Degraded;
     /// A `quire run` has another version than its node.

@@ -469,6 +469,7 @@ fn golden_requests_about_apps() {
         single: true,
         multiple: false,
         is_optional: false,
+        is_named: false,
         data: data(),
         commands: ["c0ffee".into()].into(),
         directories: ["/srv/up".into()].into(),
@@ -501,8 +502,38 @@ fn golden_requests_about_apps() {
         stage: MoveStage::Back,
         error: Some("why".into()),
     };
-    let record = AppRecord { nodes: [(2, declared)].into(), last_move: Some(last_move) };
+    let record = AppRecord { nodes: [(2, declared)].into(), last_move: Some(last_move), data: None };
     let kept = golden("app-record-1.json", &serde_json::to_vec(&record).unwrap());
+    assert_eq!(serde_json::from_slice::<AppRecord>(&kept).unwrap(), record);
+}
+
+#[test]
+fn golden_paths_of_an_app() {
+    use crate::cluster::AppRequest;
+    use quire_node_core::apps::data::{AppData, PathNames};
+    use quire_node_core::apps::record::{AppDeclaration, AppRecord};
+    let paths = || PathNames::from(["app", "data.dir", "up/"].map(String::from));
+    let (node_id, app, address) = (2, || "shop".to_owned(), String::new());
+    let requests = [
+        PeerRequest::App { node_id, app: app(), request: AppRequest::Started(paths()) },
+        PeerRequest::Claim {
+            node_id,
+            session: 5,
+            app: app(),
+            address,
+            number: None,
+            is_impaired: false,
+            paths: Some(paths()),
+        },
+    ];
+    let kept = golden("peers-7-paths.json", &serde_json::to_vec(&requests).unwrap());
+    let read: [PeerRequest; 2] = serde_json::from_slice(&kept).unwrap();
+    assert_eq!(format!("{read:?}"), format!("{requests:?}"));
+
+    let declared = AppDeclaration { single: true, is_named: true, ..AppDeclaration::default() };
+    let data = Some(AppData { paths: paths(), holder: Some(2), missing: ["app".into()].into() });
+    let record = AppRecord { nodes: [(2, declared)].into(), last_move: None, data };
+    let kept = golden("app-record-2.json", &serde_json::to_vec(&record).unwrap());
     assert_eq!(serde_json::from_slice::<AppRecord>(&kept).unwrap(), record);
 }
 
@@ -544,6 +575,7 @@ fn golden_requests_of_claims() {
         address: address(),
         number,
         is_impaired: false,
+        paths: None,
     };
     let requests = [claim(None), claim(Some(77)), PeerRequest::GiveUp { node_id: 2, session: 5, app: app() }];
     let responses = [

@@ -40,13 +40,12 @@ pub use process::state::exit_code;
 
 use anyhow::{Context as _, ensure};
 use cluster::catch_up::CatchUpWaiter;
+use cluster::links::AppLinks;
 use cluster::node_process::NodeProcess;
 use databases::Databases;
 use databases::IMPORT_TIMEOUT;
 use databases::directory::AppDirectory;
 use databases::eject::Eject;
-use databases::link_monitor::LinkMonitor;
-use files::imports::ImportGuard;
 use nix::sys::signal::Signal;
 use process::hooks::{self, WriteMode};
 use process::launcher::Launcher;
@@ -135,12 +134,20 @@ async fn run_with_node(args: &RunConfig, config: &Config, program: Option<PathBu
     let code = match (prepared, program.zip(write_mode)) {
         (Err(why), _) => Err(why),
         (Ok(Err(code)), _) => Ok(code),
-        (Ok(Ok(_)), None) => Ok(0),
-        (Ok(Ok(directory)), Some((program, write_mode))) => {
-            tokio::spawn(LinkMonitor::new(&args.db).run());
-            match launcher(args, config, program, write_mode, directory) {
+        (Ok(Ok(_)), None) | (Ok(Ok(None)), _) => Ok(0),
+        (Ok(Ok(Some(links))), Some((program, write_mode))) => {
+            match launcher(args, config, program, write_mode, links.directory.clone()) {
                 Ok(launcher) => {
-                    process::app::run(args, &config.data_dir, launcher, waiter, &mut node, &mut signals).await
+                    process::app::run(
+                        args,
+                        &config.data_dir,
+                        launcher,
+                        links,
+                        waiter,
+                        &mut node,
+                        &mut signals,
+                    )
+                    .await
                 }
                 Err(why) => Err(why),
             }
@@ -160,14 +167,14 @@ async fn run_with_node(args: &RunConfig, config: &Config, program: Option<PathBu
     code
 }
 
-/// Starts or finds the node, and links the databases' paths.
+/// Starts or finds the node, and links or ejects the databases' paths.
 async fn prepare(
     args: &RunConfig,
     config: &Config,
     has_extension: bool,
     node: &mut NodeProcess,
     waiter: &CatchUpWaiter<'_>,
-) -> anyhow::Result<Option<Arc<AppDirectory>>> {
+) -> anyhow::Result<Option<Arc<AppLinks>>> {
     node.start().await?;
     let flags = &args.node_flags;
     if node.pid().is_none() && !flags.is_empty() {
@@ -190,14 +197,17 @@ async fn prepare(
             }
             cluster::identity::check(args, &config.data_dir).await
         };
-        tokio::select! {
+        let may_import = tokio::select! {
             why = node.keep_running() => return Err(why),
             checked = caught_up => checked?,
-        }
+        };
         node.set_served();
-        match link(args, config, has_extension).await {
+        if args.eject {
+            return eject(args, config).await.map(|()| None);
+        }
+        match AppLinks::start(args, &config.data_dir, has_extension, may_import).await.map(Some) {
             // An exit would stop the node, which alone can repair a fenced database.
-            Err(error) if !args.eject && is_unavailable(&error) => {
+            Err(error) if is_unavailable(&error) => {
                 let text = format!("{error:#}");
                 if last_error.replace(text.clone()).as_ref() != Some(&text) {
                     note!("the app waits for its database: {}", quire_node_core::apps::printable(&text));
@@ -217,43 +227,25 @@ fn is_unavailable(error: &anyhow::Error) -> bool {
     matches!(opened, Some(ClientError::Refused(it)) if matches!(it.code, RefusalCode::Unavailable | RefusalCode::Fenced))
 }
 
-/// Imports and links the databases, or ejects them.
-async fn link(
-    args: &RunConfig,
-    config: &Config,
-    has_extension: bool,
-) -> anyhow::Result<Option<Arc<AppDirectory>>> {
+/// Ejects the databases.
+async fn eject(args: &RunConfig, config: &Config) -> anyhow::Result<()> {
     let stop = Stop::after(IMPORT_TIMEOUT);
-    // A signal drops this future, and with it the import.
+    // A signal drops this future, and with it the eject.
     let _cancel = stop.cancel_on_drop();
     let (args, data_dir) = (args.clone(), config.data_dir.clone());
     spawn_blocking(move || {
         let databases = Databases::new(&data_dir)?;
         let how =
             Eject { name: args.name.as_deref(), is_local: args.no_leader, is_listed: false, stop: &stop };
-        let app = cluster::identity::describe(&args).app;
-        let guard = ImportGuard::new(&args, &app, &data_dir)?;
-        if args.eject {
-            databases.warn_of_files()?;
-        }
+        databases.warn_of_files()?;
         for file in &args.db {
-            let done = match args.eject {
-                true => databases.eject(file, how),
-                false => guard.remove_copy(file, &stop).and_then(|()| {
-                    databases.adopt(file, args.name.as_deref(), args.given_name(), has_extension, &stop)
-                }),
-            };
-            done.with_context(|| file.display().to_string())?;
+            databases.eject(file, how).with_context(|| file.display().to_string())?;
         }
-        let prepare = |root: &PathBuf| {
-            let directory = Arc::new(AppDirectory::new(root, &args, &data_dir)?);
-            match args.eject {
-                true => directory.eject(Eject { name: None, ..how })?,
-                false => directory.prepare(&guard, &stop).map(|()| directory.clone().follow_catalog())?,
-            }
-            anyhow::Ok(directory)
-        };
-        args.dir.as_ref().map(|root| prepare(root).with_context(|| root.display().to_string())).transpose()
+        let Some(root) = &args.dir else { return Ok(()) };
+        let directory = AppDirectory::new(root, &args, &data_dir);
+        directory
+            .and_then(|it| it.eject(Eject { name: None, ..how }))
+            .with_context(|| root.display().to_string())
     })
     .await?
 }

@@ -1,9 +1,10 @@
 //! What should run: the cluster setting `app/NAME`, whose value is an [`AppRecord`] in JSON. Only the leader writes it.
 //! Version 0.3.0 stores such a setting, and warns that it doesn't know it.
 //!
-//! A record changes when a command first appears on a node, changes or retires, and during a move. Starts and failures
-//! are only in the nodes' reports, so a crash loop doesn't write to the log.
+//! A record changes when a command first appears on a node, changes or retires, during a move, and when the app starts on
+//! another node or with other paths. Other starts and failures are only in the nodes' reports.
 
+use super::data::AppData;
 use super::{NameCheck, RunReport};
 use crate::app::AppPhase;
 use crate::settings::ClusterSettings;
@@ -30,6 +31,9 @@ pub struct AppRecord {
     pub nodes: BTreeMap<u64, AppDeclaration>,
     /// The current move, or else the last one.
     pub last_move: Option<AppMove>,
+    /// What a `--single` app consists of, once it has started. A leader of 0.4.0 drops this key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub data: Option<AppData>,
 }
 
 /// The commands that one node has under an app's name. There may be several, as names derive from databases.
@@ -49,6 +53,9 @@ pub struct AppDeclaration {
     /// Whether all of them have [`RunReport::is_optional`]. A leader of 0.4.0 drops this key.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_optional: bool,
+    /// Whether one with `--single` has [`RunReport::is_named`]. A leader of 0.4.0 drops this key.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_named: bool,
 }
 
 /// A move of an app. Until it is done, only [`AppMove::target`] gets the claim.
@@ -114,12 +121,16 @@ impl AppRecord {
             data: self.databases(),
             ..AppDeclaration::default()
         };
-        AppRecord { nodes: [(FORMER_NODES, former)].into(), last_move: None }
+        let data = self.data.as_ref().map(|it| AppData { paths: it.paths.clone(), ..AppData::default() });
+        AppRecord { nodes: [(FORMER_NODES, former)].into(), last_move: None, data }
     }
 
-    /// The [`RunReport::data`] of all the app's commands.
+    /// The names of the app's databases of `--db`, and of its catalog of `--dir`.
     pub fn databases(&self) -> BTreeSet<String> {
-        self.nodes.values().flat_map(|it| it.data.iter().cloned()).collect()
+        match &self.data {
+            Some(data) => data.paths.iter().filter(|path| !path.ends_with('/')).cloned().collect(),
+            None => self.nodes.values().flat_map(|it| it.data.iter().cloned()).collect(),
+        }
     }
 
     /// Sets or removes a node's commands, and forgets the nodes that have left the cluster.
@@ -131,6 +142,7 @@ impl AppRecord {
         self.nodes.remove(&node);
         self.nodes.extend(declared.map(|declared| (node, declared)));
         self.nodes.retain(|&id, it| is_member(id) || id == FORMER_NODES && (it.single || it.multiple));
+        self.data.take_if(|_| !self.nodes.values().any(|it| it.single));
     }
 
     /// The only node that may get the claim, during a move.
@@ -139,12 +151,12 @@ impl AppRecord {
     }
 
     /// Whether a `--single` command of another name is that of this app, `name`, with changed flags. It must have the
-    /// app's command line or one of its directories: a shared database proves nothing.
+    /// app's command line or one of its directories: a shared database proves nothing. Two given names are two apps.
     ///
     /// `runs_beside` means that this app's command runs on the same node, and that one of the two has a given name: one
     /// program may run twice, in roles that its environment gives it.
     pub fn resembles(&self, name: &str, run: &RunReport, check: &NameCheck, runs_beside: bool) -> bool {
-        self.nodes.values().filter(|declared| declared.single).any(|declared| {
+        self.nodes.values().filter(|it| it.single && !(it.is_named && run.is_named)).any(|declared| {
             let shares_data = !declared.data.is_disjoint(&run.data);
             let has_command = declared.commands.contains(&run.command);
             // Equal paths alone may be in different containers.
@@ -175,6 +187,7 @@ impl AppDeclaration {
         let is_first = !self.single && !self.multiple;
         self.is_optional = run.is_optional && (is_first || self.is_optional);
         self.single |= run.single;
+        self.is_named |= run.single && run.is_named;
         self.multiple |= !run.single;
         self.data.extend(run.data.iter().cloned());
         self.commands.extend([run.command.clone(), run.arguments.clone()]);
@@ -240,7 +253,7 @@ mod tests {
     }
 
     fn record(run: &RunReport) -> AppRecord {
-        AppRecord { nodes: [(1, AppDeclaration::default().with(run))].into(), last_move: None }
+        AppRecord { nodes: [(1, AppDeclaration::default().with(run))].into(), ..AppRecord::default() }
     }
 
     /// Whether `new` resembles the app `a` with the command `old`.
@@ -263,6 +276,7 @@ mod tests {
 
         let named = |run| RunReport { is_named: true, ..run };
         assert!(resembles(&shop, &named(shop.clone()), true), "an added name");
+        assert!(!resembles(&named(shop.clone()), &named(shop.clone()), true), "two given names");
         assert!(!resembles(&shop, &named(run("worker", &["a", "new"])), false), "a second app with a name");
         assert!(!resembles(&shop, &named(run("shop", &["b"])), true), "a second name for one program");
         let with_files = |command| RunReport { directories: vec!["/srv/up".into()], ..run(command, &[]) };

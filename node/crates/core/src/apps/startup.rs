@@ -2,6 +2,7 @@
 
 use super::{RunReport, Whereabouts};
 use crate::app::AppPhase;
+use crate::faults::FaultCause;
 use serde::{Deserialize, Serialize};
 
 /// How far a `quire run` has come.
@@ -35,6 +36,9 @@ impl AppStartup {
         if let Some(why) = archive_fault {
             return AppStartup::Waiting(format!("the archive fails: {why}"));
         }
+        // In a rolling restart, a standby gets new flags before the last holder does.
+        let mut run = run.clone();
+        run.faults.retain(|fault| fault.cause != FaultCause::PathsDiffer);
         match run.since {
             Some(_) => AppStartup::Running,
             None if run.is_ready_standby(&run.data) && holder == Whereabouts::Elsewhere => {

@@ -180,7 +180,10 @@ impl Run<'_> {
     fn faults(&self) -> impl Iterator<Item = AppFault> {
         use FaultCause::*;
         let RunReport { ending, exits, is_silent, hook_error, health_error, .. } = self.report;
-        let reason = exits.first().map_or(String::new(), |exit| format!(" ({})", exit.reason));
+        let reason = exits.first().map_or(String::new(), |exit| match exit.reason.split_once(". ") {
+            Some((cause, remedy)) => format!(" ({cause}). {remedy}"),
+            None => format!(" ({})", exit.reason),
+        });
         let problems = match ending {
             _ if self.is_one_off() => Vec::new(),
             Some(Ending::Failed) => {
@@ -312,6 +315,7 @@ fn single_status(
         let is_alone = has_dir(run) && active.is_some_and(|it| it.report.version.is_some() && !has_dir(it));
         let problem = match connected().any(is_rival) {
             true => Some(rivalry.into()),
+            false if run.report.path_fault().is_some() => None,
             false if is_alone => Some("its command has --dir, but the active one hasn't".into()),
             false => run.report.mismatch(&data),
         };
@@ -393,8 +397,10 @@ fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> A
         connected().filter(|run| run.node.version.is_some() && run.node.version != run.report.version);
     let unreplicated = connected().filter(|run| run.report.unreplicated != Unreplicated::default());
     let unversioned = connected().filter(|run| run.report.version.is_none());
-    let has_files = connected().any(|run| run.report.files.is_some());
-    let files = connected().filter(|_| has_files);
+    // A fault that names the added or missing flag says more than "no --files".
+    let needs_files = connected().any(|run| run.report.files.is_some())
+        && connected().all(|run| run.report.path_fault().is_none());
+    let files = connected().filter(|run| needs_files || run.report.files.is_some());
     AppStatus {
         name: name.to_owned(),
         with: runs.iter().find_map(|run| run.report.with.clone()),
@@ -483,7 +489,7 @@ mod tests {
             node.runs.iter().chain(&node.departed).fold(Default::default(), AppDeclaration::with)
         };
         let declared = nodes.iter().map(|(id, node)| (*id, declare(node))).collect();
-        let records = [("shop".into(), AppRecord { nodes: declared, last_move: None })].into();
+        let records = [("shop".into(), AppRecord { nodes: declared, ..AppRecord::default() })].into();
         let [app] = statuses(&nodes, &records).try_into().unwrap();
         app
     }
@@ -501,6 +507,25 @@ mod tests {
             assert_eq!(recorded([ended(Ending::Stopped), ended(Ending::Stopped)]).state, AppState::Down);
             // `quire app remove` has deleted the record.
             assert_eq!(statuses(&[(1, ended(Ending::Failed))].into(), &AppRecords::new()), []);
+        }
+    }
+
+    #[test]
+    fn a_restored_app_is_down_until_a_command_of_its_kind_starts() {
+        for single in [false, true] {
+            let declared = |single| Some(AppDeclaration::default().with(&service(single, |_| ()).runs[0]));
+            let mut record = AppRecord::default();
+            record.declare(7, declared(single), |_| true);
+            record = record.without_nodes();
+            record.declare(1, declared(!single), |id| id == 1);
+            record.declare(1, None, |id| id == 1);
+            let all = statuses(&[(1, NodeApps::default())].into(), &[("shop".into(), record.clone())].into());
+            assert_eq!(
+                Vec::from_iter(all.iter().map(|it| (it.single, it.state))),
+                [(single, AppState::Down)]
+            );
+            record.declare(1, declared(single), |id| id == 1);
+            assert_eq!(Vec::from_iter(record.nodes.into_keys()), [1]);
         }
     }
 

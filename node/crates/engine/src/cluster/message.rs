@@ -7,6 +7,7 @@
 use crate::node::names::Profile;
 use crate::node::time_series::Counters;
 use bytes::Bytes;
+use quire_node_core::apps::data::PathNames;
 use quire_node_core::apps::record::AppDeclaration;
 use quire_node_core::apps::{NodeApps, Placement};
 use quire_node_core::leadership::Fitness;
@@ -141,6 +142,9 @@ pub enum PeerRequest {
         /// Whether the sender should get a new claim only if no other node wants it. Versions up to 0.3.0 lack this field.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_impaired: bool,
+        /// The paths of the command that requests a new claim. Versions up to 0.4.0 lack this field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        paths: Option<PathNames>,
     },
     /// Releases an app's claim. For the leader; returns a dummy index.
     GiveUp {
@@ -228,6 +232,8 @@ pub enum PeerRequest {
 pub enum AppRequest {
     /// Sets the sender's part of the record; returns the index to wait for.
     Declare(Option<AppDeclaration>),
+    /// Records that the sender, which has the claim, runs the app with these paths; returns the index to wait for.
+    Started(PathNames),
     /// Returns [`PeerResponse::Placement`].
     Locate {
         /// A claim of the sender to release first.
@@ -412,6 +418,7 @@ impl PeerRequest {
     fn fallback(&self) -> Option<PeerRequest> {
         let mut older = self.clone();
         match &mut older {
+            PeerRequest::Claim { paths: paths @ Some(_), .. } => *paths = None,
             PeerRequest::Claim { is_impaired: is_impaired @ true, .. } => *is_impaired = false,
             _ => return None,
         }
@@ -422,6 +429,8 @@ impl PeerRequest {
     pub(super) fn message(&self) -> Message {
         let since = match self {
             PeerRequest::RepairArchive { .. } => 7,
+            PeerRequest::App { request: AppRequest::Started(_), .. }
+            | PeerRequest::Claim { paths: Some(_), .. } => 7,
             PeerRequest::App { .. }
             | PeerRequest::Claim { is_impaired: true, .. }
             | PeerRequest::Apps

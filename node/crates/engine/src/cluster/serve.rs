@@ -143,9 +143,9 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
                 false => Err(PeerResponse::Unavailable(format!("entry {index} is not archived yet"))),
             };
         }
-        PeerRequest::Claim { node_id, session, app, address, number, is_impaired } => {
-            return claims::serve(node, Who { node: node_id, session }, &app, &address, number, is_impaired)
-                .await;
+        PeerRequest::Claim { node_id, session, app, address, number, is_impaired, paths } => {
+            let who = Who { node: node_id, session };
+            return claims::serve(node, who, &app, &address, number, is_impaired, paths).await;
         }
         PeerRequest::GiveUp { node_id, session, app } => {
             let term = node.leadership().leading()?;

@@ -21,8 +21,11 @@ impl Session {
             let summary = match json.is_empty() {
                 true => summary(&node),
                 false => {
-                    let report = serde_json::from_str(&json).map_err(SessionError::Report)?;
-                    self.while_app_waits(Box::pin(respond(&node, session, report))).await?
+                    let report: RunReport = serde_json::from_str(&json).map_err(SessionError::Report)?;
+                    let data = node.app_data(&report.app).zip(report.paths.as_ref());
+                    let may_import = data.map(|(data, paths)| data.may_import(paths));
+                    let summary = self.while_app_waits(Box::pin(respond(&node, session, report))).await?;
+                    NodeSummary { may_import, ..summary }
                 }
             };
             let summary = serde_json::to_string(&summary).map_err(SessionError::Report)?;
@@ -56,6 +59,7 @@ async fn respond(node: &Arc<Node>, session: SessionId, report: RunReport) -> Nod
     }
     if report.is_service {
         apps::declare(node, &report.app).await;
+        apps::record_start(node, &report).await;
     }
     let asks = report.version.is_some() && (report.single || report.has_health) && report.ending.is_none();
     let placement = if asks { apps::locate(node, &report).await } else { Ok(None) };

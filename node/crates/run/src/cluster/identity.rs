@@ -5,6 +5,7 @@
 use super::report;
 use crate::config::RunConfig;
 use crate::databases::paths::{self, RecordedPath, sanitize};
+use crate::files;
 use crate::system::systemd;
 use anyhow::{bail, ensure};
 use quire_node_core::apps::{NameCheck, RunReport, printable};
@@ -13,6 +14,7 @@ use quire_node_util::text::hex;
 use quire_node_util::user_files;
 use quire_vfs::shim::vfs::SOCKET;
 use ring::digest::{Context, SHA256};
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
@@ -41,6 +43,11 @@ fn catalog(args: &RunConfig) -> Option<String> {
     Some(args.name.clone().filter(|_| args.db.is_empty()).unwrap_or_else(own) + CATALOG_SUFFIX)
 }
 
+/// The database that a `--db` links to, or will.
+pub(crate) fn database_name(args: &RunConfig, file: &Path) -> Option<String> {
+    paths::replicated(file).or(args.name.clone()).or_else(|| paths::name_of(file).ok())
+}
+
 fn hash<'a>(words: impl Iterator<Item = &'a OsStr>) -> String {
     let mut hash = Context::new(&SHA256);
     for word in words {
@@ -55,15 +62,17 @@ pub(crate) fn describe(args: &RunConfig) -> RunReport {
     let name = args.given_name().map(str::to_owned);
     let cwd = std::env::current_dir().unwrap_or_default();
     let words = || args.app.iter().map(Path::new);
-    let database =
-        |file: &Path| paths::replicated(file).or(args.name.clone()).or_else(|| paths::name_of(file).ok());
     let directories = args.files.iter().filter_map(|directory| directory.canonicalize().ok());
+    let data =
+        args.db.iter().filter_map(|file| database_name(args, file)).take(MAX_LISTED).chain(catalog(args));
+    let (data, app) = (BTreeSet::from_iter(data), name.clone().unwrap_or_else(|| default_name(args)));
+    let labels = args.files.iter().take(MAX_LISTED).map(|directory| files::label(directory, &app) + "/");
     let has_health = args.health.is_some();
     let is_required = args.single.is_some() || args.app_name.is_some() || has_health || systemd::is_service();
     RunReport {
         has_program_name: name.is_none() && data_names(args).next().flatten().is_none(),
         is_named: name.is_some(),
-        app: name.unwrap_or_else(|| default_name(args)),
+        app: app.clone(),
         single: args.single.is_some(),
         version: Some(env!("CARGO_PKG_VERSION").into()),
         is_service: is_required || args.restart,
@@ -72,13 +81,8 @@ pub(crate) fn describe(args: &RunConfig) -> RunReport {
         arguments: hash(
             words().map(|word| word.file_name().filter(|_| word.is_absolute()).unwrap_or(word.as_os_str())),
         ),
-        data: args
-            .db
-            .iter()
-            .filter_map(|file| database(file))
-            .take(MAX_LISTED)
-            .chain(catalog(args))
-            .collect(),
+        paths: args.single.as_ref().map(|_| data.iter().cloned().chain(labels).collect()),
+        data,
         directories: directories.map(|path| path.to_string_lossy().into_owned()).take(MAX_LISTED).collect(),
         has_health,
         ..RunReport::default()
@@ -86,10 +90,10 @@ pub(crate) fn describe(args: &RunConfig) -> RunReport {
 }
 
 /// Fails if a `--single` command has a name that would run its app twice, or that another app has.
-pub(crate) async fn check(args: &RunConfig, data_dir: &Path) -> anyhow::Result<()> {
-    // Giving the name twice confirms it.
-    if args.single.is_none() || args.single == args.app_name {
-        return Ok(());
+/// Returns whether the command may import its paths before it has the claim.
+pub(crate) async fn check(args: &RunConfig, data_dir: &Path) -> anyhow::Result<bool> {
+    if args.single.is_none() {
+        return Ok(true);
     }
     let directory = data_dir.join("db");
     let exists = |name: &String| directory.join(format!("{name}.db")).exists();
@@ -99,7 +103,9 @@ pub(crate) async fn check(args: &RunConfig, data_dir: &Path) -> anyhow::Result<(
     let other_names = data_names(args).skip(1).flatten().take(MAX_LISTED).collect();
     let check = NameCheck { is_linked, other_names, default_name: default_name(args) };
     let run = RunReport { name_check: Some(check), ..describe(args) };
-    if let Some(why) = report::ask(&directory.join(SOCKET), &run).await.and_then(|summary| summary.conflict) {
+    let summary = report::ask(&directory.join(SOCKET), &run).await.unwrap_or_default();
+    // Giving the name twice confirms it.
+    if let Some(why) = summary.conflict.filter(|_| args.single != args.app_name) {
         bail!("{}", printable(&why));
     }
     // Two apps with one program, and directories of one name, would overwrite each other's files.
@@ -117,5 +123,5 @@ pub(crate) async fn check(args: &RunConfig, data_dir: &Path) -> anyhow::Result<(
             None => drop(user_files::link(Path::new(path), &record)),
         }
     }
-    Ok(())
+    Ok(summary.may_import != Some(false))
 }

@@ -5,6 +5,7 @@
 //! | `node_process` | keeps a node running on the data directory |
 //! | `catch_up` | waits for that node before each start of the app |
 //! | `identity` | the app's name |
+//! | `links` | when its databases are imported and linked |
 //! | `neighbors`, `strays` | the `--single` apps on the same machine, and files that are written on their standbys |
 //! | `claim`, `heartbeat` | the right to run a `--single` app, and when that ends |
 //! | `forward` | a proxy on every node that forwards to that app |
@@ -16,6 +17,7 @@ pub(crate) mod claim;
 pub(crate) mod forward;
 pub(crate) mod heartbeat;
 pub(crate) mod identity;
+pub(crate) mod links;
 pub(crate) mod neighbors;
 pub(crate) mod node_process;
 pub(crate) mod report;

@@ -21,7 +21,7 @@ const OBSERVE_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the app's start waits for the first response. A late response still prints the banner.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the command's exit waits for the response to its last report.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(4);
+pub(super) const FINISH_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The node's last summary, if it has sent one.
 pub(crate) type SummaryReceiver = watch::Receiver<Option<NodeSummary>>;

@@ -24,7 +24,7 @@
 
 use super::paths::{AppPath, IMPORT_SUFFIX, LinkTarget, follow, name_of};
 use super::source::{ImportSource, are_same, check_unused, has_content, page_size, set_journal};
-use super::{Databases, POLL_INTERVAL};
+use super::{Databases, ImportConflict, POLL_INTERVAL};
 use anyhow::{Context as _, bail};
 use quire_node_engine::db::sql;
 use quire_node_engine::db::storage::creation;
@@ -232,11 +232,12 @@ impl Databases {
             return Ok(Some(found));
         }
         if !are_same(&source.reader, &found) {
-            bail!(
+            bail!(ImportConflict(format!(
                 "this file and the cluster's database {name} both have content. To keep the database, move the file \
-                 away. To keep the file, give it a database of its own with --name, or {}",
+                 away: mv {} OTHER_DIRECTORY. To keep the file, give it a database of its own with --name, or {}",
+                quoted(&file.display().to_string()),
                 restore_advice(file, &self.path(name))
-            );
+            )));
         }
         Ok(None)
     }
@@ -297,7 +298,9 @@ impl Databases {
                 }
             }
             Err(LoadError::NotEmpty(_)) => {
-                bail!("another app has just written to the database; nothing was imported")
+                bail!(ImportConflict(
+                    "another app has just written to the database; nothing was imported".into()
+                ))
             }
             copied => copied?,
         }

@@ -40,6 +40,11 @@ pub(crate) fn no_majority_to_eject() -> String {
     format!("{NO_MAJORITY}. Or add --no-leader to use this node's replica, which may lack the newest commits")
 }
 
+/// A file can't be imported, because its database has other content. The text names the choices.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct ImportConflict(String);
+
 /// The database directory of this machine's node.
 #[derive(Clone, Debug)]
 pub(crate) struct Databases {

@@ -1,4 +1,4 @@
-//! What a command may import at its start. The first import of files belongs to a machine that has them. And a standby's
+//! What a command may import at its start. A new app's import of files belongs to a machine that has them. And a standby's
 //! copy of a file doesn't become a database: the app may still be changing the original.
 
 use super::replica::{Replica, is_last_owner};
@@ -8,8 +8,7 @@ use super::table::FileTable;
 use crate::config::RunConfig;
 use crate::databases::Databases;
 use crate::databases::directory::FileOrigin;
-use anyhow::{Context as _, anyhow};
-use quire_node_server::backup::stop::Stop;
+use anyhow::Context as _;
 use quire_node_util::files::exists;
 use quire_node_util::name::{self, FILES_SUFFIX};
 use std::collections::HashMap;
@@ -21,7 +20,6 @@ use walkdir::{DirEntry, WalkDir};
 /// How long a machine without files waits for one that has them to reserve the first import. Commands that have waited for
 /// a new cluster's quorum all go on at the same moment, whichever was started first.
 const RESERVATION_DELAY: Duration = Duration::from_secs(2);
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct ImportGuard<'a> {
     args: &'a RunConfig,
@@ -39,24 +37,24 @@ struct FollowedDirectory {
 }
 
 impl<'a> ImportGuard<'a> {
-    /// If the cluster has no files of the app, reserves their import, as that of the databases may take long.
     pub(crate) fn new(args: &'a RunConfig, app: &'a str, data_dir: &'a Path) -> anyhow::Result<Self> {
         let databases = Databases::new(data_dir)?;
         let mut guard = ImportGuard { args, app, data_dir, databases, is_imported: false };
-        if args.files.is_empty() || args.eject {
-            return Ok(guard);
-        }
-        if exists(&guard.databases.path(&guard.database()))? {
+        if !args.files.is_empty() && exists(&guard.databases.path(&guard.database()))? {
             let owners = guard.table().and_then(|table| table.map_or(Ok(HashMap::new()), |it| it.owners()));
             guard.is_imported = owners.map_or(true, |owners| owners.values().any(|it| it.is_complete));
-        } else if !args.no_leader {
-            guard.reserve()?;
         }
         Ok(guard)
     }
 
-    fn reserve(&self) -> anyhow::Result<()> {
-        let mut replica = self.replica()?;
+    /// If the cluster has no files of the app, reserves their import, as that of the databases may take long.
+    pub(crate) fn reserve(&self) -> anyhow::Result<()> {
+        if self.args.files.is_empty() || exists(&self.databases.path(&self.database()))? {
+            return Ok(());
+        }
+        name::check(&self.database()).context("name the app with --single=NAME")?;
+        let roots = super::open_roots(self.args, self.app, &self.rules()?)?;
+        let mut replica = Replica::new(self.database(), self.databases.clone(), roots, Arc::default());
         let has_files = |root: &Root| {
             let is_stored = |entry: &DirEntry| {
                 entry.path().strip_prefix(&root.path).is_ok_and(|name| root.exclusion(name).is_none())
@@ -72,12 +70,6 @@ impl<'a> ImportGuard<'a> {
             return Ok(());
         }
         replica.reserve_import().context("--files")
-    }
-
-    fn replica(&self) -> anyhow::Result<Replica> {
-        name::check(&self.database()).context("name the app with --single=NAME")?;
-        let roots = super::open_roots(self.args, self.app, &self.rules()?)?;
-        Ok(Replica::new(self.database(), Databases::new(self.data_dir)?, roots, Arc::default()))
     }
 
     fn database(&self) -> String {
@@ -107,25 +99,21 @@ impl<'a> ImportGuard<'a> {
         Ok(follows.then_some(FollowedDirectory { root, table }))
     }
 
-    /// If the file of a `--db` is such a copy, waits until the original has been imported, and removes it.
-    pub(crate) fn remove_copy(&self, file: &Path, stop: &Stop) -> anyhow::Result<()> {
-        let (Ok(path), mut is_reported) = (file.canonicalize(), false) else { return Ok(()) };
-        while let Some(FollowedDirectory { root, table }) = self.followed(&path)? {
+    /// Says if the file of a `--db` is such a copy. The standby removes it once the original has been imported.
+    pub(crate) fn obstacle(&self) -> anyhow::Result<Option<String>> {
+        for path in self.args.db.iter().filter_map(|file| file.canonicalize().ok()) {
+            let Some(FollowedDirectory { root, table }) = self.followed(&path)? else { continue };
             let name = path.strip_prefix(&root.path)?;
-            if !table.files(&root.label)?.get(name).is_some_and(|file| file.attributes.is_regular()) {
-                return root.index.get(name).map_or(Ok(()), |_| self.replica()?.follow());
+            if root.index.get(name).is_some()
+                || table.files(&root.label)?.get(name).is_some_and(|file| file.attributes.is_regular())
+            {
+                return Ok(Some(format!(
+                    "{} is a copy by --files, which may be outdated. Start the app with this --db where it ran last",
+                    path.display()
+                )));
             }
-            if !std::mem::replace(&mut is_reported, true) {
-                note!(
-                    "{} is a copy by --files, which may be outdated. Waiting until the app has been stopped, and started with \
-                     this --db where it ran last",
-                    file.display()
-                );
-            }
-            stop.reason().map_or(Ok(()), |why| Err(anyhow!(why)))?;
-            std::thread::sleep(POLL_INTERVAL);
         }
-        Ok(())
+        Ok(None)
     }
 }
 

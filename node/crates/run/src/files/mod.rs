@@ -14,7 +14,7 @@
 //! | `table`, `chunks`, `legacy` | the database: its names, its content, and format 1 |
 //! | `version`, `index` | what is replicated of a file, and what this machine knows to be in the database |
 //! | `root`, `tree`, `attributes`, `acl`, `rules` | a directory, safe access to it, and what is skipped |
-//! | `imports` | at a start: which machine imports the files, and which of them may become databases |
+//! | `imports`, `first_sync` | at a start: which machine imports the files, and which of them may become databases |
 //! | `progress` | tells slow work from stalled work |
 //! | `unreplicated` | reports the files that the app changes on this machine only |
 
@@ -25,6 +25,7 @@ mod browse;
 mod chunks;
 mod cut;
 pub mod extract;
+mod first_sync;
 pub(crate) mod imports;
 mod index;
 mod legacy;
@@ -131,7 +132,7 @@ pub(crate) fn describe(error: &anyhow::Error) -> String {
 }
 
 /// The name of a directory in the database, which must be the same on all machines.
-fn label(directory: &Path, app: &str) -> String {
+pub(crate) fn label(directory: &Path, app: &str) -> String {
     directory.file_name().map_or_else(|| app.to_owned(), |name| name.to_string_lossy().into_owned())
 }
 
@@ -261,9 +262,21 @@ impl Files {
         };
         let aside = replica.roots.iter().map(Root::aside).filter(|aside| may_exist(aside));
         let set_aside = aside.map(|aside| aside.to_string_lossy().into_owned()).collect();
+        let lost_import = replica.roots.iter().find_map(|root| {
+            let aside = root.aside().join(first_sync::ASIDE_NAME);
+            may_exist(&aside).then(|| (root.path.display().to_string(), aside.display().to_string()))
+        });
         let (costly, lock_files) = (replica.costly_files(), replica.lock_files.clone());
-        let files =
-            Some(FilesReport { problem, skipped, more_skipped, set_aside, costly, excluded, lock_files });
+        let files = Some(FilesReport {
+            problem,
+            skipped,
+            more_skipped,
+            set_aside,
+            lost_import,
+            costly,
+            excluded,
+            lock_files,
+        });
         self.report.send_if_modified(|report| std::mem::replace(&mut report.files, files.clone()) != files);
         result
     }

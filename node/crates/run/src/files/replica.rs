@@ -48,6 +48,7 @@ pub(super) fn is_last_owner(root: &Root, owner: &Owner) -> bool {
 /// Makes a directory's index refer to the database's present state. Returns whether its files are still known.
 fn advance_index(root: &Root, table: &FileTable, is_new: bool) -> anyhow::Result<bool> {
     let (token, seq) = root.index.position();
+    root.first_sync.begin(token != 0);
     let continues = !is_new && table.descends_from(token, seq)?;
     root.index.advance((table.token()?, table.last_change()?), continues);
     Ok(continues)

@@ -160,7 +160,10 @@ impl<'a> Restore<'a> {
         if is_rolled_back && self.table.owners()?.get(&root.label).is_some_and(|owner| owner.is_complete) {
             self.keeps_changes = false;
         }
-        self.apply(&wanted)
+        if root.first_sync.is_pending() {
+            self.aside.set_file_name(super::first_sync::ASIDE_NAME);
+        }
+        self.apply(&wanted).inspect(|_| root.first_sync.finish())
     }
 
     /// Sets the stored files aside that a link to a database hides here, as the first flush replaces them.

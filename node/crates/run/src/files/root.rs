@@ -3,6 +3,7 @@
 //! The last two are in `DIR/db/.files-HASH` of the node, which all users of databases may write. The hash is that of the
 //! app's name and the directory's path, as two containers may have different directories at one path.
 
+use super::first_sync::FirstSync;
 use super::index::Index;
 use super::legacy;
 use super::progress::WorkProgress;
@@ -43,6 +44,7 @@ pub(super) struct Root {
     /// The directory when it was opened.
     opened: Metadata,
     pub index: Index,
+    pub first_sync: FirstSync,
     pub rules: Arc<Rules>,
     state_path: PathBuf,
     /// The state directory.
@@ -166,6 +168,7 @@ impl Root {
             state.and_then(|()| File::open(&state_path)).with_context(|| state_path.display().to_string())?;
         let boot = boot_id()?;
         let index = Index::open(state_path.join(INDEX), &boot);
+        let first_sync = FirstSync::new(&rules.databases, app, &label);
         Ok(Root {
             label,
             argument,
@@ -175,6 +178,7 @@ impl Root {
             tree,
             opened,
             index,
+            first_sync,
             rules,
             state_path,
             state,

@@ -11,6 +11,7 @@ use crate::cluster::claim::ClaimRequest;
 use crate::cluster::forward::drain::ProxyDrain;
 use crate::cluster::forward::{AppLocation, Forwarder, MOVE_TIMEOUT, ProxyConfig};
 use crate::cluster::heartbeat::Heartbeats;
+use crate::cluster::links::AppLinks;
 use crate::cluster::neighbors::{self, NearbyStandbys};
 use crate::cluster::node_process::NodeProcess;
 use crate::cluster::report::{Reporting, SummaryReceiver};
@@ -51,6 +52,7 @@ pub(super) struct App<'a> {
     pub proxy: Arc<ProxyDrain>,
     /// Where other nodes reach the app through this one.
     address: String,
+    links: Arc<AppLinks>,
     waiter: CatchUpWaiter<'a>,
     data_dir: &'a Path,
 }
@@ -60,6 +62,7 @@ pub(crate) async fn run(
     args: &RunConfig,
     data_dir: &Path,
     launcher: Launcher<'_>,
+    links: Arc<AppLinks>,
     waiter: CatchUpWaiter<'_>,
     node: &mut NodeProcess,
     signals: &mut Signals,
@@ -70,6 +73,7 @@ pub(crate) async fn run(
     let socket = data_dir.join("db").join(SOCKET);
     let reporting = Reporting::start(socket, report.subscribe(), Banner::new(args, data_dir)).await;
     let summaries = reporting.summaries.clone();
+    tokio::spawn(links.clone().link_when_recorded(summaries.clone()));
     let ended = async {
         let mut monitored = args.clone();
         monitored.files.extend(neighbors::replicated_directories(&summaries));
@@ -87,6 +91,7 @@ pub(crate) async fn run(
             location: watch::Sender::new(AppLocation::Nowhere),
             proxy: Arc::default(),
             address: String::new(),
+            links,
             waiter,
             data_dir,
         };
@@ -150,7 +155,9 @@ impl App<'_> {
             if let Some(files) = &self.files {
                 files.wait_idle().await;
             }
-            self.launcher.refresh_links().await;
+            if self.links.is_linked() {
+                self.launcher.refresh_links().await;
+            }
             anyhow::Ok(())
         };
         let Some(claim) = claim else {
@@ -161,6 +168,7 @@ impl App<'_> {
             .await
             .ok()
             .context("this node has not caught up yet")??;
+        self.links.link().await?;
         let Some(files) = &self.files else {
             return files::check_none(&self.name, self.data_dir).map(|()| None);
         };

@@ -73,6 +73,8 @@ pub(super) async fn follow_while_idle(deployment: Weak<Mutex<Deployment>>) {
 pub(super) struct Deployment {
     /// The paths of `--db` as they were given, and their databases.
     databases: Vec<(PathBuf, PathBuf)>,
+    /// Those that have no link yet, as they are new to the app.
+    unlinked: Vec<PathBuf>,
     /// The paths of `--dir`, `--files` and `--data-dir` as they were given, and their canonical forms.
     directories: Vec<(PathBuf, PathBuf)>,
     /// The links to the app's databases.
@@ -86,30 +88,45 @@ pub(super) struct Deployment {
 
 impl Deployment {
     pub(super) fn new(args: &RunConfig, data_dir: &Path) -> Deployment {
-        let databases =
-            args.db.iter().filter_map(|file| Some((file.clone(), linked([file]).next()?.1))).collect();
-        let links = linked(&args.db).map(|(link, _)| link).collect();
         let directories = args.dir.iter().chain(&args.files).map(PathBuf::as_path).chain([data_dir]);
         let directories =
             directories.filter_map(|it| Some((it.to_owned(), it.canonicalize().ok()?))).collect();
-        Deployment {
-            databases,
+        let mut deployment = Deployment {
+            databases: Vec::new(),
+            unlinked: args.db.clone(),
             directories,
-            links,
+            links: Vec::new(),
             variables: [].into(),
             run: Weak::<()>::new(),
             fault: None,
+        };
+        deployment.find_new_links();
+        deployment
+    }
+
+    fn find_new_links(&mut self) {
+        for given in std::mem::take(&mut self.unlinked) {
+            let found = linked([&given]).next();
+            match found {
+                Some((link, database)) => {
+                    self.links.push(link);
+                    self.databases.push((given, database));
+                }
+                None => self.unlinked.push(given),
+            }
         }
     }
 
     /// Stays in this directory for as long as `run` lives. Returns the changes of its environment.
     pub(super) fn begin_run(&mut self, run: Weak<dyn Any + Send + Sync>) -> VariableChanges {
+        self.find_new_links();
         self.run = run;
         self.variables.clone()
     }
 
     /// Looks again. Fails if the app must not start; with `is_move`, also if it would be outdated. Blocks.
     pub(super) fn refresh(&mut self, is_move: bool) -> anyhow::Result<()> {
+        self.find_new_links();
         let entered = PATH.as_ref().filter(|path| !is_current(path)).map_or(Ok(()), |path| {
             self.enter(path).with_context(|| format!("the app can't start in the present {}", path.display()))
         });

@@ -3,6 +3,7 @@
 use super::deployment::{self, Deployment};
 use super::diagnosis::{Diagnosis, ExpectedSetup};
 use super::hooks::{self, WriteMode};
+use crate::cluster::identity;
 use crate::config::RunConfig;
 use crate::databases::directory::{AppDirectory, POLL_INTERVAL};
 use crate::faults::{self, RaisedFault};
@@ -65,13 +66,13 @@ impl<'a> Launcher<'a> {
                 extension.display()
             );
         }
+        let databases = config.data_dir.join("db").canonicalize()?;
         if !args.supervise {
             hooks::install(unpacked.parent().context("the extension has no directory")?)?;
         }
-        let (own, environment) = (
-            deployment::linked(&args.db).map(|(_, database)| database).collect(),
-            hooks::variables(&extension),
-        );
+        let names = args.db.iter().filter_map(|file| identity::database_name(args, file));
+        let own = names.map(|name| databases.join(format!("{name}.db"))).collect();
+        let environment = hooks::variables(&extension);
         let deployment = Arc::new(Mutex::new(Deployment::new(args, &config.data_dir)));
         tokio::spawn(deployment::follow_while_idle(Arc::downgrade(&deployment)));
         let shown = program.display();
@@ -91,7 +92,6 @@ impl<'a> Launcher<'a> {
             ),
             _ => {}
         }
-        let databases = config.data_dir.join("db").canonicalize()?;
         let expectation = ExpectedSetup { databases, own, extension: unpacked.canonicalize()?, remedy };
         Ok(Launcher {
             args,

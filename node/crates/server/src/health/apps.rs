@@ -5,6 +5,7 @@ use super::{FaultCause, FaultKind, Finding, Severity};
 use quire_node_core::apps::{
     AppFault, AppState, AppStatus, FilesReport, NEEDS_UPGRADE, OnNode, SPECIAL_FILE, printable,
 };
+use quire_node_util::escape::quoted;
 
 fn finding(app: &AppStatus, cause: FaultCause, what: &str) -> Finding {
     let finding = Finding::new(cause, &format!("app {} {what}", app.name));
@@ -47,7 +48,11 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
         AppState::Down => findings.push(fault(AppDown, "is down").advise(&see_output)),
     }
     for it in &app.faults {
-        let what = format!("has a fault on node {}: {}", label_of(members, &it.node), it.item.problem);
+        // The summary abridges a message, but not the commands in its advice.
+        let has_commands = matches!(it.item.cause, PathsDiffer | ImportFailed | CommandFailed);
+        let (problem, remedy) = it.item.problem.split_once(". ").filter(|_| has_commands).unzip();
+        let problem = problem.unwrap_or(it.item.problem.as_str());
+        let what = format!("has a fault on node {}: {problem}", label_of(members, &it.node));
         let found = Finding { level: it.item.level, ..fault(it.item.cause, &what).at(&it.node) };
         // The other faults name their remedy.
         let needs_advice = matches!(
@@ -55,7 +60,8 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
             CommandFailed | CommandSilent | CommandMismatch | HookFailed | AppUnhealthy
         );
         let advice = "See the output of its `quire run` there, then restart that";
-        findings.push(if needs_advice { found.advise(advice) } else { found });
+        let advice = Vec::from_iter(remedy.into_iter().chain(needs_advice.then_some(advice))).join(". ");
+        findings.push(if advice.is_empty() { found } else { found.advise(&advice) });
     }
     let too_old = app.files.iter().filter(|files| files.item.problem.as_deref() == Some(NEEDS_UPGRADE));
     let too_old = Vec::from_iter(too_old.map(|files| files.node.clone()));
@@ -88,8 +94,11 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
     }
     if app.unreplicated.iter().any(|paths| !paths.item.databases.is_empty()) {
         // The first database may name the app.
-        let keep_name =
-            if app.single { format!(", and keep the app's name with --single={name}") } else { "".into() };
+        let keep_name = if app.single {
+            format!(", on the active machine last, and keep the app's name with --single={name}")
+        } else {
+            "".into()
+        };
         let advice = format!("Name them with --db or --dir{keep_name}");
         findings.push(fault(DatabaseUnreplicated, "writes databases that aren't replicated").advise(&advice));
     }
@@ -106,6 +115,18 @@ fn check_files(
     if let Some(why) = files.problem.as_ref().filter(|why| *why != NEEDS_UPGRADE) {
         let what = format!("has a fault in its files on node {node}: {why}");
         findings.push(finding(app, FaultCause::FilesFailing, &what).at(id));
+    }
+    if let Some((directory, aside)) = &files.lost_import {
+        let what = format!(
+            "doesn't use files that node {node} had in {directory}, as another machine has imported that directory first"
+        );
+        let (directory, aside) = (quoted(directory), quoted(aside));
+        let advice = format!(
+            "To use them, run `quire app move {} --to {id}`, and there, as the app's user, `cp -rT {aside} {directory}`. \
+             Afterwards, or to discard them, run `rm -r {aside}` there",
+            quoted(&app.name)
+        );
+        findings.push(finding(app, FaultCause::ImportLost, &what).at(id).advise(&advice));
     }
     // The worst comes first.
     if let Some(file) = files.skipped.first() {

@@ -7,6 +7,8 @@ use crate::cluster::client::{ATTEMPT_TIMEOUT, attempt, call};
 use crate::cluster::message::{PeerRequest, PeerResponse, nonce};
 use crate::node::Node;
 use futures_util::future::join_all;
+use quire_node_core::apps::RunReport;
+use quire_node_core::apps::data::PathNames;
 use quire_node_core::claim::{ClaimResponse, EXPIRY, Renewal};
 use quire_node_core::command::Command;
 use quire_node_core::lease::{SessionId, Who};
@@ -30,6 +32,8 @@ const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout for a voter to report its silence, in addition to two round trips.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a request waits for its command's first report. Commands up to 0.2.0 send none.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed attempt.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A node gives up a claim that it couldn't renew for this long, before the claim expires on the leader.
@@ -74,6 +78,7 @@ pub(crate) async fn serve(
     address: &str,
     number: Option<u64>,
     is_impaired: bool,
+    paths: Option<PathNames>,
 ) -> Result<PeerResponse, PeerResponse> {
     // A leader that doesn't know yet that it was deposed must not renew claims.
     if number.is_some() {
@@ -90,8 +95,12 @@ pub(crate) async fn serve(
         }
         return Ok(claim(Some(number)));
     }
-    let must_wait = match node.app_record(app).and_then(|record| record.target()) {
+    let (record, vacancy) =
+        (node.app_record(app).unwrap_or_default(), node.claims.table(term).observe_vacancy(app, now));
+    let awaited = paths.and_then(|paths| record.data.as_ref()?.awaited_holder(who.node, &paths, vacancy));
+    let must_wait = match record.target() {
         Some(target) => target != who.node,
+        None if awaited.is_some_and(|holder| node.raft_status().peers.contains_key(&holder)) => true,
         // That version never says that it is impaired, as it is once the app's files are converted. So no other node
         // may have to wait for it.
         None if node.profile(who.node).is_some_and(|profile| profile.version.starts_with("0.3.")) => false,
@@ -226,6 +235,7 @@ impl Claim {
 
     /// Requests the claim until the node has it, then renews it, and returns when it is lost.
     pub(crate) async fn acquire_and_renew(&mut self) {
+        let _ = timeout(REPORT_TIMEOUT, self.wait_for_report()).await;
         let mut status = self.node.raft().watch();
         let mut renewed_at = Instant::now();
         let (node, step) = (self.node.clone(), watch::Sender::default());
@@ -244,6 +254,7 @@ impl Claim {
                 address: self.address.clone(),
                 number: self.number,
                 is_impaired: self.number.is_none() && self.is_impaired(last_holder),
+                paths: self.requester().filter(|_| self.number.is_none()).and_then(|run| run.paths),
             };
             // Bound the attempt, so that the claim is given up in time even without a response.
             let left = LOCAL_EXPIRY.saturating_sub(renewed_at.elapsed());
@@ -306,6 +317,19 @@ impl Claim {
             if let Ok(Err(_)) = timeout(delay, changed).await {
                 return self.lose("the node is stopping");
             }
+        }
+    }
+
+    /// The report of the command that requests the claim. Another one on this node may still run the app.
+    fn requester(&self) -> Option<RunReport> {
+        let runs = self.node.apps.connected(|run| run.single && run.app == self.app);
+        runs.into_iter().max_by_key(|run| run.since.is_none())
+    }
+
+    /// Waits until the command's paths are known. Its report has a connection of its own, and may come later.
+    async fn wait_for_report(&self) {
+        while self.requester().is_none() && self.node.app_data(&self.app).is_some() {
+            tokio::time::sleep(HANDOVER_POLL_INTERVAL).await;
         }
     }
 

@@ -60,6 +60,16 @@ pub(super) async fn handle(
             })
             .await
         }
+        AppRequest::Started(paths) => {
+            let term = node.leadership().leading()?;
+            update(node, app, |record| {
+                let holder = node.claims.table(term).holder(app, clock::now());
+                holder.filter(|(id, _)| *id == from).ok_or("the sender doesn't have the claim")?;
+                record.data = Some(record.data.take().unwrap_or_default().after_start(from, &paths));
+                Ok(())
+            })
+            .await
+        }
         AppRequest::Locate { ended_claim, data } => {
             let (term, now) = (node.leadership().leading()?, clock::now());
             let is_used = |name: &str| data.is_empty() || uses_database(&data, name);
@@ -169,6 +179,15 @@ pub(crate) async fn declare(node: &Arc<Node>, app: &str) {
     }
 }
 
+/// Tells the leader that a command runs its app, if that changes the record. Makes one attempt.
+pub(crate) async fn record_start(node: &Arc<Node>, run: &RunReport) {
+    let Some(paths) = run.paths.as_ref().filter(|_| run.since.is_some()) else { return };
+    if node.app_data(&run.app).is_none_or(|data| data.after_start(node.id(), paths) != data) {
+        let limit = request_timeout(node, node.raft_status().leader);
+        attempt(node, &request(node, &run.app, AppRequest::Started(paths.clone())), limit, limit).await;
+    }
+}
+
 /// Withdraws the commands that have retired while no leader responded, for as long as the node runs.
 pub async fn withdraw_retired(node: Arc<Node>) {
     loop {
@@ -218,9 +237,6 @@ pub(crate) async fn find_conflict(node: &Arc<Node>, run: &RunReport, check: &Nam
     };
     let similar = records.iter().find(|(name, it)| it.resembles(name, run, check, runs_beside(name)));
     let mut known = similar.map(|(name, _)| name.clone());
-    let is_predecessor =
-        |old: &RunReport| old.single && old.directories.iter().any(|path| run.directories.contains(path));
-    known = known.or_else(|| node.apps.find_departed(is_predecessor).map(|old| old.app));
     // Without a record, an app's command line is unknown, and may be this one.
     let former_names = match run.is_named {
         true if !run.directories.is_empty() => std::slice::from_ref(&check.default_name),

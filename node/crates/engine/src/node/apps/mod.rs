@@ -8,6 +8,7 @@ pub(crate) mod claims;
 
 use super::Node;
 use crate::runtime::clock;
+use quire_node_core::apps::data::AppData;
 use quire_node_core::apps::record::{AppDeclaration, AppRecord, AppRecords};
 use quire_node_core::apps::{
     self, AppStatus, ClaimReport, Ending, ExitRecord, NodeApps, RunReport, uses_database,
@@ -153,11 +154,6 @@ impl LocalApps {
         commands.connected.values().map(|it| &it.report).filter(|it| is_selected(it)).cloned().collect()
     }
 
-    /// The first departed command that `is_selected` accepts.
-    pub(crate) fn find_departed(&self, is_selected: impl Fn(&RunReport) -> bool) -> Option<RunReport> {
-        lock(&self.commands).departed.iter().find(|old| is_selected(old)).cloned()
-    }
-
     /// The apps with a service that has retired, which the leader may not know yet.
     pub(crate) fn retired(&self) -> BTreeSet<String> {
         let commands = lock(&self.commands);
@@ -198,6 +194,11 @@ impl Node {
         AppRecord::find(&self.settings().cluster().borrow(), app)
     }
 
+    /// The paths and the last holder in that record.
+    pub(crate) fn app_data(&self, app: &str) -> Option<AppData> {
+        self.app_record(app)?.data
+    }
+
     /// The records of all apps.
     pub fn app_records(&self) -> AppRecords {
         AppRecord::all(&self.settings().cluster().borrow())
@@ -218,6 +219,9 @@ impl Node {
                 uses_database(&run.data, name) || name.strip_suffix(FILES_SUFFIX) == Some(&run.app)
             };
             run.lacks_database = self.disk_fault().is_some() || faults.iter().any(|(name, _)| is_used(name));
+            if let Some((paths, data)) = run.paths.as_ref().zip(self.app_data(&run.app)) {
+                run.faults.extend(data.fault(self.id(), paths, &run.app, |id| self.label(id)));
+            }
         }
         let version = Some(env!("CARGO_PKG_VERSION").into());
         NodeApps { time: clock::unix_millis(), runs, claims, departed, version }
@@ -251,7 +255,7 @@ mod tests {
     fn only_its_successor_replaces_a_failed_command() {
         let dir = tempfile::tempdir().unwrap();
         let apps = LocalApps::load(dir.path());
-        let has_failed = || apps.find_departed(|old| old.single).is_some();
+        let has_failed = || lock(&apps.commands).departed.iter().any(|old| old.single);
         [1, 2].into_iter().for_each(|session| _ = apps.set_run(session, service(true, "server")));
         apps.depart(2);
         assert!(!has_failed());
@@ -273,7 +277,7 @@ mod tests {
             apps.set_run(1, RunReport { ending: Some(Ending::Stopped), ..service(false, "server") });
             apps.set_run(session, RunReport { command: "new release".into(), ..service(false, arguments) });
             apps.depart(1);
-            assert_eq!(apps.find_departed(|_| true).is_some(), is_missed);
+            assert_eq!(!lock(&apps.commands).departed.is_empty(), is_missed);
         }
     }
 }

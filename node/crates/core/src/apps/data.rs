@@ -1,0 +1,91 @@
+//! What a `--single` app consists of, and which machine may change that.
+//!
+//! A path that isn't replicated yet has its real content where the app ran last. So that node, the *last holder*, adds and
+//! removes paths, by starting the app with other flags:
+//!
+//! - A command with a new path imports nothing until it has the claim, or the last holder has added that path.
+//! - On another node, a command whose paths differ isn't ready. It leaves a free claim to the last holder, unless that is
+//!   lost or stays away for [`HOLDER_TIMEOUT`].
+//! - If such a command starts the app after all, it adds its paths, but removes none. The app is degraded while it lacks one.
+//!
+//! `data/model.rs` checks this for all orders of restarts.
+
+#[cfg(test)]
+mod model;
+
+use super::AppFault;
+use crate::faults::{FaultCause, Severity};
+use quire_node_util::name::CATALOG_SUFFIX;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How long a free claim is kept for the last holder. That covers a restart of its command and its node.
+pub const HOLDER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Paths, by the names that they have on all machines: `NAME` for `--db`, `NAME.dir` for `--dir`, and `NAME/` for `--files`.
+pub type PathNames = BTreeSet<String>;
+
+/// An app's paths and its last holder.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AppData {
+    /// What each command of the app should have.
+    pub paths: PathNames,
+    /// The node that has started the app last; `None` after a restore.
+    pub holder: Option<u64>,
+    /// The paths that this node has lacked ever since it took the app over.
+    pub missing: PathNames,
+}
+
+impl AppData {
+    /// The state after a node has started the app with these paths.
+    pub fn after_start(&self, node: u64, paths: &PathNames) -> AppData {
+        let kept = if self.holder == Some(node) { &self.missing } else { &self.paths };
+        AppData { paths: kept | paths, holder: Some(node), missing: kept - paths }
+    }
+
+    /// Whether a command may import its paths without the claim.
+    pub fn may_import(&self, paths: &PathNames) -> bool {
+        paths.is_subset(&self.paths)
+    }
+
+    /// The node to which a command must leave a claim that has been free for this long.
+    pub fn awaited_holder(&self, node: u64, paths: &PathNames, vacancy: Duration) -> Option<u64> {
+        self.holder.filter(|holder| *holder != node && *paths != self.paths && vacancy < HOLDER_TIMEOUT)
+    }
+
+    /// What is wrong with the paths of a node's command. `label` gives a node's name.
+    pub fn fault(
+        &self,
+        node: u64,
+        paths: &PathNames,
+        app: &str,
+        label: impl Fn(u64) -> String,
+    ) -> Option<AppFault> {
+        let holder = self.holder.filter(|holder| *holder != node).map(label);
+        let restart = holder.map(|it| format!("restart the command on node {it} with the same flags"));
+        let (level, problem) = match self.after_start(node, paths).missing.first() {
+            Some(path) => {
+                let remove =
+                    restart.unwrap_or_else(|| format!("run `quire app remove {app}` while the app runs"));
+                let advice = format!("Add that flag. If the app no longer needs that path, {remove}");
+                (Severity::Degraded, format!("its command has no {}. {advice}", flag(path)))
+            }
+            // A rolling restart may wait for `quire status` to succeed before it goes on to the last holder.
+            None => {
+                let added = flag(paths.difference(&self.paths).next()?);
+                (Severity::Warning, format!("its command adds {added}. To import that path, {}", restart?))
+            }
+        };
+        Some(AppFault { cause: FaultCause::PathsDiffer, level, problem })
+    }
+}
+
+fn flag(path: &str) -> String {
+    match (path.strip_suffix('/'), path.strip_suffix(CATALOG_SUFFIX)) {
+        (Some(name), _) => format!("--files for the directory {name}"),
+        (_, Some(name)) => format!("--dir for the directory {name}"),
+        _ => format!("--db or --dir for the database {path}"),
+    }
+}

@@ -1,0 +1,136 @@
+//! Decides when a command imports and links its databases. Most do that at their start. A `--single` command with a new path
+//! stands by without its links, until it has the claim or the last holder has imported that path
+//! ([`quire_node_core::apps::data`]).
+
+use super::{identity, report};
+use crate::config::RunConfig;
+use crate::databases::directory::AppDirectory;
+use crate::databases::link_monitor::LinkMonitor;
+use crate::databases::{Databases, IMPORT_TIMEOUT, ImportConflict};
+use crate::faults;
+use crate::files::RETRY_BACKOFF;
+use crate::files::imports::ImportGuard;
+use anyhow::Context as _;
+use quire_node_core::apps::{Ending, ExitRecord, RunReport, printable};
+use quire_node_core::faults::FaultCause;
+use quire_node_engine::runtime::clock::unix_millis;
+use quire_node_server::backup::stop::Stop;
+use quire_node_util::lock::lock;
+use quire_vfs::shim::vfs::SOCKET;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+/// The paths of `--db` and `--dir`.
+pub(crate) struct AppLinks {
+    pub directory: Option<Arc<AppDirectory>>,
+    args: RunConfig,
+    run: RunReport,
+    data_dir: PathBuf,
+    has_extension: bool,
+    is_linked: AtomicBool,
+    /// Held during an attempt, which outlasts its cancelled caller while it rolls back.
+    linking: Mutex<()>,
+}
+
+impl AppLinks {
+    /// Links the paths, unless that has to wait. `may_import` is what the app's record says.
+    pub(crate) async fn start(
+        args: &RunConfig,
+        data_dir: &Path,
+        has_extension: bool,
+        may_import: bool,
+    ) -> anyhow::Result<Arc<AppLinks>> {
+        let (run, args, data_dir) = (identity::describe(args), args.clone(), data_dir.to_owned());
+        let opened = spawn_blocking(move || {
+            let open = |root: &PathBuf| {
+                AppDirectory::new(root, &args, &data_dir).with_context(|| root.display().to_string())
+            };
+            let directory = args.dir.as_ref().map(open).transpose()?.map(Arc::new);
+            let guard = ImportGuard::new(&args, &run.app, &data_dir)?;
+            let mut obstacle = guard.obstacle()?;
+            if may_import {
+                guard.reserve()?;
+            } else {
+                obstacle.get_or_insert(format!(
+                    "{} has a new path, which is imported where the app ran last",
+                    run.app
+                ));
+            }
+            let (is_linked, linking) = Default::default();
+            anyhow::Ok((
+                Arc::new(AppLinks { directory, args, run, data_dir, has_extension, is_linked, linking }),
+                obstacle,
+            ))
+        });
+        let (links, obstacle) = opened.await??;
+        if let Some(why) = obstacle {
+            note!("{}", printable(&why));
+        } else if let Err(error) = links.link().await {
+            if links.run.is_service && error.is::<ImportConflict>() {
+                links.report_failure(format!("{error:#}")).await;
+            }
+            return Err(error);
+        }
+        Ok(links)
+    }
+
+    pub(crate) fn is_linked(&self) -> bool {
+        self.is_linked.load(Relaxed)
+    }
+
+    /// Imports and links the databases, unless that is done. Dropping the future cancels the import.
+    pub(crate) async fn link(self: &Arc<Self>) -> anyhow::Result<()> {
+        let (links, stop) = (self.clone(), Stop::after(IMPORT_TIMEOUT));
+        let _cancel = stop.cancel_on_drop();
+        spawn_blocking(move || links.link_blocking(&stop)).await?
+    }
+
+    fn link_blocking(&self, stop: &Stop) -> anyhow::Result<()> {
+        let (args, _linking) = (&self.args, lock(&self.linking));
+        if self.is_linked() {
+            return Ok(());
+        }
+        let guard = ImportGuard::new(args, &self.run.app, &self.data_dir)?;
+        guard.obstacle()?.map_or(Ok(()), |why| Err(anyhow::Error::msg(why)))?;
+        let databases = Databases::new(&self.data_dir)?;
+        for file in &args.db {
+            let linked =
+                databases.adopt(file, args.name.as_deref(), args.given_name(), self.has_extension, stop);
+            linked.with_context(|| file.display().to_string())?;
+        }
+        if let Some((directory, root)) = self.directory.as_ref().zip(args.dir.as_ref()) {
+            directory.prepare(&guard, stop).with_context(|| root.display().to_string())?;
+            directory.clone().follow_catalog();
+        }
+        tokio::spawn(LinkMonitor::new(&args.db).run());
+        self.is_linked.store(true, Relaxed);
+        Ok(())
+    }
+
+    /// Links the paths as soon as the app's record has them. A failure is a fault, until a later attempt succeeds.
+    pub(crate) async fn link_when_recorded(self: Arc<Self>, mut summaries: report::SummaryReceiver) {
+        let (mut last_problem, mut _fault) = (String::new(), None);
+        while !self.is_linked() && summaries.changed().await.is_ok() {
+            let may_import = summaries.borrow().as_ref().is_some_and(|it| it.may_import == Some(true));
+            if may_import && let Err(error) = self.link().await {
+                let problem = printable(&format!("{error:#}"));
+                _fault = Some(faults::raise(FaultCause::ImportFailed, &problem));
+                if std::mem::replace(&mut last_problem, problem) != last_problem {
+                    note!("this machine can't take over: {last_problem}");
+                }
+                sleep(RETRY_BACKOFF).await;
+            }
+        }
+    }
+
+    /// Has the status show why this command ends, until it is started again.
+    async fn report_failure(&self, reason: String) {
+        let mut run = RunReport { ending: Some(Ending::Failed), ..self.run.clone() };
+        run.record_exit(ExitRecord { time: unix_millis(), uptime_ms: 0, failed: true, reason });
+        let socket = self.data_dir.join("db").join(SOCKET);
+        let _ = timeout(report::FINISH_TIMEOUT, report::ask(&socket, &run)).await;
+    }
+}

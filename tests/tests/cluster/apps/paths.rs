@@ -1,0 +1,148 @@
+//! Only the last holder adds or removes one of an app's paths, and a lost import degrades the status.
+
+use super::{IDLE, Site};
+use nix::sys::signal::Signal;
+use quire_tests::admin::{quire, quire_json};
+use quire_tests::hosts::stock;
+use serde_json::json;
+use std::fs;
+use std::process::Command;
+
+const DB: &[&str] = &["--db", "data/orders.db"];
+const DIR: &[&str] = &["--dir", "data"];
+const FILES: &[&str] = &["--files", "data"];
+
+impl Site {
+    /// Starts or restarts the app's command, with these further flags.
+    fn deploy(&mut self, node: u64, flags: &[&str]) {
+        if self.commands.contains_key(&node) {
+            self.end(node, Signal::SIGTERM);
+        }
+        fs::create_dir_all(self.file(node, "data")).unwrap();
+        self.start(node, &[&["--single=shop", "--db", "app.db"], flags].concat(), IDLE);
+    }
+
+    fn put_order(&self, node: u64, order: &str) {
+        fs::create_dir_all(self.file(node, "data")).unwrap();
+        stock(&self.file(node, "data/orders.db"), &format!("CREATE TABLE t AS SELECT '{order}' x")).unwrap();
+    }
+
+    fn wait_order(&self, node: u64, order: &str) {
+        let file = self.file(node, "data/orders.db");
+        self.wait(order, || file.exists() && stock(&file, "SELECT x FROM t").is_ok_and(|it| it == order));
+    }
+
+    /// Runs the app on the first of two nodes.
+    fn with_shop(flags: &[&str]) -> Site {
+        let mut site = Site::new(2);
+        site.put_order(1, "real");
+        site.deploy(1, flags);
+        site.expect("ok", "", json!({ "state": "running", "node": "1" }));
+        site.deploy(2, flags);
+        site.expect("ok", "", json!({ "ready": ["2"] }));
+        site
+    }
+
+    /// Runs the commands in the status that begin with these words.
+    fn follow_advice(&self, programs: &[&str]) {
+        let status =
+            String::from_utf8(quire(&["status", "--http-addr", &self.test.node(1).http]).stdout).unwrap();
+        for program in programs {
+            let command = status.split('`').find(|it| it.starts_with(program)).expect(&status);
+            assert!(Command::new("sh").args(["-c", command]).status().unwrap().success(), "{command}");
+        }
+    }
+}
+
+/// Regression: the standby imported what it had, and took the app over.
+fn the_last_holder_imports(flags: &[&str]) {
+    let mut site = Site::with_shop(&[]);
+    site.put_order(2, "stale");
+    site.deploy(2, flags);
+    site.expect("warning", "restart the command on node 1", json!({ "standby": ["2"], "ready": [] }));
+    site.end(1, Signal::SIGTERM);
+    site.expect("degraded", "is down", json!({}));
+    site.deploy(1, flags);
+    let problem = if flags == FILES { "files that node 2 had" } else { "both have content" };
+    site.expect("degraded", problem, json!({ "state": "running", "node": "1" }));
+    site.wait_order(1, "real");
+    match flags == FILES {
+        true => site.follow_advice(&["rm "]),
+        false => fs::remove_file(site.file(2, "data/orders.db")).unwrap(),
+    }
+    site.expect("ok", "", json!({ "node": "1", "ready": ["2"] }));
+    site.wait_order(2, "real");
+    site.deploy(1, flags);
+    site.expect("ok", "", json!({ "state": "running", "node": "2", "ready": ["1"] }));
+}
+
+#[test]
+fn the_last_holder_imports_an_added_db() {
+    the_last_holder_imports(DB);
+}
+
+#[test]
+fn the_last_holder_imports_an_added_dir() {
+    the_last_holder_imports(DIR);
+}
+
+#[test]
+fn the_last_holder_imports_added_files() {
+    the_last_holder_imports(FILES);
+}
+
+#[test]
+fn files_of_a_machine_that_was_restarted_too_early_can_be_brought_back() {
+    let mut site = Site::with_shop(&[]);
+    site.deploy(1, FILES);
+    site.expect("warning", "restart the command on node 2", json!({ "node": "2" }));
+    site.deploy(2, FILES);
+    site.expect("degraded", "quire app move shop --to 1", json!({ "node": "2", "ready": ["1"] }));
+    quire_json(&site.app_command(&["move", "shop", "--to", "1"]));
+    site.follow_advice(&["cp ", "rm "]);
+    site.expect("ok", "", json!({}));
+    site.wait_order(2, "real");
+}
+
+/// Regression: the status was healthy, although the machine with the real data had come second.
+#[test]
+fn an_import_that_is_lost_at_the_first_start_degrades_the_status() {
+    for (flags, problem) in [(DB, "quire restore"), (FILES, "cp -rT")] {
+        let mut site = Site::new(2);
+        site.put_order(1, "example");
+        site.put_order(2, "real");
+        site.deploy(1, flags);
+        site.expect("ok", "", json!({ "state": "running" }));
+        site.deploy(2, flags);
+        site.expect("degraded", problem, json!({}));
+    }
+}
+
+#[test]
+fn the_last_holder_removes_a_path() {
+    let mut site = Site::with_shop(DB);
+    site.deploy(2, &[]);
+    site.expect("degraded", "restart the command on node 1", json!({ "ready": [] }));
+    site.deploy(1, &[]);
+    site.expect("ok", "", json!({ "state": "running", "node": "1", "ready": ["2"] }));
+}
+
+/// Regression: the app ran on a private, empty file under a healthy status.
+#[test]
+fn a_standby_that_replaces_a_lost_holder_removes_no_path() {
+    let mut site = Site::new(3);
+    let holder = if site.test.leader() == 2 { 3 } else { 2 };
+    site.deploy(holder, DB);
+    site.expect("ok", "", json!({ "state": "running" }));
+    site.deploy(1, &[]);
+    site.expect("degraded", "for the database orders", json!({ "standby": ["1"] }));
+    site.test.kill(holder);
+    site.expect("degraded", "", json!({ "state": "running", "node": "1" }));
+    site.test.start_node(holder);
+    site.expect("degraded", "quire app remove shop", json!({ "ready": [holder.to_string()] }));
+    site.end(holder, Signal::SIGINT);
+    site.deploy(1, &[]);
+    site.expect("degraded", "for the database orders", json!({ "state": "running", "node": "1" }));
+    quire_json(&site.app_command(&["remove", "shop"]));
+    site.expect("ok", "", json!({ "state": "running" }));
+}
