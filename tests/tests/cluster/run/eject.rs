@@ -73,6 +73,17 @@ fn an_eject_can_be_repeated_after_the_app_has_used_its_file() {
     assert!(refused(&app.run("--eject --db app.db")).contains("differs"));
 }
 
+/// Regression: a forgotten cron job undid the eject like any first import.
+#[test]
+fn the_import_of_an_ejected_file_warns_even_without_the_nodes_directory() {
+    let app = App::new();
+    app.sql("--db app.db", "app.db", CREATE);
+    printed(&app.run("--eject --db app.db"));
+    std::fs::remove_dir_all(app.machine.data()).unwrap();
+    let job = app.run("--quiet --db app.db -- true");
+    assert!(job.status.success() && String::from_utf8_lossy(&job.stderr).contains("was ejected"), "{job:?}");
+}
+
 /// Regression: both files were readable for all.
 #[test]
 fn an_ejected_file_is_no_more_readable_than_before() {

@@ -250,3 +250,42 @@ fn an_app_in_a_private_directory_keeps_its_names() {
     printed(&run(worker, "2", "--db db.sqlite3"));
     printed(&run(blog, "shared", "--db db.sqlite3 --name db"));
 }
+
+/// Regression: the first user's path, which the second can't read, kept the name for ever.
+#[test]
+fn another_user_gets_the_name_of_a_database_that_was_ejected_and_dropped() {
+    if !geteuid().is_root() || !Program::Cli.is_available() {
+        return skip("apps of two users: that needs root and sqlite3");
+    }
+    let site = Site::start(true);
+    let run = |user: u32, words: &[&[&str]]| {
+        let home = site.machine.app_dir(&user.to_string());
+        chown(&home, Some(user), None).unwrap();
+        std::fs::set_permissions(&home, PermissionsExt::from_mode(0o700)).unwrap();
+        let mut command = as_user(&site.machine, user, &site.quire, &home);
+        command.env("XDG_CACHE_HOME", &home).arg("run").args(words.concat()).output().unwrap()
+    };
+    let (first, second) = (APP_USER, APP_USER + 10);
+    for (flags, file, names) in [
+        (["--db", "app.db"], "app.db", &["app"][..]),
+        (["--dir", "data"], "data/a.db", &["data.dir", "data.a"]),
+    ] {
+        let app = ["--", "sqlite3", file, "CREATE TABLE IF NOT EXISTS t(a)"];
+        for _ in 0..2 {
+            super::printed(&run(first, &[&flags, &app]));
+            assert!(super::refused(&run(second, &[&flags, &app])).contains("already used by"));
+            super::printed(&run(first, &[&flags, &["--eject"]]));
+        }
+        for name in names {
+            quire_tests::admin::quire_json(&[
+                "db",
+                "drop",
+                name,
+                "--force",
+                "--http-addr",
+                &site.machine.http(),
+            ]);
+        }
+        super::printed(&run(second, &[&flags, &app]));
+    }
+}

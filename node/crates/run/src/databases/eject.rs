@@ -3,8 +3,8 @@
 //!
 //! A lease would only delay a writer, whose commit would then miss the file. So the eject fails if it finds one.
 
-use super::import::{check_import_not_lost, keep_original, move_to_link, roll_back};
-use super::paths::{AppPath, EJECT_SUFFIX, follow, name_of, recorded_names};
+use super::import::{EJECTED_ATTRIBUTE, check_import_not_lost, keep_original, move_to_link, roll_back};
+use super::paths::{AppPath, EJECT_SUFFIX, EJECTED_INFIX, follow, name_of, recorded_names};
 use super::source::{are_same, check_unused, has_content, journal, set_journal};
 use super::{Databases, POLL_INTERVAL};
 use crate::system::inode;
@@ -20,6 +20,7 @@ use quire_node_util::user_files::{self, ORIGINAL_SUFFIX};
 use quire_vfs::shim::reads::ReadLevel;
 use rusqlite::backup::Backup;
 use rusqlite::{Connection, OpenFlags};
+use rustix::fs::{XattrFlags, fsetxattr};
 use std::os::unix::fs::{MetadataExt, fchown, symlink};
 use std::path::{Path, PathBuf};
 
@@ -96,7 +97,7 @@ impl Databases {
     /// it from another at its path.
     fn eject_record(&self, name: &str, checksum: &str, file: &Path) -> std::io::Result<PathBuf> {
         let file = inode::identity(&file.metadata()?, '-');
-        Ok(self.directory.join(format!(".{name}.ejected-{checksum}-{file}")))
+        Ok(self.directory.join(format!(".{name}{EJECTED_INFIX}{checksum}-{file}")))
     }
 
     /// Fails if an ordinary file may lack commits of a database that it was, or would be, linked to.
@@ -236,6 +237,8 @@ fn export_to_file(from: &Connection, file: &Path, link: &Path) -> anyhow::Result
     Backup::new(from, &mut to)?.run_to_completion(i32::MAX, POLL_INTERVAL, None)?;
     to.pragma_update(None, "journal_mode", "DELETE")?;
     drop(to);
+    // Not all file systems have such attributes.
+    let _ = fsetxattr(&new, EJECTED_ATTRIBUTE, &[], XattrFlags::empty());
     if exists(original)? {
         set_journal(file, &journal(&Connection::open(original)?)?)?;
     } else {

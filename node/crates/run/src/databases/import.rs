@@ -47,6 +47,8 @@ use std::time::{Duration, Instant};
 
 /// How long an import waits for the checkpoint that puts its content into the database file.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The extended attribute of a file that `--eject` has written. Unlike a record, it outlasts the node's directory.
+pub(super) const EJECTED_ATTRIBUTE: &str = "user.quire.ejected";
 
 impl Databases {
     /// Warns if `file` links to a database other than `name`. Without `name`, warns if another file links to the same
@@ -225,6 +227,13 @@ impl Databases {
         name: &str,
         stop: &Stop,
     ) -> anyhow::Result<Option<Connection>> {
+        if rustix::fs::getxattr(file, EJECTED_ATTRIBUTE, &mut [0_u8; 0][..]).is_ok() {
+            note!(
+                "warning: {} was ejected, and this command imports it again. Programs without Quire then can't write it. If \
+                 you have left Quire, remove `quire run` from this job or service, and repeat the --eject",
+                file.display()
+            );
+        }
         load::check_pages(&mut source.reader, stop)?;
         let found = self.open_or_create(&self.path(name), source.page_size)?;
         if !has_content(&found)? {

@@ -7,7 +7,8 @@
 //! app may have another path there.
 //!
 //! A recorded path that this user can't read may still link to the database, so it keeps a new app out too. But it may
-//! as well be gone for good, so an app or a user that has used the database here before only gets a warning.
+//! as well be gone for good, so an app or a user that has used the database here before only gets a warning. A path
+//! that was ejected keeps nobody out.
 //!
 //! Records are symlinks because a node refuses to start if its directory has another user's files, but ignores
 //! symlinks.
@@ -42,6 +43,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Separates the database's name from the path's hash in a record's file name.
 const RECORD_INFIX: &str = ".used-by-";
+/// Follows the database's name in the file name of an eject's record, which links to the ejected file.
+pub(super) const EJECTED_INFIX: &str = ".ejected-";
 
 /// What is at an app's database path.
 #[allow(missing_docs, reason = "the variants describe their fields")]
@@ -161,6 +164,19 @@ pub(super) fn recorded_names(directory: &Path, file: &Path) -> std::io::Result<V
     Ok(names)
 }
 
+/// The records in `directory` of ejects at or below a path.
+pub(super) fn eject_records(directory: &Path, path: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut records = Vec::new();
+    for entry in directory.read_dir()? {
+        let record = entry?.path();
+        let is_eject = record.file_name().is_some_and(|name| name.to_string_lossy().contains(EJECTED_INFIX));
+        if is_eject && record.read_link().is_ok_and(|file| file.starts_with(path)) {
+            records.push(record);
+        }
+    }
+    Ok(records)
+}
+
 fn record_suffix(file: &Path) -> String {
     format!("{RECORD_INFIX}{}", short_hash(file.as_os_str().as_bytes()))
 }
@@ -211,7 +227,7 @@ impl LinkTarget<'_> {
             let path = record.read_link()?;
             match self.other_link(&path) {
                 Ok(Some(link)) => return Ok(Some(verified(link))),
-                Err(why) if is_unreadable(&why) => {
+                Err(why) if is_unreadable(&why) && eject_records(self.directory, &path)?.is_empty() => {
                     unverified = Some(RecordedPath { path, unverified: Some(record) });
                 }
                 Ok(None) | Err(_) => {}
@@ -316,6 +332,10 @@ impl LinkTarget<'_> {
             self.warn_of(&other);
         }
         self.record();
+        for record in eject_records(self.directory, self.file)? {
+            // It may be another user's.
+            let _ = user_files::remove(&record);
+        }
         Ok(lock)
     }
 

@@ -22,7 +22,7 @@ mod startup;
 mod sync;
 
 use super::Databases;
-use super::paths::{LinkTarget, RecordedPath, is_own_file, locate, sanitize};
+use super::paths::{LinkTarget, RecordedPath, eject_records, is_own_file, locate, sanitize};
 use super::source::ImportSource;
 use crate::config::RunConfig;
 use crate::ignore::Ignored;
@@ -124,7 +124,12 @@ impl AppDirectory {
             app: args.given_name(),
         };
         let has_links = || self.links_at(&self.root).values().any(|name| self.has_prefix(name));
-        match RecordedPath::directory(&record)? {
+        let has_left = |other: &RecordedPath| {
+            other.unverified.is_some()
+                && !files::may_exist(&catalog.database())
+                && eject_records(catalog.directory, &other.path).is_ok_and(|records| !records.is_empty())
+        };
+        match RecordedPath::directory(&record)?.filter(|other| !has_left(other)) {
             Some(other) if other.path == self.root || may_share => {}
             // This directory may have taken the place of the unreadable one.
             Some(other) if other.unverified.is_some() && (catalog.has_used()? || has_links()) => note!(
