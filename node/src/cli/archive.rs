@@ -10,6 +10,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use indicatif::ProgressBar;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::history::locate::ArchivedState;
+use quire_node_archive::history::plan::RestorePlan;
 use quire_node_archive::history::point_in_time::{PointInTime, now, rfc3339};
 use quire_node_archive::history::restore::{RestoreProgress, Restored, restore as restore_to};
 use quire_node_archive::history::summary::{existed, summary, wait_timeout};
@@ -33,6 +34,8 @@ use url::Url;
 const MAX_ARCHIVE_LAG_MS: u64 = 3_700_000;
 /// How often a restore polls the archive while the requested point in time is not archived yet.
 const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the manifest may take to record a requested upload.
+const MANIFEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Where a database's header counts the changes of its schema.
 const SCHEMA_COOKIE: std::ops::Range<usize> = 40..44;
 
@@ -52,7 +55,9 @@ impl RestoreProgress for RestoreBar<'_> {
 pub(super) struct ArchiveSource {
     pub(super) runtime: Runtime,
     pub(super) archive: Archive,
-    pub(super) point: PointInTime,
+    point: PointInTime,
+    /// Overrides `point` for its databases.
+    plan: RestorePlan,
 }
 
 pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode> {
@@ -66,7 +71,7 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
         None => PointInTime::Newest,
     };
     let point = point.resolve(now()).context("--at")?;
-    let source = ArchiveSource { runtime, archive, point };
+    let mut source = ArchiveSource { runtime, archive, point, plan: RestorePlan::default() };
     let all = || source.runtime.block_on(source.archive.known_databases());
     if args.list {
         return source.print_states(&all()?, args.client.json);
@@ -79,11 +84,17 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
         eprintln!("Warning: {why}.");
     }
     let any_database = args.db.clone().or(all()?.into_iter().next());
-    request_upload(&args.client, url, any_database.as_deref().unwrap_or(database::MAIN), point);
-    let databases = match args.all {
+    let uploaded =
+        request_upload(&args.client, url, any_database.as_deref().unwrap_or(database::MAIN), point);
+    let mut databases = match args.all {
         Some(_) => source.existing(all()?)?,
         None => vec![source.choose(args, url, all()?)?],
     };
+    if args.all.is_some() && point == PointInTime::Newest {
+        source.plan = source.plan(&databases, uploaded)?;
+        source.plan.warnings.iter().for_each(|warning| eprintln!("quire: warning: {warning}"));
+        databases.retain(|name| source.plan.points.contains_key(name));
+    }
     ensure!(!databases.is_empty(), "{url}: this archive has no database at {point}");
     let mut replaces = args.force;
     if args.into && args.force && args.db.is_none() && args.all.is_none() {
@@ -157,8 +168,12 @@ pub(super) fn verify(
     let status = || Client::with(flags)?.get("/status?key=store.archive");
     let url = status()?["url"].as_str().context("--archive: the cluster has no archive")?.to_owned();
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let mut source =
-        ArchiveSource { runtime, archive: Archive::open(&url, false)?, point: PointInTime::Newest };
+    let mut source = ArchiveSource {
+        runtime,
+        archive: Archive::open(&url, false)?,
+        point: PointInTime::Newest,
+        plan: RestorePlan::default(),
+    };
     match source.runtime.block_on(source.archive.check_reads()) {
         // The leader may be about to create the manifest.
         Ok(()) | Err(ArchiveError::ManifestMissing) => {}
@@ -166,7 +181,10 @@ pub(super) fn verify(
             return Ok(ArchiveFaults { faults: vec![format!("the archive's store: {why}")], differs: false });
         }
     }
-    states.first().into_iter().for_each(|(name, ..)| request_upload(flags, &url, name, PointInTime::Newest));
+    let names = Vec::from_iter(states.iter().map(|(name, ..)| (*name).to_owned()));
+    let uploaded = names.first().and_then(|name| request_upload(flags, &url, name, PointInTime::Newest));
+    // Wait until a restore of the cluster would include these states. The restores below report any error.
+    let _ = source.plan(&names, uploaded);
     let (mut problems, mut differs) = (Vec::new(), false);
     for &(name, last, checksum) in states {
         let directory = private_directory("quire-verify-")?;
@@ -264,32 +282,50 @@ pub(super) fn check_all_restored(failed: &[&str]) -> anyhow::Result<ExitCode> {
 }
 
 /// Makes the cluster upload new transactions now if `url` is its archive, since it may otherwise upload only once an
-/// hour. Does nothing if no node is reachable.
-fn request_upload(node: &ClientArgs, url: &str, database: &str, point: PointInTime) {
+/// hour. Returns the time of the request, if a node has got it.
+fn request_upload(node: &ClientArgs, url: &str, database: &str, point: PointInTime) -> Option<u64> {
     let is_recent = match point {
         PointInTime::Newest => true,
         PointInTime::Time(time) => time + MAX_ARCHIVE_LAG_MS > now(),
         PointInTime::Entry(_) | PointInTime::Ago(_) => false,
     };
-    let Ok(client) = Client::with(node) else { return };
+    let (client, time) = (Client::with(node).ok()?, now());
     let is_cluster_archive =
         || client.get("/status?key=store.archive").is_ok_and(|archive| archive["url"] == *url);
     if !is_recent || !is_cluster_archive() {
-        return;
+        return None;
     }
     // A point-in-time read waits until all earlier commits are archived.
     std::thread::sleep(Duration::from_secs(1));
     let path = format!("/db/query?db={database}&at=-1s&timeout=60s");
     let _ = client.post_json(&path, &json!(["SELECT 1"]));
+    Some(time)
 }
 
-/// The settings of the node, if `url` is its archive. The archive itself has none.
+/// The settings of the node, if `url` is its archive.
 fn cluster_settings(node: &ClientArgs, url: &str) -> Option<Value> {
     let store = Client::with(node).ok()?.get("/status?key=store").ok()?;
     (store["archive"]["url"] == *url).then(|| store["settings"].clone())
 }
 
 impl ArchiveSource {
+    /// Plans a restore of all databases. Waits briefly for the manifest to record an upload that was requested at a time.
+    fn plan(&self, names: &[String], uploaded: Option<u64>) -> Result<RestorePlan, ArchiveError> {
+        let began = Instant::now();
+        loop {
+            let manifest = self.runtime.block_on(self.archive.manifest())?.unwrap_or_default();
+            let plan = self.runtime.block_on(RestorePlan::new(&self.archive, &manifest, names))?;
+            if plan.warnings.is_empty() || manifest.time >= uploaded || began.elapsed() >= MANIFEST_TIMEOUT {
+                return Ok(plan);
+            }
+            std::thread::sleep(ARCHIVE_POLL_INTERVAL);
+        }
+    }
+
+    pub(super) fn point_of(&self, name: &str) -> PointInTime {
+        self.plan.points.get(name).copied().unwrap_or(self.point)
+    }
+
     /// The given database, or else the cluster's `default-db`, or else the default among the archive's databases.
     fn choose(&self, args: &RestoreArgs, url: &str, mut all: Vec<String>) -> anyhow::Result<String> {
         let asks_node = args.db.is_none() && (all.len() > 1 || args.client.has_custom_address() || args.into);
@@ -350,15 +386,15 @@ impl ArchiveSource {
     }
 
     pub(super) fn restore_one(&self, name: &str, file: &Path, privacy: Privacy) -> anyhow::Result<Restored> {
-        let ArchiveSource { runtime, archive, point } = self;
+        let (ArchiveSource { runtime, archive, .. }, point) = (self, self.point_of(name));
         let bar = progress::bytes(name, Some(0));
         let began = Instant::now();
         let restored = loop {
-            match runtime.block_on(restore_to(&archive.of(name), *point, file, privacy, &RestoreBar(&bar))) {
+            match runtime.block_on(restore_to(&archive.of(name), point, file, privacy, &RestoreBar(&bar))) {
                 // A running node updates the archive regularly, so wait and retry.
                 Err(ArchiveError::NotYetArchived(why))
                     if runtime
-                        .block_on(wait_timeout(archive, *point))?
+                        .block_on(wait_timeout(archive, point))?
                         .is_some_and(|timeout| began.elapsed() < timeout) =>
                 {
                     bar.set_message(why);

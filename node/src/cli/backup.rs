@@ -9,12 +9,15 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use flate2::read::GzDecoder;
 use quire_node_run::paths::{AppPath, follow};
 use quire_node_run::sqlar;
+use quire_node_server::backup::MAY_MISMATCH;
 use quire_node_util::escape::line;
 use quire_node_util::files::{may_exist, path_of, stat};
 use quire_node_util::name::FILES_SUFFIX;
 use quire_node_util::user_files::{self, Privacy, open_partial, partial};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::fs::{File, Metadata};
+use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Read};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
@@ -37,14 +40,14 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     let cleanup = CleanupGuard::watch()?;
     let client = Client::with(&args.client)?;
     let at = time::resolve_optional("--at", args.at.as_deref())?;
-    let mut check = "";
+    let mut extra = String::new();
     let files: Vec<(String, PathBuf)> = match (&args.file, &args.all) {
         (Some(file), None) => {
             warn_if_misnamed(args, file);
             let intent = database::Intent::Copy { allows_stale: args.noleader };
             let name = match database::choose(&client, args.db.as_deref(), intent) {
                 Err(why) if database::is_denied_by_proxy(&why) => {
-                    check = CHECK_DEFAULT;
+                    extra += CHECK_DEFAULT;
                     database::MAIN.to_owned()
                 }
                 name => name?,
@@ -55,7 +58,12 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
             if !args.noleader {
                 database::DatabaseList::fetch(&client, false)?;
             }
-            let names = database::names(&databases(&client)?);
+            let mut names = database::names(&databases(&client)?);
+            // If the node can't take them at one index, this order still saves the file of each new row.
+            names.sort_by_key(|name| name.ends_with(FILES_SUFFIX));
+            if names.last().is_some_and(|name| name.ends_with(FILES_SUFFIX)) {
+                extra = format!("&set={}", RandomState::new().hash_one(dir));
+            }
             // The names come from the node and become local paths, so validate them.
             names.iter().try_for_each(|name| quire_node_util::name::check(name))?;
             Privacy::of(&names).create_directory(dir).with_context(|| dir.display().to_string())?;
@@ -67,12 +75,12 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
         confirm_overwrite(args.confirm, files.iter().map(|(_, file)| file))?;
     }
     let (privacy, mut done) = (Privacy::of(files.iter().map(|(name, _)| name)), Vec::new());
-    let (mut is_stdout_free, mut code) = (true, ExitCode::SUCCESS);
+    let (mut is_stdout_free, mut code, mut sets) = (true, ExitCode::SUCCESS, BTreeSet::new());
     for (name, file) in &files {
         let target = BackupTarget::new(file, args.force)?;
         is_stdout_free &= target.is_file();
         target.track_partial(&cleanup);
-        let path = path(&client, args, name, at.as_deref())? + check;
+        let path = path(&client, args, name, at.as_deref())? + &extra;
         let saved = match save(&client, &path, name, !args.compress, &target, privacy, args.db.is_none()) {
             Ok(saved) => saved,
             // The other databases are still backed up.
@@ -84,7 +92,14 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
             Err(why) => return Err(why),
         };
         done.push(json!({ "database": name, "file": file, "bytes": saved.bytes, "index": saved.index }));
+        sets.insert(saved.set);
     }
+    if args.all.is_some() && !extra.is_empty() && (sets.len() > 1 || sets.contains(&None)) {
+        eprintln!(
+            "quire: warning: {MAY_MISMATCH}: the node needs an upgrade, or the requests went to several nodes or were over a minute apart"
+        );
+    }
+    done.sort_by(|one, other| text(&one["database"]).cmp(text(&other["database"])));
     let report = |text: String| if is_stdout_free { println!("{text}") } else { eprintln!("{text}") };
     if args.client.json {
         report(json!({ "backups": done }).to_string());
@@ -240,6 +255,8 @@ pub(super) struct Downloaded {
     pub(super) bytes: u64,
     /// The log index of the backup, if the node sent it.
     index: Option<u64>,
+    /// Equal for backups that show the apps at one index.
+    set: Option<u64>,
 }
 
 /// Sends the `/db/backup` request in `path`.
@@ -252,7 +269,7 @@ pub(super) fn fetch(client: &Client, path: &str) -> anyhow::Result<Response<Body
         Ok(_) => bail!("{}: a proxy refuses /db/list", database::UNKNOWN_DEFAULT),
         Err(why) => return Err(why.context(database::UNKNOWN_DEFAULT)),
     };
-    if let Some(warning) = response.headers().get("x-quire-warning") {
+    for warning in response.headers().get_all("x-quire-warning") {
         eprintln!("quire: warning: {}", line(&String::from_utf8_lossy(warning.as_bytes())));
     }
     if path.contains("&at=") && !response.headers().contains_key("x-quire-at") {
@@ -288,7 +305,7 @@ pub(super) fn save(
     let raw = if is_uncompressed && target.is_file() { RAW } else { "" };
     let response = fetch(client, &format!("{path}{raw}"))?;
     let number = |key: &str| response.headers().get(key)?.to_str().ok()?.parse::<u64>().ok();
-    let (size, index) = (number("x-quire-size"), number("x-quire-index"));
+    let (size, index, set) = (number("x-quire-size"), number("x-quire-index"), number("x-quire-set"));
     let expected = size.filter(|_| is_uncompressed);
     let bar = progress::bytes(name, expected);
     let mut body = bar.wrap_read(response.into_body().into_reader());
@@ -303,7 +320,7 @@ pub(super) fn save(
         BackupTarget::File(file) => privacy.warn_if_public(file),
         BackupTarget::Stream(to) => privacy.warn_if_public(&path_of(to)),
     }
-    Ok(Downloaded { bytes, index })
+    Ok(Downloaded { bytes, index, set })
 }
 
 /// The `tables` query parameter; empty if `names` is empty.

@@ -79,7 +79,7 @@ impl ArchiveSource {
     /// the cluster.
     fn has_state(&self, client: &Client, name: &str) -> anyhow::Result<bool> {
         let find = async {
-            let view = Arc::new(HistoricalView::find(&self.archive.of(name), self.point).await?);
+            let view = Arc::new(HistoricalView::find(&self.archive.of(name), self.point_of(name)).await?);
             let reader = view.clone();
             let first_page =
                 spawn_blocking(move || reader.image(PageNo(1))).await.map_err(std::io::Error::other);

@@ -1,6 +1,8 @@
 //! `quire run --single --files`: an app's files fail over with its database.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+mod one_index;
+
 use nix::sys::signal::{Signal, kill};
 use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::chaos::disk::{self, Disk};

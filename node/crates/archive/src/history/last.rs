@@ -47,7 +47,8 @@ pub async fn is_before_creation(folder: &Folder, point: PointInTime) -> Result<b
     is_before_first(folder, &folder.list().await?, point).await
 }
 
-async fn is_before_first(
+/// Like [`is_before_creation`], for files that are listed already.
+pub async fn is_before_first(
     folder: &Folder,
     files: &ArchiveFiles,
     point: PointInTime,

@@ -111,7 +111,11 @@ pub async fn wait_timeout(archive: &Archive, point: PointInTime) -> Result<Optio
 }
 
 /// The entry and commit time of the state whose files end at `index`.
-async fn state(folder: &Folder, files: &ArchiveFiles, index: u64) -> Result<ArchivedState, ArchiveError> {
+pub(super) async fn state(
+    folder: &Folder,
+    files: &ArchiveFiles,
+    index: u64,
+) -> Result<ArchivedState, ArchiveError> {
     if let Some(file) = files.ltx.iter().find(|file| file.max == index) {
         return Ok((index, header(folder, file).await?.time));
     }

@@ -247,7 +247,7 @@ impl HistoricalView {
     }
 
     /// A superset of the pages that differ from an earlier view of the same database.
-    pub(super) async fn changed_since(
+    pub async fn changed_since(
         self: &Arc<HistoricalView>,
         earlier: &Arc<HistoricalView>,
     ) -> Result<Vec<u32>, ArchiveError> {

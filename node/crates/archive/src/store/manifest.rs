@@ -11,7 +11,7 @@ use crate::history::point_in_time::now;
 use crate::{ArchiveError, MANIFEST, TAKEOVERS, corrupt};
 use object_store::path::Path;
 use object_store::{Error, GetOptions, ObjectStoreExt as _, PutMode};
-use quire_node_core::settings::Epoch;
+use quire_node_core::settings::{ClusterSettings, Epoch};
 use quire_node_core::uncertain::UncertainPeriod;
 use quire_node_util::lock::lock;
 use serde::{Deserialize, Serialize};
@@ -70,6 +70,9 @@ pub struct ArchiveManifest {
     /// The periods in which a time doesn't identify a single state, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub uncertain: Vec<UncertainPeriod>,
+    /// The cluster's settings and its apps' records, without node ids. Versions up to 0.4.0 ignore and drop this field.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: BTreeMap<String, String>,
     /// Set if `quire.json` is stale and this is the owner's takeover record: when that file was written, in
     /// milliseconds since 1970. It isn't stored.
     #[serde(skip)]
@@ -138,6 +141,12 @@ impl ArchiveManifest {
             successor => format!("now archives to {}; pass that to --archive", successor.escape_debug()),
         };
         Some(format!("the archive {url} is out of date, as its cluster {why}"))
+    }
+
+    /// The archived settings, without a history.
+    pub fn cluster_settings(&self) -> ClusterSettings {
+        let values = self.settings.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect();
+        ClusterSettings { values, ..ClusterSettings::default() }
     }
 
     /// A copy without the timestamps that every write updates.
@@ -356,6 +365,13 @@ impl Archive {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_manifest_with_settings_keeps_its_version() {
+        let text = r#"{"version":2,"cluster":"c","index":7,"term":1,"databases":{},"time":5,"open":{},"size":9,"oldest":null,"interval":500,"settings":{"app/shop":"{}","local-auth":"on"}}"#;
+        let manifest = ArchiveManifest::parse(&Path::default(), text.as_bytes()).unwrap();
+        assert_eq!(serde_json::to_string(&manifest).unwrap(), text);
+    }
 
     #[test]
     fn a_manifest_without_voter_ids_is_read_and_written_unchanged() {

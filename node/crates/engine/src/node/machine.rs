@@ -214,6 +214,12 @@ impl Machine {
         &self.commit_clock
     }
 
+    /// Runs `work` while no entry is dispatched. It must not block.
+    pub fn between_entries(&self, work: &mut dyn FnMut()) {
+        let _state = lock(&self.state);
+        work();
+    }
+
     /// Records the term of the next entry.
     fn begin_term(&self, term: u64) {
         if self.context.leadership.record_term(term) {

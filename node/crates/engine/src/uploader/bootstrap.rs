@@ -3,9 +3,10 @@
 //! 1. Wait until the archive is readable and its writer's lease has expired.
 //! 2. Ask the peers again, and claim the archive ([`Archive::claim`]). The manifest gets a new epoch, which fences any
 //!    previous writer (`lineage.rs`).
-//! 3. Restore the newest state of each database into `DIR/restore`.
-//! 4. Check the peers and the claim again. Append a no-op transaction to each database, at the epoch's first entry.
-//!    Files that the previous writer still had in flight end earlier, so no restore prefers them.
+//! 3. Restore the databases into `DIR/restore`, as the [`RestorePlan`] says.
+//! 4. Check the peers and the claim again. Append a transaction to each database, at the epoch's first entry, that leads
+//!    from its newest archived state to the restored one. Files that the previous writer still had in flight end
+//!    earlier, so no restore prefers them.
 //! 5. Write the takeover record and the manifest, with that entry as the archive's last one.
 //! 6. Install the files as a Raft snapshot at that entry. Other members fetch it as they do any snapshot.
 //!
@@ -13,34 +14,41 @@
 //! after a crash repeats the steps. `--restore-from` skips the steps that write to the archive.
 
 use super::lineage::{may_take_over, writer};
-use super::upload::Batch;
+use super::settings;
+use super::upload::LargeUpload;
 use crate::cluster::lifecycle::{Recheck, RestoreAttempt, RestoreSources};
 use crate::cluster::settings::epoch_id;
+use crate::config::shared::LOCAL_AUTH;
 use crate::db::storage::creation::{RestoredFile, import_file};
 use crate::db::storage::database_path;
-use crate::node::Node;
+use crate::node::{Node, local_auth};
+use bytes::Bytes;
 use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
 use quire_node_archive::format::journal::JournalRecord;
 use quire_node_archive::history::locate::History;
+use quire_node_archive::history::plan::RestorePlan;
 use quire_node_archive::history::point_in_time::{PointInTime, now};
 use quire_node_archive::history::restore::{RestoreProgress, restore};
+use quire_node_archive::history::view::HistoricalView;
 use quire_node_archive::store::{
     Archive, ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL, Takeover,
 };
 use quire_node_archive::{ArchiveError, TAKEOVERS};
 use quire_node_core::command::{DbDescriptor, DbId};
-use quire_node_core::settings::{EPOCH_SPAN, Epoch};
+use quire_node_core::settings::{ClusterSettings, EPOCH_SPAN, Epoch};
 use quire_node_core::uncertain::{UncertainPeriod, Uncertainty};
 use quire_node_util::user_files::Privacy;
 use quire_raft::LogPosition;
 use quire_vfs::fault;
 use quire_vfs::format::PageNo;
-use quire_vfs::format::transaction::{TxnId, encode_head};
+use quire_vfs::format::transaction::{PartTotals, Piece, TxnId, encode_piece};
+use quire_vfs::gate::proto::PART_BYTES;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::DirBuilder;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::fs::{DirBuilder, File};
+use std::future::ready;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -48,7 +56,7 @@ use std::time::Duration;
 use tokio::runtime::Builder;
 use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
-use tracing::info;
+use tracing::{info, warn};
 
 /// If an attempt reports no progress within this time, the node reports that it is waiting for the archive.
 const REPORT_WAIT_AFTER: Duration = Duration::from_secs(2);
@@ -91,7 +99,7 @@ struct Source {
 /// The databases in `DIR/restore`, and the history that they continue.
 struct Restoration {
     url: String,
-    epochs: Vec<Epoch>,
+    settings: ClusterSettings,
     position: LogPosition,
     databases: Vec<(DbDescriptor, RestoredFile)>,
 }
@@ -147,14 +155,17 @@ async fn stage(
 
 /// Moves the staged databases into `DIR/db`, and initializes Raft with them as its snapshot.
 async fn install(node: Arc<Node>, restoration: Restoration) -> Result<(), BootstrapError> {
-    let Restoration { url, epochs, position, databases } = restoration;
+    let Restoration { url, settings, position, databases } = restoration;
+    if settings.values.get(LOCAL_AUTH).is_some_and(|value| value.as_deref() != Some("off")) {
+        local_auth::inherit(&node).await;
+    }
     let (owned_node, count) = (node.clone(), databases.len());
     let snapshot = spawn_blocking(move || {
         let (staging, directory) = (staging_dir(&owned_node), owned_node.registry().directory());
         let imported = databases.iter().try_for_each(|(database, file)| {
             import_file(&database_path(&staging, &database.name), file, directory, database, position)
         });
-        imported.map(|()| owned_node.machine().open_restored(position, &databases, epochs))
+        imported.map(|()| owned_node.machine().open_restored(position, &databases, settings))
     });
     let snapshot = snapshot.await?.map_err(|error| BootstrapError::Install(error.into()))?;
     node.raft()
@@ -253,12 +264,18 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
 
     let next_span = (last.max(old.index) / EPOCH_SPAN + 1).saturating_mul(EPOCH_SPAN);
     let id = epoch_id().map_err(|error| ArchiveError::Node(error.to_string()))?;
+    let settings = settings::restored(node, &old, takes_over);
     if !takes_over {
         let position = LogPosition { term: 0, leader: node.id(), index: next_span };
         let databases = restore_all(node, &archive, &old, position).await?;
         source.check_peers().await?;
         let epochs = vec![Epoch { id, branch: old.index, first: next_span }];
-        return Ok(Some(Restoration { url: url.clone(), epochs, position, databases }));
+        return Ok(Some(Restoration {
+            url: url.clone(),
+            settings: ClusterSettings { epochs, ..settings },
+            position,
+            databases,
+        }));
     }
 
     source.check_peers().await?;
@@ -288,11 +305,11 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
     let clock = || node.machine().commit_clock().clock();
     let appended = async {
         for (database, file) in &databases {
-            append_noop(node, &archive, database, file, first).await?;
+            append_restored(node, &archive, database, file, first).await?;
         }
         Ok(())
     };
-    with_lease(&archive, &takeover, &manifest, appended).await?;
+    with_lease(&archive, &takeover, &manifest, Box::pin(appended)).await?;
     fault::point("restore.appended");
     let archived = databases.iter().map(|(db, _)| (db.id.0, Archived { name: db.name.clone(), last: first }));
     let (cluster, open, time) = (node.cluster_id(), BTreeMap::new(), Some(clock()));
@@ -311,7 +328,12 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
     };
     archive.complete_takeover(&takeover, &manifest).await?;
     fault::point("restore.recorded");
-    Ok(Some(Restoration { url: url.clone(), epochs, position, databases }))
+    Ok(Some(Restoration {
+        url: url.clone(),
+        settings: ClusterSettings { epochs, ..settings },
+        position,
+        databases,
+    }))
 }
 
 /// Fails while other members of the archive's cluster may return.
@@ -375,22 +397,21 @@ async fn restore_all(
         .mode(0o700)
         .create(&staging)
         .map_err(|error| ArchiveError::Io { path: staging.clone(), error })?;
+    let RestorePlan { points, warnings } = RestorePlan::new(archive, manifest, &names).await?;
+    warnings.iter().for_each(|warning| warn!("{warning}"));
     let mut restored = Vec::new();
-    for (done, name) in names.iter().enumerate() {
-        let label = format!("restoring {name} from the archive, database {} of {}", done + 1, names.len());
+    for (done, (name, point)) in points.iter().enumerate() {
+        let label = format!("restoring {name} from the archive, database {} of {}", done + 1, points.len());
         let progress =
             StatusProgress { node, label, bytes: Cell::default(), reported: Cell::new(Instant::now()) };
         let file = database_path(&staging, name);
-        restored.push((
-            restore(&archive.of(name), PointInTime::Newest, &file, Privacy::Umask, &progress).await?,
-            file,
-        ));
+        restored.push((restore(&archive.of(name), *point, &file, Privacy::Umask, &progress).await?, file));
     }
     // A database keeps its id, unless it was created after the manifest was written.
     let used_ids: BTreeSet<_> = manifest.databases.keys().collect();
     let mut unused = (manifest.index + 1..).filter(|id| !used_ids.contains(id));
     let mut databases = Vec::new();
-    for (name, (state, file)) in names.into_iter().zip(restored) {
+    for (name, (state, file)) in points.into_keys().zip(restored) {
         let id = manifest
             .databases
             .iter()
@@ -404,34 +425,53 @@ async fn restore_all(
     Ok(databases)
 }
 
-/// Archives a no-op transaction at entry `first`: it rewrites page 1 unchanged.
-async fn append_noop(
+/// Archives a transaction at entry `first` that rewrites page 1, and undoes the commits that the restore has left out.
+async fn append_restored(
     node: &Node,
     archive: &Archive,
     database: &DbDescriptor,
     file: &RestoredFile,
     first: u64,
 ) -> Result<(), ArchiveError> {
-    let (last, time) = file.archived;
-    let mut body = Vec::new();
-    encode_head(
-        &mut body,
-        TxnId(u128::from(first).to_le_bytes()),
-        database.page_size,
-        file.pages,
-        &[PageNo(1)],
-        0,
-    );
-    body.extend_from_slice(&file.first_page);
-    let record = JournalRecord {
-        index: first,
-        time: node.machine().commit_clock().clock().max(time),
-        checksum: file.checksum,
-        pieces: 1,
+    let (folder, size) = (archive.of(&database.name), database.page_size);
+    let ((mut last, mut time), mut pages) = (file.archived, vec![PageNo(1)]);
+    if folder.list().await?.newest() > Some(last) {
+        let restored = Arc::new(HistoricalView::find(&folder, PointInTime::Entry(last)).await?);
+        let newest = Arc::new(HistoricalView::find(&folder, PointInTime::Newest).await?);
+        let changed = newest.changed_since(&restored).await?.into_iter().map(PageNo);
+        pages.extend(changed.filter(|page| (2..=file.pages).contains(&page.0) && *page != size.lock_page()));
+        (last, time) = (newest.index, newest.time);
+    }
+    let path = database_path(&staging_dir(node), &database.name);
+    let failed = |error| ArchiveError::Io { path: path.clone(), error };
+    let (source, per_part) = (File::open(&path).map_err(failed)?, PART_BYTES / size.get());
+    let parts = (pages.len() as u32 - 1) / per_part;
+    let read_piece = |sequence: u32| {
+        let piece = match parts {
+            0 => Piece::Complete,
+            _ if sequence < parts => Piece::Part { sequence },
+            _ => Piece::Last(PartTotals { parts, pages: parts * per_part, fills: 0 }),
+        };
+        let numbers = pages.chunks(per_part as usize).nth(sequence as usize).unwrap_or_default();
+        let (mut body, mut image) = (Vec::new(), vec![0; size.bytes()]);
+        encode_piece(&mut body, piece, TxnId(u128::from(first).to_le_bytes()), size, file.pages, numbers, 0);
+        for page in numbers {
+            source
+                .read_exact_at(&mut image, u64::from(page.0 - 1) * u64::from(size.get()))
+                .map_err(failed)?;
+            body.extend_from_slice(&image);
+        }
+        Ok::<_, ArchiveError>(Bytes::from(body))
     };
-    let batch =
-        Batch { name: database.name.clone(), min: last + 1, transactions: vec![(record, body.into())] };
-    batch.upload(archive, node).await.map(drop)
+    let time = node.machine().commit_clock().clock().max(time);
+    let upload = LargeUpload {
+        name: database.name.clone(),
+        min: last + 1,
+        record: JournalRecord { index: first, time, checksum: file.checksum, pieces: parts + 1 },
+        parts: (0..parts.into()).collect(),
+        last: read_piece(parts)?,
+    };
+    upload.upload(archive, node, |sequence| ready(read_piece(sequence as u32))).await.map(drop)
 }
 
 /// Reports the restore of one database.

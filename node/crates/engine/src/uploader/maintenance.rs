@@ -2,7 +2,7 @@
 
 use super::inspect::UnreadableFile;
 use super::monitor::record_manifest;
-use super::{MANIFEST_INTERVAL, POLL_INTERVAL, Uploader, lineage};
+use super::{MANIFEST_INTERVAL, POLL_INTERVAL, Uploader, lineage, settings};
 use crate::cluster::voters;
 use crate::node::archived::{ArchiveStatus, ShutdownPhase};
 use crate::runtime::clock;
@@ -188,6 +188,7 @@ impl Uploader<'_> {
             open,
             interval: self.interval.as_millis() as u64,
             uncertain: self.node.archive().uncertain().clone(),
+            settings: settings::archived(&self.node.settings().cluster().borrow()),
             ..ArchiveManifest::default()
         };
         let epochs = self.node.settings().cluster().borrow().epochs.clone();

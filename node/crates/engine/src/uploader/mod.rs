@@ -12,6 +12,7 @@
 //! | `lineage` | verifies that the archive has this cluster's history |
 //! | `inspect` | reads what earlier leaders have archived of each database |
 //! | `bootstrap` | starts a new cluster from the archive |
+//! | `settings` | selects the settings that are archived and restored |
 //! | `shutdown` | lets the last node to stop upload what is left |
 //! | `resolver`, `log` | resolve a request to a historical view, with recent entries from the log |
 
@@ -23,6 +24,7 @@ mod maintenance;
 mod monitor;
 mod queue;
 pub mod resolver;
+mod settings;
 pub mod shutdown;
 mod snapshot;
 pub mod task;

@@ -8,6 +8,7 @@
 //! upload has ended, the uploader restarts, and reads them from the log again.
 
 use super::Uploader;
+use super::log::read_part;
 use super::monitor::record_failure;
 use super::upload::{Batch, LargeUpload};
 use crate::node::Node;
@@ -269,7 +270,8 @@ impl Uploader<'_> {
         let large = LargeUpload { name: state.name.clone(), min, record, parts, last };
         let (archive, node) = (self.archive.clone(), self.node.clone());
         self.uploads.spawn(async move {
-            FinishedUpload { first, last: index, queued, files: large.upload(&archive, &node).await }
+            let files = large.upload(&archive, &node, |index| read_part(&node, index)).await;
+            FinishedUpload { first, last: index, queued, files }
         });
         Ok(())
     }

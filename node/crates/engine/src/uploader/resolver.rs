@@ -9,7 +9,7 @@ use crate::node::{Node, confirmed};
 use futures_util::future::BoxFuture;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::history::changes::Changes;
-use quire_node_archive::history::last::{index_before_last, is_before_creation};
+use quire_node_archive::history::last::{index_before_last, is_before_creation, is_before_first};
 use quire_node_archive::history::locate::History;
 use quire_node_archive::history::point_in_time::PointInTime;
 use quire_node_archive::history::view::HistoricalView;
@@ -117,6 +117,19 @@ impl ViewResolver {
         Ok(view)
     }
 
+    /// Whether a database's first transaction is known to follow a point in time; `None` if it has no archived state.
+    pub async fn begins_after(
+        &self,
+        node: &Arc<Node>,
+        database: &str,
+        point: PointInTime,
+        max_wait: Duration,
+    ) -> Result<Option<bool>, ArchiveError> {
+        let folder = self.archive(node, max_wait).await?.of(database);
+        let files = folder.list().await?;
+        Ok(files.last_file().and(Some(is_before_first(&folder, &files, point).await?)))
+    }
+
     /// Returns a database's transactions in `(from, to]`. If `last` is given, returns the last `last` transactions up
     /// to `to` instead.
     pub async fn changes(
@@ -180,6 +193,13 @@ async fn last_entry_at(
         PointInTime::Time(_) => Ok(History::look_up(folder, to, true).await?.1.through),
         _ => Ok(needed),
     }
+}
+
+/// Returns the present time, once that no longer stands for the newest state. Views of several databases then agree on it.
+pub async fn settled_time(node: &Node) -> u64 {
+    let now = node.machine().commit_clock().now();
+    sleep(Duration::from_millis(2 * NOW_TOLERANCE_MS)).await;
+    now
 }
 
 /// Converts a relative time to an absolute one, and a time close to now to the newest state.
@@ -257,7 +277,7 @@ async fn find(
 }
 
 /// Asks the leader to upload everything up to an entry at once, and waits for that.
-async fn await_archived(node: &Arc<Node>, index: u64, deadline: Instant) -> Result<(), ArchiveError> {
+pub async fn await_archived(node: &Arc<Node>, index: u64, deadline: Instant) -> Result<(), ArchiveError> {
     let max_wait = deadline.saturating_duration_since(Instant::now());
     let confirmed_by_leader = async {
         match call_leader(node, PeerRequest::AwaitArchive { index }, max_wait).await {

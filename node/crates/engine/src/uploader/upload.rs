@@ -1,6 +1,6 @@
 //! Encodes and uploads transactions, as an LTX file and a journal, and full snapshots.
 
-use super::{log, on_thread, thread_failed};
+use super::{on_thread, thread_failed};
 use crate::db::database::Database;
 use crate::db::database::view::View;
 use crate::node::Node;
@@ -94,13 +94,13 @@ impl Batch {
     }
 }
 
-/// A large transaction, which gets its own files. Its parts are read from the log again.
+/// A large transaction, which gets its own files. Its parts are read one at a time.
 pub(super) struct LargeUpload {
     pub(super) name: String,
     /// The first entry that the files cover.
     pub(super) min: u64,
     pub(super) record: journal::JournalRecord,
-    /// The entries of the transaction's parts, except for the last part.
+    /// Where to read the transaction's parts, except for the last part.
     pub(super) parts: Vec<u64>,
     pub(super) last: Bytes,
 }
@@ -124,7 +124,12 @@ impl Encoders {
 
 impl LargeUpload {
     /// Uploads the journal and the LTX file, and returns their total size.
-    pub(super) async fn upload(self, archive: &Archive, node: &Node) -> Result<u64, ArchiveError> {
+    pub(super) async fn upload<F: Future<Output = Result<Bytes, ArchiveError>>>(
+        self,
+        archive: &Archive,
+        node: &Node,
+        read_part: impl Fn(u64) -> F,
+    ) -> Result<u64, ArchiveError> {
         let LargeUpload { name, min, record, parts, last } = self;
         let failed = |why: &dyn std::fmt::Display| {
             ArchiveError::Node(format!("{name}, entry {}: {why}", record.index))
@@ -141,7 +146,7 @@ impl LargeUpload {
         let mut bytes = 0;
         for at in parts.into_iter().map(Some).chain([None]) {
             let body = match at {
-                Some(index) => log::read_part(node, index).await?,
+                Some(index) => read_part(index).await?,
                 None => last.clone(),
             };
             let encoded = on_thread(node, move || {

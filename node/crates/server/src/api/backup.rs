@@ -12,12 +12,13 @@
 //! sent as it is, with `x-quire-warning`: a disk that is nearly full must not prevent a backup.
 
 use super::Params;
+use super::backup_set::BackupSet;
 use super::common::{self, Api, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::sink::{self, BodySink};
 use crate::backup::convert::{HeaderBytes, NOT_CONVERTED};
-use crate::backup::dump;
 use crate::backup::stop::Stop;
+use crate::backup::{MAY_MISMATCH, dump};
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::IntoResponse;
@@ -194,6 +195,7 @@ enum Source {
     Staged(TempDir, File, u64),
     /// A connection in a read transaction.
     Sql(Connection, Vec<String>),
+    ViewAsSql(Box<View>, Vec<String>),
 }
 
 pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> HttpResult {
@@ -206,6 +208,13 @@ pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> Ht
         return Ok((StatusCode::MOVED_PERMANENTLY, [(header::LOCATION, to)]).into_response());
     }
     let permit = api.backup_permit()?;
+    let mut set = None;
+    if let Some(id) = params.get("set") {
+        let id = id.parse().map_err(|_| "set: give a random non-negative integer")?;
+        let found = Box::pin(BackupSet::get(&api, id, options.at.is_some(), params.flag("noleader"))).await;
+        options.at = options.at.map(|at| at.resolve(found.time).unwrap_or(at));
+        set = Some(found);
+    }
     let origin = match options.at {
         Some(point) => RequestedState::Historical(Box::pin(api.historical_view(&options.name, point)).await?),
         None => RequestedState::Current(
@@ -220,18 +229,21 @@ pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> Ht
     let cancel = stop.cancel_on_drop();
     // The blocking task holds the permit until it ends, even if the client disconnects.
     let opened = spawn_blocking(move || {
-        open(&api, &owned_origin, &owned_options, &stop).map(|opened| (opened, permit))
+        open(&api, &owned_origin, &owned_options, set.as_deref(), &stop).map(|opened| (opened, permit, set))
     })
     .await;
     drop(cancel);
-    let ((source, headers), permit) = match opened {
+    let ((source, headers), permit, set) = match opened {
         Ok(opened) => opened?,
         Err(_) => return Err(Refused(StatusCode::INTERNAL_SERVER_ERROR, "the backup failed".into())),
     };
     let (sink, body) = sink::sink(options.slow_client_grace);
     spawn_blocking(move || {
         match send(&source, &options, sink) {
-            Ok(()) => info!(database = origin.name(), "backup sent"),
+            Ok(()) => {
+                info!(database = origin.name(), "backup sent");
+                set.into_iter().for_each(BackupSet::keep_alive);
+            }
             Err(why) => warn!(database = origin.name(), "backup not completed: {why}"),
         }
         drop(permit);
@@ -281,12 +293,16 @@ fn open(
     api: &Api,
     origin: &RequestedState,
     options: &BackupOptions,
+    set: Option<&BackupSet>,
     stop: &Stop,
 ) -> Result<(Source, HeaderMap), BackupError> {
     let mut headers = HeaderMap::new();
     let mut put = |name: &'static str, value: &str| {
         if let Ok(value) = HeaderValue::from_str(value) {
-            headers.insert(name, value);
+            match name {
+                "x-quire-warning" => _ = headers.append(name, value),
+                _ => _ = headers.insert(name, value),
+            }
         }
     };
     let kind = match options.format {
@@ -302,22 +318,39 @@ fn open(
     if options.checks_default && is_default(api, origin)? {
         put("x-quire-default", "true");
     }
-    let mut source = match &options.format {
-        Format::Sql(tables) => {
+    set.iter().for_each(|set| put("x-quire-set", &set.time.to_string()));
+    let view = match set.filter(|_| options.at.is_none()).map_or(Ok(None), |set| set.take(origin.name())) {
+        Ok(Some(_)) if options.vacuum && check_free_space(&api.staging, 2 * origin.bytes()).is_err() => {
+            Err("the node's disk has no space to vacuum a second copy")
+        }
+        view => view,
+    };
+    let view =
+        view.inspect_err(|why| put("x-quire-warning", &format!("{MAY_MISMATCH}: {why}"))).unwrap_or(None);
+    let mut source = match (&options.format, view) {
+        (Format::Sql(tables), Some(view)) => {
+            check_tables(view.connection(), tables)?;
+            Source::ViewAsSql(Box::new(view), tables.clone())
+        }
+        (Format::Sql(tables), None) => {
             let connection = origin.connect()?;
             connection.execute_batch("BEGIN").map_err(dump::DumpError::from)?;
-            if let Some(table) =
-                dump::first_missing_table(&connection, tables).map_err(dump::DumpError::from)?
-            {
-                return Err(BackupError::NoSuchTable(table.clone()));
-            }
+            check_tables(&connection, tables)?;
             Source::Sql(connection, tables.clone())
         }
-        Format::File(_) if options.vacuum => {
+        (Format::File(_), view) if options.vacuum => {
             check_free_space(&api.staging, origin.bytes())?;
             let dir = tempfile::Builder::new().prefix("backup-").tempdir_in(&api.staging)?;
             let path = dir.path().join("packed");
-            let mut connection = origin.connect()?;
+            let mut connection = match (origin, view) {
+                // SQLite can't vacuum in the view's transaction.
+                (RequestedState::Current(database), Some(view)) => {
+                    let copy = dir.path().join("copy");
+                    view.write_file(database, JournalMode::Delete, &mut File::create_new(&copy)?)?;
+                    Connection::open(copy).map_err(BackupError::Vacuum)?
+                }
+                _ => origin.connect()?,
+            };
             stop.watch(&mut connection).map_err(BackupError::Vacuum)?;
             // Uses the default VFS, as Quire's VFS would treat the copy as a replicated database.
             let into = format!("file:{}?vfs=unix", quire_node_util::files::uri_path(&path));
@@ -327,9 +360,9 @@ fn open(
             put("x-quire-size", &size.to_string());
             Source::Staged(dir, file, size)
         }
-        Format::File(_) => match origin {
+        (Format::File(_), view) => match origin {
             RequestedState::Current(database) => {
-                let view = database.wait_view()?;
+                let view = view.map_or_else(|| database.wait_view(), Ok)?;
                 if !view.consistent {
                     return Err(BackupError::Replaying(database.name.clone()));
                 }
@@ -361,6 +394,11 @@ fn open(
         headers.insert(header::CONTENT_LENGTH, size);
     }
     Ok((source, headers))
+}
+
+fn check_tables(connection: &Connection, tables: &[String]) -> Result<(), BackupError> {
+    let missing = dump::first_missing_table(connection, tables).map_err(dump::DumpError::from)?;
+    missing.map_or(Ok(()), |table| Err(BackupError::NoSuchTable(table.clone())))
 }
 
 /// Whether `quire backup` would choose this database from `/db/list`. It refuses an empty `main` beside others.
@@ -436,6 +474,7 @@ fn write(source: &Source, options: &BackupOptions, out: &mut impl Write) -> Resu
     let journal = if let Format::File(journal) = options.format { journal } else { JournalMode::Wal };
     match source {
         Source::Sql(connection, tables) => dump::dump(connection, tables, out)?,
+        Source::ViewAsSql(view, tables) => dump::dump(view.connection(), tables, out)?,
         Source::View(database, view) => view.write_file(database, journal, out)?,
         Source::Historical(view) => write_historical(view, journal, out)?,
         Source::Staged(_dir, file, size) => {

@@ -10,6 +10,7 @@
 
 use super::Params;
 use super::auth::Auth;
+use super::backup_set::BackupSets;
 use super::refused::Refused;
 use super::upload::LoadPermit;
 use crate::backup::convert::BackupConverter;
@@ -49,6 +50,7 @@ pub(super) struct Api {
     pub(super) auth: Option<Arc<Auth>>,
     pub(super) staging: PathBuf,
     pub(super) converter: BackupConverter,
+    pub(super) backup_sets: BackupSets,
     backups: Arc<Semaphore>,
     loads: Arc<Semaphore>,
 }
@@ -71,7 +73,8 @@ impl Api {
             node.config().data_dir.join("staging")
         });
         let (backups, loads) = (Arc::new(Semaphore::new(MAX_BACKUPS)), Arc::new(Semaphore::new(MAX_LOADS)));
-        Api { node, sql, feeds, evaluations, events, auth, staging, converter, backups, loads }
+        let backup_sets = BackupSets::default();
+        Api { node, sql, feeds, evaluations, events, auth, staging, converter, backup_sets, backups, loads }
     }
 
     pub(super) async fn historical_view(

@@ -40,6 +40,7 @@ mod apps;
 mod audit;
 pub mod auth;
 pub(crate) mod backup;
+mod backup_set;
 pub(crate) mod changes;
 pub(crate) mod common;
 pub(crate) mod console;

@@ -9,3 +9,6 @@ pub(crate) mod revert;
 pub(crate) mod revert_job;
 pub mod script;
 pub mod stop;
+
+/// The warning for backups of an app's databases that weren't taken at one log index.
+pub const MAY_MISMATCH: &str = "an app's rows and files may not match in this backup";

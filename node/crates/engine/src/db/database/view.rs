@@ -18,7 +18,7 @@ use quire_vfs::format::{PageNo, PageSize};
 use rusqlite::Connection;
 use std::fs::File;
 use std::io::{self, Write};
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 use tracing::debug;
@@ -27,6 +27,9 @@ use tracing::debug;
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Makes SQLite take a snapshot while reading only the database header, so that it works with a corrupt schema.
 const SNAPSHOT_QUERY: &str = "PRAGMA user_version";
+
+/// Is notified when the worker has paused, and is dropped to let it continue.
+type PauseRequest = (Receiver<()>, SyncSender<()>);
 
 /// A read transaction that has just taken its snapshot. The worker and checkpoints are paused until the caller has
 /// captured the matching in-memory state.
@@ -40,7 +43,7 @@ pub(super) struct PausedRead<'a> {
 /// A database at one entry.
 pub struct View {
     // Dropped before `database`, as this connection must not be the last to close the file.
-    _reader: Connection,
+    reader: Connection,
     database: Arc<Database>,
     /// The position of the last entry in the view.
     pub position: LogPosition,
@@ -71,13 +74,25 @@ impl Database {
         } else if self.storage.try_lock_checkpoints().is_none() {
             return Ok(None);
         }
-        let sql_error = sql::error(self.path(), "taking a snapshot");
         let reader = sql::checkpointer(self.path())?;
         self.storage.ensure_present()?;
-        // Queue the pause as a work item, as the worker is never idle under load.
+        self.begin_read(reader, self.request_pause())
+    }
+
+    /// Queues a pause as a work item, as the worker is never idle under load.
+    fn request_pause(self: &Arc<Self>) -> PauseRequest {
         let (paused, is_paused) = sync_channel(1);
         let (resume_worker, resume) = sync_channel::<()>(1);
         self.enqueue_before_held(Work::Pause { paused, resume });
+        (is_paused, resume_worker)
+    }
+
+    fn begin_read(
+        &self,
+        reader: Connection,
+        (is_paused, resume_worker): PauseRequest,
+    ) -> Result<Option<PausedRead<'_>>, DbError> {
+        let sql_error = sql::error(self.path(), "taking a snapshot");
         if blocking::receive(&is_paused, PAUSE_TIMEOUT).is_err() {
             return Ok(None);
         }
@@ -91,7 +106,10 @@ impl Database {
     /// Takes a view of the current state, with the hashes of `count` pages starting at `first`. Returns `None` if the
     /// database is busy; the caller may retry later. Blocks.
     fn view(self: &Arc<Self>, first: PageNo, count: u32) -> Result<Option<View>, DbError> {
-        let Some(paused) = self.pause(true)? else { return Ok(None) };
+        self.pause(true)?.map(|paused| self.view_of(paused, first, count)).transpose()
+    }
+
+    fn view_of(self: &Arc<Self>, paused: PausedRead<'_>, first: PageNo, count: u32) -> Result<View, DbError> {
         let region0 = self.storage.holder().region(0)?;
         // Read the backfill count before the header, as a writer may restart the WAL in between.
         let copied = wal_index::backfilled(region0);
@@ -106,7 +124,7 @@ impl Database {
         let wal = File::open(&path).map_err(DbError::io(&path, "opening it"))?;
         self.storage.ensure_present()?;
         let state = self.state();
-        Ok(Some(View {
+        Ok(View {
             database: self.clone(),
             position: state.applied.position(),
             checksum: state.applied.hashes().checksum(),
@@ -130,12 +148,43 @@ impl Database {
             } else {
                 FrameRange { copied, last: header.max_frame }
             },
-            _reader: paused.reader,
-        }))
+            reader: paused.reader,
+        })
     }
 }
 
 impl View {
+    /// Takes views of several databases at one entry. `between_entries` must run its argument while no entry is
+    /// dispatched. Returns `None` if a database stays busy, or lacks an entry. Blocks.
+    pub fn take_all(
+        databases: &[Arc<Database>],
+        between_entries: impl Fn(&mut dyn FnMut()),
+    ) -> Result<Option<Vec<View>>, DbError> {
+        retry_while_busy(|| {
+            let mut readers = Vec::new();
+            for database in databases {
+                // A blocked worker must not keep the others paused.
+                if database.pause(true)?.is_none() {
+                    return Ok(None);
+                }
+                readers.push(sql::checkpointer(database.path())?);
+            }
+            let mut pauses = Vec::new();
+            between_entries(&mut || pauses.extend(databases.iter().map(Database::request_pause)));
+            let views = databases.iter().zip(readers).zip(pauses).map(|((database, reader), pause)| {
+                let paused = database.begin_read(reader, pause)?.filter(|_| database.fenced().is_none());
+                let view = paused.map(|paused| database.view_of(paused, PageNo(1), u32::MAX)).transpose()?;
+                Ok(view.filter(|view| view.consistent))
+            });
+            views.collect()
+        })
+    }
+
+    /// The connection whose read transaction has this state.
+    pub fn connection(&self) -> &Connection {
+        &self.reader
+    }
+
     /// The database's page size.
     pub fn page_size(&self) -> PageSize {
         self.database.page_size

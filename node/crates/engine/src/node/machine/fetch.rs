@@ -31,7 +31,7 @@ use bytes::Bytes;
 use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_core::head::Head;
 use quire_node_core::head_table::HeadTable;
-use quire_node_core::settings::{ClusterSettings, Epoch};
+use quire_node_core::settings::ClusterSettings;
 use quire_node_util::lock::lock;
 use quire_raft::{AppliedState, LogPosition, NodeId};
 use quire_vfs::fault;
@@ -273,7 +273,7 @@ impl Machine {
         &self,
         position: LogPosition,
         databases: &[(DbDescriptor, RestoredFile)],
-        epochs: Vec<Epoch>,
+        settings: ClusterSettings,
     ) -> Bytes {
         let LogPosition { term, index, .. } = position;
         let mut table = HeadTable { term, decided: index, since: index, ..HeadTable::default() };
@@ -286,7 +286,7 @@ impl Machine {
             position: Some(position),
             databases: databases.iter().map(|(database, _)| database.clone()).collect(),
             heads: Some(table),
-            settings: ClusterSettings { index, epochs, ..ClusterSettings::default() },
+            settings: ClusterSettings { index, ..settings },
             ..Manifest::default()
         };
         manifest.encode().into()

@@ -1,0 +1,154 @@
+//! An app's rows and files are restored, backed up and reverted at one log index.
+
+use super::Site;
+use crate::archive_history::Site as Archive;
+use quire_tests::admin::{quire, quire_json};
+use quire_tests::cluster::TestCluster;
+use quire_tests::hosts::stock;
+use quire_tests::http::get;
+use serde_json::Value;
+use std::fs;
+use std::path::Path;
+
+const ROWS: &str = "SELECT count(*) || '' FROM t";
+
+impl Site {
+    fn archived(nodes: u64) -> (Archive, Site) {
+        let archive = Archive::new();
+        let site = Site::new(nodes, &["--archive", &archive.path()]);
+        (archive, site)
+    }
+
+    fn quire(&self, args: &[&str]) -> Value {
+        quire_json(&[args, &["--http-addr", &self.test.node(1).http]].concat())
+    }
+
+    /// The last entry that has changed a database.
+    fn index(&self) -> u64 {
+        self.test.wait_applied("app");
+        let list = get(&self.test.node(1).http, "/db/list").json();
+        list["databases"].as_array().unwrap().iter().filter_map(|it| it["index"].as_u64()).max().unwrap()
+    }
+
+    fn wait_recorded(&self, archive: &Archive) -> u64 {
+        let index = self.index();
+        self.wait("the manifest", || archive.record()["index"].as_u64() >= Some(index));
+        index
+    }
+
+    /// Checks the number of rows, and the files with their content, wherever the app runs.
+    fn assert_state(&self, rows: u32, files: &str) -> u64 {
+        let is_up = |node: &u64| std::net::TcpStream::connect(&self.addresses(*node)[0]).is_ok();
+        self.wait("the app", || self.commands.keys().any(is_up));
+        let node = self.commands.keys().copied().find(is_up).unwrap();
+        let state =
+            "len(db.execute('SELECT * FROM t').fetchall()), {f: open(f).read() for f in os.listdir()}";
+        self.run(node, &format!("state = {state}; assert state == ({rows}, dict({files})), state"));
+        node
+    }
+}
+
+/// Regression: each database got its newest state, so rows lacked their files.
+#[test]
+fn a_restore_leaves_out_rows_whose_files_are_not_archived() {
+    let (archive, mut site) = Site::archived(1);
+    let (url, out) = (archive.path(), site.test.dir.path().join("out"));
+    site.start_active(1);
+    site.run(1, "db.execute('CREATE TABLE large AS SELECT zeroblob(5000000) x'); put('a', '1'); commit()");
+    site.wait_recorded(&archive);
+    let (manifest, files) = (archive.record(), Path::new(&url).join("counter.files"));
+    let uploaded = super::listing(&files);
+    site.run(1, "put('b', '2'); commit(); db.execute('DROP TABLE large'); db.execute('VACUUM')");
+    // With a running node, a restore has every commit.
+    let newest = site.quire(&["restore", "--archive", &url, "--all", out.to_str().unwrap()]);
+    assert_eq!(stock(&out.join("app.db"), ROWS).unwrap(), "2");
+    site.test.open(1, "other").execute_batch("CREATE TABLE t AS SELECT 1").unwrap();
+    site.wait_recorded(&archive);
+    let later = newest["restored"][0]["index"].to_string();
+    site.test.kill(1);
+    site.commands.clear();
+    // The manifest and the later files have not arrived.
+    fs::write(Path::new(&url).join("quire.json"), manifest.to_string()).unwrap();
+    for name in super::listing(&files).into_keys().rev().filter(|name| !uploaded.contains_key(name)) {
+        fs::remove_file(files.join(&name)).or_else(|_| fs::remove_dir(files.join(&name))).unwrap();
+    }
+    site.quire(&["restore", "--archive", &url, "--force", "--all", out.to_str().unwrap()]);
+    assert_eq!(["app.db", "other.db"].map(|name| stock(&out.join(name), ROWS).unwrap()), ["1", "1"]);
+
+    let mut interrupted = TestCluster::prepare(1, &["--archive", &url, "--archive-takeover"]);
+    interrupted.start_with_fault(1, Some("restore.appended"));
+    interrupted.wait_killed(1);
+    let mut restored = Site::new(1, &["--archive", &url, "--archive-takeover"]);
+    restored.start(1);
+    restored.assert_state(1, "a='1'");
+    let first = archive.record()["epochs"].as_array().unwrap().last().unwrap()["first"].to_string();
+    for (at, rows) in [(later, "2"), (first, "1")] {
+        let file = out.join(&at);
+        restored.quire(&["restore", "--archive", &url, "--db", "app", "--at", &at, file.to_str().unwrap()]);
+        assert_eq!(stock(&file, ROWS).unwrap(), rows);
+    }
+    restored.quire(&["verify", "--archive"]);
+}
+
+/// Regression: a restored cluster was healthy without its app, and its HTTP API was open.
+#[test]
+fn a_restored_cluster_keeps_its_settings_and_expects_its_app() {
+    let (archive, mut site) = Site::archived(1);
+    site.start_active(1);
+    for (key, value) in [("default-db", "app"), ("max-transaction-mib", "7"), ("leader", "1")] {
+        site.quire(&["config", "set", key, value]);
+    }
+    site.run(1, "commit()");
+    site.wait_recorded(&archive);
+    drop(site);
+    let url = archive.path();
+    let copy = Site::new(1, &["--restore-from", &url]);
+    assert!(!copy.status().contains("app counter"), "{}", copy.status());
+    assert!(copy.test.node(1).store()["settings"]["archive"].is_null());
+
+    let flags = ["--archive", &url, "--archive-takeover", "--max-transaction-mib 9"];
+    let site = Site::new(1, &flags);
+    site.wait("the fault", || site.status().contains("app counter is down"));
+    site.test.wait_setting("default-db", "app");
+    let settings = &site.test.node(1).store()["settings"];
+    assert!(settings["max-transaction-mib"] == "9" && settings["leader"].is_null(), "{settings}");
+    site.quire(&["config", "set", "local-auth", "on"]);
+    site.wait("the setting", || archive.record()["settings"]["local-auth"] == "on");
+    drop(site);
+
+    let mut test = TestCluster::prepare(1, &flags);
+    test.start_node(1);
+    test.wait("the restore", || test.node(1).log().contains("restored from the archive"));
+    assert_eq!(get(&test.node(1).http, "/db/list").status, 401);
+}
+
+/// Regression: each database was saved at another time.
+#[test]
+fn a_backup_of_all_databases_has_the_files_of_its_rows() {
+    let mut site = Site::new(1, &[]);
+    site.start_active(1);
+    site.run(
+        1,
+        "import threading\n\
+         def rotate():\n \
+           own = sqlite3.connect('../app.db', 60, isolation_level=None)\n \
+           for n in range(2, 100000): put(str(n), ''); own.execute('UPDATE t SET x = ?', [n]); os.remove(str(n - 1))\n\
+         put('1', ''); commit(); threading.Thread(target=rotate).start()",
+    );
+    let formats: [&[&str]; 3] = [&[], &["--vacuum"], &["--format", "sql"]];
+    for (round, flags) in formats.into_iter().cycle().take(12).enumerate() {
+        let out = site.test.dir.path().join(format!("backup-{round}"));
+        let command = ["backup", "--all", out.to_str().unwrap(), "--http-addr", &site.test.node(1).http];
+        let output = quire(&[&command, flags].concat());
+        assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+        let query = |name: &str, sql: &str| {
+            let db = rusqlite::Connection::open(out.join(format!("{name}.db"))).unwrap();
+            db.execute_batch(&fs::read_to_string(out.join(format!("{name}.sql"))).unwrap_or_default())
+                .unwrap();
+            db.query_one(sql, [], |row| row.get::<_, i64>(0)).unwrap()
+        };
+        let name = query("app", "SELECT x FROM t");
+        let files = format!("SELECT count(*) FROM nodes WHERE CAST(name AS TEXT) = '{name}'");
+        assert_eq!(query("counter.files", &files), 1, "{flags:?}");
+    }
+}
