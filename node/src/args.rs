@@ -28,7 +28,8 @@ pub use bench::{
     BenchWritersArgs, DemoArgs, HostArgs,
 };
 pub use client::{
-    AppAction, ClientArgs, ConfigAction, EventsArgs, LeaderArgs, RemoveArgs, ShellArgs, TxArgs, VerifyArgs,
+    AppAction, AppRevertArgs, ClientArgs, ConfigAction, EventsArgs, LeaderArgs, RemoveArgs, ShellArgs,
+    TxArgs, VerifyArgs,
 };
 pub use common::{ConfirmArgs, DatabaseArgs, RequiredDatabaseArgs};
 pub use data::{
@@ -119,7 +120,7 @@ pub enum CliCommand {
     /// Install or remove systemd services for a node and its app.
     #[command(subcommand)]
     Service(ServiceAction),
-    /// Move an app to another node, or forget one.
+    /// Move an app to another node, revert it, or forget it.
     #[command(subcommand)]
     App(AppAction),
     /// Print the command that adds a node to the cluster.

@@ -21,6 +21,7 @@
 //! | node | rebuilding deleted or replaced files | `rebuild.written`, `rebuild.begun` |
 //! | node | serving the change feed | `feed.read`, `feed.synced`, `feed.sent` |
 //! | node | restoring a cluster from its archive | `restore.claimed`, `restore.appended`, `restore.recorded` |
+//! | node | reverting an app, after each database | `revert.written` |
 //! | command | each step of changing a user's files, or the catalog of `--dir` | `file.change` |
 //!
 //! The same feature enables these test switches:

@@ -139,6 +139,12 @@ pub enum AppAction {
         #[command(flatten)]
         client: ClientArgs,
     },
+    /// Return a --single app's databases and files to a point in time.
+    #[command(
+        long_about = "Return a --single app's databases and files to a point in time, from the archive. The app stops \
+        meanwhile. If this command is interrupted, the app stays stopped until you repeat it."
+    )]
+    Revert(AppRevertArgs),
     /// Stop expecting an app where it no longer runs. Its data stays.
     Remove {
         /// The app, as `quire status` names it.
@@ -147,6 +153,24 @@ pub enum AppAction {
         #[command(flatten)]
         client: ClientArgs,
     },
+}
+
+/// Flags of `quire app revert`.
+#[derive(Clone, Debug, Args)]
+pub struct AppRevertArgs {
+    /// The app, as `quire status` names it.
+    #[arg(value_name = "APP")]
+    pub app: String,
+    /// The point in time to return to.
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    pub at: String,
+    /// Show what would be discarded, and change nothing.
+    #[arg(long)]
+    pub dry_run: bool,
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
+    #[command(flatten)]
+    pub client: ClientArgs,
 }
 
 /// Flags of `quire tx`.

@@ -1,4 +1,4 @@
-//! `quire app`: moves an app, or has the cluster forget it.
+//! `quire app`: moves or reverts an app, or has the cluster forget it.
 
 use super::client::{Client, list, print, text};
 use crate::args::AppAction;
@@ -18,6 +18,7 @@ pub(super) fn run(action: &AppAction) -> anyhow::Result<ExitCode> {
             let message = format!("{app} runs on node {}", text(&moved["to"]));
             print(args.json, &moved, format_args!("{}", printable(&message)));
         }
+        AppAction::Revert(args) => super::revert::revert_app(args)?,
         AppAction::Remove { app, client: args } => {
             let removed = Client::with(args)?.post_long(&format!("/apps/remove?app={}", encode(app)))?;
             let message = match Vec::from_iter(list(&removed["running"]).map(text)).join(", ") {

@@ -19,9 +19,16 @@ pub(super) struct Hint(String);
 impl Hint {
     /// `command` is not quoted, so it must not contain user data. The hint never includes the user's password.
     pub(super) fn new(command: &str, database: &str, client: &ClientArgs) -> Hint {
-        Hint(format!("quire {command}"))
-            .with("--db", [database])
-            .with("--http-addr", client.has_custom_address().then_some(&client.http_addr))
+        Hint(format!("quire {command}")).with("--db", [database]).on(client)
+    }
+
+    /// A subcommand of `quire app`.
+    pub(super) fn for_app(action: &str, app: &str, client: &ClientArgs) -> Hint {
+        Hint(format!("quire app {action} {}", quoted(app))).on(client)
+    }
+
+    fn on(self, client: &ClientArgs) -> Hint {
+        self.with("--http-addr", client.has_custom_address().then_some(&client.http_addr))
             .with("--cacert", client.cacert.as_ref().map(|path| path.to_string_lossy()))
     }
 

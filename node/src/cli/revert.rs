@@ -1,4 +1,4 @@
-//! `quire db revert` and `quire db fork` commit a historical state of a database, through a node that has an
+//! `quire db revert`, `quire app revert` and `quire db fork` commit historical states, through a node that has an
 //! archive. A fork of the present needs none.
 
 use super::backup::{BackupTarget, download, escape, tables};
@@ -10,8 +10,9 @@ use super::progress::spinner;
 use super::restore::{StableFile, load};
 use super::undo::explain_refusal;
 use super::{confirm, database, time};
-use crate::args::{ForkArgs, RevertArgs};
+use crate::args::{AppRevertArgs, ForkArgs, RevertArgs};
 use anyhow::ensure;
+use quire_node_util::name::FILES_SUFFIX;
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
@@ -98,6 +99,61 @@ pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
         println!("To undo: {}", hint.with("--table", &args.tables));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns all databases and files of an app to a point in time.
+pub(super) fn revert_app(args: &AppRevertArgs) -> anyhow::Result<()> {
+    let (mut at, client, app) =
+        (time::resolve("--at", &args.at)?, Client::with(&args.client)?, line(&args.app));
+    let request = |at: &str, flag: &str, activity| {
+        let (bar, timeout) = (spinner(&app, activity), LOAD_TIMEOUT.as_secs());
+        let done = client.post_long(&format!(
+            "/apps/revert?app={}&at={}&timeout={timeout}s{flag}",
+            escape(&args.app),
+            escape(at)
+        ));
+        bar.finish_and_clear();
+        done
+    };
+    if args.dry_run || confirm::is_needed(args.confirm) {
+        let plan = request(&at, "&preview", "reading the archive")?;
+        at = plan["at"]["index"].to_string();
+        let mut preview = format!(
+            "Reverting {app} to {} restarts it, and discards these changes and any later ones:\n",
+            state(&plan)
+        );
+        for name in list(&plan["databases"]).map(text) {
+            let changes = describe_changes(&client, name, &at)
+                .unwrap_or_else(|why| Some(format!("  all later ones, which can't be listed: {why:#}\n")));
+            preview.extend(changes.map(|changes| format!("{}:\n{changes}", line(name))));
+        }
+        if args.dry_run {
+            super::client::print(
+                args.client.json,
+                &plan,
+                format_args!("{preview}Dry run: nothing was changed."),
+            );
+            return Ok(());
+        }
+        confirm::ask(&preview, None)?;
+    }
+    let done = request(&at, "", "stopping and reverting it")?;
+    let undo = Hint::for_app("revert", &args.app, &args.client).with("--at", [done["undo"].to_string()]);
+    let message =
+        format_args!("Reverted {app} to {}; its `quire run` starts it again.\nTo undo: {undo}", state(&done));
+    super::client::print(args.client.json, &done, message);
+    Ok(())
+}
+
+/// A database's changes since a point in time, if it has any. Of files, only their number is shown.
+fn describe_changes(client: &Client, name: &str, at: &str) -> anyhow::Result<Option<String>> {
+    let (selection, rows) =
+        if name.ends_with(FILES_SUFFIX) { ("&tables=nodes", 0) } else { ("", PREVIEW_ROWS) };
+    let mut changes = diff::paired(client, name, (at, "now"), selection, rows)?;
+    if let Some(table) = changes.pointer_mut("/differences/0/table").filter(|_| rows == 0) {
+        *table = "files and directories".into();
+    }
+    Ok(list(&changes["differences"]).next().map(|_| diff::describe(&changes)))
 }
 
 /// Creates a database from the present or a historical state of another one.

@@ -57,6 +57,7 @@ const RULES: &[(&str, &str, &[&str])] = &[
     ("DELETE", "/remove", &["remove"]),
     ("POST", "/apps/move", &["leader-ops"]),
     ("POST", "/apps/remove", &["remove"]),
+    ("POST", "/apps/revert", &["backup", "load"]),
     ("GET", "/config", &["status"]),
     ("POST", "/config", &["all"]),
     ("POST", "/rotate-key", &["all"]),

@@ -359,6 +359,12 @@ fn backups_and_undo_work_as_printed() {
     guides.follow("Return to a point in time", [&node]);
     assert_eq!(sql(&node, "app", ITEMS), "logo.png");
 
+    order(&node, "tea");
+    guides.follow("Return a whole app to a point in time", [&node]);
+    wait_healthy(&node, 1);
+    node.run("test ! -e /srv/shop/uploads/tea");
+    assert_eq!(sql(&node, "app", ITEMS), "logo.png");
+
     node.run("rm /srv/shop/uploads/logo.png");
     order(&node, "salt");
     guides.follow("Get a file back", [&node]);

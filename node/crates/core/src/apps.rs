@@ -9,6 +9,7 @@
 
 pub mod data;
 pub mod record;
+pub mod revert;
 mod startup;
 mod status;
 

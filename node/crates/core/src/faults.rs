@@ -158,6 +158,8 @@ causes! {
     HealthUnproven: App, Warning;
     /// An app is moving to another node.
     AppMoving: App, Warning;
+    /// An app is stopped for a revert.
+    AppReverting: App, Degraded;
     /// An app's last start on a standby has failed.
     AppFailedToStart: App, Degraded;
     /// An app's `quire run` was stopped on a node that expects it.

@@ -502,7 +502,8 @@ fn golden_requests_about_apps() {
         stage: MoveStage::Back,
         error: Some("why".into()),
     };
-    let record = AppRecord { nodes: [(2, declared)].into(), last_move: Some(last_move), data: None };
+    let record =
+        AppRecord { nodes: [(2, declared)].into(), revert: None, last_move: Some(last_move), data: None };
     let kept = golden("app-record-1.json", &serde_json::to_vec(&record).unwrap());
     assert_eq!(serde_json::from_slice::<AppRecord>(&kept).unwrap(), record);
 }
@@ -532,7 +533,7 @@ fn golden_paths_of_an_app() {
 
     let declared = AppDeclaration { single: true, is_named: true, ..AppDeclaration::default() };
     let data = Some(AppData { paths: paths(), holder: Some(2), missing: ["app".into()].into() });
-    let record = AppRecord { nodes: [(2, declared)].into(), last_move: None, data };
+    let record = AppRecord { nodes: [(2, declared)].into(), revert: None, last_move: None, data };
     let kept = golden("app-record-2.json", &serde_json::to_vec(&record).unwrap());
     assert_eq!(serde_json::from_slice::<AppRecord>(&kept).unwrap(), record);
 }

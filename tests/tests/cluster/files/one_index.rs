@@ -2,7 +2,7 @@
 
 use super::Site;
 use crate::archive_history::Site as Archive;
-use quire_tests::admin::{quire, quire_json};
+use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::stock;
 use quire_tests::http::get;
@@ -151,4 +151,72 @@ fn a_backup_of_all_databases_has_the_files_of_its_rows() {
         let files = format!("SELECT count(*) FROM nodes WHERE CAST(name AS TEXT) = '{name}'");
         assert_eq!(query("counter.files", &files), 1, "{flags:?}");
     }
+}
+
+#[test]
+fn a_revert_returns_rows_files_and_the_catalog_and_can_be_undone() {
+    let (_archive, mut site) = Site::archived(2);
+    site.flags = vec!["--dir", "tenants"];
+    for node in [1, 2] {
+        fs::create_dir_all(site.data(node).with_file_name("tenants")).unwrap();
+    }
+    site.start_active(2);
+    site.start(1);
+    site.run(
+        2,
+        "def add(name): c = sqlite3.connect('../tenants/' + name); c.execute('CREATE TABLE t(x)'); c.close()",
+    );
+    site.run(2, "add('old.db'); put('a', '1'); put('b', '2'); commit()");
+    let at = site.index().to_string();
+    site.run(2, "add('new.db'); os.remove('../tenants/old.db'); put('a', '3'); os.remove('b'); put('c', '4'); commit()");
+
+    let revert = ["app", "revert", "counter", "--http-addr", &site.test.node(1).http, "--at"];
+    let why = quire_fails(&[&revert[..], &["1"]].concat());
+    assert!(why.contains("the archive has no state"), "{why}");
+    let preview = String::from_utf8(quire(&[&revert[..], &[&at, "--dry-run"]].concat()).stdout).unwrap();
+    assert!(preview.contains("t: 1 inserted") && preview.contains("files and directories: "), "{preview}");
+    site.assert_state(2, "a='3', c='4'");
+
+    let has_only = |node, name: &str| {
+        site.run(node, &format!("found = [f for f in os.listdir('../tenants') if f.endswith('.db')]; assert found == ['{name}'], found"));
+        site.run(
+            node,
+            &format!(
+                "c = sqlite3.connect('../tenants/{name}'); c.execute('INSERT INTO t VALUES (1)'); c.commit()"
+            ),
+        );
+    };
+    let undo = site.quire(&["app", "revert", "counter", "--at", &at])["undo"].to_string();
+    has_only(site.assert_state(1, "a='1', b='2'"), "old.db");
+    site.quire(&["app", "revert", "counter", "--at", &undo]);
+    has_only(site.assert_state(2, "a='3', c='4'"), "new.db");
+    site.wait("a healthy status", || {
+        quire(&["status", "--http-addr", &site.test.node(1).http]).status.success()
+    });
+}
+
+#[test]
+fn an_interrupted_revert_keeps_the_app_stopped_until_it_is_finished() {
+    let (_archive, mut site) = Site::archived(1);
+    site.test.stop(1);
+    site.test.start_with_fault(1, Some("revert.written"));
+    site.test.leader();
+    site.start_active(1);
+    site.run(1, "put('a', '1'); commit()");
+    let at = site.index().to_string();
+    site.run(1, "commit()");
+    quire_fails(&["app", "revert", "counter", "--at", &at, "--http-addr", &site.test.node(1).http]);
+    site.test.wait_killed(1);
+    site.commands.clear();
+    // The last active machine's own changes would otherwise count as newer.
+    site.put(1, "a", "local");
+    site.test.start_with_fault(1, None);
+    site.test.leader();
+    site.start(1);
+    site.wait("the advice", || site.status().contains(&format!("`quire app revert counter --at {at}`")));
+    assert!(site.commands[&1].app().is_empty());
+    let undo = site.quire(&["app", "revert", "counter", "--at", &at])["undo"].to_string();
+    site.assert_state(1, "a='1'");
+    site.quire(&["app", "revert", "counter", "--at", &undo]);
+    site.assert_state(2, "a='1'");
 }

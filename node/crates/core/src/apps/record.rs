@@ -5,6 +5,7 @@
 //! another node or with other paths. Other starts and failures are only in the nodes' reports.
 
 use super::data::AppData;
+use super::revert::AppRevert;
 use super::{NameCheck, RunReport};
 use crate::app::AppPhase;
 use crate::settings::ClusterSettings;
@@ -29,6 +30,9 @@ pub type AppRecords = BTreeMap<String, AppRecord>;
 pub struct AppRecord {
     /// The nodes on which a command is expected.
     pub nodes: BTreeMap<u64, AppDeclaration>,
+    /// The unfinished revert. Version 0.4.0 ignores this key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revert: Option<AppRevert>,
     /// The current move, or else the last one.
     pub last_move: Option<AppMove>,
     /// What a `--single` app consists of, once it has started. A leader of 0.4.0 drops this key.
@@ -122,7 +126,7 @@ impl AppRecord {
             ..AppDeclaration::default()
         };
         let data = self.data.as_ref().map(|it| AppData { paths: it.paths.clone(), ..AppData::default() });
-        AppRecord { nodes: [(FORMER_NODES, former)].into(), last_move: None, data }
+        AppRecord { nodes: [(FORMER_NODES, former)].into(), revert: self.revert, last_move: None, data }
     }
 
     /// The names of the app's databases of `--db`, and of its catalog of `--dir`.

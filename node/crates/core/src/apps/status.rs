@@ -1,6 +1,7 @@
 //! The status of the cluster's apps: what their records expect, against what the nodes report.
 
 use super::record::{AppRecord, AppRecords};
+use super::revert::AppRevert;
 use super::{
     CRASH_LOOP_FAILURES, Ending, ExitRecord, FilesReport, MAX_EXITS, NodeApps, RunReport, Unreplicated,
     elapsed,
@@ -54,6 +55,9 @@ pub struct AppStatus {
     pub unversioned: Vec<String>,
     /// The node that it is moving to.
     pub moving_to: Option<String>,
+    /// The unfinished revert that keeps it stopped.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revert: Option<AppRevert>,
     /// Failed commands, hooks and health checks, and the faults that its commands report.
     pub faults: Vec<OnNode<AppFault>>,
     /// How often it has failed in the last five minutes, up to five times per command.
@@ -247,6 +251,7 @@ pub fn statuses(nodes: &BTreeMap<u64, NodeApps>, records: &AppRecords) -> Vec<Ap
         };
         if let Some(first) = rows.first_mut() {
             first.stopped = expected.iter().filter(is_stopped).map(u64::to_string).collect();
+            first.revert = records.get(name).filter(|_| single).and_then(|record| record.revert);
             first.optional = !single
                 && declared.all(|(_, it)| it.is_optional)
                 && runs.iter().all(|run| run.report.ending == Some(Ending::Stopped));

@@ -9,6 +9,7 @@ use crate::node::time_series::Counters;
 use bytes::Bytes;
 use quire_node_core::apps::data::PathNames;
 use quire_node_core::apps::record::AppDeclaration;
+use quire_node_core::apps::revert::RevertStep;
 use quire_node_core::apps::{NodeApps, Placement};
 use quire_node_core::leadership::Fitness;
 use quire_node_core::lease::SessionId;
@@ -255,6 +256,8 @@ pub enum AppRequest {
     },
     /// Deletes the record; returns the index to wait for.
     Remove,
+    /// A step of the revert with this id.
+    Revert(u64, RevertStep),
     /// Has any node forget the departed commands; returns the number of the others as an index.
     Forget,
 }
@@ -428,6 +431,7 @@ impl PeerRequest {
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
+            PeerRequest::App { request: AppRequest::Revert(..), .. } => 7,
             PeerRequest::RepairArchive { .. } => 7,
             PeerRequest::App { request: AppRequest::Started(_), .. }
             | PeerRequest::Claim { paths: Some(_), .. } => 7,

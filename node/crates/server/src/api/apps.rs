@@ -1,10 +1,11 @@
 //! `/apps/move` and `/apps/remove`. Any node serves them, and forwards to the leader.
 
-use super::common::ApiState;
+use super::common::{Api, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::{Params, body};
 use axum::extract::State;
 use axum::http::StatusCode;
+use quire_node_core::apps::record::AppRecord;
 use quire_node_engine::cluster::apps::{self, moves};
 use quire_node_engine::cluster::{catalog, names};
 use serde_json::json;
@@ -37,15 +38,18 @@ pub(super) async fn move_app(State(api): ApiState, params: Params) -> HttpResult
     Ok(body(&json!({ "app": app, "from": from, "to": to }), false))
 }
 
-pub(super) async fn remove(State(api): ApiState, params: Params) -> HttpResult {
-    let (node, app) = (&api.node, app(&params)?);
-    if !catalog::try_catch_up(node, CATCH_UP_TIMEOUT).await {
+/// The app that a request names, and its current record.
+pub(super) async fn find<'a>(api: &Api, params: &'a Params) -> Result<(&'a str, AppRecord), Refused> {
+    let app = app(params)?;
+    if !catalog::try_catch_up(&api.node, CATCH_UP_TIMEOUT).await {
         return Err(Refused::unavailable("there is no leader, or this node lags"));
     }
-    if node.app_record(app).is_none() {
-        let message = format!("no app is recorded as {app}; `quire status` lists the apps");
-        return Err(Refused(StatusCode::NOT_FOUND, message));
-    }
+    let message = format!("no app is recorded as {app}; `quire status` lists the apps");
+    Ok((app, api.node.app_record(app).ok_or(Refused(StatusCode::NOT_FOUND, message))?))
+}
+
+pub(super) async fn remove(State(api): ApiState, params: Params) -> HttpResult {
+    let (node, (app, _)) = (&api.node, find(&api, &params).await?);
     let running: Vec<_> = apps::remove(node, app).await?.into_iter().map(|id| node.label(id)).collect();
     Ok(body(&json!({ "app": app, "running": running }), false))
 }

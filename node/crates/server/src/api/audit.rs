@@ -9,9 +9,10 @@ use axum::http::{Method, StatusCode};
 use std::net::IpAddr;
 use tracing::info;
 
-const PATHS: [&str; 13] = [
+const PATHS: [&str; 14] = [
     "/apps/move",
     "/apps/remove",
+    "/apps/revert",
     "/boot",
     "/config",
     "/db/drop",
@@ -45,7 +46,7 @@ impl AuditRecord {
             return None;
         }
         let params = Params::parse(request.uri.query().unwrap_or_default());
-        if params.flag("preview") && path.ends_with("/rows") {
+        if params.flag("preview") && (path.ends_with("/rows") || path == "/apps/revert") {
             return None;
         }
         let from = sender(&request.extensions);

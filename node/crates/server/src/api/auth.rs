@@ -290,6 +290,7 @@ fn route_permissions(method: &Method, path: &str) -> &'static [&'static str] {
         "/db/request" | "/db/revert/rows" => &["query", "execute"],
         "/db/backup" | "/apps/files" | "/apps/files/download" => &["backup"],
         "/db/load" | "/db/revert" | "/db/revert/tables" | "/db/revert/tables/preview" | "/boot" => &["load"],
+        "/apps/revert" => &["backup", "load"],
         "/snapshot" | "/reap" => &["snapshot"],
         "/remove" | "/apps/remove" => &["remove"],
         "/readyz" => &["ready"],

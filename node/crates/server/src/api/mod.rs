@@ -14,6 +14,7 @@
 //! | `/remove` | DELETE | removes the member of the body, `{"id":"2"}`; `timeout=30s` |
 //! | `/rotate-key` | POST | gives all members a new cluster key |
 //! | `/apps/move`, `/apps/remove` | POST | moves the app `app=NAME` to another node; forgets it |
+//! | `/apps/revert` | POST | returns an app's databases and files to an earlier state, see `revert_app` |
 //! | `/apps/files`, `/apps/files/download` | GET | lists and sends an app's files, see `files` |
 //! | `/config` | GET, POST | the cluster's settings, see `settings` |
 //! | `/events`, `/notify` | GET, POST | what has happened; a test notification. See `events` |
@@ -67,6 +68,7 @@ pub(crate) mod outcome;
 mod position;
 mod refused;
 mod revert;
+mod revert_app;
 mod revert_job;
 mod rows;
 pub mod server;
@@ -116,6 +118,7 @@ fn routes(api: Arc<Api>) -> Router {
         .route("/rotate-key", post(members::rotate_key))
         .route("/apps/move", post(apps::move_app))
         .route("/apps/remove", post(apps::remove))
+        .route("/apps/revert", post(revert_app::revert))
         .route("/apps/files", get(files::list))
         .route("/apps/files/download", get(files::download))
         .route("/config", get(settings::get).post(settings::set))

@@ -24,7 +24,12 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
     });
     let restart =
         format!("Start its `quire run`, or, if that is gone for good, run `quire app remove {name}`");
+    findings.extend(app.revert.map(|revert| {
+        fault(AppReverting, "is stopped for a revert")
+            .advise(&format!("If that was interrupted, {}", revert.remedy(name)))
+    }));
     match app.state {
+        _ if app.revert.is_some() => {}
         AppState::Running | AppState::Moving | AppState::Unhealthy => {}
         // Otherwise an app that fails at every start would be healthy most of the time.
         AppState::Starting if app.recent_failures > 0 => {

@@ -98,7 +98,7 @@ pub(crate) async fn serve(
     let (record, vacancy) =
         (node.app_record(app).unwrap_or_default(), node.claims.table(term).observe_vacancy(app, now));
     let awaited = paths.and_then(|paths| record.data.as_ref()?.awaited_holder(who.node, &paths, vacancy));
-    let must_wait = match record.target() {
+    let must_wait = match record.claimant() {
         Some(target) => target != who.node,
         None if awaited.is_some_and(|holder| node.raft_status().peers.contains_key(&holder)) => true,
         // That version never says that it is impaired, as it is once the app's files are converted. So no other node
@@ -179,7 +179,7 @@ async fn collect_silences(node: &Arc<Node>, term: u64, voters: BTreeSet<NodeId>)
 
 /// On the leader: revokes the leases of a node's apps. Transactions that have reached Raft when this returns may still
 /// commit; apps can retry the rest.
-async fn end_leases(node: &Arc<Node>, other: NodeId) {
+pub(super) async fn end_leases(node: &Arc<Node>, other: NodeId) {
     for database in node.registry().open_databases() {
         if let Some(sent) = database.write_path(|path| path.revoke_lease(other)) {
             let _ = timeout(DRAIN_TIMEOUT, sent).await;

@@ -6,6 +6,7 @@
 pub mod claims;
 pub mod evacuation;
 pub mod moves;
+pub mod revert;
 
 use super::client::{LeaderError, ServeLocally as _, attempt, call, call_leader};
 use super::message::{AppRequest, PeerRequest, PeerResponse};
@@ -79,7 +80,7 @@ pub(super) async fn handle(
             let limit = node.settings().get(|shared| shared.lease_timeout).unwrap_or(TRANSACTION_TIMEOUT);
             let overdue_since = (clock::unix_millis() / 1000).saturating_sub(limit.as_secs());
             let overdue = writers.iter().find(|writer| writer.node == from && writer.since <= overdue_since);
-            let target = Whereabouts::of(node.app_record(app).and_then(|record| record.target()), from);
+            let target = Whereabouts::of(node.app_record(app).and_then(|record| record.claimant()), from);
             let mut table = node.claims.table(term);
             ended_claim.into_iter().for_each(|number| table.release_number(app, from, number));
             let (holder_id, address) = table.holder(app, now).unzip();
@@ -110,6 +111,7 @@ pub(super) async fn handle(
             })
             .await
         }
+        AppRequest::Revert(id, step) => revert::serve(node, app, id, step).await,
         AppRequest::Forget => {
             if node.apps.forget(|old| old.app == app) {
                 store(node).await;

@@ -1,0 +1,46 @@
+//! The part of an app's record that keeps the app stopped while `quire app revert` changes its databases.
+
+use super::record::AppRecord;
+use serde::{Deserialize, Serialize};
+
+/// No member has this id.
+const NO_NODE: u64 = 0;
+
+/// An unfinished revert. The app's holder leaves, and no node gets the claim.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AppRevert {
+    /// A random number that identifies the request. A later request takes the revert over.
+    pub id: u64,
+    /// The entry that the app returns to.
+    pub to: u64,
+    /// An entry with the app's state before the revert. Until this is set, no database has changed.
+    pub undo: Option<u64>,
+}
+
+/// The requests of a revert, in their order. All but the first are for the leader, and return the index to wait for.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum RevertStep {
+    /// Checks that a node knows reverts.
+    Check,
+    /// Records the revert to this entry.
+    Begin(u64),
+    /// Succeeds once the app has stopped, and all its transactions are decided.
+    Fence,
+    /// Lets the app start.
+    End,
+}
+
+impl AppRecord {
+    /// The only node that may get the claim, during a move. During a revert, that is none of the members.
+    pub fn claimant(&self) -> Option<u64> {
+        self.revert.map(|_| NO_NODE).or(self.target())
+    }
+}
+
+impl AppRevert {
+    /// The commands that let the app start again.
+    pub fn remedy(&self, app: &str) -> String {
+        let undo = self.undo.map_or("now".into(), |index| index.to_string());
+        format!("finish it with `quire app revert {app} --at {}`, or cancel it with `--at {undo}`", self.to)
+    }
+}

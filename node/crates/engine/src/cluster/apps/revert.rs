@@ -1,0 +1,118 @@
+//! Keeps an app stopped for `quire app revert`. The revert is in the app's record ([`AppRevert`]), so it outlasts its
+//! caller and the leader.
+
+use super::claims::end_leases;
+use super::{CHANGE_TIMEOUT, ask, request, update};
+use crate::cluster::client::{LeaderError, call_leader};
+use crate::cluster::message::{AppRequest, PeerResponse, nonce};
+use crate::node::Node;
+use crate::runtime::clock;
+use quire_node_core::apps::revert::{AppRevert, RevertStep};
+use quire_node_core::claim::ClaimResponse;
+use quire_node_core::command::Command;
+use quire_node_core::lease::{SessionId, Who};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// Timeout for the app to finish its requests, exit, and store its files.
+const STOP_TIMEOUT: Duration = Duration::from_secs(300);
+const SUPERSEDED: &str = "another command has taken this revert over, or has removed the app";
+
+pub(super) async fn serve(
+    node: &Arc<Node>,
+    app: &str,
+    id: u64,
+    step: RevertStep,
+) -> Result<PeerResponse, PeerResponse> {
+    let undo = match step {
+        RevertStep::Check => return Ok(PeerResponse::Index(0)),
+        RevertStep::Fence => Some(fence(node, app).await?),
+        RevertStep::Begin(_) | RevertStep::End => None,
+    };
+    update(node, app, |record| {
+        record.revert = match (step, record.revert) {
+            (RevertStep::Begin(_), _) if record.target().is_some() => {
+                return Err(format!("{app} is moving; wait until that has ended"));
+            }
+            (RevertStep::Begin(to), old) => Some(AppRevert { id, to, undo: old.and_then(|old| old.undo) }),
+            (RevertStep::Fence, Some(own)) if own.id == id => {
+                Some(AppRevert { undo: own.undo.or(undo), ..own })
+            }
+            (RevertStep::End, own) if own.is_none_or(|own| own.id == id) => None,
+            _ => return Err(SUPERSEDED.into()),
+        };
+        Ok(())
+    })
+    .await
+}
+
+/// Invalidates the app's last claim, once that is released or has expired. Returns an entry after all its commits.
+async fn fence(node: &Arc<Node>, app: &str) -> Result<u64, PeerResponse> {
+    let (term, who) = (node.leadership().leading()?, Who { node: node.id(), session: SessionId::MAX });
+    let ClaimResponse::Reserved { before } = node.claims.table(term).request(app, who, "", clock::now())
+    else {
+        return Err(PeerResponse::Unavailable(format!("{app} hasn't stopped; stop its `quire run`")));
+    };
+    node.claims.table(term).release(app, who);
+    if let Some(before) = before {
+        end_leases(node, before).await;
+    }
+    let proposed = node.raft().propose_in_term(Command::Barrier { nonce: nonce() }.encode(), term).await;
+    Ok(proposed.map_err(|error| PeerResponse::Unavailable(error.to_string()))?.index)
+}
+
+/// The caller's end of a revert. Dropping it leaves the app stopped.
+#[derive(Debug)]
+pub struct RevertHandle<'a> {
+    node: &'a Arc<Node>,
+    app: &'a str,
+    id: u64,
+}
+
+impl<'a> RevertHandle<'a> {
+    /// Begins a revert to an entry, or takes an unfinished one over.
+    pub async fn begin(node: &'a Arc<Node>, app: &'a str, to: u64) -> Result<RevertHandle<'a>, LeaderError> {
+        let handle = RevertHandle { node, app, id: nonce() };
+        for voter in node.raft_status().voters {
+            let check = request(node, app, AppRequest::Revert(handle.id, RevertStep::Check));
+            if let PeerResponse::Refused(_) = ask(node, voter, check).await {
+                return Err(LeaderError::Refused(format!(
+                    "upgrade node {} first: as the leader, its version would start the app during the revert",
+                    node.label(voter)
+                )));
+            }
+        }
+        handle.send(RevertStep::Begin(to), CHANGE_TIMEOUT).await.map(|()| handle)
+    }
+
+    /// Waits until the app has stopped. Returns the entry that undoes the revert.
+    pub async fn fence(&self) -> Result<u64, LeaderError> {
+        self.send(RevertStep::Fence, STOP_TIMEOUT).await?;
+        self.recorded().and_then(|revert| revert.undo).ok_or_else(|| LeaderError::Refused(SUPERSEDED.into()))
+    }
+
+    /// Lets the app start.
+    pub async fn end(&self) -> Result<(), LeaderError> {
+        self.send(RevertStep::End, CHANGE_TIMEOUT).await
+    }
+
+    /// The revert, for as long as it is this caller's.
+    pub fn recorded(&self) -> Option<AppRevert> {
+        self.node.app_record(self.app)?.revert.filter(|revert| revert.id == self.id)
+    }
+
+    /// Returns once the revert is no longer this caller's.
+    pub async fn superseded(&self) -> LeaderError {
+        let mut settings = self.node.settings().cluster();
+        while self.recorded().is_some() && settings.changed().await.is_ok() {}
+        LeaderError::Refused(SUPERSEDED.into())
+    }
+
+    async fn send(&self, step: RevertStep, limit: Duration) -> Result<(), LeaderError> {
+        let &RevertHandle { node, app, id } = self;
+        let index = call_leader(node, request(node, app, AppRequest::Revert(id, step)), limit).await?;
+        let applied = timeout(CHANGE_TIMEOUT, node.wait_dispatched(index)).await;
+        applied.map_err(|_| LeaderError::Unavailable("this node lags".into()))
+    }
+}
