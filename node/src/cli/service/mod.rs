@@ -233,9 +233,10 @@ fn finish_founding(own_address: impl FnOnce() -> anyhow::Result<String>) -> anyh
 }
 
 fn remove(app: Option<&str>) -> anyhow::Result<()> {
-    let mut units = Vec::from_iter(app_units()?.into_iter().map(|unit| unit.name));
+    let is_meant =
+        |unit: &AppUnit| app.is_none_or(|app| unit.name == unit_name(app) || unit.primary() == Some(app));
+    let mut units = Vec::from_iter(app_units()?.into_iter().rev().filter(is_meant).map(|unit| unit.name));
     if let Some(app) = app {
-        units.retain(|unit| *unit == unit_name(app));
         ensure!(!units.is_empty(), "`quire service install` has installed no app {app} on this machine");
     } else if units.is_empty() && read(Path::new(JOIN_FILE))?.is_none() {
         bail!("`quire service install` has installed nothing on this machine");
@@ -274,6 +275,14 @@ struct AppUnit {
     text: String,
 }
 
+impl AppUnit {
+    /// The app that this is a worker of.
+    fn primary(&self) -> Option<&str> {
+        self.text.lines().find_map(|line| line.strip_prefix(syntax::AFTER_APP)?.strip_suffix(".service"))
+    }
+}
+
+/// Workers come last, as they wait for their apps.
 fn app_units() -> anyhow::Result<Vec<AppUnit>> {
     let mut units = Vec::new();
     for entry in std::fs::read_dir(UNIT_DIR).context(UNIT_DIR)? {
@@ -283,7 +292,7 @@ fn app_units() -> anyhow::Result<Vec<AppUnit>> {
             units.extend(text.map(|text| AppUnit { name, text }));
         }
     }
-    units.sort_by(|one, other| one.name.cmp(&other.name));
+    units.sort_by_key(|unit| (unit.primary().is_some(), unit.name.clone()));
     Ok(units)
 }
 

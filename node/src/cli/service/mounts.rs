@@ -50,12 +50,15 @@ pub(super) fn unit_lines(quire: &str, flags: &str, paths: &[PathBuf]) -> String 
 
 /// Fails unless all that is configured for these paths is mounted, and this user can enter the first.
 pub(super) fn check(paths: &[PathBuf]) -> anyhow::Result<()> {
+    // In a unit's sandbox, each writable directory is a mount point. Process 1 is outside it, but may be hidden.
+    let process = if std::fs::File::open("/proc/1/mountinfo").is_ok() { 1 } else { std::process::id() };
     for (unit, path) in units(paths) {
         let is_configured =
             [UNIT_DIR, GENERATED_UNIT_DIR].iter().any(|dir| Path::new(dir).join(&unit).is_file());
         let path = path.to_string_lossy();
         ensure!(
-            !is_configured || execute("mountpoint", &["--quiet", &path]).is_ok(),
+            !is_configured
+                || execute("/bin/findmnt", &["--task", &process.to_string(), "--mountpoint", &path]).is_ok(),
             "{path} is not mounted: mount it, or remove it from /etc/fstab and run `systemctl daemon-reload`"
         );
     }

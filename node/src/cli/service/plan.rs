@@ -1,7 +1,7 @@
 //! Checks the flags of `quire service install`, and divides them between the node, the app and the next machine. Changes
 //! nothing.
 
-use super::syntax::{self, MARK, NEXT_MACHINE, Variable, exec_word, path_word};
+use super::syntax::{self, AFTER_APP, MARK, NEXT_MACHINE, Variable, exec_word, path_word};
 use super::{NODE_USER, mounts, shell_syntax};
 use crate::args::{GivenFlag, InstallArgs, NodeArgs};
 use crate::cli::configure::{SERVICE_DIR, configure};
@@ -248,24 +248,26 @@ impl ServicePlan {
         let url = url::Url::parse(&archive_url(archive)).ok().filter(|url| url.scheme() == "file")?;
         let directory = url.to_file_path().ok()?;
         let writable = path_word(&format!("-{}", directory.to_str()?));
-        // Outside the sandbox, in which that directory is always a mount point.
-        let mounts = mounts::unit_lines(&format!("+{}", self.quire), "--for-empty-node ", &[directory]);
+        let mounts = mounts::unit_lines(&self.quire, "--for-empty-node ", &[directory]);
         Some(format!("{MARK}[Unit]\n{mounts}ReadWritePaths={writable}\n"))
     }
 }
 
-/// The unit of an app. `run` has the arguments of `quire`.
+/// The unit of an app or a worker. `run` has the arguments of `quire`.
 fn app_unit(args: &InstallArgs, app: &str, quire: &str, directory: &str, run: &[String]) -> String {
     let (flags, top) = (&args.run, Path::new(directory));
     let data = flags.db.iter().chain(&flags.dir).chain(&flags.files).map(|path| top.join(path));
     let mounts = mounts::unit_lines(quire, "", &Vec::from_iter([top.to_owned()].into_iter().chain(data)));
-    let env_files = [format!("{SETTINGS_FILE}-{app}")];
+    let primary = primary_of(args);
+    let env_files =
+        Vec::from_iter(primary.into_iter().chain([app]).map(|it| format!("{SETTINGS_FILE}-{it}")));
+    let after = primary.map_or(String::new(), |primary| format!("{AFTER_APP}{primary}.service\n"));
     let app_port = flags.app_addr.as_ref().and_then(|address| address.rsplit_once(':')?.1.parse().ok());
     let is_privileged = flags.listen.map(|it| it.port()).into_iter().chain(app_port).any(|port| port < 1024);
     // Without its `-`, WorkingDirectory would imply RequiresMountsFor. PWD keeps the links in its path.
     format!(
         "[Unit]\nDescription={app}, run by Quire\nWants=quire.service\nAfter=quire.service\nStartLimitIntervalSec=0\n\
-         {mounts}Type=exec\nUser={user}\n{capability}WorkingDirectory=-{literal}\nEnvironment={pwd}\n\
+         {after}{mounts}Type=exec\nUser={user}\n{capability}WorkingDirectory=-{literal}\nEnvironment={pwd}\n\
          CacheDirectory=quire-{app}\nEnvironment=XDG_CACHE_HOME=/var/cache/quire-{app}\n\
          EnvironmentFile=-{read}\nEnvironment={ENV_FILES_VARIABLE}={reread}\n\
          ExecStart={quire} {command}\nExecReload=/bin/sh -c \"kill -HUP $$MAINPID\"\n\
@@ -283,8 +285,19 @@ fn app_unit(args: &InstallArgs, app: &str, quire: &str, directory: &str, run: &[
     )
 }
 
+/// The app that the command is a worker of.
+fn primary_of(args: &InstallArgs) -> Option<&str> {
+    args.given.iter().find(|flag| flag.name == "with")?.value.as_ref()?.to_str()
+}
+
 /// A derived name would change with the flags, and so leave a second unit.
 fn app_name(args: &InstallArgs) -> anyhow::Result<String> {
+    if let Some(primary) = primary_of(args) {
+        let name = args.run.app_name.clone().unwrap_or_else(|| format!("{primary}.worker"));
+        ensure!(name != primary, "with --with, --app names the worker; give it a name of its own");
+        quire_node_util::name::check(primary).and(quire_node_util::name::check(&name)).context("--with")?;
+        return Ok(name);
+    }
     let single = args.run.single.as_ref().filter(|name| !name.is_empty());
     match (&args.run.app_name, single) {
         (Some(one), Some(other)) if one != other => {

@@ -1,5 +1,6 @@
 //! Signals that a service manager, a terminal or another process sends to `quire run`.
 
+use crate::system::systemd;
 use nix::libc;
 use nix::sys::signal::Signal;
 use nix::unistd::{getpgrp, getsid};
@@ -57,10 +58,12 @@ impl Signals {
         .await
     }
 
-    /// The next signal that asks a program to stop.
+    /// The next signal that asks a program to stop. For a service, SIGHUP is a reload.
     pub(crate) async fn next_stop(&mut self) -> Signal {
         loop {
-            if let Some(signal) = as_stop_signal(self.next().await) {
+            if let Some(signal) = as_stop_signal(self.next().await)
+                && !(signal == Signal::SIGHUP && systemd::is_main_process())
+            {
                 return signal;
             }
         }
