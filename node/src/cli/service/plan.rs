@@ -258,12 +258,14 @@ fn app_unit(args: &InstallArgs, app: &str, quire: &str, directory: &str, run: &[
     let (flags, top) = (&args.run, Path::new(directory));
     let data = flags.db.iter().chain(&flags.dir).chain(&flags.files).map(|path| top.join(path));
     let mounts = mounts::unit_lines(quire, "", &Vec::from_iter([top.to_owned()].into_iter().chain(data)));
-    let primary = primary_of(args);
+    let primary = flags.with.as_deref();
     let env_files =
         Vec::from_iter(primary.into_iter().chain([app]).map(|it| format!("{SETTINGS_FILE}-{it}")));
     let after = primary.map_or(String::new(), |primary| format!("{AFTER_APP}{primary}.service\n"));
-    let app_port = flags.app_addr.as_ref().and_then(|address| address.rsplit_once(':')?.1.parse().ok());
-    let is_privileged = flags.listen.map(|it| it.port()).into_iter().chain(app_port).any(|port| port < 1024);
+    let own = flags.listen.iter().chain(flags.forward.iter().map(|route| &route.listen)).map(|it| it.port());
+    let targets = flags.app_addr.iter().chain(flags.forward.iter().map(|route| &route.app));
+    let mut ports = own.chain(targets.filter_map(|it| it.rsplit_once(':')?.1.parse::<u16>().ok()));
+    let is_privileged = ports.any(|port| port < 1024);
     // Without its `-`, WorkingDirectory would imply RequiresMountsFor. PWD keeps the links in its path.
     format!(
         "[Unit]\nDescription={app}, run by Quire\nWants=quire.service\nAfter=quire.service\nStartLimitIntervalSec=0\n\
@@ -285,14 +287,9 @@ fn app_unit(args: &InstallArgs, app: &str, quire: &str, directory: &str, run: &[
     )
 }
 
-/// The app that the command is a worker of.
-fn primary_of(args: &InstallArgs) -> Option<&str> {
-    args.given.iter().find(|flag| flag.name == "with")?.value.as_ref()?.to_str()
-}
-
 /// A derived name would change with the flags, and so leave a second unit.
 fn app_name(args: &InstallArgs) -> anyhow::Result<String> {
-    if let Some(primary) = primary_of(args) {
+    if let Some(primary) = args.run.with.as_deref() {
         let name = args.run.app_name.clone().unwrap_or_else(|| format!("{primary}.worker"));
         ensure!(name != primary, "with --with, --app names the worker; give it a name of its own");
         quire_node_util::name::check(primary).and(quire_node_util::name::check(&name)).context("--with")?;

@@ -69,6 +69,8 @@ fn what_cannot_become_a_service_is_refused() {
         ("--db app.db", "name the app with --app"),
         ("--single=../x", "name the app with --app"),
         ("--app a --single=b", "different names"),
+        ("--with a --app a", "a name of its own"),
+        ("--with ../a --app b", "--with"),
         ("--app a --data-dir /data", "mount its disk there"),
         ("--app a --join-file /dev/null", "has no invitation"),
         ("--app a --join quire-AQAB", "corrupt or truncated"),
