@@ -33,7 +33,7 @@ impl Site {
     }
 
     /// Runs the app on the first of two nodes.
-    fn with_shop(flags: &[&str]) -> Site {
+    fn with_orders(flags: &[&str]) -> Site {
         let mut site = Site::new(2);
         site.put_order(1, "real");
         site.deploy(1, flags);
@@ -56,7 +56,7 @@ impl Site {
 
 /// Regression: the standby imported what it had, and took the app over.
 fn the_last_holder_imports(flags: &[&str]) {
-    let mut site = Site::with_shop(&[]);
+    let mut site = Site::with_orders(&[]);
     site.put_order(2, "stale");
     site.deploy(2, flags);
     site.expect("warning", "restart the command on node 1", json!({ "standby": ["2"], "ready": [] }));
@@ -93,7 +93,7 @@ fn the_last_holder_imports_added_files() {
 
 #[test]
 fn files_of_a_machine_that_was_restarted_too_early_can_be_brought_back() {
-    let mut site = Site::with_shop(&[]);
+    let mut site = Site::with_orders(&[]);
     site.deploy(1, FILES);
     site.expect("warning", "restart the command on node 2", json!({ "node": "2" }));
     site.deploy(2, FILES);
@@ -120,7 +120,7 @@ fn an_import_that_is_lost_at_the_first_start_degrades_the_status() {
 
 #[test]
 fn the_last_holder_removes_a_path() {
-    let mut site = Site::with_shop(DB);
+    let mut site = Site::with_orders(DB);
     site.deploy(2, &[]);
     site.expect("degraded", "restart the command on node 1", json!({ "ready": [] }));
     site.deploy(1, &[]);
