@@ -128,6 +128,7 @@ pub struct Fixture {
 impl Fixture {
     /// Starts a command on each node. The nodes must be running.
     pub fn start(dir: &Path, nodes: Nodes, seed: u64) -> anyhow::Result<Fixture> {
+        processes::leave_terminal();
         SCRIPTS.iter().try_for_each(|(name, text)| std::fs::write(dir.join(name), text))?;
         std::fs::create_dir(dir.join(LOGS))?;
         std::fs::create_dir(dir.join(LIFETIMES))?;
