@@ -139,6 +139,7 @@ impl AppRecord {
 
     /// Sets or removes a node's commands, and forgets the nodes that have left the cluster.
     pub fn declare(&mut self, node: u64, declared: Option<AppDeclaration>, is_member: impl Fn(u64) -> bool) {
+        let unplaced = self.revert.map(|_| self.without_nodes().nodes);
         if let Some((former, declared)) = self.nodes.get_mut(&FORMER_NODES).zip(declared.as_ref()) {
             former.single &= !declared.single;
             former.multiple &= !declared.multiple;
@@ -146,6 +147,10 @@ impl AppRecord {
         self.nodes.remove(&node);
         self.nodes.extend(declared.map(|declared| (node, declared)));
         self.nodes.retain(|&id, it| is_member(id) || id == FORMER_NODES && (it.single || it.multiple));
+        // An unfinished revert outlasts the app's last command.
+        if !self.nodes.values().any(|it| it.single) {
+            self.nodes.extend(unplaced.unwrap_or_default());
+        }
         self.data.take_if(|_| !self.nodes.values().any(|it| it.single));
     }
 

@@ -44,3 +44,18 @@ impl AppRevert {
         format!("finish it with `quire app revert {app} --at {}`, or cancel it with `--at {undo}`", self.to)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A record without nodes is deleted, and the next command would start the app on a part of the revert.
+    #[test]
+    fn an_unfinished_revert_outlasts_the_last_command() {
+        let text = r#"{"nodes":{"1":{"single":true,"data":["app"]}},"revert":{"id":9,"to":5,"undo":7}}"#;
+        let mut record: AppRecord = serde_json::from_str(text).unwrap();
+        record.declare(1, None, |id| id == 1);
+        assert!(record.nodes.values().any(|declared| declared.single) && record.databases().contains("app"));
+        assert_eq!(record.without_nodes().revert, Some(AppRevert { id: 9, to: 5, undo: Some(7) }));
+    }
+}

@@ -11,6 +11,7 @@ use super::upload::LoadPermit;
 use super::{Params, apps, body};
 use crate::backup::app::{catalog_names, catalog_without, disown_files, has_all_files};
 use crate::backup::load::{self, Overwrite};
+use crate::events::restore_event;
 use axum::extract::State;
 use quire_node_archive::history::point_in_time::{PointInTime, rfc3339};
 use quire_node_archive::history::view::HistoricalView;
@@ -53,6 +54,9 @@ pub(super) async fn revert(State(api): ApiState, params: Params) -> HttpResult {
             None => Refused(code, why),
         };
         response["undo"] = reverted.map_err(explain)?.into();
+        for name in record.databases() {
+            api.events.record(restore_event(&name, "a revert of its app", None));
+        }
     }
     Ok(body(&response, params.flag("pretty")))
 }
