@@ -26,8 +26,10 @@ pub(crate) struct ProxyDrain {
     pub(super) delivered: watch::Sender<()>,
     /// The connections that another machine holds until its app has started.
     pub(super) held: watch::Sender<()>,
-    /// Changes when a drain ends. The value is the time that is left for protocols other than HTTP.
-    pub(super) ended: watch::Sender<Duration>,
+    /// Changes when a drain of the app ends.
+    pub(super) ended: watch::Sender<()>,
+    /// Whether the command has stopped waiting for its connections.
+    pub(super) is_exiting: watch::Sender<bool>,
     pub(super) upload_progress: Mutex<Option<Instant>>,
 }
 
@@ -41,11 +43,11 @@ impl ProxyDrain {
         *lock(&self.upload_progress)
     }
 
-    /// Waits until the app on this machine has no requests, and then closes its connections, so that it can exit. Only
-    /// the app can end other protocols in order, so it gets `limit` again for those.
+    /// Waits until the app on this machine has no requests, and then closes its streams, so that it can exit. It may
+    /// still finish longer requests and other protocols after SIGTERM.
     pub(crate) async fn drain_app(&self, limit: Duration) {
         let _ = timeout(limit, self.delivered.closed()).await;
-        self.ended.send_replace(limit);
+        self.ended.send_replace(());
     }
 
     /// Stops listening, waits for the app to start elsewhere if clients need it, and then up to `limit` until all
@@ -56,7 +58,7 @@ impl ProxyDrain {
         tokio::task::yield_now().await;
         let _ = timeout(start_limit, self.held.closed()).await;
         let _ = timeout(limit, self.open.closed()).await;
-        self.ended.send_replace(Duration::ZERO);
+        self.is_exiting.send_replace(true);
     }
 
     pub(super) async fn wait_closed(&self) {

@@ -244,7 +244,7 @@ impl ProxyRelay {
         }
         lock(&self.http).is_draining = true;
         let traffic = || lock(&self.http).traffic;
-        let idle = async {
+        let drained = async {
             while traffic() == Traffic::Requests {
                 sleep(DRAIN_POLL_INTERVAL).await;
                 let http = lock(&self.http);
@@ -252,22 +252,20 @@ impl ProxyRelay {
                     return;
                 }
             }
-            sleep(ACCEPT_TIMEOUT).await;
-            lock(&self.guards).delivered = None;
-            pending().await
-        };
-        tokio::select! {
-            () = idle => return RelayEnd::Closed,
-            _ = ended.changed() => {}
-        }
-        match traffic() {
-            Traffic::Stream => return RelayEnd::Closed,
-            Traffic::Requests => {}
-            Traffic::Opaque => {
-                let grace = *ended.borrow();
-                sleep(grace).await;
+            if traffic() == Traffic::Opaque {
+                sleep(ACCEPT_TIMEOUT).await;
+                lock(&self.guards).delivered = None;
+                pending::<()>().await;
             }
+            let _ = ended.changed().await;
+        };
+        let mut is_exiting = self.drain.is_exiting.subscribe();
+        tokio::select! {
+                    () = drained => RelayEnd::Closed,
+                    _ = is_exiting.wait_for(|is| *is) => match traffic() {
+                        Traffic::Stream => RelayEnd::Closed,
+                        Traffic::Requests | Traffic::Opaque => RelayEnd::UpstreamFailed(Some(reply::STOPPED)),
+                    },
         }
-        RelayEnd::UpstreamFailed(Some(reply::STOPPED))
     }
 }

@@ -26,7 +26,7 @@ pub(super) const TOO_LARGE: ProxyReply =
 pub(super) const BAD_RESPONSE: ProxyReply =
     ProxyReply("502 Bad Gateway", "the app's response isn't valid HTTP/1");
 pub(super) const STOPPED: ProxyReply =
-    ProxyReply("502 Bad Gateway", "the app was stopped before it responded");
+    ProxyReply("502 Bad Gateway", "the proxy was stopped before the app responded");
 
 impl ProxyReply {
     pub(super) fn encode(self) -> Vec<u8> {

@@ -390,16 +390,17 @@ async fn begin(address: &str, app: &TcpListener, head: &str) -> (TcpStream, TcpS
     (client, served)
 }
 
-/// Regression: streams and long polls kept the app from exiting, and only `headers` waited for requests.
+/// Regression: streams kept the app from exiting, and only `headers` waited for requests.
 #[tokio::test]
-async fn a_drain_finishes_requests_and_then_closes_the_rest() {
+async fn a_drain_finishes_requests_and_then_closes_streams() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let app = listener.local_addr().unwrap().to_string();
     for mode in [ClientAddress::None, ClientAddress::Headers, ClientAddress::ProxyProtocol] {
-        let active = start(config(app.clone(), mode), AppLocation::Here).await;
-        let standby = start(config(app.clone(), mode), AppLocation::There(active.address.clone())).await;
-        for address in [&active.address, &standby.address] {
-            active.location.send_replace(AppLocation::Here);
+        for is_forwarded in [false, true] {
+            let active = start(config(app.clone(), mode), AppLocation::Here).await;
+            let standby = start(config(app.clone(), mode), AppLocation::There(active.address.clone())).await;
+            let address = if is_forwarded { &standby.address } else { &active.address };
+            let mut slow = begin(address, &listener, "GET / HTTP/1.1\r\n\r\n").await;
             let get = || begin(address, &listener, "GET / HTTP/1.1\r\n\r\n");
             let (mut short, poll, mut stream, mut download) =
                 (get().await, get().await, get().await, get().await);
@@ -414,13 +415,17 @@ async fn a_drain_finishes_requests_and_then_closes_the_rest() {
             }
             active.location.send_replace(AppLocation::Nowhere);
             tokio::task::yield_now().await;
-            assert_eq!(active.target.drain.delivered.receiver_count(), 3);
+            assert_eq!(active.target.drain.delivered.receiver_count(), 4);
             short.1.write_all(b"HTTP/1.1 204 OK\r\nConnection: keep-alive\r\n\r\n").await.unwrap();
             assert_eq!(request(short.0, "").await, "HTTP/1.1 204 OK\r\nConnection: close\r\n\r\n");
 
             active.target.drain.drain_app(Duration::ZERO).await;
-            assert!(request(poll.0, "").await.starts_with("HTTP/1.1 502 "));
             assert_eq!([request(stream.0, "").await, request(other.0, "").await], [""; 2]);
+            slow.1.write_all(b"HTTP/1.1 204 OK\r\n\r\n").await.unwrap();
+            assert!(request(slow.0, "").await.starts_with("HTTP/1.1 204 "));
+
+            active.target.drain.close(Duration::ZERO, Duration::ZERO).await;
+            assert!(request(poll.0, "").await.starts_with("HTTP/1.1 502 "));
             assert_eq!(download.0.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
             for mut served in [short.1, poll.1, stream.1, download.1, other.1] {
                 served.read_u8().await.unwrap_err();
