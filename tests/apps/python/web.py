@@ -1,7 +1,7 @@
 """A web app that counts POST requests in app.db, and responds with its node's number and its process id.
 
 While a file exists in its directory, it exits at its start (`broken`), doesn't listen yet (`slow`), or responds with
-status 500 (`sick`).
+status 500 (`sick`). With `cold`, it responds with 503 until a second after its first health check.
 """
 
 import http.server
@@ -10,6 +10,7 @@ import sqlite3
 import sys
 import threading
 import time
+from pathlib import Path
 
 node, address = sys.argv[1:]
 if os.path.exists("broken"):
@@ -29,7 +30,10 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         body = f"{node} {os.getpid()}\n".encode()
-        self.send_response(500 if os.path.exists("sick") else 200)
+        status = 500 if os.path.exists("sick") else 503 if os.path.exists("cold") else 200
+        if status == 503 and self.headers["User-Agent"] == "quire":
+            threading.Timer(1, Path("cold").unlink, [True]).start()
+        self.send_response(status)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)

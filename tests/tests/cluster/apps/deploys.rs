@@ -55,6 +55,7 @@ fn a_stopped_node_fails_no_request() {
         return;
     }
     under_load(&mut Site::with_web(), |site| {
+        [2, 3].into_iter().for_each(|node| fs::write(site.file(node, "cold"), "").unwrap());
         site.test.stop(1);
         assert!(!site.responder().starts_with("1 "));
     });

@@ -35,6 +35,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 pub(super) const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(10);
 /// How long the standbys get to take a free claim. They request it twice a second.
 const HANDOVER_DELAY: Duration = Duration::from_secs(2);
+/// Outside a move, an app gets requests after this long even if it isn't healthy, as some of its pages may work.
+const WARM_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The length of the first round. It doubles for as long as rounds follow each other.
 const FIRST_ROUND: Duration = Duration::from_secs(600);
 const MAX_ROUND: Duration = Duration::from_secs(86_400);
@@ -191,12 +193,18 @@ impl<'a> Driver<'a> {
         });
     }
 
+    /// Whether requests wait for the first passed probe. During a move they always do, as that can still go back.
+    fn holds_requests(&self) -> bool {
+        let is_young =
+            self.start.process.as_ref().is_none_or(|process| process.began.elapsed() < WARM_UP_TIMEOUT);
+        self.app.args.health.is_some()
+            && !self.start.has_passed
+            && (is_young || probe::is_target(&self.app.summaries))
+    }
+
     fn perform(&mut self, effects: Vec<AppEffect>) {
         let (app, phase) = (self.app, self.machine.phase());
-        // A move can still go back, so its requests wait until the new instance has proved itself.
-        let is_withheld =
-            app.args.health.is_some() && !self.start.has_passed && probe::is_target(&app.summaries);
-        if phase.serves() && !is_withheld {
+        if phase.serves() && !self.holds_requests() {
             self.set_location(AppLocation::Here);
         } else if *app.location.borrow() == AppLocation::Here {
             self.set_location(AppLocation::Nowhere);
