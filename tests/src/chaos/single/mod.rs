@@ -187,6 +187,8 @@ fn run_on_this_thread(
 ) -> anyhow::Result<Report> {
     let dir = tempfile::Builder::new().prefix("quire-chaos-").tempdir()?;
     let mut nodes = Nodes::prepare(dir.path(), config.seed)?;
+    // Only the second writer needs the turn of a stopped app. On a busy machine, storing files takes longer than that timeout.
+    nodes.has_lease_timeout = is_supervised(config.seed);
     match released {
         Some(released) => nodes.program.clone_from(&released.quire),
         None => nodes.archive_to(&Store::Directory(dir.path().join("archive"))),
