@@ -498,8 +498,7 @@ impl<'a> Driver<'a> {
         self.start.has_passed = true;
         self.start.has_succeeded |= (200..300).contains(&status);
         let problem = format!(
-            "its health check gets only status {status}, so a broken release would pass. Give --health a page that \
-             responds with 200, as a URL if the app checks its host or scheme"
+            "its health check gets only status {status}, which proves little. Give --health a URL that responds with 200"
         );
         self.start.unproven =
             (!self.start.has_succeeded).then(|| faults::raise(FaultCause::HealthUnproven, &problem));
