@@ -130,8 +130,7 @@ impl App<'_> {
             forwards: args.forward.clone(),
             mode: args.client_address,
             trusted: args.trusted_proxy.clone().into(),
-            // A drain, a stop that takes twice as long, and a start.
-            hold_time: self.drain_timeout().saturating_mul(3).saturating_add(MOVE_TIMEOUT),
+            hold_time: self.hold_time(),
             descriptors: raise_open_file_limit() as usize,
         };
         let forwarder =
@@ -188,9 +187,14 @@ impl App<'_> {
         Duration::from_secs(self.args.stop_timeout) / 2
     }
 
+    /// How long requests wait for the app: a drain, a stop that takes twice as long, and a start.
+    fn hold_time(&self) -> Duration {
+        self.drain_timeout().saturating_mul(3).saturating_add(MOVE_TIMEOUT)
+    }
+
     /// Stops listening, and lets the proxy finish its connections.
     pub(super) async fn close(&self) {
-        self.proxy.close(MOVE_TIMEOUT, self.drain_timeout()).await;
+        self.proxy.close(self.hold_time(), self.drain_timeout()).await;
         self.location.send_replace(AppLocation::Nowhere);
         self.proxy.close(Duration::ZERO, REFUSE_TIMEOUT).await;
     }

@@ -50,13 +50,14 @@ impl ProxyDrain {
         self.ended.send_replace(());
     }
 
-    /// Stops listening, waits for the app to start elsewhere if clients need it, and then up to `limit` until all
-    /// connections have ended. Closes the rest.
+    /// Stops listening, and waits up to `limit` until all connections have ended; `start_limit` longer if clients wait for
+    /// the app to start elsewhere. Closes the rest.
     pub(crate) async fn close(&self, start_limit: Duration, limit: Duration) {
         self.is_closed.send_replace(true);
         // Connections first follow the app's new location.
         tokio::task::yield_now().await;
-        let _ = timeout(start_limit, self.held.closed()).await;
+        // An app may accept connections long before it responds.
+        let limit = if self.held.is_closed() { limit } else { limit.saturating_add(start_limit) };
         let _ = timeout(limit, self.open.closed()).await;
         self.is_exiting.send_replace(true);
     }
