@@ -49,6 +49,20 @@ fn a_start_follows_the_link_to_the_current_release() {
     check(script, "1\n1,2\n1,2,2\n1,2,2,3\n");
 }
 
+/// Regression: a job created a private database there, and a restarted command was refused as a second app.
+#[test]
+fn jobs_and_restarts_find_the_database_in_a_new_release() {
+    let script = r#"
+        mkdir 1 2 3 4; sqlite3 1/app.db 'CREATE TABLE t(x)'; : >1/start
+        job() { (cd $1; "$quire" run --with shop -- sqlite3 -cmd '.timeout 60000' app.db "INSERT INTO t VALUES ('$1')"); }
+        ln -s 1 current; cd current; start --db app.db; cd "$top"
+        job 2; ln -sfn 3 current; job current
+        kill $!; wait $! || true
+        ln -sfn 4 current; cd current
+        "$quire" run --single=shop --db app.db -- sqlite3 app.db 'SELECT * FROM t'"#;
+    check(script, "2\ncurrent\n");
+}
+
 #[test]
 fn a_start_fills_a_working_directory_that_was_replaced() {
     let script = r#"

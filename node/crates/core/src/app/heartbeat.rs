@@ -53,11 +53,15 @@ pub struct PrimaryState {
     pub stray_files: Vec<String>,
 }
 
-/// The flags that a sidecar takes from the primary, with absolute paths.
+/// The flags that a sidecar takes from the primary.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[allow(missing_docs, reason = "the names are those of the flags")]
 pub struct AppPaths {
+    /// The app's working directory, which relative paths start from.
+    pub directory: PathBuf,
+    /// That directory as the user has named it. After a deploy, it leads to a release that the app doesn't run yet.
+    pub release: PathBuf,
     pub db: Vec<PathBuf>,
     pub dir: Option<PathBuf>,
     pub files: Vec<PathBuf>,

@@ -294,9 +294,27 @@ impl LinkTarget<'_> {
         self.directory.join(format!("{}.db", self.name))
     }
 
+    /// Whether a path is this named app's own file in another release. The working directory is then named by a link.
+    fn is_in_other_release(&self, other: &Path) -> bool {
+        let (Ok(cwd), Some(named)) = (std::env::current_dir(), std::env::var_os("PWD").map(PathBuf::from))
+        else {
+            return false;
+        };
+        let is_release = |top: &Path| {
+            top.parent() == cwd.parent() && other.strip_prefix(top).ok() == self.file.strip_prefix(&cwd).ok()
+        };
+        named != cwd
+            && named.canonicalize().is_ok_and(|real| real == cwd)
+            && self.app_record().is_some_and(|record| record.is_symlink())
+            && other.ancestors().any(is_release)
+    }
+
     /// Fails if another app on this machine uses the database, or may. Returns a path that only deserves a warning.
     pub(crate) fn check_not_shared(&self) -> anyhow::Result<Option<RecordedPath>> {
         let Some(other) = self.other_linked_path()? else { return Ok(None) };
+        if self.is_in_other_release(&other.path) {
+            return Ok(None);
+        }
         if other.unverified.is_some() && self.has_used()? {
             return Ok(Some(other));
         }

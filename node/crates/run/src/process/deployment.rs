@@ -10,6 +10,7 @@ use crate::faults::{self, RaisedFault};
 use crate::system::env_file::{EnvFiles, VariableChanges};
 use crate::system::procfs::is_same;
 use anyhow::{Context as _, bail, ensure};
+use quire_node_core::app::heartbeat::AppPaths;
 use quire_node_core::faults::FaultCause;
 use quire_node_util::files::exists;
 use quire_node_util::lock::lock;
@@ -21,7 +22,7 @@ use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-static PATH: LazyLock<Option<PathBuf>> = LazyLock::new(working_directory);
+pub(super) static PATH: LazyLock<Option<PathBuf>> = LazyLock::new(working_directory);
 static ENV_FILES: LazyLock<EnvFiles> = LazyLock::new(EnvFiles::read);
 
 /// The working directory's path, with the links that the user has named.
@@ -143,29 +144,64 @@ impl Deployment {
     /// Changes the working directory, if the app finds its data from there. Creates what is missing.
     fn enter(&mut self, top: &Path) -> anyhow::Result<()> {
         let top = top.canonicalize()?;
-        for (given, real) in &self.directories {
-            let path = top.join(given);
-            if path == *real && given.is_relative() {
-                std::fs::create_dir_all(&path).with_context(|| given.display().to_string())?;
-            }
-            ensure!(
-                path.canonicalize().is_ok_and(|found| found == *real),
-                "{} there isn't {}. Make it a link to that, or restart this command",
-                given.display(),
-                real.display()
-            );
-        }
-        for (given, own) in &self.databases {
-            match follow(&top.join(given))? {
-                AppPath::Replicated { database, .. } if database == *own => {}
-                AppPath::Ordinary(file) if !exists(&file)? => {
-                    user_files::link(own, &file).with_context(|| given.display().to_string())?;
-                }
-                _ => bail!("{} there isn't the replicated database. Move it away", given.display()),
-            }
-        }
+        check_directories(&top, &self.directories)?;
+        link_databases(&top, &self.databases)?;
         std::env::set_current_dir(top)?;
         self.links = linked(self.databases.iter().map(|(given, _)| given)).map(|(link, _)| link).collect();
         Ok(())
     }
+}
+
+fn check_directories(top: &Path, directories: &[(PathBuf, PathBuf)]) -> anyhow::Result<()> {
+    for (given, real) in directories {
+        let path = top.join(given);
+        if path == *real && given.is_relative() {
+            std::fs::create_dir_all(&path).with_context(|| given.display().to_string())?;
+        }
+        ensure!(
+            path.canonicalize().is_ok_and(|found| found == *real),
+            "{} there isn't {}. Make it a link to that, or restart the app's command",
+            given.display(),
+            real.display()
+        );
+    }
+    Ok(())
+}
+
+fn link_databases(top: &Path, databases: &[(PathBuf, PathBuf)]) -> anyhow::Result<()> {
+    for (given, own) in databases {
+        match follow(&top.join(given))? {
+            AppPath::Replicated { database, .. } if database == *own => {}
+            AppPath::Ordinary(file) if !exists(&file)? => {
+                user_files::link(own, &file).with_context(|| given.display().to_string())?;
+            }
+            _ => bail!("{} there isn't the replicated database. Move it away", given.display()),
+        }
+    }
+    Ok(())
+}
+
+/// Links the app's databases into the other releases that a sidecar may run in, where it would create private ones. Those
+/// are the current release, and the sidecar's own directory if that is beside the app's. Returns the paths in all releases.
+pub(super) fn link_releases(paths: &AppPaths) -> anyhow::Result<Vec<PathBuf>> {
+    let (base, cwd, current) =
+        (&paths.directory, std::env::current_dir()?, paths.release.canonicalize().ok());
+    let databases = Vec::from_iter(
+        paths.db.iter().filter_map(|it| Some((it.clone(), linked([&base.join(it)]).next()?.1))),
+    );
+    let directories = paths.dir.iter().chain(&paths.files);
+    let directories =
+        Vec::from_iter(directories.filter_map(|it| Some((it.clone(), base.join(it).canonicalize().ok()?))));
+    let staged = Some(&cwd).filter(|cwd| paths.release != *base && cwd.parent() == base.parent());
+    let mut tops = vec![base];
+    for top in current.iter().chain(staged).filter(|top| *top != base) {
+        match link_databases(top, &databases).and_then(|()| check_directories(top, &directories)) {
+            Err(why) if Some(top) == current.as_ref() && cwd.starts_with(top) => {
+                return Err(why.context(format!("{} lacks the app's data", top.display())));
+            }
+            Err(_) => {}
+            Ok(()) => tops.push(top),
+        }
+    }
+    Ok(tops.into_iter().flat_map(|top| paths.db.iter().map(|file| top.join(file))).collect())
 }

@@ -2,7 +2,7 @@
 //! paths and under its claim ([`quire_node_core::app::heartbeat`]). It never starts a node, and imports nothing.
 
 use super::child::{RunningApp, if_some};
-use super::deployment::Deployment;
+use super::deployment::{self, Deployment};
 use super::driver::{BACKOFF_RESET_UPTIME, ending_of, notify_standby};
 use super::hooks;
 use super::launcher::Launcher;
@@ -28,7 +28,6 @@ use quire_node_engine::runtime::clock::unix_millis;
 use quire_vfs::gate::proto::MAX_REPORT;
 use quire_vfs::shim::vfs::SOCKET;
 use std::ffi::OsString;
-use std::path::absolute;
 use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,9 +40,11 @@ const JOB_TIMEOUT: Duration = Duration::from_secs(15);
 /// What the primary's flags give its sidecars.
 pub(super) fn paths_of(args: &RunConfig) -> Option<AppPaths> {
     let paths = AppPaths {
-        db: args.db.iter().map(absolute).collect::<Result<_, _>>().ok()?,
-        dir: args.dir.as_ref().map(absolute).transpose().ok()?,
-        files: args.files.iter().map(absolute).collect::<Result<_, _>>().ok()?,
+        directory: std::env::current_dir().ok()?,
+        release: deployment::PATH.clone().unwrap_or_default(),
+        db: args.db.clone(),
+        dir: args.dir.clone(),
+        files: args.files.clone(),
         ignore: args.ignore.iter().map(|pattern| ignore::anchored(pattern)).collect::<Result<_, _>>().ok()?,
         name: args.name.clone(),
         supervise: args.supervise,
@@ -121,9 +122,9 @@ impl Sidecar<'_> {
                 signal = signals.next_stop() => return Ok((ending_of(signal), 128 + signal as u8)),
                 joined = async { sleep(backoff).await; self.join().await } => joined?,
             };
-            let Some((claim, args)) = joined else { return Ok((Ending::Retired, 0)) };
+            let Some((claim, paths)) = joined else { return Ok((Ending::Retired, 0)) };
             let began = Instant::now();
-            let exit = self.run_process(claim, &args, signals).await;
+            let exit = self.run_process(claim, paths, signals).await;
             self.heartbeats.update(|next| next.claim = None);
             let (failed, reason) = match exit {
                 Ok(SidecarExit { status, signal: Some(signal), interruption }) => {
@@ -169,8 +170,8 @@ impl Sidecar<'_> {
         });
     }
 
-    /// Waits until the primary admits this command. Returns the claim and the full settings; `None` if a job is skipped.
-    async fn join(&self) -> anyhow::Result<Option<(u64, RunConfig)>> {
+    /// Waits until the primary admits this command. Returns the claim and the paths; `None` if a job is skipped.
+    async fn join(&self) -> anyhow::Result<Option<(u64, AppPaths)>> {
         let (heartbeats, is_worker) = (&self.heartbeats, self.args.restart);
         self.report.send_modify(|report| report.phase = Some(AppPhase::Standby));
         let admitted = async {
@@ -196,11 +197,9 @@ impl Sidecar<'_> {
             admitted = admitted => admitted,
             skipped = self.explain_wait() => return skipped.map(|()| None),
         };
-        let AppPaths { db, dir, files, ignore, name, supervise } = paths
+        let paths = paths
             .with_context(|| format!("the paths of {} are too many for --with, or aren't UTF-8", self.app))?;
-        let (ignore, supervise) =
-            ([ignore, self.args.ignore.clone()].concat(), supervise || self.args.supervise);
-        Ok(Some((claim, RunConfig { db, dir, files, ignore, name, supervise, ..self.args.clone() })))
+        Ok(Some((claim, paths)))
     }
 
     /// Says why the process doesn't start. Returns only for a job: it is skipped, or fails.
@@ -258,11 +257,20 @@ impl Sidecar<'_> {
     async fn run_process(
         &self,
         claim: u64,
-        args: &RunConfig,
+        paths: AppPaths,
         signals: &mut Signals,
     ) -> anyhow::Result<SidecarExit> {
         let data_dir = &self.config.data_dir;
-        Deployment::new(args, data_dir).refresh(false)?;
+        Deployment::new(self.args, data_dir).refresh(false)?;
+        let args = &RunConfig {
+            db: deployment::link_releases(&paths)?,
+            dir: paths.dir.map(|it| paths.directory.join(it)),
+            files: paths.files.iter().map(|it| paths.directory.join(it)).collect(),
+            ignore: [paths.ignore, self.args.ignore.clone()].concat(),
+            name: paths.name,
+            supervise: paths.supervise || self.args.supervise,
+            ..self.args.clone()
+        };
         let program = hooks::find(args.app.first().context("no command to run was given")?)?;
         let write_mode = hooks::choose_write_mode(args, &program)?;
         let directory = args
