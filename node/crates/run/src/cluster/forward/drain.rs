@@ -66,3 +66,24 @@ impl ProxyDrain {
         let _ = self.is_closed.subscribe().wait_for(|is_closed| *is_closed).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::time::sleep;
+
+    /// Regression: a held request failed if the app accepted it early, and then took long to start.
+    #[tokio::test(start_paused = true)]
+    async fn a_held_request_gets_the_whole_time_of_a_start() {
+        let (drain, seconds) = (ProxyDrain::default(), Duration::from_secs);
+        let (held, open) = (drain.held.subscribe(), drain.open.subscribe());
+        let request = async {
+            sleep(seconds(1)).await;
+            drop(held);
+            sleep(seconds(20)).await;
+            assert!(!*drain.is_exiting.borrow());
+            drop(open);
+        };
+        tokio::join!(drain.close(seconds(30), seconds(5)), request);
+    }
+}
