@@ -3,8 +3,7 @@
 
 use super::nemesis::{self, End};
 use super::world::{World, note};
-use crate::cluster::PeerResponse;
-use crate::cluster::holders::LeaseHolder;
+use crate::cluster::{LeaseHolder, PeerResponse};
 use crate::node::Node;
 use crate::runtime::clock;
 use quire_raft::rng::Rng;
