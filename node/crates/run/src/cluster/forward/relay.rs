@@ -30,6 +30,8 @@ const DRAIN_IDLE_TIME: Duration = Duration::from_secs(1);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Where the proxy can't see requests, the app gets this long to accept the last connections before SIGTERM.
 const ACCEPT_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long after SIGTERM the app may close a WebSocket itself. Its close frame tells the client to reconnect.
+const UPGRADE_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The app's files are flushed after each such part of a request. So an upload is no faster than its replication, and
 /// other clients' commits don't wait for a long backlog.
 const UPLOAD_STEP_BYTES: usize = 1 << 20;
@@ -258,14 +260,17 @@ impl ProxyRelay {
                 pending::<()>().await;
             }
             let _ = ended.changed().await;
+            if lock(&self.http).ends_at_close(HttpSide::Client) {
+                sleep(UPGRADE_CLOSE_TIMEOUT).await;
+            }
         };
         let mut is_exiting = self.drain.is_exiting.subscribe();
         tokio::select! {
-                    () = drained => RelayEnd::Closed,
-                    _ = is_exiting.wait_for(|is| *is) => match traffic() {
-                        Traffic::Stream => RelayEnd::Closed,
-                        Traffic::Requests | Traffic::Opaque => RelayEnd::UpstreamFailed(Some(reply::STOPPED)),
-                    },
+            () = drained => RelayEnd::Closed,
+            _ = is_exiting.wait_for(|is| *is) => match traffic() {
+                Traffic::Stream => RelayEnd::Closed,
+                Traffic::Requests | Traffic::Opaque => RelayEnd::UpstreamFailed(Some(reply::STOPPED)),
+            },
         }
     }
 }

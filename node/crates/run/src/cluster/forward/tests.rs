@@ -420,7 +420,9 @@ async fn a_drain_finishes_requests_and_then_closes_streams() {
             assert_eq!(request(short.0, "").await, "HTTP/1.1 204 OK\r\nConnection: close\r\n\r\n");
 
             active.target.drain.drain_app(Duration::ZERO).await;
-            assert_eq!([request(stream.0, "").await, request(other.0, "").await], [""; 2]);
+            assert_eq!(request(stream.0, "").await, "");
+            other.1.write_all(b"close frame").await.unwrap();
+            assert_eq!(request(other.0, "").await, "close frame");
             slow.1.write_all(b"HTTP/1.1 204 OK\r\n\r\n").await.unwrap();
             assert!(request(slow.0, "").await.starts_with("HTTP/1.1 204 "));
 
