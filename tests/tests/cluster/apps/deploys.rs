@@ -100,3 +100,22 @@ os.remove('hang'); db.execute('BEGIN IMMEDIATE'); time.sleep(600)
     site.expect("degraded", "no response", json!({}));
     site.expect("ok", "", json!({ "state": "running", "recent_failures": 1 }));
 }
+
+/// Regression: the move succeeded, and the status was healthy.
+#[test]
+fn a_release_must_listen_at_its_forwarded_ports() {
+    let mut site = Site::new(2);
+    let listener = std::net::TcpListener::bind((site.ip, 8001)).unwrap();
+    for node in [1, 2] {
+        let route = format!("{}={}:{}", site.listen(node), site.ip, 8000 + node);
+        site.start(node, &["--single=mail", "--forward", &route], IDLE);
+        site.expect("ok", "", json!({ "node": "1" }));
+    }
+    site.expect("ok", "", json!({ "ready": ["2"] }));
+    assert!(
+        quire_fails(&site.app_command(&["move", "mail", "--timeout", "8"])).contains("sent back to node 1")
+    );
+    site.end(2, Signal::SIGINT);
+    drop(listener);
+    site.expect("degraded", "nothing listens at the --forward target", json!({}));
+}

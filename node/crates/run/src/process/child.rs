@@ -29,7 +29,7 @@ pub(super) struct RunningApp {
     diagnosis: Diagnosis,
     /// The supervisor's fault, which ends with this run.
     _refusal: Arc<Mutex<Option<RaisedFault>>>,
-    /// Checks that the app listens, unless `--health` does.
+    /// Checks that the app listens, wherever `--health` doesn't.
     listening: JoinSet<()>,
     stop_timeout: Duration,
     has_terminal: bool,
@@ -59,7 +59,10 @@ impl RunningApp {
             (Orphans::new()?, launcher.diagnosis(), io::stdin().is_terminal());
         let (refusal, mut listening) = (Arc::default(), JoinSet::new());
         if let Some(address) = args.app_addr.clone().filter(|_| args.health.is_none()) {
-            listening.spawn(probe::watch_listener(address));
+            listening.spawn(probe::watch_listener("--app-addr", address));
+        }
+        for route in &args.forward {
+            listening.spawn(probe::watch_listener("the --forward target", route.app.clone()));
         }
         let spawn = |group| launcher.spawn(claim, group, Arc::downgrade(&refusal));
         let (child, group) = match claim {

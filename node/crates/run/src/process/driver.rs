@@ -322,7 +322,10 @@ impl<'a> Driver<'a> {
         match app.args.app_addr.as_ref().zip(app.args.health.as_ref()) {
             Some((address, check)) => self.set_task(async move {
                 sleep(delay).await;
-                TaskResult::Probed(probe::request(address, check, app.args.client_address).await)
+                TaskResult::Probed(match probe::check_forwards(app.args, &app.summaries).await {
+                    Ok(()) => probe::request(address, check, app.args.client_address).await,
+                    Err(why) => Err(why),
+                })
             }),
             None => self.wait_for(probe::settle(app.args, &app.summaries)),
         }

@@ -108,14 +108,26 @@ pub(super) async fn settle(args: &RunConfig, summaries: &SummaryReceiver) {
     {
         sleep(CONNECT_INTERVAL).await;
     }
+    while check_forwards(args, summaries).await.is_err() {
+        sleep(LISTENER_POLL_INTERVAL).await;
+    }
+}
+
+/// During a move, fails until the app also listens at the targets of `--forward`.
+pub(super) async fn check_forwards(args: &RunConfig, summaries: &SummaryReceiver) -> Result<(), HealthError> {
+    for route in &args.forward {
+        if is_target(summaries) && !is_listening(&route.app, &mut false).await {
+            return Err(HealthError::Connect(io::Error::other(format!("nothing listens at {}", route.app))));
+        }
+    }
+    Ok(())
 }
 
 /// Reports an app that doesn't listen at this address, until the future is dropped. That fails the status once the proxy
 /// has begun to refuse clients.
-pub(super) async fn watch_listener(address: String) {
-    let problem = format!(
-        "nothing listens at --app-addr {address}. Check the app's output, and the address that it uses"
-    );
+pub(super) async fn watch_listener(flag: &'static str, address: String) {
+    let problem =
+        format!("nothing listens at {flag} {address}. Check the app's output, and the address that it uses");
     let mut is_dual_stack = false;
     loop {
         let listens = async {
