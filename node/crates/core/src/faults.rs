@@ -174,7 +174,7 @@ causes! {
     PathsDiffer: App, Degraded;
     /// A standby can't link a path that was added to its app, as when its own file has other content.
     ImportFailed: App, Degraded;
-    /// A directory's content was set aside, because another machine had imported that directory first.
+    /// A directory's content was set aside, because another machine had imported that directory first, or was active.
     ImportLost: App, Degraded;
     /// A `quire run` is too old to read its app's files.
     CommandTooOld: App, Degraded;

@@ -216,4 +216,8 @@ fn files_that_a_job_writes_on_a_standby_are_reported() {
     site.expect("degraded", "files were written on this standby", json!({}));
     fs::remove_file(site.file(2, "data/invoice")).unwrap();
     site.expect("ok", "", json!({}));
+
+    assert_output(&site.job(2, &["--quiet"], "echo x >data/invoice"), 0, "data/invoice");
+    quire_json(&site.app_command(&["move", "shop"]));
+    site.expect("degraded", "doesn't use files that node 2 had", json!({ "node": "2" }));
 }

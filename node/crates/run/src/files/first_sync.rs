@@ -3,6 +3,7 @@
 //!
 //! `DIR/db/.synced-HASH` links to `no` until then, and to `yes` afterwards. The hash is that of the names of the app and the
 //! directory, so a new release's path or a recreated container doesn't count as a first time.
+//! Files that a job has written on a standby were never replicated either, so they set the link back.
 
 use super::version::sha256;
 use quire_node_util::text::hex;
@@ -33,9 +34,9 @@ impl FirstSync {
         !self.0.read_link().is_ok_and(|state| state == Path::new("yes"))
     }
 
-    pub(super) fn finish(&self) {
-        if self.is_pending() {
-            let _ = user_files::link(Path::new("yes"), &self.0);
+    pub(super) fn set_pending(&self, is_pending: bool) {
+        if self.is_pending() != is_pending {
+            let _ = user_files::link(Path::new(if is_pending { "no" } else { "yes" }), &self.0);
         }
     }
 }

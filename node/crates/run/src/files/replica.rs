@@ -217,6 +217,7 @@ impl Replica {
         };
         let is_copy = |root: &&Root| owners.get(&root.label).is_some_and(|owner| !is_last_owner(root, owner));
         for root in self.roots.iter().filter(is_copy) {
+            let before = strays.len();
             let mut visit = |name: PathBuf, found: Option<ScannedFile<'_>>| {
                 let indexed = root.index.get(&name);
                 let is_known =
@@ -230,6 +231,7 @@ impl Replica {
                 Ok(())
             };
             root.scan(Path::new(""), &mut |_, _| Ok(()), &mut visit)?;
+            root.first_sync.set_pending(strays.len() > before);
         }
         Ok(abridge(strays.into_iter()))
     }

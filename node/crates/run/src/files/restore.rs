@@ -163,7 +163,7 @@ impl<'a> Restore<'a> {
         if root.first_sync.is_pending() {
             self.aside.set_file_name(super::first_sync::ASIDE_NAME);
         }
-        self.apply(&wanted).inspect(|_| root.first_sync.finish())
+        self.apply(&wanted).inspect(|_| root.first_sync.set_pending(false))
     }
 
     /// Sets the stored files aside that a link to a database hides here, as the first flush replaces them.

@@ -123,11 +123,12 @@ fn check_files(
     }
     if let Some((directory, aside)) = &files.lost_import {
         let what = format!(
-            "doesn't use files that node {node} had in {directory}, as another machine has imported that directory first"
+            "doesn't use files that node {node} had in {directory}, as they were never replicated from there"
         );
         let (directory, aside) = (quoted(directory), quoted(aside));
         let advice = format!(
-            "To use them, run `quire app move {} --to {id}`, and there, as the app's user, `cp -rT {aside} {directory}`. \
+            "Check whether they are merely outdated, as after a new data directory. \
+             To use them, run `quire app move {} --to {id}`, and there, as the app's user, `cp -rT {aside} {directory}`. \
              Afterwards, or to discard them, run `rm -r {aside}` there",
             quoted(&app.name)
         );
