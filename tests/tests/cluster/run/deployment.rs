@@ -63,6 +63,18 @@ fn jobs_and_restarts_find_the_database_in_a_new_release() {
     check(script, "2\ncurrent\n");
 }
 
+/// Regression: after a reload, PHP wrote to a private database in the new release, and the status was healthy.
+#[test]
+fn a_running_app_finds_its_database_in_a_new_release() {
+    let script = r#"
+        mkdir 1 2 3; sqlite3 1/app.db 'CREATE TABLE t(x)'; : >1/start
+        ln -s 1 current; cd current; start --db app.db; cd "$top"
+        ln -sfn 2 current; await test -L 2/app.db; sqlite3 -readonly 2/app.db .tables
+        echo private >3/app.db; ln -sfn 3 current
+        await status_has "app.db there isn't the replicated database""#;
+    check(script, "t\n");
+}
+
 #[test]
 fn a_start_fills_a_working_directory_that_was_replaced() {
     let script = r#"

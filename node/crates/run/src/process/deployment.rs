@@ -51,8 +51,9 @@ pub(super) fn linked<'a>(
     })
 }
 
-/// Keeps a standby out of old releases, which get deleted, and has it report a fault before it is needed.
-pub(super) async fn follow_while_idle(deployment: Weak<Mutex<Deployment>>) {
+/// Keeps a standby out of old releases, which get deleted, and has it report a fault before it is needed. A running
+/// app may enter a new release by itself, as Apache does, so that release gets its links at once.
+pub(super) async fn follow_releases(deployment: Weak<Mutex<Deployment>>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some(deployment) = deployment.upgrade() else { return };
@@ -61,9 +62,7 @@ pub(super) async fn follow_while_idle(deployment: Weak<Mutex<Deployment>>) {
             let is_complete =
                 |path: &PathBuf| is_current(path) || path.canonicalize().is_ok_and(|it| it != *path);
             let mut deployment = lock(&deployment);
-            if deployment.run.strong_count() == 0
-                && (deployment.fault.is_some() || PATH.iter().all(is_complete))
-            {
+            if deployment.fault.is_some() || PATH.iter().all(is_complete) {
                 let _ = deployment.refresh(false);
             }
         })
@@ -141,11 +140,14 @@ impl Deployment {
         if can_start && !is_move { Ok(()) } else { result }
     }
 
-    /// Changes the working directory, if the app finds its data from there. Creates what is missing.
+    /// Changes the working directory, if the app finds its data from there and isn't running. Creates what is missing.
     fn enter(&mut self, top: &Path) -> anyhow::Result<()> {
         let top = top.canonicalize()?;
         check_directories(&top, &self.directories)?;
         link_databases(&top, &self.databases)?;
+        if self.run.strong_count() > 0 {
+            return Ok(());
+        }
         std::env::set_current_dir(top)?;
         self.links = linked(self.databases.iter().map(|(given, _)| given)).map(|(link, _)| link).collect();
         Ok(())
@@ -175,7 +177,10 @@ fn link_databases(top: &Path, databases: &[(PathBuf, PathBuf)]) -> anyhow::Resul
             AppPath::Ordinary(file) if !exists(&file)? => {
                 user_files::link(own, &file).with_context(|| given.display().to_string())?;
             }
-            _ => bail!("{} there isn't the replicated database. Move it away", given.display()),
+            _ => bail!(
+                "{} there isn't the replicated database. Move it away, and check it for rows",
+                given.display()
+            ),
         }
     }
     Ok(())

@@ -74,7 +74,7 @@ impl<'a> Launcher<'a> {
         let own = names.map(|name| databases.join(format!("{name}.db"))).collect();
         let environment = hooks::variables(&extension);
         let deployment = Arc::new(Mutex::new(Deployment::new(args, &config.data_dir)));
-        tokio::spawn(deployment::follow_while_idle(Arc::downgrade(&deployment)));
+        tokio::spawn(deployment::follow_releases(Arc::downgrade(&deployment)));
         let shown = program.display();
         let remedy = match write_mode {
             WriteMode::Direct => SUPERVISE_ADVICE.to_owned(),
