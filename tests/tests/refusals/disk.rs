@@ -314,7 +314,7 @@ fn a_node_with_a_full_disk_hands_its_app_over() {
         Err(why) => return skip(&format!("a small tmpfs, which only root may mount: {why}")),
     };
     test.cluster.start().unwrap();
-    let app = || get(&test.node(1).http, "/nodes?ver=2&details").json()["apps"][0].take();
+    let app = || get(&test.node(1).http, "/nodes?ver=2&details").json()["apps"][0].clone();
     let _commands = [2, 3].map(|node| {
         let command = Standby::start(test.node(node), &[], &["sleep", "600"]);
         test.wait("the app", || app()["node"] == "2");
