@@ -75,6 +75,19 @@ fn a_running_app_finds_its_database_in_a_new_release() {
     check(script, "t\n");
 }
 
+/// Regression: the app was stopped, and later jobs wrote to a private database.
+#[test]
+fn the_release_that_an_app_has_started_in_can_be_deleted() {
+    let script = r#"
+        mkdir uploads 1 2 3; sqlite3 1/app.db 'CREATE TABLE t(x)'; : >1/start
+        for n in 1 2 3; do ln -s ../uploads $n/; done
+        ln -s 1 current; cd current; start --db app.db --files uploads; cd "$top"; app=$(cat pid)
+        ln -sfn 2 current; await test -L 2/app.db; rm -r 1; cd 3
+        await "$quire" run --with shop -- sqlite3 -cmd '.timeout 60000' app.db 'INSERT INTO t VALUES (7)'
+        kill -0 "$app"; sqlite3 -readonly ../2/app.db 'SELECT * FROM t'"#;
+    check(script, "7\n");
+}
+
 #[test]
 fn a_start_fills_a_working_directory_that_was_replaced() {
     let script = r#"

@@ -58,9 +58,9 @@ pub struct PrimaryState {
 #[serde(default)]
 #[allow(missing_docs, reason = "the names are those of the flags")]
 pub struct AppPaths {
-    /// The app's working directory, which relative paths start from.
+    /// The primary's working directory, which relative paths start from.
     pub directory: PathBuf,
-    /// That directory as the user has named it. After a deploy, it leads to a release that the app doesn't run yet.
+    /// That directory as the user has named it. Just after a deploy, it leads to another release.
     pub release: PathBuf,
     pub db: Vec<PathBuf>,
     pub dir: Option<PathBuf>,

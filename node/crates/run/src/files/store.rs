@@ -119,6 +119,10 @@ impl ActiveStore {
         let deadline = Instant::now() + REPLACE_TIMEOUT;
         for (root, watcher) in roots.iter_mut().zip(&mut self.watchers) {
             while !root.is_present() {
+                root.follow_working_directory();
+                if root.is_present() {
+                    break;
+                }
                 let new = Watcher::new(root)?;
                 match root.reopen(true) {
                     Ok(()) => *watcher = new,

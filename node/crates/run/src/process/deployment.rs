@@ -15,7 +15,6 @@ use quire_node_core::faults::FaultCause;
 use quire_node_util::files::exists;
 use quire_node_util::lock::lock;
 use quire_node_util::user_files;
-use std::any::Any;
 use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, Mutex, Weak};
 use std::time::Duration;
@@ -51,7 +50,7 @@ pub(super) fn linked<'a>(
     })
 }
 
-/// Keeps a standby out of old releases, which get deleted, and has it report a fault before it is needed. A running
+/// Keeps the command out of old releases, which get deleted, and has it report a fault before the next start. A running
 /// app may enter a new release by itself, as Apache does, so that release gets its links at once.
 pub(super) async fn follow_releases(deployment: Weak<Mutex<Deployment>>) {
     loop {
@@ -80,8 +79,6 @@ pub(super) struct Deployment {
     /// The links to the app's databases.
     pub links: Vec<PathBuf>,
     variables: VariableChanges,
-    /// Alive while the app runs.
-    run: Weak<dyn Any + Send + Sync>,
     /// Why a start would be outdated.
     fault: Option<(String, RaisedFault)>,
 }
@@ -97,7 +94,6 @@ impl Deployment {
             directories,
             links: Vec::new(),
             variables: [].into(),
-            run: Weak::<()>::new(),
             fault: None,
         };
         deployment.find_new_links();
@@ -117,10 +113,9 @@ impl Deployment {
         }
     }
 
-    /// Stays in this directory for as long as `run` lives. Returns the changes of its environment.
-    pub(super) fn begin_run(&mut self, run: Weak<dyn Any + Send + Sync>) -> VariableChanges {
+    /// Returns the changes of the environment for a start.
+    pub(super) fn begin_run(&mut self) -> VariableChanges {
         self.find_new_links();
-        self.run = run;
         self.variables.clone()
     }
 
@@ -140,14 +135,12 @@ impl Deployment {
         if can_start && !is_move { Ok(()) } else { result }
     }
 
-    /// Changes the working directory, if the app finds its data from there and isn't running. Creates what is missing.
+    /// Changes the working directory, if the app finds its data from there. Creates what is missing.
     fn enter(&mut self, top: &Path) -> anyhow::Result<()> {
         let top = top.canonicalize()?;
         check_directories(&top, &self.directories)?;
         link_databases(&top, &self.databases)?;
-        if self.run.strong_count() > 0 {
-            return Ok(());
-        }
+
         std::env::set_current_dir(top)?;
         self.links = linked(self.databases.iter().map(|(given, _)| given)).map(|(link, _)| link).collect();
         Ok(())
@@ -191,9 +184,13 @@ fn link_databases(top: &Path, databases: &[(PathBuf, PathBuf)]) -> anyhow::Resul
 pub(super) fn link_releases(paths: &AppPaths) -> anyhow::Result<Vec<PathBuf>> {
     let (base, cwd, current) =
         (&paths.directory, std::env::current_dir()?, paths.release.canonicalize().ok());
-    let databases = Vec::from_iter(
-        paths.db.iter().filter_map(|it| Some((it.clone(), linked([&base.join(it)]).next()?.1))),
-    );
+    let database = |given: &PathBuf| match follow(&base.join(given))? {
+        AppPath::Replicated { database, .. } => Ok((given.clone(), database)),
+        _ => {
+            bail!("{} no longer links to the app's database; see `quire status`", base.join(given).display())
+        }
+    };
+    let databases = paths.db.iter().map(database).collect::<anyhow::Result<Vec<_>>>()?;
     let directories = paths.dir.iter().chain(&paths.files);
     let directories =
         Vec::from_iter(directories.filter_map(|it| Some((it.clone(), base.join(it).canonicalize().ok()?))));

@@ -287,9 +287,11 @@ impl<'a> Driver<'a> {
         if let Some(heartbeats) = &app.heartbeats {
             heartbeats.update(|next| {
                 let primary = next.primary.get_or_insert_default();
-                if primary.phase.replace(phase) != Some(phase) && phase == AppPhase::Starting {
+                primary.phase = Some(phase);
+                // The working directory follows the deploys.
+                if phase.serves() {
                     (primary.paths, primary.has_health) =
-                        (sidecar::paths_of(app.args), app.args.health.is_some());
+                        (sidecar::paths_of(app.args).or(primary.paths.take()), app.args.health.is_some());
                 }
                 next.claim = self.start.claim;
             });

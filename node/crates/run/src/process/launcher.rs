@@ -148,7 +148,7 @@ impl<'a> Launcher<'a> {
     ) -> anyhow::Result<Child> {
         let mut command = Command::new("/proc/self/exe");
         command.args(["exec-app", "--"]).args(&self.args.app);
-        let changes = lock(&self.deployment).begin_run(refusal.clone());
+        let changes = lock(&self.deployment).begin_run();
         for (name, value) in &changes {
             command.env_remove(name).envs(value.as_ref().map(|value| (name, value)));
         }
