@@ -88,6 +88,16 @@ fn the_release_that_an_app_has_started_in_can_be_deleted() {
     check(script, "7\n");
 }
 
+/// Regression: such migrations succeeded on a private database.
+#[test]
+fn a_job_in_a_staged_release_gets_the_apps_database_or_fails() {
+    let script = r#"
+        mkdir 1 2 3; sqlite3 1/app.db 'CREATE TABLE t(x)'; sqlite3 3/app.db 'CREATE TABLE own(x)'; : >1/start
+        ln -s 1 current; cd current; start --db "$top/current/app.db"
+        for n in 2 3; do cd "$top/$n"; "$quire" run --with shop -- sqlite3 app.db .tables || echo refused; done"#;
+    check(script, "t\nrefused\n");
+}
+
 #[test]
 fn a_start_fills_a_working_directory_that_was_replaced() {
     let script = r#"

@@ -198,9 +198,10 @@ pub(super) fn link_releases(paths: &AppPaths) -> anyhow::Result<Vec<PathBuf>> {
     let mut tops = vec![base];
     for top in current.iter().chain(staged).filter(|top| *top != base) {
         match link_databases(top, &databases).and_then(|()| check_directories(top, &directories)) {
-            Err(why) if Some(top) == current.as_ref() && cwd.starts_with(top) => {
+            Err(why) if cwd.starts_with(top) => {
                 return Err(why.context(format!("{} lacks the app's data", top.display())));
             }
+            // The app's command reports that.
             Err(_) => {}
             Ok(()) => tops.push(top),
         }

@@ -28,6 +28,7 @@ use quire_node_engine::runtime::clock::unix_millis;
 use quire_vfs::gate::proto::MAX_REPORT;
 use quire_vfs::shim::vfs::SOCKET;
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,12 +40,14 @@ const JOB_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What the primary's flags give its sidecars.
 pub(super) fn paths_of(args: &RunConfig) -> Option<AppPaths> {
+    let release = deployment::PATH.clone().unwrap_or_default();
+    let in_release = |path: &PathBuf| path.strip_prefix(&release).unwrap_or(path).to_owned();
     let paths = AppPaths {
         directory: std::env::current_dir().ok()?,
-        release: deployment::PATH.clone().unwrap_or_default(),
-        db: args.db.clone(),
-        dir: args.dir.clone(),
-        files: args.files.clone(),
+        release: release.clone(),
+        db: args.db.iter().map(in_release).collect(),
+        dir: args.dir.as_ref().map(in_release),
+        files: args.files.iter().map(in_release).collect(),
         ignore: args.ignore.iter().map(|pattern| ignore::anchored(pattern)).collect::<Result<_, _>>().ok()?,
         name: args.name.clone(),
         supervise: args.supervise,
@@ -264,7 +267,11 @@ impl Sidecar<'_> {
         Deployment::new(self.args, data_dir).refresh(false)?;
         let args = &RunConfig {
             db: deployment::link_releases(&paths)?,
-            dir: paths.dir.map(|it| paths.directory.join(it)),
+            dir: paths
+                .dir
+                .map(|it| paths.directory.join(it).canonicalize())
+                .transpose()
+                .context("the app's --dir")?,
             files: paths.files.iter().map(|it| paths.directory.join(it)).collect(),
             ignore: [paths.ignore, self.args.ignore.clone()].concat(),
             name: paths.name,
