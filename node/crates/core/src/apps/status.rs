@@ -258,7 +258,7 @@ pub fn statuses(nodes: &BTreeMap<u64, NodeApps>, records: &AppRecords) -> Vec<Ap
         }
         all.extend(rows);
     }
-    excuse_workers(&mut all);
+    excuse_workers(&mut all, &services);
     for run in one_offs {
         let status = status(&run.report.app, &[run], None);
         match status.state {
@@ -272,15 +272,20 @@ pub fn statuses(nodes: &BTreeMap<u64, NodeApps>, records: &AppRecords) -> Vec<Ap
     all
 }
 
-/// A worker that waits is down only if its app runs on a node that has no such worker.
-fn excuse_workers(all: &mut [AppStatus]) {
+/// A worker that waits is down only if its app runs on a node that has no such worker, or under a command of 0.4.0 or
+/// earlier, which admits none.
+fn excuse_workers(all: &mut [AppStatus], runs: &[Run<'_>]) {
+    let admits = |app: &String| {
+        runs.iter().any(|it| it.report.app == *app && it.report.since.is_some() && it.report.paths.is_some())
+    };
     let running = all.iter().filter(|app| app.single && app.state == AppState::Running);
     let nodes: BTreeMap<_, _> =
         running.filter_map(|app| Some((app.name.clone(), app.node.clone()?))).collect();
     let apps: BTreeSet<_> = all.iter().filter(|app| app.single).map(|app| app.name.clone()).collect();
     for worker in all.iter_mut().filter(|it| it.state == AppState::Down && !it.standby.is_empty()) {
-        let is_due =
-            |app| apps.contains(app) && nodes.get(app).is_none_or(|node| worker.ready.contains(node));
+        let is_due = |app| {
+            apps.contains(app) && nodes.get(app).is_none_or(|node| worker.ready.contains(node) && admits(app))
+        };
         if worker.with.as_ref().is_some_and(is_due) {
             worker.state = AppState::Moving;
         }
@@ -562,6 +567,22 @@ mod tests {
         assert!(recorded([active(), standby("", "data.dir")]).faults[0].item.problem.contains("has --dir"));
         let runs = [active().runs, standby("worker", "orders").runs].concat();
         assert!(recorded([NodeApps { runs, ..active() }]).faults[0].item.problem.contains("only one runs"));
+    }
+
+    /// Regression: the worker never started, and the status was healthy.
+    #[test]
+    fn a_worker_is_down_beside_an_earlier_command() {
+        let worker = service(false, |run| {
+            (run.app, run.with) = ("shop.worker".into(), Some("shop".into()));
+            (run.since, run.phase) = (None, Some(AppPhase::Standby));
+        });
+        let nodes = [(1, AppDeclaration::default().with(&worker.runs[0]))].into();
+        let records = [("shop.worker".into(), AppRecord { nodes, ..AppRecord::default() })].into();
+        for (paths, state) in [(None, AppState::Down), (Some(BTreeSet::new()), AppState::Moving)] {
+            let mut node = service(true, |run| run.paths.clone_from(&paths));
+            node.runs.extend(worker.runs.clone());
+            assert_eq!(statuses(&[(1, node)].into(), &records)[1].state, state);
+        }
     }
 
     #[test]
