@@ -3,7 +3,7 @@
 It logs each successful commit to a journal outside the database: NODE RUN N BEGAN ENDED, in nanoseconds. Over
 HTTP it reports which run it is. It ends by force, or while a file says that it is broken.
 Before each commit but its first, it changes files. If it is supervised, it also runs write transactions that change
-nothing, and logs what they find. uploads.py has its other processes.
+nothing, and logs what they find. uploader.py has its other processes.
 """
 
 import os
@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 from app_files import Files, Format1Files
-from uploads import first_commit
+from uploader import first_commit
 
 journal, logs, seed, pipeline, node, address, ticks, files_format = sys.argv[1:]
 run = f"{node}-{time.time_ns()}"

@@ -35,7 +35,7 @@ use std::time::{Duration, UNIX_EPOCH};
 const SCRIPTS: [(&str, &str); 3] = [
     ("app.py", include_str!("app.py")),
     ("app_files.py", include_str!("app_files.py")),
-    ("uploads.py", include_str!("uploads.py")),
+    ("uploader.py", include_str!("uploader.py")),
 ];
 const PYTHON: &str = "/usr/bin/python3";
 /// The app's name.

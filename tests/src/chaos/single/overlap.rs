@@ -1,6 +1,6 @@
 //! Checks that no two instances of the app run at once, whether they write or not.
 //!
-//! Each of its processes keeps the time of its last heartbeat in a file of its own (`uploads.py`). Two processes belong to
+//! Each of its processes keeps the time of its last heartbeat in a file of its own (`uploader.py`). Two processes belong to
 //! different instances if they are on different machines, or from different runs of the app. It is `quire run` that
 //! ends them. So while that is paused, alone or with its machine, they may outlive the start of the next instance.
 

@@ -1,4 +1,4 @@
-//! Checks the uploads of the app's other processes (`uploads.py`): at each start of the app, every acknowledged row is
+//! Checks the uploads of the app's other processes (`uploader.py`): at each start of the app, every acknowledged row is
 //! there, and every row has its file. They use these files in the run's directory:
 //!
 //! | file | content |

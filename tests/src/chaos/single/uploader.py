@@ -1,8 +1,8 @@
 """The app's other processes. Each saves files, and then commits a row for each.
 
-    uploads.py TOP NODE worker|job     what `quire run --with` runs
-    uploads.py TOP NODE cron JOB...    runs a job again and again
-    uploads.py TOP NODE seed           fills the database and the directory that will be added next
+    uploader.py TOP NODE worker|job     what `quire run --with` runs
+    uploader.py TOP NODE cron JOB...    runs a job again and again
+    uploader.py TOP NODE seed           fills the database and the directory that will be added next
 
 The app itself forks a `child`, which clears its environment as PHP-FPM does. A *store* is a database with a directory.
 TOP is the run's directory; uploads.rs and overlap.rs describe the logs in it.
