@@ -77,14 +77,15 @@ fn a_running_app_finds_its_database_in_a_new_release() {
 
 /// Regression: the app was stopped, and later jobs wrote to a private database.
 #[test]
-fn the_release_that_an_app_has_started_in_can_be_deleted() {
+fn a_deleted_release_is_reported_and_keeps_no_job_from_its_data() {
     let script = r#"
-        mkdir uploads 1 2 3; sqlite3 1/app.db 'CREATE TABLE t(x)'; : >1/start
+        mkdir uploads 1 2 3; sqlite3 1/app.db 'CREATE TABLE t(x)'; touch 1/start 2/start
         for n in 1 2 3; do ln -s ../uploads $n/; done
         ln -s 1 current; cd current; start --db app.db --files uploads; cd "$top"; app=$(cat pid)
         ln -sfn 2 current; await test -L 2/app.db; rm -r 1; cd 3
         await "$quire" run --with shop -- sqlite3 -cmd '.timeout 60000' app.db 'INSERT INTO t VALUES (7)'
-        kill -0 "$app"; sqlite3 -readonly ../2/app.db 'SELECT * FROM t'"#;
+        kill -0 "$app"; sqlite3 -readonly ../2/app.db 'SELECT * FROM t'
+        await status_has "runs in the deleted release"; crash; await status_has "is healthy""#;
     check(script, "7\n");
 }
 
@@ -92,9 +93,10 @@ fn the_release_that_an_app_has_started_in_can_be_deleted() {
 #[test]
 fn a_job_in_a_staged_release_gets_the_apps_database_or_fails() {
     let script = r#"
-        mkdir 1 2 3; sqlite3 1/app.db 'CREATE TABLE t(x)'; sqlite3 3/app.db 'CREATE TABLE own(x)'; : >1/start
-        ln -s 1 current; cd current; start --db "$top/current/app.db"
-        for n in 2 3; do cd "$top/$n"; "$quire" run --with shop -- sqlite3 app.db .tables || echo refused; done"#;
+        mkdir -p 1/web 2/web 3/web; : >1/web/start
+        sqlite3 1/web/app.db 'CREATE TABLE t(x)'; sqlite3 3/web/app.db 'CREATE TABLE own(x)'
+        ln -s 1 current; cd current/web; start --db "$top/current/web/app.db"
+        for n in 2 3; do cd "$top/$n/web"; "$quire" run --with shop -- sqlite3 app.db .tables || echo refused; done"#;
     check(script, "t\nrefused\n");
 }
 

@@ -8,7 +8,7 @@ use crate::config::RunConfig;
 use crate::databases::paths::{AppPath, follow};
 use crate::faults::{self, RaisedFault};
 use crate::system::env_file::{EnvFiles, VariableChanges};
-use crate::system::procfs::is_same;
+use crate::system::procfs::{self, is_same};
 use anyhow::{Context as _, bail, ensure};
 use quire_node_core::app::heartbeat::AppPaths;
 use quire_node_core::faults::FaultCause;
@@ -64,6 +64,7 @@ pub(super) async fn follow_releases(deployment: Weak<Mutex<Deployment>>) {
             if deployment.fault.is_some() || PATH.iter().all(is_complete) {
                 let _ = deployment.refresh(false);
             }
+            deployment.check_former_releases();
         })
         .await;
     }
@@ -79,6 +80,11 @@ pub(super) struct Deployment {
     /// The links to the app's databases.
     pub links: Vec<PathBuf>,
     variables: VariableChanges,
+    /// The releases that this command has left since the app's start, and the fault that a deleted one is in use.
+    former: Vec<PathBuf>,
+    pruned: Option<RaisedFault>,
+    /// The working directory's path, which the kernel doesn't tell once that is deleted.
+    entered: Option<PathBuf>,
     /// Why a start would be outdated.
     fault: Option<(String, RaisedFault)>,
 }
@@ -94,6 +100,9 @@ impl Deployment {
             directories,
             links: Vec::new(),
             variables: [].into(),
+            former: Vec::new(),
+            entered: std::env::current_dir().ok(),
+            pruned: None,
             fault: None,
         };
         deployment.find_new_links();
@@ -116,7 +125,18 @@ impl Deployment {
     /// Returns the changes of the environment for a start.
     pub(super) fn begin_run(&mut self) -> VariableChanges {
         self.find_new_links();
+        self.former.clear();
         self.variables.clone()
+    }
+
+    /// A process in a deleted release can't reach the app's data by relative paths, and may create private data there.
+    fn check_former_releases(&mut self) {
+        let deleted = if self.former.is_empty() { Vec::new() } else { procfs::deleted_working_directories() };
+        let pruned = self.former.iter().find(|top| deleted.iter().any(|path| path.starts_with(top)));
+        self.pruned = pruned.map(|top| {
+            let problem = format!("it runs in the deleted release {}. Restart it", top.display());
+            faults::raise(FaultCause::LinkBroken, &problem)
+        });
     }
 
     /// Looks again. Fails if the app must not start; with `is_move`, also if it would be outdated. Blocks.
@@ -141,6 +161,7 @@ impl Deployment {
         check_directories(&top, &self.directories)?;
         link_databases(&top, &self.databases)?;
 
+        self.former.extend(self.entered.replace(top.clone()).filter(|last| *last != top));
         std::env::set_current_dir(top)?;
         self.links = linked(self.databases.iter().map(|(given, _)| given)).map(|(link, _)| link).collect();
         Ok(())
@@ -180,7 +201,7 @@ fn link_databases(top: &Path, databases: &[(PathBuf, PathBuf)]) -> anyhow::Resul
 }
 
 /// Links the app's databases into the other releases that a sidecar may run in, where it would create private ones. Those
-/// are the current release, and the sidecar's own directory if that is beside the app's. Returns the paths in all releases.
+/// are the current release, and the one that the sidecar is in. Returns the paths in all releases.
 pub(super) fn link_releases(paths: &AppPaths) -> anyhow::Result<Vec<PathBuf>> {
     let (base, cwd, current) =
         (&paths.directory, std::env::current_dir()?, paths.release.canonicalize().ok());
@@ -194,9 +215,9 @@ pub(super) fn link_releases(paths: &AppPaths) -> anyhow::Result<Vec<PathBuf>> {
     let directories = paths.dir.iter().chain(&paths.files);
     let directories =
         Vec::from_iter(directories.filter_map(|it| Some((it.clone(), base.join(it).canonicalize().ok()?))));
-    let staged = Some(&cwd).filter(|cwd| paths.release != *base && cwd.parent() == base.parent());
+    let staged = release_of(&cwd, &paths.release);
     let mut tops = vec![base];
-    for top in current.iter().chain(staged).filter(|top| *top != base) {
+    for top in current.iter().chain(&staged).filter(|top| *top != base) {
         match link_databases(top, &databases).and_then(|()| check_directories(top, &directories)) {
             Err(why) if cwd.starts_with(top) => {
                 return Err(why.context(format!("{} lacks the app's data", top.display())));
@@ -207,4 +228,12 @@ pub(super) fn link_releases(paths: &AppPaths) -> anyhow::Result<Vec<PathBuf>> {
         }
     }
     Ok(tops.into_iter().flat_map(|top| paths.db.iter().map(|file| top.join(file))).collect())
+}
+
+/// The counterpart of the app's directory that `cwd` is in. `named` leads through a link to one of several siblings.
+fn release_of(cwd: &Path, named: &Path) -> Option<PathBuf> {
+    let link = named.ancestors().find(|path| path.is_symlink())?;
+    let current = link.canonicalize().ok()?;
+    let own = cwd.ancestors().find(|path| path.parent() == current.parent())?;
+    Some(own.join(named.strip_prefix(link).ok()?)).filter(|top| cwd.starts_with(top))
 }

@@ -110,6 +110,16 @@ fn descendants() -> Vec<u32> {
     with_descendants(&children(std::process::id()))
 }
 
+/// The deleted directories that this process's descendants work in. A node's doesn't matter.
+pub(crate) fn deleted_working_directories() -> Vec<PathBuf> {
+    let deleted = |pid: u32| {
+        let path = std::fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
+        let path = OsStr::from_bytes(path.as_os_str().as_bytes().strip_suffix(b" (deleted)")?);
+        (process(pid).name != "quire").then(|| PathBuf::from(path))
+    };
+    descendants().into_iter().filter_map(deleted).collect()
+}
+
 /// A descriptor that is open for writing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WriteDescriptor {
