@@ -40,9 +40,13 @@ impl Standby {
 
     /// Starts any `quire run`, with this program and only these flags.
     pub fn with_flags(quire: &Path, node: &LocalNode, arguments: &[&str], app: &[&str]) -> Standby {
+        Standby::with_command(Command::new(quire), node, arguments, app)
+    }
+
+    /// The same with a prepared command for `quire`.
+    pub fn with_command(mut command: Command, node: &LocalNode, arguments: &[&str], app: &[&str]) -> Standby {
         let dir = node.dir.with_extension("app");
         std::fs::create_dir_all(&dir).unwrap();
-        let mut command = Command::new(quire);
         command.args(["run", "--data-dir"]);
         command.arg(&node.dir).args(arguments).arg("--").args(app).current_dir(&dir).stdin(Stdio::null());
         command.env("XDG_CACHE_HOME", node.dir.parent().unwrap_or(Path::new("/")).join("cache"));

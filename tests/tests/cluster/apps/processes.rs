@@ -1,6 +1,7 @@
 //! All processes of an app share its claim and its barrier, and end before the claim passes on.
 
 use super::*;
+use std::os::unix::process::CommandExt as _;
 use std::process::Output;
 
 /// A shell script whose child ignores SIGTERM, and has a lock that all machines share. It reports a second instance.
@@ -11,6 +12,13 @@ fn exclusive(name: &str) -> String {
 }
 
 impl Site {
+    /// Starts a command outside the foreground job of a developer's terminal, whose group its app would share.
+    fn start_in_background(&mut self, node: u64, flags: &[&str], app: &[&str]) {
+        let mut command = Command::new(&programs().quire);
+        command.process_group(0);
+        self.commands.insert(node, Standby::with_command(command, self.test.node(node), flags, app));
+    }
+
     fn job(&self, node: u64, flags: &[&str], script: &str) -> Output {
         let mut command = Command::new(&programs().quire);
         command.args(["run", "--data-dir"]).arg(&self.test.node(node).dir).args(flags);
@@ -49,7 +57,7 @@ fn never_runs_twice(stop_timeout: &str, fault: impl FnOnce(&mut Site)) {
     let mut site = Site::new(3);
     site.test.make_leader(1);
     let _workers = [2, 3].map(|node| {
-        site.start(
+        site.start_in_background(
             node,
             &["--single=shop", "--stop-timeout", stop_timeout],
             &["sh", "-c", &exclusive("app")],
@@ -95,7 +103,7 @@ fn a_stopping_node_waits_for_the_app_and_its_slower_worker() {
 fn an_app_can_signal_its_process_group() {
     let mut site = Site::new(2);
     for node in [1, 2] {
-        site.start(
+        site.start_in_background(
             node,
             &["--single=shop"],
             &["sh", "-c", "trap 'trap - TERM; kill 0' TERM; touch up; sleep 600 & wait"],
