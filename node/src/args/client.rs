@@ -144,6 +144,7 @@ pub enum AppAction {
         long_about = "Return a --single app's databases and files to a point in time, from the archive. The app stops \
         meanwhile. If this command is interrupted, the app stays stopped until you repeat it."
     )]
+    #[command(after_help = super::help::with_times("Example:\n  quire app revert shop --at -10m"))]
     Revert(AppRevertArgs),
     /// Stop expecting an app where it no longer runs. Its data stays.
     Remove {

@@ -7,7 +7,7 @@ use clap::error::{ContextKind, Error, ErrorKind};
 pub(super) const TASKS: [(&str, &[&str]); 7] = [
     ("Run apps", &["run", "service", "app move", "app remove", "node", "extension", "demo"]),
     ("Work with data", &["shell", "console", "db list", "db create", "db import", "db drop", "changes"]),
-    ("Fix a mistake", &["history", "undo", "db diff", "db revert", "db fork", "db extract"]),
+    ("Fix a mistake", &["history", "undo", "db diff", "db revert", "app revert", "db fork", "db extract"]),
     ("Back up and restore", &["backup", "restore"]),
     (
         "Manage the cluster",
@@ -39,14 +39,15 @@ pub(super) fn with_times(examples: &str) -> String {
 }
 
 /// The flags that `quire run -h` shows, and `--help` shows first, with their short descriptions.
-const COMMON_RUN_FLAGS: [(&str, &str); 10] = [
+const COMMON_RUN_FLAGS: [(&str, &str); 11] = [
     ("db", "Replicate this database of the app"),
     ("dir", "Replicate all databases below this directory"),
     ("single", "Run the app on one node at a time"),
     ("files", "With --single: also replicate the files below this directory"),
+    ("with", "Run a job or a worker wherever this --single app is active"),
     ("listen", "With --single: forward HTTP from here to the app, on every node"),
     ("app_addr", "Where the app itself listens for HTTP"),
-    ("health", "Restart or move the app when this path stops responding"),
+    ("health", "Restart or move the app when this URL or path stops responding"),
     ("raft_addr", "Listen for other nodes here"),
     ("join_file", "Join with the invitation in this file"),
     ("archive", "Archive all commits to /DIR or s3://BUCKET"),
