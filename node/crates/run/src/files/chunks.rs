@@ -11,7 +11,7 @@
 
 use super::progress::WorkProgress;
 use super::table::FileTable;
-use super::version::{BLOCK_BYTES, DATABASE_PREFIX, Sha256, StoredFile, sha256};
+use super::version::{BLOCK_BYTES, DATABASE_PREFIX, Sha256, StoredFile, ZERO_BLOCK, sha256};
 use anyhow::{Context as _, ensure};
 use nix::libc::{PATH_MAX, S_IFLNK};
 use ring::digest::{Context, SHA256};
@@ -153,6 +153,11 @@ impl FileTable {
         ensure!(seq > 0 || size == whole.size, INCOMPLETE);
         let mut buffer = vec![0; whole.size.min(BLOCK_BYTES) as usize];
         for extent in extents {
+            if extent.size == BLOCK_BYTES && extent.hash == ZERO_BLOCK.0 {
+                progress.advance()?;
+                write(extent.start, &ZERO_BLOCK.1)?;
+                continue;
+            }
             let blob = if is_legacy {
                 let sql = "SELECT sqlar.rowid FROM changes JOIN sqlar ON sqlar.name = CAST(changes.name AS TEXT) WHERE seq = ?";
                 self.open_blob("sqlar", sql, file.id)?.context(INCOMPLETE)?

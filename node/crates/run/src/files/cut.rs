@@ -5,17 +5,20 @@
 //! that the cut lacks, however long storing takes. Only an overwrite in place can be newer than the cut; then the cut is
 //! taken again.
 //!
-//! inotify gives no offsets, so a written file is read again, and the blocks that differ are stored. That is too slow for
-//! a large file that stays open, and [only its end is read](Appended) if its writers append.
+//! inotify gives no offsets, so a written file is [read again](blocks), and the blocks that differ are stored. That is too
+//! slow for a large file that stays open, and [only its end is read](Appended) if its writers append.
 
 use super::attributes::Accounts;
+use super::blocks;
 use super::chunks::FileExtent;
 use super::index::Indexed;
 use super::root::{Found, LocalFile, Root};
 use super::rules::Skip;
 use super::transaction::FileTransaction;
 use super::tree::path_of;
-use super::version::{BLOCK_BYTES, FileAttributes, FileContent, Fingerprint, NANOS_PER_SECOND, sha256};
+use super::version::{
+    BLOCK_BYTES, FileAttributes, FileContent, Fingerprint, NANOS_PER_SECOND, ZERO_BLOCK, sha256,
+};
 use super::watcher::{ContentChange, Watcher};
 use crate::system::procfs::write_descriptors;
 use anyhow::{Context as _, bail};
@@ -39,6 +42,8 @@ const MIN_APPENDED_BYTES: u64 = 1 << 20;
 const MIN_SEQUENTIAL_BYTES: u64 = 16 << 20;
 /// The last block is merged once appends have given it this many extents.
 const MAX_TAIL_EXTENTS: usize = 64;
+/// Comparing a stored extent takes about as long as reading this much.
+const EXTENT_COST_BYTES: u64 = 8 << 10;
 
 /// What a name is in a cut.
 pub(super) enum CutEntry {
@@ -283,16 +288,13 @@ impl Unread {
         let mut extents =
             if appended == Appended::Unknown { Vec::new() } else { old[..full_blocks].to_vec() };
         let mut hashes: Vec<_> = extents.iter().map(|extent| extent.hash).collect();
-        let mut start = hashes.len() as u64 * BLOCK_BYTES;
-        while start < self.file.size() && start.is_multiple_of(BLOCK_BYTES) {
-            transaction.progress.advance()?;
-            let block = self.bytes.clone().map_or_else(|| self.file.block(start), Ok)?;
-            if block.is_empty() {
-                break;
-            }
-            let whole = FileExtent { start, size: block.len() as u64, hash: sha256(&block) };
-            let stored = &old[old.partition_point(|extent| extent.start < start)..];
-            let kept = unchanged_prefix(stored, &whole, &block);
+        let (progress, first) = (transaction.progress, hashes.len() as u64 * BLOCK_BYTES);
+        progress.reread_bytes.fetch_add(old.len() as u64 * EXTENT_COST_BYTES, Relaxed);
+        let stored_from = |start| &old[old.partition_point(|extent| extent.start < start)..];
+        let is_changed = |block: &FileExtent| stored_from(block.start).first() != Some(block);
+        let mut visit = |whole: FileExtent, read: Option<&[u8]>| {
+            let (start, block) = (whole.start, read.unwrap_or_else(|| &ZERO_BLOCK.1));
+            let kept = unchanged_prefix(stored_from(start), &whole, block);
             let size: u64 = kept.iter().map(|extent| extent.size).sum();
             extents.extend(kept);
             if let Some(rest) = block.get(size as usize..).filter(|rest| !rest.is_empty()) {
@@ -300,11 +302,23 @@ impl Unread {
                 transaction.stage(hash, rest)?;
                 extents.push(FileExtent { start: start + size, size: whole.size - size, hash });
             }
-            transaction.progress.read_bytes.fetch_add(whole.size, Relaxed);
+            if read.is_some() {
+                progress.read_bytes.fetch_add(whole.size, Relaxed);
+                progress.reread_bytes.fetch_add(size, Relaxed);
+            }
             hashes.push(whole.hash);
-            start += whole.size;
+            anyhow::Ok(())
+        };
+        match self.bytes.as_deref() {
+            None => blocks::scan(&self.file.handle, first..self.file.size(), progress, is_changed, visit)?,
+            Some([]) => {}
+            Some(bytes) => {
+                progress.advance()?;
+                visit(FileExtent { start: 0, size: bytes.len() as u64, hash: sha256(bytes) }, Some(bytes))?;
+            }
         }
-        (seen.content, seen.extents) = (FileContent::new(start, &hashes), SeenExtents::New(extents));
+        let size = extents.last().map_or(0, |last| last.start + last.size);
+        (seen.content, seen.extents) = (FileContent::new(size, &hashes), SeenExtents::New(extents));
         let was_verified = self.base.as_ref().is_some_and(|base| base.fingerprint.size > 0);
         if appended == Appended::Probably || appended == Appended::Certainly && !was_verified {
             (seen.fingerprint, seen.is_unsettled) = (seen.fingerprint.unverified(), false);

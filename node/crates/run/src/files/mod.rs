@@ -7,7 +7,7 @@
 //! | module | what it does |
 //! |---|---|
 //! | `replica` | a machine's role: follows, takes over, flushes |
-//! | `watcher`, `cut`, `publish`, `transaction`, `store` | from the directory to the database |
+//! | `watcher`, `cut`, `blocks`, `publish`, `transaction`, `store` | from the directory to the database |
 //! | `restore`, `aside` | from the database to the directory |
 //! | `extract`, `sqlar` | from a point in time or a backup to any path |
 //! | `browse` | from the database to a client of the node |
@@ -21,6 +21,7 @@
 mod acl;
 mod aside;
 mod attributes;
+mod blocks;
 mod browse;
 mod chunks;
 mod cut;
@@ -80,6 +81,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_READY_DELAY: Duration = Duration::from_secs(2);
 /// How often a takeover that stores files reports its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// An upload's flushes read at most this many unchanged bytes for each new one, which takes far longer to store.
+const MAX_REREAD_RATIO: u64 = 16;
 const COPYING: &str = "it is still copying files";
 const SLOW: &str = "its responses and commits wait until its files are stored. Add --ignore for large files that needn't fail over";
 const MAX_PROBLEM_CHARS: usize = 500;
@@ -366,6 +369,15 @@ impl Files {
             self.run(replica, |replica| replica.flush(true)).await.map(drop)
         };
         faults::while_waiting(FaultCause::FilesSlow, SLOW, faults::STALL_TIME, flush).await
+    }
+
+    /// Flushes during an upload. Returns how many bytes must follow before another such flush is worth its cost. So the
+    /// total cost is linear, even if each flush reads the whole file.
+    pub(crate) async fn flush_upload(&self) -> usize {
+        let before = self.progress.reread_bytes.load(Relaxed);
+        // An error closes the connection at its response.
+        let _ = self.flush().await;
+        ((self.progress.reread_bytes.load(Relaxed) - before) / MAX_REREAD_RATIO) as usize
     }
 
     /// Waits until the app has to stop, and returns the reason.

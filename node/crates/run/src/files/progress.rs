@@ -9,6 +9,8 @@ pub(super) struct WorkProgress {
     /// The size of the files that the last takeover has found to store, and how much of them was read.
     pub found_bytes: AtomicU64,
     pub read_bytes: AtomicU64,
+    /// The work on content that was stored already, in bytes read.
+    pub reread_bytes: AtomicU64,
     is_waiting_for_node: AtomicBool,
     is_cancelled: AtomicBool,
 }

@@ -3,6 +3,8 @@
 //! The last two are in `DIR/db/.files-HASH` of the node, which all users of databases may write. The hash is that of the
 //! app's name and the directory's path, as two containers may have different directories at one path.
 
+use super::blocks;
+use super::chunks::FileExtent;
 use super::first_sync::FirstSync;
 use super::index::Index;
 use super::legacy;
@@ -23,7 +25,7 @@ use ring::digest::{Context, SHA256};
 use std::fs::{DirBuilder, File, Metadata};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, FileTypeExt as _, MetadataExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -81,14 +83,8 @@ impl LocalFile {
         if let Some(target) = &self.target {
             return Ok(target.clone());
         }
-        let (mut block, mut size) = (vec![0; self.size().saturating_sub(start).min(BLOCK_BYTES) as usize], 0);
-        while size < block.len() {
-            match self.handle.read_at(&mut block[size..], start + size as u64)? {
-                0 => block.truncate(size),
-                read => size += read,
-            }
-        }
-        Ok(block)
+        let mut block = Vec::new();
+        blocks::read(&self.handle, start..self.size(), &mut block).map(|()| block)
     }
 
     pub(super) fn size(&self) -> u64 {
@@ -109,16 +105,23 @@ impl LocalFile {
         if !contents.iter().flatten().any(|content| content.size == size) {
             return Ok([false; N]);
         }
-        let blocks =
-            || (0..size).step_by(BLOCK_BYTES as usize).map(|at| progress.advance().and(self.block(at)));
-        let hashes =
-            blocks().map(|block| block.map(|block| sha256(&block))).collect::<io::Result<Vec<_>>>()?;
+        let mut hashes = Vec::from_iter(self.target.as_deref().map(sha256));
+        if self.target.is_none() {
+            let visit = |block: FileExtent, _: Option<&[u8]>| {
+                hashes.push(block.hash);
+                io::Result::Ok(())
+            };
+            blocks::scan(&self.handle, 0..size, progress, |_| false, visit)?;
+        }
         let found = contents.map(|content| content == Some(FileContent::new(size, &hashes)));
         if found.contains(&true) || hashes.len() <= 1 || size > legacy::MAX_FILE_BYTES {
             return Ok(found);
         }
         let mut whole = Context::new(&SHA256);
-        blocks().try_for_each(|block| block.map(|block| whole.update(&block)))?;
+        for start in (0..size).step_by(BLOCK_BYTES as usize) {
+            progress.advance()?;
+            whole.update(&self.block(start)?);
+        }
         let whole = whole.finish();
         Ok(contents.map(|content| content.is_some_and(|it| it.size == size && it.hash == whole.as_ref())))
     }

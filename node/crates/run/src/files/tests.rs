@@ -21,9 +21,11 @@ use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 use quire_raft::rng::{Rng, seed};
 use rusqlite::Connection;
+use rustix::fs::{FallocateFlags, fallocate};
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
 use std::io::Write as _;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -246,6 +248,78 @@ fn a_standby_follows_random_changes() {
     }
 }
 
+/// Writes through a shared mapping, which causes no event.
+fn write_mapped(file: &File, offset: usize, data: &[u8]) {
+    use nix::libc::{MAP_FAILED, MAP_SHARED, PROT_WRITE, mmap, munmap};
+    let size = offset + data.len();
+    file.set_len(file.metadata().unwrap().len().max(size as u64)).unwrap();
+    // SAFETY: the file and the new mapping have `size` bytes, and nothing else uses them.
+    unsafe {
+        let map = mmap(std::ptr::null_mut(), size, PROT_WRITE, MAP_SHARED, file.as_raw_fd(), 0);
+        assert_ne!(map, MAP_FAILED);
+        map.cast::<u8>().add(offset).copy_from(data.as_ptr(), data.len());
+        munmap(map, size);
+    }
+}
+
+#[test]
+fn a_standby_follows_random_changes_of_sparse_files() {
+    let (mut pair, rng, mut log) = (Pair::new(), &mut Rng::new(seed()), Vec::new());
+    // Few contents, so that blocks return to earlier states, and occur in other files.
+    let contents = [vec![0; 20 * BLOCK], vec![1; 20 * BLOCK], bytes(rng, 20 * BLOCK)];
+    for _ in 0..200 {
+        let (name, kind) = (rng.pick(&["a", "b"]), rng.below(9));
+        let file = File::options().read(true).write(true).create(true).truncate(false).open(pair.path(name));
+        let (file, size) = (file.unwrap(), rng.pick(&[1, 1, 4096, BLOCK - 1, BLOCK, 3 * BLOCK, 20 * BLOCK]));
+        let offset = rng.below(24) * BLOCK_BYTES + rng.pick(&[0, 0, 1, 4096, BLOCK_BYTES - 1]);
+        let data = &contents[rng.below(3) as usize][..size];
+        match kind {
+            0 | 1 => file.write_all_at(data, offset).unwrap(),
+            2 => file.write_all_at(data, file.metadata().unwrap().len()).unwrap(),
+            3 => write_mapped(&file, offset as usize, data),
+            4 => file.set_len(offset).unwrap(),
+            5 => fs::rename(pair.path(name), pair.path(rng.pick(&["a", "b"]))).unwrap(),
+            _ => {
+                let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+                let mode = rng.pick(&[punch, punch, FallocateFlags::empty(), FallocateFlags::ZERO_RANGE]);
+                // Not every file system has each mode.
+                let _ = fallocate(&file, mode, offset, size as u64);
+            }
+        }
+        drop(file);
+        let step = rng.pick(&["check", "check", "flush", "maintain", ""]);
+        log.push(format!("{kind} {name} {offset} {size} {step}"));
+        match step {
+            "check" => pair.check(&log),
+            "flush" => pair.flush(),
+            "maintain" => pair.maintain(),
+            _ => {}
+        }
+    }
+    pair.check(&log);
+}
+
+#[test]
+fn holes_are_not_read() {
+    let mut pair = Pair::new();
+    let file = File::create(pair.path("f")).unwrap();
+    file.set_len(64 * BLOCK_BYTES).unwrap();
+    // The last block is always read.
+    assert_eq!(pair.cost(|_| file.write_all_at(b"data", 16 * BLOCK_BYTES).unwrap()), [1, 2 * BLOCK, BLOCK]);
+}
+
+#[test]
+fn the_end_of_a_file_that_has_shrunk_is_not_a_hole() {
+    let (file, mut size) = (tempfile::tempfile().unwrap(), 0);
+    file.write_all_at(&vec![1; BLOCK], 0).unwrap();
+    let visit = |block: super::chunks::FileExtent, _: Option<&[u8]>| {
+        size += block.size;
+        std::io::Result::Ok(())
+    };
+    super::blocks::scan(&file, 0..99 * BLOCK_BYTES, &WorkProgress::default(), |_| true, visit).unwrap();
+    assert_eq!(size, BLOCK_BYTES);
+}
+
 #[test]
 fn a_change_costs_what_has_changed() {
     let (mut pair, rng) = (Pair::new(), &mut Rng::new(seed()));
@@ -266,7 +340,10 @@ fn a_change_costs_what_has_changed() {
     let patch = |it: &Pair| {
         File::options().write(true).open(it.path("f")).unwrap().write_all_at(b"patch", 9).unwrap()
     };
+    let reread = pair.progress.reread_bytes.load(Relaxed);
     assert_eq!(pair.cost(patch), [1, data.len(), BLOCK]);
+    // An upload's steps grow with this.
+    assert_eq!((pair.progress.reread_bytes.load(Relaxed) - reread) / BLOCK_BYTES, 7);
     let mut writer = hold_open(File::options().append(true).open(pair.path("f")).unwrap());
     assert_eq!(pair.cost(|_| writer.0.write_all(b"record").unwrap()), [1, 16, 6]);
     assert_eq!(pair.standby.path.join("f").metadata().unwrap().ino(), inode);

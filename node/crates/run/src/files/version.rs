@@ -4,6 +4,7 @@ use nix::libc::{S_IFDIR, S_IFMT, S_IFREG};
 use ring::digest::{SHA256, digest};
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
+use std::sync::LazyLock;
 
 /// Content is stored in blocks of this size.
 pub(super) const BLOCK_BYTES: u64 = 256 << 10;
@@ -13,6 +14,12 @@ pub(super) const DATABASE_PREFIX: &[u8] = &[0];
 pub(super) const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
 pub(super) type Sha256 = [u8; 32];
+
+/// The hash and the bytes of a block in a hole.
+pub(super) static ZERO_BLOCK: LazyLock<(Sha256, Vec<u8>)> = LazyLock::new(|| {
+    let zeros = vec![0; BLOCK_BYTES as usize];
+    (sha256(&zeros), zeros)
+});
 
 pub(super) fn sha256(data: &[u8]) -> Sha256 {
     let mut hash = Sha256::default();

@@ -32,8 +32,8 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const ACCEPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long after SIGTERM the app may close a WebSocket itself. Its close frame tells the client to reconnect.
 const UPGRADE_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The app's files are flushed after each such part of a request. So an upload is no faster than its replication, and
-/// other clients' commits don't wait for a long backlog.
+/// The app's files are flushed after each part of a request of at least this size. So an upload is no faster than its
+/// replication, and other clients' commits don't wait for a long backlog.
 const UPLOAD_STEP_BYTES: usize = 1 << 20;
 /// An upload shows that the app reads only after this long, as the kernel accepts its beginning even for a hung app.
 const MIN_UPLOAD_TIME: Duration = Duration::from_secs(2);
@@ -126,7 +126,8 @@ impl ProxyRelay {
         mut upstream: WriteHalf<'_>,
     ) -> io::Result<RelayEnd> {
         let is_local = lock(&self.guards).delivered.is_some();
-        let (mut unflushed, mut upload_began, mut is_pipelined) = (0, None::<Instant>, false);
+        let (mut until_flush, mut upload_began, mut is_pipelined) =
+            (UPLOAD_STEP_BYTES, None::<Instant>, false);
         loop {
             let (mut output, was_pipelined) = (Vec::new(), is_pipelined);
             let mut feed = |bytes: &[u8]| {
@@ -162,11 +163,9 @@ impl ProxyRelay {
                     let _ = SockRef::from(upstream.as_ref()).set_tcp_notsent_lowat(BUFFER_BYTES as u32);
                 }
             }
-            unflushed += output.len();
-            if unflushed >= UPLOAD_STEP_BYTES {
-                unflushed = 0;
-                // An error closes the connection at its response.
-                self.flush().await;
+            until_flush = until_flush.saturating_sub(output.len());
+            if let Some(files) = self.files.as_ref().filter(|_| until_flush == 0) {
+                until_flush = UPLOAD_STEP_BYTES + files.flush_upload().await;
             }
         }
         let _ = upstream.shutdown().await;
