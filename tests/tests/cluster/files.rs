@@ -233,6 +233,26 @@ fn a_commit_waits_for_a_large_file() {
     site.wait("the space", || database.metadata().unwrap().len() < 10 << 20);
 }
 
+/// Regression: other writers got `SQLITE_BUSY`, or had the waiting commit's lease revoked.
+#[test]
+fn a_backlog_of_files_fails_no_other_writer() {
+    const WRITERS: &str = "
+from concurrent.futures import ThreadPoolExecutor
+def connect(): return sqlite3.connect(uri, 2, isolation_level=None, uri=True, check_same_thread=False)
+first, *others = [connect() for _ in range(4)]
+put('../large', os.urandom(24 << 20).hex())
+with ThreadPoolExecutor() as pool:
+    first.execute('BEGIN IMMEDIATE'); first.execute('INSERT INTO t VALUES (1)'); os.rename('../large', 'large')
+    results = pool.map(lambda other: other.execute('INSERT INTO t VALUES (1)'), others)
+    first.execute('COMMIT'); list(results)
+";
+    let mut site = Site::new(1, &["--lease-timeout-ms 2000"]);
+    site.start_active(1);
+    for pipeline in ["off", "on"] {
+        site.run(1, &format!("uri = 'file:../app.db?pipeline={pipeline}'{WRITERS}"));
+    }
+}
+
 /// Regression: the status was healthy while all responses waited.
 #[test]
 fn responses_that_wait_for_files_are_a_fault() {

@@ -180,6 +180,7 @@ impl Session {
 
     /// The app's next message. Meanwhile, runs the deferred check once it is due.
     pub(super) async fn next_request(&mut self) -> Result<Option<BytesMut>, SessionError> {
+        self.file_backlog = None;
         if let Some(DeferredCheck { due, verdict, .. }) = &self.deferred {
             tokio::select! {
                 biased;

@@ -1,18 +1,28 @@
 //! Makes an app's commits wait until a quorum has its files (`quire run --files`), so that no row refers to a file that
 //! a failover would lose. That holds for every process that commits to one of the app's databases on its active machine.
+//!
+//! Such a commit holds the write lock. If it waits for long, the node's other writers of that database are
+//! [kept waiting](Session::admit) beyond their busy timeouts, which the app has chosen for its own transactions.
 
 use super::session::{Session, SessionError};
 use crate::db::database::Database;
 use crate::node::apps::claims::FlushSender;
 use quire_node_core::apps::{RunReport, uses_database};
 use quire_node_util::name::FILES_SUFFIX;
-use quire_vfs::gate::proto::{FlushState, Request, Response};
+use quire_vfs::gate::proto::{FlushState, Overlap, RefusalCode, Request, Response};
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 /// A flush fails once it has made no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A commit that has waited this long for files has met a backlog. Any writer waits longer for the write lock.
+const BACKLOG_TIME: Duration = Duration::from_millis(50);
+/// How often a writer behind a backlog hears from its node. It gives up after 2 s of silence.
+const WAITING_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_BACKOFF: Duration = Duration::from_millis(1);
 
 impl Session {
     /// Serves the connection on which `quire run` flushes the files of a claim's app.
@@ -50,6 +60,42 @@ impl Session {
         }
     }
 
+    /// Serves an app's request for a lease, a turn in the pipeline, or a reservation of either.
+    ///
+    /// A writer waits out a backlog outside the lease's queue, where it would have an overdue lease revoked. The app
+    /// deducts that time from its busy timeout, so the request is then retried for as long again.
+    pub(super) async fn admit(
+        &mut self,
+        database: &Arc<Database>,
+        wait_ms: u32,
+        reserves: bool,
+        overlap: Option<Overlap>,
+    ) -> Result<Response, SessionError> {
+        let (wait, mut retries_until) = (Duration::from_millis(wait_ms.into()), None::<Instant>);
+        let is_exempt = self.by_name;
+        let has_backlog = || !is_exempt && !database.file_backlog.is_closed();
+        loop {
+            while has_backlog() && !self.has_reserved && self.pipelined.turn.is_none() {
+                let began = Instant::now();
+                let _ =
+                    self.while_app_waits(timeout(WAITING_INTERVAL, database.file_backlog.closed())).await?;
+                self.send(&Response::Waiting).await?;
+                retries_until = Some(retries_until.unwrap_or(began).max(began) + 2 * began.elapsed());
+            }
+            let response = match (reserves, overlap) {
+                (false, _) => self.grant(database, wait, overlap).await?,
+                (true, None) => self.wait_for_lease(database, wait, true).await?,
+                (true, Some(overlap)) => self.begin_turn(database, wait, true, overlap).await?,
+            };
+            let is_busy = matches!(&response, Response::Refused(it) if it.code == RefusalCode::Busy);
+            if !is_busy || !has_backlog() && retries_until.is_none_or(|until| until <= Instant::now()) {
+                return Ok(response);
+            }
+            self.send(&Response::Waiting).await?;
+            sleep(RETRY_BACKOFF).await;
+        }
+    }
+
     /// Waits until this session's transaction may be proposed. The inner error is the reason for a refusal.
     pub(super) async fn await_files(
         &mut self,
@@ -77,7 +123,14 @@ impl Session {
                 None => Ok(()),
             }
         };
-        let result = self.keep_app_waiting(std::pin::pin!(flushed)).await?;
+        let mut flushed = pin!(flushed);
+        let result = match self.while_app_waits(timeout(BACKLOG_TIME, &mut flushed)).await? {
+            Ok(result) => result,
+            Err(_) => {
+                self.file_backlog = Some(database.file_backlog.subscribe());
+                self.keep_app_waiting(flushed).await?
+            }
+        };
         // An app that has given up has logged the id, which may have been reported absent.
         self.check_connected().await?;
         Ok(result.map_err(|why| format!("the app's files can't be replicated: {why}")))

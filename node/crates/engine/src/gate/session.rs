@@ -107,6 +107,8 @@ pub(super) struct Session {
     pub(super) idle_time: Option<Duration>,
     /// Whether the session has reserved its turn before reading. If so, `idle_time` ends at that request.
     pub(super) has_reserved: bool,
+    /// From [`Database::file_backlog`], until the delayed commit has its response.
+    pub(super) file_backlog: Option<tokio::sync::watch::Receiver<()>>,
     /// Whether the app has its transactions without changes confirmed, so that its grants needn't be.
     pub(super) can_confirm: bool,
     /// Whether a refusal of Confirm ends the app, and the check that such an app's open transaction still needs.
@@ -152,6 +154,7 @@ impl Session {
             committed: None,
             idle_time: None,
             has_reserved: false,
+            file_backlog: None,
             can_confirm: true,
             defers_confirmation: false,
             deferred: None,
@@ -396,8 +399,7 @@ impl Session {
                     continue;
                 }
                 Request::Acquire { wait_ms } => {
-                    let wait = Duration::from_millis(wait_ms.into());
-                    let response = self.grant(database, wait, None).await?;
+                    let response = self.admit(database, wait_ms, false, None).await?;
                     trace!(target: "quire_commit", "turn granted");
                     // Only the holder of a lease may send long messages, and each database has one holder.
                     if matches!(response, Response::Granted { .. }) {
@@ -405,9 +407,7 @@ impl Session {
                     }
                     response
                 }
-                Request::Reserve { wait_ms } => {
-                    self.wait_for_lease(database, Duration::from_millis(wait_ms.into()), true).await?
-                }
+                Request::Reserve { wait_ms } => self.admit(database, wait_ms, true, None).await?,
                 Request::Commit { token, target } => {
                     trace!(target: "quire_commit", "transaction received");
                     let outcome = self.commit(database, token, target, message).await?;
@@ -416,11 +416,7 @@ impl Session {
                     continue;
                 }
                 Request::Begin { wait_ms, reserves, overlap } => {
-                    let wait = Duration::from_millis(wait_ms.into());
-                    let response = match reserves {
-                        true => self.begin_turn(database, wait, true, overlap).await?,
-                        false => self.grant(database, wait, Some(overlap)).await?,
-                    };
+                    let response = self.admit(database, wait_ms, reserves, Some(overlap)).await?;
                     self.inbox.max = if self.pipelined.turn.is_some() { self.max_message } else { MAX_SMALL };
                     response
                 }

@@ -122,6 +122,8 @@ pub struct Database {
     pub(crate) context: Arc<Context>,
     /// The database's files and their locks.
     pub storage: Storage,
+    /// Has a receiver for each commit on this node that a backlog of its app's files delays.
+    pub(crate) file_backlog: watch::Sender<()>,
     state: Mutex<State>,
     /// Wakes a worker that waits for the gate lock when an app requests its transaction's outcome.
     app_returned: Condvar,

@@ -219,6 +219,7 @@ impl Database {
             storage: Storage::new(database, (holder, gate_lock), (wal, side), context.repairs.clone()),
             context,
             state: Mutex::new(state),
+            file_backlog: Default::default(),
             app_returned: Condvar::new(),
             progress: watch::Sender::new(index),
             external: ExternalWrites::default(),
