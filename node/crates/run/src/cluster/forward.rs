@@ -45,8 +45,6 @@ use tokio::time::{Instant, sleep, timeout};
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same once the command is about to exit.
 const LAST_BYTES_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long data from the app's last node may still arrive after a move.
-const MOVED_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the app gets to fail over or start while connections wait.
 pub(crate) const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How much longer connections wait during a move. It exceeds the default timeout of `quire app move`.
@@ -311,10 +309,7 @@ impl Target {
                 relay(Some(delivered), self.files.clone()).run((client, upstream), draining, pending()).await
             }
             NextHop::Active(location) => {
-                let moved = async {
-                    self.wait_moved(&location).await;
-                    sleep(MOVED_TIMEOUT).await;
-                };
+                let moved = self.wait_moved(&location);
                 relay(None, None).run((client, upstream), self.drain.wait_closed(), moved).await
             }
         }

@@ -131,9 +131,9 @@ impl HttpTracker {
         self.awaits_request() && self.buffered[HttpSide::Client as usize].is_empty()
     }
 
-    /// Whether bytes of the client wait for the current response. Feed an empty input after it.
+    /// Whether bytes of the client wait for the current response, which may be a 101. Feed an empty input after it.
     pub(super) fn is_pipelined(&self) -> bool {
-        matches!((self.request, self.expected), (Some(_), [Expected::Head, _]))
+        matches!((self.request, self.expected), (Some(_), [Expected::Head | Expected::UntilClose, _]))
             && !self.buffered[HttpSide::Client as usize].is_empty()
     }
 

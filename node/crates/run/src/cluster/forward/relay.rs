@@ -30,6 +30,8 @@ const DRAIN_IDLE_TIME: Duration = Duration::from_secs(1);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Where the proxy can't see requests, the app gets this long to accept the last connections before SIGTERM.
 const ACCEPT_TIMEOUT: Duration = Duration::from_millis(250);
+/// After a move, how long the app's last machine may be silent before its connection fails.
+pub(super) const MOVED_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long after SIGTERM the app may close a WebSocket itself. Its close frame tells the client to reconnect.
 const UPGRADE_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The app's files are flushed after each part of a request of at least this size. So an upload is no faster than its
@@ -79,9 +81,9 @@ impl ProxyRelay {
         }
     }
 
-    /// Once `draining` is ready, the connection ends between two requests. Once `moved` is ready, it fails instead of
-    /// waiting for the upstream: a machine that loses power doesn't close its connections, whereas the rest of a response
-    /// from one that has drained is in the socket's buffer.
+    /// Once `draining` is ready, the connection ends between two requests. Once `moved` is ready, it fails if the
+    /// upstream is silent: a machine that loses power doesn't close its connections, whereas one that has drained still
+    /// sends the rest of a response.
     pub(super) async fn run(
         self,
         (mut client, mut upstream): (TcpStream, TcpStream),
@@ -181,14 +183,21 @@ impl ProxyRelay {
         mut client: WriteHalf<'_>,
         moved: impl Future<Output = ()>,
     ) -> io::Result<RelayEnd> {
-        let mut moved = pin!(moved);
+        let (mut moved, mut has_moved) = (pin!(moved), false);
         loop {
             let mut output = Vec::new();
             let feed = |bytes: &[u8]| lock(&self.http).feed(HttpSide::App, bytes, &mut output);
+            let lost = async {
+                if !has_moved {
+                    moved.as_mut().await;
+                    has_moved = true;
+                }
+                sleep(MOVED_TIMEOUT).await;
+            };
             let fed = tokio::select! {
                 biased;
                 fed = read(&mut upstream, feed) => fed,
-                () = &mut moved => return Ok(RelayEnd::UpstreamFailed(None)),
+                () = lost => return Ok(RelayEnd::UpstreamFailed(None)),
             };
             if !matches!(fed, Ok(Some(_))) {
                 let mut http = lock(&self.http);

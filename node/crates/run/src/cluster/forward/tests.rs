@@ -1,6 +1,7 @@
 use super::hop::{Nonce, PREAMBLE_2};
 use super::*;
 use quire_node_core::apps::NodeSummary;
+use quire_raft::rng::{Rng, seed};
 use tokio::net::TcpSocket;
 
 /// The clients' address, which differs from that of the forwarders.
@@ -264,6 +265,9 @@ async fn websockets_and_other_protocols_pass() {
             .unwrap();
         assert!(read_head(&mut stream).await.unwrap().starts_with("HTTP/1.1 101 "));
         assert_eq!(finish(stream, "frames").await, "hi frames");
+        // Regression: the connection hung if the client hadn't waited for the 101.
+        let eager = round_trip(&address, "GET / HTTP/1.1\r\nUpgrade: websocket\r\n\r\nframes");
+        assert!(timeout(Duration::from_secs(120), eager).await.unwrap().ends_with("hi frames"));
     }
     for address in pair(echo("").await, ClientAddress::None).await {
         for request in ["\x16\x03\x01hello", "PING\r\n", REQUEST] {
@@ -363,7 +367,20 @@ async fn a_connection_to_a_lost_machine_ends_when_the_app_moves() {
     client.write_all(b"GET ").await.unwrap();
     let (mut served, _) = silent.accept().await.unwrap();
     served.read_u8().await.unwrap();
+    served.set_nodelay(true).unwrap();
     location.send_replace(AppLocation::Here);
+    // Regression: a download was cut while its rest was still arriving. A blocking task keeps the clock from advancing
+    // by itself.
+    tokio::time::pause();
+    let (running, ended) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || ended.recv());
+    for byte in 0..10 {
+        served.write_u8(byte).await.unwrap();
+        assert_eq!(client.read_u8().await.unwrap(), byte);
+        tokio::time::advance(relay::MOVED_TIMEOUT / 2).await;
+    }
+    tokio::time::resume();
+    drop(running);
     timeout(Duration::from_secs(120), client.read_u8()).await.unwrap().unwrap_err();
 }
 
@@ -538,6 +555,68 @@ fn ambiguous_requests_are_refused_only_where_they_are_rewritten() {
         let sent =
             feed(true, &format!("{chunked}0\r\nX-Real-IP: forged\r\nA: b\r\n\r\n{REQUEST}"), step).unwrap();
         assert!(!sent.contains("Length") && sent.ends_with("\r\n\r\n0\r\nA: b\r\n\r\n"), "{sent}");
+    }
+}
+
+/// A message with a random kind of body, which may look like the end of a message.
+fn random_message(rng: &mut Rng, start: &str) -> Vec<u8> {
+    let body = rng.pick(&["a", "\r\n", "0\r\n\r\n", "GET / HTTP/1.1\r\n\r\n"]).repeat(1 + rng.index(3));
+    let chunks = format!("{:x}{}\r\n{body}\r\n", body.len(), rng.pick(&["", ";a=b"])).repeat(rng.index(3));
+    let rest = match rng.below(3) {
+        0 => "Content-Length: 0\r\n\r\n".into(),
+        1 => format!("Content-Length: {}\r\n\r\n{body}", body.len()),
+        _ => format!("Transfer-Encoding: chunked\r\n\r\n{chunks}0\r\n{}\r\n", rng.pick(&["", "A: b\r\n"])),
+    };
+    format!("{start}\r\n{rest}").into()
+}
+
+/// Feeds a request and its response in random parts. Returns the output, and whether another request may follow.
+fn track(rng: &mut Rng, rewrites: bool, messages: &[Vec<u8>; 2], max_part: usize) -> ([Vec<u8>; 2], bool) {
+    let rewriter = ClientHeaders { peer: CLIENT.parse().unwrap(), trusted: Arc::default() };
+    let (mut http, mut output) = (HttpTracker::new(rewrites.then_some(rewriter)), [Vec::new(), Vec::new()]);
+    for side in [http::HttpSide::Client, http::HttpSide::App] {
+        let mut rest = &messages[side as usize][..];
+        // The last part is empty, which parses an incomplete line.
+        loop {
+            let part = rest.split_off(..rest.len().min(1 + rng.index(max_part))).unwrap();
+            if http.feed(side, part, &mut output[side as usize]).is_err() {
+                return (output, false);
+            }
+            http.record_delivery();
+            if part.is_empty() {
+                break;
+            }
+        }
+    }
+    output[1].extend(http.take_remainder());
+    (output, http.is_idle())
+}
+
+#[test]
+fn framing_does_not_depend_on_how_bytes_are_split() {
+    let rng = &mut Rng::new(seed());
+    for _ in 0..3000 {
+        let status = rng.pick(&["HTTP/1.1 200 OK", "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK"]);
+        let mut messages = ["PUT / HTTP/1.1", status].map(|start| random_message(rng, start));
+        let mutations = rng.pick(&[0, 1, 1, 2, 3, 100]);
+        for _ in 0..mutations {
+            let message = &mut messages[rng.index(2)];
+            let at = rng.index(message.len() + 1);
+            let bytes = [rng.number() as u8, rng.pick(b"\r\n :;,019f")];
+            message.splice(at..message.len().min(at + rng.index(3)), bytes.into_iter().skip(rng.index(3)));
+        }
+        let text = messages.each_ref().map(|it| it.escape_ascii().to_string());
+        for rewrites in [false, true] {
+            let whole = track(rng, rewrites, &messages, 1 << 20);
+            for max_part in [1, 20] {
+                assert_eq!(track(rng, rewrites, &messages, max_part), whole, "{text:?}");
+            }
+            let (output, is_idle) = &whole;
+            assert!(rewrites || *output == messages, "{text:?}");
+            assert!(mutations > 0 || *is_idle && output[1] == messages[1], "{text:?}");
+            // The active machine parses what a standby has rewritten.
+            assert!(!is_idle || track(rng, rewrites, output, 20) == whole, "{text:?}");
+        }
     }
 }
 
