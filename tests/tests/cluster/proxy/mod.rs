@@ -59,10 +59,21 @@ impl Proxies {
         client
     }
 
+    /// Accepts a connection, and returns it with its first head. A probe of `--health` gets its response instead.
+    fn next_request(&self) -> Option<(TcpStream, String)> {
+        let mut app = accept(&self.app);
+        let head = read_until(&app, "\r\n\r\n").unwrap();
+        if head.starts_with("GET /up ") {
+            let _ = app.write_all(EMPTY);
+            return None;
+        }
+        Some((app, head))
+    }
+
     /// Returns both ends of a connection after its first response, and the head that the app has got.
     fn exchange(&self, port: u16, headers: &str, response: &[u8]) -> (TcpStream, TcpStream, String) {
-        let (client, mut app) = (self.send(port, headers), accept(&self.app));
-        let head = read_until(&app, "\r\n\r\n").unwrap();
+        let client = self.send(port, headers);
+        let (mut app, head) = (0..60).find_map(|_| self.next_request()).expect("only probes arrive");
         app.write_all(response).unwrap();
         assert!(read_until(&client, "\r\n\r\n").unwrap().starts_with("HTTP/1.1 20"));
         (client, app, head)
@@ -147,7 +158,7 @@ fn a_proxy_raises_only_its_own_descriptor_limit_and_refuses_clients_beyond_it() 
     fs::write(&limited, format!("#!/bin/sh\nexec prlimit --nofile=100:400 {:?} \"$@\"", programs().quire))
         .unwrap();
     fs::set_permissions(&limited, fs::Permissions::from_mode(0o755)).unwrap();
-    let site = Proxies::start([&limited, &programs().quire], &[], false);
+    let site = Proxies::start([&limited, &programs().quire], &["--health", "/up"], false);
     assert!(site.commands[0].stderr_text().contains("limit 100."));
     let streams = Vec::from_iter((0..175).map(|_| site.exchange(9001, "", STREAM)));
     let refused = Vec::from_iter((0..60).map(|n| site.send(9001 + n % 2, "")));
@@ -158,6 +169,8 @@ fn a_proxy_raises_only_its_own_descriptor_limit_and_refuses_clients_beyond_it() 
     let has_fault =
         || http::get(&site.test.node(1).http, "/nodes?ver=2&details").body.contains("proxy-at-limit");
     wait("the fault", has_fault).unwrap();
+    // Only one probe at a time is under way, so the second one has connected while the proxy was full.
+    assert!(site.next_request().is_none() && site.next_request().is_none() && has_fault());
     drop(streams);
     wait("the repair", || !has_fault()).unwrap();
     site.exchange(9002, "", EMPTY);
