@@ -70,7 +70,7 @@ struct Start<'a> {
     has_succeeded: bool,
     /// The warning that none has.
     unproven: Option<RaisedFault>,
-    /// Whether a move has brought the app here.
+    /// Whether a move has brought the app here, and wasn't cancelled while the app was merely slow.
     was_target: bool,
     /// Why it ends, unless the app's status says so.
     reason: Option<String>,
@@ -435,9 +435,13 @@ impl<'a> Driver<'a> {
     fn on_summary(&mut self) {
         let summary = self.app.summaries.borrow().as_ref().map(|it| (it.placement.clone(), it.lacks_leader));
         let (placement, lacks_leader) = summary.unwrap_or_default();
-        let Placement { holder, address, target, has_standby, is_early, .. } = placement.unwrap_or_default();
+        let Placement { holder, address, target, has_standby, is_early, is_moving_out, .. } =
+            placement.unwrap_or_default();
         self.app.proxy.set_moving(target != Whereabouts::Nowhere);
         self.start.was_target |= target == Whereabouts::Here;
+        if target == Whereabouts::Elsewhere && is_moving_out && self.machine.phase().serves() {
+            self.start.was_target &= self.start.probes.is_broken();
+        }
         // The claim is vacant only while a standby could have taken it.
         if holder != Whereabouts::Nowhere || lacks_leader || is_early {
             self.held_at = Instant::now();

@@ -15,7 +15,7 @@ use crate::node::Node;
 use crate::runtime::clock;
 use futures_util::future::join_all;
 use quire_node_core::app::health::TRANSACTION_TIMEOUT;
-use quire_node_core::apps::record::{AppRecord, KEY_PREFIX};
+use quire_node_core::apps::record::{AppRecord, KEY_PREFIX, MoveStage};
 use quire_node_core::apps::{
     self, AppStatus, Ending, NameCheck, NodeApps, Placement, RunReport, Whereabouts, uses_database,
 };
@@ -80,7 +80,8 @@ pub(super) async fn handle(
             let limit = node.settings().get(|shared| shared.lease_timeout).unwrap_or(TRANSACTION_TIMEOUT);
             let overdue_since = (clock::unix_millis() / 1000).saturating_sub(limit.as_secs());
             let overdue = writers.iter().find(|writer| writer.node == from && writer.since <= overdue_since);
-            let target = Whereabouts::of(node.app_record(app).and_then(|record| record.claimant()), from);
+            let record = node.app_record(app).unwrap_or_default();
+            let target = Whereabouts::of(record.claimant(), from);
             let mut table = node.claims.table(term);
             ended_claim.into_iter().for_each(|number| table.release_number(app, from, number));
             let (holder_id, address) = table.holder(app, now).unzip();
@@ -96,6 +97,7 @@ pub(super) async fn handle(
                 holder_id,
                 has_ready_standby: table.has_ready_standby(app, now),
                 is_early,
+                is_moving_out: record.last_move.is_some_and(|last| last.stage == MoveStage::Out),
             }))
         }
         AppRequest::Move { id, to, timeout_ms, fails_fast } => {
