@@ -126,6 +126,8 @@ impl NodeProcess {
         }
         if self.is_up() {
             self.node = if self.try_lock()? { Node::Foreign } else { Node::Shared };
+            // A later command would take the lock as a sign that this one has started the node.
+            self.run_lock = None;
             return Ok(());
         }
         Access::create_dir(&self.dir)?;
@@ -150,7 +152,7 @@ impl NodeProcess {
         while self.is_in_use() && began.elapsed() < START_TIMEOUT {
             if self.is_up() {
                 note!("using the node that already runs in {}", self.dir.display());
-                self.node = Node::Foreign;
+                (self.node, self.run_lock) = (Node::Foreign, None);
                 return Ok(());
             }
             sleep(POLL_INTERVAL).await;
