@@ -42,6 +42,8 @@ pub(crate) struct Lessor {
     pub probed: Option<ProbedHolder>,
     /// Sessions of other nodes that wait for the lease.
     remote_waiters: HashMap<Who, oneshot::Sender<Result<Lease, Refusal>>>,
+    /// The token of the last lease that such a session has got, and its app's claim.
+    remote_claim: Option<(u64, u64)>,
     /// When the timer for a lingering writer ends.
     linger_timer: Option<Instant>,
     /// The accepted, undecided proposals, in log order.
@@ -241,9 +243,21 @@ impl Transition<'_> {
         self.lessor.watch_unsent(|proposal| proposal.id == id)
     }
 
-    /// Revokes the lease if a writer of `node` holds it. The receiver, if there is one, resolves once Raft has every
-    /// proposal accepted before.
-    pub fn revoke_lease(&mut self, node: u64) -> Option<oneshot::Receiver<()>> {
+    /// Records the claim under which a session of another node has got a lease.
+    pub fn record_remote_claim(&mut self, token: u64, claim: u64) {
+        self.lessor.remote_claim = Some((token, claim));
+    }
+
+    /// The lease's holder, with its app's claim if it is on another node or is this node's pipeline.
+    pub fn holder_claim(&self) -> Option<(Who, Option<u64>)> {
+        let (who, lease) = self.lessor.leases.holder()?;
+        let remote =
+            self.lessor.remote_claim.filter(|(token, _)| *token == lease.token).map(|(_, claim)| claim);
+        Some((who, if who.node == self.node { self.pipeline_claim(who.session).flatten() } else { remote }))
+    }
+
+    /// Revokes the lease if a writer of `node` holds it.
+    pub fn revoke_lease(&mut self, node: u64) {
         if let Some((who, lease)) = self.lessor.leases.holder().filter(|(who, _)| who.node == node) {
             self.lessor.leases.release(lease.token, false, self.now);
             if node == self.node {
@@ -251,6 +265,10 @@ impl Transition<'_> {
             }
             self.poll();
         }
+    }
+
+    /// The receiver, if there is one, resolves once Raft has every proposal accepted so far.
+    pub fn watch_accepted(&mut self) -> Option<oneshot::Receiver<()>> {
         self.lessor.watch_unsent(|_| true)
     }
 }

@@ -118,7 +118,12 @@ async fn handle(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseR
                         database.write_path(|path| path.release_remote(from, lease.token, false));
                         break LeaseResponse::refused(claims::NO_VALID_CLAIM);
                     }
-                    Ok(Ok(Ok(lease))) => break LeaseResponse::Leased(lease),
+                    Ok(Ok(Ok(lease))) => {
+                        if let Some(claim) = claim {
+                            database.write_path(|path| path.record_remote_claim(lease.token, claim));
+                        }
+                        break LeaseResponse::Leased(lease);
+                    }
                     // The requesting node finds the leader itself.
                     Ok(Ok(Err(refusal))) if refusal.code == RefusalCode::NotLeader => {
                         break LeaseResponse::NotLeader;

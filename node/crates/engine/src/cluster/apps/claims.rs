@@ -177,11 +177,18 @@ async fn collect_silences(node: &Arc<Node>, term: u64, voters: BTreeSet<NodeId>)
     }
 }
 
-/// On the leader: revokes the leases of a node's apps. Transactions that have reached Raft when this returns may still
-/// commit; apps can retry the rest.
+/// On the leader: revokes the leases of a node's apps, except those under a claim that is still valid. Transactions that
+/// have reached Raft when this returns may still commit; apps can retry the rest.
 pub(super) async fn end_leases(node: &Arc<Node>, other: NodeId) {
     for database in node.registry().open_databases() {
-        if let Some(sent) = database.write_path(|path| path.revoke_lease(other)) {
+        // The claim of any later holder is checked after its grant.
+        let claim = database.write_path(|path| path.holder_claim()).and_then(|(who, claim)| {
+            claim.or_else(|| node.claims.of(who.session).filter(|_| who.node == node.id()))
+        });
+        if claim.is_none() || !allows(node, claim) {
+            database.write_path(|path| path.revoke_lease(other));
+        }
+        if let Some(sent) = database.write_path(|path| path.watch_accepted()) {
             let _ = timeout(DRAIN_TIMEOUT, sent).await;
         }
     }
