@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 
 node, address = sys.argv[1:]
+print("web.py has started", file=sys.stderr)
 if os.path.exists("broken"):
     sys.exit(3)
 while os.path.exists("slow"):

@@ -37,16 +37,23 @@ fn a_second_move_cancels_the_first() {
         return;
     }
     let site = Site::with_web();
-    fs::write(site.file(2, "sick"), "").unwrap();
-    std::thread::scope(|scope| {
-        let command = site.app_command(&["move", "web", "--to", "2", "--timeout", "200"]);
-        let first = scope.spawn(move || quire_fails(&command));
-        // With a timeout, errors don't end a move.
-        site.expect("degraded", "status 500", json!({ "node": "2", "moving_to": "2" }));
-        assert_eq!(quire_json(&site.app_command(&["move", "web"]))["to"], "1");
-        assert!(first.join().unwrap().contains("a later move of web has cancelled this one"));
-    });
-    assert!(site.responder().starts_with("1 "));
+    // With a timeout, errors don't end a move.
+    for (to, file, level, text) in [("2", "sick", "degraded", "status 500"), ("3", "slow", "warning", "")] {
+        let node = to.parse().unwrap();
+        fs::write(site.file(node, file), "").unwrap();
+        std::thread::scope(|scope| {
+            let words = ["move", "web", "--to", to, "--timeout", "200"];
+            let site = &site;
+            let first = scope.spawn(move || quire_fails(&site.app_command(&words)));
+            site.wait("the start", || site.commands[&node].stderr_text().contains("web.py has started"));
+            site.expect(level, text, json!({ "node": to, "moving_to": to }));
+            assert_eq!(quire_json(&site.app_command(&["move", "web"]))["to"], "1");
+            assert!(first.join().unwrap().contains("a later move of web has cancelled this one"));
+        });
+        assert!(site.responder().starts_with("1 "));
+        // Regression: a standby that was only slow had "failed to start" too.
+        site.expect("warning", "has failed to start on node 2", json!({ "ready": ["3"] }));
+    }
 }
 
 #[test]
@@ -59,6 +66,49 @@ fn a_stopped_node_fails_no_request() {
         site.test.stop(1);
         assert!(!site.responder().starts_with("1 "));
     });
+}
+
+/// Regression: a second command inherited that duty, and replaced the restarting node by one without its flags.
+#[test]
+fn a_command_does_not_take_charge_of_a_node_that_runs_by_itself() {
+    let mut site = Site::new(1);
+    site.start(1, &["--app", "shop"], IDLE);
+    site.expect("ok", "", json!({ "state": "running" }));
+    fs::File::open(site.test.node(1).dir.join("run.lock")).unwrap().try_lock().unwrap();
+}
+
+/// Regression: a move revoked all leases of the node that the app had left.
+#[test]
+fn a_move_fails_no_transaction_of_another_app() {
+    const APP: &str = "
+import os, sqlite3, time
+db = sqlite3.connect('app.db', 60, isolation_level=None)
+db.executescript('BEGIN IMMEDIATE; CREATE TABLE t(n)'); open('begun', 'w')
+while os.path.exists('begun'): time.sleep(0.05)
+db.execute('COMMIT')
+";
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::new(2);
+    for node in [1, 2] {
+        site.start(node, &["--single=idle"], IDLE);
+        site.expect("ok", "", json!({ "node": "1" }));
+    }
+    site.expect("ok", "", json!({ "ready": ["2"] }));
+    // One of them leads.
+    for node in [1, 2] {
+        let name = format!("shop{node}");
+        let flags = ["--single", "--app", &name, "--db", "app.db", "--name", &name];
+        let mut shop = site.spawn(node, &flags, &["/usr/bin/python3", "-c", APP]);
+        site.wait("the transaction", || site.file(node, "begun").exists());
+        quire_json(&site.app_command(&["move", "idle"]));
+        fs::remove_file(site.file(node, "begun")).unwrap();
+        site.wait("the commit", || {
+            assert!(!shop.stderr_text().contains("Traceback"), "{}", shop.stderr_text());
+            shop.child.try_wait().unwrap().is_some_and(|status| status.success())
+        });
+    }
 }
 
 #[test]
