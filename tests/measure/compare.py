@@ -83,15 +83,19 @@ class Build:
         runner = self.start([self.quire, "run", *flags, "--", *app], {"XDG_CACHE_HOME": str(self.root / "cache")})
         return functools.partial(rate, [runner], what, count)
 
-    def app(self, program: str, load: pocketbase.Load) -> Turn:
+    def app(self, program: str, load: pocketbase.Load, route: str) -> Turn:
         """PocketBase behind --listen, on three nodes of its own."""
         self.site = self.site or pocketbase.Site(self.stack, program, self.host, self.quire)
-        return functools.partial(self.site.rate, load, "through --listen")
+        return functools.partial(self.site.rate, load, route)
 
 
 def app_cases(program: str) -> dict[str, Callable[[Build], Turn]]:
-    prepare = functools.partial(Build.app, program=program)
-    return {f"PocketBase: {name}": functools.partial(prepare, load=load) for name, load in pocketbase.LOADS.items()}
+    return {
+        f"PocketBase: {name} {route}": functools.partial(Build.app, program=program, load=load, route=route)
+        for name, load in pocketbase.LOADS.items()
+        for route in pocketbase.ROUTES
+        if route != "direct"
+    }
 
 
 def cases(client: str) -> dict[str, Callable[[Build], Turn]]:
@@ -120,7 +124,7 @@ def alternate(name: str, old: Turn, new: Turn, seconds: float) -> bool:
     before, after = map(statistics.median, zip(*pairs[1:]))
     low, median, high = statistics.quantiles(b / a for a, b in pairs[1:])
     figures = f"{before:8.0f}/s {after:8.0f}/s   {median:.2f} ({low:.2f} to {high:.2f}, {len(pairs) - 1} turns)"
-    print(f"{name:30}{figures}{'   SLOWER' if high < TOLERANCE else ''}", flush=True)
+    print(f"{name:48}{figures}{'   SLOWER' if high < TOLERANCE else ''}", flush=True)
     return high < TOLERANCE
 
 
