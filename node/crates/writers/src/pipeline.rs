@@ -261,7 +261,7 @@ impl Transition<'_> {
         if let Some(lease) = self.pipeline.lease.as_mut().filter(|_| txn.piece() != Piece::Complete) {
             lease.large_turn = turn;
         }
-        let released = self.pipeline.batch.push(self.now, turn_time);
+        let released = self.pipeline.batch.push(self.now, turn_time, self.pipeline.queue.len());
         let decided = self.pipeline.chain.push(txn, changes, route.lease, drains, self.now);
         let proposal = self.link_proposal(self.pipeline.chain.len() - 1, route, link, is_resumed);
         self.poll();

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::admission::FAILOVER_GRACE_PERIOD;
-use crate::batch::{MAX_BATCH_DELAY, MAX_BATCH_LEN};
+use crate::batch::{MAX_BACKLOG_DELAY, MAX_BATCH_DELAY, MAX_BATCH_LEN};
 use crate::chain::MAX_DEPTH;
 use crate::pipeline::MAX_CONTENDED_TIME;
 use quire_node_core::head::{Decision, Rejection};
@@ -132,10 +132,18 @@ fn releases(writers: SessionId, turn_time: Duration) -> Vec<usize> {
 fn proposals_wait_for_the_next_writer_only_if_turns_are_short() {
     assert_eq!(releases(1, Duration::ZERO), [1], "a single writer never waits");
     assert_eq!(releases(3, Duration::ZERO), [0, 0, 3]);
-    assert_eq!(releases(3, MAX_BATCH_DELAY), [1, 2, 3]);
+    assert_eq!(releases(2, MAX_BATCH_DELAY), [1, 2]);
+    assert_eq!(releases(3, MAX_BACKLOG_DELAY), [1, 2, 3]);
     assert_eq!(releases(4, MAX_BATCH_DELAY * 2 / 5), [0, 0, 3, 4], "a fourth turn would end too late");
     let full = releases(MAX_BATCH_LEN as SessionId + 2, Duration::ZERO);
     assert_eq!(full[MAX_BATCH_LEN - 2..], [0, MAX_BATCH_LEN, MAX_BATCH_LEN, MAX_BATCH_LEN + 2]);
+}
+
+#[test]
+fn proposals_wait_longer_while_more_writers_are_queued_than_batched() {
+    let turn_time = MAX_BACKLOG_DELAY / 5;
+    assert_eq!(releases(16, turn_time)[..5], [0, 0, 0, 0, 5], "a sixth turn would end too late");
+    assert_eq!(releases(6, turn_time), [0, 0, 3, 3, 5, 6]);
 }
 
 #[test]
