@@ -38,6 +38,8 @@ pub(super) const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 pub const CLAIM_VARIABLE: &str = "QUIRE_CLAIM";
 /// The initial size of the receive buffer, before the response's length is known.
 const RECEIVE_BYTES: usize = proto::MAX_RESPONSE;
+/// The receive buffer keeps up to this size, so that a turn with a few undecided pages takes one read.
+const RETAINED_RECEIVE_BYTES: usize = 64 << 10;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Why talking to a node failed.
@@ -99,6 +101,7 @@ pub(super) struct Wire {
     fd: PrivateFd,
     /// The longest message that the node may send.
     max: usize,
+    buffer: Vec<u8>,
 }
 
 impl ClientError {
@@ -132,7 +135,7 @@ impl Wire {
         loop {
             let fd = PrivateFd::new(|| Ok(socket(AddressFamily::Unix, SockType::Stream, flags, None)?))?;
             match connect(fd.as_fd().as_raw_fd(), &address) {
-                Ok(()) => return Ok(Wire { fd, max }),
+                Ok(()) => return Ok(Wire { fd, max, buffer: vec![0; 4 + max.min(RECEIVE_BYTES)] }),
                 // EAGAIN: the listen backlog is full, as happens when the node is stopped.
                 Err(Errno::EAGAIN | Errno::EINTR) if Instant::now() < deadline => sleep(RETRY_DELAY),
                 Err(errno) => return Err(errno.into()),
@@ -173,18 +176,17 @@ impl Wire {
         Ok(())
     }
 
-    /// Receives a message, and strips its length prefix.
-    fn recv(&self, mut deadline: Instant) -> io::Result<Vec<u8>> {
+    /// Receives and decodes a response.
+    fn recv(&mut self, mut deadline: Instant) -> io::Result<Response> {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
-        let mut message = vec![0; 4 + self.max.min(RECEIVE_BYTES)];
         let (mut filled, mut must_wait) = (0, true);
         let end = loop {
-            while message[..filled].starts_with(&proto::WAITING) {
-                message.copy_within(proto::WAITING.len()..filled, 0);
+            while self.buffer[..filled].starts_with(&proto::WAITING) {
+                self.buffer.copy_within(proto::WAITING.len()..filled, 0);
                 (filled, deadline) = (filled - proto::WAITING.len(), Instant::now() + timeout);
             }
-            if let Some(prefix) = message[..filled].first_chunk::<4>() {
+            if let Some(prefix) = self.buffer[..filled].first_chunk::<4>() {
                 let len = proto::message_length(*prefix, self.max).map_err(|e| invalid(e.to_string()))?;
                 if filled > 4 + len {
                     return Err(invalid("the node sent data after its response".into()));
@@ -192,13 +194,13 @@ impl Wire {
                 if filled == 4 + len {
                     break 4 + len;
                 }
-                message.resize(message.len().max(4 + len), 0);
+                self.buffer.resize(self.buffer.len().max(4 + len), 0);
             }
             // Poll before the first read, as the response takes time. Its remaining bytes are usually ready at once.
             if must_wait {
                 self.wait(PollFlags::POLLIN, deadline)?;
             }
-            match recv(self.fd.as_fd().as_raw_fd(), &mut message[filled..], MsgFlags::empty()) {
+            match recv(self.fd.as_fd().as_raw_fd(), &mut self.buffer[filled..], MsgFlags::empty()) {
                 Ok(0) => {
                     let why = "the node closed the connection";
                     return Err(io::Error::new(io::ErrorKind::UnexpectedEof, why));
@@ -208,9 +210,10 @@ impl Wire {
                 Err(errno) => return Err(errno.into()),
             }
         };
-        message.truncate(end);
-        message.drain(..4);
-        Ok(message)
+        let response = Response::decode(&self.buffer[4..end]).map_err(|e| invalid(e.to_string()));
+        self.buffer.truncate(RETAINED_RECEIVE_BYTES);
+        self.buffer.shrink_to(RETAINED_RECEIVE_BYTES);
+        response
     }
 }
 
@@ -296,8 +299,8 @@ impl SocketGate {
         }
     }
 
-    /// Returns the connection. Reconnects if it was lost or was inherited through a fork.
-    fn ensure_connected(&mut self, deadline: Instant) -> Result<&Wire, ClientError> {
+    /// Returns the connection and its socket. Reconnects if the connection was lost or was inherited through a fork.
+    fn ensure_connected(&mut self, deadline: Instant) -> Result<(&mut Wire, &Path), ClientError> {
         let pid = std::process::id();
         if pid != self.pid {
             // This is a forked child: the connection and the lock belong to the parent (`super::fork`).
@@ -307,7 +310,7 @@ impl SocketGate {
             self.hello.pid = pid;
         }
         match &mut self.wire {
-            Some(wire) => Ok(wire),
+            Some(wire) => Ok((wire, &self.socket)),
             empty => {
                 let (wire, welcome) =
                     handshake(&self.socket, &Request::Hello(self.hello.clone()), self.claim, deadline)?;
@@ -323,15 +326,15 @@ impl SocketGate {
                 outages().remove(&self.socket);
                 self.info = DatabaseInfo::of(&self.hello.name, &welcome);
                 (self.pipelining, self.can_confirm) = (welcome.pipelining, welcome.can_confirm);
-                Ok(empty.insert(wire))
+                Ok((empty.insert(wire), &self.socket))
             }
         }
     }
 
     fn call(&mut self, message: &[u8], deadline: Instant) -> Result<Response, ClientError> {
-        let socket = self.socket.clone();
-        let result =
-            self.ensure_connected(deadline).and_then(|wire| exchange(wire, &socket, message, deadline));
+        let result = self
+            .ensure_connected(deadline)
+            .and_then(|(wire, socket)| exchange(wire, socket, message, deadline));
         self.is_node_down = result.as_ref().is_err_and(ClientError::is_node_down);
         if matches!(result, Err(ClientError::Io { .. } | ClientError::Protocol { .. })) {
             self.wire = None;
@@ -463,7 +466,7 @@ fn identity(path: &Path) -> Option<(u64, u64)> {
 }
 
 pub(super) fn exchange(
-    wire: &Wire,
+    wire: &mut Wire,
     socket: &Path,
     message: &[u8],
     deadline: Instant,
@@ -476,11 +479,10 @@ pub(super) fn exchange(
         6 => fault::point("part.sent"),
         _ => {}
     }
-    let body = wire.recv(deadline).map_err(|error| match error.kind() {
+    wire.recv(deadline).map(Response::with_inferred_cause).map_err(|error| match error.kind() {
         io::ErrorKind::InvalidData => protocol(error.to_string()),
         _ => io(error),
-    })?;
-    Response::decode(&body).map(Response::with_inferred_cause).map_err(|e| protocol(e.to_string()))
+    })
 }
 
 /// This process's claim, which `quire run --single` passes in the environment.
@@ -500,9 +502,9 @@ fn handshake(
     claim: Option<u64>,
     deadline: Instant,
 ) -> Result<(Wire, Welcome), ClientError> {
-    let wire = Wire::connect(socket, proto::MAX_TURN, deadline)
+    let mut wire = Wire::connect(socket, proto::MAX_TURN, deadline)
         .map_err(|error| ClientError::Connect { path: socket.to_owned(), error })?;
-    let response = exchange(&wire, socket, &hello.encode(), deadline)?;
+    let response = exchange(&mut wire, socket, &hello.encode(), deadline)?;
     match response {
         Response::Welcome(welcome) => {
             if let Some(claim) = claim {

@@ -28,11 +28,11 @@ fn unexpected_response(socket: &Path, response: &Response) -> ClientError {
 
 fn connect(socket: &Path, name: &str, at: &str) -> Result<(Wire, HistoricalState), ClientError> {
     let deadline = Instant::now() + ARCHIVE_READ_TIMEOUT + RESPONSE_GRACE_PERIOD;
-    let wire = Wire::connect(socket, MAX_PAGE, deadline)
+    let mut wire = Wire::connect(socket, MAX_PAGE, deadline)
         .map_err(|error| ClientError::Connect { path: socket.to_owned(), error })?;
     let wait_ms = ARCHIVE_READ_TIMEOUT.as_millis() as u32;
     let request = Request::Historical { wait_ms, name: name.to_owned(), at: at.to_owned() };
-    match exchange(&wire, socket, &request.encode(), deadline)? {
+    match exchange(&mut wire, socket, &request.encode(), deadline)? {
         Response::Historical(state) => Ok((wire, state)),
         // A node that is too old for this request responds with "unknown kind".
         Response::Refused(refusal) if refusal.message.contains("unknown kind") => {
@@ -89,7 +89,7 @@ impl HistoricalGate {
     }
 
     fn request_page(&mut self, page: PageNo) -> Result<Vec<u8>, ClientError> {
-        let wire = match self.wire.take() {
+        let mut wire = match self.wire.take() {
             Some(wire) => wire,
             None => {
                 let (wire, reopened) = connect(&self.socket, &self.name, &self.state.index.to_string())?;
@@ -100,7 +100,7 @@ impl HistoricalGate {
             }
         };
         let deadline = Instant::now() + ARCHIVE_READ_TIMEOUT + RESPONSE_GRACE_PERIOD;
-        let response = exchange(&wire, &self.socket, &Request::Page { page }.encode(), deadline)?;
+        let response = exchange(&mut wire, &self.socket, &Request::Page { page }.encode(), deadline)?;
         let response = match response {
             Response::Page(image) if image.len() == self.state.page_size.bytes() => Ok(image),
             Response::Refused(refusal) => Err(refusal.into()),

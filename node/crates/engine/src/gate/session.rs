@@ -65,7 +65,6 @@ impl Inbox {
     /// The next message without its length prefix; `None` at the end of the connection.
     pub(super) async fn next(&mut self) -> Result<Option<BytesMut>, SessionError> {
         loop {
-            // The buffer may be much larger, and each read zeroes the part that it is given.
             let mut limit = BUFFER_CAPACITY;
             if let Some(prefix) = self.buffer.first_chunk::<4>() {
                 let len = proto::message_length(*prefix, self.max)?;

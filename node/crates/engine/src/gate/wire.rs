@@ -5,7 +5,8 @@
 //! registration, for writing, only once the socket's buffer is full.
 
 use nix::errno::Errno;
-use nix::sys::socket::{MsgFlags, recv, send};
+use nix::libc;
+use nix::sys::socket::{MsgFlags, send};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::pin::Pin;
@@ -45,16 +46,21 @@ impl AsyncRead for ReadHalf {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         loop {
             let mut ready = ready!(self.fd.poll_read_ready(cx))?;
-            let spare = buf.initialize_unfilled_to(buf.remaining().min(MAX_READ_BYTES));
-            match recv(self.fd.as_raw_fd(), spare, MsgFlags::empty()) {
+            let len = buf.remaining().min(MAX_READ_BYTES);
+            // SAFETY: the unfilled part has at least `len` bytes, and the kernel only writes initialized bytes to it.
+            let read =
+                unsafe { libc::recv(self.fd.as_raw_fd(), buf.unfilled_mut().as_mut_ptr().cast(), len, 0) };
+            match Errno::result(read).map(isize::unsigned_abs) {
                 Err(Errno::EAGAIN) => ready.clear_ready(),
                 Err(Errno::EINTR) => {}
                 Err(errno) => return Poll::Ready(Err(errno.into())),
                 Ok(n) => {
                     // A short read means that the stream is empty, which saves another call.
-                    if n > 0 && n < spare.len() {
+                    if n > 0 && n < len {
                         ready.clear_ready();
                     }
+                    // SAFETY: the kernel has written that many bytes.
+                    unsafe { buf.assume_init(n) };
                     buf.advance(n);
                     return Poll::Ready(Ok(()));
                 }
