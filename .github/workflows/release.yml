@@ -16,10 +16,10 @@ jobs:
   build:
     strategy:
       matrix:
-        # Each on its own architecture, as the packages get their extension by running the program.
+        # Each on its own architecture, as the profile-guided build and the packages run the program.
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 180
+    timeout-minutes: 300
     container: rust:1.95-bookworm
     steps:
       - uses: actions/checkout@v5
@@ -40,8 +40,9 @@ jobs:
           target/tools/bin/pip install cargo-zigbuild==0.24.1 ziglang==0.17.1
           echo "$PWD/target/tools/bin" >>"$GITHUB_PATH"
           rustup target add "$(uname -m)-unknown-linux-musl"
+          rustup component add llvm-tools
           cargo fetch --locked
-      - run: packaging/release "$(uname -m)-unknown-linux-gnu" "$(uname -m)-unknown-linux-musl"
+      - run: packaging/release --pgo "$(uname -m)-unknown-linux-gnu" "$(uname -m)-unknown-linux-musl"
       - run: packaging/assets target/assets
       - uses: actions/upload-artifact@v4
         with:
