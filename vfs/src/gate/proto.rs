@@ -81,6 +81,7 @@
 //! `quire run` responds with Flushed once a quorum has the app's files, and
 //! with "running" until then. Meanwhile the node sends Waiting to the app after each half of the commit deadline, which
 //! restarts that deadline. An earlier extension closes its connection at Waiting, and its commit is refused.
+//! A writer that waits behind such a commit gets Waiting too, which an earlier extension reports as SQLITE_BUSY.
 //!
 //! Every `quire run` also opens a connection on which it sends Reports about its app instead of Hello; the first Report
 //! is empty. The node responds to each with a Summary of its own state, and keeps the last Report until the connection
