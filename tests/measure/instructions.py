@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import itertools
 import os
 import pathlib
 import re
@@ -22,6 +23,7 @@ import polls
 import supervised
 
 HOST = "127.83.9.9"
+COMMITS = 480
 # The number of writers, and whether they pipeline.
 CASES = {"1 writer": (1, "off"), "16 pipelined writers": (16, "on")}
 # Only one process runs under valgrind at a time, which keeps the others' timing close to normal.
@@ -43,7 +45,7 @@ def wrap_leader(quire: str, directory: pathlib.Path) -> str:
     return str(wrapper)
 
 
-def measure(quire: str, program: str, case: str, role: str, commits: int, directory: pathlib.Path) -> float:
+def measure(quire: str, program: str, case: str, role: str, directory: pathlib.Path) -> float:
     """Instructions per commit. Leaves the profile in `directory`."""
     writers, pipeline = CASES[case]
     with contextlib.ExitStack() as stack:
@@ -56,7 +58,7 @@ def measure(quire: str, program: str, case: str, role: str, commits: int, direct
             runners.append(supervised.Runner(prefix + command, os.environ | {"QUIRE_EXTENSION": extension}))
             stack.callback(runners[-1].end)
         pid = runners[0].process.pid if role == "app" else int((directory / "pid").read_text())
-        each = commits // writers
+        each = COMMITS // writers
         # The first run warms up.
         for count, action in (each // 4, "--zero"), (each, "--dump"):
             compare.rate(runners, "insert", count)
@@ -68,18 +70,17 @@ def measure(quire: str, program: str, case: str, role: str, commits: int, direct
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("programs", nargs="+", type=os.path.abspath, metavar="QUIRE")
-    parser.add_argument("--commits", type=int, default=800)
     parser.add_argument("--only", default="", metavar="REGEX", help="selects cases by name")
     parser.add_argument("--keep", metavar="DIRECTORY", help="keeps the profiles there, for callgrind_annotate")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as root:
         program = str(supervised.build(pathlib.Path(root)))
-        for case in CASES:
-            for role in filter(lambda role: re.search(arguments.only, f"{case}, {role}"), ROLES):
+        for case, role in itertools.product(CASES, ROLES):
+            if re.search(arguments.only, f"{case}, {role}"):
                 print(f"{case}, {role}".ljust(30), end="")
                 for quire in arguments.programs:
                     directory = pathlib.Path(tempfile.mkdtemp(prefix=f"{role}-", dir=arguments.keep or root))
-                    print(f"{measure(quire, program, case, role, arguments.commits, directory):12,.0f}", end="")
+                    print(f"{measure(quire, program, case, role, directory):12,.0f}", end="")
                 print(flush=True)
 
 
