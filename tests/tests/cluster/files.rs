@@ -253,6 +253,29 @@ with ThreadPoolExecutor() as pool:
     }
 }
 
+/// Regression: its lock call lasted as long as the backlog, which blocked all readers of its process.
+#[test]
+fn a_supervised_writer_is_not_held_behind_a_backlog() {
+    const WRITERS: &str = "
+import subprocess
+blocker = sqlite3.connect(os.path.realpath('../app.db').replace('/app.db', '/counter.files.db'), 60)
+blocker.execute('BEGIN IMMEDIATE'); put('f', 'x')
+code = '''import sqlite3
+with sqlite3.connect('../app.db', 60) as db: db.execute('INSERT INTO t VALUES (1)'); print(flush=True)'''
+child = subprocess.Popen([sys.executable, '-c', code], stdout=subprocess.PIPE)
+child.stdout.readline()
+db.execute('PRAGMA busy_timeout = 500')
+try: db.execute('BEGIN IMMEDIATE')
+except sqlite3.OperationalError: pass
+blocker.rollback()
+assert not db.in_transaction and child.wait() == 0
+";
+    let mut site = Site::new(1, &[]);
+    site.flags.push("--supervise");
+    site.start_active(1);
+    site.run(1, WRITERS);
+}
+
 /// Regression: the status was healthy while all responses waited.
 #[test]
 fn responses_that_wait_for_files_are_a_fault() {

@@ -72,7 +72,9 @@ impl Session {
         overlap: Option<Overlap>,
     ) -> Result<Response, SessionError> {
         let (wait, mut retries_until) = (Duration::from_millis(wait_ms.into()), None::<Instant>);
-        let is_exempt = self.by_name;
+        // A writer that can't confirm may be supervised. It would then block the readers of its process, as SQLite holds
+        // a mutex during the lock call.
+        let is_exempt = self.by_name || !self.can_confirm;
         let has_backlog = || !is_exempt && !database.file_backlog.is_closed();
         loop {
             while has_backlog() && !self.has_reserved && self.pipelined.turn.is_none() {
