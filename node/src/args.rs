@@ -129,7 +129,7 @@ pub enum CliCommand {
     RotateKey(ClientArgs),
     /// Write the loadable SQLite extension to a file, and print its path.
     Extension(ExtensionArgs),
-    /// Kill the leader of three nodes while an app writes, and verify that nothing fails or is lost.
+    /// Kill the leader of three nodes while an app writes, and verify that nothing is lost.
     Demo(DemoArgs),
     /// Show a cluster's nodes and databases.
     Status(ClientArgs),

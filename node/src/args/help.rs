@@ -27,6 +27,28 @@ const EXAMPLES: &str = "Examples:
 Commands select with --db NAME, --table TABLE, and --at, --from or --to TIME. --force overwrites, and
 --yes skips a confirmation. `quire COMMAND --help` shows all options.";
 
+const RUN_EXAMPLE: &str = "Example: quire run --db app.db -- python3 app.py
+`quire run --help` shows all flags, and more examples.";
+
+const RUN_EXAMPLES: &str = "Examples:
+  Start a cluster, and run an app on it:
+    quire run --raft-addr 10.0.0.1:4002 --local-auth --db app.db -- python3 app.py
+  Add a machine, with the output of `quire invite --token` in a file:
+    quire run --join-file invitation --db app.db -- python3 app.py
+  Run an app with uploads on one machine at a time:
+    quire run --single=shop --db app.db --files uploads -- python3 app.py
+  Run a cron job only where that app is active:
+    quire run --with shop --quiet -- python3 cleanup.py
+  Turn the database into an ordinary file again:
+    quire run --eject --db app.db";
+
+pub(super) const INSTALL_EXAMPLES: &str = r"Examples:
+  Set up the first machine; `quire invite --service` then prints the command for the others:
+    quire service install --app shop --run-as shop --chdir /srv/shop \
+        --raft-addr 10.0.0.1:4002 --local-auth --single --db app.db --files uploads -- ./shop
+  Add a worker, which runs wherever that app is active:
+    quire service install --with shop --app mail --run-as shop --chdir /srv/shop -- ./worker";
+
 const TIMES: &str = "TIME is one of:
   -10m, -1h30m, -7d                      that long ago
   11:04, yesterday, 'yesterday 17:00'    local time
@@ -64,7 +86,7 @@ pub(super) fn with_common_flags_first(run: Command) -> Command {
         None if arg.get_help_heading().is_none() => arg.help_heading("More options").hide_short_help(true),
         None => arg.hide_short_help(true),
     });
-    run.after_help("`quire run --help` shows all flags.").after_long_help("")
+    run.after_help(RUN_EXAMPLE).after_long_help(RUN_EXAMPLES)
 }
 
 /// Replaces a usage error with a better one, if the mistake is a common one.

@@ -15,7 +15,11 @@ pub enum ServiceAction {
         long_about = "Write and start two systemd units, quire for the node and quire-NAME for the app, and wait until both \
         work. Run it again to change their flags: that restarts the app, and the node if its settings have changed. A \
         command without any flag of the node leaves those settings as they are. Variables of the shell don't become \
-        settings. `--join-file -` reads an invitation from standard input."
+        settings. `--join-file -` reads an invitation from standard input.",
+        after_help = super::help::INSTALL_EXAMPLES,
+        // These flags of `quire run` make no service. They are parsed so that the error can explain that.
+        mut_arg("undo", |arg| arg.hide(true)),
+        mut_arg("no_leader", |arg| arg.hide(true))
     )]
     Install(Box<InstallArgs>),
     /// Stop these services and remove their units. All data stays.

@@ -117,6 +117,14 @@ fn a_database_is_named_by_flag_or_as_released() {
 }
 
 #[test]
+fn the_help_of_install_wraps_and_offers_no_eject() {
+    let help = Cli::definition().try_get_matches_from(["quire", "service", "install", "--help"]);
+    let help = help.unwrap_err().to_string();
+    assert!(help.contains("Examples:") && !help.contains("--eject"), "{help}");
+    assert!(help.lines().all(|line| line.len() <= 100 || line.contains("[env: ")), "{help}");
+}
+
+#[test]
 fn help_lists_each_command_once_by_task() {
     let listed: Vec<&str> = help::TASKS.iter().flat_map(|(_, paths)| paths.iter().copied()).collect();
     walk(&Cli::command(), "", &mut |path, _| {
