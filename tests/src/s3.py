@@ -41,6 +41,7 @@ FAULTS = {
     "forget": "forgets an upload when its second part comes",
     "deaf": "takes a request, does it, and breaks the connection without a response",
     "plain": "doesn't know If-None-Match",
+    "unconditional": "ignores If-None-Match, and overwrites the object",
     "pages": "refuses files with pages",
     "stall": "refuses to complete an upload in parts, and to begin another one meanwhile",
     "blocks": "breaks the connection when it completes an upload, and answers the repetition as Azure does",
@@ -52,6 +53,7 @@ FAULTS = {
     "lock": "has Object Lock, and so requires a checksum with each file",
     "whole": "responds to a request for a range with status 200",
     "slow": "takes a second for each MiB",
+    "latency": "takes this many milliseconds for each request",
 }
 SSE = "x-amz-server-side-encryption"
 # The only key that KMS has.
@@ -87,7 +89,8 @@ lock = threading.RLock()
 
 def happens(fault: str) -> bool:
     """Whether it is time for a fault again."""
-    return faults.get(fault, 0) > 0 and next(counts[fault]) % faults[fault] == 0
+    interval = faults.get(fault, 0)
+    return interval > 0 and next(counts[fault]) % interval == 0
 
 
 def etag(key: str, content: bytes) -> str:
@@ -107,6 +110,8 @@ def signature(secret: str, date: str, scope: list[str], canonical: str) -> str:
 
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
+    # A body would otherwise wait 40 ms for the acknowledgement of its headers.
+    disable_nagle_algorithm = True
 
     def log_message(self, *_: object) -> None:
         pass
@@ -161,6 +166,7 @@ class Handler(BaseHTTPRequestHandler):
         if not self.is_signed(body):
             echo = "".join(f"{name}:{value}\n" for name, value in self.headers.items() if SSE in name)
             return self.refuse(403, "SignatureDoesNotMatch", details=f"<CanonicalRequest>{echo}</CanonicalRequest>")
+        time.sleep(faults.get("latency", 0) / 1000)
         if happens("silence"):
             # Until the client gives up.
             self.connection.recv(1)
@@ -341,7 +347,9 @@ class Handler(BaseHTTPRequestHandler):
             return 503, "SlowDown"
         if "plain" in faults and condition:
             return 501, "NotImplemented"
-        return (412, "PreconditionFailed") if condition == "*" and key in objects else None
+        if condition == "*" and key in objects and not happens("unconditional"):
+            return 412, "PreconditionFailed"
+        return None
 
     def take_part(self, key: str, query: dict[str, str], body: bytes) -> None:
         if "uploads" in query:
@@ -391,6 +399,8 @@ class Handler(BaseHTTPRequestHandler):
 if __name__ == "__main__":
     faults.update(json.loads(sys.argv[4]))
     host, _, port = sys.argv[1].rpartition(":")
+    # Clients open more connections at once than the default of 5.
+    ThreadingHTTPServer.request_queue_size = 128
     server = ThreadingHTTPServer((host, int(port)), Handler)
     print("ready", flush=True)
     server.serve_forever()

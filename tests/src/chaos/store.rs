@@ -117,7 +117,7 @@ impl Store {
 }
 
 /// Sets the server's faults.
-fn set_faults(at: &str, faults: &Value) -> anyhow::Result<()> {
+pub fn set_faults(at: &str, faults: &Value) -> anyhow::Result<()> {
     let response = http::request(at, "PUT", "/faults", &[], faults.to_string().as_bytes())?;
     ensure!(response.status == 200, "{response:?}");
     Ok(())
