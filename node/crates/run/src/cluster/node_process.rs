@@ -11,7 +11,7 @@
 
 use crate::system::systemd::NOTIFY_SOCKET;
 use anyhow::{Context as _, anyhow, bail};
-use nix::fcntl::Flock;
+use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::kill;
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use nix::unistd::{Gid, Group, Pid, Uid, User, geteuid};
@@ -31,6 +31,7 @@ use std::time::Duration;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+const RUN_LOCK: &str = "run.lock";
 /// How often a node that another process started is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a node that this command has started is polled until it is up.
@@ -89,6 +90,16 @@ fn access_advice(directory: &Path) -> String {
     }
 }
 
+/// Whether another command holds `run.lock`. The test takes a shared lock, which a concurrent test doesn't notice.
+fn has_starter(dir: &Path) -> anyhow::Result<bool> {
+    let path = dir.join(RUN_LOCK);
+    match File::open(&path) {
+        Ok(file) => Ok(Flock::lock(file, FlockArg::LockSharedNonblock).is_err()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(DataDirError::Io { path, error }.into()),
+    }
+}
+
 pub(crate) struct NodeProcess {
     dir: PathBuf,
     run_lock: Option<Flock<File>>,
@@ -125,9 +136,7 @@ impl NodeProcess {
             return self.wait_for_owner(&owner).await;
         }
         if self.is_up() {
-            self.node = if self.try_lock()? { Node::Foreign } else { Node::Shared };
-            // A later command would take the lock as a sign that this one has started the node.
-            self.run_lock = None;
+            self.node = if has_starter(&self.dir)? { Node::Shared } else { Node::Foreign };
             return Ok(());
         }
         Access::create_dir(&self.dir)?;
@@ -205,7 +214,7 @@ impl NodeProcess {
     /// Tries to take `run.lock`. Returns whether this command holds it, and so must keep a node running.
     fn try_lock(&mut self) -> anyhow::Result<bool> {
         if self.run_lock.is_none() {
-            self.run_lock = match directory::lock(&self.dir.join("run.lock")) {
+            self.run_lock = match directory::lock(&self.dir.join(RUN_LOCK)) {
                 Ok(lock) => Some(lock),
                 Err(DataDirError::Locked(_)) => None,
                 Err(error) => return Err(error.into()),
@@ -304,5 +313,20 @@ impl NodeProcess {
             );
             let _ = child.kill().await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_that_only_tests_the_lock_is_not_taken_for_the_starter() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(!has_starter(dir.path()).unwrap());
+        let lock = directory::lock(&dir.path().join(RUN_LOCK)).unwrap();
+        assert!(has_starter(dir.path()).unwrap());
+        lock.relock(FlockArg::LockShared).unwrap();
+        assert!(!has_starter(dir.path()).unwrap());
     }
 }
