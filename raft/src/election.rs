@@ -23,6 +23,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
 use tokio::sync::{Notify, watch};
 
@@ -160,6 +161,16 @@ impl Elections {
         self.contact().terms.before(term).elapsed()
     }
 
+    /// See [`crate::Raft::time_since_contact`].
+    pub(crate) fn time_since_contact(&self) -> Option<Duration> {
+        let status = self.status.borrow();
+        if status.state == ServerState::Leader {
+            return status.time_since_quorum_ack();
+        }
+        let contact = self.contact();
+        Some(contact.at.max(contact.last_led).elapsed())
+    }
+
     /// Records a pre-vote request from a candidate whose log is shorter than this node's.
     pub(crate) fn record_lagging_candidate(&self) {
         let mut contact = self.contact();
@@ -274,8 +285,9 @@ impl Elections {
             return MAX_TICK_INTERVAL;
         }
         if status.voters.len() == 1 {
-            // openraft elects a sole voter at once, unless it has followed another leader.
-            if status.leader.is_some_and(|leader| leader != self.node) {
+            // openraft elects a sole voter at once, unless it has followed another leader. The status omits a dummy one.
+            let leader = self.core.metrics().borrow_watched().current_leader;
+            if leader.is_some_and(|leader| leader != self.node) {
                 if self.contact().from.is_none() {
                     self.end_lease(status.term).await;
                 }
@@ -431,6 +443,7 @@ mod tests {
             committed_index: None,
             applied_index: None,
             snapshot_index: None,
+            membership: None,
             purged_index: None,
             voters: [1, 2, 3, 4, 5].into(),
             peers: Default::default(),

@@ -183,6 +183,11 @@ impl History {
              what you need. Then run `quire remove {node}`, and let the machine join under a new node id with an \
              empty data directory"
         );
+        self.store_divergence(reason).await;
+    }
+
+    /// Records why this node must never run again. The caller stops the core.
+    pub(crate) async fn store_divergence(&self, reason: String) {
         // Take the lock first, so that concurrent callers also wait until the file is written.
         let _writing = self.stored.lock().await;
         if self.diverged.set(reason.clone()).is_ok() {

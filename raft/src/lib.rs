@@ -136,6 +136,7 @@ mod log;
 mod machine;
 mod majority;
 mod members;
+mod membership;
 mod message;
 mod net;
 mod participation;
@@ -150,11 +151,12 @@ pub mod rng;
 mod status;
 mod timing;
 mod types;
+mod witness;
 
 /// The log store over a disk in memory, for simulations of whole nodes.
 #[cfg(feature = "simulation")]
 pub mod simulation {
-    pub use crate::log::simulated::{Disk, Draw, Log, membership};
+    pub use crate::log::simulated::{Disk, Draw, Log, membership, voters_of};
 }
 
 use bytes::Bytes;
@@ -175,6 +177,7 @@ pub use crate::participation::{Incarnation, Participation};
 pub use crate::position::{AppliedState, LogPosition, NodeId, Peer};
 pub use crate::raft::Raft;
 pub use crate::status::{RaftStatus, ServerState, StopReason};
+pub use crate::witness::{DUMMY_LEADER, LogEnd};
 
 /// One committed entry, as a [`StateMachine`] gets it.
 #[derive(Clone, Debug)]

@@ -1,4 +1,4 @@
-//! Leadership transfer, and queries about the leader and the members. Membership changes are in `raft.rs`.
+//! Leadership transfer, and queries about the leader and the members. Membership changes are in `membership.rs`.
 
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;

@@ -41,11 +41,14 @@ pub struct Participation {
     pub may_campaign: bool,
     /// The incarnation of its cluster, if it knows one.
     pub incarnation: Option<Incarnation>,
+    /// The oldest protocol version whose nodes may lead this one.
+    pub min_protocol: u8,
 }
 
 impl Participation {
     /// A member that matches any incarnation.
-    pub const OPEN: Participation = Participation { is_open: true, may_campaign: true, incarnation: None };
+    pub const OPEN: Participation =
+        Participation { is_open: true, may_campaign: true, incarnation: None, min_protocol: 0 };
 
     /// Whether a peer belongs to another incarnation. A node without one, such as an earlier version, matches any.
     pub fn is_foreign(&self, peer: Option<Incarnation>) -> bool {

@@ -10,9 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryFutureExt;
 use futures_util::future::BoxFuture;
+use openraft::SnapshotPolicy;
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, ForwardToLeader};
-use openraft::{ChangeMembers, SnapshotPolicy};
+use openraft::errors::{Fatal, ForwardToLeader};
 use tokio::sync::{Semaphore, watch};
 
 use crate::election::Elections;
@@ -32,22 +32,23 @@ use crate::status;
 use crate::timing::Timing;
 use crate::types::{C, Membership, Snapshot, SnapshotMeta, StoredMembership, Vote, log_id};
 use crate::{
-    AppliedState, Bulk, ClusterKey, Commands, Committed, Latencies, LogPosition, Message, NodeId, Peer,
-    RaftConfig, RaftError, RaftStatus, RequestError, RequestHandler, ServerState, StartError, StateMachine,
+    AppliedState, Bulk, ClusterKey, Commands, Committed, DUMMY_LEADER, Latencies, LogPosition, Message,
+    NodeId, Peer, RaftConfig, RaftError, RaftStatus, RequestError, RequestHandler, ServerState, StartError,
+    StateMachine,
 };
 
 /// How long a membership change, a leadership transfer or a purge may take.
-const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the core may take to respond to a call.
 pub(crate) const CORE_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A learner within this many entries of the leader counts as caught up.
-const MAX_CAUGHT_UP_LAG: u64 = 128;
+pub(crate) const MAX_CAUGHT_UP_LAG: u64 = 128;
 /// How long the core and the log may each take to stop at shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest address of a member, in bytes.
 const MAX_ADDRESS_BYTES: usize = 512;
 /// The maximum number of members.
-const MAX_MEMBERS: usize = 256;
+pub(crate) const MAX_MEMBERS: usize = 256;
 
 pub(crate) type RaftResult<T> = Result<T, RaftError>;
 
@@ -69,7 +70,7 @@ pub(crate) struct Inner {
     /// Members that a recovery has abandoned.
     pub(crate) abandoned: BTreeSet<NodeId>,
     recovered_at: u64,
-    history: Arc<History>,
+    pub(crate) history: Arc<History>,
     /// Limits the total bytes of unresolved proposals.
     pub(crate) capacity: Arc<Semaphore>,
     /// The bytes of log that unresolved proposals need.
@@ -80,7 +81,7 @@ pub(crate) struct Inner {
     /// The last term in which this node began a leadership transfer.
     pub(crate) transfer_term: AtomicU64,
     /// Serializes membership changes and purges.
-    admin: tokio::sync::Mutex<()>,
+    pub(crate) admin: tokio::sync::Mutex<()>,
 }
 
 impl std::fmt::Debug for Raft {
@@ -342,7 +343,7 @@ impl Raft {
         // The core only installs a snapshot from a leader, and this node must not lead without an election, so use a
         // dummy leader's vote. That vote is stored first, but its term is 0, so it leaves the node uninitialized after
         // a crash.
-        let vote = Vote::new_committed(0, NodeId::MAX);
+        let vote = Vote::new_committed(0, DUMMY_LEADER);
         self.inner.core.install_full_snapshot(vote, Snapshot { meta, snapshot }).await.map_err(stopped)?;
         timed(ADMIN_TIMEOUT, "elect", self.inner.core.trigger().elect(false)).await?.map_err(stopped)
     }
@@ -350,97 +351,6 @@ impl Raft {
     /// The log index of this node's last recovery, or 0 if there was none.
     pub fn recovered_at(&self) -> u64 {
         self.inner.recovered_at
-    }
-
-    /// Adds a learner, or changes a member's addresses. Leader only. Then waits up to `wait_caught_up` for the member
-    /// to catch up; [`RaftError::NotCaughtUp`] means that the member was added, but is still behind.
-    pub async fn add_learner(&self, id: NodeId, peer: Peer, wait_caught_up: Duration) -> RaftResult<()> {
-        check_peer(&peer)?;
-        {
-            let _guard = self.inner.admin.lock().await;
-            // Give the new address to the links first: the quorum that confirms this leader may need the member that
-            // has moved, and openraft uses the new address only once the change is appended.
-            self.record_peer_address(id, &peer.raft_addr);
-            self.wait_first_commit().await?;
-            let now = self.status();
-            if !now.peers.contains_key(&id) && now.peers.len() >= MAX_MEMBERS {
-                return Err(RaftError::Refused(format!("more than {MAX_MEMBERS} members")));
-            }
-            match now.peers.get(&id) {
-                Some(current) if *current == peer => {}
-                Some(_) => self.change(ChangeMembers::SetNodes(BTreeMap::from([(id, peer)]))).await?,
-                None => {
-                    let added = self.inner.core.add_learner(id, peer, false);
-                    self.membership_result(timed(ADMIN_TIMEOUT, "adding a learner", added).await?)?;
-                }
-            }
-        }
-        self.wait_caught_up(id, wait_caught_up).await
-    }
-
-    /// Promotes a caught-up learner to a voter. Leader only.
-    pub async fn promote(&self, id: NodeId) -> RaftResult<()> {
-        let _guard = self.inner.admin.lock().await;
-        self.wait_first_commit().await?;
-        let now = self.status();
-        if now.voters.contains(&id) {
-            return Ok(());
-        }
-        if !now.peers.contains_key(&id) {
-            return Err(RaftError::Refused(format!("node {id} is not a member")));
-        }
-        self.wait_caught_up(id, Duration::ZERO).await?;
-        self.change_voters(ChangeMembers::AddVoterIds(BTreeSet::from([id])), false).await
-    }
-
-    /// Demotes a voter to a learner. Leader only.
-    pub async fn demote(&self, id: NodeId) -> RaftResult<()> {
-        let _guard = self.inner.admin.lock().await;
-        self.wait_first_commit().await?;
-        match self.status().voters.contains(&id) {
-            true => self.change_voters(ChangeMembers::RemoveVoters(BTreeSet::from([id])), true).await,
-            false => Ok(()),
-        }
-    }
-
-    /// Removes a member, voter or learner. Leader only. Its id must never be used again.
-    pub async fn remove(&self, id: NodeId) -> RaftResult<()> {
-        let _guard = self.inner.admin.lock().await;
-        self.wait_first_commit().await?;
-        let now = self.status();
-        if now.voters.contains(&id) {
-            self.change_voters(ChangeMembers::RemoveVoters(BTreeSet::from([id])), false).await
-        } else if now.peers.contains_key(&id) {
-            self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await
-        } else {
-            Ok(())
-        }
-    }
-
-    /// The old and the new voters, while the configuration is joint. Each group needs its own majority then.
-    ///
-    /// A leader of this version adds or removes a voter with one entry. Earlier versions go through a joint
-    /// configuration.
-    pub fn joint_voters(&self) -> Option<[BTreeSet<NodeId>; 2]> {
-        let metrics = self.inner.core.metrics();
-        let metrics = metrics.borrow_watched();
-        <&[_; 2]>::try_from(metrics.membership_config.membership().get_joint_config().as_slice())
-            .ok()
-            .cloned()
-    }
-
-    /// Leaves a joint configuration whose change was interrupted. Leader only. Returns the resulting voters, or `None`
-    /// if the configuration was not joint.
-    ///
-    /// The change is undone if it would remove this leader's vote, and completed otherwise. A node that loses its vote
-    /// stays a learner, as the log doesn't say whether the change was a removal or a demotion.
-    pub async fn leave_joint(&self) -> RaftResult<Option<BTreeSet<NodeId>>> {
-        let _guard = self.inner.admin.lock().await;
-        self.wait_first_commit().await?;
-        let Ok([old, new]) = <[_; 2]>::try_from(self.voter_groups().await?) else { return Ok(None) };
-        let voters = if new.contains(&self.node_id()) { new } else { old };
-        self.change_membership(ChangeMembers::ReplaceAllVoters(voters.clone()), true).await?;
-        Ok(Some(voters))
     }
 
     /// Transfers leadership to a voter. Leader only. Returns when this node has seen the new leader.
@@ -760,54 +670,6 @@ impl Raft {
         tracing::info!(node = self.node_id(), "raft stopped");
     }
 
-    async fn change(&self, change: ChangeMembers<NodeId, Peer>) -> RaftResult<()> {
-        self.change_membership(change, false).await
-    }
-
-    /// The groups of voters, as the core has them. The metrics may still show a change that has just ended.
-    async fn voter_groups(&self) -> RaftResult<Vec<BTreeSet<NodeId>>> {
-        let groups = read_core_state(&self.inner.core, |state| {
-            state.membership_state.effective().membership().get_joint_config().clone()
-        });
-        timed(CORE_CALL_TIMEOUT, "membership", groups).await?.map_err(stopped)
-    }
-
-    /// Adds or removes a voter, unless the configuration is joint. openraft could then add a third group of voters,
-    /// which [`Raft::leave_joint`] doesn't end.
-    async fn change_voters(&self, change: ChangeMembers<NodeId, Peer>, retain: bool) -> RaftResult<()> {
-        if self.voter_groups().await?.len() > 1 {
-            return Err(RaftError::NoQuorum("an earlier membership change is unfinished".into()));
-        }
-        self.change_membership(change, retain).await
-    }
-
-    /// Changes the membership. With `retain`, a voter that is removed stays as a learner.
-    async fn change_membership(&self, change: ChangeMembers<NodeId, Peer>, retain: bool) -> RaftResult<()> {
-        let changing = self.inner.core.change_membership(change, retain);
-        self.membership_result(timed(ADMIN_TIMEOUT, "change of membership", changing).await?)
-    }
-
-    fn membership_result<T>(
-        &self,
-        r: Result<T, openraft::errors::RaftError<C, ClientWriteError<C>>>,
-    ) -> RaftResult<()> {
-        match r {
-            Ok(_) => Ok(()),
-            Err(openraft::errors::RaftError::Fatal(e)) => Err(stopped(e)),
-            Err(openraft::errors::RaftError::APIError(e)) => Err(match e {
-                ClientWriteError::ForwardToLeader(f) => RaftError::NotLeader { leader: self.leader_of(f) },
-                ClientWriteError::LogEntryDiscarded(_) => RaftError::TimedOut(e.to_string()),
-                // The previous change or the leader's first entry isn't committed yet, as there is no quorum.
-                ClientWriteError::ChangeMembershipError(
-                    e @ (ChangeMembershipError::InProgress(_)
-                    | ChangeMembershipError::UncommittedLeaderLog(_)),
-                ) => RaftError::NoQuorum(e.to_string()),
-                ClientWriteError::ChangeMembershipError(e) => RaftError::Refused(e.to_string()),
-                ClientWriteError::PreconditionFailed(e) => RaftError::Refused(e.to_string()),
-            }),
-        }
-    }
-
     /// Waits until this node, if it leads, has committed an entry of its own term: before that openraft refuses
     /// changes of membership.
     pub(crate) async fn wait_first_commit(&self) -> RaftResult<()> {
@@ -822,29 +684,9 @@ impl Raft {
         if now.state == ServerState::Leader { Ok(()) } else { Err(self.not_leader()) }
     }
 
-    async fn wait_caught_up(&self, id: NodeId, limit: Duration) -> RaftResult<()> {
-        if id == self.node_id() {
-            return Ok(());
-        }
-        let is_caught_up = |s: &RaftStatus| {
-            let last = s.last_log_index.unwrap_or(0);
-            s.replication.get(&id).is_some_and(|m| *m > 0 && last.saturating_sub(*m) <= MAX_CAUGHT_UP_LAG)
-        };
-        let waited = self.wait_status(limit, "", |s| is_caught_up(s) || s.state != ServerState::Leader).await;
-        let now = self.status();
-        if now.state != ServerState::Leader {
-            return Err(self.not_leader());
-        }
-        if waited.is_ok() || is_caught_up(&now) {
-            return Ok(());
-        }
-        let (matched, last) = (now.replication.get(&id).copied(), now.last_log_index.unwrap_or(0));
-        Err(RaftError::NotCaughtUp { node: id, matched, last })
-    }
-
     /// Waits for a status for which `met` is true. The watch channel only triggers the checks, as its value may be
     /// older than what the caller has seen.
-    async fn wait_status(
+    pub(crate) async fn wait_status(
         &self,
         limit: Duration,
         what: &str,
@@ -920,7 +762,7 @@ pub(crate) fn timed<T>(
         .map_err(move |_| RaftError::TimedOut(format!("{what} took longer than {limit:?}")))
 }
 
-fn check_peer(peer: &Peer) -> RaftResult<()> {
+pub(crate) fn check_peer(peer: &Peer) -> RaftResult<()> {
     if peer.raft_addr.is_empty()
         || peer.raft_addr.len() > MAX_ADDRESS_BYTES
         || peer.http_addr.len() > MAX_ADDRESS_BYTES

@@ -10,8 +10,8 @@ use tokio::sync::watch;
 
 use crate::machine::Core;
 use crate::timing::Timing;
-use crate::types::C;
-use crate::{NodeId, Peer};
+use crate::types::{C, position};
+use crate::{DUMMY_LEADER, LogPosition, NodeId, Peer};
 
 /// The role of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -63,6 +63,8 @@ pub struct RaftStatus {
     pub snapshot_index: Option<u64>,
     /// Last index purged from the log.
     pub purged_index: Option<u64>,
+    /// The last membership entry in the log.
+    pub membership: Option<LogPosition>,
     /// Voters, of both configurations while the membership changes.
     pub voters: BTreeSet<NodeId>,
     /// All members, learners included.
@@ -109,12 +111,13 @@ impl RaftStatus {
                 openraft::ServerState::Leader => ServerState::Leader,
                 openraft::ServerState::Shutdown => ServerState::Shutdown,
             },
-            leader: m.current_leader,
+            leader: m.current_leader.filter(|id| *id != DUMMY_LEADER || membership.get_node(id).is_some()),
             last_log_index: m.last_log_index,
             committed_index: m.local_committed.as_ref().map(|l| l.index()),
             applied_index: m.last_applied.as_ref().map(|l| l.index()),
             snapshot_index: m.snapshot.as_ref().map(|l| l.index()),
             purged_index: m.purged.as_ref().map(|l| l.index()),
+            membership: m.membership_config.log_id().as_ref().map(position),
             voters: membership.voter_ids().collect(),
             peers: membership.nodes().map(|(id, p)| (*id, p.clone())).collect(),
             replication: followers

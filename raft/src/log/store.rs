@@ -195,6 +195,13 @@ impl LogStore {
         self.shared.state().last
     }
 
+    /// See [`crate::Raft::sync_log`].
+    pub(crate) async fn sync(&self) -> io::Result<()> {
+        let (tx, rx) = oneshot::channel();
+        self.submit(Op::Sync(tx))?;
+        Self::wait(rx).await
+    }
+
     /// Makes a full disk fail the log instead of blocking it. Called when the node is about to stop.
     pub(crate) fn stop_waiting_for_space(&self) {
         self.shared.pool.stop_waiting();

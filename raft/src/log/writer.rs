@@ -61,6 +61,8 @@ pub(crate) enum Op {
     Append(Vec<Entry>, IOFlushed<C>),
     /// Save the vote.
     Vote(Vote, Ack),
+    /// Save the current vote again, to prove that the disk works.
+    Sync(Ack),
     /// Truncate the entries from this index on; it becomes the next index.
     Base(u64, Option<Ack>),
     /// Purge everything up to this position.
@@ -251,6 +253,10 @@ impl Writer {
                     batch_result.and_then(|()| self.flush()).and_then(|()| self.votes.save(Some(vote)));
                 self.completions.push(Completion::Ack(ack));
                 result
+            }
+            Op::Sync(ack) => {
+                self.completions.push(Completion::Ack(ack));
+                batch_result.and_then(|()| self.votes.save(self.votes.vote()))
             }
             Op::Base(next, ack) => {
                 let result = if ok { self.truncate(next) } else { batch_result };

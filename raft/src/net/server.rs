@@ -37,7 +37,7 @@ use crate::history::{Contradiction, History};
 use crate::log::LogStore;
 use crate::machine::{Core, Machine, read_core_state};
 use crate::types::{C, LogId, Vote, log_id, position};
-use crate::{Incarnation, LogPosition, NodeId, RaftStatus, RequestHandler, StateMachine};
+use crate::{Incarnation, LogPosition, NodeId, Participation, RaftStatus, RequestHandler, StateMachine};
 
 /// The maximum number of connections; more are refused.
 const MAX_CONNECTIONS: usize = 512;
@@ -202,7 +202,8 @@ impl Server {
         if self.abandoned.contains(&peer) {
             return Err(gone("the cluster was recovered without this peer"));
         }
-        let refused = async { drop(participation.wait_for(|now| !now.accepts(incarnation)).await) };
+        let refuses = |now: &Participation| !now.accepts(incarnation) || version < now.min_protocol;
+        let refused = async { drop(participation.wait_for(refuses).await) };
         tokio::select! {
             biased;
             // Send no response, as if this node were down: nothing may count as a vote or an acknowledgement.

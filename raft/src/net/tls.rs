@@ -33,7 +33,8 @@ use crate::{ClusterKey, NodeId};
 /// | 3 | new node requests only |
 /// | 4 | snapshots in a newer format ([`crate::StateMachine::snapshot_for`]), with the boundaries of their history |
 /// | 5 | the vote request of a leadership transfer names the leader that asked for it; streams name their incarnation |
-/// | 6, 7 | new node requests only |
+/// | 6 | new node requests only |
+/// | 7 | new node requests; a leader closes a membership with two voters before it changes them (`membership.rs`) |
 ///
 /// Each request declares the version that introduced it ([`crate::Message`]).
 pub(crate) const ALPN: [&[u8]; 7] = [
