@@ -3,6 +3,7 @@
 //! ```text
 //! ROOT/quire.json                     the manifest: the owning cluster, and the entry up to which it is complete
 //! ROOT/.takeovers/FIRST-EPOCH.json    a restored cluster's first manifest; the greatest name owns the archive
+//! ROOT/.witness/INCARNATION/          which of two voters may continue alone
 //! ROOT/NAME/ltx/LEVEL/MIN-MAX.ltx     pages changed by entries MIN to MAX, as of MAX; level 9: a full snapshot
 //! ROOT/NAME/journal/MIN-MAX.zst       the same transactions one by one
 //! ```

@@ -19,7 +19,7 @@
 //! Until a majority has reported that time, the leader counts from the start of its term.
 
 use super::lease::Who;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// A claim that wasn't renewed for this long is free.
@@ -122,6 +122,11 @@ impl ClaimTable {
         let claim = self.claims.get(app).filter(|claim| claim.number.is_some())?;
         (now.saturating_duration_since(claim.renewed?) < EXPIRY)
             .then(|| (claim.who.node, claim.address.clone()))
+    }
+
+    /// The nodes that hold a claim.
+    pub fn holders(&self, now: Instant) -> BTreeSet<u64> {
+        self.claims.keys().filter_map(|app| Some(self.holder(app, now)?.0)).collect()
     }
 
     /// Whether a node other than the last holder requests an app's claim.

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`lifecycle`] | whether a node votes, campaigns, serves or is ready |
 //! | [`voters`] | how many voters the cluster should have |
+//! | [`witness`] | which of two voters may continue alone |
 //! | [`owner_lease`] | when an archive's owner may change |
 //! | [`faults`] | what each fault means for the verdict, `/readyz` and the leadership |
 //! | [`leadership`] | when the leadership moves, and to which voter |
@@ -42,3 +43,4 @@ pub mod run;
 pub mod settings;
 pub mod uncertain;
 pub mod voters;
+pub mod witness;

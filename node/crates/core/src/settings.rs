@@ -9,6 +9,7 @@
 //! entry, and a plain index, such as a session token or a feed position, identifies its epoch.
 
 use crate::apps::record::KEY_PREFIX;
+use crate::witness::WITNESS;
 use quire_raft::Incarnation;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -80,6 +81,17 @@ pub enum SettingChange {
     },
 }
 
+impl SettingChange {
+    /// Whether this turns the setting `witness` on or off; `None` if it is about something else.
+    pub fn witness(&self) -> Option<bool> {
+        match self {
+            SettingChange::Set { key, value } if key == WITNESS => Some(value.as_deref() == Some("on")),
+            SettingChange::Default { key, value } if key == WITNESS => Some(value == "on"),
+            _ => None,
+        }
+    }
+}
+
 impl ClusterSettings {
     /// Applies the entry at `index`. Ignores entries that a restart replays.
     pub fn apply(&mut self, index: u64, change: SettingChange) {
@@ -108,6 +120,11 @@ impl ClusterSettings {
         let Epoch { id, .. } =
             self.epochs.iter().rfind(|epoch| epoch.is_restored()).or(self.epochs.first())?;
         Incarnation::decode(u64::from_str_radix(id.get(..16).unwrap_or(id), 16).ok()?)
+    }
+
+    /// Whether the setting `witness` is on.
+    pub fn has_witness(&self) -> bool {
+        self.values.get(WITNESS).is_some_and(|value| value.as_deref() == Some("on"))
     }
 
     /// Whether the history has no epoch, or none since the recovery at this entry.

@@ -2,8 +2,8 @@
 //! store's own tools or `object_store` use: `AWS_ACCESS_KEY_ID`, `AZURE_STORAGE_ACCOUNT_KEY`, `AWS_TIMEOUT`,
 //! `GOOGLE_PROXY_URL` and so on.
 
-use object_store::aws::{AmazonS3Builder, AwsCredential, AwsCredentialProvider};
-use object_store::azure::MicrosoftAzureBuilder;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredential, AwsCredentialProvider};
+use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::multipart::MultipartStore;
 use object_store::{
@@ -124,6 +124,18 @@ impl StoreClient {
     pub(super) fn in_memory() -> StoreClient {
         StoreClient::of(Arc::new(object_store::memory::InMemory::new()))
     }
+}
+
+/// The endpoint that the environment names in place of the provider's own.
+pub(super) fn endpoint(dialect: Dialect) -> Option<url::Url> {
+    let text = match dialect {
+        Dialect::S3 => [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint]
+            .iter()
+            .find_map(|key| AmazonS3Builder::from_env().get_config_value(key)),
+        Dialect::Azure => MicrosoftAzureBuilder::from_env().get_config_value(&AzureConfigKey::Endpoint),
+        Dialect::Google | Dialect::File => None,
+    };
+    text?.parse().ok()
 }
 
 /// Overrides client options with the values of environment variables.

@@ -3,6 +3,7 @@
 //! | module | what it does |
 //! |---|---|
 //! | `manifest`, `takeover`, `lease` | the manifest, the records that decide who owns the archive, and the owner's lease |
+//! | [`witness`] | the objects that decide which of two voters may continue alone |
 //! | `client`, `listing` | the clients of object stores, and resumable listings |
 //! | `multipart`, `open_uploads`, `retry` | uploads to an object store, their cleanup, and retries |
 //! | `directory` | durable writes to a directory |
@@ -19,6 +20,7 @@ mod open_uploads;
 pub(super) mod reader;
 mod retry;
 mod takeover;
+pub mod witness;
 
 pub use lease::LeaseWatch;
 #[cfg(test)]
