@@ -11,6 +11,7 @@
 //! |---|---|
 //! | [`startup`] | assembles a node, real or simulated |
 //! | [`tasks`] | a node's background tasks |
+//! | [`witness`] | lets the archive's store decide which of two voters continues alone |
 //! | [`uploader`] | uploads the log to the archive, and restores a new cluster from it |
 //! | [`gate`] | the node's end of an app's connection |
 //! | [`maintenance`] | checkpoints, scrubs, repairs and log compaction; full and stalled disks; lagging and dead members |
@@ -39,3 +40,4 @@ pub mod startup;
 pub mod tasks;
 pub mod transfer;
 pub mod uploader;
+pub mod witness;

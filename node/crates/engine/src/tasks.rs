@@ -7,6 +7,7 @@ use crate::gate::takeover;
 use crate::maintenance::{checkpointer, disk, leadership, members, repair, runs, seeds};
 use crate::node::Node;
 use crate::runtime::holds;
+use crate::witness;
 use quire_node_core::lifecycle::Lifecycle;
 use quire_raft::ServerState;
 use std::sync::Arc;
@@ -52,6 +53,7 @@ impl RunningNode {
         running.spawn(members::remove_dead(node.clone()));
         running.spawn(clocks::run(Arc::downgrade(&node)));
         running.spawn(settings::follow(node.clone()));
+        running.spawn(witness::run(node.clone()));
         running.spawn_once_joined(catch_up::run(node.clone()));
         running.spawn_once_joined(announce::find_moved_members(node.clone()));
         running.spawn_once_joined(names::learn(node.clone()));

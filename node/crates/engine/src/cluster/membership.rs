@@ -4,7 +4,7 @@ mod replacement;
 
 use super::client::{Attempts, LeaderError, PROBE_TIMEOUT, attempt, call, call_address};
 use super::message::{PeerRequest, PeerResponse, nonce};
-use super::{discovery, fitness, handover, settings, voters};
+use super::{discovery, fitness, handover, pair, settings, voters};
 use crate::node::Node;
 use quire_node_core::command::Command;
 use quire_raft::{LogPosition, NodeId, Peer, RaftError, RaftStatus, ServerState};
@@ -29,6 +29,7 @@ pub(crate) async fn join(node: &Arc<Node>, id: NodeId, peer: Peer, voter: bool) 
     let settings_guard = node.settings().first_entry.read().await;
     settings::check_joining(node, &peer).await?;
     replacement::remove_predecessor(node, id, &peer, voter).await?;
+    pair::prove_peer(node).await?;
     raft.add_learner(id, peer.clone(), node.config().catch_up_timeout).await?;
     drop(settings_guard);
     if voter && !raft.status().voters.contains(&id) {
@@ -40,10 +41,12 @@ pub(crate) async fn join(node: &Arc<Node>, id: NodeId, peer: Peer, voter: bool) 
 
 /// On the leader: promotes a learner, unless it is stopping (`vote_lending.rs`).
 async fn promote(node: &Arc<Node>, id: NodeId) -> Result<(), RaftError> {
+    pair::prove_learner(node, id).await?;
     let _guard = node.changing_voters.lock().await;
     match call(node, id, &PeerRequest::Hello, PROBE_TIMEOUT).await {
         PeerResponse::Hello { stopping: None | Some(false), .. } => {
             voters::update(node, |intended| intended.add(id)).await?;
+            pair::prove_peer(node).await?;
             node.raft().promote(id).await
         }
         _ => {
@@ -156,6 +159,7 @@ pub(crate) async fn serve_announce(
             http_addr = peer.http_addr,
             "a member has moved"
         );
+        pair::prove_peer(node).await?;
         match raft.add_learner(id, peer, Duration::ZERO).await {
             Ok(()) | Err(RaftError::NotCaughtUp { .. }) => {}
             Err(error) => return Err(error),

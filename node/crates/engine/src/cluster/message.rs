@@ -176,6 +176,12 @@ pub enum PeerRequest {
     Configure(SettingChange),
     /// Checks whether a node can read log entries with settings. For any node; returns a dummy index.
     KnowsSettings,
+    /// Checks whether a node keeps the rules of the witness. For any node; returns [`PeerResponse::NotMember`] if it was
+    /// recovered without the sender, and otherwise a dummy index.
+    Witness {
+        /// The sender's id.
+        node_id: NodeId,
+    },
     /// Requests the latest generation of the cluster key that a node trusts. For any node; returns it as an index.
     KeyGeneration,
     /// A phase of the key's rotation. For any node; returns a dummy index.
@@ -377,6 +383,7 @@ impl PeerRequest {
             | PeerRequest::Announce { node_id, .. }
             | PeerRequest::CheckAddress { node_id, .. }
             | PeerRequest::LendVote { node_id }
+            | PeerRequest::Witness { node_id }
             | PeerRequest::App { node_id, .. }
             | PeerRequest::Claim { node_id, .. }
             | PeerRequest::GiveUp { node_id, .. } => Some(*node_id),
@@ -393,6 +400,7 @@ impl PeerRequest {
                 | PeerRequest::MayJoin { .. }
                 | PeerRequest::Announce { .. }
                 | PeerRequest::CheckAddress { .. }
+                | PeerRequest::Witness { .. }
         )
     }
 
@@ -432,7 +440,9 @@ impl PeerRequest {
     pub(super) fn message(&self) -> Message {
         let since = match self {
             PeerRequest::App { request: AppRequest::Revert(..), .. } => 7,
-            PeerRequest::RepairArchive { .. } => 7,
+            PeerRequest::RepairArchive { .. } | PeerRequest::Witness { .. } => 7,
+            // An earlier leader would store the setting without checking the members' versions.
+            PeerRequest::Configure(change) if change.witness() == Some(true) => 7,
             PeerRequest::App { request: AppRequest::Started(_), .. }
             | PeerRequest::Claim { paths: Some(_), .. } => 7,
             PeerRequest::App { .. }
@@ -505,7 +515,7 @@ impl From<Refusal> for PeerResponse {
 }
 
 /// A random number that tells a request or a log entry from an equal one.
-pub(super) fn nonce() -> u64 {
+pub(crate) fn nonce() -> u64 {
     use std::hash::{BuildHasher, RandomState};
     RandomState::new().hash_one(0)
 }

@@ -16,6 +16,7 @@
 //! | `discovery` | finds the nodes that `--join` names |
 //! | `rotation` | all members get a new cluster key |
 //! | `settings` | the settings that all nodes share |
+//! | `pair` | on the leader: what the setting `witness` adds to changes of the membership |
 //! | [`voters`] | the intended number of voters |
 //! | [`catalog`] | the cluster's databases: created, opened, dropped, verified |
 //! | `outcome` | finds the outcome of a transaction |
@@ -45,6 +46,7 @@ pub mod membership;
 mod message;
 pub mod names;
 pub mod outcome;
+pub(crate) mod pair;
 pub mod report;
 pub mod rotation;
 pub mod sampler;
@@ -55,4 +57,5 @@ pub mod voters;
 
 pub use client::LeaderError;
 pub use client::{call, call_leader, read_index};
+pub(crate) use message::nonce;
 pub use message::{AppRequest, LeaseHolder, PeerRequest, PeerResponse};

@@ -13,6 +13,7 @@ use crate::node::{Node, leader};
 use crate::runtime::clock;
 use quire_node_core::apps::NodeApps;
 use quire_node_core::faults::FaultCause;
+use quire_node_core::witness::WitnessStatus;
 use quire_node_util::lock::lock;
 use quire_node_writers::LongWriter;
 use quire_raft::NodeId;
@@ -55,6 +56,8 @@ pub struct MemberReport {
     pub lag_ms: BTreeMap<NodeId, u64>,
     /// The cluster setting `pipeline`.
     pub pipeline: Option<bool>,
+    /// `None` unless the setting `witness` is on.
+    pub witness: Option<WitnessStatus>,
     /// Its apps.
     pub apps: Option<NodeApps>,
     /// How many databases it has. `databases` may list fewer.
@@ -167,8 +170,10 @@ fn own_report(node: &Node) -> MemberReport {
     let lags = status.replication.iter().map(|(id, index)| (*id, age(*index)));
     let unreachable = lock(&node.names.unreachable).clone();
     let Headroom { disk, certificate_expiry } = *lock(&node.headroom);
+    let witness = lock(&node.witness).clone();
     MemberReport {
         disk,
+        witness,
         certificate_valid_s: certificate_expiry
             .map(|expiry| expiry - (clock::unix_millis() / 1000).cast_signed()),
         unreachable,

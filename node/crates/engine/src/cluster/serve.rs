@@ -113,7 +113,10 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             return Ok(PeerResponse::Index(0));
         }
         PeerRequest::Configure(change) => return settings::serve(node, change).await,
-        PeerRequest::KnowsSettings => return Ok(PeerResponse::Index(0)),
+        PeerRequest::Witness { node_id } if node.raft().is_abandoned(node_id) => {
+            return Ok(PeerResponse::NotMember);
+        }
+        PeerRequest::KnowsSettings | PeerRequest::Witness { .. } => return Ok(PeerResponse::Index(0)),
         PeerRequest::KeyGeneration => return Ok(PeerResponse::Index(node.latest_key_generation())),
         PeerRequest::RotateKey(step) => return Ok(rotation::serve(node, step).await),
         PeerRequest::ExpectTransfer => {

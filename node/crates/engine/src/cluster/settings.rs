@@ -3,10 +3,11 @@
 //! A node of an earlier version shuts down when it reads a settings entry. So the first such entry is proposed only
 //! when every member has confirmed that it can read them, and from then on no earlier version may join. Until then,
 //! each node uses its own flags, and the leader writes no chained entries, which an earlier version can't read either.
+//! The setting `witness` needs a later version still, and is checked in the same way.
 
 use super::client::{ATTEMPT_TIMEOUT, LeaderError, call, call_address, call_leader, read_index};
 use super::message::{PeerRequest, PeerResponse};
-use super::voters;
+use super::{pair, voters};
 use crate::config::ConfigError;
 use crate::config::shared::{SharedSettings, check_key};
 use crate::node::Node;
@@ -72,10 +73,16 @@ pub(super) async fn serve(node: &Arc<Node>, change: SettingChange) -> Result<Pee
     {
         return Ok(PeerResponse::Index(voters::set(node, value.as_deref()).await?));
     }
+    let is_first = node.settings().cluster().borrow().index == 0;
+    let check = match (change.witness(), pair::has_witness(node)) {
+        (Some(false), true) => return Ok(PeerResponse::Index(pair::turn_off(node, change).await?)),
+        (Some(true), false) => Some((PeerRequest::Witness { node_id: node.id() }, "the witness")),
+        _ => is_first.then_some((PeerRequest::KnowsSettings, "the first cluster setting")),
+    };
     let mut join_guard = None;
-    if node.settings().cluster().borrow().index == 0 {
+    if let Some((request, what)) = check {
         join_guard = Some(node.settings().first_entry.write().await);
-        check_members(node).await?;
+        check_members(node, &request, what).await?;
     }
     let proposed = node.raft().propose(Command::Configure(change).encode()).await;
     let index = proposed.map_err(|error| PeerResponse::Unavailable(error.to_string()))?.index;
@@ -84,20 +91,17 @@ pub(super) async fn serve(node: &Arc<Node>, change: SettingChange) -> Result<Pee
     Ok(PeerResponse::Index(index))
 }
 
-/// Fails unless all members can read entries with settings.
-async fn check_members(node: &Arc<Node>) -> Result<(), PeerResponse> {
+/// Fails unless all members know this request.
+async fn check_members(node: &Arc<Node>, request: &PeerRequest, what: &str) -> Result<(), PeerResponse> {
     let others = node.raft_status().peers.into_keys().filter(|id| *id != node.id());
-    let probes =
-        others.map(async |id| (id, call(node, id, &PeerRequest::KnowsSettings, PROBE_TIMEOUT).await));
+    let probes = others.map(async |id| (id, call(node, id, request, PROBE_TIMEOUT).await));
     for (id, response) in join_all(probes).await {
         let why = match response {
             PeerResponse::Index(_) => continue,
             PeerResponse::Refused(_) => "runs an earlier version of Quire: upgrade it",
             _ => "doesn't respond: start it, or remove it",
         };
-        return Err(PeerResponse::Refused(format!(
-            "the first cluster setting needs all members, and node {id} {why}"
-        )));
+        return Err(PeerResponse::Refused(format!("{what} needs all members, and node {id} {why}")));
     }
     Ok(())
 }
@@ -107,13 +111,24 @@ pub(super) async fn check_joining(node: &Arc<Node>, peer: &Peer) -> Result<(), R
     if node.settings().cluster().borrow().index == 0 || fault::emulates_old_protocol() {
         return Ok(());
     }
-    match call_address(node, &peer.raft_addr, &PeerRequest::KnowsSettings, PROBE_TIMEOUT).await {
-        Err(RequestError::PeerTooOld) => Err(RaftError::Refused(
-            "this cluster keeps its settings in the log, which earlier versions of Quire can't read: upgrade the new node"
-                .into(),
-        )),
+    let (request, what) = match pair::has_witness(node) {
+        true => (
+            PeerRequest::Witness { node_id: node.id() },
+            "has a witness, which earlier versions of Quire ignore",
+        ),
+        false => (
+            PeerRequest::KnowsSettings,
+            "keeps its settings in the log, which earlier versions of Quire can't read",
+        ),
+    };
+    match call_address(node, &peer.raft_addr, &request, PROBE_TIMEOUT).await {
+        Err(RequestError::PeerTooOld) => {
+            Err(RaftError::Refused(format!("this cluster {what}: upgrade the new node")))
+        }
         // The joining node retries.
-        Err(error) => Err(RaftError::TimedOut(format!("requesting the version of {}: {error}", peer.raft_addr))),
+        Err(error) => {
+            Err(RaftError::TimedOut(format!("requesting the version of {}: {error}", peer.raft_addr)))
+        }
         Ok(_) => Ok(()),
     }
 }

@@ -8,7 +8,7 @@
 use super::client::call_leader;
 use super::lifecycle::observe;
 use super::message::PeerRequest;
-use super::voters;
+use super::{pair, voters};
 use crate::node::Node;
 use quire_node_core::lifecycle::LifecycleEvent;
 use quire_node_core::voters::IntendedVoters;
@@ -65,5 +65,6 @@ pub(super) async fn serve(node: &Arc<Node>, id: NodeId) -> Result<(), RaftError>
             "only a follower in a cluster of two lends its vote, and this one is meant to have {count} voters"
         )));
     }
+    pair::prove_peer(node).await?;
     node.raft().demote(id).await
 }

@@ -181,6 +181,10 @@ pub struct NodeArgs {
     /// Take the archive over at once, although another node has written it within the last minute.
     #[arg(long, env = "QUIRE_ARCHIVE_TAKEOVER")]
     pub archive_takeover: bool,
+    /// Let the archive's bucket decide which of two machines continues if the other fails. Commits then have one copy
+    /// and the archive, until that machine is back.
+    #[arg(long, env = "QUIRE_WITNESS", value_parser = clap::builder::BoolishValueParser::new())]
+    pub witness: bool,
     /// Start a new cluster as a copy of this archive's newest state, and never write to it.
     #[arg(long, env = "QUIRE_RESTORE_FROM", value_name = "URL")]
     pub restore_from: Option<String>,
@@ -225,6 +229,7 @@ impl NodeArgs {
                     local_auth: self.local_auth || file.local_auth,
                     foreign_keys: self.foreign_keys || file.foreign_keys,
                     archive_takeover: self.archive_takeover || file.archive_takeover,
+                    witness: self.witness || file.witness,
                     changes: either(self.changes, file.changes),
                     $($flag: self.$flag.or(file.$flag)),*
                 }

@@ -9,6 +9,7 @@ use crate::config::args::NodeArgs;
 use crate::config::shared::{SettingValues, SharedSettings, check_url};
 use crate::db::context::Settings;
 use crate::db::registry::OpenLimits;
+use quire_node_archive::store::witness::WitnessStore;
 use quire_node_archive::url::archive_url;
 use quire_node_core::lease::LeaseTimeouts;
 use quire_raft::ClusterKey;
@@ -164,6 +165,9 @@ impl Config {
         let shared = shared::flags(&args);
         let mut parsed = SharedSettings::default();
         shared.iter().try_for_each(|(key, value)| parsed.set(key, value))?;
+        if let Some(url) = parsed.archive.as_deref().filter(|_| parsed.witness) {
+            WitnessStore::check_url(url).map_err(|why| bad("--witness", format!("is refused: {why}")))?;
+        }
         let restore_from = args.restore_from.as_deref().map(archive_url);
         if let Some(url) = &restore_from {
             check_url("--restore-from", url)?;

@@ -139,6 +139,15 @@ const SETTINGS: &[Setting] = &[
         from_args: |_| None,
         parse: |_, value| value.number(1..=99).map(drop),
     },
+    Setting {
+        flag: "--witness",
+        default: "off",
+        from_args: |args| args.witness.then(|| "on".into()),
+        parse: |settings, value| {
+            settings.witness = value.switch()?;
+            Ok(())
+        },
+    },
 ];
 
 impl Setting {
@@ -197,6 +206,8 @@ pub struct SharedSettings {
     pub(crate) max_transaction: Option<u64>,
     /// How long a member may be silent before the leader removes it; by default, forever.
     pub(crate) remove_dead_after: Option<Duration>,
+    /// Whether the witness is wanted. It is used only once the log says so.
+    pub(crate) witness: bool,
 }
 
 impl SharedSettings {
@@ -277,7 +288,11 @@ mod tests {
             ("pipeline", "on"),
             ("remove-dead-after-s", "3600"),
         ];
-        assert!(keys().filter(|key| ![VOTERS, LOCAL_AUTH].contains(key)).eq(examples.map(|(key, _)| key)));
+        assert!(
+            keys()
+                .filter(|key| ![VOTERS, LOCAL_AUTH, "witness"].contains(key))
+                .eq(examples.map(|(key, _)| key))
+        );
         let line =
             ["node".to_owned()].into_iter().chain(examples.map(|(key, value)| format!("--{key}={value}")));
         let matches = NodeArgs::augment_args(Command::new("node")).try_get_matches_from(line).unwrap();

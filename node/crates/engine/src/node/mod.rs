@@ -47,6 +47,7 @@ use quire_node_core::faults::FaultCause;
 use quire_node_core::head::Decision;
 use quire_node_core::lease::SessionId;
 use quire_node_core::lifecycle::{Lifecycle, Phase};
+use quire_node_core::witness::WitnessStatus;
 use quire_node_util::lock::lock;
 use quire_node_util::text::hex;
 use quire_raft::{ClusterKey, Latencies, NodeId, Peer, RaftStatus};
@@ -151,6 +152,8 @@ pub struct Node {
     pub(crate) started_at: Instant,
     /// Its free space, and its certificate's expiry.
     pub headroom: Mutex<Headroom>,
+    /// Whether it could continue without its peer; `None` unless the setting `witness` is on.
+    pub witness: Mutex<Option<WitnessStatus>>,
     /// The faults that tasks have found, and that nothing else holds.
     recorded_faults: Mutex<BTreeMap<FaultCause, String>>,
     /// Why the databases' disk is full (`maintenance::disk`).
@@ -209,6 +212,7 @@ impl Node {
             started: SystemTime::now(),
             started_at: clock::now(),
             headroom: Mutex::default(),
+            witness: Mutex::default(),
             recorded_faults: Mutex::default(),
             space_error: Mutex::default(),
             disk_stalled: Mutex::default(),

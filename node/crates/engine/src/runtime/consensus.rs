@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quire_raft::{
-    Bulk, ClusterKey, Committed, Latencies, LogPosition, Message, NodeId, Participation, Peer, ProposeError,
-    Raft, RaftError, RaftStatus, RequestError, StartError,
+    Bulk, ClusterKey, Committed, Latencies, LogEnd, LogPosition, Message, NodeId, Participation, Peer,
+    ProposeError, Raft, RaftError, RaftStatus, RequestError, StartError,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -154,8 +154,24 @@ raft_interface! {
     }
 }
 
+raft_interface! {
+    /// What the witness needs to make one of two voters the only one.
+    trait RaftWitness {
+        fn time_since_contact(&self) -> Option<Duration>;
+        async fn repeat_membership(&self, last: LogPosition) -> Result<LogPosition, RaftError>;
+        async fn sync_log(&self) -> Result<(), RaftError>;
+        async fn fence(&self) -> Result<u64, RaftError>;
+        async fn log_end(&self) -> Result<LogEnd, RaftError>;
+        async fn append_sole_voter(&self, term: u64, last: LogPosition) -> Result<(), RaftError>;
+        async fn elect(&self) -> Result<(), RaftError>;
+        async fn stop_diverged(&self, reason: String) -> ();
+    }
+}
+
 /// A member's view of the cluster: the functions are those of [`Raft`].
-pub trait Consensus: RaftLeadership + RaftLog + RaftMembership + Debug + Send + Sync + 'static {
+pub trait Consensus:
+    RaftLeadership + RaftLog + RaftMembership + RaftWitness + Debug + Send + Sync + 'static
+{
     /// Proposes a command. Resolves when it is committed and was passed to this node's state machine.
     fn propose(&self, command: Bytes) -> BoxFuture<'static, Result<LogPosition, ProposeError>> {
         self.propose_observed(command, None)

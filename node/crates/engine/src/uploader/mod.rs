@@ -75,7 +75,7 @@ fn thread_failed(_: RecvError) -> ArchiveError {
 }
 
 /// Opens an archive on a thread, as an unavailable network file system hangs.
-async fn open_archive(node: &Node, url: &str, may_create: bool) -> Result<Archive, ArchiveError> {
+pub(crate) async fn open_archive(node: &Node, url: &str, may_create: bool) -> Result<Archive, ArchiveError> {
     #[cfg(test)]
     if let Some(archive) = node.context().sim.archive() {
         return Ok(archive);

@@ -6,6 +6,7 @@ use quire_node_archive::store::ArchiveManifest;
 use quire_node_core::apps::record::{AppRecord, KEY_PREFIX};
 use quire_node_core::settings::ClusterSettings;
 use quire_node_core::voters::VOTERS;
+use quire_node_core::witness::WITNESS;
 use std::collections::BTreeMap;
 
 /// The settings and the apps' records, without what refers to this cluster's nodes or to its archive.
@@ -23,10 +24,11 @@ pub(super) fn archived(cluster: &ClusterSettings) -> BTreeMap<String, String> {
     values.filter(is_portable).chain(records).collect()
 }
 
-/// The archived settings, unless this node has their flags. A copy, which doesn't take the archive over, expects no app.
+/// The archived settings, unless this node has their flags. A copy, which doesn't take the archive over, expects no app
+/// and no witness.
 pub(super) fn restored(node: &Node, manifest: &ArchiveManifest, takes_over: bool) -> ClusterSettings {
     let (mut settings, flags) = (manifest.cluster_settings(), node.settings().values());
-    settings.values.retain(|key, _| takes_over || !key.starts_with(KEY_PREFIX));
+    settings.values.retain(|key, _| takes_over || !key.starts_with(KEY_PREFIX) && key != WITNESS);
     for (key, flag) in flags {
         settings.values.entry(key).and_modify(|value| *value = Some(flag));
     }

@@ -14,6 +14,7 @@ use quire_node_core::settings::SettingChange;
 use quire_node_engine::cluster::{names, settings};
 use quire_node_engine::config::shared::keys;
 use quire_node_engine::node::{Node, local_auth};
+use quire_node_engine::witness;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tracing::info;
@@ -42,7 +43,11 @@ pub(super) async fn set(State(api): ApiState, params: Params, request: Bytes) ->
         (_, value) => value,
     };
     settings::check(&key, value.as_deref()).map_err(|error| error.to_string())?;
-    settings::change(&api.node, SettingChange::Set { key: key.clone(), value: value.clone() }).await?;
+    let change = SettingChange::Set { key: key.clone(), value: value.clone() };
+    if change.witness() == Some(true) {
+        witness::test_store(&api.node).await.map_err(|why| why.to_string())?;
+    }
+    settings::change(&api.node, change).await?;
     local_auth::update(&api.node).await;
     info!(key, value, "a cluster setting was changed");
     Ok(body(&describe(&api.node), params.flag("pretty")))

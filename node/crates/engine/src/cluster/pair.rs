@@ -1,0 +1,98 @@
+//! On the leader: what the setting `witness` adds to changes of the membership and of the settings.
+//! [`crate::witness`] uses the store.
+//!
+//! While a membership with two voters is in the log but isn't committed, neither voter can take over. So the peer proves
+//! that it can store an entry just before each such membership is proposed.
+
+use super::client::{ATTEMPT_TIMEOUT, PROBE_TIMEOUT, RETRY_DELAY, call};
+use super::message::{PeerRequest, PeerResponse, nonce};
+use crate::node::Node;
+use quire_node_core::command::Command;
+use quire_node_core::settings::SettingChange;
+use quire_raft::{LogPosition, NodeId, RaftError, RaftStatus, ServerState};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// The version of the Raft protocol whose leaders close a membership before they change its voters.
+pub(super) const PROTOCOL: u8 = 7;
+/// How long a link must have worked before it is needed for every commit.
+const STABLE_CONTACT: Duration = Duration::from_secs(2);
+
+/// Whether the setting is on in the entries that this node has applied. A flag alone doesn't count.
+pub(crate) fn has_witness(node: &Node) -> bool {
+    node.settings().cluster().borrow().has_witness()
+}
+
+/// The other voter, if this node is one of two.
+pub(crate) fn peer_of(status: &RaftStatus) -> Option<NodeId> {
+    let is_pair = status.voters.len() == 2 && status.voters.contains(&status.node_id);
+    status.voters.iter().copied().find(|id| is_pair && *id != status.node_id)
+}
+
+/// Before a change of the membership: has the other voter store an entry, if this is a pair with a witness.
+pub(super) async fn prove_peer(node: &Node) -> Result<(), RaftError> {
+    let status = node.raft_status();
+    // The change itself tells the caller who leads instead.
+    match peer_of(&status).filter(|_| status.state == ServerState::Leader && has_witness(node)) {
+        Some(peer) => store_barrier(node, peer).await,
+        None => Ok(()),
+    }
+}
+
+/// Before a promotion that forms a pair with a witness: waits for unbroken contact, and has the learner store an entry.
+pub(super) async fn prove_learner(node: &Arc<Node>, id: NodeId) -> Result<(), RaftError> {
+    if !has_witness(node) || node.raft_status().voters.len() != 1 {
+        return Ok(());
+    }
+    let (until, request) = (Instant::now() + STABLE_CONTACT, PeerRequest::Witness { node_id: node.id() });
+    while Instant::now() < until {
+        match call(node, id, &request, node.raft().liveness_timeout() / 2).await {
+            PeerResponse::Index(_) => sleep(RETRY_DELAY).await,
+            other => return Err(RaftError::TimedOut(format!("no stable contact with node {id}: {other:?}"))),
+        }
+    }
+    store_barrier(node, id).await
+}
+
+async fn store_barrier(node: &Node, id: NodeId) -> Result<(), RaftError> {
+    let stored = async {
+        let barrier = node.raft().propose(Command::Barrier { nonce: nonce() }.encode()).await;
+        let index = barrier.ok()?.index;
+        node.wait_dispatched(index).await;
+        let has_entry = |status: &RaftStatus| status.replication.get(&id) >= Some(&index);
+        node.raft().watch().wait_for(has_entry).await.ok().map(drop)
+    };
+    let stored = timeout(PROBE_TIMEOUT + node.raft().round_trip_allowance(id), stored).await;
+    stored
+        .ok()
+        .flatten()
+        .ok_or_else(|| RaftError::NoQuorum(format!("node {id} has not stored an entry in time")))
+}
+
+/// Commits a membership that is identical to `last`, for the caller to open.
+pub(crate) async fn repeat_membership(node: &Node, last: LogPosition) -> Result<LogPosition, RaftError> {
+    let _guard = node.changing_voters.lock().await;
+    prove_peer(node).await?;
+    // The barrier has also settled an earlier `turn_off`.
+    if !has_witness(node) {
+        return Err(RaftError::Refused("the witness was turned off".into()));
+    }
+    node.raft().repeat_membership(last).await
+}
+
+/// Closes the membership, and then commits a change that turns the witness off. Returns that entry.
+pub(super) async fn turn_off(node: &Node, change: SettingChange) -> Result<u64, RaftError> {
+    let _guard = node.changing_voters.lock().await;
+    node.raft().read_barrier(ATTEMPT_TIMEOUT).await?;
+    let status = node.raft_status();
+    if let Some((peer, last)) = peer_of(&status).zip(status.membership) {
+        store_barrier(node, peer).await?;
+        node.raft().repeat_membership(last).await?;
+    }
+    // Another leader may have opened a later membership.
+    let proposed = node.raft().propose_in_term(Command::Configure(change).encode(), status.term).await;
+    let index = proposed.map_err(|error| RaftError::NoQuorum(error.to_string()))?.index;
+    node.wait_dispatched(index).await;
+    Ok(index)
+}

@@ -1,0 +1,102 @@
+//! What a node verifies before it relies on the witness: that the store can arbitrate, and that the archive has this
+//! node's history.
+
+use crate::cluster::nonce;
+use crate::node::Node;
+use quire_node_archive::ArchiveError;
+use quire_node_archive::store::LeaseWatch;
+use quire_node_archive::store::witness::{WitnessError, WitnessStore, with_attempts};
+use quire_raft::NodeId;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How often the store's conditional writes are tested again.
+const TEST_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+
+pub(super) struct StoreChecks<'a> {
+    node: &'a Node,
+    store: &'a WitnessStore,
+    /// When the store last passed the race.
+    raced_at: Option<Instant>,
+    /// The peer whose probe this node has failed to replace since then.
+    tested_peer: Option<NodeId>,
+    /// Whether the store would fail with this machine, and the peer wouldn't.
+    pub(super) is_store_local: bool,
+    lease: LeaseWatch,
+}
+
+impl<'a> StoreChecks<'a> {
+    pub(super) fn new(node: &'a Node, store: &'a WitnessStore) -> StoreChecks<'a> {
+        let lease = LeaseWatch::default();
+        StoreChecks { node, store, raced_at: None, tested_peer: None, is_store_local: false, lease }
+    }
+
+    /// Runs the tests that need no peer, if they are due.
+    pub(super) async fn test_race(&mut self) -> Result<(), WitnessError> {
+        if self.raced_at.is_some_and(|at| at.elapsed() < TEST_INTERVAL) {
+            return Ok(());
+        }
+        self.store.test_race(nonce()).await?;
+        if !self.node.config().raft_addr.ip().is_loopback() {
+            let archive = self.store.archive().clone();
+            // A name that only a proxy can resolve isn't this machine's.
+            let is_local = self.node.context().on_thread(move || archive.is_on_this_machine()).await;
+            self.is_store_local = matches!(is_local, Ok(Ok(true)));
+        }
+        (self.raced_at, self.tested_peer) = (Some(Instant::now()), None);
+        Ok(())
+    }
+
+    /// Fails unless the store has passed all tests. Only an urgent call relies on earlier results alone.
+    pub(super) async fn test_store(&mut self, peer: NodeId, is_urgent: bool) -> Result<(), WitnessError> {
+        if is_urgent && self.tested_peer == Some(peer) {
+            return Ok(());
+        }
+        self.store.write_probe().await?;
+        self.test_race().await?;
+        if self.tested_peer != Some(peer) && !self.store.test_peer(peer).await? {
+            let peer = self.node.label(peer);
+            let why = format!("node {peer} hasn't written to the store yet; both need the same endpoint");
+            return Err(ArchiveError::Node(why).into());
+        }
+        self.tested_peer = Some(peer);
+        Ok(())
+    }
+
+    /// Why the archive forbids a takeover by this node, if it does.
+    pub(super) async fn archive_mismatch(&mut self) -> Result<Option<String>, ArchiveError> {
+        let (node, archive) = (self.node, self.store.archive());
+        let manifest = with_attempts(|| archive.manifest()).await?;
+        let Some((manifest, writer)) = manifest.as_ref().and_then(|it| Some((it, it.writer.as_ref()?)))
+        else {
+            return Ok(Some("the leader hasn't written the archive yet".into()));
+        };
+        if manifest.epochs.last() != node.settings().cluster().borrow().epochs.last() {
+            let why = "the archive has another history, as after a restore or a recovery without this node";
+            return Ok(Some(why.into()));
+        }
+        if manifest.successor.is_some() {
+            return Ok(Some("the cluster has stopped using this archive".into()));
+        }
+        if node.raft_status().last_log_index < Some(manifest.index)
+            || node.raft().term_at(manifest.index).is_some_and(|term| term != manifest.term)
+        {
+            return Ok(Some(format!("the archive has commits of {writer} that this node lacks")));
+        }
+        if node.archive().has_met(writer.node, &writer.instance) {
+            self.lease = LeaseWatch::default();
+            return Ok(None);
+        }
+        // This process can't tell a reboot from the start of a copy of its disk, whose original still runs.
+        let lease = &self.lease;
+        let left =
+            with_attempts(|| archive.remaining_lease(manifest, Duration::ZERO, lease, node.id())).await?;
+        Ok(left.map(|left| {
+            let seconds = left.as_secs() + 1;
+            format!(
+                "this node may take over in {seconds} s, unless {writer} writes the archive again. That wait is normal \
+                 after a power cut"
+            )
+        }))
+    }
+}

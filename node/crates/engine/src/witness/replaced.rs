@@ -1,0 +1,88 @@
+//! Stops a node that runs alone, once it learns that its cluster was restored or recovered without it.
+//!
+//! A sole voter needs nobody's consent, so Raft never deposes it. It learns of its replacement from the archive, or from
+//! its former peer. Its files stay as they are, as they may have commits that the replacement lacks.
+
+use super::{Location, is_pair};
+use crate::cluster::{PeerRequest, PeerResponse, call};
+use crate::node::Node;
+use futures_util::future::join_all;
+use quire_node_archive::store::LeaseWatch;
+use quire_node_archive::store::witness::{WitnessStore, with_attempts};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// The interval between two requests to the same source, and the timeout for a member's response.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How soon a node that has begun to lead alone sends its first requests.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns once it has stopped the node.
+pub(super) async fn watch(node: &Arc<Node>, store: &WitnessStore, location: &Location) {
+    let lease = LeaseWatch::default();
+    let evidence = tokio::select! {
+        biased;
+        evidence = poll_while_alone(node, || ask_members(node)) => evidence,
+        evidence = poll_while_alone(node, || ask_archive(node, store, location, &lease)) => evidence,
+    };
+    let reason = format!(
+        "node {} was replaced while it was the only voter: {evidence}. Its files are kept, as they may have commits \
+         that the new cluster lacks: copy what you need, and let the machine join with an empty data directory. To keep \
+         this node instead, see docs/guides/pair.md#a-replaced-machine-returns",
+        node.id()
+    );
+    node.raft().stop_diverged(reason).await;
+}
+
+async fn poll_while_alone<F: Future<Output = Option<String>>>(node: &Node, ask: impl Fn() -> F) -> String {
+    // A leader has applied its whole log, so it knows all of its epochs.
+    let is_alone =
+        || node.leadership().leading().is_ok() && node.raft_status().voters.len() == 1 && is_pair(node);
+    loop {
+        if !is_alone() {
+            sleep(POLL_INTERVAL).await;
+        } else if let Some(evidence) = ask().await {
+            return evidence;
+        } else {
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
+
+async fn ask_members(node: &Arc<Node>) -> Option<String> {
+    let request = &PeerRequest::Witness { node_id: node.id() };
+    let others = node.raft_status().peers.into_keys().filter(|id| *id != node.id());
+    let responses =
+        join_all(others.map(|id| async move { (id, call(node, id, request, CHECK_INTERVAL).await) }));
+    let (id, _) =
+        responses.await.into_iter().find(|(_, response)| matches!(response, PeerResponse::NotMember))?;
+    Some(format!("node {} was recovered without it", node.label(id)))
+}
+
+async fn ask_archive(
+    node: &Node,
+    store: &WitnessStore,
+    location: &Location,
+    lease: &LeaseWatch,
+) -> Option<String> {
+    // A changed `--archive` is how an operator keeps this node.
+    if node.archive().url() != location.url {
+        return None;
+    }
+    let archive = store.archive();
+    let manifest = with_attempts(|| archive.manifest()).await.ok()??;
+    let epochs = node.settings().cluster().borrow().epochs.clone();
+    // Any other difference only shows that the archive is the wrong one, which the uploader reports.
+    let newest = manifest.epochs.strip_prefix(&epochs[..])?.last()?;
+    if manifest.index < newest.first && manifest.epochs.len() == epochs.len() + 1 {
+        // A restore has only claimed the archive. It was abandoned if its lease has ended.
+        with_attempts(|| archive.remaining_lease(&manifest, Duration::ZERO, lease, node.id()))
+            .await
+            .ok()??;
+    }
+    Some(format!(
+        "{} has restored or recovered the cluster, and has taken the archive over",
+        manifest.writer?
+    ))
+}
