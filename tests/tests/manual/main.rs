@@ -7,3 +7,4 @@ mod guarantees;
 mod machine;
 mod markdown;
 mod operations;
+mod tables;
