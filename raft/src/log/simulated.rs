@@ -51,12 +51,17 @@ impl std::fmt::Debug for Disk {
 /// Returns a random number below its argument, which is at least 1.
 pub type Draw<'a> = &'a mut dyn FnMut(u64) -> u64;
 
-/// The bytes of a membership of these voters, whose addresses are made up.
-pub fn membership(at: LogPosition, voters: &[NodeId]) -> Bytes {
+/// The bytes of a membership with these voters among these members, whose addresses are made up.
+pub fn membership(at: LogPosition, voters: &[NodeId], members: &[NodeId]) -> Bytes {
     let peer = |id: &NodeId| (*id, Peer { raft_addr: format!("n{id}:2"), http_addr: format!("n{id}:1") });
     let config = voters.iter().copied().collect::<BTreeSet<_>>();
-    let membership = Membership::new(vec![config], voters.iter().map(peer).collect::<BTreeMap<_, _>>());
+    let membership = Membership::new(vec![config], members.iter().map(peer).collect::<BTreeMap<_, _>>());
     encode::membership(Some(at), &membership.expect("a membership"))
+}
+
+/// The voters of a [`membership`].
+pub fn voters_of(membership: &Bytes) -> Vec<NodeId> {
+    encode::read_membership(membership.clone()).expect("a membership").membership().voter_ids().collect()
 }
 
 /// The disk after `work` is interrupted at a random point, by a process crash or, if `power`, a power cut.

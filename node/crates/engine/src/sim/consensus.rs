@@ -1,8 +1,11 @@
-//! The simulated Raft behind the product's interface. Its members are fixed, and its disks never fill up.
+//! The simulated Raft behind the product's interface. Its members are fixed, only a pair changes its voters, and its
+//! disks never fill up.
+
+mod pair;
 
 use super::Visit;
 use super::net::unknown;
-use super::raft::{ELECTION_TIMEOUT, Role};
+use super::raft::{ELECTION_TIMEOUT, Output, Replica, Role};
 use super::world::{Member, World};
 use crate::runtime::clock;
 use crate::runtime::consensus::{Consensus, Frames, RaftLeadership, RaftLog, RaftMembership, replaced};
@@ -148,7 +151,9 @@ impl RaftLeadership for RaftHandle {
     }
 
     fn check_successor(&self, to: NodeId) -> Result<(), RaftError> {
-        let is_possible = self.world.leader() == Some(self.id) && self.is_responsive(to);
+        let is_possible = self.world.leader() == Some(self.id)
+            && self.is_responsive(to)
+            && self.status().voters.contains(&to);
         is_possible.then_some(()).ok_or(RaftError::Refused("that voter can't lead".into()))
     }
 
@@ -291,11 +296,11 @@ impl RaftMembership for RaftHandle {
     }
 
     fn promote(&self, id: NodeId) -> BoxFuture<'_, Result<(), RaftError>> {
-        self.refuse_change(&format!("promote node {id}"))
+        Box::pin(self.set_voter(id, true))
     }
 
     fn demote(&self, id: NodeId) -> BoxFuture<'_, Result<(), RaftError>> {
-        self.refuse_change(&format!("demote node {id}"))
+        Box::pin(self.set_voter(id, false))
     }
 
     fn remove(&self, id: NodeId) -> BoxFuture<'_, Result<(), RaftError>> {
@@ -310,7 +315,7 @@ impl RaftMembership for RaftHandle {
 impl RaftHandle {
     fn submit(
         &self,
-        command: Bytes,
+        propose: impl FnOnce(&mut Replica) -> Option<(u64, Vec<Output>)> + Send + 'static,
         appended: Option<oneshot::Sender<LogPosition>>,
         in_term: Option<u64>,
     ) -> BoxFuture<'static, Result<LogPosition, ProposeError>> {
@@ -332,8 +337,7 @@ impl RaftHandle {
                 if in_term.is_some_and(|wanted| wanted != term) {
                     return Err(ProposeError::NotLeader { leader: None });
                 }
-                let proposed = member.replica.propose(Payload::Command(command), clock::now());
-                let Some((index, outputs)) = proposed else {
+                let Some((index, outputs)) = propose(&mut member.replica) else {
                     return Err(ProposeError::NotLeader { leader: None });
                 };
                 if let Some(appended) = appended {
@@ -358,11 +362,11 @@ impl Consensus for RaftHandle {
         command: Bytes,
         appended: Option<oneshot::Sender<LogPosition>>,
     ) -> BoxFuture<'static, Result<LogPosition, ProposeError>> {
-        self.submit(command, appended, None)
+        self.submit(|replica| replica.propose(Payload::Command(command), clock::now()), appended, None)
     }
 
     fn propose_in_term(&self, command: Bytes, term: u64) -> BoxFuture<'_, Result<LogPosition, ProposeError>> {
-        self.submit(command, None, Some(term))
+        self.submit(|replica| replica.propose(Payload::Command(command), clock::now()), None, Some(term))
     }
 
     fn request(

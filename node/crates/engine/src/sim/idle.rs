@@ -44,9 +44,10 @@ pub(super) async fn recover(world: &Arc<World>) {
     }
     let nodes = world.nodes();
     let stopped: Vec<_> = nodes.iter().copied().filter(|id| world.is_down(*id)).collect();
-    // Any quorum must suffice.
+    // Any quorum must suffice. In a pair, that is both nodes.
     let (which, is_away) = world.rng(|rng| (rng.number(), rng.chance(500)));
-    let away = Some(nodes[(which % nodes.len() as u64) as usize]).filter(|_| is_away);
+    let away =
+        Some(nodes[(which % nodes.len() as u64) as usize]).filter(|_| is_away && !world.profile.is_pair);
     if let Some(id) = away {
         note!(world, "node {id} stays away");
         world.crash(id, false).await;

@@ -73,6 +73,7 @@ impl World {
             lease_timeout_ms: self.profile.is_limited.then_some(LEASE_TIMEOUT_MS),
             changes: if self.profile.has_feeds { vec!["*".into()] } else { Vec::new() },
             archive: self.profile.has_archive.then(|| archive::URL.into()),
+            witness: self.profile.is_pair,
             ..NodeArgs::default()
         };
         let mut config = Config::new(args).map_err(Violation::new)?;

@@ -16,12 +16,17 @@ use tokio::time::sleep;
 /// How long the cluster may take to recover.
 pub(super) const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Ends all faults of the network and of apps, and starts the nodes that are down.
+/// Ends all faults of the network, of disks and of apps, and starts the nodes that are down.
 pub(super) fn end_faults(world: &World) {
     note!(world, "all is well again");
     *world.rates.lock().unwrap() = FaultRates::default();
     world.cut([]);
-    world.nodes().into_iter().for_each(|id| world.start(id));
+    world.inner().stalled_log = None;
+    *world.bucket.unreachable_from.lock().unwrap() = None;
+    for id in world.nodes() {
+        world.set_disk_stalled(id, false);
+        world.start(id);
+    }
 }
 
 /// Scrubs the faulty replicas until all are repaired, and restored nodes have caught up.

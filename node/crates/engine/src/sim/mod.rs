@@ -15,6 +15,7 @@
 //! | [`ledger`] | what apps write |
 //! | [`nemesis`] | faults of nodes and of the network |
 //! | [`failover`] | leader changes, which must fail no transaction |
+//! | [`witness`] | two nodes with a witness: their faults, and what must be true of them |
 //! | [`file_faults`] | corruption, removed files, and changes while a node is down |
 //! | [`restore`] | directories that are restored from backups |
 //! | [`model`] | what each database must contain after each entry |
@@ -79,6 +80,7 @@ pub(crate) mod threads;
 mod times;
 mod transfer;
 mod violation;
+mod witness;
 mod world;
 
 use crate::runtime::clock;
@@ -88,6 +90,7 @@ use liveness::HEAL_TIMEOUT;
 use nemesis::{Fault, Nemesis};
 use quire_node_archive::store::Archive;
 use quire_node_core::rule::{RuleChecks, SIMULATED_CHECKS};
+use quire_raft::DUMMY_LEADER;
 use quire_raft::rng::Rng;
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -194,8 +197,8 @@ impl Hooks {
 
     /// The archive in the simulated store.
     pub(crate) fn archive(&self) -> Option<Archive> {
-        let world = self.simulated.as_ref()?.world.clone();
-        Some(Archive::on_store(Arc::new(store::FaultyStore(world))))
+        let Simulated { world, node, .. } = self.simulated.as_ref()?;
+        Some(Archive::on_store(Arc::new(store::FaultyStore { world: world.clone(), node: *node })))
     }
 
     /// Whether an app is stalled.
@@ -246,10 +249,16 @@ pub(crate) enum Rule {
     Deadlines,
     /// The store keeps the files that it has acknowledged.
     Store,
+    /// The store lets only one node create `M.winner`.
+    AtomicCreate,
+    /// A leader closes a membership with two voters before it demotes one.
+    Close,
+    /// A winner votes for the dummy leader before it reads the end of its log.
+    Fence,
 }
 
 impl Rule {
-    const ALL: [Rule; 17] = [
+    const ALL: [Rule; 20] = [
         Rule::Lease,
         Rule::Base,
         Rule::Term,
@@ -267,6 +276,9 @@ impl Rule {
         Rule::NewId,
         Rule::Deadlines,
         Rule::Store,
+        Rule::AtomicCreate,
+        Rule::Close,
+        Rule::Fence,
     ];
 
     /// Parses a comma-separated list of rule names.
@@ -339,11 +351,21 @@ pub(crate) enum Visit {
     SettledLeader,
     /// A successor that had failed to take over got no second transfer.
     HeldDown,
+    /// A node of a ready pair has committed alone after a failure.
+    Survived,
+    /// A stopping node has lent its vote.
+    LentVote,
+    /// The link has failed between a promotion and the open of the next membership.
+    Flapped,
+    /// A node's create of `M.winner` has succeeded after its crash.
+    DeadWinner,
+    /// A winner has seen a higher vote between its fence and its append.
+    RefusedTakeover,
 }
 
 impl Visit {
     /// Those that the long form must reach.
-    const ALL: [Visit; 15] = [
+    const ALL: [Visit; 20] = [
         Visit::Begun,
         Visit::Published,
         Visit::Sealed,
@@ -359,6 +381,11 @@ impl Visit {
         Visit::RefusedOnTip,
         Visit::Unchanged,
         Visit::Resent,
+        Visit::Survived,
+        Visit::LentVote,
+        Visit::Flapped,
+        Visit::DeadWinner,
+        Visit::RefusedTakeover,
     ];
 }
 
@@ -373,6 +400,12 @@ pub(crate) struct Options {
     pub(crate) checks_at_end: bool,
     /// The maximum number of faults to inject.
     pub(crate) steps: u64,
+}
+
+impl Options {
+    fn is_pair(&self) -> bool {
+        self.faults.contains(&Fault::Pair)
+    }
 }
 
 impl Default for Options {
@@ -395,6 +428,8 @@ pub(crate) struct Report {
     pub(crate) sum: Sum,
     /// The number of injected faults.
     pub(crate) steps: u64,
+    /// The number of committed takeovers in a pair.
+    pub(crate) takeovers: usize,
     pub(crate) visits: Vec<Visit>,
     /// The combinations of rare states that replicas were in.
     pub(crate) combinations: Vec<u32>,
@@ -440,7 +475,14 @@ pub(crate) fn run(seed: u64, options: &Options) -> Report {
 async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
     let start = clock::now();
     let mut rng = Rng::new(seed);
-    let nodes = if rng.chance(850) { 3 } else { 5 };
+    let is_pair = options.is_pair();
+    let nodes = if is_pair {
+        2
+    } else if rng.chance(850) {
+        3
+    } else {
+        5
+    };
     let calm = rng.chance(100);
     let mut some = |most: u64| if calm || rng.chance(300) { 0 } else { rng.below(most) };
     let mut rates = FaultRates {
@@ -458,7 +500,7 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
         rates =
             FaultRates { drop: 60, twice: 60, slow: 150, slow_sync: 150, slow_work: 0, dies: 15, stalls: 50 };
     }
-    let is_swarm = !is_storm && !seed.is_multiple_of(10);
+    let is_swarm = !is_storm && !is_pair && !seed.is_multiple_of(10);
     let has_only_failovers = options.faults == [Fault::Failover];
     if has_only_failovers {
         rates = FaultRates::default();
@@ -480,7 +522,10 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
             && rng.chance(500)
             && options.faults.is_empty()
             && !nemesis.may_inject(Fault::Upgrade)
-            || options.faults.contains(&Fault::StoreOutage),
+            || options.faults.contains(&Fault::StoreOutage)
+            || is_pair,
+        is_pair,
+        has_pre_vote: is_pair && rng.chance(600),
         has_pipelines: matches!(options.broken[..], [] | [Rule::Confirm]) && seed.is_multiple_of(3),
         is_limited,
         heals_each_fault: options.broken.is_empty() && !has_only_failovers && seed % 5 == 2,
@@ -531,6 +576,7 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
         fingerprint,
         sum,
         steps,
+        takeovers: world.committed().iter().filter(|(at, _)| at.leader == DUMMY_LEADER).count(),
         visits,
         combinations,
         virtual_time,
@@ -571,6 +617,9 @@ async fn play(world: &Arc<World>, nemesis: Nemesis, rates: FaultRates, steps: &m
     }
     let running: Vec<_> = apps.into_iter().map(|app| tokio::spawn(app.run())).collect();
     tokio::time::sleep(Duration::from_millis(200)).await;
+    if world.profile.is_pair {
+        witness::heal(world).await;
+    }
     *world.rates.lock().unwrap() = rates;
     world.inner().must_commit = world.profile.has_only_failovers;
     nemesis.inject_all(world, steps).await;
@@ -593,6 +642,9 @@ async fn play(world: &Arc<World>, nemesis: Nemesis, rates: FaultRates, steps: &m
         }
     }
     idle::recover(world).await;
+    if world.profile.is_pair {
+        witness::heal(world).await;
+    }
     rest::open_all(world).await;
     until(world, HEAL_TIMEOUT, "nodes do not converge", || rest::is_at_rest(world)).await;
     if world.profile.has_archive {

@@ -5,7 +5,9 @@
 
 use super::pairs::State;
 use super::world::{World, note};
-use super::{MAIN, OTHER, Options, Rule, check, disk, failover, file_faults, is_broken, ledger, liveness};
+use super::{
+    MAIN, OTHER, Options, Rule, check, disk, failover, file_faults, is_broken, ledger, liveness, witness,
+};
 use crate::maintenance::checkpointer::checkpoint_and_purge;
 use crate::runtime::clock;
 use quire_node_core::command::Command;
@@ -17,6 +19,8 @@ use tokio::time::sleep;
 
 /// How long a fault waits for a rare state.
 const AIM_TIMEOUT: Duration = Duration::from_millis(700);
+/// The faults of a pair last this many times longer, so that many outlast a takeover.
+const PAIR_TIME_SCALE: u32 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
@@ -55,6 +59,20 @@ pub(crate) enum Fault {
     Failover,
     /// The archive's store is down. Seeds don't choose this fault by themselves.
     StoreOutage,
+    /// Makes the run one of a [pair](witness). Alone, it stands for [`Fault::PAIR`]. The faults below need it.
+    Pair,
+    /// See [`witness::fail_one`].
+    SingleFailure,
+    /// See [`witness::interrupt_takeover`].
+    InterruptedTakeover,
+    /// See [`witness::flap`].
+    Flap,
+    /// See [`witness::stop_cleanly`].
+    CleanStop,
+    /// See [`witness::black_out`].
+    Blackout,
+    /// The disk of a node's log stalls for some seconds.
+    DiskStall,
 }
 
 impl Fault {
@@ -83,15 +101,34 @@ impl Fault {
         Fault::Stale,
         Fault::Upgrade,
     ];
+    /// The faults of a pair, with their weights.
+    const PAIR: [(Fault, usize); 16] = [
+        (Fault::SingleFailure, 8),
+        (Fault::InterruptedTakeover, 8),
+        (Fault::Flap, 4),
+        (Fault::CleanStop, 5),
+        (Fault::Blackout, 1),
+        (Fault::DiskStall, 3),
+        (Fault::StoreOutage, 4),
+        (Fault::Kill, 3),
+        (Fault::PowerCut, 3),
+        (Fault::Isolate, 6),
+        (Fault::Reject, 2),
+        (Fault::Reconnect, 2),
+        (Fault::Election, 3),
+        (Fault::FallBehind, 2),
+        (Fault::Checkpoint, 1),
+        (Fault::DropOrCreate, 1),
+    ];
 
     pub(crate) fn named(names: &str) -> Vec<Fault> {
         let all = || {
-            Fault::PLAIN.into_iter().chain(Fault::RARE).chain([
+            Fault::PLAIN.into_iter().chain(Fault::RARE).chain(Fault::PAIR.map(|(fault, _)| fault)).chain([
                 Fault::FencedLeader,
                 Fault::ExcludedLeader,
                 Fault::Unelectable,
                 Fault::Failover,
-                Fault::StoreOutage,
+                Fault::Pair,
             ])
         };
         names.split(',').filter_map(|name| all().find(|fault| name == format!("{fault:?}"))).collect()
@@ -180,7 +217,12 @@ impl Nemesis {
         if !options.faults.is_empty() {
             faults.clone_from(&options.faults);
         }
-        let mean_interval_ms = 20 + rng.below(300);
+        if faults == [Fault::Pair] {
+            faults = Fault::PAIR.into_iter().flat_map(|(fault, n)| vec![fault; n]).collect();
+        }
+        faults.retain(|fault| *fault != Fault::Pair);
+        let mean_interval_ms =
+            (20 + rng.below(300)) * if options.is_pair() { PAIR_TIME_SCALE.into() } else { 1 };
         Nemesis { rng, steps, faults, aims, mean_interval_ms }
     }
 
@@ -229,6 +271,12 @@ impl Nemesis {
             return;
         }
         let (fault, down) = (rng.pick(&self.faults), rng.millis(5, 1200));
+        let outage = 4 * down;
+        let down = if world.profile.is_pair { PAIR_TIME_SCALE * down } else { down };
+        // Otherwise a pair would spend most of its run with one voter.
+        if world.profile.is_pair && rng.chance(400) {
+            witness::reset(world).await;
+        }
         let (node, name) = self.aim(world, &mut rng).await;
         let nodes = world.nodes();
         match fault {
@@ -288,7 +336,18 @@ impl Nemesis {
             Fault::ExcludedLeader => exclude_leader(world).await,
             Fault::Unelectable => prefer_unelectable(world).await,
             Fault::Failover => failover::change_leader(world, &mut rng).await,
-            Fault::StoreOutage => *world.bucket.down_until.lock().unwrap() = Some(clock::now() + 4 * down),
+            Fault::StoreOutage => *world.bucket.down_until.lock().unwrap() = Some(clock::now() + outage),
+            Fault::Pair => unreachable!("it only selects the kind of run"),
+            Fault::SingleFailure => witness::fail_one(world, node, &mut rng).await,
+            Fault::InterruptedTakeover => witness::interrupt_takeover(world, &mut rng).await,
+            Fault::Flap => witness::flap(world, node, &mut rng).await,
+            Fault::CleanStop => witness::stop_cleanly(world, node, &mut rng).await,
+            Fault::Blackout => witness::black_out(world, node).await,
+            Fault::DiskStall => {
+                world.set_disk_stalled(node, true);
+                sleep(2 * down).await;
+                world.set_disk_stalled(node, false);
+            }
             Fault::Lull => world.lull(down * 2),
             Fault::FallBehind => {
                 end(world, node, End::random(world)).await;
@@ -537,7 +596,8 @@ pub(crate) async fn end(world: &Arc<World>, node: u64, how: End) {
     }
 }
 
-async fn crash(world: &Arc<World>, node: u64, power: bool, down: Duration) {
+/// Ends a node, and starts it again after `down`.
+pub(super) async fn crash(world: &Arc<World>, node: u64, power: bool, down: Duration) {
     if world.live(node).is_none() {
         return;
     }

@@ -1,9 +1,9 @@
 //! The simulated network: Raft messages, which may be delayed, duplicated or lost, and requests between nodes. Also
 //! drives each node's log syncs, and applies its committed entries.
 
-use super::raft::{Entry, Message, Output};
+use super::raft::{Entry, Message, Output, Role};
 use super::world::{Inner, World, note};
-use super::{check, failover};
+use super::{check, failover, witness};
 use crate::cluster::leases::message::{LeaseResponse, decode_error};
 use crate::cluster::{PeerRequest, PeerResponse, leases, serve};
 use crate::runtime::clock;
@@ -21,6 +21,9 @@ impl World {
         // Update the log store before any message is sent.
         if let Err(why) = self.store(id, &outputs) {
             self.fail(format!("node {id}: {why}"));
+        }
+        if self.profile.is_pair {
+            witness::check(self);
         }
         for output in outputs {
             match output {
@@ -79,6 +82,9 @@ impl World {
     pub(crate) async fn tick(self: Arc<Self>) {
         loop {
             for id in self.live_nodes() {
+                if self.fails_pre_vote(id) && self.inner().members[&id].replica.role != Role::Leader {
+                    continue;
+                }
                 let outputs = {
                     let mut inner = self.inner();
                     let Inner { members, cut, rejects, .. } = &mut *inner;
@@ -118,6 +124,7 @@ impl World {
         let this = self.this();
         tokio::spawn(async move {
             tokio::time::sleep(delay).await;
+            this.wait_for_disk(id).await;
             let outputs = {
                 let mut inner = this.inner();
                 let Some(member) = inner.members.get_mut(&id) else { return };

@@ -2,6 +2,8 @@
 //! knowing it. It exists to hand the product every order of events that Raft allows, and more often than the real one
 //! would: it has no pre-vote, and its elections are as frequent as the seed chooses. The real one has tests of its own.
 
+mod pair;
+
 use quire_raft::rng::Rng;
 use quire_raft::{LogPosition, Payload, Peer, RaftStatus, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +27,7 @@ pub(crate) enum Message {
     Voted { term: u64, granted: bool },
     Append { term: u64, before: u64, before_term: u64, entries: Vec<Entry>, commit: u64, sent: Instant },
     Appended { term: u64, matched: Result<u64, u64>, sent: Instant },
+    Refused { term: u64, voted: Option<u64> },
 }
 
 /// An action or event that a replica passes to the simulation.
@@ -62,6 +65,9 @@ struct Ack {
 pub(crate) struct Replica {
     pub(crate) id: u64,
     pub(crate) members: Vec<u64>,
+    /// The last membership entry in the log, and its voters.
+    pub(crate) membership: LogPosition,
+    voters: Vec<u64>,
     pub(crate) term: u64,
     pub(crate) voted: Option<u64>,
     pub(crate) log: Vec<Entry>,
@@ -82,6 +88,10 @@ pub(crate) struct Replica {
     pub(crate) may_campaign: bool,
     /// When the last message of a leader arrived.
     pub(crate) leader_heard: Option<Instant>,
+    /// When it last heard from a leader, or from a follower as the leader; initially, when it started.
+    pub(crate) contact: Instant,
+    /// Whether it can store neither entries nor votes.
+    pub(crate) is_disk_stalled: bool,
     /// The last term and length of the log before the disk was restored from a backup. Cleared once the replica has
     /// caught up.
     pub(crate) restored: Option<(u64, u64)>,
@@ -92,6 +102,8 @@ impl Replica {
     pub(crate) fn new(id: u64, members: Vec<u64>, first: Entry, now: Instant) -> Replica {
         Replica {
             id,
+            membership: first.position,
+            voters: members.clone(),
             members,
             term: 0,
             voted: None,
@@ -110,6 +122,8 @@ impl Replica {
             election: now,
             may_campaign: true,
             leader_heard: None,
+            contact: now,
+            is_disk_stalled: false,
             restored: None,
             heartbeat: now,
         }
@@ -128,7 +142,7 @@ impl Replica {
     }
 
     fn quorum(&self) -> usize {
-        self.members.len() / 2 + 1
+        self.voters.len() / 2 + 1
     }
 
     /// Discards the volatile state, as a crash does.
@@ -141,8 +155,36 @@ impl Replica {
 
     /// Adopts the length and the commit count that the log store has after a crash.
     pub(crate) fn recover(&mut self, kept: u64, commit: u64) {
-        self.log.truncate(kept as usize);
+        self.truncate(kept);
         (self.synced, self.commit) = (kept, commit);
+    }
+
+    /// Keeps the first `len` entries.
+    pub(crate) fn truncate(&mut self, len: u64) {
+        self.log.truncate(len as usize);
+        self.synced = self.synced.min(len);
+        if (1..=self.membership.index).contains(&len) {
+            self.update_membership();
+        }
+    }
+
+    /// Adds an entry, unless the log has it. It replaces a different one, and all that follow.
+    fn accept(&mut self, entry: Entry, out: &mut Vec<Output>) {
+        let at = entry.position.index;
+        if self.log.get(at as usize).is_some_and(|own| own.position != entry.position) {
+            if at < self.commit {
+                out.push(Output::Lost(at));
+            }
+            self.truncate(at);
+            out.push(Output::Cut(at));
+        }
+        if at == self.len() {
+            let is_membership = matches!(entry.payload, Payload::Membership(_));
+            self.log.push(entry);
+            if is_membership {
+                self.update_membership();
+            }
+        }
     }
 
     /// Restores the log from a backup. Until it has caught up, the replica doesn't stand for election, and votes as if
@@ -151,11 +193,12 @@ impl Replica {
     pub(crate) fn roll_back(&mut self, log: Vec<Entry>, synced: u64, commit: u64) {
         self.restored = self.restored.max(Some((self.term_before(self.synced), self.synced)));
         (self.log, self.synced, self.commit) = (log, synced, commit);
+        self.update_membership();
     }
 
     /// Restarts the replica over a state machine that has `durable` entries on disk.
     pub(crate) fn restart(&mut self, durable: u64, now: Instant, rng: &mut Rng) {
-        self.applied = durable;
+        (self.applied, self.contact) = (durable, now);
         self.commit = self.commit.max(durable);
         self.wait_for_leader(now, rng);
     }
@@ -182,8 +225,12 @@ impl Replica {
                 self.heartbeat = now + HEARTBEAT_INTERVAL;
                 self.others().into_iter().for_each(|to| self.append_to(to, now, &mut out));
             }
-        } else if now >= self.election && self.may_campaign && self.restored.is_none() {
-            self.stand(now, rng, &mut out);
+        } else if now >= self.election
+            && self.may_campaign
+            && self.restored.is_none()
+            && !self.is_disk_stalled
+        {
+            return self.elect(now, rng);
         }
         out
     }
@@ -193,6 +240,9 @@ impl Replica {
         (self.voted, self.role) = (Some(self.id), Role::Candidate);
         self.votes = BTreeSet::from([self.id]);
         self.wait_for_leader(now, rng);
+        if self.is_sole_voter() {
+            return self.lead(now, out);
+        }
         let message = Message::Vote { term: self.term, last: (self.term_before(self.len()), self.len()) };
         out.extend(self.others().into_iter().map(|to| Output::Send(to, message.clone())));
     }
@@ -224,7 +274,8 @@ impl Replica {
 
     fn push(&mut self, payload: Payload, now: Instant, out: &mut Vec<Output>) -> u64 {
         let index = self.len();
-        self.log.push(Entry { position: LogPosition { term: self.term, leader: self.id, index }, payload });
+        let position = LogPosition { term: self.term, leader: self.id, index };
+        self.accept(Entry { position, payload }, out);
         out.push(Output::Sync);
         self.others().into_iter().for_each(|to| self.append_to(to, now, out));
         index
@@ -243,6 +294,7 @@ impl Replica {
         let last = |log: &[Entry]| log.get(all.len() - 1).map(|entry| entry.position);
         if last(&self.log) != last(&all) {
             (self.log, self.synced) = (all, len);
+            self.update_membership();
         }
         self.synced = self.synced.max(len);
         self.commit = self.commit.max(len);
@@ -294,8 +346,8 @@ impl Replica {
         if self.role != Role::Leader {
             return;
         }
-        let mut all: Vec<_> =
-            self.others().iter().map(|id| self.matched.get(id).copied().unwrap_or(0)).collect();
+        let others = self.voters.iter().filter(|id| **id != self.id);
+        let mut all: Vec<_> = others.map(|id| self.matched.get(id).copied().unwrap_or(0)).collect();
         all.push(if super::is_broken(super::Rule::Sync) { self.len() } else { self.synced });
         all.sort_unstable();
         let common = all[all.len() - self.quorum()];
@@ -313,7 +365,11 @@ impl Replica {
         rng: &mut Rng,
     ) -> Vec<Output> {
         let mut out = Vec::new();
+        if self.members.len() == 2 && !self.admit(from, &message, &mut out) {
+            return out;
+        }
         match message {
+            Message::Refused { term, voted } => _ = self.update_vote(term, voted, &mut out),
             Message::Vote { term, last } => {
                 if term > self.term {
                     self.step_down(term, &mut out);
@@ -344,7 +400,7 @@ impl Replica {
                     return out;
                 }
                 self.step_down(term, &mut out);
-                (self.leader, self.leader_heard) = (Some(from), Some(now));
+                (self.leader, self.leader_heard, self.contact) = (Some(from), Some(now), now);
                 self.wait_for_leader(now, rng);
                 if before > self.len() || self.term_before(before) != before_term {
                     let hint = Err(self.len().min(before.saturating_sub(1)));
@@ -353,18 +409,7 @@ impl Replica {
                 }
                 let upto = before + entries.len() as u64;
                 for entry in entries {
-                    let at = entry.position.index as usize;
-                    if self.log.get(at).is_some_and(|own| own.position != entry.position) {
-                        if (at as u64) < self.commit {
-                            out.push(Output::Lost(at as u64));
-                        }
-                        self.log.truncate(at);
-                        self.synced = self.synced.min(at as u64);
-                        out.push(Output::Cut(at as u64));
-                    }
-                    if at == self.log.len() {
-                        self.log.push(entry);
-                    }
+                    self.accept(entry, &mut out);
                 }
                 self.commit = self.commit.max(commit.min(upto));
                 self.acks.push(Ack { to: from, term, upto, sent });
@@ -379,6 +424,7 @@ impl Replica {
                 } else if term == self.term && self.role == Role::Leader {
                     let heard = self.heard.entry(from).or_insert(sent);
                     *heard = sent.max(*heard);
+                    self.contact = sent.max(self.contact);
                     match matched {
                         Ok(upto) => {
                             let known = self.matched.entry(from).or_default();
@@ -418,17 +464,25 @@ impl Replica {
         1 + self.heard.values().filter(|sent| **sent >= time).count() >= self.quorum()
     }
 
+    /// On the leader: when it sent the last message that a quorum has acknowledged.
+    pub(crate) fn quorum_acked(&self) -> Option<Instant> {
+        if self.is_sole_voter() {
+            return Some(self.heartbeat - HEARTBEAT_INTERVAL);
+        }
+        let mut acked: Vec<_> = self.heard.values().copied().collect();
+        acked.sort_unstable();
+        acked.len().checked_sub(self.quorum() - 1).and_then(|n| acked.get(n)).copied()
+    }
+
     pub(crate) fn status(&self) -> RaftStatus {
         let last = |len: u64| len.checked_sub(1);
         let peer = |id: &u64| (*id, Peer { raft_addr: format!("n{id}:2"), http_addr: format!("n{id}:1") });
         let leads = self.role == Role::Leader;
-        let mut acked: Vec<_> = self.heard.values().copied().collect();
-        acked.sort_unstable();
-        let others = self.quorum() - 1;
         RaftStatus {
             node_id: self.id,
             term: self.term,
             state: match self.role {
+                Role::Follower if !self.voters.contains(&self.id) => ServerState::Learner,
                 Role::Follower => ServerState::Follower,
                 Role::Candidate => ServerState::Candidate,
                 Role::Leader => ServerState::Leader,
@@ -438,8 +492,9 @@ impl Replica {
             committed_index: last(self.commit),
             applied_index: last(self.applied),
             snapshot_index: None,
+            membership: Some(self.membership),
             purged_index: last(self.first),
-            voters: self.members.iter().copied().collect(),
+            voters: self.voters.iter().copied().collect(),
             peers: self.members.iter().map(peer).collect(),
             replication: self
                 .matched
@@ -448,12 +503,7 @@ impl Replica {
                 .map(|(id, len)| (*id, len.saturating_sub(1)))
                 .collect(),
             heard: if leads { self.heard.clone() } else { BTreeMap::new() },
-            quorum_acked: acked
-                .len()
-                .checked_sub(others)
-                .and_then(|n| acked.get(n))
-                .copied()
-                .filter(|_| leads),
+            quorum_acked: self.quorum_acked().filter(|_| leads),
             liveness_timeout: 2 * ELECTION_TIMEOUT,
             member_timeouts: BTreeMap::new(),
             running: Ok(()),

@@ -1,7 +1,7 @@
 //! Detects whether the nodes have settled, and describes their state if not.
 
 use super::world::{World, note};
-use super::{OTHER, Visit};
+use super::{OTHER, Visit, witness};
 use std::time::Duration;
 
 /// Opens all databases on all running nodes.
@@ -78,6 +78,9 @@ pub(crate) fn describe(world: &World) {
             raft.leader,
             live.node.dispatched_index()
         );
+        if let Some(status) = witness::status(world, id) {
+            note!(world, "node {id}: {status:?}, voters {:?} at {:?}", raft.voters, raft.membership);
+        }
         for (name, why) in live.node.registry().faults() {
             note!(world, "node {id}: {name}: {why}");
         }

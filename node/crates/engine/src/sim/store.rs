@@ -2,11 +2,16 @@
 //!
 //! A repeated write arrives seconds after it was answered, and a lost response hides one that has succeeded. Files are
 //! too small for multipart uploads, so those have no faults.
+//!
+//! A create of `M.open` or `M.winner` also arrives if its sender has given up or crashed meanwhile. A pair often
+//! waits for the archive's lease, so its store has the simulated clock.
 
+use super::witness::Milestone;
 use super::world::{World, note};
-use super::{Rule, is_broken};
+use super::{Rule, Visit, is_broken};
 use crate::runtime::clock;
 use async_trait::async_trait;
+use chrono::DateTime;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::memory::InMemory;
@@ -14,23 +19,37 @@ use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path;
 use object_store::{
     CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartId, MultipartUpload, ObjectMeta,
-    ObjectStore, ObjectStoreExt as _, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
+    ObjectStore, ObjectStoreExt as _, PutMode, PutMultipartOptions, PutOptions, PutPayload, PutResult,
+    Result,
 };
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// The store's content, and its outage.
+/// The store's clock at the start of a run, as the time since 1970.
+const CLOCK_AT_START: Duration = Duration::from_secs(4_000_000_000);
+
+/// The store's content, and its outages.
 #[derive(Debug, Default)]
 pub(super) struct Bucket {
     pub(super) files: Arc<InMemory>,
     /// All requests fail until then.
     pub(super) down_until: Mutex<Option<Instant>>,
+    /// All requests of this node fail.
+    pub(super) unreachable_from: Mutex<Option<u64>>,
+    /// The nodes that have sent a create of `M.winner`, with that name.
+    pub(super) contenders: Mutex<BTreeSet<(u64, String)>>,
+    /// When each version of an object was written, by its ETag.
+    written: Mutex<BTreeMap<Option<String>, Instant>>,
 }
 
 /// A node's connection to the store.
 #[derive(Clone, Debug)]
-pub(super) struct FaultyStore(pub(super) Arc<World>);
+pub(super) struct FaultyStore {
+    pub(super) world: Arc<World>,
+    pub(super) node: u64,
+}
 
 impl std::fmt::Display for FaultyStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -41,10 +60,11 @@ impl std::fmt::Display for FaultyStore {
 impl FaultyStore {
     /// Delays a request or a response, and may lose it.
     async fn travel(&self) -> Result<()> {
-        let (world, rates) = (&self.0, self.0.rates());
+        let (world, rates) = (&self.world, self.world.rates());
         sleep(world.rng(|rng| if rng.chance(rates.slow) { rng.millis(50, 2500) } else { rng.millis(1, 20) }))
             .await;
-        let is_down = *world.bucket.down_until.lock().unwrap() > Some(clock::now());
+        let is_down = *world.bucket.down_until.lock().unwrap() > Some(clock::now())
+            || *world.bucket.unreachable_from.lock().unwrap() == Some(self.node);
         match is_down || world.rng(|rng| rng.chance(rates.drop)) {
             true => Err(Error::Generic { store: "simulated", source: "the connection broke".into() }),
             false => Ok(()),
@@ -62,7 +82,7 @@ impl FaultyStore {
     where
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        let (world, twice) = (self.0.clone(), self.0.rates().twice);
+        let (world, twice) = (self.world.clone(), self.world.rates().twice);
         note!(world, "store: {what}");
         if world.rng(|rng| rng.chance(twice)) {
             let (again, delay) = (request(world.bucket.files.clone()), world.rng(|rng| rng.millis(1, 5000)));
@@ -72,21 +92,47 @@ impl FaultyStore {
                 let _ = again.await;
             });
         }
-        self.send(request(self.0.bucket.files.clone())).await
+        self.send(request(self.world.bucket.files.clone())).await
+    }
+
+    async fn send_put(&self, path: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
+        let is_forgotten =
+            is_broken(Rule::Store) && path.extension() != Some("json") && self.world.rates().drop > 0;
+        let path = if is_forgotten { Path::from("forgotten") } else { path.clone() };
+        let put = |files: Arc<InMemory>| {
+            let (path, payload, options) = (path.clone(), payload.clone(), options.clone());
+            let FaultyStore { world, node } = self.clone();
+            async move {
+                let result = files.put_opts(&path, payload, options).await?;
+                world.bucket.written.lock().unwrap().insert(result.e_tag.clone(), clock::now());
+                if path.extension() == Some("winner") && world.live(node).is_none() {
+                    world.saw(Visit::DeadWinner);
+                }
+                Ok(result)
+            }
+        };
+        self.write(format!("PUT {path}"), put).await
     }
 }
 
 #[async_trait]
 impl ObjectStore for FaultyStore {
-    async fn put_opts(&self, path: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
-        let is_forgotten =
-            is_broken(Rule::Store) && path.extension() != Some("json") && self.0.rates().drop > 0;
-        let path = if is_forgotten { Path::from("forgotten") } else { path.clone() };
-        let put = |files: Arc<InMemory>| {
-            let (path, payload, options) = (path.clone(), payload.clone(), options.clone());
-            async move { files.put_opts(&path, payload, options).await }
-        };
-        self.write(format!("PUT {path}"), put).await
+    async fn put_opts(&self, path: &Path, payload: PutPayload, mut options: PutOptions) -> Result<PutResult> {
+        match path.extension() {
+            Some("open") => self.world.reach(self.node, Milestone::Open),
+            Some("winner") => {
+                let name = path.filename().expect("a name").to_owned();
+                self.world.bucket.contenders.lock().unwrap().insert((self.node, name));
+                self.world.reach(self.node, Milestone::Contend);
+                // Only for these objects, so that the store passes the nodes' own test.
+                if is_broken(Rule::AtomicCreate) {
+                    options.mode = PutMode::Overwrite;
+                }
+            }
+            _ => return self.send_put(path, payload, options).await,
+        }
+        let (this, path) = (self.clone(), path.clone());
+        tokio::spawn(async move { this.send_put(&path, payload, options).await }).await.expect("a request")
     }
 
     async fn put_multipart_opts(
@@ -94,11 +140,18 @@ impl ObjectStore for FaultyStore {
         path: &Path,
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        self.0.bucket.files.put_multipart_opts(path, options).await
+        self.world.bucket.files.put_multipart_opts(path, options).await
     }
 
     async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
-        self.send(self.0.bucket.files.get_opts(path, options)).await
+        let world = &self.world;
+        let mut found = self.send(world.bucket.files.get_opts(path, options)).await?;
+        if world.profile.is_pair
+            && let Some(written) = world.bucket.written.lock().unwrap().get(&found.meta.e_tag)
+        {
+            found.meta.last_modified = DateTime::UNIX_EPOCH + CLOCK_AT_START + (*written - world.start);
+        }
+        Ok(found)
     }
 
     fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
@@ -118,23 +171,24 @@ impl ObjectStore for FaultyStore {
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
         let (this, prefix) = (self.clone(), prefix.cloned());
-        let listed = async move { this.send(async { Ok(this.0.bucket.files.list(prefix.as_ref())) }).await };
+        let listed =
+            async move { this.send(async { Ok(this.world.bucket.files.list(prefix.as_ref())) }).await };
         stream::once(listed).try_flatten().boxed()
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.send(self.0.bucket.files.list_with_delimiter(prefix)).await
+        self.send(self.world.bucket.files.list_with_delimiter(prefix)).await
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        self.send(self.0.bucket.files.copy_opts(from, to, options)).await
+        self.send(self.world.bucket.files.copy_opts(from, to, options)).await
     }
 }
 
 #[async_trait]
 impl MultipartStore for FaultyStore {
     async fn create_multipart(&self, path: &Path) -> Result<MultipartId> {
-        self.0.bucket.files.create_multipart(path).await
+        self.world.bucket.files.create_multipart(path).await
     }
 
     async fn put_part(
@@ -144,7 +198,7 @@ impl MultipartStore for FaultyStore {
         number: usize,
         data: PutPayload,
     ) -> Result<PartId> {
-        self.0.bucket.files.put_part(path, id, number, data).await
+        self.world.bucket.files.put_part(path, id, number, data).await
     }
 
     async fn complete_multipart(
@@ -153,10 +207,10 @@ impl MultipartStore for FaultyStore {
         id: &MultipartId,
         parts: Vec<PartId>,
     ) -> Result<PutResult> {
-        self.0.bucket.files.complete_multipart(path, id, parts).await
+        self.world.bucket.files.complete_multipart(path, id, parts).await
     }
 
     async fn abort_multipart(&self, path: &Path, id: &MultipartId) -> Result<()> {
-        self.0.bucket.files.abort_multipart(path, id).await
+        self.world.bucket.files.abort_multipart(path, id).await
     }
 }

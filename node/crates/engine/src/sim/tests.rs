@@ -23,6 +23,8 @@ const SHORT_RUN_SEEDS: u64 = 6;
 const SLOW_RUN_SEEDS: u64 = 30;
 /// After this many seeds, every third one has only the faults that lead to an uncovered pair of states.
 const UNGUIDED_SEEDS: u64 = 300;
+/// In the long form, one of this many seeds runs a pair. No other choice depends on that remainder.
+const PAIR_INTERVAL: u64 = 11;
 /// How long the long form runs.
 const LONG_RUN_DURATION: Duration = Duration::from_secs(600);
 
@@ -45,6 +47,7 @@ fn names(of: &[impl std::fmt::Debug]) -> String {
 struct SeedResult {
     failure: Option<String>,
     steps: u64,
+    takeovers: u64,
     committed: u64,
     millis: u64,
     fingerprint: String,
@@ -54,12 +57,8 @@ struct SeedResult {
     text: String,
 }
 
-/// Runs a seed in a process of its own, with at most `steps` faults. `verbose` prints the trace.
-fn run_seed(seed: u64, steps: Option<u64>, verbose: bool) -> SeedResult {
-    run_seed_with(seed, steps, (&[], &[]), verbose)
-}
-
-/// Like `run_seed`, with the `broken` rules disabled and only the given `faults`.
+/// Runs a seed in a process of its own, with the `broken` rules disabled, only the given `faults`, and at most `steps` of
+/// them. `verbose` prints the trace.
 fn run_seed_with(
     seed: u64,
     steps: Option<u64>,
@@ -95,7 +94,8 @@ fn run_seed_with(
     let (steps, committed, millis) = (number("steps="), number("committed="), number("millis="));
     let [fingerprint, visits] = ["fingerprint=", "visits="].map(|name| word(name).unwrap_or_default());
     let combinations = word("states=").unwrap_or_default().split(',').flat_map(str::parse).collect();
-    SeedResult { failure, steps, committed, millis, fingerprint, visits, combinations, text }
+    let takeovers = number("takeovers=");
+    SeedResult { failure, steps, takeovers, committed, millis, fingerprint, visits, combinations, text }
 }
 
 /// Reports a failed seed, with the smallest number of faults that still shows a failure.
@@ -137,13 +137,14 @@ fn replay(seed: u64) {
     let (sum, millis) = (report.sum, report.virtual_time.as_millis());
     // Start a new line: with one thread, the test harness has already begun a line.
     println!(
-        "\nSUM committed={} refused={} unknown={} dead={} entries={} steps={} millis={millis} fingerprint={:x} visits={} states={}",
+        "\nSUM committed={} refused={} unknown={} dead={} entries={} steps={} takeovers={} millis={millis} fingerprint={:x} visits={} states={}",
         sum.committed,
         sum.refused,
         sum.unknown,
         sum.dead,
         sum.entries,
         report.steps,
+        report.takeovers,
         report.fingerprint,
         names(&report.visits),
         names(&report.combinations)
@@ -176,6 +177,7 @@ fn more_seeds() {
 /// Runs seeds from `first` on: until the time limit if there is one, or else `count` of them.
 fn run_seeds(first: u64, count: u64, time_limit: Option<Duration>) {
     let keeps_going = variable("SIM_GO_ON").is_some();
+    let chosen = Fault::named(&std::env::var("SIM_FAULTS").unwrap_or_default());
     let began = Instant::now();
     let (next, ends) = (AtomicU64::new(first), AtomicBool::new(false));
     let (all, failed) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
@@ -189,7 +191,13 @@ fn run_seeds(first: u64, count: u64, time_limit: Option<Duration>) {
             let pairs = uncovered.lock().unwrap().clone();
             let is_guided = seed >= first + UNGUIDED_SEEDS && seed.is_multiple_of(3);
             let target = pairs.get((seed / 3) as usize % pairs.len().max(1)).filter(|_| is_guided);
-            let faults = target.map(|pair| Fault::leading_to(*pair)).unwrap_or_default();
+            let faults = if !chosen.is_empty() {
+                chosen.clone()
+            } else if time_limit.is_some() && seed.is_multiple_of(PAIR_INTERVAL) {
+                vec![Fault::Pair]
+            } else {
+                target.map(|pair| Fault::leading_to(*pair)).unwrap_or_default()
+            };
             let result = run_seed_with(seed, None, (&[], &faults), false);
             let missed = Coverage::of([&result.combinations[..]].into_iter()).unexpected();
             uncovered.lock().unwrap().retain(|pair| missed.contains(pair));
@@ -206,10 +214,11 @@ fn run_seeds(first: u64, count: u64, time_limit: Option<Duration>) {
     let sum = |of: fn(&SeedResult) -> u64| all.iter().map(|(_, result)| of(result)).sum::<u64>();
     let (n, took, committed) = (all.len() as u64, began.elapsed(), sum(|result| result.committed));
     println!(
-        "{n} seeds from {first} in {took:.1?} ({:.0} a minute): {committed} acknowledged commits, {} faults, {} s of \
-         virtual time",
+        "{n} seeds from {first} in {took:.1?} ({:.0} a minute): {committed} acknowledged commits, {} faults, {} \
+         takeovers, {} s of virtual time",
         n as f64 / took.as_secs_f64() * 60.0,
         sum(|result| result.steps),
+        sum(|result| result.takeovers),
         sum(|result| result.millis) / 1000,
     );
     let visits = Visit::ALL.map(|visit| {
@@ -240,8 +249,10 @@ fn run_seeds(first: u64, count: u64, time_limit: Option<Duration>) {
 #[test]
 #[ignore = "slow"]
 fn a_seed_repeats() {
-    for seed in [3, 14, 15] {
-        let [a, b] = [(); 2].map(|()| run_seed(seed, None, true));
+    for (seed, steps, faults) in
+        [(3, None, &[][..]), (14, None, &[]), (15, None, &[]), (4, Some(3), &[Fault::Pair])]
+    {
+        let [a, b] = [(); 2].map(|()| run_seed_with(seed, steps, (&[], faults), true));
         if a.fingerprint != b.fingerprint || a.fingerprint.is_empty() {
             let differs = a.text.lines().zip(b.text.lines()).find(|(a, b)| a != b);
             panic!("seed {seed} differs: {differs:?}");
@@ -466,4 +477,43 @@ fn the_archive_has_what_nodes_report_despite_outages() {
 #[ignore = "slow"]
 fn the_simulation_notices_files_that_the_archive_lacks() {
     notices_with(5, &[Rule::Store], (&[Fault::StoreOutage], None), &["LOST: the archive"]);
+}
+
+#[test]
+fn a_pair_survives_its_faults() {
+    for (known, fault, visit) in [
+        (1, Fault::Flap, Visit::Flapped),
+        (1, Fault::CleanStop, Visit::LentVote),
+        (1, Fault::InterruptedTakeover, Visit::DeadWinner),
+    ] {
+        reaches_with(known, (&[Fault::Pair, fault], Some(2)), visit);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_simulation_notices_a_store_that_lets_both_nodes_win() {
+    notices_with(
+        1,
+        &[Rule::AtomicCreate],
+        (&[Fault::Pair, Fault::InterruptedTakeover], None),
+        &["SPLIT BRAIN"],
+    );
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_simulation_notices_a_demotion_without_a_close() {
+    notices_with(1, &[Rule::Close], (&[Fault::Pair, Fault::CleanStop], None), &["SPLIT BRAIN"]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_simulation_notices_a_takeover_without_a_fence() {
+    notices_with(
+        1,
+        &[Rule::Fence],
+        (&[Fault::Pair, Fault::InterruptedTakeover], None),
+        &["the committed entry"],
+    );
 }

@@ -192,8 +192,7 @@ impl World {
             let other = member.replica.log.get(at.index as usize).is_some_and(|entry| entry.position != at);
             if other && let Some(log) = &mut member.log {
                 let committed = member.replica.commit;
-                member.replica.log.truncate(committed as usize);
-                member.replica.synced = member.replica.synced.min(committed);
+                member.replica.truncate(committed);
                 log.truncate(committed)?;
             }
         }

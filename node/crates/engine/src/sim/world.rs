@@ -9,6 +9,7 @@ use super::pairs::State;
 use super::raft::{Entry, Replica, Role};
 use super::restore::Backup;
 use super::store::Bucket;
+use super::witness::Milestone;
 use super::{Visit, feed, logs};
 use crate::node::Node;
 use crate::node::machine::Machine;
@@ -161,6 +162,10 @@ pub(crate) struct Profile {
     pub(crate) has_feeds: bool,
     /// The leader uploads to an archive.
     pub(crate) has_archive: bool,
+    /// There are two nodes, and the archive is their witness.
+    pub(crate) is_pair: bool,
+    /// A node of a pair doesn't raise its term while it can't reach its peer.
+    pub(crate) has_pre_vote: bool,
     /// Further apps pipeline their commits.
     pub(crate) has_pipelines: bool,
     /// The share of transactions that are sent in parts, in thousandths.
@@ -193,6 +198,8 @@ pub(crate) struct World {
     failed: watch::Sender<bool>,
     /// Announces the id of a machine whose apps end, as in a power cut.
     pub(super) power: watch::Sender<u64>,
+    /// Announces the steps by which a node of a pair changes the voters.
+    pub(super) milestone: watch::Sender<Option<(u64, Milestone)>>,
     visits: Mutex<BTreeSet<Visit>>,
     inner: Mutex<Inner>,
 }
@@ -230,12 +237,13 @@ impl World {
             failure: Mutex::default(),
             failed: watch::Sender::new(false),
             power: watch::Sender::new(0),
+            milestone: watch::Sender::new(None),
             visits: Mutex::default(),
             inner: Mutex::default(),
         });
         for id in &members {
             let position = LogPosition::default();
-            let payload = Payload::Membership(membership(position, &members));
+            let payload = Payload::Membership(membership(position, &members, &members));
             let first = Entry { position, payload };
             let disk = logs::with(*id, &first);
             let replica = Replica::new(*id, members.clone(), first, now);
