@@ -6,6 +6,7 @@
 
 use super::client::{ATTEMPT_TIMEOUT, PROBE_TIMEOUT, RETRY_DELAY, call};
 use super::message::{PeerRequest, PeerResponse, nonce};
+use super::voters;
 use crate::node::Node;
 use quire_node_core::command::Command;
 use quire_node_core::settings::SettingChange;
@@ -73,6 +74,8 @@ async fn store_barrier(node: &Node, id: NodeId) -> Result<(), RaftError> {
 /// Commits a membership that is identical to `last`, for the caller to open.
 pub(crate) async fn repeat_membership(node: &Node, last: LogPosition) -> Result<LogPosition, RaftError> {
     let _guard = node.changing_voters.lock().await;
+    // Without a stored number, a survivor would take itself for a cluster of one.
+    voters::update(node, |_| ()).await?;
     prove_peer(node).await?;
     // The barrier has also settled an earlier `turn_off`.
     if !has_witness(node) {
