@@ -124,6 +124,19 @@ tests:
               runbook_url: docs/alerts.md#quirememberdown
   - interval: 1m
     input_series:
+      - {series: 'quire_witness_ready{job="quire",instance="a"}', values: 0x10}
+      - {series: 'quire_witness_ready{job="quire",instance="b"}', values: 1x4 0 0 1x3}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: QuireWitnessNotReady}
+      - eval_time: 6m
+        alertname: QuireWitnessNotReady
+        exp_alerts:
+          - exp_labels: {job: quire, instance: a, severity: warning, owner: infrastructure}
+            exp_annotations:
+              summary: a runs alone, or could not take over.
+              runbook_url: docs/alerts.md#quirewitnessnotready
+  - interval: 1m
+    input_series:
       - {series: 'quire_raft_replication_lag_seconds{job="quire",instance="a",follower="2"}', values: 60x30}
       - {series: 'quire_raft_replication_lag_seconds{job="quire",instance="a",follower="3"}', values: 60x30}
       - {series: 'quire_raft_member_up{job="quire",instance="a",follower="2"}', values: 1x30}

@@ -20,7 +20,10 @@ pub struct LogPosition {
 
 impl std::fmt::Display for LogPosition {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}.{}.{}", self.term, self.leader, self.index)
+        match self.leader {
+            crate::DUMMY_LEADER => write!(f, "{}.takeover.{}", self.term, self.index),
+            leader => write!(f, "{}.{leader}.{}", self.term, self.index),
+        }
     }
 }
 

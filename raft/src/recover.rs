@@ -153,6 +153,16 @@ impl Recovery {
         &self.plan
     }
 
+    /// Visits each command in the log, with its index.
+    pub async fn scan_commands(&self, mut visit: impl FnMut(u64, &bytes::Bytes)) -> Result<(), RecoverError> {
+        let scanned = scan(&self.log, self.plan.last.index, |entry| {
+            if let EntryPayload::Normal(command) = &entry.payload {
+                visit(entry.log_id.index(), &command.bytes);
+            }
+        });
+        scanned.await.map_err(|source| RecoverError::Io { path: self.dir.clone(), source })
+    }
+
     /// Closes the log without changing it.
     pub async fn cancel(self) {
         self.log.close(CLOSE_TIMEOUT).await;
@@ -243,20 +253,27 @@ async fn plan(
 
 /// The last membership in the log.
 async fn last_membership(log: &LogStore, last: u64) -> io::Result<Option<StoredMembership>> {
+    let mut found = None;
+    let visit = |entry: Entry| {
+        if let EntryPayload::Membership(m) = entry.payload {
+            found = Some(StoredMembership::new(Some(entry.log_id), m));
+        }
+    };
+    scan(log, last, visit).await?;
+    Ok(found)
+}
+
+/// Visits the log's entries up to the index `last`.
+async fn scan(log: &LogStore, last: u64, mut visit: impl FnMut(Entry)) -> io::Result<()> {
     let mut reader = log.clone().get_log_reader().await;
     let mut at = log.purged().map_or(0, |p| p.index + 1);
-    let mut found = None;
     while at <= last {
         let entries = reader.limited_get_log_entries(at, last + 1).await?;
         let Some(end) = entries.last().map(|e| position(&e.log_id).index) else { break };
-        for entry in entries {
-            if let EntryPayload::Membership(m) = entry.payload {
-                found = Some(StoredMembership::new(Some(entry.log_id), m));
-            }
-        }
+        entries.into_iter().for_each(&mut visit);
         at = end + 1;
     }
-    Ok(found)
+    Ok(())
 }
 
 impl RecoveryRecord {

@@ -15,6 +15,9 @@ pub struct RecoverArgs {
     /// Recover without asking. Required without a terminal.
     #[arg(long, short, alias = "yes-i-know-what-may-be-lost")]
     pub yes: bool,
+    /// Recover one of a pair with --witness, although the other may have continued alone.
+    #[arg(long)]
+    pub force: bool,
     /// Show what may be lost, and change nothing.
     #[arg(long, conflicts_with = "yes")]
     pub dry_run: bool,

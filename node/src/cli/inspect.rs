@@ -60,6 +60,9 @@ fn log(dir: &Path, as_json: bool) -> anyhow::Result<ExitCode> {
     let mut is_valid = true;
     for (n, slot) in raft::votes(dir).with_context(|| dir.display().to_string())?.into_iter().enumerate() {
         match slot {
+            Ok(raft::VoteSlot { sequence, vote: Some((term, quire_raft::DUMMY_LEADER, _)) }) => {
+                println!("vote slot {n}: sequence {sequence}, a takeover in term {term}")
+            }
             Ok(slot) => println!("vote slot {n}: sequence {}, {:?}", slot.sequence, slot.vote),
             Err(why) => println!("vote slot {n}: {why}"),
         }

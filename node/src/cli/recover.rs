@@ -6,10 +6,16 @@ use anyhow::Context as _;
 use nix::unistd::{setgid, setgroups, setuid};
 use quire_node_engine::node::access::{Access, AccessError};
 use quire_node_server::recover::Survivor;
+use quire_raft::DUMMY_LEADER;
 use quire_raft::recover::RecoveryPlan;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::ExitCode;
+
+const WITNESS_WARNING: &str = "this pair has a witness, so a node that has all commits takes over by itself: start it, and see \
+                               `quire status`. If it waits for its peer, the archive is usually newer than this node, so \
+                               restore from that (docs/guides/pair.md#the-survivors-disk-is-lost). To recover this node \
+                               anyway, keep its peer off, and add --force";
 
 /// Prints the plan, and executes it with `--yes` or a confirmation. Fails if the plan wasn't executed, except in a dry
 /// run.
@@ -34,6 +40,13 @@ pub fn run(args: &RecoverArgs) -> anyhow::Result<ExitCode> {
 async fn recover(args: &RecoverArgs, dir: &Path) -> anyhow::Result<ExitCode> {
     let survivor = Survivor::open(dir, args.node_id).await?;
     let plan = survivor.recovery.plan().clone();
+    if survivor.has_witness && !args.force {
+        if !args.dry_run {
+            survivor.recovery.cancel().await;
+            anyhow::bail!(WITNESS_WARNING);
+        }
+        eprintln!("quire: warning: {WITNESS_WARNING}");
+    }
     if !args.json {
         print(&plan, &survivor.cluster_id);
     }
@@ -61,10 +74,12 @@ async fn recover(args: &RecoverArgs, dir: &Path) -> anyhow::Result<ExitCode> {
 fn describe(plan: &RecoveryPlan, cluster: &str) -> Value {
     let abandoned_nodes: Vec<_> =
         plan.abandoned().map(|(id, peer)| json!({ "id": id.to_string(), "addr": peer.raft_addr })).collect();
+    // The entry of a takeover has a dummy leader, and was written by its only voter.
+    let leader = Some(&plan.last.leader).filter(|id| **id != DUMMY_LEADER).or(plan.voters.first());
     json!({
         "cluster_id": cluster,
         "node_id": plan.node_id.to_string(),
-        "last": { "term": plan.last.term, "leader": plan.last.leader, "index": plan.last.index },
+        "last": { "term": plan.last.term, "leader": leader, "index": plan.last.index },
         "commit_index": plan.committed,
         "diverged": plan.has_diverged,
         "lost_index": plan.lost,

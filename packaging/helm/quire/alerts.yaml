@@ -85,6 +85,13 @@ groups:
         annotations:
           summary: "Node {{ $labels.follower }} of {{ $labels.job }} is not responding."
           runbook_url: docs/alerts.md#quirememberdown
+      - alert: QuireWitnessNotReady
+        expr: quire_witness_ready == 0
+        for: 5m
+        labels: {severity: warning, owner: infrastructure}
+        annotations:
+          summary: "{{ $labels.instance }} runs alone, or could not take over."
+          runbook_url: docs/alerts.md#quirewitnessnotready
       - alert: QuireNodeRemoved
         expr: quire_removed == 1
         for: 5m

@@ -215,7 +215,7 @@ fn free_space_is_in_the_metrics_and_the_report() {
 
 #[test]
 fn each_alert_has_its_metrics_and_a_runbook() {
-    let test = TestCluster::start(2, &[]);
+    let test = TestCluster::start(2, &["--witness"]);
     write(&test, "main", 1);
     let _app = Standby::start(test.node(1), &[], &["sleep", "600"]);
     let scrape = || get(&test.node(1).http, "/metrics").body;

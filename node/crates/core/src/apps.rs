@@ -18,6 +18,7 @@ pub use status::{AppFault, AppState, AppStatus, NEEDS_UPGRADE, OnNode, statuses}
 
 use crate::app::AppPhase;
 use crate::faults::FaultCause;
+use crate::witness::WitnessStatus;
 use quire_node_util::name::CATALOG_SUFFIX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -308,6 +309,8 @@ pub struct NodeSummary {
     pub archive: bool,
     /// Whether archiving is currently failing.
     pub archive_fails: bool,
+    /// Whether the setting `witness` is on, and the store wasn't refused.
+    pub has_witness: bool,
     /// Secrets that authenticate connections forwarded between machines. The first key is used to sign; all keys are
     /// accepted.
     pub forwarding_keys: Vec<String>,
@@ -323,6 +326,8 @@ pub struct NodeSummary {
     pub may_import: Option<bool>,
     /// The response to [`RunReport::asks_for_startup`], if there is such a command.
     pub startup: Option<AppStartup>,
+    /// Also in response to that: the state of the witness, which is ready only if it is so on both voters.
+    pub witness: Option<WitnessStatus>,
 }
 
 /// A node's progress in catching up, before `quire run` starts an app.

@@ -93,6 +93,12 @@ causes! {
     VotersChanging: Quorum, Degraded;
     /// An entry waits long for its commit.
     CommitStalled: Quorum, Degraded;
+    /// One voter of a pair with a witness runs alone.
+    OneCopy: Quorum, Degraded;
+    /// A voter of such a pair hasn't proved that it could take over.
+    WitnessNotReady: Quorum, Degraded;
+    /// The archive's store can't be a witness.
+    WitnessRefused: Quorum, Degraded;
 
     /// One or more members don't respond.
     MembersDown: Node, Degraded;

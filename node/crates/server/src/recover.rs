@@ -3,6 +3,7 @@
 //! manifest.
 
 use nix::fcntl::Flock;
+use quire_node_core::command::Command;
 use quire_node_engine::node::directory::{DataDirError, lock};
 use quire_node_engine::node::identity::Identity;
 use quire_node_engine::node::manifest::Manifest;
@@ -33,6 +34,8 @@ pub struct Survivor {
     pub cluster_id: String,
     /// The planned change to the Raft log.
     pub recovery: Recovery,
+    /// Whether the node is one of a pair with a witness, so that its peer may have continued alone.
+    pub has_witness: bool,
     _lock: Flock<File>,
 }
 
@@ -73,6 +76,15 @@ impl Survivor {
         let membership = (!manifest.membership.is_empty()).then(|| manifest.membership.into());
         let applied = AppliedState { position: manifest.position, membership, ahead: manifest.ahead };
         let recovery = Recovery::open(&dir.join("raft"), cluster, node, &applied).await?;
-        Ok(Survivor { cluster_id: stored_identity.cluster_id(), recovery, _lock: dir_lock })
+        // The manifest lags behind the log.
+        let mut settings = manifest.settings;
+        let replayed = recovery.scan_commands(|index, command| {
+            if let Ok(Command::Configure(change)) = Command::decode(command) {
+                settings.apply(index, change);
+            }
+        });
+        replayed.await?;
+        let has_witness = settings.has_witness() && recovery.plan().voters.len() <= 2;
+        Ok(Survivor { cluster_id: stored_identity.cluster_id(), recovery, has_witness, _lock: dir_lock })
     }
 }

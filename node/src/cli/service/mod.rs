@@ -162,10 +162,15 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
     let state = starting.wait_for_app(&plan.app, args.run.app_addr.as_deref(), deadline)?;
     starting.print_warnings();
     let summary = quire_node_run::app_startup(Path::new(SERVICE_DIR), &plan.app);
-    if summary.is_some_and(|node| !node.auth && !node.local_auth) {
+    if summary.as_ref().is_some_and(|node| !node.auth && !node.local_auth) {
         eprintln!("quire: warning: the node's HTTP API is open: {OPEN_API_RISK}. {CLOSE_API}");
     }
     print_line!("{0} {state}, as the service quire-{0}", plan.app);
+    if starting.wait_for_witness(&plan.app, deadline)? {
+        print_line!("the witness is ready: either machine continues if the other fails");
+    } else if summary.is_some_and(|node| node.has_witness && node.voters < 3) {
+        print_line!("there is no failover yet: the witness needs exactly two machines (docs/guides/pair.md)");
+    }
     print_line!("`quire status` shows whether its data is replicated and archived");
     if args.run.single.is_some() {
         print_line!("to try this command on each machine: quire app move {} --to NODE", plan.app);

@@ -5,6 +5,7 @@ use super::NODE_UNIT;
 use crate::cli::configure::SERVICE_DIR;
 use anyhow::{Context as _, anyhow, ensure};
 use quire_node_core::apps::{AppStartup, printable};
+use quire_node_core::witness::WitnessStatus;
 use quire_node_engine::runtime::clock::unix_millis;
 use std::net::TcpStream;
 use std::path::Path;
@@ -110,6 +111,20 @@ impl Starting<'_> {
         };
         let state = self.wait(self.app_unit, MIN_UPTIME, deadline, judge)?;
         Ok(if state == AppStartup::Standby { "stands by here" } else { "runs here" })
+    }
+
+    /// Returns whether the witness is ready. It doesn't wait for a machine that is missing.
+    pub(super) fn wait_for_witness(&self, app: &str, deadline: Instant) -> anyhow::Result<bool> {
+        let judge = |_| match quire_node_run::app_startup(Path::new(SERVICE_DIR), app).map(|it| it.witness) {
+            None => AppStartup::Waiting("it doesn't respond".into()),
+            Some(Some(WitnessStatus::Ready { .. })) => AppStartup::Running,
+            Some(Some(WitnessStatus::Refused { why })) => AppStartup::Failed(why),
+            Some(Some(WitnessStatus::NotReady { why })) => {
+                AppStartup::Waiting(format!("the witness isn't ready: {why}"))
+            }
+            Some(_) => AppStartup::Standby,
+        };
+        Ok(self.wait(NODE_UNIT, Duration::ZERO, deadline, judge)? == AppStartup::Running)
     }
 
     /// Waits until a unit has worked for `uptime`.

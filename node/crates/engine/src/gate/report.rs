@@ -2,15 +2,22 @@
 
 use super::session::{Session, SessionError};
 use crate::cluster::apps::{self, evacuation};
+use crate::cluster::{pair, report, voters};
 use crate::node::Node;
 use quire_node_core::apps::{AppStartup, NeighborApp, NodeSummary, RunReport, Whereabouts};
 use quire_node_core::lease::SessionId;
+use quire_node_core::witness::WitnessStatus;
 use quire_node_util::lock::lock;
 use quire_vfs::gate::proto::{MAX_REPORT, Request, Response};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Maximum bytes of names and paths of the neighbors, so that a summary fits into a message.
 const MAX_NEIGHBOR_BYTES: usize = 4096;
+/// The same for the reason that the witness isn't ready, which may quote the store.
+const MAX_CAUSE_CHARS: usize = 500;
+/// How long the other voter may take to report. `quire service install` waits 4 s for a summary.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Session {
     /// Responds to each report until the connection ends.
@@ -49,6 +56,7 @@ async fn respond(node: &Arc<Node>, session: SessionId, report: RunReport) -> Nod
         let holder = apps::placement(node, app).await.unwrap_or_default().holder;
         return NodeSummary {
             startup: run.map(|run| AppStartup::of(&run, holder, node.archive().unverified().as_deref())),
+            witness: pair_status(node).await,
             ..summary(node)
         };
     }
@@ -69,6 +77,32 @@ async fn respond(node: &Arc<Node>, session: SessionId, report: RunReport) -> Nod
         placement.get_or_insert_default().target = Whereabouts::Elsewhere;
     }
     NodeSummary { lacks_leader, placement, ..summary(node) }
+}
+
+/// See [`NodeSummary::witness`].
+async fn pair_status(node: &Arc<Node>) -> Option<WitnessStatus> {
+    let (own, status) = (lock(&node.witness).clone()?, node.raft_status());
+    let wants_vote = node.profile(node.id()).is_some_and(|profile| profile.wants_vote);
+    let is_pair = summary(node).voters == 2 && voters::intended(node).count <= 2;
+    let why = match (&own, pair::peer_of(&status)) {
+        (WitnessStatus::Ready { .. }, Some(peer)) => {
+            let timeout = PEER_TIMEOUT + node.raft().round_trip_allowance(peer);
+            let report = report::fetch(node, peer, None, timeout).await.unwrap_or_default();
+            match serde_json::from_value(report["witness"].clone()) {
+                Ok(WitnessStatus::NotReady { why } | WitnessStatus::Refused { why }) => {
+                    format!("on node {}, {why}", node.label(peer))
+                }
+                Ok(other) if other == own => return Some(own),
+                _ => format!("node {} hasn't checked the store yet", node.label(peer)),
+            }
+        }
+        (WitnessStatus::NotReady { why }, _) => why.clone(),
+        (WitnessStatus::Unused | WitnessStatus::Waiting { .. }, _) if wants_vote && is_pair => {
+            "this node has no vote yet".into()
+        }
+        _ => return Some(own),
+    };
+    Some(WitnessStatus::NotReady { why: why.chars().take(MAX_CAUSE_CHARS).collect() })
 }
 
 /// Whether a `--single` command runs its app, or is about to.
@@ -101,7 +135,9 @@ fn summary(node: &Node) -> NodeSummary {
     let learners = learners.filter(|id| **id == node.id() || profiles.contains_key(id));
     let (joining, replicas): (Vec<u64>, _) =
         learners.partition(|id| node.profile(**id).is_some_and(|profile| profile.wants_vote));
+    let has_witness = !matches!(*lock(&node.witness), None | Some(WitnessStatus::Refused { .. }));
     NodeSummary {
+        has_witness,
         console: format!("{}://{}/console/", config.http_scheme(), node.peer.http_addr),
         auth: config.auth.is_some(),
         local_auth: node.local_auth.is_on(),

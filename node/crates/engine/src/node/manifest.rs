@@ -59,7 +59,7 @@ pub struct Manifest {
     /// The databases' heads, as of the position or a later entry; `None` in manifests of earlier versions.
     pub(crate) heads: Option<HeadTable>,
     /// The cluster's settings, as of the position or a later entry. They are stored only together with heads.
-    pub(crate) settings: ClusterSettings,
+    pub settings: ClusterSettings,
 }
 
 /// A dropped database. If earlier entries are replayed, they must find its name taken, as they did the first time.

@@ -7,7 +7,8 @@ use std::path::Path;
 
 const TWO_VOTERS_WARNING: &str = "warning: two nodes tolerate no failure: if either dies, writes stop, and so does an app under \
                           --single. Add a third on any small machine; it needs about 55 MB of memory and no app. Run \
-                          `quire invite` here, then run its output on that machine, with --raft-addr ITS_ADDRESS:4002";
+                          `quire invite` here, then run its output on that machine, with --raft-addr ITS_ADDRESS:4002. Or let a \
+                          bucket stand in for it: docs/guides/pair.md";
 
 pub(crate) struct Banner {
     is_quiet: bool,
@@ -59,9 +60,10 @@ impl Banner {
                 }
             }
         }
-        if let Some(&NodeSummary { voters, .. }) = summary
+        if let Some(&NodeSummary { voters, has_witness, .. }) = summary
             && std::mem::replace(&mut self.voters, voters) != 2
             && voters == 2
+            && !has_witness
         {
             lines.push(TWO_VOTERS_WARNING.into());
         }
@@ -73,6 +75,7 @@ fn durability(summary: &NodeSummary) -> String {
     let nodes = match summary.voters {
         0 => "no cluster yet".into(),
         1 => "1 node".into(),
+        2 if summary.has_witness => "2 nodes and a witness".into(),
         2 => "2 nodes (both needed)".into(),
         voters => format!("{voters} nodes ({} needed)", voters / 2 + 1),
     };
@@ -113,6 +116,12 @@ mod tests {
         assert_eq!(banner.update(Some(&summary)), expected);
         let warnings = [3, 2, 2, 3, 2].map(|count| banner.update(Some(&voters(count))).len());
         assert_eq!(warnings, [0, 1, 0, 0, 1]);
+    }
+
+    #[test]
+    fn two_voters_with_a_witness_get_no_warning() {
+        let lines = banner().update(Some(&NodeSummary { has_witness: true, archive: true, ..voters(2) }));
+        assert_eq!(lines[2..], ["data: 2 nodes and a witness, with an archive"]);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use quire_node_archive::url::without_credentials;
 use quire_node_core::apps::{AppState, AppStatus};
+use quire_node_core::witness::WitnessStatus;
 use quire_node_engine::cluster::{apps, sampler};
 use quire_node_engine::config::invitation::Invitation;
 use quire_node_engine::db::database::DatabaseStatus;
@@ -377,6 +378,11 @@ fn collect(Api { node, sql, feeds, evaluations, .. }: &Api) -> Vec<Family> {
             ..gauges("quire_http_requests_total", "Requests by path.", "path", requests)
         },
     ];
+    let witness = lock(&node.witness).clone().filter(|status| *status != WitnessStatus::Unused);
+    all.extend(witness.map(|status| {
+        let help = "1 if this node could continue without the other voter; only in a pair with a witness.";
+        gauge("quire_witness_ready", help, flag(matches!(status, WitnessStatus::Ready { .. })))
+    }));
     let Headroom { disk, certificate_expiry } = *lock(&node.headroom);
     let expiry = "Unix time at which the HTTPS certificate expires; 0 without one.";
     all.push(gauge(

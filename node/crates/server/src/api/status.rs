@@ -20,6 +20,7 @@ use quire_node_engine::node::faults::NodeFault;
 use quire_node_engine::node::leader;
 use quire_node_engine::runtime::clock;
 use quire_node_engine::runtime::leadership::NO_QUORUM;
+use quire_node_util::lock::lock;
 use quire_raft::{RaftStatus, ServerState};
 use serde_json::{Map, Value, json};
 use std::sync::Arc;
@@ -178,6 +179,7 @@ fn describe(Api { node, sql, feeds, .. }: &Api) -> Value {
         })
         .collect();
     let absolute = |path: &std::path::Path| Some(std::path::absolute(path).ok()?.display().to_string());
+    let witness = lock(&node.witness).clone();
     let other = json!({
         "node_name": config.node_name,
         "addr": config.raft_adv_addr,
@@ -206,6 +208,7 @@ fn describe(Api { node, sql, feeds, .. }: &Api) -> Value {
         "epochs": node.settings().cluster().borrow().epochs,
         "arriving": arriving,
         "awaited": awaited,
+        "witness": witness,
     });
     let store = StoreStatus {
         node_id: node.id().to_string(),

@@ -12,11 +12,13 @@ pub mod responses;
 pub(crate) mod survey;
 #[cfg(test)]
 mod tests;
+mod witness;
 
 pub use quire_node_core::faults::{FaultCause, FaultKind, Severity};
 
 use quire_node_core::apps::record::AppRecords;
 use quire_node_core::apps::{AppStatus, printable, statuses};
+use quire_node_core::witness::WitnessStatus;
 use quire_node_engine::cluster::report::MemberReport;
 use quire_node_engine::node::names::Profile;
 use quire_raft::{NodeId, RequestError};
@@ -43,6 +45,10 @@ pub struct RaftView {
     pub is_confirmed: bool,
     /// How many voters the cluster should have; 0 if that isn't known.
     pub intended_voters: usize,
+    /// The members that count towards that number.
+    pub intended_ids: BTreeSet<NodeId>,
+    /// Its own state, if the cluster has a witness.
+    pub witness: Option<WitnessStatus>,
     /// What the node does instead of serving a cluster, such as "has no cluster yet".
     pub not_serving: Option<String>,
     /// The change of voters that is under way.
@@ -157,9 +163,14 @@ pub fn assess(view: &RaftView, mut nodes: Vec<Member>) -> MemberList {
 }
 
 fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVerdict {
-    let mut findings = Vec::from_iter(quorum(view, members));
-    findings.extend(unreachable(view, members));
-    findings.extend(missing_voters(view, members));
+    let mut findings = Vec::from_iter(witness::no_takeover(view, members).or_else(|| quorum(view, members)));
+    let down = unreachable(view, members);
+    let absent = match witness::missing_vote(view, members) {
+        // Its advice also covers the member that is down.
+        Some(of_pair) => [Some(of_pair), down.map(|down| Finding { advice: None, ..down })],
+        None => [down, missing_voters(view, members)],
+    };
+    findings.extend(absent.into_iter().flatten());
     members
         .iter()
         .filter(|member| member.reachable)
@@ -171,6 +182,7 @@ fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVer
     check_checksums(members, &mut findings);
     apps.iter().for_each(|app| apps::check(app, members, &mut findings));
     check_archive(members, &mut findings);
+    let has_witness = witness::check_ready(view, members, &mut findings);
     check_profiles(members, &mut findings);
     findings.extend(open_api(view, members));
     hints(view, members, &mut findings);
@@ -186,7 +198,9 @@ fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVer
     });
     // Without one end of each cut link, the remaining voters all reach each other.
     let spare = spare
-        .map(|spare| spare.saturating_sub(cut_links).min(spare_replicas(members)))
+        .map(|spare| {
+            (spare + usize::from(has_witness)).saturating_sub(cut_links).min(spare_replicas(members))
+        })
         .filter(|_| !is_stalled);
     let is_leader_impaired = members.iter().any(|member| member.leader && report_error(member).is_some())
         || leader.is_some_and(|report| has_disk_fault(report) || fenced(report).next().is_some());
@@ -432,8 +446,9 @@ fn check_archive(members: &[Member], findings: &mut Vec<Finding>) {
             findings.push(Finding::new(FaultCause::ArchiveUnverified, "the archive is not verified yet"));
         }
     }
+    let risk = witness::sole_voter(members).map_or("", |_| ", so commits have one copy and no archive");
     for (node, why) in errors {
-        let message = format!("the archive fails on node {node}: {why}");
+        let message = format!("the archive fails on node {node}{risk}: {why}");
         let advice = "Until that ends, new commits may be on the nodes' disks only";
         findings.push(Finding::new(FaultCause::ArchiveFailing, &message).advise(advice));
     }
@@ -484,9 +499,15 @@ fn hints(view: &RaftView, members: &[Member], findings: &mut Vec<Finding>) {
         let message = format!("the voters are changing from {} to {}", from.join(", "), to.join(", "));
         let advice = "Until that ends, writes need a majority of both: start those that are down";
         findings.push(Finding::new(FaultCause::VotersChanging, &message).advise(advice));
-    } else if members.iter().filter(|member| member.voter).count() == 2 && view.intended_voters <= 2 {
+    } else if members.iter().filter(|member| member.voter).count() == 2
+        && view.intended_voters <= 2
+        && !witness::is_on(members)
+    {
         let message = "both voters are needed to write, unless one is stopped cleanly";
-        findings.push(hint(message).advise("With a third, any one may fail"));
+        findings.push(
+            hint(message)
+                .advise("With a third, any one may fail. A bucket can stand in for it: docs/guides/pair.md"),
+        );
     }
     // Only the leader knows about the writers on all nodes.
     let Some((_, leader)) = reports(members).find(|(member, _)| member.leader) else { return };

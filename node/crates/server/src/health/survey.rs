@@ -3,9 +3,11 @@
 use super::responses::{Member, MemberList, RQLITE_VERSION, VoterChange};
 use super::{RaftView, assess};
 use futures_util::future::join_all;
+use quire_node_core::voters::IntendedVoters;
 use quire_node_engine::cluster::report::{self, ReportError};
 use quire_node_engine::cluster::{names, read_index, voters};
 use quire_node_engine::node::{Node, confirmed, leader};
+use quire_node_util::lock::lock;
 use quire_raft::{NodeId, Peer};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -57,9 +59,13 @@ pub(crate) async fn survey(node: &Arc<Node>, timeout: Duration) -> MemberList {
     let serves = is_confirmed && node.lifecycle().grants_leases();
     let restoring = node.restoring.borrow().as_ref().map(|what| format!("has no cluster yet: {what}"));
     let not_serving = restoring.or_else(|| node.not_member_reason()).filter(|_| !serves);
-    let intended_voters = voters::intended(node).count;
+    let IntendedVoters { count: intended_voters, ids: intended_ids, .. } = voters::intended(node);
+    let is_removed = node.leadership().removed().is_some();
+    let witness = lock(&node.witness).clone().filter(|_| !is_removed);
     let (change, records) = (voter_change(node), node.app_records());
-    assess(&RaftView { is_confirmed, intended_voters, not_serving, change, records }, members)
+    let view =
+        RaftView { is_confirmed, intended_voters, intended_ids, witness, not_serving, change, records };
+    assess(&view, members)
 }
 
 /// Renews the labels after all probes: a name that one probe has learned may make another ambiguous.

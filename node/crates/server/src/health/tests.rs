@@ -112,6 +112,30 @@ fn fewer_voters_than_intended_are_degraded() {
 }
 
 #[test]
+fn a_pair_tolerates_a_failure_only_while_both_are_sound_and_have_proved_the_witness() {
+    let ready = |membership| json!({ "state": "ready", "membership": membership });
+    let mut pair = cluster(2);
+    (0..2).for_each(|n| pair[n]["details"]["witness"] = ready("1.1.5"));
+    check(&pair, Severity::Ok, "available", 1, "healthy; writes work; tolerates 1 failure");
+    assert!(judge(&confirmed(), &pair).findings.is_empty());
+    for (key, value, text) in [
+        ("witness", ready("1.1.4"), "haven't both checked"),
+        ("witness", Value::Null, "haven't both checked"),
+        ("witness", json!({ "state": "of-a-later-version" }), "haven't both checked"),
+        ("witness", json!({ "state": "not-ready", "why": "x" }), "node b: the witness isn't ready: x"),
+        ("witness", json!({ "state": "refused", "why": "x. Do y" }), "no failure. Do y"),
+        ("databases", json!([{ "name": "app", "fenced": "x" }]), "node b: app"),
+        ("archive", json!({ "error": "x" }), "the archive fails"),
+    ] {
+        let mut members = pair.clone();
+        members[1]["details"][key] = value;
+        check(&members, Severity::Degraded, "available", 0, text);
+    }
+    pair[1]["details"]["disk_full"] = json!("x");
+    check(&pair, Severity::Degraded, "limited", 0, "node b: ");
+}
+
+#[test]
 fn a_joint_configuration_needs_both_majorities() {
     let change = Some(VoterChange { from: [1, 2, 3].into(), to: [1, 2].into() });
     let verdict = judge(&RaftView { change, ..confirmed() }, &cluster(3));
