@@ -72,7 +72,8 @@ impl<'a> StoreChecks<'a> {
             return Ok(Some("the leader hasn't written the archive yet".into()));
         };
         if manifest.epochs.last() != node.settings().cluster().borrow().epochs.last() {
-            let why = "the archive has another history, as after a restore or a recovery without this node";
+            let why = "the archive has another history: if the cluster was restored or recovered without this node, \
+                       let it join that with an empty data directory";
             return Ok(Some(why.into()));
         }
         if manifest.successor.is_some() {
