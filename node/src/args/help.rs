@@ -24,8 +24,8 @@ const EXAMPLES: &str = "Examples:
   quire history --kind delete --min-rows 100    Find a large deletion
   quire undo 4711                               Undo that commit
 
-Commands select with --db NAME, --table TABLE, and --at, --from or --to TIME. --force overwrites, and
---yes skips a confirmation. `quire COMMAND --help` shows all options.";
+Commands select with --db NAME, --table TABLE, and --at, --from or --to TIME. --force overwrites,
+and --yes skips a confirmation. `quire COMMAND --help` shows all options.";
 
 const RUN_EXAMPLE: &str = "Example: quire run --db app.db -- python3 app.py
 `quire run --help` shows all flags, and more examples.";
