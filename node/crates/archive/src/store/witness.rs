@@ -204,3 +204,6 @@ impl Archive {
         Ok(url.socket_addrs(|| None)?.iter().all(is_local))
     }
 }
+
+#[cfg(test)]
+mod tests;
