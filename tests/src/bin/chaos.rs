@@ -16,15 +16,16 @@ fn main() -> ExitCode {
     let is_single = args.next_if_eq("--single").is_some();
     let from = args.next_if(|flag| is_single && flag == "--from").map(|_| args.next().expect("a commit"));
     let has_wipes = !is_single && args.next_if_eq("--wipes").is_some();
+    let is_pair = !is_single && !has_wipes && args.next_if_eq("--pair").is_some();
     while let Some(flag) = args.next() {
         let value = args.next().and_then(|value| value.parse::<u64>().ok());
         match (flag.as_str(), value) {
             ("--seed", Some(seed)) => config.seed = seed,
             ("--minutes", Some(minutes)) => config.duration = Duration::from_secs(60 * minutes),
-            ("--nodes", Some(nodes @ 1..=9)) => config.nodes = nodes,
+            ("--nodes", Some(nodes @ 1..=9)) if !is_pair => config.nodes = nodes,
             _ => {
                 eprintln!(
-                    "usage: chaos [--single [--from COMMIT] | --wipes] [--seed S] [--minutes M] [--nodes N]"
+                    "usage: chaos [--single [--from COMMIT] | --pair | --wipes] [--seed S] [--minutes M] [--nodes N]"
                 );
                 return ExitCode::from(2);
             }
@@ -34,6 +35,9 @@ fn main() -> ExitCode {
         run_upgrades(&mut config, &commit)
     } else if is_single {
         single::run(&config).map(|report| (report.to_string(), report.violations.is_empty()))
+    } else if is_pair {
+        let report = single::run_pair(&config, single::pair::plan(config.seed));
+        report.map(|report| (report.to_string(), report.violations.is_empty()))
     } else if has_wipes {
         wipes::run(&config).map(|report| (format!("{report:#?}\n"), true))
     } else {

@@ -119,6 +119,12 @@ impl Nodes {
         self.environment = store.environment();
     }
 
+    /// The same, with that store as their witness.
+    pub fn use_witness(&mut self, store: &Store) {
+        self.archive_to(store);
+        self.flags.push("--witness".into());
+    }
+
     /// Starts `count` nodes, and waits until all are voters.
     pub fn start_all(&mut self, count: u64) -> anyhow::Result<()> {
         for _ in 0..count {
@@ -245,7 +251,7 @@ impl Nodes {
     }
 
     /// Waits for the nodes that were sent SIGTERM to exit.
-    fn wait_stopped(&mut self) {
+    pub fn wait_stopped(&mut self) {
         let ended = retry(|| {
             self.reap();
             ensure!(

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The last byte of the server's address in the virtual network.
-const HOST_NUMBER: u8 = 253;
+pub const HOST_NUMBER: u8 = 253;
 const PORT: u16 = 9000;
 
 /// A store that accepts faults.

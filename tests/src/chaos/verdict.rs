@@ -118,6 +118,13 @@ fn fetch(address: &str) -> anyhow::Result<Value> {
     Ok(serde_json::from_str::<Value>(&get(address, "/nodes?ver=2&details")?)?["verdict"].take())
 }
 
+/// Fails unless a node's verdict says "tolerates 1 failure".
+pub fn require_tolerance(address: &str) -> anyhow::Result<()> {
+    let verdict = fetch(address)?;
+    anyhow::ensure!(verdict["failures_tolerated"] == 1, "the verdict of {address} is {verdict}");
+    Ok(())
+}
+
 /// Whether a verdict or a finding fails `quire status`.
 fn is_failing(it: &Value) -> bool {
     it["level"] != "ok" && it["level"] != "warning"

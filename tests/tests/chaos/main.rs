@@ -83,6 +83,18 @@ fn an_app_that_runs_on_one_node_at_a_time_has_one_writer() {
     assert!(report.violations.is_empty(), "replay with SEED={seed}");
 }
 
+#[test]
+fn a_pair_with_a_witness_has_one_writer() {
+    if !have_app() {
+        return;
+    }
+    let seed = quire_raft::rng::seed();
+    let config = Config { seed, duration: Duration::from_secs(30), nodes: 2 };
+    let report = single::run_pair(&config, single::pair::plan(seed)).unwrap();
+    println!("{report}");
+    assert!(report.violations.is_empty(), "replay with SEED={seed}");
+}
+
 for_each_release!(with files: an_app_is_upgraded_under_faults);
 
 fn an_app_is_upgraded_under_faults(released: &Programs) {

@@ -78,8 +78,10 @@ class Impossible(Exception):
 
 
 class Files:
-    def __init__(self, log, seed):
+    def __init__(self, log, seed, is_light):
+        """With `is_light`, only an upload gets large, and compactions are slow."""
         os.umask(0)
+        self.is_light = is_light
         self.log, self.seed = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644), seed
         self.files, self.events, self.uploading, self.compactor = {}, None, None, None
         self.n, self.kind = 0, "start"
@@ -102,7 +104,7 @@ class Files:
                 os.rename(f"data/{STORE}/NEW", f"data/{STORE}/MANIFEST")
                 for name in set(os.listdir(f"data/{STORE}")) - {"MANIFEST", *names}:
                     os.remove(f"data/{STORE}/{name}")
-            time.sleep(0.03)
+            time.sleep(1 if self.is_light else 0.03)
 
     def change(self, n):
         """Does the operations that precede the commit of `n`."""
@@ -163,7 +165,8 @@ class Files:
         return [name for name in self.files if name == top or name.startswith(f"{top}/")]
 
     def content(self):
-        least, most = self.random.choices([(0, 0), (1, 200), (200, 30_000), (1 << 20, 4 << 20)], [5, 50, 42, 3])[0]
+        weights = [5, 50, 42, 0 if self.is_light else 3]
+        least, most = self.random.choices([(0, 0), (1, 200), (200, 30_000), (1 << 20, 4 << 20)], weights)[0]
         header = b"SQLite format 3\0" if least >= 200 and self.random.random() < 0.1 else b""
         return header + self.random.randbytes(self.random.randint(least, most))
 
@@ -235,6 +238,8 @@ class Files:
 
     def huge(self):
         """Most of it is a hole."""
+        if self.is_light:
+            raise Impossible
         if HUGE in self.files:
             self.announce({HUGE: None})
             os.remove(f"data/{HUGE}")

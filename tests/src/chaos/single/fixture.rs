@@ -3,9 +3,11 @@
 
 mod operations;
 mod processes;
+mod witness;
 
 use super::super::links::Link;
 use super::super::nodes::Nodes;
+use super::super::store::{self, Store};
 use super::super::tally::Tally;
 use super::super::verdict::{GRACE_PERIOD, await_recovery};
 use super::check::{Ack, Journal, Write, check};
@@ -97,6 +99,8 @@ pub struct Fixture {
     pub undone: Vec<Rollback>,
     /// The pauses of commands and of whole machines. One that still lasts has no end.
     pub pauses: Vec<Pause>,
+    /// The store of a pair. Its app writes slowly, and has no worker or jobs, so that several runs can share a machine.
+    pub witness: Option<Store>,
     /// Where a revert may return to.
     points: Vec<Point>,
     /// How many stores of uploads a new command gets. Released versions get none, and their app is a single process.
@@ -127,7 +131,7 @@ pub struct Fixture {
 
 impl Fixture {
     /// Starts a command on each node. The nodes must be running.
-    pub fn start(dir: &Path, nodes: Nodes, seed: u64) -> anyhow::Result<Fixture> {
+    pub fn start(dir: &Path, nodes: Nodes, witness: Option<Store>, seed: u64) -> anyhow::Result<Fixture> {
         processes::leave_terminal();
         SCRIPTS.iter().try_for_each(|(name, text)| std::fs::write(dir.join(name), text))?;
         std::fs::create_dir(dir.join(LOGS))?;
@@ -140,6 +144,7 @@ impl Fixture {
         let mut fixture = Fixture {
             stores: usize::from(nodes.program == programs().quire),
             nodes,
+            witness,
             uploads: Uploads::create(dir)?,
             rollbacks: Vec::new(),
             undone: Vec::new(),
@@ -195,8 +200,10 @@ impl Fixture {
             false => (&[PYTHON][..], String::new()),
         };
         let format = if self.began_on_0_3 { "1" } else { "2" };
-        let app = [python, &[&script, &journal, &logs, &seed, pipeline, &id_text, &address, &ticks, format]]
-            .concat();
+        let load = if self.witness.is_some() { "light" } else { "heavy" };
+        let app =
+            [python, &[&script, &journal, &logs, &seed, pipeline, &id_text, &address, &ticks, format, load]]
+                .concat();
         let mut arguments = vec!["--restart", "--files", "data", "--listen", &listen, "--app-addr", &address];
         if !self.has_command_of_0_3(id) {
             arguments.extend(["--health", "/"]);
@@ -361,6 +368,8 @@ impl Fixture {
             self.wait_write("the app to write", now(), None)?;
             self.wait_verdict()?;
         }
+        let is_tolerated = matches!(step.duration, FaultDuration::UntilResumed(_));
+        let attempts = if is_tolerated { self.wait_tolerance()? } else { 0 };
         let active = self.last()?.node;
         let (mut flaps, mut has_injected, began) = (Vec::new(), false, now());
         for fault in &step.faults {
@@ -380,6 +389,10 @@ impl Fixture {
             // The only upgraded command has converted the files, which the others can't read.
             FaultDuration::UntilMoved if self.began_on_0_3 && self.upgraded == [active].into() => {}
             FaultDuration::UntilMoved => self.wait_write("the app to move", began, Some(active))?,
+            FaultDuration::UntilResumed(time) => {
+                self.wait_resumed(attempts)?;
+                std::thread::sleep(time);
+            }
             FaultDuration::Fixed(time) => self.nodes.flap(time, &flaps),
         }
         self.heal()?;
@@ -417,6 +430,16 @@ impl Fixture {
             Fault::Cut(target) => self.nodes.cut(resolve(target)?, true, true),
             Fault::OneWay(target, outward) => self.nodes.cut(resolve(target)?, outward, !outward),
             Fault::Flap(target) => flaps.push(resolve(target)?),
+            Fault::FlapPromotions => self.flap_promotions(active)?,
+            Fault::Stall(target, writes) => {
+                self.nodes.disk(resolve(target)?).context("disks can't stall here")?.hang(writes)?;
+            }
+            Fault::Store(pick) => self.witness.as_ref().context("there is no witness")?.fail(pick)?,
+            Fault::CutStore(target) => {
+                let (id, cut) = (resolve(target)? as u8, Link { cut: true, ..Link::default() });
+                let network = self.nodes.network.as_ref().context("there is no virtual network")?;
+                network.links().set(id, store::HOST_NUMBER, cut);
+            }
             Fault::Loss(loss) => self.nodes.set_all_links(Link { loss, ..Link::default() }),
             Fault::Delay(ms) => {
                 let delay = Duration::from_millis(ms);
@@ -570,6 +593,7 @@ impl Fixture {
                 let _ = std::fs::remove_file(self.app_file(id, name)?);
             }
         }
+        self.witness.iter().try_for_each(Store::heal)?;
         self.nodes.heal()?;
         for id in std::mem::take(&mut self.stopping) {
             // Unless it was killed as well.

@@ -5,11 +5,14 @@
 //!
 //! Otherwise the app also has a child without an environment, a worker and jobs, whose [`uploads`] must keep their rows and
 //! files. No two instances [`overlap`]. Paths are added, and a revert or a restore causes a [`rollback`].
+//!
+//! A [`pair`] with a witness has a schedule of its own.
 
 pub mod check;
 pub mod files;
 pub mod fixture;
 pub mod overlap;
+pub mod pair;
 pub mod plan;
 pub mod power;
 pub mod rollback;
@@ -43,6 +46,17 @@ const TABLE: &str = "CREATE TABLE history(id INTEGER PRIMARY KEY, run TEXT, n IN
 const SLOWEST: usize = 5;
 /// Far more than the steps of an upgrade take.
 const MAX_UPGRADE_DURATION: Duration = Duration::from_secs(3600);
+
+/// The cluster of a run.
+#[derive(Clone, Copy)]
+enum Setup<'a> {
+    /// The current build, with an archive in a directory.
+    Current,
+    /// These programs, until they are upgraded.
+    Released(&'a Programs),
+    /// Two nodes, with an S3 server as their archive and witness.
+    Pair,
+}
 
 /// The faults of one step, with their start and end times.
 #[derive(Clone, Debug)]
@@ -168,7 +182,13 @@ pub fn run(config: &Config) -> anyhow::Result<Report> {
 
 /// The same with these steps, instead of the seed's.
 pub fn run_steps(config: &Config, steps: impl Iterator<Item = Step> + Send) -> anyhow::Result<Report> {
-    run_on_own_thread("chaos --single", config, |config| run_on_this_thread(config, None, steps))
+    run_on_own_thread("chaos --single", config, |config| run_on_this_thread(config, Setup::Current, steps))
+}
+
+/// Runs it on two machines with a witness, whatever the configured number of nodes.
+pub fn run_pair(config: &Config, steps: impl Iterator<Item = Step> + Send) -> anyhow::Result<Report> {
+    let config = Config { nodes: 2, ..config.clone() };
+    run_on_own_thread("chaos --pair", &config, |config| run_on_this_thread(config, Setup::Pair, steps))
 }
 
 /// Begins with released programs, and ends when all are upgraded, whatever the configured duration.
@@ -176,48 +196,57 @@ pub fn run_upgrade(config: &Config, released: &Programs) -> anyhow::Result<Repor
     let config = Config { duration: MAX_UPGRADE_DURATION, ..config.clone() };
     let steps = plan::with_upgrades(config.seed, config.nodes).into_iter();
     run_on_own_thread("chaos --single --from", &config, |config| {
-        run_on_this_thread(config, Some(released), steps)
+        run_on_this_thread(config, Setup::Released(released), steps)
     })
 }
 
 fn run_on_this_thread(
     config: &Config,
-    released: Option<&Programs>,
+    setup: Setup<'_>,
     steps: impl Iterator<Item = Step>,
 ) -> anyhow::Result<Report> {
     let dir = tempfile::Builder::new().prefix("quire-chaos-").tempdir()?;
     let mut nodes = Nodes::prepare(dir.path(), config.seed)?;
     // Only the second writer needs the turn of a stopped app. On a busy machine, storing files takes longer than that timeout.
     nodes.has_lease_timeout = is_supervised(config.seed);
-    match released {
-        Some(released) => nodes.program.clone_from(&released.quire),
-        None => nodes.archive_to(&Store::Directory(dir.path().join("archive"))),
+    let mut witness = None;
+    match setup {
+        Setup::Released(released) => nodes.program.clone_from(&released.quire),
+        Setup::Pair => {
+            let store = Store::server(nodes.network.as_mut())?;
+            nodes.use_witness(witness.insert(store));
+        }
+        Setup::Current => nodes.archive_to(&Store::Directory(dir.path().join("archive"))),
     }
     nodes.start_all(config.nodes)?;
     create(&nodes.cluster, DATABASE, &serde_json::json!([TABLE, ticks::TABLE]))?;
-    create(&nodes.cluster, BALLAST, &serde_json::json!([liveness::TABLE]))?;
-    let mut fixture = Fixture::start(dir.path(), nodes, config.seed)?;
+    create(&nodes.cluster, BALLAST, &serde_json::json!([liveness::TABLE, pair::TABLE]))?;
+    let mut fixture = Fixture::start(dir.path(), nodes, witness, config.seed)?;
     let mut injections = Vec::new();
     let addresses = fixture.nodes.cluster.nodes.iter().filter(|_| is_supervised(config.seed));
     let (addresses, stop) = (Vec::from_iter(addresses.map(|node| node.http.clone())), AtomicBool::new(false));
     let tick_log = dir.path().join(ticks::LOG);
     let (observers, journal) = (Observers::default(), dir.path().join(JOURNAL));
     // The verdicts of released versions have known faults.
-    let observed = fixture.nodes.cluster.ids().into_iter().filter(|_| released.is_none());
+    let observed = fixture.nodes.cluster.ids().into_iter().filter(|_| !matches!(setup, Setup::Released(_)));
     let observed = observed.map(|id| Ok((fixture.nodes.endpoint(id)?, fixture.addresses(id)?)));
     let observed = observed.collect::<anyhow::Result<Vec<_>>>()?;
-    let (survived, ticks) = std::thread::scope(|scope| {
+    let (survived, ticks, appended) = std::thread::scope(|scope| {
         for (node, [listen, _]) in &observed {
             scope.spawn(|| observe(&observers, node, listen, &journal, &stop));
         }
         let writers = Vec::from_iter(
             addresses.iter().map(|address| scope.spawn(|| ticks::write(address, &tick_log, &stop))),
         );
+        let clients = observed.iter().filter(|_| matches!(setup, Setup::Pair));
+        let clients =
+            Vec::from_iter(clients.map(|(node, _)| scope.spawn(|| pair::append(&node.http, &stop))));
         let faults =
             std::panic::AssertUnwindSafe(|| inject_faults(config, steps, &mut fixture, &mut injections));
         let survived = std::panic::catch_unwind(faults);
         stop.store(true, Relaxed);
-        (survived, Vec::from_iter(writers.into_iter().flat_map(|writer| writer.join().unwrap())))
+        let ticks = Vec::from_iter(writers.into_iter().flat_map(|writer| writer.join().unwrap()));
+        (survived, ticks, Vec::from_iter(clients.into_iter().flat_map(|client| client.join().unwrap())))
     });
     let survived = survived.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     let verified = fixture.verify();
@@ -238,6 +267,10 @@ fn run_on_this_thread(
     if is_supervised(config.seed) {
         let stale = ticks::check(&tick_log, &ticks, &[&fixture.rollbacks[..], &fixture.undone].concat());
         violations.extend(stale.unwrap_or_else(|why| vec![format!("{why:#}")]));
+    }
+    if let Setup::Pair = setup {
+        println!("{} attempts at a takeover", fixture.takeover_attempts());
+        violations.extend(pair::check(&observed[0].0.http, &appended).err().map(|why| format!("{why:#}")));
     }
     violations.extend([survived, verified].into_iter().filter_map(Result::err).map(|why| format!("{why:#}")));
     let mut runs: Vec<&str> = history.iter().map(|write| write.run.as_str()).collect();
@@ -295,6 +328,9 @@ fn inject_faults(
             let settled =
                 fixture.wait_write("the app to write", now(), None).and_then(|()| fixture.wait_addresses());
             settled.with_context(|| format!("after {step:?}"))?;
+            if fixture.witness.is_some() {
+                fixture.wait_tolerance().with_context(|| format!("after {step:?}"))?;
+            }
             fixture.mark_point()?;
             if is_last || recovered_at.elapsed() >= RECOVERY_INTERVAL {
                 fixture

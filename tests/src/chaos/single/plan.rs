@@ -62,6 +62,14 @@ pub enum Fault {
     OneWay(Target, bool),
     /// Alternately partitions and reconnects a node.
     Flap(Target),
+    /// Cuts the link of a pair during its promotions.
+    FlapPromotions,
+    /// A node's syncs hang, and with `true` its writes too.
+    Stall(Target, bool),
+    /// The witness's store fails in the way that this number selects.
+    Store(u64),
+    /// Partitions a node from that store.
+    CutStore(Target),
     /// Packet loss on all links, in thousandths.
     Loss(u64),
     /// Latency and jitter on all links, in milliseconds.
@@ -109,6 +117,10 @@ impl Fault {
             Fault::Cut(_) => "partition",
             Fault::OneWay(..) => "one-way partition",
             Fault::Flap(_) => "flapping partition",
+            Fault::FlapPromotions => "flapping partition during promotions",
+            Fault::Stall(..) => "disk stall",
+            Fault::Store(_) => "failing store",
+            Fault::CutStore(_) => "partition from the store",
             Fault::Loss(_) => "packet loss",
             Fault::Delay(_) => "delay and jitter",
             Fault::Transfer => "leader transfer",
@@ -130,7 +142,7 @@ impl Fault {
     }
 
     /// Faults in the same lane exclude each other; faults in different lanes can be combined.
-    fn lane(&self) -> u8 {
+    pub(super) fn lane(&self) -> u8 {
         match self {
             Fault::Kill(Target::Active, _)
             | Fault::Stop(Target::Active, _)
@@ -139,7 +151,7 @@ impl Fault {
             | Fault::Freeze
             | Fault::PowerCutOfAll => 0,
             Fault::PowerCut(_) | Fault::Kill(..) | Fault::Stop(..) | Fault::Pause(..) => 1,
-            Fault::Cut(_) | Fault::OneWay(..) | Fault::Flap(_) => 2,
+            Fault::Cut(_) | Fault::OneWay(..) | Fault::Flap(_) | Fault::FlapPromotions => 2,
             Fault::Loss(_) | Fault::Delay(_) => 3,
             Fault::Transfer => 4,
             Fault::Clock(..) => 5,
@@ -147,6 +159,8 @@ impl Fault {
             Fault::Break(_) => 7,
             Fault::Upgrade(..) => 8,
             Fault::KillAfterUpload(_) | Fault::AddPaths(_) | Fault::Revert(_) | Fault::Restore => 9,
+            Fault::Stall(..) => 10,
+            Fault::Store(_) | Fault::CutStore(_) => 11,
         }
     }
 
@@ -188,6 +202,8 @@ pub enum FaultDuration {
     Fixed(Duration),
     /// Until the app writes on another node.
     UntilMoved,
+    /// From when a pair says that it tolerates a failure, until so long after the app writes again.
+    UntilResumed(Duration),
 }
 
 /// Concurrent faults, and what follows them.
