@@ -3,11 +3,12 @@
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use quire_tests::cluster::{TestCluster, unique_loopback_address};
+use quire_tests::chaos::verdict::require_tolerance;
+use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster, unique_loopback_address};
 use quire_tests::hosts::{skip, stock};
 use quire_tests::http::{get, post, request};
 use quire_tests::toolchains::{litestream, require, run_step};
-use quire_tests::{KillOnDrop, programs, wait};
+use quire_tests::{KillOnDrop, programs, retry, wait};
 use serde_json::{Value, json};
 use std::io::Read as _;
 use std::net::IpAddr;
@@ -116,6 +117,18 @@ impl S3 {
 
     fn http(&self) -> String {
         format!("{}:4001", self.ip)
+    }
+
+    /// Starts further nodes, which have the store's credentials.
+    fn start_cluster(&self, count: u64, flags: &[&str]) -> TestCluster {
+        let mut test = TestCluster::prepare(count, flags);
+        let command = self.with_key(&programs().quire, "secret");
+        for node in &mut test.cluster.nodes {
+            let text = |text: &std::ffi::OsStr| text.to_str().unwrap().to_owned();
+            node.env.extend(command.get_envs().filter_map(|(name, value)| Some((text(name), text(value?)))));
+        }
+        test.cluster.start().unwrap();
+        test
     }
 
     fn start_node(&mut self) {
@@ -662,6 +675,32 @@ fn check_real_store(mut store: S3, create_bucket: &mut Command) {
         assert!(done, "{printed}");
     }
     assert_rows(&[store.dir.path().join("ours.db")], 402);
+    check_witness(&store);
+}
+
+/// With the store as its witness, a pair survives the loss of its leader, and then that of its follower.
+fn check_witness(store: &S3) {
+    let url = format!("{}-pair", store.url);
+    let mut test = store.start_cluster(2, &[QUICK_ELECTIONS, "--witness", "--archive", &url]);
+    let write = |test: &TestCluster, id, n: usize| {
+        let sql = format!("CREATE TABLE IF NOT EXISTS t(n INTEGER PRIMARY KEY); REPLACE INTO t VALUES ({n})");
+        test.wait("a write", || store.quire(&["shell", &test.node(id).http, &sql]).0);
+    };
+    let wait_tolerance = |test: &TestCluster| retry(|| require_tolerance(&test.node(1).http)).unwrap();
+    for (round, leader) in [1, 2].into_iter().enumerate() {
+        test.make_leader(leader);
+        write(&test, 1, 2 * round);
+        wait_tolerance(&test);
+        test.kill(1);
+        write(&test, 2, 2 * round + 1);
+        test.start_node(1);
+        wait_tolerance(&test);
+    }
+    test.assert_identical("main", &["SELECT n FROM t"]);
+    assert_eq!(
+        quire_tests::hosts::rows(&test.node(1).database("main"), "SELECT n FROM t"),
+        ["0", "1", "2", "3"]
+    );
 }
 
 #[test]
@@ -753,13 +792,7 @@ fn aws_variables_are_honored_and_missing_ones_reported() {
 #[test]
 fn an_idle_cluster_downloads_nothing() {
     let store = S3::start(&json!({}));
-    let mut test = TestCluster::prepare(3, &["--archive", URL]);
-    let command = store.with_key(&programs().quire, "secret");
-    for node in &mut test.cluster.nodes {
-        let text = |text: &std::ffi::OsStr| text.to_str().unwrap().to_owned();
-        node.env.extend(command.get_envs().filter_map(|(name, value)| Some((text(name), text(value?)))));
-    }
-    test.cluster.start().unwrap();
+    let test = store.start_cluster(3, &["--archive", URL]);
     // Each renewal of the lease advances the time that all nodes report.
     let traffic_at_next_renewal = || {
         let since = quire_node::now();
