@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quire_node_core::apps::RunReport;
+use quire_node_core::settings::SettingChange;
 use quire_node_engine::cluster::{PeerRequest, leases};
 use quire_raft::{
     AppliedState, Bulk, ClusterKey, Committed, Message, NodeId, Peer, Raft, RaftConfig, RequestError,
@@ -69,6 +70,15 @@ async fn a_released_node_decodes_all_requests_of_nodes(released: &Programs) {
         assert_eq!(is_known, is_variant_known, "a field of this request needs a fallback: {text}");
     }
     assert!(known.values().any(|is_known| *is_known));
+    // A node that doesn't know the witness could decode that setting, and would store it unchecked.
+    let knows_witness = known[&(std::mem::discriminant(&PeerRequest::Witness { node_id: 9 }), None)];
+    for change in [
+        SettingChange::Set { key: "witness".into(), value: Some("on".into()) },
+        SettingChange::Default { key: "witness".into(), value: "on".into() },
+    ] {
+        let response = PeerRequest::Configure(change).send_by(send).await;
+        assert_eq!(was_sent("the setting `witness`", response), knows_witness);
+    }
     for (bytes, message) in lease_requests() {
         was_sent(&format!("the lease request {bytes:?}"), send(message).await);
     }

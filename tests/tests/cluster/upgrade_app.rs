@@ -2,15 +2,20 @@
 //! `chaos --single --from` tries random orders, and adds faults.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests")]
 
+mod witness;
+
 use nix::sys::signal::{Signal, kill};
-use quire_tests::admin::{quire, quire_json};
+use quire_tests::admin::quire;
+use quire_tests::chaos::store::Store;
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::hosts::rows;
 use quire_tests::http::request;
 use quire_tests::standby::Standby;
+use quire_tests::toolchains::run_step;
 use quire_tests::{Programs, StopOnDrop, for_each_release, package_file, programs, retry, wait};
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -53,20 +58,27 @@ fn the_nodes_are_upgraded_before_the_commands(released: &Programs) {
 /// Runs `steps` on released machines, of which the first leads and runs the app.
 fn upgrade(released: &Programs, steps: impl FnOnce(&mut Site<'_>)) {
     let archive = tempfile::tempdir().unwrap();
-    let archive = archive.path().to_str().unwrap();
-    let mut test = TestCluster::prepare(3, &[QUICK_ELECTIONS, "--archive", archive]);
-    test.cluster.nodes.iter_mut().for_each(|node| node.program.clone_from(&released.quire));
+    upgrade_with(released, 3, &Store::Directory(archive.path().into()), steps);
+}
+
+fn upgrade_with(released: &Programs, machines: u64, store: &Store, steps: impl FnOnce(&mut Site<'_>)) {
+    let mut test = TestCluster::prepare(machines, &[QUICK_ELECTIONS, "--archive", &store.url()]);
+    for node in &mut test.cluster.nodes {
+        (node.program, node.env) = (released.quire.clone(), store.environment());
+    }
     test.cluster.start().unwrap();
     // Keeps the commands from starting nodes themselves.
-    let locks = [1, 2, 3].map(|id| std::fs::File::create(test.node(id).dir.join("run.lock")).unwrap());
+    let locks = Vec::from_iter(
+        (1..=machines).map(|id| std::fs::File::create(test.node(id).dir.join("run.lock")).unwrap()),
+    );
     locks.iter().for_each(|file| file.lock().unwrap());
     let (acked, stop) = (Mutex::default(), AtomicBool::new(false));
     let mut site = Site { commands: BTreeMap::new(), test, acked: &acked };
-    let proxies = [1, 2, 3].map(|id| site.address(8000 + id));
+    let proxies = Vec::from_iter((1..=machines).map(|id| site.address(8000 + id)));
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(&stop);
         scope.spawn(|| upload(&proxies, &acked, &stop));
-        (1..=3).for_each(|id| site.start_command(id, &released.quire));
+        (1..=machines).for_each(|id| site.start_command(id, &released.quire));
         steps(&mut site);
         // Another upgraded machine takes over.
         let active = site.wait_uploads();
@@ -89,7 +101,9 @@ fn upgrade(released: &Programs, steps: impl FnOnce(&mut Site<'_>)) {
     for (database, table) in [("data.shop", "uploads"), ("shop.files", "sqlar WHERE name LIKE '%/upload-%'")]
     {
         site.test.wait("the archive to have all uploads", || {
-            quire_json(&["restore", "--from", archive, "--db", database, "--force", copy.to_str().unwrap()]);
+            let mut restore = Command::new(&programs().quire);
+            restore.args(["restore", "--from", &store.url(), "--db", database, "--force"]).arg(&copy);
+            run_step(restore.envs(store.environment())).unwrap();
             let names = rows(&copy, &format!("SELECT replace(name, 'data/uploads/', '') FROM {table}"));
             served.keys().all(|name| names.contains(name))
         });
