@@ -72,5 +72,6 @@ mod upgrade_app;
 mod verdict;
 mod versions;
 mod wal_size;
+mod witness;
 mod workloads;
 mod write_conflicts;
