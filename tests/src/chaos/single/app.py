@@ -19,6 +19,7 @@ from app_files import Files, Format1Files
 from uploader import first_commit
 
 journal, logs, seed, pipeline, node, address, ticks, files_format, load = sys.argv[1:]
+is_light = load == "light"
 run = f"{node}-{time.time_ns()}"
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 if os.path.exists("broken") or os.path.exists("cannot-start"):
@@ -70,11 +71,11 @@ def change_nothing() -> str:
     return f"{found} {began}\n"
 
 
-with first_commit(Path(journal).parent, node, run):
+with first_commit(Path(journal).parent, node, run, is_light):
     threading.Thread(target=serve, daemon=True).start()
     db = sqlite3.connect(f"file:app.db?pipeline={pipeline}", timeout=1, isolation_level=None, uri=True)
     log = os.open(journal, os.O_WRONLY | os.O_APPEND)
-    files = (Format1Files if files_format == "1" else Files)(f"{logs}/{run}", seed, load == "light")
+    files = (Format1Files if files_format == "1" else Files)(f"{logs}/{run}", seed, is_light)
     # A plain read: what it finds is all that it ever learns of earlier runs.
     n = persist(last) + 1
     began = persist(write)
@@ -85,7 +86,7 @@ while True:
     if ticks:
         with open(ticks, "a") as found_log:
             found_log.write(persist(change_nothing))
-    time.sleep(0.4 if load == "light" else 0.005)
+    time.sleep(0.5 if is_light else 0.005)
     n += 1
     files.change(n)
     began = persist(write)

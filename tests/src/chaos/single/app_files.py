@@ -104,7 +104,7 @@ class Files:
                 os.rename(f"data/{STORE}/NEW", f"data/{STORE}/MANIFEST")
                 for name in set(os.listdir(f"data/{STORE}")) - {"MANIFEST", *names}:
                     os.remove(f"data/{STORE}/{name}")
-            time.sleep(1 if self.is_light else 0.03)
+            time.sleep(3 if self.is_light else 0.03)
 
     def change(self, n):
         """Does the operations that precede the commit of `n`."""

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// The clients' table.
 pub const TABLE: &str = "CREATE TABLE appended(id INTEGER PRIMARY KEY, name TEXT)";
-const APPEND_INTERVAL: Duration = Duration::from_millis(400);
+const APPEND_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The endless schedule of a seed. A failure that the pair must tolerate alternates with up to six steps of any faults,

@@ -98,13 +98,13 @@ class Process:
             self.execute(store, "UPDATE uploads SET has_file = 0 WHERE name = ?", name)
             (directory(store) / name).unlink(missing_ok=True)
 
-    def work(self) -> None:
+    def work(self, is_light: bool = False) -> None:
         while True:
             store = random.randrange(self.stores)
             self.upload(store)
             if self.role == "child":
                 self.prune(store)
-            time.sleep(random.uniform(0, 0.6))
+            time.sleep(random.uniform(0, 4 if is_light else 0.6))
 
     def survey(self) -> dict[str, object]:
         """What the app finds at its start."""
@@ -138,7 +138,7 @@ class Process:
 
 
 @contextlib.contextmanager
-def first_commit(top: Path, node: str, run: str) -> Iterator[None]:
+def first_commit(top: Path, node: str, run: str, is_light: bool) -> Iterator[None]:
     """Encloses the app's start, up to the commit that proves its claim. No thread or connection may exist yet."""
     app = Process(top, node, "app")
     if not app.stores:
@@ -151,7 +151,7 @@ def first_commit(top: Path, node: str, run: str) -> Iterator[None]:
         child.start_heartbeat(run)
         # It deletes files, which would disturb the survey.
         os.read(reader, 1)
-        child.work()
+        child.work(is_light)
     app.start_heartbeat(run)
     survey = app.survey()
     yield
