@@ -13,6 +13,7 @@ const FOREIGN_FLAGS: &[&str] = &[
     "--die-on-term",          // uWSGI
     "--nojail",               // Fossil
     "--nolock",               // Datasette
+    "--pair",                 // the chaos binary
     "--pgo",                  // packaging/release
     "--tabs",                 // the shell's .import
     "--wipes",                // the chaos binary
@@ -76,7 +77,8 @@ impl Help {
     /// Checks each `quire` command in a line of code, and returns a message for each wrong one.
     fn check_line(&self, line: &str) -> Vec<String> {
         let mut errors = Vec::new();
-        for words in commands(line) {
+        // To systemctl, `quire` is a unit.
+        for words in commands(line).iter().filter(|words| words.first().is_none_or(|it| it != "systemctl")) {
             for (position, word) in words.iter().enumerate() {
                 let arguments = &words[position + 1..];
                 // Within another command, `quire` before a flag is the user or the group of that name.
@@ -202,6 +204,7 @@ fn wrong_commands_and_flags_are_detected() {
         "quire run --single=hook --db app.db -- ./app --its-own-flag",
         "quire shell 'SELECT 1 --comment' | sort --reverse # quire nope",
         "install -o quire -m 0600 invitation /var/lib/quire",
+        "systemctl start quire quire-shop",
     ] {
         assert_eq!(help.check_line(line), [""; 0], "{line}");
     }
