@@ -1,9 +1,14 @@
 #!/usr/bin/python3
-"""The app of the operator's guides. `serve HOST` takes orders, each with an upload; `migrate` adds a column."""
+"""The app of the operator's guides. `serve HOST` takes orders, each with an upload; `migrate` adds a column.
+
+`send-mail` is a worker, and `report` a job. Both write the name of their machine into their files.
+"""
 
 import http.server
+import os
 import sqlite3
 import sys
+import time
 from pathlib import Path
 
 VERSION = "v1"
@@ -30,6 +35,16 @@ class Shop(http.server.BaseHTTPRequestHandler):
 
 if sys.argv[1] == "migrate":
     db.execute(f"ALTER TABLE orders ADD COLUMN added_by_{VERSION}")
+elif sys.argv[1] == "report":
+    with Path("uploads/report").open("a") as report:
+        print(os.environ["HOSTNAME"], file=report)
+elif sys.argv[1] == "send-mail":
+    db.execute("CREATE TABLE IF NOT EXISTS mailed(item TEXT)")
+    while True:
+        for (ordered,) in db.execute("SELECT item FROM orders EXCEPT SELECT item FROM mailed").fetchall():
+            Path("uploads", f"{ordered}.mail").write_text(os.environ["HOSTNAME"])
+            db.execute("INSERT INTO mailed VALUES (?)", [ordered])
+        time.sleep(0.1)
 else:
     db.execute("CREATE TABLE IF NOT EXISTS orders(id INTEGER PRIMARY KEY AUTOINCREMENT, item TEXT)")
     http.server.HTTPServer((sys.argv[2], 8000), Shop).serve_forever()

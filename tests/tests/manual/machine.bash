@@ -8,6 +8,9 @@ start_service() (
         set -a
         . "$ROOT/etc/default/quire"
         quire node >>"$ROOT/$1.log" 2>&1 &
+    elif [ -f "$ROOT/$1.command" ]; then
+        cd "$ROOT/srv/shop"
+        eval "exec $(<"$ROOT/$1.command")" >>"$ROOT/$1.log" 2>&1 &
     else
         cd "$ROOT/srv/shop"
         flags=(--app shop --single --health /)

@@ -3,6 +3,7 @@
 //! Commands run as printed, but with the system's paths below the machine's directory, `localhost` as its address, and
 //! the bucket in a directory. `machine.bash` stands in for `systemctl`, `apt-get`, `runuser` and `install -o`.
 
+use crate::markdown::Page;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use quire_tests::{package_file, programs, wait};
@@ -13,8 +14,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 /// The directories that the guides use.
-const SYSTEM_DIRS: [&str; 6] =
-    ["/etc/default", "/etc/quire", "/srv/shop", "/usr/lib/quire", "/var/backups", "/var/lib/quire"];
+const SYSTEM_DIRS: [&str; 7] = [
+    "/etc/cron.d",
+    "/etc/default",
+    "/etc/quire",
+    "/srv/shop",
+    "/usr/lib/quire",
+    "/var/backups",
+    "/var/lib/quire",
+];
 
 /// A replacement for `127.0.0.`, so that tests can run concurrently.
 pub(crate) fn random_subnet() -> String {
@@ -34,7 +42,7 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// A machine with the app and `archive.env`, on which nothing runs yet.
+    /// A machine with the app and the production recipe's `node.env`, on which nothing runs yet.
     pub(crate) fn prepare(site: &Path, name: &str, ip: String) -> Machine {
         let leader = Command::new("cat").stdin(Stdio::piped()).process_group(0).spawn().unwrap();
         let (root, bucket) = (site.join(name), site.join("shop-archive"));
@@ -44,10 +52,10 @@ impl Machine {
             "umask 077; mkdir -p {} /srv/shop/uploads new
             cp {} /srv/shop/shop
             sed 's/\"v1\"/\"v2\"/' /srv/shop/shop > new/shop
-            echo QUIRE_ARCHIVE=s3://shop-archive/production > archive.env
-            echo QUIRE_ARCHIVE_KEEP_DAYS=30 >> archive.env",
+            echo '{}' > node.env",
             SYSTEM_DIRS.join(" "),
             package_file("apps/python/shop.py").display(),
+            Page::read("docs/guides/production.md").blocks[0].text,
         ));
         machine
     }
@@ -55,6 +63,7 @@ impl Machine {
     /// Has the machine use an earlier `quire` until `apt-get` runs, and only flags that 0.3.0 knows.
     pub(crate) fn with_release(self, quire: &Path) -> Machine {
         self.run(&format!("mkdir $ROOT/released; ln -s {} $ROOT/released/quire", quire.display()));
+        self.run("sed -i /LOCAL_AUTH/d node.env");
         self
     }
 
@@ -64,12 +73,20 @@ impl Machine {
         self.run(&format!(
             "umask 077; echo {invitation} > /etc/quire/join
             printf '%s\\n' QUIRE_NODE_NAME={name} QUIRE_HTTP_ADDR={ip}:4001 QUIRE_RAFT_ADDR={ip}:4002 \\
-                QUIRE_MONITOR_ADDR={ip}:4003 {join} | cat - archive.env > /etc/default/quire
-            [ -d $ROOT/released ] || echo QUIRE_LOCAL_AUTH=true >> /etc/default/quire
+                {join} | sed 's/=0.0.0.0:/={ip}:/' - node.env > /etc/default/quire
             systemctl start quire quire-shop",
             join = invitation.map_or("", |_| "QUIRE_JOIN_FILE=/etc/quire/join"),
             invitation = invitation.unwrap_or_default(),
         ));
+    }
+
+    /// Starts the service `unit` with the command line that a `quire service install` would give it.
+    pub(crate) fn install_worker(&self, unit: &str, install: &str) {
+        let (_, flags) = install.split_once("quire service install ").unwrap();
+        let files = self.run(&format!("quire service install --print {flags}"));
+        let (_, file) = files.split_once(&format!("/{unit}.service\n")).unwrap();
+        let command = file.lines().find_map(|line| line.strip_prefix("ExecStart=")).unwrap();
+        self.run(&format!("echo '{command}' > $ROOT/{unit}.command; systemctl start {unit}"));
     }
 
     /// Runs commands that must succeed, and returns their standard output.
@@ -119,7 +136,7 @@ impl Drop for Machine {
         let _ = killpg(Pid::from_raw(self.leader.id() as i32), Signal::SIGKILL);
         let _ = self.leader.wait();
         if std::thread::panicking() {
-            for file in ["quire.log", "quire-shop.log", "stdout", "stderr"] {
+            for file in ["quire.log", "quire-shop.log", "quire-mail.log", "stdout", "stderr"] {
                 let text = std::fs::read_to_string(self.root.join(file)).unwrap_or_default();
                 let lines = Vec::from_iter(text.lines().filter(|line| !line.contains("\"GET / ")));
                 eprintln!("{} {file}:\n{}", self.name, lines[lines.len().saturating_sub(25)..].join("\n"));

@@ -5,6 +5,7 @@
 use crate::machine::{Machine, random_subnet};
 use crate::markdown::{Block, Page, assert_prints_as_promised};
 use quire_tests::hosts::skip;
+use quire_tests::receiver::Receiver;
 use quire_tests::toolchains::require_with_args;
 use quire_tests::{Programs, for_each_release, package_file, wait};
 use serde_json::Value;
@@ -17,6 +18,12 @@ impl Guides {
     fn read(names: &[&str]) -> Guides {
         let blocks = names.iter().flat_map(|name| Page::read(&format!("docs/guides/{name}.md")).blocks);
         Guides(blocks.filter(|block| block.language == "sh").collect())
+    }
+
+    /// Replaces a value that the guides use as an example.
+    fn substitute(&mut self, example: &str, value: &str) {
+        assert!(self.0.iter().any(|block| block.text.contains(example)), "no block has {example}");
+        self.0.iter_mut().for_each(|block| block.text = block.text.replace(example, value));
     }
 
     /// The next block below a heading.
@@ -144,16 +151,14 @@ fn log_index(machine: &Machine) -> u64 {
 
 /// Waits until the archive has every earlier commit.
 fn wait_archived(machine: &Machine) {
-    let restore = format!(
-        "set -a; . ./archive.env; quire restore --at {} --all \"$(mktemp -dp .)\"",
-        log_index(machine)
-    );
+    let restore =
+        format!("set -a; . ./node.env; quire restore --at {} --all \"$(mktemp -dp .)\"", log_index(machine));
     wait("the archive", || machine.try_run(&restore).is_ok()).unwrap();
 }
 
 fn verify_archive(machine: &Machine) {
     wait_archived(machine);
-    machine.run("set -a; . ./archive.env; quire verify --archive");
+    machine.run("set -a; . ./node.env; quire verify --archive");
 }
 
 #[test]
@@ -342,7 +347,7 @@ fn backups_and_undo_work_as_printed() {
 
     // The cluster isn't ten minutes old.
     let earlier = log_index(&node).to_string();
-    guides.0.iter_mut().for_each(|block| block.text = block.text.replace("-10m", &earlier));
+    guides.substitute("-10m", &earlier);
 
     sql(
         &node,
@@ -357,12 +362,6 @@ fn backups_and_undo_work_as_printed() {
     assert_eq!(sql(&node, "app", "SELECT count(*), max(item) FROM orders"), "133|rice");
 
     guides.follow("Return to a point in time", [&node]);
-    assert_eq!(sql(&node, "app", ITEMS), "logo.png");
-
-    order(&node, "tea");
-    guides.follow("Return a whole app to a point in time", [&node]);
-    wait_healthy(&node, 1);
-    node.run("test ! -e /srv/shop/uploads/tea");
     assert_eq!(sql(&node, "app", ITEMS), "logo.png");
 
     node.run("rm /srv/shop/uploads/logo.png");
@@ -381,6 +380,105 @@ fn backups_and_undo_work_as_printed() {
     assert_eq!(sql(&node, "app", "SELECT count(*) FROM pragma_table_info('orders')"), "2");
     order(&node, "oil");
     verify_archive(&node);
+    guides.assert_all_followed();
+}
+
+#[test]
+fn an_app_is_reverted_as_printed() {
+    let Some(site) = Site::new() else { return };
+    let mut guides = Guides::read(&["revert"]);
+    let node = site.prepare(1);
+    node.install(None);
+    wait_healthy(&node, 1);
+    let rows_and_files = || {
+        wait_healthy(&node, 1);
+        [sql(&node, "app", ITEMS), node.run("cd /srv/shop/uploads; echo -n *")]
+    };
+    order(&node, "tea");
+    guides.substitute("-10m", &log_index(&node).to_string());
+    node.run("rm /srv/shop/uploads/tea");
+    sql(&node, "app", "DELETE FROM orders");
+    order(&node, "milk");
+    wait_archived(&node);
+
+    assert!(guides.follow("1. Find the moment", [&node]).contains("orders"));
+    let preview = guides.follow("2. See what you would lose", [&node]);
+    assert!(preview.contains("milk") && preview.contains("files and directories"), "{preview}");
+    assert_eq!(rows_and_files(), ["milk", "milk"]);
+
+    let output = guides.follow("3. Revert the app", [&node]);
+    assert_eq!(rows_and_files(), ["tea", "tea"]);
+    let (hint, index) = output.lines().last().unwrap().rsplit_once(' ').unwrap();
+    assert!(read("docs/guides/revert.md").contains(&format!("{hint} 4711")), "{output}");
+    guides.substitute("4711", index);
+
+    assert!(guides.follow("4. Rescue later work", [&node]).contains("milk"));
+    assert_eq!(node.run("cat rescued/milk"), "milk");
+    guides.follow("Undo the revert", [&node]);
+    assert_eq!(rows_and_files(), ["milk", "milk"]);
+    guides.assert_all_followed();
+}
+
+#[test]
+fn workers_and_jobs_follow_their_app_as_printed() {
+    let Some(site) = Site::new() else { return };
+    let mut guides = Guides::read(&["workers"]);
+    let nodes = site.start_cluster();
+    let [_, new, old] = active_last(&nodes);
+    let wait_for_file = |name: &str, content: &str| {
+        let command = format!("cat /srv/shop/uploads/{name}");
+        wait(name, || nodes.iter().all(|node| node.try_run(&command).is_ok_and(|it| it == content))).unwrap();
+    };
+
+    let install = guides.take("Add a worker");
+    nodes.iter().for_each(|node| node.install_worker("quire-mail", &install));
+    wait_for_file("tea.mail", &old.name);
+
+    guides.follow("Add a cron job", &nodes);
+    for node in &nodes {
+        // The command follows the schedule and the user. Cron would mail any output.
+        assert_eq!(node.run("sh -c \"$(cut -d ' ' -f 7- /etc/cron.d/shop)\" 2>&1"), "");
+    }
+
+    old.run(&format!("quire app move shop --to {}", new.name));
+    order(old, "milk");
+    wait_for_file("milk.mail", &new.name);
+    guides.follow("Run a job now", &nodes);
+    wait_for_file("report", &format!("{}\n{}\n", old.name, new.name));
+
+    guides.leave_to("Remove a worker", "packaging/deb/service");
+    nodes.iter().for_each(|node| drop(node.run("systemctl stop quire-mail")));
+    wait("the missing worker", || status(old)["healthy"] == false).unwrap();
+    guides.follow("Remove a worker", [old]);
+    wait_healthy(old, 3);
+    guides.assert_all_followed();
+}
+
+#[test]
+fn notifications_arrive_as_printed() {
+    let Some(site) = Site::new() else { return };
+    let receiver = Receiver::start(|_| Some(200));
+    let mut guides = Guides::read(&["notifications"]);
+    guides.substitute("https://chat.example/hooks/SECRET", &receiver.url);
+    let wait_for_message = |headline: &str, detail: &str| {
+        assert!(read("docs/guides/notifications.md").contains(headline));
+        let matches = |text: String| text.contains(headline) && text.contains(detail);
+        wait(headline, || receiver.requests().iter().any(|it| matches(it.body["message"].to_string())))
+            .unwrap();
+    };
+    let nodes = site.start_cluster();
+    guides.follow("Give the nodes a webhook", &nodes);
+    guides.follow("Send a test message", &nodes);
+    nodes.iter().for_each(|node| wait_for_message("Quire: this is a test", &node.name));
+
+    wait_healthy(&nodes[0], 3);
+    let [standby, any, _] = active_last(&nodes);
+    guides.follow("Rehearse a failure", [standby]);
+    wait_for_message("Quire: the cluster is degraded", &standby.name);
+    guides.follow("Rehearse a failure", [standby]);
+    wait_for_message("Quire: the cluster has recovered", "");
+    let events = guides.follow("Find out what has happened", [any]);
+    assert!(events.contains(&format!("node {} is back", standby.name)), "{events}");
     guides.assert_all_followed();
 }
 
@@ -410,7 +508,7 @@ fn a_survivor_recovers_what_only_the_archive_has() {
     let invitation = survivor.run("quire invite --token");
     let added = [4, 5].map(|n| site.prepare(n));
     for node in &added {
-        node.run(&format!("echo '{}' > archive.env", survivor.run("cat archive.env").trim()));
+        node.run(&format!("echo '{}' > node.env", survivor.run("cat node.env").trim()));
         node.install(Some(invitation.trim()));
     }
     wait_healthy(&survivor, 3);
