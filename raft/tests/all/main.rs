@@ -13,3 +13,4 @@ mod elections;
 mod members;
 mod retention;
 mod time_travel;
+mod witness;
