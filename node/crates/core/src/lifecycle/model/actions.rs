@@ -37,6 +37,7 @@ pub(super) enum Action {
     BeginEpoch(Address),
     Promote(Address),
     LendVote(Address),
+    ContinueAlone(Address),
     Exit(Address),
     Heal,
     Write(Address),
@@ -90,6 +91,7 @@ impl Scenario {
                 Some(Stop::Ending { .. }) => actions.push(Action::Exit(at)),
                 None => {}
             }
+            actions.extend(self.may_continue_alone(world, at).then_some(Action::ContinueAlone(at)));
             let Some(log) = world.log(at) else { continue };
             let Some(leader) = process.leader else {
                 let may_campaign =
@@ -195,6 +197,7 @@ impl Scenario {
             Action::BeginEpoch(at) => world.append(at, |log| log.has_epoch = true),
             Action::Promote(at) => self.promote(world, at),
             Action::LendVote(at) => self.lend_vote(world, at),
+            Action::ContinueAlone(at) => self.continue_alone(world, at),
             Action::Exit(at) => {
                 let is_clean = world.process(at).stop == Some(Stop::Ending { is_clean: true });
                 (world.machines[at].process, world.stopped) = (None, if is_clean { world.id(at) } else { 0 });
@@ -225,7 +228,7 @@ impl Scenario {
         }
         if world.acknowledged != 0 && world.lost_disks == 1 {
             let copies = world.ids(|at| world.log(at).is_some_and(|log| log.has_write));
-            world.require(Invariant::CommitsAreKept, copies != 0);
+            world.require(Invariant::CommitsAreKept, copies != 0 || world.may_have_one_copy);
         }
         if world.stopped != 0 {
             let voters = |at| world.leader(at).and(world.log(at)).map_or(0, |log| log.voters);
@@ -255,8 +258,9 @@ impl Scenario {
     }
 
     /// Whether only an operator can help: the newest cluster has lost the disks of a quorum, two clusters have one each,
-    /// or both other founders have lost their disks before the first promotion.
-    fn needs_operator(world: &World) -> bool {
+    /// or all other founders have lost their disks before the first promotion. With a witness, one member of an open
+    /// pair is enough.
+    fn needs_operator(&self, world: &World) -> bool {
         if world.lost_disks == 0 && world.returned_late.is_none() {
             return false;
         }
@@ -265,9 +269,10 @@ impl Scenario {
         let is_intact = |log: &Log| {
             log.is_quorum(world.ids(|at| world.log(at).is_some_and(|own| own.cluster == log.cluster)))
         };
-        !is_intact(newest)
+        let could_win = |at| world.log(at).is_some() && world.machines[at].disk.record.entering.is_none();
+        !is_intact(newest) && world.ids(could_win) & world.open == 0
             || logs().any(|log| log.cluster != newest.cluster && is_intact(log))
-            || world.lost_disks > 1 && (0..3).filter(|at| world.is_refused(*at)).count() == 2
+            || world.lost_disks > 1 && (0..3).filter(|at| world.is_refused(*at)).count() == self.nodes - 1
     }
 
     /// Whether some sequence of actions without faults leads to a healthy cluster. Stateright's own `eventually` doesn't
@@ -283,7 +288,7 @@ impl Scenario {
         let recovers = world.is_excluded
             || world.violated.is_some()
             || self.is_healthy(world)
-            || Self::needs_operator(world)
+            || self.needs_operator(world)
             || visited.insert(hash) && next.any(|next| self.can_recover(&next, visited));
         if recovers {
             self.recovering.lock().unwrap().insert(hash);

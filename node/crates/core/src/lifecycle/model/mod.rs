@@ -6,6 +6,7 @@
 //! | Raft (`world.rs`) | An election is one step, and so is copying the leader's whole log to a follower. So a log is only its last entry. Voters change one at a time, without a joint configuration. A node observes its log at once |
 //! | tasks (`tasks.rs`) | Serving a request and taking its response are separate steps, so evidence can be stale. One poll reads all founders at the same instant |
 //! | archive (`tasks.rs`) | It has an owner, but no data. The lease can expire whenever the owner has no leader with a quorum. One manifest of the former owner can arrive at any time |
+//! | witness (`tasks.rs`) | Each committed membership of a pair lets one voter continue alone, in one step, until the voters change. `witness/model` checks the rules behind that |
 //! | time | There is none: whatever waits for a timeout can happen at any moment |
 //!
 //! A [`Scenario`] has up to three nodes, one old volume, one copy of a disk, one write, and a bounded number of faults
@@ -34,7 +35,8 @@ enum Invariant {
     NoEmptyVoter,
     /// Nodes of different incarnations exchange no Raft messages.
     IncarnationsStayApart,
-    /// An acknowledged write is in each later commit of its incarnation, and survives the loss of one disk.
+    /// An acknowledged write is in each later commit of its incarnation, and survives the loss of one disk. Only one that
+    /// the witness's winner has acknowledged alone may have one copy, and only until a second voter is back.
     CommitsAreKept,
     /// No restore writes the files of a node that has a log.
     RestoreSparesMembers,
@@ -76,6 +78,8 @@ enum Safeguard {
     RestoreNeedsAllVoters,
     RecoveredNodeAwaitsTheLease,
     LeaseHasOneClock,
+    WitnessChoosesOneVoter,
+    OnlyAClusterOfTwoHasAWitness,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -114,6 +118,8 @@ struct Scenario {
     bootstraps: bool,
     /// Whether an earlier cluster has left an archive.
     has_archive: bool,
+    /// Whether the setting `witness` is on.
+    has_witness: bool,
     /// Whether a client writes, once.
     has_write: bool,
     faults: Vec<Fault>,
@@ -135,6 +141,7 @@ impl Scenario {
             has_replica: false,
             bootstraps: voters == 0,
             has_archive: false,
+            has_witness: false,
             has_write: false,
             faults: faults.to_vec(),
             max_faults,
@@ -205,11 +212,24 @@ fn two_voters() -> Scenario {
     Scenario { nodes: 2, has_write: true, ..Scenario::new(2, 2, &[Fault::Stop], goal) }
 }
 
+/// Two voters with a witness stop, crash and lose contact.
+fn witness() -> Scenario {
+    let faults = vec![Fault::Stop, Fault::Crash, Fault::Isolate];
+    Scenario { has_witness: true, faults, goal: |world| world.may_have_one_copy, ..two_voters() }
+}
+
+/// One of them loses its disk, before or after either has continued alone.
+fn witness_and_lost_disk() -> Scenario {
+    let faults = vec![Fault::Wipe, Fault::WipeWithNewId, Fault::Isolate];
+    let goal = |world: &World| world.acknowledged == 1 && world.log(0).is_some_and(|log| log.removed != 0);
+    Scenario { bootstraps: true, faults, goal, ..witness() }
+}
+
 /// One of three voters stops while another is replaced.
 fn replacement() -> Scenario {
     let goal = |world: &World| world.faults > 1 && world.lost_disks == 1 && world.acknowledged != 0;
     let scenario = Scenario::new(3, 2, &[Fault::WipeWithNewId, Fault::Stop], goal);
-    Scenario { bootstraps: true, has_write: true, ..scenario }
+    Scenario { bootstraps: true, has_witness: true, has_write: true, ..scenario }
 }
 
 /// The first of three voters, which has no `--join`, loses its disk and finds the archive.
@@ -256,6 +276,8 @@ fn the_invariants_hold() {
         ("clone or move", clone_or_move(), 3),
         ("only voter", only_voter(), 5),
         ("two voters", two_voters(), 4),
+        ("witness", witness(), 3),
+        ("witness and lost disk", witness_and_lost_disk(), 3),
         ("replacement", replacement(), 2),
         ("lone restorer", lone_restorer(), 2),
         ("recovered copy", recovered_copy(), 3),
@@ -295,6 +317,8 @@ fn each_removed_safeguard_has_a_counterexample() {
         (RestoreNeedsAllVoters, lone_restorer(), NoSecondCluster),
         (RecoveredNodeAwaitsTheLease, recovered_copy(), LiveOwnerKeepsArchive),
         (LeaseHasOneClock, recovered_copy(), LiveOwnerKeepsArchive),
+        (WitnessChoosesOneVoter, witness(), CommitsAreKept),
+        (OnlyAClusterOfTwoHasAWitness, replacement(), ThreeNodesMakeTwoCopies),
     ] {
         let (result, _) = check(Scenario { without: Some(safeguard), only: Some(invariant), ..scenario });
         println!("without {safeguard:?}: {result:?}");

@@ -227,6 +227,36 @@ impl Scenario {
         }
     }
 
+    /// Whether the leader opens a committed membership in the witness.
+    pub(super) fn opens(&self, log: &Log) -> bool {
+        self.has_witness
+            && log.voters.count_ones() == 2
+            && (log.intended_voters().count == 2 || self.lacks(Safeguard::OnlyAClusterOfTwoHasAWitness))
+    }
+
+    /// Whether a voter has lost its peer, and would win.
+    pub(super) fn may_continue_alone(&self, world: &World, at: Address) -> bool {
+        world.open & world.id(at) != 0
+            && world.log(at).is_some_and(|log| log.voters == world.open)
+            && world.is_member(at)
+            && world.running(at).is_some_and(|process| process.stop.is_none())
+            && world.ids(|peer| self.delivers(world, at, peer)) & world.open == 0
+    }
+
+    /// The fence and the append. The winner's election is an ordinary one.
+    pub(super) fn continue_alone(&self, world: &mut World, at: Address) {
+        if !self.lacks(Safeguard::WitnessChoosesOneVoter) {
+            world.open = 0;
+        }
+        world.process(at).leader = None;
+        let disk = &mut world.machines[at].disk;
+        disk.term += 1;
+        let log = disk.log.as_mut().unwrap();
+        // A real pair has stored the setting before its promotion.
+        log.update_intended(|_| ());
+        *log = Log { position: (disk.term, 0), is_committed: false, voters: disk.id, is_won: true, ..*log };
+    }
+
     /// A step of a stopping node: with one other voter, it transfers the leadership, or lends its vote.
     pub(super) fn lend_vote(&self, world: &mut World, at: Address) {
         let (id, lifecycle) = (world.id(at), world.process(at).lifecycle);

@@ -28,6 +28,8 @@ pub(super) struct Log {
     pub voters: Ids,
     pub removed: Ids,
     pub has_write: bool,
+    /// Whether the witness has chosen the only voter.
+    pub is_won: bool,
     /// The setting `voters`.
     pub intended: u8,
     pub counted: Ids,
@@ -128,6 +130,10 @@ pub(super) struct World {
     pub has_proposed: bool,
     /// The cluster that has acknowledged the write, or 0.
     pub acknowledged: u8,
+    /// Whether a winner has acknowledged it, and has committed nothing with a second voter since.
+    pub may_have_one_copy: bool,
+    /// The voters of the membership that is open in the witness, or 0.
+    pub open: Ids,
     /// Whether the old volume has returned, and if so, whether too late for a founder's last poll.
     pub returned_late: Option<bool>,
     /// The node that is down after a clean stop, or 0.
@@ -196,7 +202,11 @@ impl World {
         self.process(at).leader.as_mut().unwrap().matched = self.id(at);
         let log = self.machines[at].disk.log.as_mut().unwrap();
         (log.position.1, log.is_committed) = (log.position.1 + 1, false);
+        let voters = log.voters;
         change(log);
+        if log.voters != voters {
+            (self.open, log.is_won) = (0, false);
+        }
     }
 
     /// A Raft message moves its receiver to the sender's term.
@@ -300,7 +310,11 @@ impl Scenario {
                     Invariant::ThreeNodesMakeTwoCopies,
                     may_be_alone || leader.matched != world.id(at),
                 );
+                world.may_have_one_copy = log.is_won && (world.acknowledged == 0 || world.may_have_one_copy);
                 world.acknowledged = log.cluster;
+            }
+            if commits && self.opens(&log) {
+                world.open = log.voters;
             }
             world.require(
                 Invariant::CommitsAreKept,
