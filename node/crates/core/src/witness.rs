@@ -217,3 +217,8 @@ pub enum WitnessStatus {
     #[serde(other)]
     Unknown,
 }
+
+#[cfg(test)]
+mod model;
+#[cfg(test)]
+mod tests;
