@@ -132,6 +132,12 @@ impl Pair {
             .wait("all rows", || count().is_ok_and(|it| it["results"][0]["values"][0][0] == self.written));
     }
 
+    /// Starts a node as after a reboot: with another lock file, it doesn't recognize itself as the archive's writer.
+    fn boot(&mut self, id: u64) {
+        std::fs::rename(self.test.node(id).dir.join("lock"), self.test.dir.path().join("old-lock")).unwrap();
+        self.test.start_node(id);
+    }
+
     /// Starts a node again, and checks that the pair is whole.
     #[track_caller]
     fn rejoin(&mut self, id: u64) {
@@ -262,7 +268,7 @@ fn after_a_power_cut_one_node_counts_down_and_takes_over() {
     let mut pair = Pair::start(&[CALM]);
     pair.test.kill(1);
     pair.test.kill(2);
-    pair.test.start_node(2);
+    pair.boot(2);
     pair.wait_summary(2, &["this node may take over in ", "writes fail. Start m1"]);
     let app = pair.app(2);
     pair.write(2);
@@ -324,7 +330,7 @@ fn an_outage_of_the_store_prevents_only_the_failover() {
 fn the_winner_restarts_alone_without_the_store() {
     let mut pair = Pair::after_takeover();
     pair.set_faults(&json!({ "refuse": 1 }));
-    pair.test.start_node(2);
+    pair.boot(2);
     pair.write(2);
     let app = pair.app(2);
     pair.wait_app(&app);
