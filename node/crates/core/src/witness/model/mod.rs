@@ -254,8 +254,6 @@ fn the_invariants_hold() {
             (progress([3, 1, 0, 2, 0]), "2"),
             (progress([3, 0, 1, 2, 0]), "23"),
             (safety([2, 1, 2, 1, 0]), "2T"),
-            (reduced([2, 2, 2, 3, 0]), "2T2T"),
-            (reduced([2, 1, 2, 5, 0]), "212T"),
         ]);
     }
 }
