@@ -5,6 +5,7 @@
 //! - Once all faults have ended, the archive catches up.
 
 use super::liveness::HEAL_TIMEOUT;
+use super::nemesis::PAIR_TIME_SCALE;
 use super::world::World;
 use super::{MAIN, OTHER, SOLO, Visit, until};
 use quire_node_archive::ArchiveError;
@@ -32,8 +33,10 @@ fn claim(world: &World, node: u64) -> Option<u64> {
 
 /// Checks the archive at random times. Never returns.
 pub(super) async fn audit(world: &World) {
+    // The runs of a pair are long, and restores are slow.
+    let scale = if world.profile.is_pair { PAIR_TIME_SCALE } else { 1 };
     loop {
-        sleep(world.rng(|rng| rng.millis(100, 2000))).await;
+        sleep(scale * world.rng(|rng| rng.millis(100, 2000))).await;
         check(world).await;
     }
 }

@@ -23,6 +23,7 @@ pub(super) fn end_faults(world: &World) {
     world.cut([]);
     world.inner().stalled_log = None;
     *world.bucket.unreachable_from.lock().unwrap() = None;
+    *world.bucket.contend_delay.lock().unwrap() = Duration::ZERO;
     for id in world.nodes() {
         world.set_disk_stalled(id, false);
         world.start(id);

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 /// How long a fault waits for a rare state.
 const AIM_TIMEOUT: Duration = Duration::from_millis(700);
 /// The faults of a pair last this many times longer, so that many outlast a takeover.
-const PAIR_TIME_SCALE: u32 = 4;
+pub(super) const PAIR_TIME_SCALE: u32 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {

@@ -40,6 +40,8 @@ pub(super) struct Bucket {
     pub(super) unreachable_from: Mutex<Option<u64>>,
     /// The nodes that have sent a create of `M.winner`, with that name.
     pub(super) contenders: Mutex<BTreeSet<(u64, String)>>,
+    /// How much longer than other requests those creates take.
+    pub(super) contend_delay: Mutex<Duration>,
     /// When each version of an object was written, by its ETag.
     written: Mutex<BTreeMap<Option<String>, Instant>>,
 }
@@ -118,12 +120,14 @@ impl FaultyStore {
 #[async_trait]
 impl ObjectStore for FaultyStore {
     async fn put_opts(&self, path: &Path, payload: PutPayload, mut options: PutOptions) -> Result<PutResult> {
+        let mut delay = Duration::ZERO;
         match path.extension() {
             Some("open") => self.world.reach(self.node, Milestone::Open),
             Some("winner") => {
                 let name = path.filename().expect("a name").to_owned();
                 self.world.bucket.contenders.lock().unwrap().insert((self.node, name));
                 self.world.reach(self.node, Milestone::Contend);
+                delay = *self.world.bucket.contend_delay.lock().unwrap();
                 // Only for these objects, so that the store passes the nodes' own test.
                 if is_broken(Rule::AtomicCreate) {
                     options.mode = PutMode::Overwrite;
@@ -132,7 +136,11 @@ impl ObjectStore for FaultyStore {
             _ => return self.send_put(path, payload, options).await,
         }
         let (this, path) = (self.clone(), path.clone());
-        tokio::spawn(async move { this.send_put(&path, payload, options).await }).await.expect("a request")
+        let request = async move {
+            sleep(delay).await;
+            this.send_put(&path, payload, options).await
+        };
+        tokio::spawn(request).await.expect("a request")
     }
 
     async fn put_multipart_opts(

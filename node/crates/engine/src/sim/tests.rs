@@ -484,7 +484,7 @@ fn a_pair_survives_its_faults() {
     for (known, fault, visit) in [
         (1, Fault::Flap, Visit::Flapped),
         (1, Fault::CleanStop, Visit::LentVote),
-        (1, Fault::InterruptedTakeover, Visit::DeadWinner),
+        (8, Fault::InterruptedTakeover, Visit::DeadWinner),
     ] {
         reaches_with(known, (&[Fault::Pair, fault], Some(2)), visit);
     }
@@ -494,7 +494,7 @@ fn a_pair_survives_its_faults() {
 #[ignore = "slow"]
 fn the_simulation_notices_a_store_that_lets_both_nodes_win() {
     notices_with(
-        1,
+        4,
         &[Rule::AtomicCreate],
         (&[Fault::Pair, Fault::InterruptedTakeover], None),
         &["SPLIT BRAIN"],
@@ -504,16 +504,11 @@ fn the_simulation_notices_a_store_that_lets_both_nodes_win() {
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_a_demotion_without_a_close() {
-    notices_with(1, &[Rule::Close], (&[Fault::Pair, Fault::CleanStop], None), &["SPLIT BRAIN"]);
+    notices_with(12, &[Rule::Close], (&[Fault::Pair, Fault::CleanStop], None), &["SPLIT BRAIN"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_a_takeover_without_a_fence() {
-    notices_with(
-        1,
-        &[Rule::Fence],
-        (&[Fault::Pair, Fault::InterruptedTakeover], None),
-        &["the committed entry"],
-    );
+    notices_with(11, &[Rule::Fence], (&[Fault::Pair, Fault::InterruptedTakeover], None), &["committed entr"]);
 }

@@ -224,6 +224,10 @@ async fn return_alone(world: &Arc<World>, node: u64) {
 /// Partitions a ready pair, and disturbs the takeover at one of its steps.
 pub(super) async fn interrupt_takeover(world: &Arc<World>, rng: &mut Rng) {
     reset(world).await;
+    if rng.chance(500) {
+        // Longer than the leader's head start, so that both nodes contend.
+        *world.bucket.contend_delay.lock().unwrap() = rng.millis(400, 1500);
+    }
     partition(world);
     let milestone = rng.pick(&[Milestone::Contend, Milestone::Contend, Milestone::Fence, Milestone::Append]);
     let Some(node) = wait_for(world, milestone).await else { return };
@@ -237,6 +241,7 @@ pub(super) async fn interrupt_takeover(world: &Arc<World>, rng: &mut Rng) {
         4 => unplug(world, node),
         _ => world.set_disk_stalled(node, true),
     }
+    sleep(rng.millis(0, 2000)).await;
 }
 
 /// Lets one node take over. The link then fails again and again while the other is promoted, and a node may crash.
