@@ -21,6 +21,9 @@ use tracing::info;
 
 /// Timeout for a stopping node to lend its vote.
 const LEND_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same with a witness, if the leader is alive. The leader first closes the membership, and can't take over if this
+/// node leaves before it has stored that entry.
+const WITNESS_LEND_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a test can delay a node's exit after it has lent its vote.
 const TEST_EXIT_DELAY: Duration = Duration::from_millis(1500);
 
@@ -31,7 +34,10 @@ pub async fn lend_vote(node: &Arc<Node>) {
     let status = node.raft_status();
     let other = status.voters.iter().copied().find(|id| *id != node.id());
     let Some(other) = other.filter(|_| lifecycle.lends_vote()) else { return };
-    match call_leader(node, PeerRequest::LendVote { node_id: node.id() }, LEND_TIMEOUT).await {
+    let has_contact = node.raft().time_since_contact().is_some_and(|silence| silence < LEND_TIMEOUT);
+    let is_following = status.leader == Some(other) && has_contact;
+    let timeout = if is_following && pair::has_witness(node) { WITNESS_LEND_TIMEOUT } else { LEND_TIMEOUT };
+    match call_leader(node, PeerRequest::LendVote { node_id: node.id() }, timeout).await {
         Ok(_) => {
             let name = node.names.get(other);
             info!(
