@@ -10,6 +10,7 @@ use crate::node::Node;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::store::witness::{WitnessError, WitnessStore};
 use quire_node_core::witness::{StepResult, WitnessReading, WitnessStatus, WitnessStep};
+use quire_node_util::lock::lock;
 use quire_raft::{LogPosition, RaftError};
 use quire_vfs::fault;
 use std::time::Duration;
@@ -23,6 +24,7 @@ const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// The pause before the step that follows a failed one.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+const TAKING_OVER: &str = "this node is taking over";
 
 struct Driver<'a> {
     node: &'a Node,
@@ -85,6 +87,10 @@ impl Driver<'_> {
             }
             WitnessStep::Open(at) => store.open(at).await?,
             WitnessStep::Contend(at) => {
+                // The peer may have been lost only during the read, which has then found this node ready.
+                let status = WitnessStatus::NotReady { why: TAKING_OVER.into() };
+                self.state.record(Some(at), status.clone());
+                *lock(&node.witness) = Some(status);
                 info!(membership = %at, "the other voter is lost; asking the witness to continue alone");
                 store.contend(at).await?;
             }
@@ -119,7 +125,9 @@ impl Driver<'_> {
         let has_lost_peer = state.view.borrow().has_lost_peer;
         self.checks.test_store(peer, has_lost_peer).await?;
         // A stalled disk is reported only after some seconds, and must not win meanwhile.
-        let sync = async { node.raft().sync_log().await.map_err(failed) };
+        // A stopping node doesn't contend, and its log would report a late sync as a failure.
+        let sync =
+            async { if node.is_stopping() { Ok(()) } else { node.raft().sync_log().await.map_err(failed) } };
         let (is_open, winner, mismatch, ()) = tokio::try_join!(biased; store.is_open(at), store.winner(at), self.checks.archive_mismatch(), sync)?;
         let reading = WitnessReading { is_open, winner, has_own_archive: mismatch.is_none() };
         let not_ready = |why: &str| WitnessStatus::NotReady { why: why.into() };
@@ -129,7 +137,7 @@ impl Driver<'_> {
             None if !is_open || winner == Some(peer) => {
                 not_ready("the leader hasn't registered the pair in the store yet")
             }
-            None if winner.is_some() || has_lost_peer => not_ready("this node is taking over"),
+            None if winner.is_some() || has_lost_peer => not_ready(TAKING_OVER),
             None if self.checks.is_store_local => {
                 not_ready("the store runs on this machine, and would fail with it: use one elsewhere")
             }
