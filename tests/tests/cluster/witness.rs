@@ -192,7 +192,7 @@ fn runs_app(command: &Standby) -> bool {
 
 #[test]
 fn either_node_of_a_pair_continues_alone_with_all_commits() {
-    let mut pair = Pair::start(&[QUICK_ELECTIONS]);
+    let mut pair = Pair::start(&[CALM]);
     assert_eq!(pair.metric(2), Some(1));
     // First the leader fails, and then the follower.
     for _ in 0..2 {
@@ -215,7 +215,7 @@ fn either_node_of_a_pair_continues_alone_with_all_commits() {
 #[test]
 fn the_app_moves_and_the_operator_is_told_of_one_copy() {
     let receiver = Receiver::start(|_| Some(200));
-    let mut pair = Pair::start(&[QUICK_ELECTIONS, "--notify", &receiver.url]);
+    let mut pair = Pair::start(&[CALM, "--notify", &receiver.url]);
     let [active, standby] = pair.apps(1);
     let banner = standby.stderr_text();
     assert!(banner.contains("2 nodes and a witness") && !banner.contains("tolerate no"), "{banner}");
@@ -376,6 +376,24 @@ fn a_former_winner_stops_after_a_restore_and_can_be_kept() {
     old.write(2);
     old.wait_summary(2, &[ONE_COPY]);
     old.wait_archived(2);
+}
+
+/// Regression: both nodes led alone, and acknowledged commits.
+#[test]
+fn an_old_copy_of_a_sole_voter_stops_after_its_peer_has_taken_over() {
+    let mut pair = Pair::after_takeover();
+    let dir = pair.test.node(2).dir.clone();
+    let copy = dir.with_extension("copy");
+    assert!(std::process::Command::new("cp").arg("-a").args([&dir, &copy]).status().unwrap().success());
+    pair.test.start_node(2);
+    pair.rejoin(1);
+    pair.test.kill(2);
+    pair.write(1);
+    pair.wait_archived(1);
+    std::fs::remove_dir_all(&dir).unwrap();
+    std::fs::rename(&copy, &dir).unwrap();
+    pair.assert_replaced("this disk was rolled back");
+    pair.write(1);
 }
 
 #[test]

@@ -4,8 +4,8 @@
 use crate::cluster::nonce;
 use crate::node::Node;
 use quire_node_archive::ArchiveError;
-use quire_node_archive::store::LeaseWatch;
 use quire_node_archive::store::witness::{WitnessError, WitnessStore, with_attempts};
+use quire_node_archive::store::{ArchiveManifest, LeaseWatch};
 use quire_raft::NodeId;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -79,9 +79,7 @@ impl<'a> StoreChecks<'a> {
         if manifest.successor.is_some() {
             return Ok(Some("the cluster has stopped using this archive".into()));
         }
-        if node.raft_status().last_log_index < Some(manifest.index)
-            || node.raft().term_at(manifest.index).is_some_and(|term| term != manifest.term)
-        {
+        if has_unknown_commits(node, manifest) {
             return Ok(Some(format!("the archive has commits of {writer} that this node lacks")));
         }
         if node.archive().has_met(writer.node, &writer.instance) {
@@ -100,4 +98,10 @@ impl<'a> StoreChecks<'a> {
             )
         }))
     }
+}
+
+/// Whether an archive of this node's epoch ends with an entry that its log lacks.
+pub(super) fn has_unknown_commits(node: &Node, manifest: &ArchiveManifest) -> bool {
+    node.raft_status().last_log_index < Some(manifest.index)
+        || node.raft().term_at(manifest.index).is_some_and(|term| term != manifest.term)
 }

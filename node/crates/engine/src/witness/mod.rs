@@ -15,7 +15,7 @@ mod observe;
 mod replaced;
 mod steps;
 
-use crate::cluster::{nonce, pair, voters};
+use crate::cluster::{nonce, pair};
 use crate::node::Node;
 use crate::uploader::open_archive;
 use quire_node_archive::ArchiveError;
@@ -103,9 +103,4 @@ async fn serve(node: &Arc<Node>, location: &Location) {
         tokio::join!(biased; steps::run(node, &store, &shared), replaced::watch(node, &store, location));
     };
     tokio::join!(biased; observe::run(node, &shared), Box::pin(use_store));
-}
-
-/// Whether the cluster is meant to have two voters. One of three that lacks a member must not fall to one copy.
-fn is_pair(node: &Node) -> bool {
-    voters::intended(node).count == 2
 }

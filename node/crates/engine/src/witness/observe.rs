@@ -1,7 +1,6 @@
 //! Watches Raft and the peer, and publishes this node's [`WitnessStatus`]. It does no I/O, so it continues while the store
 //! or a disk hangs.
 
-use super::is_pair;
 use crate::cluster::{pair, voters};
 use crate::node::Node;
 use crate::runtime::clock;
@@ -92,6 +91,11 @@ fn view(node: &Node, status: &RaftStatus, has_lost_peer: bool) -> PairView {
         has_lost_peer,
         is_fit: unfit_reason(node, status).is_none(),
     }
+}
+
+/// Whether the cluster is meant to have two voters. One of three that lacks a member must not fall to one copy.
+fn is_pair(node: &Node) -> bool {
+    voters::intended(node).count == 2
 }
 
 fn observe_peer(node: &Node, status: &RaftStatus, peer: NodeId) -> PeerObservation {

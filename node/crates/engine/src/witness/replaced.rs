@@ -1,9 +1,11 @@
-//! Stops a node that runs alone, once it learns that its cluster was restored or recovered without it.
+//! Stops a node that runs alone, once it learns that its cluster has continued without it: by a restore, by a recovery,
+//! or because this node was started from an old copy of its disk.
 //!
 //! A sole voter needs nobody's consent, so Raft never deposes it. It learns of its replacement from the archive, or from
 //! its former peer. Its files stay as they are, as they may have commits that the replacement lacks.
 
-use super::{Location, is_pair};
+use super::Location;
+use super::checks::has_unknown_commits;
 use crate::cluster::{PeerRequest, PeerResponse, call};
 use crate::node::Node;
 use futures_util::future::join_all;
@@ -37,8 +39,7 @@ pub(super) async fn watch(node: &Arc<Node>, store: &WitnessStore, location: &Loc
 
 async fn poll_while_alone<F: Future<Output = Option<String>>>(node: &Node, ask: impl Fn() -> F) -> String {
     // A leader has applied its whole log, so it knows all of its epochs.
-    let is_alone =
-        || node.leadership().leading().is_ok() && node.raft_status().voters.len() == 1 && is_pair(node);
+    let is_alone = || node.leadership().leading().is_ok() && node.raft_status().voters.len() == 1;
     loop {
         if !is_alone() {
             sleep(POLL_INTERVAL).await;
@@ -72,7 +73,15 @@ async fn ask_archive(
     }
     let archive = store.archive();
     let manifest = with_attempts(|| archive.manifest()).await.ok()??;
-    let epochs = node.settings().cluster().borrow().epochs.clone();
+    let cluster = node.settings().cluster().borrow().clone();
+    // A recovery gives up commits on purpose, and begins its epoch only a moment later.
+    if cluster.needs_epoch(node.raft().recovered_at()) {
+        return None;
+    }
+    let (epochs, writer) = (cluster.epochs, manifest.writer.as_ref()?);
+    if manifest.epochs == epochs && writer.node != node.id() && has_unknown_commits(node, &manifest) {
+        return Some(format!("{writer} has archived later commits, so this disk was rolled back"));
+    }
     // Any other difference only shows that the archive is the wrong one, which the uploader reports.
     let newest = manifest.epochs.strip_prefix(&epochs[..])?.last()?;
     if manifest.index < newest.first && manifest.epochs.len() == epochs.len() + 1 {
@@ -81,8 +90,5 @@ async fn ask_archive(
             .await
             .ok()??;
     }
-    Some(format!(
-        "{} has restored or recovered the cluster, and has taken the archive over",
-        manifest.writer?
-    ))
+    Some(format!("{writer} has restored or recovered the cluster, and has taken the archive over"))
 }

@@ -128,7 +128,9 @@ impl Driver<'_> {
         // A stopping node doesn't contend, and its log would report a late sync as a failure.
         let sync =
             async { if node.is_stopping() { Ok(()) } else { node.raft().sync_log().await.map_err(failed) } };
-        let (is_open, winner, mismatch, ()) = tokio::try_join!(biased; store.is_open(at), store.winner(at), self.checks.archive_mismatch(), sync)?;
+        let mismatch = self.checks.archive_mismatch();
+        let (is_open, winner, mismatch, ()) =
+            tokio::try_join!(biased; store.is_open(at), store.winner(at), mismatch, sync)?;
         let reading = WitnessReading { is_open, winner, has_own_archive: mismatch.is_none() };
         let not_ready = |why: &str| WitnessStatus::NotReady { why: why.into() };
         let status = match mismatch {
