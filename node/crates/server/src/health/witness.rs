@@ -30,7 +30,7 @@ pub(super) fn no_takeover(view: &RaftView, members: &[Member]) -> Option<Finding
         WitnessStatus::Waiting { node } => (
             format!("node {} may have later commits, so this node waits for it", label_of(members, node)),
             format!(
-                "{start}. If its disk is lost, restore from the archive, which is usually newer than this node: \
+                "{start}. If its disk is lost, restore from the archive, or recover this node if uploads were failing: \
                  docs/guides/pair.md#the-survivors-disk-is-lost"
             ),
         ),
