@@ -74,7 +74,7 @@ fn a_command_does_not_take_charge_of_a_node_that_runs_by_itself() {
     let mut site = Site::new(1);
     site.start(1, &["--app", "shop"], IDLE);
     site.expect("ok", "", json!({ "state": "running" }));
-    fs::File::open(site.test.node(1).dir.join("run.lock")).unwrap().try_lock().unwrap();
+    fs::File::create(site.test.node(1).dir.join("run.lock")).unwrap().try_lock().unwrap();
 }
 
 /// Regression: a move revoked all leases of the node that the app had left.
