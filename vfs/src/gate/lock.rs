@@ -80,6 +80,13 @@ impl GateLock {
         }
     }
 
+    /// Whether another open file holds the lock.
+    pub fn is_locked_by_other(&self) -> io::Result<bool> {
+        let mut conflict = region(libc::F_WRLCK);
+        fcntl(self.file.as_fd(), FcntlArg::F_OFD_GETLK(&mut conflict))?;
+        Ok(i32::from(conflict.l_type) != libc::F_UNLCK)
+    }
+
     /// Releases the lock.
     pub fn unlock(&self) -> io::Result<()> {
         Ok(self.set(libc::F_UNLCK)?)
@@ -91,14 +98,17 @@ impl GateLock {
     }
 
     fn set(&self, kind: i32) -> nix::Result<()> {
-        let region = libc::flock {
-            l_type: kind as libc::c_short,
-            l_whence: libc::SEEK_SET as libc::c_short,
-            l_start: 0,
-            l_len: 1,
-            l_pid: 0,
-        };
-        fcntl(self.file.as_fd(), FcntlArg::F_OFD_SETLK(&region)).map(drop)
+        fcntl(self.file.as_fd(), FcntlArg::F_OFD_SETLK(&region(kind))).map(drop)
+    }
+}
+
+fn region(kind: i32) -> libc::flock {
+    libc::flock {
+        l_type: kind as libc::c_short,
+        l_whence: libc::SEEK_SET as libc::c_short,
+        l_start: 0,
+        l_len: 1,
+        l_pid: 0,
     }
 }
 

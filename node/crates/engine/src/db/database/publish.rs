@@ -88,14 +88,9 @@ impl Database {
         true
     }
 
-    /// Tests the gate lock, unless the node itself may be holding it.
+    /// Whether an app holds the gate lock, other than to publish its commit.
     pub(super) fn is_gate_locked_by_app(&self, state: &State) -> bool {
-        let Some(_files) = self.storage.try_files().filter(|_| state.apply.is_idle()) else { return false };
-        let locked = self.storage.try_lock_gate();
-        if matches!(locked, Ok(true)) {
-            self.storage.unlock_gate();
-        }
-        matches!(locked, Ok(false))
+        state.apply.publishing().is_none() && matches!(self.storage.is_gate_locked_by_other(), Ok(true))
     }
 
     pub(super) fn applier(&self) -> Applier<'_> {

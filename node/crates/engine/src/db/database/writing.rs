@@ -51,7 +51,7 @@ impl Database {
             .take_if(|_| writer_since.is_some_and(|since| clock::since(since) > GATE_REFUSAL_TIME));
         if !state.write.has_admitted_writer() {
             let held = state.gate_held.unwrap_or((clock::now(), last));
-            state.gate_held = self.is_gate_locked_by_app(state).then_some(held);
+            state.gate_held = (state.apply.is_idle() && self.is_gate_locked_by_app(state)).then_some(held);
         }
         self.step(state, |path| path.enforce_deadlines());
     }
@@ -413,6 +413,23 @@ mod tests {
         database.enforce_deadlines();
         assert!(database.status().blocked.is_some(), "this writer may yet be refused the lock");
         assert!(!is_blocked_later().await);
+    }
+
+    /// Regression: a pipelined writer got its turn, and then waited for a commit that the node couldn't publish.
+    #[tokio::test]
+    async fn an_apps_gate_lock_is_seen_while_the_node_uses_its_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_registry, database) = created(dir.path()).await;
+        while !database.is_idle() {
+            tokio::task::yield_now().await;
+        }
+        let _files = database.storage.files();
+        assert!(database.storage.try_lock_gate().unwrap());
+        assert!(!database.is_gate_locked_by_app(&database.state()));
+        database.storage.unlock_gate();
+        let app = GateLock::open(database.path(), false).unwrap();
+        assert!(app.try_lock().unwrap());
+        assert!(database.is_gate_locked_by_app(&database.state()));
     }
 
     /// The write path's own tests only record its actions.

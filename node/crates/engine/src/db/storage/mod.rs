@@ -142,6 +142,11 @@ impl Storage {
         Ok(is_locked)
     }
 
+    /// Tests the gate lock without taking it, so any thread may call this.
+    pub(in crate::db) fn is_gate_locked_by_other(&self) -> io::Result<bool> {
+        self.gate_lock.is_locked_by_other()
+    }
+
     /// Fails unless the node holds the gate lock, without which it must not write the WAL.
     pub(in crate::db) fn check_gate_lock(&self) -> Result<(), DbError> {
         let is_held = self.has_gate_lock.load(Ordering::SeqCst) || !holds!(GateLock);
