@@ -270,7 +270,7 @@ pub(super) async fn is_readable(node: &Node, archive: &Archive) -> Result<bool, 
         || archive_epochs == settings.epochs && !settings.needs_epoch(node.raft().recovered_at()))
 }
 
-fn has_other_term(node: &Node, manifest: &ArchiveManifest) -> bool {
+pub(crate) fn has_other_term(node: &Node, manifest: &ArchiveManifest) -> bool {
     node.raft().term_at(manifest.index).is_some_and(|term| term != manifest.term)
 }
 

@@ -18,7 +18,7 @@
 
 pub mod bootstrap;
 mod inspect;
-mod lineage;
+pub(crate) mod lineage;
 pub mod log;
 mod maintenance;
 mod monitor;

@@ -3,6 +3,7 @@
 
 use crate::cluster::nonce;
 use crate::node::Node;
+use crate::uploader::lineage::has_other_term;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::store::witness::{WitnessError, WitnessStore, with_attempts};
 use quire_node_archive::store::{ArchiveManifest, LeaseWatch};
@@ -102,6 +103,5 @@ impl<'a> StoreChecks<'a> {
 
 /// Whether an archive of this node's epoch ends with an entry that its log lacks.
 pub(super) fn has_unknown_commits(node: &Node, manifest: &ArchiveManifest) -> bool {
-    node.raft_status().last_log_index < Some(manifest.index)
-        || node.raft().term_at(manifest.index).is_some_and(|term| term != manifest.term)
+    node.raft_status().last_log_index < Some(manifest.index) || has_other_term(node, manifest)
 }

@@ -23,10 +23,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Returns once it has stopped the node.
 pub(super) async fn watch(node: &Arc<Node>, store: &WitnessStore, location: &Location) {
     let lease = LeaseWatch::default();
+    // A leader has applied its whole log, so it knows all of its epochs.
+    let is_alone = || node.leadership().leading().is_ok() && node.raft_status().voters.len() == 1;
     let evidence = tokio::select! {
         biased;
-        evidence = poll_while_alone(node, || ask_members(node)) => evidence,
-        evidence = poll_while_alone(node, || ask_archive(node, store, location, &lease)) => evidence,
+        evidence = poll_while_alone(is_alone, || ask_members(node)) => evidence,
+        evidence = poll_while_alone(is_alone, || ask_archive(node, store, location, &lease)) => evidence,
     };
     let reason = format!(
         "node {} was replaced while it was the only voter: {evidence}. Its files are kept, as they may have commits \
@@ -37,13 +39,15 @@ pub(super) async fn watch(node: &Arc<Node>, store: &WitnessStore, location: &Loc
     node.raft().stop_diverged(reason).await;
 }
 
-async fn poll_while_alone<F: Future<Output = Option<String>>>(node: &Node, ask: impl Fn() -> F) -> String {
-    // A leader has applied its whole log, so it knows all of its epochs.
-    let is_alone = || node.leadership().leading().is_ok() && node.raft_status().voters.len() == 1;
+/// A response counts only if the node is still alone: a peer that was promoted meanwhile may rightly be ahead of it.
+async fn poll_while_alone<F: Future<Output = Option<String>>>(
+    is_alone: impl Fn() -> bool,
+    ask: impl Fn() -> F,
+) -> String {
     loop {
         if !is_alone() {
             sleep(POLL_INTERVAL).await;
-        } else if let Some(evidence) = ask().await {
+        } else if let Some(evidence) = ask().await.filter(|_| is_alone()) {
             return evidence;
         } else {
             sleep(CHECK_INTERVAL).await;
@@ -91,4 +95,23 @@ async fn ask_archive(
             .ok()??;
     }
     Some(format!("{writer} has restored or recovered the cluster, and has taken the archive over"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_response_is_ignored_if_the_peer_was_promoted_during_its_request() {
+        for stays_alone in [true, false] {
+            let is_alone = Cell::new(true);
+            let ask = || async {
+                is_alone.set(stays_alone);
+                Some("later commits".to_owned())
+            };
+            let polled = tokio::time::timeout(10 * CHECK_INTERVAL, poll_while_alone(|| is_alone.get(), ask));
+            assert_eq!(polled.await.is_ok(), stays_alone);
+        }
+    }
 }
