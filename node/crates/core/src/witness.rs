@@ -133,6 +133,10 @@ impl WitnessStep {
             (Append { end, .. }, StepResult::Done) => Some(Elect(end.membership)),
             (Append { end, .. }, _) => Some(Fence(end.membership)),
             (Elect(won), _) => Some(DeleteOpen(won)),
+            // A new pair must be opened first, as it can't fail over until then.
+            (DeleteOpen(won), StepResult::Failed) => {
+                view.membership.is_none_or(|last| last == won).then_some(self)
+            }
             _ => None,
         }
     }

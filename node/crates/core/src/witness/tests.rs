@@ -120,3 +120,11 @@ fn an_open_is_retried_while_its_membership_is_the_last() {
     let later = PairView { membership: Some(LogPosition { index: 8, ..AT }), ..SURVIVOR };
     assert_eq!(Open(AT).next(StepResult::Failed, later), None);
 }
+
+#[test]
+fn a_delete_is_retried_until_the_pair_forms_again() {
+    let alone = PairView { membership: None, ..SURVIVOR };
+    assert_eq!(DeleteOpen(AT).next(StepResult::Failed, alone), Some(DeleteOpen(AT)));
+    let later = PairView { membership: Some(LogPosition { index: 12, ..AT }), ..SURVIVOR };
+    assert_eq!(DeleteOpen(AT).next(StepResult::Failed, later), None);
+}
