@@ -174,6 +174,9 @@ pub struct Placement {
     /// Whether a move is under way that hasn't failed, and so isn't going back.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_moving_out: bool,
+    /// Whether a revert keeps the app stopped.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_reverting: bool,
     /// The process whose transaction has been open for too long, if it is on the node that asks; 0 if that is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub overdue_writer: Option<u32>,

@@ -72,6 +72,7 @@ struct Start<'a> {
     unproven: Option<RaisedFault>,
     /// Whether a move has brought the app here, and wasn't cancelled while the app was merely slow.
     was_target: bool,
+    is_reverted: bool,
     /// Why it ends, unless the app's status says so.
     reason: Option<String>,
     status: Option<ExitStatus>,
@@ -341,7 +342,8 @@ impl<'a> Driver<'a> {
     fn record_exit(&mut self, failed: bool) {
         let uptime = self.start.uptime;
         if !failed {
-            self.start.reason.get_or_insert("moved to another node".into());
+            let why = if self.start.is_reverted { "a revert was requested" } else { "moved to another node" };
+            self.start.reason.get_or_insert(why.into());
             note!("{} was stopped on this node: {}", self.app.name, self.exit_reason());
         } else if self.start.status.is_none() {
             // Another attempt to take the files over may write much.
@@ -435,9 +437,10 @@ impl<'a> Driver<'a> {
     fn on_summary(&mut self) {
         let summary = self.app.summaries.borrow().as_ref().map(|it| (it.placement.clone(), it.lacks_leader));
         let (placement, lacks_leader) = summary.unwrap_or_default();
-        let Placement { holder, address, target, has_standby, is_early, is_moving_out, .. } =
+        let Placement { holder, address, target, has_standby, is_early, is_moving_out, is_reverting, .. } =
             placement.unwrap_or_default();
         self.app.proxy.set_moving(target != Whereabouts::Nowhere);
+        self.start.is_reverted |= is_reverting;
         self.start.was_target |= target == Whereabouts::Here;
         if target == Whereabouts::Elsewhere && is_moving_out && self.machine.phase().serves() {
             self.start.was_target &= self.start.probes.is_broken();

@@ -97,6 +97,7 @@ pub(super) async fn handle(
                 holder_id,
                 has_ready_standby: table.has_ready_standby(app, now),
                 is_early,
+                is_reverting: record.revert.is_some(),
                 is_moving_out: record.last_move.is_some_and(|last| last.stage == MoveStage::Out),
             }))
         }
