@@ -41,6 +41,10 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
             findings.push(fault(AppFailing, "has failed repeatedly").warn_if(true).advise(&see_output))
         }
         AppState::CrashLooping => findings.push(fault(AppFailing, "is crash-looping").advise(&see_output)),
+        // A command can't report before its node has a leader, so it may be running already.
+        AppState::Down if !members.iter().any(|member| member.leader) => {
+            findings.push(fault(AppDown, "is down").warn_if(app.optional))
+        }
         // Its start script may be waiting for `quire status` to succeed.
         AppState::Down if app.optional => {
             findings.push(fault(AppDown, "is down").warn_if(true).advise(&restart))
