@@ -14,6 +14,7 @@ use quire_tests::standby::Standby;
 use quire_tests::{programs, scaled_timeout};
 use serde_json::{Value, json};
 use std::rc::Rc;
+use std::time::Duration;
 
 const READY: &str = "all 2 nodes are healthy; writes work; tolerates 1 failure";
 const ONE_COPY: &str = "runs alone: commits have one copy and the archive";
@@ -51,6 +52,18 @@ impl Pair {
         pair.write(1);
         pair.wait_ready(1);
         pair
+    }
+
+    /// Starts both on a network that the test controls, unless this machine can't make one.
+    fn on_network(flags: &[&str]) -> Option<(Network, Pair)> {
+        let network = Network::start(1);
+        let mut network =
+            network.map_err(|why| skip(&format!("links, which need root and /dev/net/tun: {why}"))).ok()?;
+        let mut pair = Pair::on(Store::server(Some(&mut network)).unwrap().into(), flags);
+        pair.test.cluster.nodes.iter_mut().for_each(|node| network.attach(node).unwrap());
+        Network::start_all(Some(&network), &mut pair.test.cluster).unwrap();
+        pair.write(1);
+        Some((network, pair))
     }
 
     /// A pair whose m2 has taken over and archived a commit. Both nodes are down.
@@ -236,15 +249,7 @@ fn the_app_moves_and_the_operator_is_told_of_one_copy() {
 
 #[test]
 fn one_side_of_a_cut_link_continues_and_runs_the_app() {
-    let mut network = match Network::start(1) {
-        Ok(network) => network,
-        Err(why) => return skip(&format!("partitions, which need root and /dev/net/tun: {why}")),
-    };
-    let mut pair =
-        Pair::on(Store::server(Some(&mut network)).unwrap().into(), &[QUICK_ELECTIONS, "--witness"]);
-    pair.test.cluster.nodes.iter_mut().for_each(|node| network.attach(node).unwrap());
-    Network::start_all(Some(&network), &mut pair.test.cluster).unwrap();
-    pair.write(1);
+    let Some((network, mut pair)) = Pair::on_network(&[QUICK_ELECTIONS, "--witness"]) else { return };
     let mut apps = pair.apps(pair.test.followers()[0]);
     for (from, to) in [(1, 2), (2, 1)] {
         network.links().set(from, to, Link { cut: true, ..Link::default() });
@@ -264,17 +269,36 @@ fn one_side_of_a_cut_link_continues_and_runs_the_app() {
 }
 
 #[test]
+fn a_pair_forms_again_at_the_longest_supported_distance() {
+    let Some((network, mut pair)) = Pair::on_network(&[QUICK_ELECTIONS, "--witness"]) else { return };
+    pair.wait_ready(1);
+    pair.test.kill(2);
+    pair.write(1);
+    for (from, to) in [(1, 2), (2, 1)] {
+        network.links().set(from, to, Link { delay: Duration::from_millis(250), ..Link::default() });
+    }
+    Network::start_node(Some(&network), &mut pair.test.cluster, 2).unwrap();
+    pair.assert_whole(2);
+}
+
+#[test]
 fn after_a_power_cut_one_node_counts_down_and_takes_over() {
     let mut pair = Pair::start(&[CALM]);
+    let apps = pair.apps(1);
     pair.test.kill(1);
     pair.test.kill(2);
+    drop(apps);
     pair.boot(2);
-    pair.wait_summary(2, &["this node may take over in ", "writes fail. Start m1"]);
+    let verdict = pair.wait_summary(2, &["this node may take over in ", "writes fail. Start m1"]).to_string();
+    assert!(verdict.contains("app shop is down") && !verdict.contains("quire app remove"), "{verdict}");
     let app = pair.app(2);
     pair.write(2);
     pair.wait_app(&app);
     pair.wait_summary(2, &[ONE_COPY]);
-    pair.rejoin(1);
+    pair.test.start_node(1);
+    pair.write(1);
+    let _standby = pair.app(1);
+    pair.assert_whole(1);
 }
 
 #[test]

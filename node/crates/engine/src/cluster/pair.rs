@@ -48,7 +48,8 @@ pub(super) async fn prove_learner(node: &Arc<Node>, id: NodeId) -> Result<(), Ra
     }
     let (until, request) = (Instant::now() + STABLE_CONTACT, PeerRequest::Witness { node_id: node.id() });
     while Instant::now() < until {
-        match call(node, id, &request, node.raft().liveness_timeout() / 2).await {
+        let limit = node.raft().liveness_timeout() / 2 + node.raft().round_trip_allowance(id);
+        match call(node, id, &request, limit).await {
             PeerResponse::Index(_) => sleep(RETRY_DELAY).await,
             other => return Err(RaftError::TimedOut(format!("no stable contact with node {id}: {other:?}"))),
         }
