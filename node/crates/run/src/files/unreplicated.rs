@@ -52,8 +52,8 @@ const MAX_PATH_CHARS: usize = 200;
 const MAX_DESCRIPTORS: usize = 1024;
 /// Maximum number of open files that are remembered, to check them after they were closed.
 const MAX_OPEN_FILES: usize = 256;
-/// Directories that hold code, not an app's data.
-const CODE_DIRECTORIES: [&str; 3] = [".git", "node_modules", "__pycache__"];
+/// Directories that hold code, not an app's data. A job unpacks the extension into the last one.
+const CODE_DIRECTORIES: [&str; 4] = [".git", "node_modules", "__pycache__", ".cache/quire"];
 
 /// Seconds and nanoseconds since 1970.
 type FileTime = (i64, i64);
@@ -233,7 +233,7 @@ impl Scanner {
                     let path = entry.path();
                     // walkdir hasn't entered a mount point, and would skip the rest of its parent.
                     let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
-                    let is_excluded = CODE_DIRECTORIES.iter().any(|name| entry.file_name() == *name)
+                    let is_excluded = CODE_DIRECTORIES.iter().any(|name| path.ends_with(name))
                         || self.roots.contains(path)
                         || self.is_skipped(root, path)
                         || is_quire_directory(path);
@@ -417,6 +417,7 @@ mod tests {
             "data/raft/vote",
             "archive/quire.json",
             "__pycache__/app.pyc",
+            ".cache/quire/0.5.0-1f/libquire_vfs.so",
             "cache/a.db",
             "app.log",
         ]);
