@@ -5,6 +5,8 @@ use serde::{Deserialize, Serialize};
 
 /// No member has this id.
 const NO_NODE: u64 = 0;
+/// The reason that an app's exit has if a revert has stopped it.
+pub const REVERT_REQUESTED: &str = "a revert was requested";
 
 /// An unfinished revert. The app's holder leaves, and no node gets the claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

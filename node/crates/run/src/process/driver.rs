@@ -17,6 +17,7 @@ use crate::system::systemd;
 use nix::sys::signal::Signal;
 use quire_node_core::app::health::{PROBE_INTERVAL, PROBE_TIMEOUT, ProbeHistory, ProbeVerdict};
 use quire_node_core::app::{AppEffect, AppEvent, AppExit, AppMachine, AppPhase, RestartPolicy};
+use quire_node_core::apps::revert::REVERT_REQUESTED;
 use quire_node_core::apps::{
     CRASH_LOOP_FAILURES, Ending, ExitRecord, Placement, RunReport, Whereabouts, printable,
 };
@@ -342,7 +343,7 @@ impl<'a> Driver<'a> {
     fn record_exit(&mut self, failed: bool) {
         let uptime = self.start.uptime;
         if !failed {
-            let why = if self.start.is_reverted { "a revert was requested" } else { "moved to another node" };
+            let why = if self.start.is_reverted { REVERT_REQUESTED } else { "moved to another node" };
             self.start.reason.get_or_insert(why.into());
             note!("{} was stopped on this node: {}", self.app.name, self.exit_reason());
         } else if self.start.status.is_none() {

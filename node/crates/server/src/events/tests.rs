@@ -157,6 +157,17 @@ fn failovers_are_sent_and_damped_whatever_the_senders_clock_says() {
 }
 
 #[test]
+fn a_revert_is_no_failover() {
+    let mut cluster = Cluster::new();
+    let exit = json!({ "time": cluster.millis, "failed": false, "reason": "a revert was requested" });
+    cluster.app(2)["exits"] = json!([exit]);
+    cluster.start_app(1);
+    cluster.run(60);
+    assert_eq!(cluster.story(), ["app shop has moved from node c to node b: a revert was requested"]);
+    assert!(cluster.sent.is_empty(), "{:?}", cluster.sent);
+}
+
+#[test]
 fn a_rolling_restart_sends_nothing() {
     let mut cluster = Cluster::new();
     for (node, next) in [(2, 1), (1, 2), (2, 1)] {
