@@ -189,6 +189,11 @@ fn a_revert_returns_rows_files_and_the_catalog_and_can_be_undone() {
     let undo = site.quire(&["app", "revert", "counter", "--at", &at])["undo"].to_string();
     has_only(site.assert_state(1, "a='1', b='2'"), "old.db");
     site.wait("the reason of the stop", || site.status().contains("a revert was requested"));
+    let event = format!("a revert of app counter from entry {undo} to entry ");
+    site.wait("the event", || {
+        String::from_utf8_lossy(&quire(&["events", "--http-addr", &site.test.node(1).http]).stdout)
+            .contains(&event)
+    });
     site.quire(&["app", "revert", "counter", "--at", &undo]);
     has_only(site.assert_state(2, "a='3', c='4'"), "new.db");
     site.wait("a healthy status", || {
@@ -215,6 +220,9 @@ fn an_interrupted_revert_keeps_the_app_stopped_until_it_is_finished() {
     site.test.leader();
     site.start(1);
     site.wait("the advice", || site.status().contains(&format!("`quire app revert counter --at {at}`")));
+    let why =
+        quire_fails(&["app", "revert", "counter", "--at", "now", "--http-addr", &site.test.node(1).http]);
+    assert!(why.contains("only partly reverted") && why.contains("finish it with"), "{why}");
     assert!(site.commands[&1].app().is_empty());
     let undo = site.quire(&["app", "revert", "counter", "--at", &at])["undo"].to_string();
     site.assert_state(1, "a='1'");

@@ -53,9 +53,11 @@ pub(super) async fn revert(State(api): ApiState, params: Params) -> HttpResult {
             }
             None => Refused(code, why),
         };
-        response["undo"] = reverted.map_err(explain)?.into();
+        let undo = reverted.map_err(explain)?;
+        response["undo"] = undo.into();
+        let what = format!("a revert of app {app} from entry {undo} to entry {index}");
         for name in record.databases() {
-            api.events.record(restore_event(&name, "a revert of its app", None));
+            api.events.record(restore_event(&name, &what, None));
         }
     }
     Ok(body(&response, params.flag("pretty")))

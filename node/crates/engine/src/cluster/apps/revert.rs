@@ -35,6 +35,9 @@ pub(super) async fn serve(
             (RevertStep::Begin(_), _) if record.target().is_some() => {
                 return Err(format!("{app} is moving; wait until that has ended"));
             }
+            (RevertStep::Begin(to), Some(AppRevert { undo: Some(undo), .. })) if to > undo => {
+                return Err(format!("at entry {to}, {app} was only partly reverted"));
+            }
             (RevertStep::Begin(to), old) => Some(AppRevert { id, to, undo: old.and_then(|old| old.undo) }),
             (RevertStep::Fence, Some(own)) if own.id == id => {
                 Some(AppRevert { undo: own.undo.or(undo), ..own })
