@@ -1,7 +1,7 @@
 //! The simulation as a test. Each seed runs in a process of its own: this test program, with the seed in its
 //! environment. So a seed that failed among thousands fails in the same way when it is run alone.
 //!
-//! `cargo test` runs a few seeds. The tests that take longer are ignored there, and run in `.ci/run` and `tests/all`.
+//! `cargo test` runs a few seeds. The tests that take longer are ignored there, and run in `.ci/full` and `tests/all`.
 
 use super::nemesis::Fault;
 use super::pairs::Coverage;
@@ -286,7 +286,7 @@ fn candidates(known: u64) -> impl Iterator<Item = u64> {
 #[test]
 #[ignore = "slow"]
 fn nodes_without_a_leader_are_not_checked() {
-    reaches_with(50, (&[], Some(0)), Visit::LackingAlike);
+    reaches_with(54, (&[], Some(0)), Visit::LackingAlike);
 }
 
 /// A node gets a snapshot that is older than its log, and names a database that was dropped since. The node was never
@@ -294,7 +294,7 @@ fn nodes_without_a_leader_are_not_checked() {
 #[test]
 #[ignore = "slow"]
 fn a_late_snapshot_brings_no_dropped_database() {
-    reaches(8, &[Fault::FallBehind, Fault::DropOrCreate, Fault::Election], Visit::LateSnapshot);
+    reaches(9, &[Fault::FallBehind, Fault::DropOrCreate, Fault::Election], Visit::LateSnapshot);
 }
 
 /// After an upgrade, a fenced leader's repair waited for a majority of replicas to agree, and one of them for a snapshot
@@ -359,7 +359,7 @@ fn the_simulation_notices_missing_lease_fencing() {
 #[ignore = "slow"]
 fn the_simulation_notices_a_missing_base_check() {
     notices_with(
-        6,
+        1,
         &[Rule::Lease, Rule::Base],
         (&[Fault::Reconnect], None),
         &["LOST", "fenced", "DIFFERENT"],
@@ -376,37 +376,37 @@ fn transactions_on_undecided_ones_commit_and_are_refused() {
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_a_missing_term_check() {
-    notices(36, &[Rule::Term], &["LOST", "reported as refused", "DIFFERENT"]);
+    notices(48, &[Rule::Term], &["LOST", "reported as refused", "DIFFERENT"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_acknowledgements_before_the_disk() {
-    notices(1, &[Rule::Sync], &["LOST", "lost", "applies", "its log has"]);
+    notices(3, &[Rule::Sync], &["LOST", "lost", "applies", "its log has"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_a_late_transaction_that_is_let_through() {
-    notices(1, &[Rule::Bar], &["reported as refused", "reported the outcome of"]);
+    notices(2, &[Rule::Bar], &["reported as refused", "reported the outcome of"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_records_of_a_wal_that_is_gone() {
-    notices(48, &[Rule::Void], &["DIFFERENT", "a different history", "not what its checksum", "fenced"]);
+    notices(109, &[Rule::Void], &["DIFFERENT", "a different history", "not what its checksum", "fenced"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_writers_without_the_gate_lock() {
-    notices(5, &[Rule::GateLock], &["DIFFERENT", "a different history", "not what its checksum", "fenced"]);
+    notices(166, &[Rule::GateLock], &["DIFFERENT", "a different history", "not what its checksum", "fenced"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_checkpoints_that_are_not_on_the_disk() {
-    notices(23, &[Rule::Checkpoint], &["DIFFERENT", "not what its checksum", "fenced", "not read"]);
+    notices(115, &[Rule::Checkpoint], &["DIFFERENT", "not what its checksum", "fenced", "not read"]);
 }
 
 #[test]
@@ -418,26 +418,26 @@ fn the_simulation_notices_checkpoints_that_do_not_wait_for_the_feed() {
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_replicas_that_are_not_compared_with_their_head() {
-    notices_with(10, &[Rule::Head], (&[Fault::Stale], None), &["STALE"]);
+    notices_with(3, &[Rule::Head], (&[Fault::Stale], None), &["STALE"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_abandoned_large_transactions() {
-    notices_with(2, &[Rule::Abandoned], (&[Fault::Kill], Some(2)), &["is not voided"]);
+    notices_with(28, &[Rule::Abandoned], (&[Fault::Kill], Some(2)), &["is not voided"]);
 }
 
 /// A snapshot skipped the entry of a pending part, and its node never wrote that database again.
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_proposals_that_are_never_settled() {
-    notices_with(14, &[Rule::Deadlines], (&[Fault::StalledLog], Some(1)), &["can't write solo"]);
+    notices_with(8, &[Rule::Deadlines], (&[Fault::StalledLog], Some(1)), &["can't write solo"]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_offline_changes_that_are_adopted_without_proof() {
-    notices_with(3, &[Rule::Proof], (&[Fault::Edit], None), &["undoes the commits"]);
+    notices_with(8, &[Rule::Proof], (&[Fault::Edit], None), &["undoes the commits"]);
 }
 
 #[test]
@@ -476,7 +476,7 @@ fn the_archive_has_what_nodes_report_despite_outages() {
 #[test]
 #[ignore = "slow"]
 fn the_simulation_notices_files_that_the_archive_lacks() {
-    notices_with(5, &[Rule::Store], (&[Fault::StoreOutage], None), &["LOST: the archive"]);
+    notices_with(10, &[Rule::Store], (&[Fault::StoreOutage], None), &["LOST: the archive"]);
 }
 
 #[test]
