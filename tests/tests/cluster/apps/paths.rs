@@ -72,6 +72,9 @@ fn the_last_holder_imports(flags: &[&str]) {
     }
     site.expect("ok", "", json!({ "node": "1", "ready": ["2"] }));
     site.wait_order(2, "real");
+    // A quick restart may get the claim back before the standby asks for it.
+    site.end(1, Signal::SIGTERM);
+    site.expect("degraded", "", json!({ "state": "running", "node": "2" }));
     site.deploy(1, flags);
     site.expect("ok", "", json!({ "state": "running", "node": "2", "ready": ["1"] }));
 }
