@@ -22,6 +22,12 @@ impl Site {
         self.start(node, &[&["--single=shop", "--db", "app.db"], flags].concat(), IDLE);
     }
 
+    /// Stops the first node's command, and waits for the takeover. A quick restart could get the claim back instead.
+    fn hand_over(&mut self) {
+        self.end(1, Signal::SIGTERM);
+        self.expect("degraded", "", json!({ "state": "running", "node": "2" }));
+    }
+
     fn put_order(&self, node: u64, order: &str) {
         fs::create_dir_all(self.file(node, "data")).unwrap();
         stock(&self.file(node, "data/orders.db"), &format!("CREATE TABLE t AS SELECT '{order}' x")).unwrap();
@@ -72,9 +78,7 @@ fn the_last_holder_imports(flags: &[&str]) {
     }
     site.expect("ok", "", json!({ "node": "1", "ready": ["2"] }));
     site.wait_order(2, "real");
-    // A quick restart may get the claim back before the standby asks for it.
-    site.end(1, Signal::SIGTERM);
-    site.expect("degraded", "", json!({ "state": "running", "node": "2" }));
+    site.hand_over();
     site.deploy(1, flags);
     site.expect("ok", "", json!({ "state": "running", "node": "2", "ready": ["1"] }));
 }
@@ -97,6 +101,7 @@ fn the_last_holder_imports_added_files() {
 #[test]
 fn files_of_a_machine_that_was_restarted_too_early_can_be_brought_back() {
     let mut site = Site::with_orders(&[]);
+    site.hand_over();
     site.deploy(1, FILES);
     site.expect("warning", "restart the command on node 2", json!({ "node": "2" }));
     site.deploy(2, FILES);
