@@ -4,7 +4,7 @@ use super::client::{Client, list, text};
 use super::shell::visible;
 use crate::args::ConfigAction;
 use quire_node_archive::url::archive_url;
-use quire_node_engine::config::shared::{check_key, describe_default};
+use quire_node_engine::config::shared::{ZERO_RETENTION, check_key, describe_default};
 use serde_json::json;
 use std::process::ExitCode;
 
@@ -20,6 +20,9 @@ pub fn run(args: &ConfigAction) -> anyhow::Result<ExitCode> {
             client.get("/config")?
         }
         ConfigAction::Set { key, value, confirm, .. } => {
+            if key == "archive-keep-days" && value.parse() == Ok(0) {
+                eprintln!("quire: warning: {ZERO_RETENTION}");
+            }
             super::confirm::ask_if_destructive(*confirm, || {
                 (key == "archive-keep-days")
                     .then(|| format!("This deletes the archive's history older than {value} days."))

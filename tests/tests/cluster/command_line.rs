@@ -604,6 +604,14 @@ fn destructive_commands_prompt_at_a_terminal() {
 }
 
 #[test]
+fn a_retention_of_zero_days_gets_a_warning() {
+    let (user, warning) = (User::new(), "To keep it forever");
+    assert!(!user.ok("config set archive-keep-days 1").contains(warning));
+    assert_contains(&user.ok("config set archive-keep-days 0"), warning);
+    user.test.wait("the node's warning", || user.test.node(1).log().contains(warning));
+}
+
+#[test]
 fn recover_prompts_at_a_terminal() {
     let mut user = User { test: TestCluster::start(2, &[]), archive: tempfile::tempdir().unwrap() };
     user.test.kill(2);

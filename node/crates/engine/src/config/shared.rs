@@ -15,6 +15,10 @@ use url::Url;
 /// The key of the setting that closes the HTTP API.
 pub const LOCAL_AUTH: &str = "local-auth";
 
+/// The warning for `archive-keep-days 0`, which means "no limit" in many other programs.
+pub const ZERO_RETENTION: &str = "archive-keep-days 0 deletes the archive's history as soon as possible. To \
+                                  keep it forever, run `quire config unset archive-keep-days`";
+
 /// A cluster setting.
 struct Setting {
     /// Its flag: two dashes and its key. Only the key, if it has no flag.

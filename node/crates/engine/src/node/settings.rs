@@ -9,7 +9,7 @@
 //! `DIR/flags` has each flag's last value, as a JSON object. It is written once the changed flags are in the log.
 //! If it is unreadable, the node warns, counts all flags as new, and writes it again.
 
-use crate::config::shared::{SettingValues, SharedSettings};
+use crate::config::shared::{SettingValues, SharedSettings, ZERO_RETENTION};
 use quire_node_core::apps::record::KEY_PREFIX;
 use quire_node_core::settings::{ClusterSettings, SettingChange};
 use quire_node_core::voters::VOTERS;
@@ -114,6 +114,10 @@ impl NodeSettings {
     /// those that can't be parsed.
     pub(crate) fn refresh(&self) {
         let (now, _) = SharedSettings::of(&self.values());
+        let keeps_nothing = |shared: &SharedSettings| shared.archive_keep.is_some_and(|keep| keep.is_zero());
+        if keeps_nothing(&now) && !self.get(keeps_nothing) {
+            warn!("{ZERO_RETENTION}");
+        }
         self.effective.send_if_modified(|effective| std::mem::replace(effective, now.clone()) != now);
     }
 
