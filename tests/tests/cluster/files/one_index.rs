@@ -6,6 +6,8 @@ use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::stock;
 use quire_tests::http::get;
+use quire_tests::programs;
+use quire_tests::standby::Standby;
 use serde_json::Value;
 use std::fs;
 use std::path::Path;
@@ -34,6 +36,14 @@ impl Site {
         let index = self.index();
         self.wait("the manifest", || archive.record()["index"].as_u64() >= Some(index));
         index
+    }
+
+    fn wait_revert_event(&self, undo: &str) {
+        let event = format!("a revert of app counter from entry {undo} to entry ");
+        self.wait("the event", || {
+            String::from_utf8_lossy(&quire(&["events", "--http-addr", &self.test.node(1).http]).stdout)
+                .contains(&event)
+        });
     }
 
     /// Checks the number of rows, and the files with their content, wherever the app runs.
@@ -189,16 +199,22 @@ fn a_revert_returns_rows_files_and_the_catalog_and_can_be_undone() {
     let undo = site.quire(&["app", "revert", "counter", "--at", &at])["undo"].to_string();
     has_only(site.assert_state(1, "a='1', b='2'"), "old.db");
     site.wait("the reason of the stop", || site.status().contains("a revert was requested"));
-    let event = format!("a revert of app counter from entry {undo} to entry ");
-    site.wait("the event", || {
-        String::from_utf8_lossy(&quire(&["events", "--http-addr", &site.test.node(1).http]).stdout)
-            .contains(&event)
-    });
+    site.wait_revert_event(&undo);
     site.quire(&["app", "revert", "counter", "--at", &undo]);
     has_only(site.assert_state(2, "a='3', c='4'"), "new.db");
     site.wait("a healthy status", || {
         quire(&["status", "--http-addr", &site.test.node(1).http]).status.success()
     });
+}
+
+#[test]
+fn a_revert_of_an_app_without_databases_is_an_event() {
+    let (_archive, site) = Site::archived(1);
+    let (flags, app) = (["--single=counter", "--files", "data"], "echo started; exec sleep 600");
+    site.put(1, "a", "1");
+    let command = Standby::with_flags(&programs().quire, site.test.node(1), &flags, &["sh", "-c", app]);
+    site.wait("the app", || command.stderr_text().lines().any(|line| line == "started"));
+    site.wait_revert_event(&site.quire(&["app", "revert", "counter", "--at", "now"])["undo"].to_string());
 }
 
 #[test]

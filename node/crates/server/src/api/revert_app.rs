@@ -56,7 +56,11 @@ pub(super) async fn revert(State(api): ApiState, params: Params) -> HttpResult {
         let undo = reverted.map_err(explain)?;
         response["undo"] = undo.into();
         let what = format!("a revert of app {app} from entry {undo} to entry {index}");
-        for name in record.databases() {
+        let mut subjects = record.databases();
+        if subjects.is_empty() {
+            subjects.insert(format!("{app}{FILES_SUFFIX}"));
+        }
+        for name in subjects {
             api.events.record(restore_event(&name, &what, None));
         }
     }
