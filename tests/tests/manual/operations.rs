@@ -303,6 +303,8 @@ fn an_upgrade_works_as_printed(released: &Programs) {
         assert!(app["node"] == *id || app["ready"].as_array().unwrap().contains(id), "{status}");
         order(node, &node.name);
     };
+    // An interactive shell continues after an error.
+    assert!(second.try_run(&format!("set +e; apt-get() {{ false; }}\n{commands}")).is_err());
     upgrade(second);
     // The upgraded machine takes over, while an old standby remains.
     third.run("systemctl stop quire-shop");
