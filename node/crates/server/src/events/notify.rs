@@ -68,7 +68,11 @@ impl DueMessage {
             Duration::from_millis(clocks.get(&event.node).unwrap_or(&now).abs_diff(event.time))
         };
         let latest = log.latest(SUBJECT);
-        let last = latest.and_then(|event| serde_json::from_str(&event.state).ok());
+        let deliveries = log.events().iter().filter(|event| event.subject == SUBJECT);
+        // An isolated node may deliver last, without knowing of the failovers that others have reported.
+        let last = deliveries
+            .filter_map(|event| serde_json::from_str::<Notified>(&event.state).ok())
+            .reduce(|earlier, later| Notified { failover: earlier.failover.max(later.failover), ..later });
         let last = last.unwrap_or(Notified { level: Severity::Ok, faults: BTreeSet::new(), failover: 0 });
         let recent = || log.events().iter().filter(|event| age(event) < DAMPING_WINDOW);
         let doublings = recent().filter(|event| event.subject == SUBJECT).count() / 2;

@@ -156,6 +156,21 @@ fn failovers_are_sent_and_damped_whatever_the_senders_clock_says() {
     }
 }
 
+/// Regression: the isolated node's message was delivered last, and the failover was announced again.
+#[test]
+fn a_late_message_from_an_isolated_node_repeats_no_failover() {
+    let (mut majority, mut isolated) = (Cluster::new(), Cluster::new());
+    majority.members[2]["reachable"] = json!(false);
+    majority.start_app(1);
+    majority.run(60);
+    isolated.has_quorum = false;
+    isolated.run(60);
+    let late = DueMessage::due(&EventLog::default(), &isolated.list(), &isolated.faults, isolated.millis);
+    majority.log.record(3, majority.millis, late.unwrap().delivered());
+    majority.run(600);
+    assert_eq!(majority.sent, ["an app has failed over", "the cluster is degraded"]);
+}
+
 #[test]
 fn a_revert_is_no_failover() {
     let mut cluster = Cluster::new();
