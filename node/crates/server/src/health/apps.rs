@@ -22,8 +22,11 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
         let (node, why) = (label_of(members, &exit.node), &exit.item.reason);
         format!("See its output on node {node}, where it last exited ({why})")
     });
-    let restart =
-        format!("Start its `quire run`, or, if that is gone for good, run `quire app remove {name}`");
+    let restart = match members.iter().any(|member| member.leader) {
+        true => format!("Start its `quire run`, or, if that is gone for good, run `quire app remove {name}`"),
+        // A command can't report before its node has a leader.
+        false => "Its `quire run` may only be waiting for a leader".into(),
+    };
     findings.extend(app.revert.map(|revert| {
         fault(AppReverting, "is stopped for a revert")
             .advise(&format!("If that was interrupted, {}", revert.remedy(name)))
@@ -41,10 +44,6 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
             findings.push(fault(AppFailing, "has failed repeatedly").warn_if(true).advise(&see_output))
         }
         AppState::CrashLooping => findings.push(fault(AppFailing, "is crash-looping").advise(&see_output)),
-        // A command can't report before its node has a leader, so it may be running already.
-        AppState::Down if !members.iter().any(|member| member.leader) => {
-            findings.push(fault(AppDown, "is down").warn_if(app.optional))
-        }
         // Its start script may be waiting for `quire status` to succeed.
         AppState::Down if app.optional => {
             findings.push(fault(AppDown, "is down").warn_if(true).advise(&restart))
@@ -177,4 +176,20 @@ pub(super) fn failing_writes(app: &AppStatus) -> Option<String> {
     let fails = app.files.iter().any(|files| is_active(&files.node) && files.item.problem.is_some())
         || app.faults.iter().any(|fault| is_active(&fault.node) && stops_writes(&fault.item));
     fails.then(|| format!("writes of app {} may fail", printable(&app.name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removing_an_app_is_advised_only_under_a_leader() {
+        let app =
+            AppStatus { single: true, service: true, stopped: vec!["1".into()], ..AppStatus::default() };
+        for leader in [true, false] {
+            let mut findings = Vec::new();
+            check(&app, &[Member { leader, ..Member::default() }], &mut findings);
+            assert_eq!(format!("{findings:?}").contains("quire app remove"), leader, "{findings:?}");
+        }
+    }
 }
