@@ -40,7 +40,8 @@ pub(crate) fn raise(cause: FaultCause, problem: &str) -> RaisedFault {
     raise_at(cause.severity(), cause, problem)
 }
 
-fn raise_at(level: Severity, cause: FaultCause, problem: &str) -> RaisedFault {
+/// Lists a fault with another level than that of its cause.
+pub(crate) fn raise_at(level: Severity, cause: FaultCause, problem: &str) -> RaisedFault {
     let (id, problem) = (NEXT_ID.fetch_add(1, Relaxed), truncate(problem, MAX_PROBLEM_BYTES));
     lock(&FAULTS).insert(id, AppFault { cause, level, problem });
     RaisedFault(id)

@@ -213,6 +213,18 @@ fn a_worker_is_missed_where_its_app_runs() {
     site.expect("ok", "", json!({}));
 }
 
+/// Regression: a standby searched only when another `quire run` asked it to.
+#[test]
+fn files_that_any_program_writes_on_a_standby_get_a_warning() {
+    let site = Site::with_shop(&[]);
+    fs::write(site.file(1, "data/upload"), "x").unwrap();
+    site.wait("the standby's copy", || site.file(2, "data/upload").exists());
+    fs::write(site.file(2, "data/invoice"), "x").unwrap();
+    site.expect("warning", "files were written on this standby", json!({}));
+    quire_json(&site.app_command(&["move", "shop"]));
+    site.expect("ok", "", json!({ "node": "2" }));
+}
+
 /// Regression: after a move, a cron job's files never reached the app, and the status was healthy.
 #[test]
 fn files_that_a_job_writes_on_a_standby_are_reported() {

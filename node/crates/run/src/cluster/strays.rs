@@ -1,11 +1,12 @@
 //! Files that a command without `--with` writes on a standby never reach the app. Only the standby's own command can tell
-//! them from the files that it receives, so the writer asks it to search, through their heartbeats.
+//! them from the files that it receives, so the writer asks it to search, through their heartbeats. A periodic search finds
+//! the files of programs that don't run under `quire run`.
 
 use super::heartbeat::{HeartbeatState, Heartbeats};
 use crate::faults;
 use crate::files::Files;
 use quire_node_core::app::heartbeat::{AppHeartbeat, PrimaryState};
-use quire_node_core::faults::FaultCause;
+use quire_node_core::faults::{FaultCause, Severity};
 use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
@@ -15,6 +16,10 @@ use tokio::time::{Instant, sleep, timeout};
 const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// After a search, the next one waits this many times as long.
 const PAUSE_FACTOR: u32 = 10;
+/// The least time between periodic searches while they find nothing.
+const PERIODIC_INTERVAL: Duration = Duration::from_secs(60);
+/// Limits periodic searches to a hundredth of the time, as a takeover has to wait for a running one.
+const PERIODIC_PAUSE_FACTOR: u32 = 100;
 /// How long a command waits for the result. The status shows a later one.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -28,8 +33,39 @@ fn describe(app: &str, files: &[String]) -> Option<String> {
     })
 }
 
-/// As the app's command: searches on request, and lists a fault for as long as such files exist.
+/// Updates `found`, and returns how long that took.
+async fn search(files: &Files, is_for_job: bool, found: &mut Vec<String>) -> Duration {
+    // A long copy must not count, or it would postpone the next search.
+    files.wait_idle().await;
+    let began = Instant::now();
+    match files.find_strays(is_for_job).await {
+        Ok(now) => *found = now,
+        Err(error) => note!("warning: can't search for files that were written on this standby: {error:#}"),
+    }
+    began.elapsed()
+}
+
+/// As the app's command: lists a fault for as long as such files exist.
 pub(crate) async fn serve(app: &str, files: &Files, heartbeats: &Heartbeats) -> Infallible {
+    tokio::select! {
+        never = search_on_request(app, files, heartbeats) => never,
+        never = search_periodically(app, files) => never,
+    }
+}
+
+/// Only warns: the writer may be a deployment or logrotate, whose files the app doesn't miss.
+async fn search_periodically(app: &str, files: &Files) -> Infallible {
+    let (mut found, mut _fault, mut duration) = (Vec::new(), None, Duration::ZERO);
+    loop {
+        let interval = if found.is_empty() { PERIODIC_INTERVAL } else { REPEAT_INTERVAL };
+        sleep(interval.max(PERIODIC_PAUSE_FACTOR * duration)).await;
+        duration = search(files, false, &mut found).await;
+        _fault = describe(app, &found)
+            .map(|problem| faults::raise_at(Severity::Warning, FaultCause::StrayFiles, &problem));
+    }
+}
+
+async fn search_on_request(app: &str, files: &Files, heartbeats: &Heartbeats) -> Infallible {
     let publish = |searches, found: &[String]| {
         heartbeats.update(|next| {
             next.primary.iter_mut().for_each(|it| (it.searches, it.stray_files) = (searches, found.to_vec()));
@@ -46,14 +82,8 @@ pub(crate) async fn serve(app: &str, files: &Files, heartbeats: &Heartbeats) -> 
         // A command that still sees the even number has made its changes before this search.
         publish(searches + 1, &found);
         heartbeats.wait_for(|state| (state.sent.primary.as_ref()?.searches > searches).then_some(())).await;
-        let began = Instant::now();
-        match files.find_strays().await {
-            Ok(now) => found = now,
-            Err(error) => {
-                note!("warning: can't search for files that were written on this standby: {error:#}")
-            }
-        }
-        (searches, pause) = (searches + 2, sleep(PAUSE_FACTOR * began.elapsed()));
+        let duration = search(files, true, &mut found).await;
+        (searches, pause) = (searches + 2, sleep(PAUSE_FACTOR * duration));
         _fault = describe(app, &found).map(|problem| faults::raise(FaultCause::StrayFiles, &problem));
         publish(searches, &found);
     }

@@ -294,9 +294,9 @@ impl Files {
     }
 
     /// The first files that another program has written on this standby.
-    pub(crate) async fn find_strays(&self) -> anyhow::Result<Vec<String>> {
+    pub(crate) async fn find_strays(&self, is_for_job: bool) -> anyhow::Result<Vec<String>> {
         let mut replica = self.replica.clone().lock_owned().await;
-        spawn_blocking(move || replica.find_strays()).await?
+        spawn_blocking(move || replica.find_strays(is_for_job)).await?
     }
 
     /// Prepares the directories for the app, and makes its commits wait for them.

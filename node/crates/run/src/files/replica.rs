@@ -210,8 +210,9 @@ impl Replica {
         })
     }
 
-    /// The first files of a standby whose content it hasn't written itself. A takeover would set them aside.
-    pub(super) fn find_strays(&mut self) -> anyhow::Result<Vec<String>> {
+    /// The first files of a standby whose content it hasn't written itself. A takeover would set them aside. Rows may
+    /// refer to those of a job, so they remain a fault after that.
+    pub(super) fn find_strays(&mut self, is_for_job: bool) -> anyhow::Result<Vec<String>> {
         let (Role::Standby(Some((owners, _))), mut strays) = (&self.role, Vec::new()) else {
             return Ok(Vec::new());
         };
@@ -231,7 +232,9 @@ impl Replica {
                 Ok(())
             };
             root.scan(Path::new(""), &mut |_, _| Ok(()), &mut visit)?;
-            root.first_sync.set_pending(strays.len() > before);
+            if is_for_job {
+                root.first_sync.set_pending(strays.len() > before);
+            }
         }
         Ok(abridge(strays.into_iter()))
     }
