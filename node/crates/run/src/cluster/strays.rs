@@ -20,6 +20,8 @@ const PAUSE_FACTOR: u32 = 10;
 const PERIODIC_INTERVAL: Duration = Duration::from_secs(60);
 /// Limits periodic searches to a hundredth of the time, as a takeover has to wait for a running one.
 const PERIODIC_PAUSE_FACTOR: u32 = 100;
+/// A search may have been slow only because the disk had stalled.
+const MAX_PERIODIC_PAUSE: Duration = Duration::from_secs(600);
 /// How long a command waits for the result. The status shows a later one.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -33,35 +35,42 @@ fn describe(app: &str, files: &[String]) -> Option<String> {
     })
 }
 
-/// Updates `found`, and returns how long that took.
-async fn search(files: &Files, is_for_job: bool, found: &mut Vec<String>) -> Duration {
+fn describe_failure(error: &anyhow::Error) -> String {
+    format!("can't search for files that were written on this standby: {error:#}")
+}
+
+/// The files that a search has found, and how long it took.
+type SearchResult = (anyhow::Result<Vec<String>>, Duration);
+
+async fn search(files: &Files, is_for_job: bool) -> SearchResult {
     // A long copy must not count, or it would postpone the next search.
     files.wait_idle().await;
     let began = Instant::now();
-    match files.find_strays(is_for_job).await {
-        Ok(now) => *found = now,
-        Err(error) => note!("warning: can't search for files that were written on this standby: {error:#}"),
-    }
-    began.elapsed()
+    (files.find_strays(is_for_job).await, began.elapsed())
 }
 
 /// As the app's command: lists a fault for as long as such files exist.
 pub(crate) async fn serve(app: &str, files: &Files, heartbeats: &Heartbeats) -> Infallible {
     tokio::select! {
         never = search_on_request(app, files, heartbeats) => never,
-        never = search_periodically(app, files) => never,
+        never = search_periodically(app, || search(files, false)) => never,
     }
 }
 
 /// Only warns: the writer may be a deployment or logrotate, whose files the app doesn't miss.
-async fn search_periodically(app: &str, files: &Files) -> Infallible {
-    let (mut found, mut _fault, mut duration) = (Vec::new(), None, Duration::ZERO);
+async fn search_periodically<F: Future<Output = SearchResult>>(
+    app: &str,
+    search: impl Fn() -> F,
+) -> Infallible {
+    let (mut pause, mut _fault) = (PERIODIC_INTERVAL, None);
     loop {
-        let interval = if found.is_empty() { PERIODIC_INTERVAL } else { REPEAT_INTERVAL };
-        sleep(interval.max(PERIODIC_PAUSE_FACTOR * duration)).await;
-        duration = search(files, false, &mut found).await;
-        _fault = describe(app, &found)
-            .map(|problem| faults::raise_at(Severity::Warning, FaultCause::StrayFiles, &problem));
+        sleep(pause).await;
+        let (found, duration) = search().await;
+        let problem =
+            found.map_or_else(|error| Some(describe_failure(&error)), |found| describe(app, &found));
+        let interval = if problem.is_none() { PERIODIC_INTERVAL } else { REPEAT_INTERVAL };
+        pause = (PERIODIC_PAUSE_FACTOR * duration).clamp(interval, MAX_PERIODIC_PAUSE);
+        _fault = problem.map(|problem| faults::raise_at(Severity::Warning, FaultCause::StrayFiles, &problem));
     }
 }
 
@@ -82,7 +91,11 @@ async fn search_on_request(app: &str, files: &Files, heartbeats: &Heartbeats) ->
         // A command that still sees the even number has made its changes before this search.
         publish(searches + 1, &found);
         heartbeats.wait_for(|state| (state.sent.primary.as_ref()?.searches > searches).then_some(())).await;
-        let duration = search(files, true, &mut found).await;
+        let (result, duration) = search(files, true).await;
+        match result {
+            Ok(now) => found = now,
+            Err(error) => note!("warning: {}", describe_failure(&error)),
+        }
         (searches, pause) = (searches + 2, sleep(PAUSE_FACTOR * duration));
         _fault = describe(app, &found).map(|problem| faults::raise(FaultCause::StrayFiles, &problem));
         publish(searches, &found);
@@ -102,4 +115,22 @@ pub(super) async fn request(data_dir: &Path, app: &str) -> Option<String> {
         Some(heartbeats.wait_for(|state| primary(state).filter(|now| now.searches >= wanted)).await)
     };
     describe(app, &timeout(RESULT_TIMEOUT, searched).await.ok()??.stray_files)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_search_that_stalls_and_fails_is_reported_and_repeated() {
+        let first = Cell::new(Some((Err(anyhow::anyhow!("I/O error")), Duration::from_secs(60))));
+        let search = || std::future::ready(first.take().unwrap_or((Ok(Vec::new()), Duration::ZERO)));
+        let mut searches = std::pin::pin!(search_periodically("shop", search));
+        let fault = || faults::current().into_iter().find(|fault| fault.cause == FaultCause::StrayFiles);
+        let _ = timeout(2 * PERIODIC_INTERVAL, &mut searches).await;
+        assert!(fault().unwrap().problem.ends_with("I/O error"));
+        let _ = timeout(MAX_PERIODIC_PAUSE, &mut searches).await;
+        assert_eq!(fault(), None);
+    }
 }
