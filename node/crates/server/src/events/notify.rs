@@ -8,7 +8,7 @@ use super::EventStore;
 use super::log::{EventKind, EventLog, NewEvent, StoredEvent};
 use super::tracker::FaultTracker;
 use crate::health::responses::{Member, MemberList};
-use crate::health::{FaultCause, FindingId, Severity};
+use crate::health::{FaultCause, Finding, FindingId, Severity};
 use crate::webhook::WebhookClient;
 use futures_util::FutureExt as _;
 use quire_node_engine::node::Node;
@@ -23,7 +23,7 @@ use tracing::warn;
 
 /// How long a fault lasts before it is reported, and is gone before the recovery is. A restart takes less.
 const HOLD_TIME: Duration = Duration::from_secs(20);
-/// Each pair of messages within this time doubles the wait before a recovery or a further fault is reported.
+/// Each pair of messages within this time doubles the wait before a recovery or a recurring fault is reported.
 const DAMPING_WINDOW: Duration = Duration::from_secs(3600);
 const MAX_DOUBLINGS: usize = 6;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,6 +42,17 @@ struct Notified {
     faults: BTreeSet<FindingId>,
     /// The sequence number of the last failover.
     failover: u64,
+}
+
+impl Notified {
+    fn of(event: &StoredEvent) -> Option<Notified> {
+        (event.subject == SUBJECT).then(|| serde_json::from_str(&event.state).ok())?
+    }
+
+    /// Whether it lists this fault, for any database. A node may have thousands, which can fail one after another.
+    fn mentions(&self, id: &FindingId) -> bool {
+        self.faults.iter().any(|it| (it.cause, &it.node, &it.app) == (id.cause, &id.node, &id.app))
+    }
 }
 
 /// A message that is due.
@@ -68,10 +79,9 @@ impl DueMessage {
             Duration::from_millis(clocks.get(&event.node).unwrap_or(&now).abs_diff(event.time))
         };
         let latest = log.latest(SUBJECT);
-        let deliveries = log.events().iter().filter(|event| event.subject == SUBJECT);
+        let deliveries = log.events().iter().filter_map(Notified::of);
         // An isolated node may deliver last, without knowing of the failovers that others have reported.
         let last = deliveries
-            .filter_map(|event| serde_json::from_str::<Notified>(&event.state).ok())
             .reduce(|earlier, later| Notified { failover: earlier.failover.max(later.failover), ..later });
         let last = last.unwrap_or(Notified { level: Severity::Ok, faults: BTreeSet::new(), failover: 0 });
         let recent = || log.events().iter().filter(|event| age(event) < DAMPING_WINDOW);
@@ -83,17 +93,23 @@ impl DueMessage {
         let failovers = Vec::from_iter(failovers);
         let lasting = || faults.lasting(HOLD_TIME).map(|fault| &fault.finding);
         let is_worse = lasting().any(|finding| finding.level > last.level);
-        let has_further_fault = last.faults.len() < MAX_FAULTS
-            && lasting().any(|finding| finding.level == last.level && !last.faults.contains(&finding.id()));
+        // While a recovery is damped, the last message's level must not hide other faults.
+        let level = if faults.better_for(last.level) >= HOLD_TIME { verdict.level } else { last.level };
+        let further_faults = || {
+            let ids = lasting().filter(|finding| finding.level == level).map(Finding::id);
+            ids.filter(|id| last.faults.len() < MAX_FAULTS && !last.faults.contains(id))
+        };
+        let is_new = |id: FindingId| !recent().filter_map(Notified::of).any(|sent| sent.mentions(&id));
         let is_better = last.level > Severity::Ok && faults.better_for(last.level) >= damping;
         // A failover is urgent, unless it continues an incident.
         let is_first_failover = !failovers.is_empty()
             && recent().all(|it| it.kind != EventKind::AppFailover || it.sequence > last.failover);
-        let has_waited = latest.is_none_or(|event| age(event) >= damping);
+        let has_waited = |time| latest.is_none_or(|event| age(event) >= time);
         if !(is_worse
             || is_better
             || is_first_failover
-            || has_waited && (has_further_fault || !failovers.is_empty()))
+            || has_waited(HOLD_TIME) && further_faults().any(is_new)
+            || has_waited(damping) && (further_faults().next().is_some() || !failovers.is_empty()))
         {
             return None;
         }

@@ -371,6 +371,28 @@ fn a_flapping_fault_is_damped() {
     assert_eq!(cluster.sent.last(), Some(&"the cluster has recovered"));
 }
 
+/// Regression: while another fault was flapping, "app is down" waited for minutes.
+#[test]
+fn a_new_fault_is_not_damped() {
+    for has_quorum in [true, false] {
+        let mut cluster = Cluster::new();
+        for _ in 0..4 {
+            cluster.members[1]["reachable"] = json!(false);
+            cluster.run(30);
+            cluster.members[1]["reachable"] = json!(true);
+            cluster.run(200);
+        }
+        (cluster.members[1]["reachable"], cluster.has_quorum) = (json!(false), has_quorum);
+        cluster.run(30);
+        assert_eq!(std::mem::take(&mut cluster.sent).len(), 9);
+        (cluster.app(2)["since"], cluster.has_quorum) = (Value::Null, true);
+        cluster.run(24);
+        assert_eq!(cluster.sent, ["the cluster is degraded"]);
+        cluster.run(7200);
+        assert_eq!(cluster.sent.len(), 1);
+    }
+}
+
 #[test]
 fn what_recurs_displaces_only_itself() {
     let mut log = EventLog::default();
