@@ -68,6 +68,20 @@ fn a_stopped_node_fails_no_request() {
     });
 }
 
+/// Regression: the app was away until its claim had expired.
+#[test]
+fn an_app_moves_before_its_node_is_removed() {
+    if !have_app() {
+        return;
+    }
+    let site = Site::with_web();
+    quire_json(&["remove", "1", "--yes", "--http-addr", &site.test.node(2).http]);
+    let started = |node| site.commands[&node].stderr_text().contains("web.py has started");
+    assert!(started(2) || started(3));
+    let output = site.commands[&1].stderr_text();
+    assert!(output.contains("was stopped on this node: moved to another node"), "{output}");
+}
+
 /// Regression: a second command inherited that duty, and replaced the restarting node by one without its flags.
 #[test]
 fn a_command_does_not_take_charge_of_a_node_that_runs_by_itself() {

@@ -7,10 +7,11 @@ use super::{Params, body};
 use crate::health::survey::{PROBE_TIMEOUT, probe};
 use axum::body::Bytes;
 use axum::extract::State;
+use quire_node_engine::cluster::apps::moves;
 use quire_node_engine::cluster::{membership, names, rotation};
 use quire_node_engine::node::leader;
 use serde_json::{Value, json};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tracing::info;
 
 /// Default timeout of a leadership transfer.
@@ -44,7 +45,10 @@ pub(super) async fn remove(State(api): ApiState, params: Params, request: Bytes)
     let id = names::resolve(&api.node, &member).await.map_err(|error| error.to_string())?;
     let timeout = params.duration("timeout")?.unwrap_or(REMOVE_TIMEOUT);
     info!(node = id, name = api.node.names.get(id), "removing a member");
-    membership::remove(&api.node, id, timeout).await?;
+    // A removed node can't release its claims, so its apps would be down until those expire.
+    let began = Instant::now();
+    let _ = tokio::time::timeout(timeout / 3, moves::move_all_from(&api.node, id)).await;
+    membership::remove(&api.node, id, timeout.saturating_sub(began.elapsed())).await?;
     Ok(body(&json!({}), false))
 }
 
