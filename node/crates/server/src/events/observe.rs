@@ -244,6 +244,7 @@ impl Observer<'_> {
         match (exit, &starts_and_stops[..]) {
             (Some(exit), _) if exit.failed => Err(exit.reason.clone()),
             (_, [.., STOPPING]) => Ok(format!("node {label} was stopped")),
+            _ if self.list.nodes.iter().all(|member| member.id != from) => Ok("its node was removed".into()),
             // Versions up to 0.4.0 don't record their stop. If such a node stays down, that is reported as a fault.
             _ if earlier.is_empty() && (is_down || !later.is_empty()) => {
                 Ok(format!("node {label} was stopped, or has failed"))

@@ -182,6 +182,19 @@ fn a_revert_is_no_failover() {
     assert!(cluster.sent.is_empty(), "{:?}", cluster.sent);
 }
 
+/// Regression: the reason was "its command was stopped".
+#[test]
+fn a_removal_explains_why_an_app_has_left() {
+    let mut cluster = Cluster::new();
+    cluster.start_app(1);
+    cluster.members.as_array_mut().unwrap().pop();
+    cluster.run(2);
+    assert_eq!(
+        cluster.story().last().unwrap(),
+        "app shop has moved from node 3 to node b: its node was removed"
+    );
+}
+
 #[test]
 fn a_rolling_restart_sends_nothing() {
     let mut cluster = Cluster::new();
