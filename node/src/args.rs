@@ -223,7 +223,7 @@ pub enum CliCommand {
     /// Remove a node from the cluster permanently.
     #[command(
         long_about = "Remove a member from the cluster permanently, voter or read replica, running or not. \
-        A leader transfers leadership first. Removal requires a majority of the voters. \
+        Its leadership and its --single apps first move to other nodes. Removal requires a majority of the voters. \
         The removed node reports this in its log and its status, and serves no more writes; stop it. Its id \
         must never be used again: the machine may come back under a new id, with an empty directory and --join."
     )]

@@ -5,7 +5,7 @@ use super::confirm;
 use crate::args::{ClientArgs, LeaderArgs, RemoveArgs};
 use quire_node_server::health::responses::Member;
 use serde::Deserialize as _;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::process::ExitCode;
 
 /// Transfers leadership if requested, and prints the leader. Fails if there is none or the transfer fails.
@@ -30,13 +30,22 @@ pub fn remove(args: &RemoveArgs) -> anyhow::Result<ExitCode> {
     if confirm::is_needed(args.confirm) {
         confirm_removal(&client, id)?;
     }
-    client.delete_json("/remove", &json!({ "id": id }))?;
+    request_removal(&client, id)?;
     print(
         args.client.json,
         &json!({ "removed": id }),
         format_args!("node {id} is not a member any more; stop it, and never use its id again"),
     );
     Ok(ExitCode::SUCCESS)
+}
+
+/// Removes member `id`, and prints the node's warnings.
+pub(super) fn request_removal(client: &Client, id: &str) -> anyhow::Result<()> {
+    let response = client.delete_json("/remove", &json!({ "id": id }))?;
+    for warning in response["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        eprintln!("quire: warning: {warning}; see `quire status`");
+    }
+    Ok(())
 }
 
 /// Shows the members, and prompts for confirmation before member `id` is removed.

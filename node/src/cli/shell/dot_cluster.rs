@@ -90,6 +90,6 @@ pub(super) fn remove(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
     if shell.may_ask() {
         crate::cli::members::confirm_removal(&client, id)?;
     }
-    client.delete_json("/remove", &json!({ "id": id }))?;
+    crate::cli::members::request_removal(&client, id)?;
     Ok(shell.output.line(&format!("node {id} is removed"))?)
 }

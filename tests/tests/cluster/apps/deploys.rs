@@ -68,18 +68,50 @@ fn a_stopped_node_fails_no_request() {
     });
 }
 
+/// Removes the first node, and returns the command's warnings.
+fn remove_first_node(site: &Site) -> String {
+    let output = quire(&["remove", "1", "--yes", "--http-addr", &site.test.node(2).http]);
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stderr).unwrap()
+}
+
+fn check_removal_under(leader: &Programs) {
+    let mut test = TestCluster::prepare(3, &[]);
+    test.node_mut(3).program.clone_from(&leader.quire);
+    test.cluster.start().unwrap();
+    let mut site = Site { commands: BTreeMap::new(), test, ip: unique_loopback_address() };
+    for (node, text) in [(1, "has started"), (2, "standing by")] {
+        site.start_web(node, &[]);
+        site.wait(text, || site.commands[&node].stderr_text().contains(text));
+    }
+    site.test.make_leader(3);
+    assert_eq!(remove_first_node(&site), "");
+    assert!(site.commands[&2].stderr_text().contains("web.py has started"), "{}", site.printed());
+    assert!(site.printed().contains("was stopped on this node: moved to another node"), "{}", site.printed());
+}
+
+for_each_release!(from_69c8393 = "69c8393": an_app_moves_before_its_node_is_removed);
+
 /// Regression: the app was away until its claim had expired.
+fn an_app_moves_before_its_node_is_removed(released: &Programs) {
+    [programs(), released].into_iter().for_each(check_removal_under);
+}
+
 #[test]
-fn an_app_moves_before_its_node_is_removed() {
+fn a_removal_warns_of_an_app_that_has_not_moved() {
     if !have_app() {
         return;
     }
-    let site = Site::with_web();
-    quire_json(&["remove", "1", "--yes", "--http-addr", &site.test.node(2).http]);
-    let started = |node| site.commands[&node].stderr_text().contains("web.py has started");
-    assert!(started(2) || started(3));
-    let output = site.commands[&1].stderr_text();
-    assert!(output.contains("was stopped on this node: moved to another node"), "{output}");
+    let mut site = Site::with_web();
+    [2, 3].into_iter().for_each(|node| fs::write(site.file(node, "broken"), "").unwrap());
+    let warning = remove_first_node(&site);
+    assert!(warning.contains("app web ran on that node, and may be down"), "{warning}");
+
+    site = Site::new(3);
+    site.start(1, &["--single=idle"], IDLE);
+    site.expect("ok", "", json!({ "state": "running" }));
+    let warning = remove_first_node(&site);
+    assert!(warning.contains("it has no standby"), "{warning}");
 }
 
 /// Regression: a second command inherited that duty, and replaced the restarting node by one without its flags.

@@ -7,12 +7,13 @@ use super::{Params, body};
 use crate::health::survey::{PROBE_TIMEOUT, probe};
 use axum::body::Bytes;
 use axum::extract::State;
+use quire_node_core::apps::printable;
 use quire_node_engine::cluster::apps::moves;
 use quire_node_engine::cluster::{membership, names, rotation};
 use quire_node_engine::node::leader;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
-use tracing::info;
+use tracing::{info, warn};
 
 /// Default timeout of a leadership transfer.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,9 +48,12 @@ pub(super) async fn remove(State(api): ApiState, params: Params, request: Bytes)
     info!(node = id, name = api.node.names.get(id), "removing a member");
     // A removed node can't release its claims, so its apps would be down until those expire.
     let began = Instant::now();
-    let _ = tokio::time::timeout(timeout / 3, moves::move_all_from(&api.node, id)).await;
+    let unmoved = moves::move_all_from(&api.node, id, timeout / 3).await;
     membership::remove(&api.node, id, timeout.saturating_sub(began.elapsed())).await?;
-    Ok(body(&json!({}), false))
+    let describe = |(app, why)| printable(&format!("app {app} ran on that node, and may be down: {why}"));
+    let warnings = Vec::from_iter(unmoved.into_iter().map(describe));
+    warnings.iter().for_each(|warning| warn!(node = id, "{warning}"));
+    Ok(body(&if warnings.is_empty() { json!({}) } else { json!({ "warnings": warnings }) }, false))
 }
 
 pub(super) async fn rotate_key(State(api): ApiState) -> HttpResult {

@@ -3,20 +3,20 @@
 //! so a move ends even if its caller or the leader is lost. A new leader restarts its timeout. A second move
 //! replaces the first, and returns to the same node if it fails.
 
-use super::{CHANGE_TIMEOUT, fetch, placement, request, update};
+use super::{CHANGE_TIMEOUT, fetch, request, update};
 use crate::cluster::client::{LeaderError, call_leader};
 use crate::cluster::message::{AppRequest, PeerResponse, nonce};
 use crate::node::Node;
 use crate::runtime::clock;
 use futures_util::future::join_all;
+use quire_node_core::apps::RunReport;
 use quire_node_core::apps::record::{AppMove, AppRecord, MoveEnd, MoveStage};
-use quire_node_core::apps::{Placement, RunReport, Whereabouts};
 use quire_raft::NodeId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
-use tracing::{info, warn};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tracing::info;
 
 /// Default timeout for an app to become healthy on its new node.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -189,20 +189,23 @@ pub async fn move_app(
     })?
 }
 
-/// Moves each app that runs on a member and has a ready standby, and waits until those moves have ended.
-pub async fn move_all_from(node: &Arc<Node>, id: NodeId) {
-    let can_leave = move |now: Placement| {
-        now.holder_id == Some(id) && now.has_ready_standby && now.target == Whereabouts::Nowhere
-    };
+/// Moves the `--single` apps that run on a member. Returns each one that hasn't moved within `limit`, with the reason.
+pub async fn move_all_from(node: &Arc<Node>, id: NodeId, limit: Duration) -> Vec<(String, String)> {
     let mut records = node.app_records();
     records.retain(|_, record| record.nodes.get(&id).is_some_and(|declared| declared.single));
-    join_all(records.into_keys().map(|app| async move {
-        if placement(node, &app).await.is_some_and(can_leave)
-            && command_on(node, id, &app).await.is_some_and(|run| run.version.is_some())
-            && let Err(error) = move_app(node, &app, None, None).await
-        {
-            warn!(app, "can't move the app: {error}");
+    let deadline = Instant::now() + limit;
+    let moves = records.into_iter().map(|(app, record)| async move {
+        // A member that doesn't respond loses its apps in a failover.
+        timeout_at(deadline, command_on(node, id, &app)).await.ok()??.since?;
+        if record.nodes.len() == 1 {
+            return Some((app, "it has no standby".into()));
         }
-    }))
-    .await;
+        let why = match timeout_at(deadline, move_app(node, &app, None, None)).await {
+            Ok(Ok(ended)) => format!("it has failed on node {}: {}", node.label(ended.to.node), ended.error?),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "it isn't healthy on another node yet".into(),
+        };
+        Some((app, why))
+    });
+    join_all(moves).await.into_iter().flatten().collect()
 }
