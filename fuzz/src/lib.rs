@@ -14,6 +14,8 @@ pub mod wal_model;
 #[allow(dead_code, reason = "`wal_model` uses only some of the VFS's test helpers")]
 #[path = "../../vfs/tests/all/common.rs"]
 mod common;
+#[path = "../../tests/src/skip.rs"]
+mod skip;
 
 /// A directory for this process, in memory if possible. libFuzzer exits without running destructors, so the directories of
 /// earlier processes are removed here.
