@@ -1,11 +1,11 @@
 //! What has happened in a cluster, for `quire events`, the console and `--notify`.
 //!
 //! Events are not in the Raft log, so they are recorded and read without a quorum. Each node keeps a copy of all events
-//! ([`log`]), and the members exchange what they lack ([`exchange`]) after each evaluation of the verdict.
+//! (`log`), and the members exchange what they lack (`exchange`) after each evaluation of the verdict.
 //!
 //! Each event sets the *state* of a *subject*, such as "down" for a member. The leader compares what it observes with the
-//! latest state of each subject, and records the differences ([`observe`]). So a new leader continues where the last one
-//! stopped, and records again whatever was lost with it. Notifications keep their state in the same way ([`notify`]).
+//! latest state of each subject, and records the differences (`observe`). So a new leader continues where the last one
+//! stopped, and records again whatever was lost with it. Notifications keep their state in the same way (`notify`).
 //!
 //! `DIR/events` has the events as a JSON array. If it can't be read, the node gets them from the other members again.
 
