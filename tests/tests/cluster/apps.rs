@@ -777,6 +777,8 @@ fn a_command_waits_for_a_fenced_database() {
     site.test.stop(1);
     fs::File::options().write(true).open(site.test.node(1).database("app")).unwrap().set_len(4096).unwrap();
     site.test.start_node(1);
+    // A command that finds no node would start its own.
+    site.test.leader();
 
     // One path is linked already, and the other isn't.
     let mut commands =
