@@ -358,6 +358,8 @@ fn a_read_replica_is_removed() {
     let member = || fixture.test.cluster.nodes.iter().all(is_member);
     fixture.test.wait("the replica to be a member", member);
     fixture.wait_ready(id);
+    // A node that is removed while it still joins exits instead.
+    fixture.test.wait("the end of its join", || node(fixture, id).log().contains("phase=\"member\""));
     fixture.test.wait_applied("main");
     quire_json(&["remove", &id.to_string(), "--http-addr", &node(fixture, id).http]);
     assert_removed(fixture, id);
