@@ -1,6 +1,6 @@
 //! `quire leader`, `quire remove` and `quire rotate-key`: leadership, membership and the cluster key.
 
-use super::client::{Client, members, print};
+use super::client::{Client, list, members, print};
 use super::confirm;
 use crate::args::{ClientArgs, LeaderArgs, RemoveArgs};
 use quire_node_server::health::responses::Member;
@@ -42,7 +42,7 @@ pub fn remove(args: &RemoveArgs) -> anyhow::Result<ExitCode> {
 /// Removes member `id`, and prints the node's warnings.
 pub(super) fn request_removal(client: &Client, id: &str) -> anyhow::Result<()> {
     let response = client.delete_json("/remove", &json!({ "id": id }))?;
-    for warning in response["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+    for warning in list(&response["warnings"]).filter_map(Value::as_str) {
         eprintln!("quire: warning: {warning}; see `quire status`");
     }
     Ok(())
