@@ -15,13 +15,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The released commits, oldest first.
-const COMMITS: [&str; 6] = [
+const COMMITS: [&str; 7] = [
     "427364ea24b0bc75f35799104527814edddb4779",
     "67ea524c6c53325ac0007b1b812f998dee1c8db5",
     "ed28026b051df948d29977a6ae829f2d6028c389",
     "8ade02ed725e3c5d6437d9427439986e7d925cde",
     "5fdd0aa717d06bcf7dce8acbd401562ae5eee003",
     "69c83933e304fecf49acdf16d2a9f537ce3b1f2f",
+    "7c38fc1ace7832686a27084dd4d5b1542d9b35b3",
 ];
 
 /// Runs functions that take [`Programs`] as tests, in a module `from_COMMIT` for each released commit. `.ci/setup.sh`
@@ -41,6 +42,7 @@ macro_rules! for_each_release {
     (with files: $($test:ident),+) => {
         $crate::for_each_release!(from_5fdd0aa = "5fdd0aa": $($test),+);
         $crate::for_each_release!(from_69c8393 = "69c8393": $($test),+);
+        $crate::for_each_release!(from_7c38fc1 = "7c38fc1": $($test),+);
     };
     ($module:ident = $commit:literal: $($test:ident),+) => {
         mod $module {
