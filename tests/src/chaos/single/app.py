@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 from app_files import Files, Format1Files
-from uploader import first_commit
+from uploader import first_commit, writers
 
 journal, logs, seed, pipeline, node, address, ticks, files_format, load = sys.argv[1:]
 is_light = load == "light"
@@ -75,7 +75,8 @@ with first_commit(Path(journal).parent, node, run, is_light):
     threading.Thread(target=serve, daemon=True).start()
     db = sqlite3.connect(f"file:app.db?pipeline={pipeline}", timeout=1, isolation_level=None, uri=True)
     log = os.open(journal, os.O_WRONLY | os.O_APPEND)
-    files = (Format1Files if files_format == "1" else Files)(f"{logs}/{run}", seed, is_light)
+    shared_writers = writers(Path(journal).parent, node, is_light)
+    files = (Format1Files if files_format == "1" else Files)(f"{logs}/{run}", seed, is_light, shared_writers)
     # A plain read: what it finds is all that it ever learns of earlier runs.
     n = persist(last) + 1
     began = persist(write)

@@ -14,6 +14,8 @@ import stat
 import threading
 import time
 
+from open_files import Change, RemoteWriter, Writer
+
 # Files, links and directories share these names, so a name changes its type.
 LEAVES = ["a", "b.txt", "c d", "é", ".f", "key", "x.log", "y.lock", "node_modules"]
 MAX_DEPTH = 3
@@ -23,14 +25,18 @@ MIN_NAMES = 60
 EVENTS, RECORD_BYTES = "events", 64
 # The file that is written over several commits, the one that exceeds 100 MiB, and the directory of `Files.compact`.
 UPLOAD, HUGE, STORE = "upload", "huge", "store"
-RESERVED = EVENTS, UPLOAD, HUGE
+# The files that several processes keep open, and the sizes at which storing changes its method.
+SHARED = "shared0", "shared1", "shared2"
+THRESHOLDS = 32 << 10, 256 << 10, 1 << 20, 16 << 20
+SHARED_CHANGES = {"append": 6, "pwrite": 4, "rewrite": 4, "map": 6, "map_briefly": 4, "map_twice": 0.5, "close": 1}
+RESERVED = EVENTS, UPLOAD, HUGE, *SHARED
 # A modification time before this one was set by the app. Others can't be predicted.
 MAX_SET_TIME_NS = 10**18
 LINK = stat.S_IFLNK | 0o777
 WEIGHTS = {
     "create": 24, "overwrite": 8, "patch": 8, "replace": 10, "append": 12, "rotate": 1, "rename": 8, "delete": 8,
     "chmod": 6, "symlink": 4, "hard_link": 4, "mkdir": 10, "rename_dir": 4, "delete_dir": 4, "touch": 6, "chown": 6,
-    "upload": 6, "huge": 0.3,
+    "upload": 6, "huge": 0.3, "shared": 30,
 }
 File = collections.namedtuple("File", "mode data owner time", defaults=[os.geteuid(), None])
 
@@ -78,10 +84,11 @@ class Impossible(Exception):
 
 
 class Files:
-    def __init__(self, log, seed, is_light):
-        """With `is_light`, only an upload gets large, and compactions are slow."""
+    def __init__(self, log, seed, is_light, writers: dict[str, Writer | RemoteWriter]):
+        """With `is_light`, only an upload gets large, and compactions are slow. `writers` change the files of `SHARED`."""
         os.umask(0)
-        self.is_light = is_light
+        self.is_light, self.writers = is_light, writers
+        self.shared_changed_at: dict[str, int] = {}
         self.log, self.seed = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644), seed
         self.files, self.events, self.uploading, self.compactor = {}, None, None, None
         self.n, self.kind = 0, "start"
@@ -248,6 +255,48 @@ class Files:
             self.announce({HUGE: File(mode, data.ljust(101 << 20, b"\0"))}, partial=HUGE)
             put(HUGE, os.O_CREAT | os.O_EXCL, data, mode)
             os.truncate(f"data/{HUGE}", 101 << 20)
+
+    def shared(self) -> None:
+        role, name = self.pick(self.writers), self.pick(SHARED)
+        if name not in self.files:
+            self.add(name, stat.S_IFREG | 0o644, self.shared_content())
+        old = self.files[name].data
+        # Over the last threshold, a change in the middle may be stored late if the file also grows.
+        if len(old) > THRESHOLDS[-1] and self.shared_changed_at.get(name) == self.n:
+            raise Impossible
+        self.shared_changed_at[name] = self.n
+        change = self.shared_change(name, old)
+        kept = b"" if change.kind == "rewrite" else old[change.offset + len(change.data) :]
+        new = old[: change.offset] + change.data + kept
+        self.kind = f"{change.kind} by {role}"
+        self.announce({name: self.files[name]._replace(data=new)}, partial=name)
+        try:
+            self.writers[role].apply(change)
+        except ConnectionError:
+            self.kind = f"no {role}"
+            self.write_line()
+            put(name, os.O_TRUNC, new)
+
+    def shared_change(self, name: str, old: bytes) -> Change:
+        (kind,) = self.random.choices(list(SHARED_CHANGES), SHARED_CHANGES.values())
+        path, offset, record = f"data/{name}", self.random.randrange(len(old)), self.random.randbytes(RECORD_BYTES)
+        if kind == "close":
+            return Change(kind, path)
+        if kind == "append":
+            return Change(kind, path, len(old), record)
+        if kind != "rewrite":
+            return Change(kind, path, offset, record[: len(old) - offset])
+        start = self.pick([0, offset])
+        if self.random.random() < 0.6:
+            # It looks like an append, unless the whole file is read.
+            changed = old[:offset] + record + old[offset + RECORD_BYTES :] + record
+            return Change(kind, path, start, changed[start:])
+        return Change(kind, path, 0, self.shared_content())
+
+    def shared_content(self) -> bytes:
+        """Its size is just below or above a threshold."""
+        (threshold,) = self.random.choices(THRESHOLDS, [4, 4, 0, 0] if self.is_light else [4, 4, 4, 1])
+        return self.random.randbytes(RECORD_BYTES).ljust(threshold + self.pick([-100, 100]), b"\1")
 
     def touch(self):
         name, set_time = self.unshared(stat.S_IFREG), self.random.randrange(MAX_SET_TIME_NS)

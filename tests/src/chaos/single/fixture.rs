@@ -34,9 +34,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
-const SCRIPTS: [(&str, &str); 3] = [
+const SCRIPTS: [(&str, &str); 4] = [
     ("app.py", include_str!("app.py")),
     ("app_files.py", include_str!("app_files.py")),
+    ("open_files.py", include_str!("open_files.py")),
     ("uploader.py", include_str!("uploader.py")),
 ];
 const PYTHON: &str = "/usr/bin/python3";

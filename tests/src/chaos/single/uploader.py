@@ -23,12 +23,15 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from open_files import RemoteWriter, Writer, serve, socket_path
+
 TABLE = "CREATE TABLE IF NOT EXISTS uploads(name TEXT UNIQUE, size, node, started, has_file DEFAULT 1)"
 # Each job ends with a file in this directory, which no commit follows.
 RECEIPTS = Path("data/uploads/receipts")
 # The number of files that a store keeps. All rows stay.
 KEPT_FILES = 60
 LARGE_BYTES = 4 << 20
+WRITER_ROLES = "worker", "cron"
 
 
 def directory(store: int) -> Path:
@@ -159,9 +162,19 @@ def first_commit(top: Path, node: str, run: str, is_light: bool) -> Iterator[Non
     os.write(writer, b"!")
 
 
+def writers(top: Path, node: str, is_light: bool) -> dict[str, Writer | RemoteWriter]:
+    """The processes that keep files open for the app. A released version has no stores, and would lose writes."""
+    if not Process(top, node, "app").stores:
+        return {}
+    others = () if is_light else WRITER_ROLES
+    return {"app": Writer(), **{role: RemoteWriter(socket_path(top, node, role)) for role in others}}
+
+
 def main() -> None:
     top, node, role, *job = sys.argv[1:]
     process = Process(Path(top), node, role)
+    if role in WRITER_ROLES:
+        serve(socket_path(Path(top), node, role))
     if role == "cron":
         process.cron(job)
     elif role == "seed":
