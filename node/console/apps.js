@@ -33,6 +33,7 @@ import { nodeName } from './members.js';
  * @property {string[]} [excluded]
  * @property {string[]} set_aside
  * @property {{ pattern: string, percent: number }[]} [costly]
+ * @property {{ path: string, reason: string }[]} [unverified]
  */
 
 /** @param {number} time */
@@ -62,13 +63,15 @@ export function describeApp(app, names) {
     ...(truncated ? [`More unreplicated paths on ${on(id)} are not listed`] : []),
   ]);
   const copies = replicated.flatMap((report) => {
-    const { node: id, problem, skipped, more_skipped: more, set_aside: aside, costly = [], excluded = [] } = report;
+    const { node: id, problem, skipped, more_skipped: more, set_aside: aside } = report;
+    const { costly = [], excluded = [], unverified = [] } = report;
     const [good, bad] = id === node ? ['replicated', 'not replicated'] : ['ready to take over', "can't take over"];
     return [
       `Files on ${on(id)}: ${problem === null ? good : `${bad}: ${problem}`}`,
       ...skipped.map(({ path, reason }) => `Skipped ${path}: ${reason}`),
       ...(more > 0 ? [`At least ${more} more files are skipped`] : []),
       ...excluded.map((path) => `Skipped ${path}: excluded by its name`),
+      ...unverified.map(({ path, reason }) => `Unverified ${path}: ${reason}`),
       ...costly.map(({ pattern, percent }) => `Storing ${pattern} takes ${percent} % of the time; --ignore skips it`),
       ...aside.map((path) => `Local differences on ${on(id)} were set aside in ${path}`),
     ];

@@ -9,13 +9,15 @@ use quire_tests::chaos::disk::{self, Disk};
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster, unique_loopback_address};
 use quire_tests::http::{get, post};
 use quire_tests::standby::{Standby, files_state};
-use quire_tests::{Programs, programs};
+use quire_tests::{KillOnDrop, Programs, programs};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, TcpStream};
 use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
 /// Runs the Python code that is posted to it, in the directory `data`.
 const APP: &str = "
@@ -538,6 +540,49 @@ fn skipped_files_are_reported_and_old_ones_can_be_extracted() {
 
     assert_eq!(quire(&["shell", "SELECT count(*) FROM t", "--http-addr", &node.http]).stdout, b"2\n");
     assert!(get(&node.http, "/db/changes?db=counter.files").status >= 400);
+}
+
+/// Regression: such a write was stored only when the file was closed.
+#[test]
+fn commits_and_responses_wait_for_another_process_that_writes_through_a_mapping() {
+    const OTHER: &str = "
+import mmap, sys
+file = open(sys.argv[1], 'r+b')
+mapping = mmap.mmap(file.fileno(), 0)
+for line in sys.stdin.buffer:
+    mapping[:3] = line[:3]; mapping.flush(); print(flush=True)
+";
+    let mut site = Site::new(1, &[]);
+    site.put(1, "f", "old");
+    site.start_active(1);
+    let mut other = std::process::Command::new("/usr/bin/python3");
+    other.args(["-c", OTHER]).arg(site.data(1).join("f")).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut other = KillOnDrop(other.spawn().unwrap());
+    let mut write = |text: &str| {
+        writeln!(other.0.stdin.as_mut().unwrap(), "{text}").unwrap();
+        other.0.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    };
+    write("one");
+    site.run(1, "commit()");
+    assert_eq!(site.stored("f"), "one");
+    write("two");
+    assert_eq!(post(&site.addresses(1)[1], "/", "pass").status, 200);
+    assert_eq!(site.stored("f"), "two");
+}
+
+#[test]
+fn a_large_open_log_is_listed_as_unverified_under_a_healthy_verdict() {
+    let mut site = Site::new(1, &[]);
+    site.start_active(1);
+    site.run(1, "log = open('log', 'ab', 0); log.truncate(100 << 20); commit()");
+    let line = format!("unverified {}: it is large", site.data(1).join("log").display());
+    site.wait("the report", || {
+        site.run(1, "log.write(b'line'); commit()");
+        let status = site.status();
+        status.contains(&line) && status.contains("is healthy")
+    });
+    site.run(1, "log.close()");
+    site.wait("its end", || !site.status().contains(&line));
 }
 
 /// Regression: a deposed app acknowledged a write, as its node's outdated replica had the same content.

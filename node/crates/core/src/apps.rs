@@ -217,6 +217,18 @@ pub struct FilesReport {
     pub excluded: Vec<String>,
     /// The first replicated `*.lock` and `*.pid` that the app found at its last start on this machine.
     pub lock_files: Vec<String>,
+    /// On the active machine, the first files whose changes may be stored only after the commit that follows them.
+    pub unverified: Vec<UnverifiedFile>,
+}
+
+/// A file or directory of `--files` that is replicated, but whose stored content isn't known to be current.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UnverifiedFile {
+    /// Its absolute path.
+    pub path: String,
+    /// Which of its changes may be stored late, as shown to the user.
+    pub reason: String,
 }
 
 /// A file below a directory of `--files` that isn't replicated.

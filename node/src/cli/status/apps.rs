@@ -46,6 +46,9 @@ pub(super) fn lines(apps: &[AppStatus], members: &[Member]) -> Vec<String> {
             lines.extend(files.excluded.iter().map(|path| {
                 format!("    skipped {path}: excluded by its name, unless you add --ignore '!PATTERN'")
             }));
+            lines.extend(
+                files.unverified.iter().map(|file| format!("    unverified {}: {}", file.path, file.reason)),
+            );
             lines.extend(files.costly.iter().map(|file| {
                 let (percent, pattern) = (file.percent, quoted(&file.pattern));
                 format!("    storing one file takes {percent} % of the time; to skip it: --ignore {pattern}")

@@ -4,29 +4,23 @@
 //! read meanwhile. The others are then read through their descriptors, up to those sizes. So an index never names a file
 //! that the cut lacks, however long storing takes. Only an overwrite in place can be newer than the cut; then the cut is
 //! taken again.
-//!
-//! inotify gives no offsets, so a written file is [read again](blocks), and the blocks that differ are stored. That is too
-//! slow for a large file that stays open, and [only its end is read](Appended) if its writers append.
 
 use super::attributes::Accounts;
-use super::blocks;
 use super::chunks::FileExtent;
+use super::content::Unread;
 use super::index::Indexed;
+use super::open::OpenFile;
+use super::progress::WorkProgress;
 use super::root::{Found, LocalFile, Root};
 use super::rules::Skip;
 use super::transaction::FileTransaction;
 use super::tree::path_of;
-use super::version::{
-    BLOCK_BYTES, FileAttributes, FileContent, Fingerprint, NANOS_PER_SECOND, ZERO_BLOCK, sha256,
-};
+use super::version::{FileAttributes, FileContent, Fingerprint};
 use super::watcher::{ContentChange, Watcher};
-use crate::system::procfs::write_descriptors;
 use anyhow::{Context as _, bail};
-use nix::time::ClockId;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering::Relaxed;
 
 /// A file of up to this size is read when it is opened.
 const SMALL_FILE_BYTES: u64 = 32 << 10;
@@ -37,13 +31,6 @@ const MAX_QUIET_ROUNDS: usize = 64;
 const MAX_ROUNDS: usize = 10_000;
 /// How often a cut is taken while files are overwritten. The last copy is stored, until the next event.
 const MAX_ATTEMPTS: usize = 3;
-/// The sizes from which [`Appended::Certainly`] and [`Appended::Probably`] apply.
-const MIN_APPENDED_BYTES: u64 = 1 << 20;
-const MIN_SEQUENTIAL_BYTES: u64 = 16 << 20;
-/// The last block is merged once appends have given it this many extents.
-const MAX_TAIL_EXTENTS: usize = 64;
-/// Comparing a stored extent takes about as long as reading this much.
-const EXTENT_COST_BYTES: u64 = 8 << 10;
 
 /// What a name is in a cut.
 pub(super) enum CutEntry {
@@ -62,32 +49,14 @@ pub(super) struct SeenFile {
     pub is_unsettled: bool,
     /// Whether `attributes` are the stored ones, which this machine couldn't give it.
     pub is_unrestored: bool,
+    /// Set if a process has it open for writing.
+    pub open: Option<OpenFile>,
 }
 
 pub(super) enum SeenExtents {
     /// Those of this node.
     Stored(i64),
     New(Vec<FileExtent>),
-}
-
-/// An open file, whose content is yet to be stored.
-struct Unread {
-    file: Box<LocalFile>,
-    change: ContentChange,
-    /// The content of a small file.
-    bytes: Option<Vec<u8>>,
-    /// What the index has of this inode.
-    base: Option<Indexed>,
-}
-
-/// Whether a file that has grown is unchanged up to its stored size.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Appended {
-    /// All its writers have `O_APPEND`.
-    Certainly,
-    /// They are all at its end, as in an upload. It is read again when it is closed, or written without growing.
-    Probably,
-    Unknown,
 }
 
 /// The cut of one directory.
@@ -103,7 +72,7 @@ pub(super) fn take(cuts: &mut [Cut<'_>], transaction: &mut FileTransaction<'_>) 
     let accounts = &mut Accounts::new();
     for _ in 0..MAX_ATTEMPTS {
         for round in 0.. {
-            cuts.iter_mut().for_each(|cut| cut.watcher.read_events(cut.root));
+            cuts.iter_mut().for_each(|cut| cut.watcher.poll(cut.root));
             let changed: Option<usize> = cuts.iter().map(|cut| cut.watcher.changed_in_place()).sum();
             match changed {
                 // One file was seen at some instant, at which the others had their state too.
@@ -126,15 +95,6 @@ pub(super) fn take(cuts: &mut [Cut<'_>], transaction: &mut FileTransaction<'_>) 
     Ok(())
 }
 
-/// Whether a further write might get the same time: the clock of files advances in ticks.
-fn is_in_current_tick(file: Fingerprint) -> nix::Result<bool> {
-    let now = ClockId::CLOCK_REALTIME_COARSE.now()?;
-    let age =
-        file.changed.map(|changed| (now.tv_sec() * NANOS_PER_SECOND + now.tv_nsec()).saturating_sub(changed));
-    // A time that is far ahead has come from another clock.
-    Ok(age.is_some_and(|age| (-NANOS_PER_SECOND..=0).contains(&age)))
-}
-
 impl<'a> Cut<'a> {
     pub(super) fn new(root: &'a Root, watcher: &'a mut Watcher) -> Cut<'a> {
         Cut { root, watcher, seen: BTreeMap::new(), unread: BTreeMap::new() }
@@ -152,6 +112,7 @@ impl<'a> Cut<'a> {
             transaction.progress.advance()?;
             self.unread.remove(&name);
             let found = self.root.inspect(&name).with_context(|| self.shown(&name))?;
+            let is_open = self.watcher.probe(self.root, &name, &found, change);
             let others = self.outdated_links(&name, &found, accounts)?;
             due.extend(others.into_iter().map(|name| (name, ContentChange::Metadata)));
             let entry = match found {
@@ -159,7 +120,7 @@ impl<'a> Cut<'a> {
                 Found::Skipped(_) => CutEntry::Hidden,
                 Found::Present(file) => {
                     let seen = self
-                        .inspect_file(&name, file, change, accounts)
+                        .inspect_file(&name, file, change, is_open, accounts, transaction.progress)
                         .with_context(|| self.shown(&name))?;
                     CutEntry::Present(Box::new(seen))
                 }
@@ -206,10 +167,17 @@ impl<'a> Cut<'a> {
         &mut self,
         name: &Path,
         file: Box<LocalFile>,
-        change: ContentChange,
+        mut change: ContentChange,
+        is_open: bool,
         accounts: &mut Accounts,
+        progress: &WorkProgress,
     ) -> anyhow::Result<SeenFile> {
         let (index, now) = (&self.root.index, Fingerprint::of(&file.metadata));
+        if is_open || self.watcher.open.get(name).is_some() {
+            // It may have been written through a mapping.
+            change = change.max(ContentChange::Written);
+            self.watcher.open.set_fingerprint(name, now);
+        }
         let mut attributes = accounts.attributes(&path_of(&file.handle), &file.metadata)?;
         let is_base = |it: &Indexed| {
             it.fingerprint.inode == now.inode && it.file.attributes.kind() == attributes.kind()
@@ -227,17 +195,18 @@ impl<'a> Cut<'a> {
         if base.as_ref().is_some_and(|base| base.file.attributes.acl.is_none()) {
             attributes.acl.take_if(|acl| acl.is_empty());
         }
-        let is_racy = !attributes.is_dir() && is_in_current_tick(now)?;
+        let is_racy = !attributes.is_dir() && now.is_in_current_tick()?;
         let is_changed_link = !attributes.is_dir()
             && file.metadata.nlink() > 1
             && index.get(name).is_none_or(|it| it.fingerprint != now);
         let mut seen = SeenFile {
-            fingerprint: Fingerprint { changed: now.changed.filter(|_| !is_racy), ..now },
+            fingerprint: Fingerprint { changed: now.changed.filter(|_| !is_racy && !is_open), ..now },
             attributes,
             content: FileContent::new(0, &[]),
             extents: SeenExtents::New(Vec::new()),
-            is_unsettled: is_racy || is_changed_link,
+            is_unsettled: !is_open && (is_racy || is_changed_link),
             is_unrestored: unrestored.is_some(),
+            open: is_open.then(|| OpenFile::new(now)),
         };
         let is_unchanged = |base: &&Indexed| match change {
             ContentChange::Metadata => base.fingerprint.has_same_data(now),
@@ -247,7 +216,14 @@ impl<'a> Cut<'a> {
         if let Some(base) = base.as_ref().filter(is_unchanged) {
             (seen.content, seen.extents) = (base.file.content, SeenExtents::Stored(base.file.id));
         } else if now.size > 0 {
-            let bytes = (now.size <= SMALL_FILE_BYTES).then(|| file.block(0)).transpose()?;
+            let mut bytes = None;
+            if now.size <= SMALL_FILE_BYTES {
+                if let Some(open) = &mut seen.open {
+                    let file_system = self.watcher.open.file_system;
+                    open.is_write_protected = file_system.write_protect(&file.handle, now, progress)?;
+                }
+                bytes = Some(file.block(0)?);
+            }
             self.unread.insert(name.to_owned(), Unread { file, change, bytes, base });
         }
         Ok(seen)
@@ -259,13 +235,13 @@ impl<'a> Cut<'a> {
         for (name, unread) in std::mem::take(&mut self.unread) {
             let shown = self.shown(&name);
             let Some(CutEntry::Present(seen)) = self.seen.get_mut(&name) else { continue };
-            unread.stage(seen, transaction).context(shown)?;
-            let (before, after) =
-                (Fingerprint::of(&unread.file.metadata), Fingerprint::of(&unread.file.handle.metadata()?));
-            let has_changed =
-                unread.bytes.is_none() && !before.has_same_data(after) && after.size <= before.size;
-            if has_changed || seen.content.size < unread.file.size() {
-                seen.fingerprint = before.unverified();
+            let staged = unread.stage(&name, seen.open.as_mut(), self.root, self.watcher, transaction);
+            let staged = staged.context(shown)?;
+            (seen.content, seen.extents) = (staged.content, SeenExtents::New(staged.extents));
+            if staged.is_torn || seen.open.as_ref().is_some_and(|open| open.is_partly_read) {
+                seen.fingerprint = seen.fingerprint.unverified();
+            }
+            if staged.is_torn {
                 self.watcher.mark(name, ContentChange::Replaced);
                 is_overwritten = true;
             }
@@ -276,97 +252,4 @@ impl<'a> Cut<'a> {
     fn shown(&self, name: &Path) -> String {
         self.root.path.join(name).display().to_string()
     }
-}
-
-impl Unread {
-    /// Stages the blocks that the database lacks, and completes `seen`.
-    fn stage(&self, seen: &mut SeenFile, transaction: &mut FileTransaction<'_>) -> anyhow::Result<()> {
-        let old =
-            self.base.as_ref().map_or(Ok(Vec::new()), |base| transaction.table.extents(base.file.id, 0))?;
-        let full_blocks = old.iter().take_while(|extent| extent.size == BLOCK_BYTES).count();
-        let appended = self.appended(&old[..full_blocks])?;
-        let mut extents =
-            if appended == Appended::Unknown { Vec::new() } else { old[..full_blocks].to_vec() };
-        let mut hashes: Vec<_> = extents.iter().map(|extent| extent.hash).collect();
-        let (progress, first) = (transaction.progress, hashes.len() as u64 * BLOCK_BYTES);
-        progress.reread_bytes.fetch_add(old.len() as u64 * EXTENT_COST_BYTES, Relaxed);
-        let stored_from = |start| &old[old.partition_point(|extent| extent.start < start)..];
-        let is_changed = |block: &FileExtent| stored_from(block.start).first() != Some(block);
-        let mut visit = |whole: FileExtent, read: Option<&[u8]>| {
-            let (start, block) = (whole.start, read.unwrap_or_else(|| &ZERO_BLOCK.1));
-            let kept = unchanged_prefix(stored_from(start), &whole, block);
-            let size: u64 = kept.iter().map(|extent| extent.size).sum();
-            extents.extend(kept);
-            if let Some(rest) = block.get(size as usize..).filter(|rest| !rest.is_empty()) {
-                let hash = if size == 0 { whole.hash } else { sha256(rest) };
-                transaction.stage(hash, rest)?;
-                extents.push(FileExtent { start: start + size, size: whole.size - size, hash });
-            }
-            if read.is_some() {
-                progress.read_bytes.fetch_add(whole.size, Relaxed);
-                progress.reread_bytes.fetch_add(size, Relaxed);
-            }
-            hashes.push(whole.hash);
-            anyhow::Ok(())
-        };
-        match self.bytes.as_deref() {
-            None => blocks::scan(&self.file.handle, first..self.file.size(), progress, is_changed, visit)?,
-            Some([]) => {}
-            Some(bytes) => {
-                progress.advance()?;
-                visit(FileExtent { start: 0, size: bytes.len() as u64, hash: sha256(bytes) }, Some(bytes))?;
-            }
-        }
-        let size = extents.last().map_or(0, |last| last.start + last.size);
-        (seen.content, seen.extents) = (FileContent::new(size, &hashes), SeenExtents::New(extents));
-        let was_verified = self.base.as_ref().is_some_and(|base| base.fingerprint.size > 0);
-        if appended == Appended::Probably || appended == Appended::Certainly && !was_verified {
-            (seen.fingerprint, seen.is_unsettled) = (seen.fingerprint.unverified(), false);
-        }
-        Ok(())
-    }
-
-    /// `blocks` are the full blocks that are stored.
-    fn appended(&self, blocks: &[FileExtent]) -> std::io::Result<Appended> {
-        let stored = self.base.as_ref().map_or(0, |base| base.file.content.size);
-        if !matches!(self.change, ContentChange::Metadata | ContentChange::Written)
-            || !(MIN_APPENDED_BYTES..self.file.size()).contains(&stored)
-        {
-            return Ok(Appended::Unknown);
-        }
-        let writers = write_descriptors(&self.file.metadata);
-        let appended = match &writers[..] {
-            [] => return Ok(Appended::Unknown),
-            all if all.iter().all(|writer| writer.appends) => Appended::Certainly,
-            all if stored >= MIN_SEQUENTIAL_BYTES
-                && all.iter().all(|it| it.appends || it.offset >= stored) =>
-            {
-                Appended::Probably
-            }
-            _ => return Ok(Appended::Unknown),
-        };
-        // It may have been truncated and rewritten, or have a header that changes.
-        for extent in blocks.first().into_iter().chain(blocks.last()) {
-            if sha256(&self.file.block(extent.start)?) != extent.hash {
-                return Ok(Appended::Unknown);
-            }
-        }
-        Ok(appended)
-    }
-}
-
-/// Those of the `stored` extents with which a block still begins. A full block is never in pieces.
-fn unchanged_prefix<'a>(stored: &'a [FileExtent], whole: &FileExtent, block: &[u8]) -> &'a [FileExtent] {
-    if stored.first() == Some(whole) {
-        return &stored[..1];
-    }
-    let mut next = whole.start;
-    let is_unchanged = |extent: &&FileExtent| {
-        let offset = (next - whole.start) as usize;
-        let bytes = block.get(offset..offset + extent.size as usize).filter(|_| extent.start == next);
-        next += extent.size;
-        whole.size < BLOCK_BYTES && bytes.is_some_and(|bytes| sha256(bytes) == extent.hash)
-    };
-    let count = stored.iter().take_while(is_unchanged).count();
-    &stored[..if count < MAX_TAIL_EXTENTS { count } else { 0 }]
 }

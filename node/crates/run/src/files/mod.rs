@@ -7,7 +7,8 @@
 //! | module | what it does |
 //! |---|---|
 //! | `replica` | a machine's role: follows, takes over, flushes |
-//! | `watcher`, `cut`, `blocks`, `publish`, `transaction`, `store` | from the directory to the database |
+//! | `watcher`, `cut`, `content`, `blocks`, `publish`, `transaction`, `store` | from the directory to the database |
+//! | `open`, `file_system`, `truncation` | finds the changes that inotify doesn't report |
 //! | `restore`, `aside` | from the database to the directory |
 //! | `extract`, `sqlar` | from a point in time or a backup to any path |
 //! | `browse` | from the database to a client of the node |
@@ -24,12 +25,15 @@ mod attributes;
 mod blocks;
 mod browse;
 mod chunks;
+mod content;
 mod cut;
 pub mod extract;
+mod file_system;
 mod first_sync;
 pub(crate) mod imports;
 mod index;
 mod legacy;
+mod open;
 mod progress;
 mod publish;
 mod replica;
@@ -43,6 +47,7 @@ mod table;
 mod tests;
 mod transaction;
 mod tree;
+mod truncation;
 pub(crate) mod unreplicated;
 mod version;
 mod watcher;
@@ -65,7 +70,7 @@ use rules::Rules;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
@@ -279,6 +284,7 @@ impl Files {
             costly,
             excluded,
             lock_files,
+            unverified: replica.unverified_files(),
         });
         self.report.send_if_modified(|report| std::mem::replace(&mut report.files, files.clone()) != files);
         result
@@ -361,9 +367,10 @@ impl Files {
 
     /// Waits until a quorum has all earlier changes of the app's files.
     pub(crate) async fn flush(&self) -> anyhow::Result<()> {
+        let arrived = Instant::now();
         let flush = async {
             let mut replica = self.replica.clone().lock_owned().await;
-            if replica.is_flushed() || self.has_ended_cleanly.load(Relaxed) {
+            if replica.is_flushed(arrived) || self.has_ended_cleanly.load(Relaxed) {
                 return Ok(());
             }
             self.run(replica, |replica| replica.flush(true)).await.map(drop)

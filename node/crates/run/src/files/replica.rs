@@ -14,12 +14,13 @@ use super::tree::path_of;
 use super::version::{FileContent, Fingerprint, Sha256, StoredFile};
 use crate::databases::Databases;
 use anyhow::{Context as _, bail, ensure};
-use quire_node_core::apps::CostlyFile;
+use quire_node_core::apps::{CostlyFile, UnverifiedFile};
 use quire_node_util::files::exists;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
 
 pub(super) struct Replica {
     /// The database's name.
@@ -318,10 +319,10 @@ impl Replica {
         })
     }
 
-    /// Whether this machine is active, and all earlier changes are committed.
-    pub(super) fn is_flushed(&mut self) -> bool {
+    /// Whether this machine is active, and all changes up to this time are committed.
+    pub(super) fn is_flushed(&mut self, until: Instant) -> bool {
         let Role::Active(store) = &mut self.role else { return false };
-        self.table.is_some() && store.is_flushed(&self.roots)
+        self.table.is_some() && store.is_flushed(&self.roots, until)
     }
 
     /// Has the next flush compare all files, to find changes that cause no event.
@@ -333,6 +334,10 @@ impl Replica {
 
     pub(super) fn costly_files(&self) -> Vec<CostlyFile> {
         if let Role::Active(store) = &self.role { store.costly.clone() } else { Vec::new() }
+    }
+
+    pub(super) fn unverified_files(&self) -> Vec<UnverifiedFile> {
+        if let Role::Active(store) = &self.role { store.unverified(&self.roots) } else { Vec::new() }
     }
 
     /// Commits the changes that are due. After an error they stay due. Unless the app waits, this also frees some space,

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// How many skipped files are remembered, and how many of them are printed and reported.
 const MAX_REMEMBERED: usize = 1000;
-const MAX_LISTED: usize = 10;
+pub(super) const MAX_LISTED: usize = 10;
 /// Reported paths are truncated to this many characters, as a report has a limited size.
 pub(super) const MAX_PATH_CHARS: usize = 200;
 
@@ -26,7 +26,7 @@ pub(super) enum Skip {
     Owner,
     /// On a standby: the link to a database has its place.
     Linked,
-    /// Its content is stored, but its changes may go unnoticed.
+    /// Its content is stored, but a failover is [likely to damage it](super::open::OpenFiles::at_risk).
     Mapped,
     MountPoint,
     /// Standbys use its name for themselves.
@@ -214,7 +214,7 @@ impl Rules {
         }
     }
 
-    /// Replaces the list of files that are written through a mapping.
+    /// Replaces the list of files with [`Skip::Mapped`].
     pub(super) fn set_mapped(&self, paths: Vec<PathBuf>) {
         lock(&self.skipped).retain(|path, skip| *skip != Skip::Mapped || paths.contains(path));
         paths.into_iter().for_each(|path| self.record(path, Some(Skip::Mapped)));

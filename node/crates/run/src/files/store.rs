@@ -5,13 +5,12 @@ use super::index::Indexed;
 use super::progress::WorkProgress;
 use super::publish::publish;
 use super::root::Root;
-use super::rules::MAX_PATH_CHARS;
+use super::rules::{MAX_LISTED, MAX_PATH_CHARS};
 use super::table::FileTable;
 use super::transaction::{Diverged, FileTransaction, OwnerState};
 use super::watcher::{ContentChange, Watcher};
-use crate::system::procfs::writable_mappings;
 use anyhow::bail;
-use quire_node_core::apps::CostlyFile;
+use quire_node_core::apps::{CostlyFile, UnverifiedFile};
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -19,8 +18,8 @@ use std::time::{Duration, Instant};
 /// How long the app may take to replace its directory, and how often that is checked.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(2);
 const REPLACE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How often the app's mappings are listed.
-const MAPPINGS_INTERVAL: Duration = Duration::from_secs(3);
+/// With more files to probe, a flush does that on a thread that may block.
+const MAX_QUICK_PROBES: usize = 64;
 /// A file is reported if storing its changes has taken this share of such a period.
 const COST_PERIOD: Duration = Duration::from_secs(20);
 const MIN_COST_PERCENT: u8 = 10;
@@ -32,7 +31,8 @@ pub(super) struct ActiveStore {
     pub position: OwnerState,
     /// The names to look at once more.
     unsettled: Vec<Vec<PathBuf>>,
-    mappings_due: Instant,
+    /// When the last successful flush began for which the app has waited.
+    last_barrier: Option<Instant>,
     /// The time spent on changes of existing files since `costs_since`, and the result of the period before.
     costs: HashMap<PathBuf, Duration>,
     costs_since: Instant,
@@ -45,21 +45,36 @@ impl ActiveStore {
             watchers: roots.iter().map(Watcher::new).collect::<Result<_, _>>()?,
             position,
             unsettled: vec![Vec::new(); roots.len()],
-            mappings_due: Instant::now(),
+            last_barrier: None,
             costs: HashMap::new(),
             costs_since: Instant::now(),
             costly: Vec::new(),
         })
     }
 
-    /// Whether all earlier changes are committed. This doesn't block.
-    pub(super) fn is_flushed(&mut self, roots: &[Root]) -> bool {
+    /// Whether all changes up to this time are committed. This doesn't block.
+    pub(super) fn is_flushed(&mut self, roots: &[Root], until: Instant) -> bool {
+        if self.last_barrier.is_some_and(|began| began > until) {
+            return true;
+        }
+        for (root, watcher) in roots.iter().zip(&mut self.watchers) {
+            watcher.read_events(root);
+            if watcher.unprobed() > MAX_QUICK_PROBES || watcher.open.untrusted().next().is_some() {
+                return false;
+            }
+        }
         self.position.is_confirmed && self.is_idle(roots) && roots.iter().all(Root::is_present)
     }
 
     fn is_idle(&mut self, roots: &[Root]) -> bool {
-        roots.iter().zip(&mut self.watchers).for_each(|(root, watcher)| watcher.read_events(root));
+        roots.iter().zip(&mut self.watchers).for_each(|(root, watcher)| watcher.poll(root));
         self.watchers.iter().all(Watcher::is_idle)
+    }
+
+    /// The first files whose changes may be stored late.
+    pub(super) fn unverified(&self, roots: &[Root]) -> Vec<UnverifiedFile> {
+        let all = roots.iter().zip(&self.watchers).flat_map(|(root, watcher)| watcher.open.unverified(root));
+        all.take(MAX_LISTED).collect()
     }
 
     /// Has the next flush compare all files, to find changes that cause no event.
@@ -83,15 +98,21 @@ impl ActiveStore {
         progress: &WorkProgress,
         is_barrier: bool,
     ) -> anyhow::Result<()> {
+        let began = Instant::now();
         self.recover(roots, table)?;
         loop {
             self.follow_replacements(roots)?;
             self.position.is_confirmed &= self.is_idle(roots);
             if !is_barrier {
                 self.mark_unsettled();
+                self.watchers.iter_mut().for_each(Watcher::probe_open_files);
             }
+            self.watchers.iter_mut().for_each(Watcher::read_untrusted);
             let stored = self.store(roots, table, progress, is_barrier);
             self.watchers.iter_mut().for_each(|watcher| watcher.settle(stored.is_ok()));
+            if stored.is_ok() && is_barrier {
+                self.last_barrier = Some(began);
+            }
             if stored.is_ok() || roots.iter().all(Root::is_present) {
                 return stored;
             }
@@ -158,7 +179,7 @@ impl ActiveStore {
         }
         transaction.commit()?;
         self.position.is_confirmed |= is_barrier || self.position.seq > seq;
-        let mut rewritten = Vec::new();
+        let (mut rewritten, mut largest_open) = (Vec::new(), None);
         for ((cut, updates), unsettled) in cuts.into_iter().zip(updates).zip(&mut self.unsettled) {
             let Root { index, path, .. } = cut.root;
             for (name, new) in updates {
@@ -180,33 +201,46 @@ impl ActiveStore {
                 index.set(&name, new);
             }
             index.commit(self.position.seq);
-            let is_unsettled =
-                |entry: &CutEntry| matches!(entry, CutEntry::Present(file) if file.is_unsettled);
-            unsettled.extend(cut.seen.into_iter().filter(|(_, it)| is_unsettled(it)).map(|(name, _)| name));
+            for (name, entry) in cut.seen {
+                let CutEntry::Present(file) = entry else {
+                    cut.watcher.open.set(name, None);
+                    continue;
+                };
+                if file.is_unsettled {
+                    unsettled.push(name.clone());
+                }
+                if file.open.is_some() {
+                    largest_open = largest_open.max(Some((file.content.size, path.join(&name))));
+                }
+                cut.watcher.open.set(name, file.open);
+            }
+        }
+        if self.position.seq == seq {
+            // Nothing has changed, so the time went into reading open files.
+            rewritten.extend(largest_open.map(|(_, path)| path));
         }
         let share = began.elapsed().div_f64(rewritten.len().max(1) as f64);
         rewritten.into_iter().for_each(|path| *self.costs.entry(path).or_default() += share);
         Ok(())
     }
 
-    /// Updates the reports, and frees some space. Returns whether there is more to do.
+    /// Compares parts of large open files, updates the reports, and frees some space. Returns whether more can be freed.
     pub(super) fn maintain(
         &mut self,
         roots: &[Root],
         table: &FileTable,
         progress: &WorkProgress,
     ) -> anyhow::Result<bool> {
-        if let Some(rules) =
-            roots.first().map(|root| &root.rules).filter(|_| self.mappings_due <= Instant::now())
-        {
-            let is_stored = |path: &PathBuf| {
-                roots.iter().any(|root| {
-                    path.strip_prefix(&root.path)
-                        .is_ok_and(|name| root.index.get(name).is_some() && root.exclusion(name).is_none())
-                })
-            };
-            rules.set_mapped(writable_mappings().into_iter().filter(is_stored).collect());
-            self.mappings_due = Instant::now() + MAPPINGS_INTERVAL;
+        let mut at_risk = Vec::new();
+        for (root, watcher) in roots.iter().zip(&mut self.watchers) {
+            if let Some(name) = watcher.open.compare_next(root, progress)? {
+                watcher.mark(name, ContentChange::Replaced);
+            }
+            at_risk.extend(watcher.open.at_risk().into_iter().map(|name| root.path.join(name)));
+        }
+        // The roots share their rules.
+        if let Some(root) = roots.first() {
+            root.rules.set_mapped(at_risk);
         }
         if self.costs_since.elapsed() >= COST_PERIOD {
             let period = std::mem::replace(&mut self.costs_since, Instant::now()).elapsed();

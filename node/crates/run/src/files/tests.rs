@@ -3,6 +3,7 @@
 mod access;
 #[path = "../../../../../tests/golden/golden.rs"]
 mod golden;
+mod open;
 
 use super::acl;
 use super::attributes::Accounts;
@@ -345,7 +346,8 @@ fn a_change_costs_what_has_changed() {
     // An upload's steps grow with this.
     assert_eq!((pair.progress.reread_bytes.load(Relaxed) - reread) / BLOCK_BYTES, 7);
     let mut writer = hold_open(File::options().append(true).open(pair.path("f")).unwrap());
-    assert_eq!(pair.cost(|_| writer.0.write_all(b"record").unwrap()), [1, 16, 6]);
+    assert_eq!(pair.cost(|_| writer.0.write_all(b"record").unwrap()), [1, data.len() + 6, 6]);
+    drop(writer);
     assert_eq!(pair.standby.path.join("f").metadata().unwrap().ino(), inode);
     assert_eq!(
         pair.cost(|it| fs::write(it.path("copy"), fs::read(it.path("f")).unwrap()).unwrap()),
@@ -371,7 +373,7 @@ impl Drop for HeldFile {
 fn a_large_open_file_is_read_again_unless_it_has_only_grown() {
     let (mut pair, rng) = (Pair::new(), &mut Rng::new(seed()));
     let mut upload = hold_open(File::create(pair.path("f")).unwrap());
-    upload.0.write_all(&bytes(rng, 64 * BLOCK)).unwrap();
+    upload.0.write_all(&bytes(rng, 65 * BLOCK)).unwrap();
     assert_eq!(pair.cost(|_| upload.0.write_all(b"more").unwrap()), [1, 4, 4]);
     assert_eq!(pair.cost(|_| upload.0.write_all_at(b"patch", 9 * BLOCK_BYTES).unwrap())[2], BLOCK);
     upload.0.write_all_at(b"patch", 20 * BLOCK_BYTES).unwrap();
@@ -381,7 +383,7 @@ fn a_large_open_file_is_read_again_unless_it_has_only_grown() {
     pair.check(&"the close");
 
     let store = hold_open(File::options().write(true).open(pair.path("f")).unwrap());
-    [30, 65].iter().for_each(|block| store.0.write_all_at(b"page", block * BLOCK_BYTES).unwrap());
+    [30, 66].iter().for_each(|block| store.0.write_all_at(b"page", block * BLOCK_BYTES).unwrap());
     pair.check(&"writes at offsets");
 }
 

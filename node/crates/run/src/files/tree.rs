@@ -9,7 +9,7 @@ use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 pub(super) use quire_node_util::files::path_of;
 use std::ffi::OsStr;
-use std::fs::{File, Permissions};
+use std::fs::{File, Metadata, Permissions};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, symlink};
@@ -102,6 +102,11 @@ impl Tree {
     pub(super) fn make_writable(&self, name: &Path) -> io::Result<()> {
         let directory = self.resolve(name, OFlag::O_DIRECTORY)?;
         directory.set_permissions(Permissions::from_mode(directory.metadata()?.mode() | 0o700))
+    }
+
+    /// A name's metadata. Unlike [`Tree::resolve`], this causes no event on any kernel, but follows links in its parents.
+    pub(super) fn stat(&self, name: &Path) -> io::Result<Metadata> {
+        path_of(&self.directory).join(name).symlink_metadata()
     }
 
     /// `None` if the name can't be found.

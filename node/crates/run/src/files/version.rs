@@ -1,6 +1,7 @@
 //! What is replicated of a file, and how a machine recognizes that in its own.
 
 use nix::libc::{S_IFDIR, S_IFMT, S_IFREG};
+use nix::time::ClockId;
 use ring::digest::{SHA256, digest};
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
@@ -96,7 +97,7 @@ pub(super) struct Fingerprint {
     pub inode: u64,
     pub size: u64,
     pub modified: i64,
-    /// The time of the last status change; `None` if a further write might have had the same.
+    /// The time of the last status change; `None` if a further write might not have changed it.
     pub changed: Option<i64>,
 }
 
@@ -109,6 +110,15 @@ impl Fingerprint {
             modified: nanos(file.mtime(), file.mtime_nsec()),
             changed: Some(nanos(file.ctime(), file.ctime_nsec())),
         }
+    }
+
+    /// Whether a further write might get the same time: the clock of files advances in ticks.
+    pub(super) fn is_in_current_tick(self) -> nix::Result<bool> {
+        let now = ClockId::CLOCK_REALTIME_COARSE.now()?;
+        let now = now.tv_sec() * NANOS_PER_SECOND + now.tv_nsec();
+        let age = self.changed.map(|changed| now.saturating_sub(changed));
+        // A time that is far ahead has come from another clock.
+        Ok(age.is_some_and(|age| (-NANOS_PER_SECOND..=0).contains(&age)))
     }
 
     /// Whether the file has at most been renamed, or has got another mode or owner.

@@ -1,12 +1,17 @@
 //! Turns the inotify events of a directory into the names that have to be stored.
 //!
 //! The kernel queues an event before the app's system call returns. So once the queue is empty, every earlier change is
-//! known here.
+//! known here, except for writes through a mapping. Those need a file that is [open for writing](super::open).
+//!
+//! The events don't tell which files that is: an open has no mode there, and equal events are merged. So each file that was
+//! opened or scanned is *probed*: the kernel is asked whether it has a writer. If it has none, any earlier writer has closed
+//! it, which has caused an event.
 
 use super::attributes::Accounts;
 use super::index::at_and_below;
+use super::open::OpenFiles;
 use super::progress::WorkProgress;
-use super::root::{Root, ScannedFile};
+use super::root::{Found, Root, ScannedFile};
 use super::tree::path_of;
 use super::version::Fingerprint;
 use anyhow::anyhow;
@@ -23,6 +28,7 @@ const MOUNTS: &str = "/proc/self/mountinfo";
 /// The events that change a directory's entries.
 const STRUCTURAL: Event = Event::IN_MOVE.union(Event::IN_CREATE).union(Event::IN_DELETE);
 const WATCHED: Event = STRUCTURAL
+    .union(Event::IN_OPEN)
     .union(Event::IN_MODIFY)
     .union(Event::IN_ATTRIB)
     .union(Event::IN_CLOSE_WRITE)
@@ -50,6 +56,11 @@ pub(super) struct Watcher {
     due: BTreeMap<PathBuf, ContentChange>,
     /// Names that were looked at, and aren't committed yet.
     taken: BTreeMap<PathBuf, ContentChange>,
+    /// Names to probe.
+    opened: BTreeSet<PathBuf>,
+    pub open: OpenFiles,
+    /// Whether the next [`Watcher::take`] returns the open files whose fingerprints aren't trusted, even if nothing is due.
+    reads_untrusted: bool,
     /// Directories to scan.
     unscanned: BTreeSet<PathBuf>,
     /// Whether names have appeared or disappeared since the last [`Watcher::take`].
@@ -96,6 +107,9 @@ impl Watcher {
             directories,
             due,
             taken,
+            opened: BTreeSet::new(),
+            open: OpenFiles::new(root)?,
+            reads_untrusted: false,
             unscanned,
             is_restructured,
             rename,
@@ -122,6 +136,69 @@ impl Watcher {
 
     pub(super) fn mark(&mut self, name: PathBuf, change: ContentChange) {
         raise(&mut self.due, name, change);
+    }
+
+    /// Has the next flush read the open files whose fingerprints aren't trusted.
+    pub(super) fn read_untrusted(&mut self) {
+        self.reads_untrusted = true;
+    }
+
+    /// Has the open files probed again. A writer may have gone without an event, or just after it.
+    pub(super) fn probe_open_files(&mut self) {
+        self.opened.extend(self.open.names().cloned());
+    }
+
+    /// The number of files that the next [`Watcher::poll`] has to probe.
+    pub(super) fn unprobed(&self) -> usize {
+        self.opened.len()
+    }
+
+    /// Finds all earlier changes, except in the open files whose fingerprints aren't trusted.
+    pub(super) fn poll(&mut self, root: &Root) {
+        self.read_events(root);
+        let (opened, changed) = (std::mem::take(&mut self.opened), self.open.poll(root));
+        if opened.is_empty() && changed.is_empty() {
+            return;
+        }
+        for name in opened {
+            self.mark_if_opened_or_closed(root, name);
+        }
+        // A writer may have closed its file just before the probe.
+        self.read_events(root);
+        for name in changed {
+            if !self.due.contains_key(&name) {
+                self.open.set_silent(&name, true);
+            }
+            self.mark(name, ContentChange::Written);
+        }
+    }
+
+    fn mark_if_opened_or_closed(&mut self, root: &Root, name: PathBuf) {
+        // A cut probes each due file, and reports an error.
+        if self.due.contains_key(&name) {
+            return;
+        }
+        let Ok(found) = root.inspect(&name) else { return self.mark(name, ContentChange::Metadata) };
+        if self.probe(root, &name, &found, ContentChange::Metadata) != self.open.get(&name).is_some() {
+            self.mark(name, ContentChange::Written);
+        }
+    }
+
+    /// Whether any process has a file open for writing. The caller has just inspected it, after this `change`.
+    pub(super) fn probe(&mut self, root: &Root, name: &Path, found: &Found, change: ContentChange) -> bool {
+        // That has caused an event, too. The answer covers all opens up to here.
+        self.read_events(root);
+        self.opened.remove(name);
+        let has_writer = match found {
+            Found::Present(file) if file.metadata.is_file() => self.open.file_system.has_writer(&file.handle),
+            _ => Some(false),
+        };
+        self.open.set_without_lease(name, has_writer.is_none());
+        has_writer.unwrap_or(match change {
+            ContentChange::Metadata | ContentChange::Scanned => self.open.get(name).is_some(),
+            ContentChange::Written => true,
+            ContentChange::Replaced => false,
+        })
     }
 
     /// Empties the queue, without blocking.
@@ -155,12 +232,20 @@ impl Watcher {
         if mask.contains(Event::IN_IGNORED) {
             self.directories.remove(&wd);
         }
+        if mask.contains(Event::IN_OPEN | Event::IN_ISDIR) {
+            return;
+        }
         let Some(parent) = self.directories.get(&wd).cloned() else { return };
         // An event without a name is about the directory itself.
         let name = name.map_or_else(|| parent.clone(), |leaf| parent.join(leaf));
         if root.rules.record_exclusion(&root.path, &name).is_some() {
             return;
         }
+        if mask.contains(Event::IN_OPEN) {
+            self.opened.insert(name);
+            return;
+        }
+        self.open.set_silent(&name, false);
         if mask.intersects(STRUCTURAL) {
             self.is_restructured = true;
             self.mark(parent, ContentChange::Metadata);
@@ -208,39 +293,76 @@ impl Watcher {
         accounts: &mut Accounts,
         progress: &WorkProgress,
     ) -> anyhow::Result<Vec<(PathBuf, ContentChange)>> {
-        if !self.unscanned.is_empty() {
+        self.is_restructured = false;
+        let unscanned = std::mem::take(&mut self.unscanned);
+        if !unscanned.is_empty() {
             root.rules.forget_missing();
         }
-        while let Some(top) = self.unscanned.first().cloned() {
-            let mut due: HashSet<PathBuf> =
-                root.index.names_at(&top).into_iter().chain([top.clone()]).collect();
-            let mut visit = |name: PathBuf, found: Option<ScannedFile<'_>>| {
-                match (root.index.get(&name), found) {
-                    (Some(indexed), Some((path, found)))
-                        if indexed.fingerprint == Fingerprint::of(found)
-                            && accounts.is_stored(path, found, &indexed.file.attributes)? =>
-                    {
-                        due.remove(&name)
-                    }
-                    _ => {
-                        progress
-                            .found_bytes
-                            .fetch_add(found.map_or(0, |(_, it)| Fingerprint::of(it).size), Relaxed);
-                        due.insert(name)
-                    }
-                };
-                progress.advance()
-            };
-            root.scan(&top, &mut |directory, name| self.watch(directory, name), &mut visit)?;
-            due.extend(at_and_below(&self.taken, &top).map(|(name, _)| name.clone()));
-            due.into_iter().for_each(|name| self.mark(name, ContentChange::Scanned));
-            while self.unscanned.first().is_some_and(|next| next.starts_with(&top)) {
-                self.unscanned.pop_first();
+        let mut last_top: Option<&PathBuf> = None;
+        for top in &unscanned {
+            if last_top.is_some_and(|last| top.starts_with(last)) {
+                continue;
+            }
+            last_top = Some(top);
+            if let Err(error) = self.scan(root, top, accounts, progress) {
+                self.unscanned.extend(unscanned.iter().cloned());
+                return Err(error);
             }
         }
-        self.is_restructured = false;
+        // Their changes may precede the due ones.
+        if std::mem::take(&mut self.reads_untrusted) || !self.due.is_empty() {
+            for name in self.open.untrusted() {
+                raise(&mut self.due, name.clone(), ContentChange::Written);
+            }
+        }
         let due = std::mem::take(&mut self.due).into_iter();
         Ok(due.map(|(name, change)| (name.clone(), raise(&mut self.taken, name, change))).collect())
+    }
+
+    /// Watches the directories at and below `top`, and marks the names there that differ from the index, or are open.
+    fn scan(
+        &mut self,
+        root: &Root,
+        top: &Path,
+        accounts: &mut Accounts,
+        progress: &WorkProgress,
+    ) -> anyhow::Result<()> {
+        let mut due: HashSet<PathBuf> =
+            root.index.names_at(top).into_iter().chain([top.to_owned()]).collect();
+        let mut unchanged_files = Vec::new();
+        let mut visit = |name: PathBuf, found: Option<ScannedFile<'_>>| {
+            match (root.index.get(&name), found) {
+                (Some(indexed), Some((path, found)))
+                    if indexed.fingerprint == Fingerprint::of(found)
+                        && accounts.is_stored(path, found, &indexed.file.attributes)? =>
+                {
+                    due.remove(&name);
+                    unchanged_files.extend(found.is_file().then_some(name));
+                }
+                _ => {
+                    progress
+                        .found_bytes
+                        .fetch_add(found.map_or(0, |(_, it)| Fingerprint::of(it).size), Relaxed);
+                    due.insert(name);
+                }
+            }
+            progress.advance()
+        };
+        let mut watch = |directory: &File, name: &Path| {
+            self.watch(directory, name)?;
+            // The scan's own opens would overflow the queue, which causes another scan.
+            self.read_events(root);
+            Ok(())
+        };
+        root.scan(top, &mut watch, &mut visit)?;
+        due.extend(at_and_below(&self.taken, top).map(|(name, _)| name.clone()));
+        due.into_iter().for_each(|name| self.mark(name, ContentChange::Scanned));
+        for name in unchanged_files {
+            progress.advance()?;
+            self.mark_if_opened_or_closed(root, name);
+        }
+        self.read_events(root);
+        Ok(())
     }
 
     /// Forgets the taken names if they are committed. Otherwise they are due again.

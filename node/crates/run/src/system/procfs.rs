@@ -143,23 +143,6 @@ pub(crate) fn write_descriptors(file: &Metadata) -> Vec<WriteDescriptor> {
     links.filter_map(read).collect()
 }
 
-/// The files that this process's descendants have mapped so that writes to memory change them.
-pub(crate) fn writable_mappings() -> BTreeSet<PathBuf> {
-    let mut files = BTreeSet::new();
-    for pid in descendants() {
-        // The process may have ended.
-        let maps = std::fs::read(format!("/proc/{pid}/maps")).unwrap_or_default();
-        for line in maps.split(|byte| *byte == b'\n') {
-            // The fields are the addresses, permissions, offset, device, inode and path.
-            let fields: Vec<_> = line.splitn(6, |byte| *byte == b' ').collect();
-            if let [_, [_, b'w', _, b's'], _, _, _, path] = fields[..] {
-                files.insert(OsStr::from_bytes(path.trim_ascii_start()).into());
-            }
-        }
-    }
-    files
-}
-
 /// The database files in `directory` that a process has open with at least the access in `mode`, such as `0o400` to read.
 pub(crate) fn databases(pid: u32, directory: &Path, mode: u32) -> BTreeSet<PathBuf> {
     let has_access = |link: &PathBuf| link.symlink_metadata().is_ok_and(|found| found.mode() & mode == mode);

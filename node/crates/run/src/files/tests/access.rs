@@ -168,3 +168,20 @@ fn a_restart_does_not_store_narrowed_attributes() {
         assert_eq!(index.query_one("SELECT count(*) FROM unrestored", [], |row| row.get(0)), Ok(2));
     });
 }
+
+#[test]
+fn a_file_is_reported_while_its_writers_can_not_be_known() {
+    if !nix::unistd::geteuid().is_root() {
+        return eprintln!("SKIPPED: only root can create another user's file");
+    }
+    let mut pair = Pair::new();
+    fs::write(pair.path("foreign"), "data").unwrap();
+    std::os::unix::fs::lchown(pair.path("foreign"), Some(61_234), None).unwrap();
+    without_capabilities(move || {
+        pair.flush();
+        assert!(pair.is_unverified("foreign"));
+        fs::remove_file(pair.path("foreign")).unwrap();
+        pair.flush();
+        assert!(!pair.is_unverified("foreign"));
+    });
+}

@@ -1,0 +1,247 @@
+//! The files that any process has open for writing. Only these can change without an event, through a mapping.
+//!
+//! Each flush compares their fingerprints. That proves a file unchanged only if it was
+//! [write-protected](FileSystem::write_protect) before it was last read. Even then, a page fault sets the times before
+//! its write happens, and may stall in between. So the fingerprint isn't trusted while the file changes without events.
+//!
+//! | an open file | up to [`LARGE_FILE_BYTES`] | larger |
+//! |---|---|---|
+//! | has another fingerprint | is read | is read, or [only its end](super::content) |
+//! | has the same, which is trusted | is unchanged | is unchanged |
+//! | has the same, which isn't | is read at each flush | is compared in the background, and reported until that is done |
+
+use super::blocks;
+use super::chunks::FileExtent;
+use super::file_system::FileSystem;
+use super::progress::WorkProgress;
+use super::root::{Found, Root};
+use super::rules::MAX_PATH_CHARS;
+use super::truncation::TruncationDetector;
+use super::version::{BLOCK_BYTES, Fingerprint, Sha256};
+use quire_node_core::apps::UnverifiedFile;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::path::{Path, PathBuf};
+
+/// Reading a larger file before each commit would take too long.
+pub(super) const LARGE_FILE_BYTES: u64 = 16 << 20;
+/// How much one step compares in the background. Commits wait meanwhile.
+const COMPARED_BYTES: u64 = 16 * BLOCK_BYTES;
+
+const LARGE: &str = "it is large and open for writing, so a change in its middle may be stored late";
+const NO_LEASE: &str = "writes through a memory mapping may be stored late, also in similar files; \
+                        run quire run as the file's owner, or with CAP_LEASE";
+const OVERLAY: &str =
+    "on overlayfs, writes through a memory mapping may be stored late once the file is closed; use a volume";
+const OTHER_FILE_SYSTEM: &str = "on this file system, writes through a memory mapping may be stored late";
+
+/// An open file, as it was last read.
+pub(super) struct OpenFile {
+    pub inode: u64,
+    pub size: u64,
+    /// The hashes of its blocks, if it is large.
+    pub hashes: Vec<Sha256>,
+    pub truncation: Option<TruncationDetector>,
+    pub is_write_protected: bool,
+    /// Whether only its end was read.
+    pub is_partly_read: bool,
+    /// Whether it was changed in its middle, since it has been open and large.
+    pub is_overwritten: bool,
+    /// Its latest fingerprint, which may be newer than that read.
+    fingerprint: Fingerprint,
+    /// Whether its last change has caused no event.
+    is_silent: bool,
+    /// How much of a large file is yet to be compared, and where that continues. It wraps around, so that a file which
+    /// keeps growing is compared, too.
+    unverified_bytes: u64,
+    next_offset: u64,
+}
+
+impl OpenFile {
+    pub(super) fn new(fingerprint: Fingerprint) -> OpenFile {
+        OpenFile {
+            inode: fingerprint.inode,
+            size: fingerprint.size,
+            hashes: Vec::new(),
+            truncation: None,
+            // It has no page that could be mapped.
+            is_write_protected: fingerprint.size == 0,
+            is_partly_read: false,
+            is_overwritten: false,
+            fingerprint,
+            is_silent: false,
+            unverified_bytes: 0,
+            next_offset: 0,
+        }
+    }
+
+    fn is_large(&self) -> bool {
+        self.size > LARGE_FILE_BYTES
+    }
+
+    fn has_trusted_fingerprint(&self) -> bool {
+        self.is_write_protected && !self.is_silent
+    }
+}
+
+pub(super) struct OpenFiles {
+    pub file_system: FileSystem,
+    files: BTreeMap<PathBuf, OpenFile>,
+    /// The files whose lease the kernel has refused for another reason than a writer.
+    without_lease: BTreeSet<PathBuf>,
+    last_compared: PathBuf,
+}
+
+impl OpenFiles {
+    pub(super) fn new(root: &Root) -> io::Result<OpenFiles> {
+        let (files, without_lease, last_compared) = Default::default();
+        let file_system = FileSystem::of(&root.tree.directory)?;
+        Ok(OpenFiles { file_system, files, without_lease, last_compared })
+    }
+
+    pub(super) fn get(&self, name: &Path) -> Option<&OpenFile> {
+        self.files.get(name)
+    }
+
+    pub(super) fn names(&self) -> impl Iterator<Item = &PathBuf> {
+        self.files.keys()
+    }
+
+    /// The files that each flush has to read.
+    pub(super) fn untrusted(&self) -> impl Iterator<Item = &PathBuf> {
+        let files = self.files.iter().filter(|(_, file)| !file.is_large() && !file.has_trusted_fingerprint());
+        files.map(|(name, _)| name)
+    }
+
+    /// Records what was committed of a name. `None` if it isn't open.
+    pub(super) fn set(&mut self, name: PathBuf, file: Option<OpenFile>) {
+        let previous = self.files.remove(&name);
+        let Some(mut file) = file else { return };
+        if let Some(previous) = previous.filter(|previous| previous.inode == file.inode) {
+            (file.is_silent, file.next_offset) = (previous.is_silent, previous.next_offset);
+        }
+        if file.is_large() && !file.has_trusted_fingerprint() {
+            file.unverified_bytes = file.size;
+        }
+        self.files.insert(name, file);
+    }
+
+    /// Records the fingerprint of a file that is about to be read.
+    pub(super) fn set_fingerprint(&mut self, name: &Path, fingerprint: Fingerprint) {
+        if let Some(file) = self.files.get_mut(name) {
+            file.fingerprint = fingerprint;
+        }
+    }
+
+    pub(super) fn set_silent(&mut self, name: &Path, is_silent: bool) {
+        if let Some(file) = self.files.get_mut(name) {
+            file.is_silent = is_silent;
+        }
+    }
+
+    pub(super) fn set_without_lease(&mut self, name: &Path, is_without: bool) {
+        if is_without && self.file_system != FileSystem::Other {
+            self.without_lease.insert(name.to_owned());
+        } else {
+            self.without_lease.remove(name);
+        }
+    }
+
+    /// Updates the fingerprints, and returns the names of those that have changed.
+    pub(super) fn poll(&mut self, root: &Root) -> Vec<PathBuf> {
+        let mut changed = Vec::new();
+        for (name, file) in &mut self.files {
+            let now = root.tree.stat(name).map_or_else(|_| Fingerprint::default(), |it| Fingerprint::of(&it));
+            if now != file.fingerprint {
+                file.fingerprint = now;
+                changed.push(name.clone());
+            }
+        }
+        changed
+    }
+
+    /// Compares a part of one large file with what is stored. Returns its name if it differs.
+    pub(super) fn compare_next(
+        &mut self,
+        root: &Root,
+        progress: &WorkProgress,
+    ) -> io::Result<Option<PathBuf>> {
+        let later = self.files.range::<Path, _>((Excluded(&*self.last_compared), Unbounded));
+        let Some((name, _)) = later.chain(&self.files).find(|(_, file)| file.unverified_bytes > 0) else {
+            return Ok(None);
+        };
+        self.last_compared = name.clone();
+        let name = &self.last_compared;
+        let (Found::Present(local), Some(file)) = (root.inspect(name)?, self.files.get_mut(name)) else {
+            return Ok(None);
+        };
+        if !local.metadata.is_file() {
+            return Ok(None);
+        }
+        if !file.is_write_protected {
+            file.is_write_protected =
+                self.file_system.write_protect(&local.handle, file.fingerprint, progress)?;
+        }
+        let start = if file.next_offset < file.size { file.next_offset } else { 0 };
+        let end = file.size.min(start + COMPARED_BYTES);
+        let mut hashes = Vec::new();
+        let visit = |block: FileExtent, _: Option<&[u8]>| {
+            hashes.push(block.hash);
+            io::Result::Ok(())
+        };
+        blocks::scan(&local.handle, start..end, progress, |_| false, visit)?;
+        let blocks = (start / BLOCK_BYTES) as usize..end.div_ceil(BLOCK_BYTES) as usize;
+        if file.hashes.get(blocks) != Some(&hashes) {
+            let has_same_fingerprint = Fingerprint::of(&local.handle.metadata()?) == file.fingerprint;
+            file.is_silent |= has_same_fingerprint && !file.is_partly_read;
+            return Ok(Some(name.clone()));
+        }
+        file.next_offset = if end == file.size { 0 } else { end };
+        if file.is_write_protected {
+            file.unverified_bytes = file.unverified_bytes.saturating_sub(end - start);
+        }
+        Ok(None)
+    }
+
+    /// The mapped files that a failover is likely to damage.
+    pub(super) fn at_risk(&self) -> Vec<&PathBuf> {
+        let mut names = Vec::new();
+        for (name, file) in &self.files {
+            let misses_writes = self.file_system != FileSystem::WriteProtecting
+                && file.is_large()
+                && file.is_silent
+                && file.is_overwritten;
+            // A database and its WAL change during a flush, so their stored copies may not fit together.
+            let database = name.to_str().and_then(|name| name.strip_suffix("-shm"));
+            let is_wal_index = database.is_some_and(|database| self.files.contains_key(Path::new(database)));
+            if misses_writes || is_wal_index {
+                names.push(name);
+            }
+        }
+        names
+    }
+
+    /// The files whose changes may be stored only after the commit that follows them.
+    pub(super) fn unverified(&self, root: &Root) -> Vec<UnverifiedFile> {
+        let entry = |path: &Path, reason: &str| UnverifiedFile {
+            path: path.to_string_lossy().chars().take(MAX_PATH_CHARS).collect(),
+            reason: reason.into(),
+        };
+        let mut entries = Vec::new();
+        match self.file_system {
+            FileSystem::WriteProtecting | FileSystem::Local => {}
+            FileSystem::Overlay => entries.push(entry(&root.path, OVERLAY)),
+            FileSystem::Other => entries.push(entry(&root.path, OTHER_FILE_SYSTEM)),
+        }
+        if let Some(name) = self.without_lease.first() {
+            entries.push(entry(&root.path.join(name), NO_LEASE));
+        }
+        for (name, file) in &self.files {
+            if file.unverified_bytes > 0 {
+                entries.push(entry(&root.path.join(name), LARGE));
+            }
+        }
+        entries
+    }
+}

@@ -1,0 +1,306 @@
+//! Files that stay open or mapped across flushes.
+
+use super::{BLOCK, HeldFile, Pair, bytes, hold_open};
+use crate::files::file_system::FileSystem;
+use crate::files::open::LARGE_FILE_BYTES;
+use crate::files::truncation::TruncationDetector;
+use memmap2::MmapMut;
+use quire_raft::rng::{Rng, seed};
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+/// The sizes at which storing changes its method, or once did.
+const THRESHOLDS: [usize; 4] = [32 << 10, BLOCK, 1 << 20, LARGE];
+const LARGE: usize = LARGE_FILE_BYTES as usize;
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A process that has a file open.
+struct Writer {
+    appender: File,
+    file: File,
+    mapping: Option<MmapMut>,
+    /// The descriptors of the app itself are also those of a child process. A worker is no descendant.
+    _children: Vec<HeldFile>,
+}
+
+fn map(file: &File) -> MmapMut {
+    // SAFETY: only this thread changes the file, and it accesses no page beyond the file's end.
+    unsafe { MmapMut::map_mut(file) }.unwrap()
+}
+
+impl Writer {
+    fn open(path: &Path, is_app: bool) -> Writer {
+        let appender = File::options().append(true).open(path).unwrap();
+        let file = File::options().read(true).write(true).open(path).unwrap();
+        let children = Vec::from_iter(is_app.then(|| hold_open(appender.try_clone().unwrap())));
+        Writer { appender, file, mapping: None, _children: children }
+    }
+
+    fn write_mapped(&mut self, offset: usize, data: &[u8]) {
+        let end = offset + data.len();
+        self.mapping.take_if(|mapping| mapping.len() < end);
+        self.mapping.get_or_insert_with(|| map(&self.file))[offset..end].copy_from_slice(data);
+    }
+
+    fn sync(&self) {
+        self.mapping.iter().for_each(|mapping| mapping.flush().unwrap());
+    }
+}
+
+impl Pair {
+    /// What happens before a commit of the app. Returns whether a standby then has the file as it is.
+    fn commit_keeps(&mut self, name: &str) -> bool {
+        if !self.store.is_flushed(&self.active, Instant::now()) {
+            self.store.flush(&mut self.active, &self.table, &self.progress, true).unwrap();
+        }
+        self.follow();
+        fs::read(self.standby.path.join(name)).unwrap() == fs::read(self.path(name)).unwrap()
+    }
+
+    /// One round of the work that nothing waits for.
+    fn run_in_background(&mut self) {
+        self.flush();
+        self.maintain();
+    }
+
+    fn wait_in_background(&mut self, what: &str, mut condition: impl FnMut(&mut Pair) -> bool) {
+        let began = Instant::now();
+        while !condition(self) {
+            assert!(began.elapsed() < TIMEOUT, "waited for {what}");
+            self.run_in_background();
+        }
+    }
+
+    pub(super) fn is_unverified(&self, name: &str) -> bool {
+        self.store.unverified(&self.active).iter().any(|file| Path::new(&file.path) == self.path(name))
+    }
+
+    fn skipped(&self) -> Vec<PathBuf> {
+        Vec::from_iter(self.active[0].rules.skipped().0.into_iter().map(|file| file.path.into()))
+    }
+
+    fn is_write_protecting(&self) -> bool {
+        FileSystem::of(&self.active[0].tree.directory).unwrap() == FileSystem::WriteProtecting
+    }
+
+    /// On a file system whose times don't show each mapped write.
+    fn on_tmpfs() -> Pair {
+        Pair::open(tempfile::tempdir_in("/dev/shm").unwrap())
+    }
+}
+
+/// Makes random changes to one file, through three processes. Each commit must keep them all.
+fn follow_random_writers(mut pair: Pair, rng: &mut Rng, threshold: usize, steps: usize) {
+    let (path, mut log) = (pair.path("f"), vec![format!("threshold {threshold}")]);
+    let mut writers: [Option<Writer>; 3] = Default::default();
+    // What has happened to the file since the last commit.
+    let (mut is_patched, mut is_mapped, mut has_grown) = (false, false, false);
+    fs::write(&path, bytes(rng, threshold + 1)).unwrap();
+    for _ in 0..steps {
+        let (who, size) = (rng.below(3) as usize, path.metadata().unwrap().len() as usize);
+        let (offset, record) = (rng.below(size as u64 - 8) as usize, bytes(rng, 8));
+        let writer = writers[who].get_or_insert_with(|| Writer::open(&path, who == 0));
+        let kinds = [
+            "append",
+            "append",
+            "pwrite",
+            "map",
+            "map",
+            "map twice",
+            "map briefly",
+            "rewrite",
+            "resize",
+            "close",
+        ];
+        let kind = rng.pick(&kinds);
+        match kind {
+            "append" => writer.appender.write_all(&record).unwrap(),
+            "pwrite" => writer.file.write_all_at(&record, offset as u64).unwrap(),
+            "map" => writer.write_mapped(offset, &record),
+            "map twice" => {
+                writer.write_mapped(offset, b"unsynced");
+                pair.run_in_background();
+                // Its page is dirty, so this write changes no time.
+                writer.write_mapped(offset, &record);
+            }
+            "map briefly" => {
+                writer.write_mapped(offset, &record);
+                writer.sync();
+                writer.mapping = None;
+            }
+            "rewrite" => {
+                let mut content = fs::read(&path).unwrap();
+                content[offset..offset + 8].copy_from_slice(&record);
+                content.extend(&record);
+                let start = rng.pick(&[0, offset]);
+                writer.appender.set_len(start as u64).unwrap();
+                writer.appender.write_all(&content[start..]).unwrap();
+            }
+            "resize" => {
+                writer.file.set_len(rng.pick(&[threshold - 9, threshold, threshold + 9]) as u64).unwrap()
+            }
+            _ => writers[who] = None,
+        }
+        writers[who].iter().for_each(Writer::sync);
+        is_mapped |= kind.starts_with("map");
+        is_patched |= is_mapped || kind == "pwrite";
+        has_grown |= kind == "append" || kind == "resize";
+        let step = rng.pick(&["commit", "commit", "commit", "background", ""]);
+        log.push(format!("{kind} by {who} at {offset} of {size}; {step}"));
+        if step == "background" {
+            pair.run_in_background();
+        } else if step == "commit" {
+            if !pair.commit_keeps("f") {
+                let is_admitted =
+                    size > LARGE && (is_patched && has_grown || is_mapped && !pair.is_write_protecting());
+                assert!(is_admitted && pair.is_unverified("f"), "a change is lost: {log:#?}");
+                pair.wait_in_background("the late change", |pair| pair.commit_keeps("f"));
+            }
+            (is_patched, is_mapped, has_grown) = (false, false, false);
+        }
+    }
+}
+
+#[test]
+fn each_commit_keeps_random_changes_of_open_files() {
+    let rng = &mut Rng::new(seed());
+    for threshold in THRESHOLDS {
+        follow_random_writers(Pair::new(), rng, threshold, if threshold == LARGE { 40 } else { 150 });
+    }
+}
+
+#[test]
+fn each_commit_keeps_random_changes_of_open_files_on_tmpfs() {
+    let rng = &mut Rng::new(seed());
+    // A container's /dev/shm has no room for a large file and its copies.
+    for threshold in &THRESHOLDS[..2] {
+        follow_random_writers(Pair::on_tmpfs(), rng, *threshold, 100);
+    }
+}
+
+#[test]
+fn a_mapping_is_found_whenever_it_began() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("active.app/d/f");
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(&path, [0; 100]).unwrap();
+    let mut pair = Pair::take_over(dir, true);
+    pair.wait_in_background("a verified file", |pair| {
+        pair.active[0].index.get(Path::new("d/f")).is_some_and(|it| it.fingerprint.changed.is_some())
+    });
+    let mut writer = Writer::open(&path, false);
+    // A new store misses the event of that open, as after a restart of the command.
+    pair.store = super::ActiveStore::new(&pair.active, pair.store.position).unwrap();
+    pair.flush();
+    writer.write_mapped(0, b"first");
+    assert!(pair.commit_keeps("d/f"));
+    fs::rename(pair.path("d"), pair.path("e")).unwrap();
+    assert!(pair.commit_keeps("e/f"));
+    writer.write_mapped(0, b"second");
+    assert!(pair.commit_keeps("e/f"));
+}
+
+#[test]
+fn an_idle_open_file_is_not_read_and_a_closed_one_is_not_polled() {
+    let (mut pair, rng) = (Pair::new(), &mut Rng::new(seed()));
+    fs::write(pair.path("f"), bytes(rng, 2 * BLOCK)).unwrap();
+    let is_flushed =
+        |pair: &mut Pair| pair.commit_keeps("f") && pair.store.is_flushed(&pair.active, Instant::now());
+    let mut writer = Writer::open(&pair.path("f"), false);
+    writer.appender.write_all(b"line").unwrap();
+    if pair.is_write_protecting() {
+        pair.wait_in_background("a trusted fingerprint", is_flushed);
+    }
+    writer.write_mapped(0, b"mapped");
+    assert!(pair.commit_keeps("f") && !is_flushed(&mut pair));
+    drop(writer);
+    pair.wait_in_background("the close", is_flushed);
+}
+
+/// The app appends to a file of over `LARGE` bytes, of which a commit reads only the end.
+fn large_log(pair: &mut Pair) -> Writer {
+    fs::write(pair.path("f"), bytes(&mut Rng::new(1), LARGE + 10)).unwrap();
+    let mut app = Writer::open(&pair.path("f"), true);
+    assert!(pair.commit_keeps("f"));
+    let before = pair.progress.read_bytes.load(Relaxed);
+    app.appender.write_all(b"line").unwrap();
+    assert!(pair.commit_keeps("f") && pair.is_unverified("f"));
+    assert_eq!(pair.progress.read_bytes.load(Relaxed) - before, 14);
+    app
+}
+
+#[test]
+fn a_large_log_that_is_rewritten_is_never_stored_as_a_mixture() {
+    let mut pair = Pair::new();
+    let mut app = large_log(&mut pair);
+    for start in [0, LARGE / 2] {
+        let mut content = [fs::read(pair.path("f")).unwrap(), b"more".into()].concat();
+        content[LARGE / 2 + 1] ^= 1;
+        app.appender.set_len(start as u64).unwrap();
+        app.appender.write_all(&content[start..]).unwrap();
+        assert!(pair.commit_keeps("f"), "truncated at {start}");
+    }
+}
+
+#[test]
+fn a_large_log_is_reported_until_it_is_compared() {
+    let mut pair = Pair::new();
+    let mut app = large_log(&mut pair);
+    if pair.is_write_protecting() {
+        pair.wait_in_background("the comparison", |pair| !pair.is_unverified("f"));
+    }
+    let worker = Writer::open(&pair.path("f"), false);
+    worker.file.write_all_at(b"late", LARGE_FILE_BYTES / 2).unwrap();
+    // The comparison gets there although the file keeps growing.
+    pair.wait_in_background("the change", |pair| {
+        app.appender.write_all(b"line").unwrap();
+        let is_stored = pair.commit_keeps("f");
+        assert!(is_stored || pair.is_unverified("f"));
+        is_stored
+    });
+    worker.file.write_all_at(b"in time", LARGE_FILE_BYTES / 2).unwrap();
+    app.appender.write_all(b"line").unwrap();
+    assert!(pair.commit_keeps("f"));
+    assert!(pair.skipped().is_empty());
+}
+
+#[test]
+fn a_large_mapped_file_is_a_fault_where_its_writes_are_missed() {
+    let mut pair = Pair::on_tmpfs();
+    File::create(pair.path("f")).unwrap().set_len(LARGE_FILE_BYTES + 1).unwrap();
+    let mut writer = Writer::open(&pair.path("f"), false);
+    writer.write_mapped(LARGE / 2, b"first");
+    assert!(pair.commit_keeps("f") && pair.is_unverified("f") && pair.skipped().is_empty());
+    writer.write_mapped(LARGE / 2, b"second");
+    pair.wait_in_background("the fault", |pair| pair.skipped() == [pair.path("f")]);
+    assert!(pair.commit_keeps("f"));
+    drop(writer);
+    pair.wait_in_background("the close", |pair| pair.skipped().is_empty() && !pair.is_unverified("f"));
+}
+
+#[test]
+fn only_a_truncation_removes_the_marker() {
+    let file = tempfile::tempfile().unwrap();
+    file.set_len(3 * BLOCK as u64).unwrap();
+    let detector = TruncationDetector::new(&file, 3 * BLOCK as u64).unwrap();
+    file.write_all_at(&vec![1; 4 * BLOCK], 0).unwrap();
+    assert!(detector.is_intact());
+    file.set_len(BLOCK as u64).unwrap();
+    assert!(!detector.is_intact() && TruncationDetector::new(&file, 3 * BLOCK as u64).is_err());
+    file.write_all_at(&vec![1; 4 * BLOCK], 0).unwrap();
+    assert!(!detector.is_intact());
+}
+
+/// Each directory that a scan opens causes events.
+#[test]
+fn a_scan_does_not_overflow_the_queue_of_events() {
+    let mut pair = Pair::on_tmpfs();
+    (0..4500).for_each(|n| fs::create_dir(pair.path(&n.to_string())).unwrap());
+    pair.store.rescan();
+    pair.store.flush(&mut pair.active, &pair.table, &pair.progress, true).unwrap();
+    assert!(pair.store.is_flushed(&pair.active, Instant::now()));
+}
