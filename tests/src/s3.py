@@ -6,6 +6,9 @@ ids of the uploads that are open, `GET /parts` the sizes of the parts that files
 /save` copy a bucket from and to a directory. `GET /traffic` counts the requests by kind, and the bytes of
 all responses. `PUT /tls` adds a port with HTTPS.
 
+Like S3, it responds with 409 to a conditional write while another one of that object is in progress. After `PUT
+/rate-limit`, it responds with 429 to a second write of an object within a second, like Google Cloud Storage and R2.
+
 It enforces which headers of server-side encryption each operation needs or may not have. `GET /operations` lists the
 operations that have passed that check, and `GET /keys` the keys that objects are encrypted with.
 """
@@ -53,8 +56,10 @@ FAULTS = {
     "lock": "has Object Lock, and so requires a checksum with each file",
     "whole": "responds to a request for a range with status 200",
     "slow": "takes a second for each MiB",
+    "put-latency": "takes this many milliseconds for each write",
     "latency": "takes this many milliseconds for each request",
 }
+CONTROLS = "faults", "rate-limit", "uploads", "parts", "traffic", "load", "save", "tls", "operations", "keys"
 SSE = "x-amz-server-side-encryption"
 # The only key that KMS has.
 KMS_KEY = "alias/archive"
@@ -80,6 +85,9 @@ operations: set[str] = set()
 uploads: dict[str, Upload] = {}
 made_of: dict[str, list[int]] = {}
 cold: set[str] = set()
+# The objects with a conditional write in progress.
+creating: set[str] = set()
+has_rate_limit = threading.Event()
 faults: dict[str, int] = {}
 counts = {name: itertools.count(1) for name in FAULTS}
 traffic: Counter[str] = Counter()
@@ -156,7 +164,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def serve(self) -> None:
         size = int(self.headers.get("content-length") or 0)
-        if self.path in ("/faults", "/uploads", "/parts", "/traffic", "/load", "/save", "/tls", "/operations", "/keys"):
+        if self.path.removeprefix("/") in CONTROLS:
             return self.control(self.rfile.read(size))
         if size > 1 and happens("drop"):
             self.rfile.read(size // 2)
@@ -190,6 +198,8 @@ class Handler(BaseHTTPRequestHandler):
             cold.update(key for key in list(objects) if "cold" in faults and "/cold/" in key)
             cold.update(key for key in list(objects) if "aged" in faults and "/0009/" in key)
             modified.update({key: STARTED - 40 * 86400 for key in cold if "aged" in faults})
+        elif self.path == "/rate-limit":
+            has_rate_limit.set()
         elif self.path == "/load":
             for file in Path(args["directory"]).rglob("*.*"):
                 objects[f"{args['bucket']}/{file.relative_to(args['directory'])}"] = file.read_bytes()
@@ -326,23 +336,40 @@ class Handler(BaseHTTPRequestHandler):
                 return self.refuse(*((400, "InvalidBlockList") if "blocks" in faults else (404, "NoSuchUpload")))
             parts, encryption = [part for _, part in sorted(upload.parts.items())], upload.encryption
             body, made_of[key] = b"".join(parts), [len(part) for part in parts]
-        with lock:
-            objection = self.objection(key)
-            if objection:
-                return self.refuse(*objection)
-            modified[key], objects[key], encrypted[key] = time.time(), body, encryption
-            cold.discard(key)
+        objection = self.store(key, body, encryption)
+        if objection:
+            return self.refuse(*objection)
         if happens("deaf") or ("blocks" in faults and "uploadId" in query):
             self.close_connection = True
             return None
         text = "<CompleteMultipartUploadResult><ETag>whole</ETag></CompleteMultipartUploadResult>"
         return self.reply(200, text.encode() if "uploadId" in query else b"", etag=etag(key, body))
 
+    def store(self, key: str, body: bytes, encryption: str) -> tuple[int, str] | None:
+        """Writes a file, or returns why it can't."""
+        is_conditional = "if-none-match" in self.headers and not {"plain", "unconditional"} & faults.keys()
+        with lock:
+            if is_conditional and key in creating:
+                return 409, "ConditionalRequestConflict"
+            if is_conditional:
+                creating.add(key)
+        time.sleep(faults.get("put-latency", 0) / 1000)
+        with lock:
+            if is_conditional:
+                creating.remove(key)
+            objection = self.objection(key)
+            if not objection:
+                modified[key], objects[key], encrypted[key] = time.time(), body, encryption
+                cold.discard(key)
+            return objection
+
     def objection(self, key: str) -> tuple[int, str] | None:
         """Why a file can't be written."""
         condition = self.headers.get("if-none-match")
         if "lock" in faults and "x-amz-checksum-sha256" not in self.headers:
             return 400, "Content-MD5 OR x-amz-checksum- HTTP header is required with Object Lock parameters"
+        if has_rate_limit.is_set() and time.time() - modified.get(key, 0) < 1:
+            return 429, "SlowDown"
         if "pages" in faults and key.endswith(".ltx"):
             return 503, "SlowDown"
         if "plain" in faults and condition:

@@ -76,6 +76,14 @@ impl Store {
         all.map(|(name, value)| (name.to_owned(), value.to_owned())).into()
     }
 
+    /// Has the server allow one write per second to each object, from now on.
+    pub fn limit_rate(&self) -> anyhow::Result<()> {
+        let Store::Server(at, _) = self else { anyhow::bail!("a directory has no rate limit") };
+        let response = http::request(at, "PUT", "/rate-limit", &[], b"")?;
+        ensure!(response.status == 200, "{response:?}");
+        Ok(())
+    }
+
     fn moved_path(directory: &Path) -> PathBuf {
         directory.with_extension("away")
     }
@@ -95,6 +103,7 @@ impl Store {
                     json!({ "silence": 4 }),
                     json!({ "pages": 1 }),
                     json!({ "slow": 1, "cut": 4, "deaf": 5 }),
+                    json!({ "put-latency": 1500 }),
                 ];
                 set_faults(at, &modes[pick as usize % modes.len()])?;
             }

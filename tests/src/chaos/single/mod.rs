@@ -214,6 +214,7 @@ fn run_on_this_thread(
         Setup::Released(released) => nodes.program.clone_from(&released.quire),
         Setup::Pair => {
             let store = Store::server(nodes.network.as_mut())?;
+            store.limit_rate()?;
             nodes.use_witness(witness.insert(store));
         }
         Setup::Current => nodes.archive_to(&Store::Directory(dir.path().join("archive"))),

@@ -5,6 +5,9 @@
 //!
 //! A create of `M.open` or `M.winner` also arrives if its sender has given up or crashed meanwhile. A pair often
 //! waits for the archive's lease, so its store has the simulated clock.
+//!
+//! A pair's store also has the limits that real ones document: it refuses a second write of an object within a second, and
+//! a create while another one of that object is in progress.
 
 use super::witness::Milestone;
 use super::world::{World, note};
@@ -29,6 +32,7 @@ use tokio::time::sleep;
 
 /// The store's clock at the start of a run, as the time since 1970.
 const CLOCK_AT_START: Duration = Duration::from_secs(4_000_000_000);
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The store's content, and its outages.
 #[derive(Debug, Default)]
@@ -44,6 +48,9 @@ pub(super) struct Bucket {
     pub(super) contend_delay: Mutex<Duration>,
     /// When each version of an object was written, by its ETag.
     written: Mutex<BTreeMap<Option<String>, Instant>>,
+    /// When each object was last written, and until when a create of it is in progress.
+    last_written: Mutex<BTreeMap<Path, Instant>>,
+    creating: Mutex<BTreeMap<Path, Instant>>,
 }
 
 /// A node's connection to the store.
@@ -105,7 +112,11 @@ impl FaultyStore {
             let (path, payload, options) = (path.clone(), payload.clone(), options.clone());
             let FaultyStore { world, node } = self.clone();
             async move {
+                if world.profile.is_pair && !is_broken(Rule::AtomicCreate) {
+                    enforce_limits(&world, &path, &options).await?;
+                }
                 let result = files.put_opts(&path, payload, options).await?;
+                world.bucket.last_written.lock().unwrap().insert(path.clone(), clock::now());
                 world.bucket.written.lock().unwrap().insert(result.e_tag.clone(), clock::now());
                 if path.extension() == Some("winner") && world.live(node).is_none() {
                     world.saw(Visit::DeadWinner);
@@ -115,6 +126,25 @@ impl FaultyStore {
         };
         self.write(format!("PUT {path}"), put).await
     }
+}
+
+/// Returns once a write may take effect. A create takes time, and has no effect if its sender gives up meanwhile.
+async fn enforce_limits(world: &World, path: &Path, options: &PutOptions) -> Result<()> {
+    let bucket = &world.bucket;
+    if options.mode == PutMode::Create {
+        if bucket.creating.lock().unwrap().get(path).is_some_and(|until| *until >= clock::now()) {
+            // That is how `object_store` reports S3's 409.
+            return Err(Error::AlreadyExists { path: path.to_string(), source: "409 Conflict".into() });
+        }
+        let slow = world.rates().slow;
+        let time = world.rng(|rng| if rng.chance(slow) { rng.millis(50, 2500) } else { rng.millis(1, 10) });
+        bucket.creating.lock().unwrap().insert(path.clone(), clock::now() + time);
+        sleep(time).await;
+    }
+    if bucket.last_written.lock().unwrap().get(path).is_some_and(|at| clock::now() < *at + WRITE_INTERVAL) {
+        return Err(Error::Generic { store: "simulated", source: "429 Too Many Requests".into() });
+    }
+    Ok(())
 }
 
 #[async_trait]
