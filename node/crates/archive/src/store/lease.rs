@@ -1,5 +1,6 @@
 //! Measures the owner's lease ([`quire_node_core::owner_lease`]), and reads the store's clock.
 
+use super::pacer::WritePacer;
 use super::{Archive, ArchiveManifest};
 use crate::ArchiveError;
 use object_store::path::Path;
@@ -21,6 +22,7 @@ pub struct LeaseWatch {
     sighting: Mutex<Option<Sighting>>,
     /// The last check, if it has found the lease held.
     held: Mutex<Option<Check>>,
+    probe_pacer: WritePacer,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -72,7 +74,11 @@ impl Archive {
         node: u64,
     ) -> Result<Option<Duration>, ArchiveError> {
         let probe = self.root.clone().join(format!("quire.probe-{node}-clock"));
+        watch.probe_pacer.wait().await;
         self.request(|| self.store.put(&probe, PutPayload::from_static(b"\n"))).await?;
+        if !self.is_directory() {
+            watch.probe_pacer.record_write();
+        }
         let (store_time, now) = (self.modified(&probe).await?, Instant::now());
         // Readers ignore the file, and the next probe replaces it.
         let _ = super::with_timeout(self.store.delete(&probe)).await;

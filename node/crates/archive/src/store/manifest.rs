@@ -326,6 +326,7 @@ impl Archive {
         manifest: &ArchiveManifest,
     ) -> Result<(), ArchiveError> {
         let manifest = ArchiveManifest { overwritten_at: None, ..manifest.clone() };
+        self.manifest_pacer.wait().await;
         let found = self.read_manifest().await?;
         let may_write = match &found {
             Some(record) if record.overwritten_at.is_some() => {
@@ -354,6 +355,9 @@ impl Archive {
     ) -> Result<Option<String>, ArchiveError> {
         let text = serde_json::to_vec_pretty(value).map_err(|error| ArchiveError::Node(error.to_string()))?;
         let written = self.store.put_opts(path, text.into(), mode.into()).await?;
+        if !self.is_directory() && *path == self.manifest_path() {
+            self.manifest_pacer.record_write();
+        }
         if let Backend::Directory(directory) = &self.backend {
             let file = directory.path().join(path.as_ref());
             directory.sync(file.clone()).await.map_err(|error| ArchiveError::Io { path: file, error })?;
@@ -365,6 +369,18 @@ impl Archive {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_manifest_is_written_at_most_once_a_second() {
+        let (archive, manifest) =
+            (Archive::in_memory(), ArchiveManifest { version: VERSION, ..Default::default() });
+        let began = Instant::now();
+        archive.create_manifest(&manifest).await.unwrap();
+        for seconds in 1..=2 {
+            archive.replace_manifest(&manifest, &manifest).await.unwrap();
+            assert_eq!(began.elapsed().as_secs(), seconds);
+        }
+    }
 
     #[test]
     fn a_manifest_with_settings_keeps_its_version() {

@@ -17,6 +17,7 @@ mod listing;
 mod manifest;
 mod multipart;
 mod open_uploads;
+mod pacer;
 pub(super) mod reader;
 mod retry;
 mod takeover;
@@ -49,6 +50,7 @@ use object_store::{
     AttributeValue, Attributes, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt as _, ObjectStoreScheme,
 };
 use open_uploads::{OpenUpload, OpenUploads};
+use pacer::WritePacer;
 use std::io::ErrorKind;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -70,6 +72,7 @@ pub struct Archive {
     root: Path,
     dialect: Dialect,
     cache: Arc<Mutex<ManifestCache>>,
+    manifest_pacer: Arc<WritePacer>,
 }
 
 /// Where an archive's files are written.
@@ -106,6 +109,7 @@ impl Archive {
                 root: Path::default(),
                 dialect: Dialect::File,
                 cache: Arc::default(),
+                manifest_pacer: Arc::default(),
             });
         }
         let client = StoreClient::open(&scheme, text).map_err(failed)?;
@@ -114,7 +118,14 @@ impl Archive {
 
     fn new(url: &str, client: StoreClient, root: Path) -> Archive {
         let backend = Backend::Store(UploadClient::new(url, &client));
-        Archive { store: client.store, backend, root, dialect: client.dialect, cache: Arc::default() }
+        Archive {
+            store: client.store,
+            backend,
+            root,
+            dialect: client.dialect,
+            cache: Arc::default(),
+            manifest_pacer: Arc::default(),
+        }
     }
 
     /// An archive at the root of any store that behaves like S3, such as a simulated one.

@@ -9,6 +9,7 @@
 
 use super::Archive;
 use super::client::endpoint;
+use super::pacer::WritePacer;
 use crate::{ArchiveError, corrupt, has_code};
 use futures_util::future::try_join_all;
 use object_store::path::Path;
@@ -47,13 +48,14 @@ pub struct WitnessStore {
     url: String,
     folder: Path,
     node: u64,
+    probe_pacer: WritePacer,
 }
 
 impl WitnessStore {
     /// `archive` should have a client of its own, so that no request waits behind an upload.
     pub fn new(archive: Archive, url: &str, incarnation: impl Display, node: u64) -> WitnessStore {
         let folder = archive.root.clone().join(FOLDER).join(incarnation.to_string());
-        WitnessStore { archive, url: url.to_owned(), folder, node }
+        WitnessStore { archive, url: url.to_owned(), folder, node, probe_pacer: WritePacer::default() }
     }
 
     /// Refuses a directory, which network file systems may cache, and which may fail with one of the machines.
@@ -92,11 +94,16 @@ impl WitnessStore {
         self.read(&path).await?.map(|id| id.parse().map_err(|error| corrupt(&path, error))).transpose()
     }
 
-    /// Proves that this node can write.
+    /// Proves that this node can write, unless it has just done so.
     pub async fn write_probe(&self) -> Result<(), ArchiveError> {
+        if self.probe_pacer.next_write().is_some() {
+            return Ok(());
+        }
         let path = &self.path(self.node, "probe");
         let put = || async move { Ok(self.archive.store.put(path, self.node.to_string().into()).await?) };
-        with_attempts(put).await.map(drop)
+        with_attempts(put).await?;
+        self.probe_pacer.record_write();
+        Ok(())
     }
 
     /// Races several creates of a new object. That gives evidence, not proof, that they are atomic.
