@@ -534,6 +534,19 @@ fn a_store_without_conditional_writes_is_refused() {
     }
 }
 
+#[test]
+fn a_pair_fails_over_on_a_store_that_is_slow_and_limits_the_rate() {
+    let mut pair = Pair::prepare(&[CALM, "--witness"]);
+    pair.store.limit_rate().unwrap();
+    // Longer than the first attempt of a request, so that the second one conflicts with it.
+    pair.set_faults(&json!({ "put-latency": 1200 }));
+    pair.test.cluster.start().unwrap();
+    pair.write(1);
+    pair.wait_ready(1);
+    pair.test.kill(1);
+    pair.write(2);
+}
+
 /// For each step of a takeover, in parallel: m1 fails, m2 crashes there, and `then` continues.
 fn crash_in_takeover(then: fn(Pair)) {
     let crash = |point: &str| {

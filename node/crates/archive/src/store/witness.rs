@@ -9,15 +9,15 @@
 
 use super::Archive;
 use super::client::endpoint;
-use super::pacer::WritePacer;
+use super::pacer::{WRITE_INTERVAL, WritePacer};
 use crate::{ArchiveError, corrupt, has_code};
-use futures_util::future::try_join_all;
+use futures_util::future::join_all;
 use object_store::path::Path;
 use object_store::{Error, ObjectStoreExt as _, PutMode};
 use std::fmt::Display;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// The folder of the witness. No database can have this name.
 const FOLDER: &str = ".witness";
@@ -26,16 +26,21 @@ const ATTEMPT_TIMEOUTS: [Duration; 4] =
     [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4), Duration::from_secs(8)];
 /// How many creates of one object are sent at once.
 const RACERS: usize = 8;
+/// Each of them has one attempt. A second one would only conflict with the first.
+const RACE_TIMEOUT: Duration = Duration::from_secs(15);
+const SEVERAL_CREATES: WitnessError =
+    WitnessError::Unfit("its store lets several conditional writes create the same object");
+const REMEDY: &str = "Use a bucket with conditional writes (docs/guides/pair.md#stores), or a third machine";
 
 /// Why a store has not passed a test.
 #[derive(Debug, thiserror::Error)]
 pub enum WitnessError {
     /// The store has shown that it can't arbitrate. A later success would only be luck.
-    #[error(
-        "the archive can't be a witness, as {0}. Use a bucket with conditional writes (docs/guides/pair.md#stores), or a \
-         third machine"
-    )]
+    #[error("the archive can't be a witness, as {0}. {REMEDY}")]
     Unfit(&'static str),
+    /// The store says that it has no conditional writes. That may change.
+    #[error("the archive can't be a witness, as its store doesn't implement conditional writes. {REMEDY}")]
+    Unsupported,
     /// The test couldn't be completed.
     #[error(transparent)]
     Archive(#[from] ArchiveError),
@@ -70,7 +75,7 @@ impl WitnessStore {
 
     /// Creates `M.open`.
     pub async fn open(&self, membership: impl Display) -> Result<(), ArchiveError> {
-        self.create(&self.path(membership, "open"), self.url.clone()).await.map(drop)
+        self.create_or_find(&self.path(membership, "open"), self.url.clone()).await
     }
 
     /// Whether `M.open` was created in this archive.
@@ -85,7 +90,7 @@ impl WitnessStore {
 
     /// Creates `M.winner`, unless it exists. Only [`Self::winner`] tells who has won.
     pub async fn contend(&self, membership: impl Display) -> Result<(), ArchiveError> {
-        self.create(&self.path(membership, "winner"), self.node.to_string()).await.map(drop)
+        self.create_or_find(&self.path(membership, "winner"), self.node.to_string()).await
     }
 
     /// Reads `M.winner`.
@@ -107,31 +112,44 @@ impl WitnessStore {
     }
 
     /// Races several creates of a new object. That gives evidence, not proof, that they are atomic.
+    ///
+    /// Only two successful creates make the store [unfit](WitnessError::Unfit), or one that can't be read back.
     pub async fn test_race(&self, nonce: u64) -> Result<(), WitnessError> {
         let path = self.path(self.node, &format!("race-{nonce:016x}"));
-        let created = match try_join_all((0..RACERS).map(|racer| self.create(&path, racer.to_string()))).await
-        {
-            Err(ArchiveError::Store(error))
-                if matches!(error, Error::NotImplemented { .. }) || has_code(&error, &["NotImplemented"]) =>
-            {
-                return Err(WitnessError::Unfit("its store doesn't implement conditional writes"));
-            }
-            created => created?,
-        };
-        let stored = self.read(&path).await;
+        let result = self.race(&path).await;
         // Nothing reads the object again.
         let _ = self.delete(&path).await;
-        // No create reports its success if the winner's response was lost.
-        let winners = Vec::from_iter((0..RACERS).filter(|racer| created[*racer]));
+        result
+    }
+
+    async fn race(&self, path: &Path) -> Result<(), WitnessError> {
+        let create = |racer: usize| timeout(RACE_TIMEOUT, self.create_once(path, racer.to_string()));
+        let (mut winners, mut last_error) = (Vec::new(), None);
+        for (racer, result) in join_all((0..RACERS).map(create)).await.into_iter().enumerate() {
+            match result {
+                Ok(Ok(true)) => winners.push(racer.to_string()),
+                Ok(Ok(false)) => {}
+                Ok(Err(error)) => last_error = Some(error),
+                Err(_) => last_error = Some(no_response()),
+            }
+        }
         if winners.len() > 1 {
-            return Err(WitnessError::Unfit(
-                "its store lets several conditional writes create the same object",
-            ));
+            return Err(SEVERAL_CREATES);
         }
-        match stored? {
-            Some(stored) if winners.iter().all(|winner| winner.to_string() == stored) => Ok(()),
-            _ => Err(WitnessError::Unfit("its store doesn't return an object that it has just created")),
+        let stored = self.read(path).await?;
+        if winners.first().is_some_and(|winner| stored.as_ref() != Some(winner)) {
+            return Err(WitnessError::Unfit("its store doesn't return an object that it has just created"));
         }
+        // If it exists without a winner, that one's response was lost.
+        if stored.is_none() {
+            return Err(match last_error {
+                Some(ArchiveError::Store(error)) if is_not_implemented(&error) => WitnessError::Unsupported,
+                error => error.unwrap_or_else(conflict).into(),
+            });
+        }
+        // A rate limit may have refused the losers, even if the store ignores their condition.
+        sleep(WRITE_INTERVAL).await;
+        if self.create(path, RACERS.to_string()).await? { Err(SEVERAL_CREATES) } else { Ok(()) }
     }
 
     /// Tests that this node sees the probe of its peer, and can't create it again. Returns false if there is no such probe.
@@ -152,14 +170,25 @@ impl WitnessStore {
 
     /// Returns whether the last attempt has created the object.
     async fn create(&self, path: &Path, content: String) -> Result<bool, ArchiveError> {
-        with_attempts(|| async {
-            match self.archive.store.put_opts(path, content.clone().into(), PutMode::Create.into()).await {
-                Ok(_) => Ok(true),
-                Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => Ok(false),
-                Err(error) => Err(error.into()),
-            }
-        })
-        .await
+        with_attempts(|| self.create_once(path, content.clone())).await
+    }
+
+    /// After `false`, the object need not exist: `object_store` also reports a conflict with an unfinished write so.
+    async fn create_once(&self, path: &Path, content: String) -> Result<bool, ArchiveError> {
+        match self.archive.store.put_opts(path, content.into(), PutMode::Create.into()).await {
+            Ok(_) => Ok(true),
+            Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Succeeds only if the object then exists, whoever has created it.
+    async fn create_or_find(&self, path: &Path, content: String) -> Result<(), ArchiveError> {
+        if self.create(path, content).await? || self.read(path).await?.is_some() {
+            Ok(())
+        } else {
+            Err(conflict())
+        }
     }
 
     async fn read(&self, path: &Path) -> Result<Option<String>, ArchiveError> {
@@ -193,7 +222,19 @@ where
             return result;
         }
     }
-    Err(ArchiveError::Node("the store doesn't respond".into()))
+    Err(no_response())
+}
+
+fn no_response() -> ArchiveError {
+    ArchiveError::Node("the store doesn't respond".into())
+}
+
+fn conflict() -> ArchiveError {
+    ArchiveError::Node("the store is still busy with another write of the same object".into())
+}
+
+fn is_not_implemented(error: &Error) -> bool {
+    matches!(error, Error::NotImplemented { .. }) || has_code(error, &["NotImplemented"])
 }
 
 impl Archive {

@@ -40,11 +40,15 @@ impl PairState {
 
     pub(super) fn record_error(&self, error: &WitnessError) {
         let why = error.to_string();
-        let is_final = matches!(error, WitnessError::Unfit(_));
-        self.record(
-            None,
-            if is_final { WitnessStatus::Refused { why } } else { WitnessStatus::NotReady { why } },
-        );
+        let status = match error {
+            WitnessError::Unfit(_) | WitnessError::Unsupported => WitnessStatus::Refused { why },
+            WitnessError::Archive(_) => WitnessStatus::NotReady { why },
+        };
+        self.record(None, status);
+    }
+
+    pub(super) fn clear(&self) {
+        *lock(&self.last_check) = None;
     }
 
     /// The result of the last check, if it still holds for this membership.

@@ -33,7 +33,7 @@ struct Driver<'a> {
     checks: StoreChecks<'a>,
 }
 
-/// Returns only if the store can't be a witness.
+/// Returns only if the store has proved that it can't be a witness.
 pub(super) async fn run(node: &Node, store: &WitnessStore, state: &PairState) {
     let mut driver = Driver { node, store, state, checks: StoreChecks::new(node, store) };
     let (mut view, mut backoff) = (state.view.subscribe(), MIN_BACKOFF);
@@ -57,7 +57,11 @@ impl Driver<'_> {
         let mut next = WitnessStep::first(self.state.current_view(self.node));
         if next.is_none() && voters::intended(self.node).count <= 2 {
             // The operator should hear of an unfit store before a second machine joins.
-            self.checks.test_race().await?;
+            match self.checks.test_race().await {
+                Ok(()) => self.state.clear(),
+                Err(error @ WitnessError::Unfit(_)) => return Err(error),
+                Err(error) => self.state.record_error(&error),
+            }
         }
         while let Some(step) = next {
             let result = match self.perform(step).await {

@@ -12,8 +12,10 @@ use object_store::{
     CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
     PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
+use std::collections::HashMap;
 use std::future::pending;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use tokio::time::Instant;
 
 const URL: &str = "s3://bucket/a/b";
 const INCARNATION: &str = "00000000000000ab";
@@ -30,12 +32,17 @@ enum Defect {
     StaleReads,
     /// A successful create gets no response.
     LosesResponse,
+    /// It refuses a second write of an object within a second.
+    RateLimited,
+    RateLimitedWithoutCondition,
+    /// It reports each create as a conflict with an unfinished one.
+    Conflicts,
     Fails,
     Hangs,
 }
 
 #[derive(Debug)]
-struct DefectiveStore(Arc<InMemory>, Option<Defect>);
+struct DefectiveStore(Arc<InMemory>, Option<Defect>, Mutex<HashMap<Path, Instant>>);
 
 impl Display for DefectiveStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -51,11 +58,22 @@ fn s3_error(code: &str) -> Error {
 impl ObjectStore for DefectiveStore {
     async fn put_opts(&self, path: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
         let exists = self.0.head(path).await.is_ok();
+        if matches!(self.1, Some(Defect::RateLimited | Defect::RateLimitedWithoutCondition)) {
+            let last = self.2.lock().unwrap().insert(path.clone(), Instant::now());
+            if last.is_some_and(|last| last.elapsed() < Duration::from_secs(1)) {
+                return Err(s3_error("SlowDown"));
+            }
+        }
         match self.1 {
             Some(Defect::Fails) => return Err(s3_error("InternalError")),
             Some(Defect::Hangs) => pending().await,
             _ if options.mode != PutMode::Create => {}
-            Some(Defect::IgnoresCondition) => return self.0.put(path, payload).await,
+            Some(Defect::IgnoresCondition | Defect::RateLimitedWithoutCondition) => {
+                return self.0.put(path, payload).await;
+            }
+            Some(Defect::Conflicts) => {
+                return Err(Error::AlreadyExists { path: path.to_string(), source: "409".into() });
+            }
             Some(Defect::Racy) if !exists => {
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 return self.0.put(path, payload).await;
@@ -104,7 +122,10 @@ impl ObjectStore for DefectiveStore {
 /// An empty bucket, and the witnesses of the nodes 1 and 2.
 fn pair(defect: Option<Defect>) -> (Arc<InMemory>, [WitnessStore; 2]) {
     let bucket = Arc::new(InMemory::new());
-    let archive = Archive { store: Arc::new(DefectiveStore(bucket.clone(), defect)), ..Archive::in_memory() };
+    let archive = Archive {
+        store: Arc::new(DefectiveStore(bucket.clone(), defect, Mutex::default())),
+        ..Archive::in_memory()
+    };
     (bucket, [1, 2].map(|node| WitnessStore::new(archive.clone(), URL, INCARNATION, node)))
 }
 
@@ -147,7 +168,7 @@ async fn a_store_that_cannot_arbitrate_is_refused_with_the_reason() {
     for (defect, reason) in [
         (Defect::IgnoresCondition, "lets several conditional writes create"),
         (Defect::Racy, "lets several conditional writes create"),
-        (Defect::RejectsCondition, "doesn't implement conditional writes"),
+        (Defect::RateLimitedWithoutCondition, "lets several conditional writes create"),
         (Defect::WritesWhenRefusing, "doesn't return an object"),
         (Defect::StaleReads, "doesn't return an object"),
     ] {
@@ -157,6 +178,10 @@ async fn a_store_that_cannot_arbitrate_is_refused_with_the_reason() {
             "{defect:?}: {result:?}"
         );
     }
+    assert!(matches!(
+        pair(Some(Defect::RejectsCondition)).1[0].test_race(7).await,
+        Err(WitnessError::Unsupported)
+    ));
     assert!(matches!(WitnessStore::check_url("file:///archive"), Err(WitnessError::Unfit(_))));
     WitnessStore::check_url(URL).unwrap();
 }
@@ -201,4 +226,23 @@ async fn an_error_is_neither_a_missing_object_nor_an_unfit_store() {
     let (bucket, [node, _]) = pair(None);
     bucket.put(&node.path(MEMBERSHIP, "winner"), "".into()).await.unwrap();
     assert!(matches!(node.winner(MEMBERSHIP).await, Err(ArchiveError::Corrupt { .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_with_a_rate_limit_passes() {
+    let (_, [node, _]) = pair(Some(Defect::RateLimited));
+    node.test_race(7).await.unwrap();
+    for _ in 0..30 {
+        node.write_probe().await.unwrap();
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Regression: if all racers met an unfinished write, the store was unfit until the node restarted.
+#[tokio::test(start_paused = true)]
+async fn a_conflict_is_neither_an_existing_object_nor_an_unfit_store() {
+    let (_, [node, _]) = pair(Some(Defect::Conflicts));
+    assert!(matches!(node.test_race(7).await, Err(WitnessError::Archive(_))));
+    node.open(MEMBERSHIP).await.unwrap_err();
+    node.contend(MEMBERSHIP).await.unwrap_err();
 }
