@@ -19,6 +19,7 @@ use std::time::Duration;
 const READY: &str = "all 2 nodes are healthy; writes work; tolerates 1 failure";
 const ONE_COPY: &str = "runs alone: commits have one copy and the archive";
 const NO_ARCHIVE: &str = "commits have one copy and no archive";
+const REGISTERED: &str = "the pair is registered in the witness";
 const FAULT_POINTS: [&str; 3] = ["witness.won", "witness.fenced", "witness.appended"];
 /// With this timeout, a busy machine causes no takeover.
 const CALM: &str = "--heartbeat-ms 400 --election-timeout-ms 2000";
@@ -381,6 +382,22 @@ fn a_replacement_needs_a_removal_only_under_another_name() {
     }
     pair.test.kill(1);
     pair.write(4);
+}
+
+/// Regression: the survivor never registered the new pair, and so couldn't take over.
+#[test]
+fn the_survivor_outlives_a_replacement_that_cannot_use_the_store() {
+    let mut pair = Pair::start(&[CALM]);
+    pair.test.cluster.forget(2).unwrap();
+    pair.write(1);
+    let new = pair.add("m2");
+    pair.test.node_mut(new).env.push(("AWS_SECRET_ACCESS_KEY".into(), "wrong".into()));
+    pair.test.start_node(new);
+    pair.test.wait_voters(&[1, new]);
+    pair.test.wait("the registration", || pair.test.node(1).log().matches(REGISTERED).count() > 1);
+    assert_eq!(pair.wait_summary(1, &["writes work; tolerates no failure"])["level"], "degraded");
+    pair.test.kill(new);
+    pair.write(1);
 }
 
 #[test]

@@ -48,12 +48,31 @@ impl<'a> StoreChecks<'a> {
         Ok(())
     }
 
-    /// Fails unless the store has passed all tests. Only an urgent call relies on earlier results alone.
-    pub(super) async fn test_store(&mut self, peer: NodeId, is_urgent: bool) -> Result<(), WitnessError> {
-        if is_urgent && self.tested_peer == Some(peer) {
-            return Ok(());
+    /// Fails unless this node can use the store, and has seen it pass the race. An urgent call relies on that result alone.
+    ///
+    /// Returns why a further test is unfinished. That must not stop the rules, or a peer that can't use the store would
+    /// keep this node from taking over. They are safe even if the peer uses another store, where `M.open` is missing.
+    pub(super) async fn test_store(
+        &mut self,
+        peer: NodeId,
+        is_urgent: bool,
+    ) -> Result<Option<String>, WitnessError> {
+        if is_urgent && self.raced_at.is_some() {
+            return Ok(None);
         }
         self.store.write_probe().await?;
+        if self.raced_at.is_none() {
+            self.test_race().await?;
+        }
+        match self.test_further(peer).await {
+            Ok(()) => Ok(None),
+            Err(error @ WitnessError::Unfit(_)) => Err(error),
+            Err(error) => Ok(Some(error.to_string())),
+        }
+    }
+
+    /// Repeats the race if that is due, and tests the store against the peer's probe.
+    async fn test_further(&mut self, peer: NodeId) -> Result<(), WitnessError> {
         self.test_race().await?;
         if self.tested_peer != Some(peer) && !self.store.test_peer(peer).await? {
             let peer = self.node.label(peer);

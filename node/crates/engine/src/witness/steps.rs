@@ -89,7 +89,10 @@ impl Driver<'_> {
             WitnessStep::Propose(last) => {
                 return Ok(StepResult::Committed(pair::repeat_membership(node, last).await.map_err(failed)?));
             }
-            WitnessStep::Open(at) => store.open(at).await?,
+            WitnessStep::Open(at) => {
+                store.open(at).await?;
+                info!(membership = %at, "the pair is registered in the witness");
+            }
             WitnessStep::Contend(at) => {
                 // The peer may have been lost only during the read, which has then found this node ready.
                 let status = WitnessStatus::NotReady { why: TAKING_OVER.into() };
@@ -127,7 +130,7 @@ impl Driver<'_> {
             return Err(ArchiveError::Node("the voters have changed".into()).into());
         };
         let has_lost_peer = state.view.borrow().has_lost_peer;
-        self.checks.test_store(peer, has_lost_peer).await?;
+        let unfinished_test = self.checks.test_store(peer, has_lost_peer).await?;
         // A stalled disk is reported only after some seconds, and must not win meanwhile.
         // A stopping node doesn't contend, and its log would report a late sync as a failure.
         let sync =
@@ -137,7 +140,7 @@ impl Driver<'_> {
             tokio::try_join!(biased; store.is_open(at), store.winner(at), mismatch, sync)?;
         let reading = WitnessReading { is_open, winner, has_own_archive: mismatch.is_none() };
         let not_ready = |why: &str| WitnessStatus::NotReady { why: why.into() };
-        let status = match mismatch {
+        let status = match unfinished_test.filter(|_| !has_lost_peer).or(mismatch) {
             _ if has_lost_peer && (winner == Some(peer) || !is_open) => WitnessStatus::Waiting { node: peer },
             Some(why) => not_ready(&why),
             None if !is_open || winner == Some(peer) => {

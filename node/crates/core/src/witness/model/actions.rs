@@ -124,7 +124,9 @@ impl Scenario {
             add(Action::EmptyStore);
         }
         if self.checks_progress() && contains(world.committed.voters(), at) && self.is_settled(world) {
-            add(Action::Fail(Failure::Down(at)));
+            if self.broken.is_none_or(|broken| broken == at) {
+                add(Action::Fail(Failure::Down(at)));
+            }
             add(Action::Fail(Failure::Partition));
         }
     }

@@ -77,6 +77,9 @@ impl Script {
             if voters & (1 << at) == 0 {
                 // It has committed its own demotion.
                 at = voters.trailing_zeros() as Address;
+            } else if voters.count_ones() == 2 && self.scenario.broken == Some(at) {
+                // A leader that can't write the archive hands over.
+                at ^= 1;
             } else if voters.count_ones() == 2 {
                 self.run_task(at, Circumstance::Normal);
             } else {

@@ -61,6 +61,8 @@ enum Flaw {
     NoClose,
     /// Rule 6 relies on the leader's lock.
     NoPrecondition,
+    /// A read fails unless the peer has written to the store.
+    NeedsPeerProbe,
     /// The store checks the condition of a create before it writes.
     RacyStore,
     EmptiedStore,
@@ -83,6 +85,8 @@ struct Scenario {
     writes: u8,
     /// Whether it has the schedule of `reduced.rs`.
     is_reduced: bool,
+    /// A machine that can't use the store. The other one must survive its failure.
+    broken: Option<Address>,
     invariants: &'static [Invariant],
     /// The [history](log::Log::history) that some state must have committed.
     goal: &'static str,
@@ -99,6 +103,7 @@ fn safety([machines, elections, fences, memberships, writes]: [u8; 5]) -> Scenar
         memberships,
         writes,
         is_reduced: false,
+        broken: None,
         invariants: &[CommitsAreKept, OneWriter, ReadsAreFresh],
         goal: "2",
         prelude: &[],
@@ -110,6 +115,10 @@ fn safety([machines, elections, fences, memberships, writes]: [u8; 5]) -> Scenar
 fn progress(bounds: [u8; 5]) -> Scenario {
     let invariants = &[CommitsAreKept, OneWriter, ReadsAreFresh, SurvivorCommits, PairSettles];
     Scenario { invariants, ..safety(bounds) }
+}
+
+fn broken_machine() -> Scenario {
+    Scenario { broken: Some(1), ..progress([2, 0, 1, 2, 0]) }
 }
 
 fn reduced(bounds: [u8; 5]) -> Scenario {
@@ -245,6 +254,7 @@ fn the_invariants_hold() {
         (safety([2, 0, 2, 0, 0]), "2T"),
         (interrupted_change(), "2T"),
         (superseded(), "2T"),
+        (broken_machine(), "2T2"),
     ]);
     let is_long = std::env::var_os("QUIRE_LONG").is_some_and(|value| !value.is_empty() && value != "0");
     if is_long || std::env::var_os("QUIRE_MODEL").is_some_and(|form| form == "long") {
@@ -285,6 +295,7 @@ fn each_wrong_rule_has_a_counterexample() {
     assert_counterexample(NoClose, reduced([2, 0, 1, 1, 0]), &[CommitsAreKept]);
     assert_counterexample(NoClose, reduced([2, 0, 1, 1, 0]), &[ReadsAreFresh]);
     assert_counterexample(NoPrecondition, interrupted_change(), &[OneWriter]);
+    assert_counterexample(NeedsPeerProbe, broken_machine(), &[PairSettles]);
 }
 
 #[test]

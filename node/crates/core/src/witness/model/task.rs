@@ -35,7 +35,7 @@ impl Scenario {
         index: u8,
         circumstance: Circumstance,
     ) -> Option<()> {
-        require(world.machines[at].task.is_none())?;
+        require(world.machines[at].task.is_none() && self.broken != Some(at))?;
         // That would be `Flaw::FailsDuringChange`.
         require(circumstance != Circumstance::DelayedRead || world.failure.is_none())?;
         let has_lost_peer =
@@ -141,6 +141,9 @@ impl Scenario {
         let at = view.id as Address;
         let machine = &mut world.machines[at];
         match step {
+            WitnessStep::Read(_) if self.has(Flaw::NeedsPeerProbe) && self.broken.is_some() => {
+                return Continue(StepResult::Failed);
+            }
             WitnessStep::Read(membership) => {
                 let mut reading = self.read(world, membership, view);
                 reading.is_open &= circumstance != Circumstance::DelayedRead;
