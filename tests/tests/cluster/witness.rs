@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_tests::admin::{quire, quire_fails, quire_json};
+use quire_tests::chaos::disk::{self, Disk};
 use quire_tests::chaos::links::Link;
 use quire_tests::chaos::net::Network;
 use quire_tests::chaos::store::{Store, set_faults};
@@ -349,6 +350,23 @@ fn an_outage_of_the_store_prevents_only_the_failover() {
     assert!(!pair.try_write(2));
     pair.store.heal().unwrap();
     pair.write(2);
+}
+
+#[test]
+fn a_peer_with_a_slow_disk_is_reported_and_keeps_its_vote() {
+    let mut pair = Pair::prepare(&[CALM, "--witness --leader 1"]);
+    let dir = pair.test.dir.path().to_owned();
+    let disk = Disk::create(dir.join("control")).unwrap();
+    let environment = disk.environment(&disk::build(&dir).unwrap(), &pair.test.node(2).dir);
+    pair.test.node_mut(2).env.extend(environment);
+    pair.test.cluster.start().unwrap();
+    pair.assert_whole(1);
+    disk.set_latency(Duration::from_millis(700), Duration::ZERO).unwrap();
+    let says = |text: &str| pair.try_write(1) && pair.command(1, "status").contains(text);
+    pair.test.wait("the finding", || says("ms for it, as its disk takes"));
+    pair.test.wait_voters(&[1, 2]);
+    disk.set_latency(Duration::ZERO, Duration::ZERO).unwrap();
+    pair.test.wait("its end", || says(READY));
 }
 
 #[test]

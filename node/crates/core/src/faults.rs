@@ -110,6 +110,8 @@ causes! {
     LinkCut: Node, Degraded;
     /// A member doesn't get the leader's entries in time.
     LogBehind: Node, Degraded;
+    /// One of two voters slows every commit.
+    PeerSlow: Node, Degraded;
     /// Raft has stopped after a fatal error.
     RaftStopped: Node, Degraded;
     /// The node is shutting down.

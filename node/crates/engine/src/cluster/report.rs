@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 /// Maximum number of databases that a report lists. Those that need attention come first.
@@ -54,6 +55,10 @@ pub struct MemberReport {
     pub uncommitted_ms: u64,
     /// On the leader: the age of the oldest entry that a member lacks, for those that lack any.
     pub lag_ms: BTreeMap<NodeId, u64>,
+    /// On the leader of a pair: how long the other voter takes to acknowledge an entry, if it is slow for all of them.
+    pub slow_peer_ms: Option<u64>,
+    /// How long the latest syncs of its log have taken.
+    pub sync_ms: Option<u64>,
     /// The cluster setting `pipeline`.
     pub pipeline: Option<bool>,
     /// `None` unless the setting `witness` is on.
@@ -171,7 +176,10 @@ fn own_report(node: &Node) -> MemberReport {
     let unreachable = lock(&node.names.unreachable).clone();
     let Headroom { disk, certificate_expiry } = *lock(&node.headroom);
     let witness = lock(&node.witness).clone();
+    let slow_peer = lock(&node.ack_times).slow(clock::now());
     MemberReport {
+        slow_peer_ms: slow_peer.map(|time| time.as_millis() as u64),
+        sync_ms: Some(node.sync_ms.load(Relaxed)),
         disk,
         witness,
         certificate_valid_s: certificate_expiry

@@ -10,6 +10,7 @@
 //! | [`repair`] | scrubs and repairs databases |
 //! | `runs` | voids abandoned large transactions |
 //! | `seeds` | verifies heads after an upgrade |
+//! | `slow_peer` | measures whether one voter of a pair slows every commit |
 
 pub mod checkpointer;
 pub mod disk;
@@ -19,3 +20,4 @@ pub mod members;
 pub mod repair;
 pub(crate) mod runs;
 pub(crate) mod seeds;
+pub(crate) mod slow_peer;

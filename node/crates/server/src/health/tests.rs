@@ -136,6 +136,19 @@ fn a_pair_tolerates_a_failure_only_while_both_are_sound_and_have_proved_the_witn
 }
 
 #[test]
+fn a_slow_peer_is_named_with_its_cause() {
+    let mut pair = cluster(2);
+    pair[0]["details"]["slow_peer_ms"] = json!(1500);
+    for (sync_ms, cause) in
+        [(json!(1400), "its disk takes 1400 ms"), (json!(2), "the network"), (Value::Null, "stop b")]
+    {
+        pair[1]["details"]["sync_ms"] = sync_ms;
+        check(&pair, Severity::Degraded, "available", 0, "node b: every commit waits 1500 ms for it");
+        check(&pair, Severity::Degraded, "available", 0, cause);
+    }
+}
+
+#[test]
 fn a_joint_configuration_needs_both_majorities() {
     let change = Some(VoterChange { from: [1, 2, 3].into(), to: [1, 2].into() });
     let verdict = judge(&RaftView { change, ..confirmed() }, &cluster(3));

@@ -1,0 +1,62 @@
+//! Tells whether the other voter of a pair has been slow to acknowledge every entry.
+
+use std::time::{Duration, Instant};
+
+/// A peer is slow if it has delayed every sampled entry for this long, and at least so many.
+const MIN_DURATION: Duration = Duration::from_secs(15);
+const MIN_SAMPLES: u32 = 3;
+/// Older samples say nothing about an idle cluster.
+const MAX_AGE: Duration = Duration::from_secs(300);
+
+/// The samples since the last one that was quick. Empty unless the node leads a pair.
+#[derive(Debug, Default)]
+pub(crate) struct AckTimes(Option<SlowRun>);
+
+#[derive(Debug)]
+struct SlowRun {
+    first_at: Instant,
+    last_at: Instant,
+    samples: u32,
+    last: Duration,
+}
+
+impl AckTimes {
+    /// Records how long the peer has taken to acknowledge an entry. From `limit` on, that is slow.
+    pub(crate) fn record(&mut self, time: Duration, limit: Duration, now: Instant) {
+        if time < limit {
+            self.0 = None;
+            return;
+        }
+        let run = self.0.get_or_insert(SlowRun { first_at: now, last_at: now, samples: 0, last: time });
+        (run.last_at, run.last) = (now, time);
+        run.samples = run.samples.saturating_add(1);
+    }
+
+    /// The last sample, if the peer is slow.
+    pub(crate) fn slow(&self, now: Instant) -> Option<Duration> {
+        let run = self.0.as_ref()?;
+        let has_lasted = run.samples >= MIN_SAMPLES && run.last_at - run.first_at >= MIN_DURATION;
+        let is_recent = now.saturating_duration_since(run.last_at) < MAX_AGE;
+        (has_lasted && is_recent).then_some(run.last)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn a_peer_is_slow_only_while_every_recent_sample_is() {
+        let (start, mut times) = (Instant::now(), AckTimes::default());
+        let mut sample = |seconds: u32, at: u32| {
+            times.record(seconds * SECOND, SECOND, start + at * SECOND);
+            times.slow(start + at * SECOND).is_some()
+        };
+        assert_eq!([sample(9, 0), sample(9, 20)], [false; 2], "too few");
+        assert_eq!([sample(0, 21), sample(2, 22), sample(2, 25), sample(2, 28)], [false; 4], "too short");
+        assert!(sample(2, 37));
+        assert_eq!(times.slow(start + 37 * SECOND + MAX_AGE), None);
+    }
+}
