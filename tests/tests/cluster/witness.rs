@@ -315,6 +315,19 @@ fn a_node_at_a_new_address_does_not_take_over() {
     pair.rejoin(1);
 }
 
+/// Regression: a rolling restart stopped the only voter.
+#[test]
+fn a_returned_node_is_ready_only_with_its_vote() {
+    let mut pair = Pair::start(&[CALM]);
+    pair.test.stop(2);
+    pair.write(1);
+    pair.test.start_node(2);
+    let readyz = || request(&pair.test.node(2).http, "GET", "/readyz", &[], b"");
+    pair.test.wait("the returned node", || readyz().is_ok_and(|response| response.status == 200));
+    pair.test.stop(1);
+    pair.write(2);
+}
+
 #[test]
 fn the_loser_waits_for_the_winner() {
     let mut pair = Pair::after_takeover();

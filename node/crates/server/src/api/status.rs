@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use quire_node_core::apps::{self, AppState};
 use quire_node_core::faults::{FaultCause, ReadyCheck};
 use quire_node_engine::cluster::catch_up::{CatchUpStep, catch_up};
-use quire_node_engine::cluster::{read_index, report, settings};
+use quire_node_engine::cluster::{read_index, report, settings, voters};
 use quire_node_engine::node::Node;
 use quire_node_engine::node::confirmed::{self, ConfirmError};
 use quire_node_engine::node::faults::NodeFault;
@@ -94,7 +94,8 @@ pub(super) async fn readiness(api: &Api, params: &Params) -> Result<(StatusCode,
     if let Some(behind) = behind {
         line("sync", behind);
     }
-    line("member", first(ReadyCheck::Member).or_else(|| node.not_member_reason().filter(|_| !noleader)));
+    let not_member = node.not_member_reason().or_else(|| awaited_vote(node));
+    line("member", first(ReadyCheck::Member).or(not_member.filter(|_| !noleader)));
     failing(ReadyCheck::Log).for_each(|fault| line("log", Some(fault.why.clone())));
     line("store", first(ReadyCheck::Store));
     failing(ReadyCheck::Restore).for_each(|fault| line("restore", Some(fault.why.clone())));
@@ -126,6 +127,14 @@ pub(super) async fn readiness(api: &Api, params: &Params) -> Result<(StatusCode,
     }
     let code = if ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     Ok((code, lines))
+}
+
+/// Why the other node of a pair can't stop yet. A rolling restart must wait for that.
+fn awaited_vote(node: &Node) -> Option<String> {
+    let current = node.raft_status().voters;
+    let is_learner = current.len() == 1 && !current.contains(&node.id());
+    let should_vote = node.lifecycle().wants_vote() && voters::intended(node).count == 2;
+    (is_learner && should_vote).then(|| "has no vote yet, so the other node can't stop".into())
 }
 
 /// Returns the leader's commit index, once a quorum confirms the leader. If there is no leader, fails at once unless
