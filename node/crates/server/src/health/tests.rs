@@ -136,6 +136,21 @@ fn a_pair_tolerates_a_failure_only_while_both_are_sound_and_have_proved_the_witn
 }
 
 #[test]
+fn the_advice_for_a_sole_voter_names_its_peers_disk() {
+    let view = RaftView { intended_voters: 2, intended_ids: [1, 2].into(), ..confirmed() };
+    for (key, advice) in
+        [("disk_full", "Free disk space on b"), ("disk_stalled", "Repair the stalled disk of b")]
+    {
+        let mut pair = cluster(2);
+        pair[0]["details"]["witness"] = json!({ "state": "alone" });
+        pair[1]["voter"] = json!(false);
+        pair[1]["details"][key] = json!("x");
+        let summary = judge(&view, &pair).summary;
+        assert!(summary.contains("node a runs alone") && summary.contains(advice), "{summary}");
+    }
+}
+
+#[test]
 fn a_slow_peer_is_named_with_its_cause() {
     let mut pair = cluster(2);
     pair[0]["details"]["slow_peer_ms"] = json!(1500);

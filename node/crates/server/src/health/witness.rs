@@ -15,16 +15,19 @@ pub(super) fn sole_voter(members: &[Member]) -> Option<(&Member, &MemberReport)>
     reports(members).find(|(_, report)| report.witness == Some(WitnessStatus::Alone))
 }
 
+fn should_vote(view: &RaftView, member: &Member) -> bool {
+    member.id.parse().is_ok_and(|id| view.intended_ids.contains(&id))
+}
+
 /// The members that should vote, and don't respond.
 fn lost_voters<'a>(view: &RaftView, members: &'a [Member]) -> Vec<&'a Member> {
-    let should_vote = |it: &Member| it.id.parse().is_ok_and(|id| view.intended_ids.contains(&id));
-    members.iter().filter(|member| !member.reachable && should_vote(member)).collect()
+    members.iter().filter(|member| !member.reachable && should_vote(view, member)).collect()
 }
 
 /// Why the asked node doesn't continue without its lost peer.
 pub(super) fn no_takeover(view: &RaftView, members: &[Member]) -> Option<Finding> {
     let [peer] = lost_voters(view, members)[..] else { return None };
-    let start = format!("Start {}, or repair the network (UDP)", peer.label());
+    let start = format!("Start {} if it is down; if it runs, repair the network (UDP)", peer.label());
     let (message, advice) = match view.witness.as_ref()? {
         _ if view.is_confirmed || view.intended_voters != 2 => return None,
         WitnessStatus::Waiting { node } => (
@@ -56,7 +59,7 @@ pub(super) fn missing_vote(view: &RaftView, members: &[Member]) -> Option<Findin
         };
         let message = format!("node {} runs alone: commits have one copy and {archive}", member.label());
         let advice = match lost.is_empty() {
-            true => "Let the second node join or catch up".into(),
+            true => advice_for_learner(view, members),
             false => {
                 format!("Start {}, repair the network (UDP), or replace it with `quire invite`", labels(lost))
             }
@@ -69,6 +72,19 @@ pub(super) fn missing_vote(view: &RaftView, members: &[Member]) -> Option<Findin
     let advice = format!("If it was replaced, run `quire remove {}`; otherwise start it", old.label());
     (view.intended_voters == 3 && !old.voter)
         .then(|| Finding::new(FaultCause::MissingVoters, &message).advise(&advice))
+}
+
+/// What gives the second node its vote, if it isn't down.
+fn advice_for_learner(view: &RaftView, members: &[Member]) -> String {
+    match reports(members).find(|(member, _)| !member.voter && should_vote(view, member)) {
+        Some((member, report)) if report.disk_full.is_some() => {
+            format!("Free disk space on {}, which then gets its vote back", member.label())
+        }
+        Some((member, report)) if report.disk_stalled.is_some() => {
+            format!("Repair the stalled disk of {}, or replace that machine", member.label())
+        }
+        _ => "Let the second node join or catch up".into(),
+    }
 }
 
 /// Returns whether both voters have proved that they could continue alone. If a pair hasn't, a finding says why.
