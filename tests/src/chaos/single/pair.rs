@@ -78,11 +78,15 @@ fn all_kinds(rng: &mut Rng) -> Vec<Fault> {
 pub fn append(address: &str, stop: &AtomicBool) -> Vec<(u64, String)> {
     let insert = |n: u64| {
         sleep(APPEND_INTERVAL);
-        let name = format!("row {n} of {address}");
-        let result = send(address, "execute", &json!([["INSERT INTO appended(name) VALUES (?)", name]]));
-        Some((result.ok()?["last_insert_id"].as_u64()?, name))
+        append_row(address, n)
     };
     (0..).take_while(|_| !stop.load(Relaxed)).filter_map(insert).collect()
+}
+
+fn append_row(address: &str, n: u64) -> Option<(u64, String)> {
+    let name = format!("row {n} of {address}");
+    let result = send(address, "execute", &json!([["INSERT INTO appended(name) VALUES (?)", name]]));
+    Some((result.ok()?["last_insert_id"].as_u64()?, name))
 }
 
 /// Fails unless a node has all of these rows.
@@ -104,4 +108,21 @@ fn send(address: &str, route: &str, statements: &Value) -> anyhow::Result<Value>
     let response = http::read(&mut stream)?;
     ensure!(response.is_done(), "{response:?}");
     Ok(serde_json::from_str::<Value>(&response.body)?["results"][0].take())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::{TestCluster, create};
+
+    #[test]
+    fn two_nodes_that_commit_alone_fail_the_check() {
+        let clusters = [(); 2].map(|()| TestCluster::start(1, &[]));
+        clusters.iter().for_each(|test| create(&test.cluster, BALLAST, &json!([TABLE])).unwrap());
+        let addresses = clusters.each_ref().map(|test| &test.node(1).http);
+        let rows = addresses.map(|address| append_row(address, 0).unwrap());
+        check(addresses[0], &rows[..1]).unwrap();
+        let error = check(addresses[0], &rows).unwrap_err().to_string();
+        assert!(error.contains("both nodes were writable") && error.contains(&rows[1].1), "{error}");
+    }
 }
