@@ -26,6 +26,7 @@ mod hooks;
 mod idioms;
 mod namespaces;
 mod orphans;
+mod other_vfs;
 mod paths;
 mod report;
 mod supervisor;

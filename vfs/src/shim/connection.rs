@@ -358,6 +358,11 @@ impl Connection {
             return Verdict::Return(self.pipelined_lock(offset, flags, caller).err().unwrap_or(SQLITE_OK));
         }
         if offset == WAL_WRITE_LOCK && flags & SQLITE_SHM_LOCK != 0 {
+            // The commit would be written without being captured. A request without a read lock isn't a writer's.
+            if self.read_locks != 0 && !self.has_wal() {
+                self.log_refusal(SQLITE_READONLY, "a write, as another VFS has opened the WAL without Quire");
+                return Verdict::Return(SQLITE_READONLY);
+            }
             self.choose_confirmation(caller);
         }
         let ends_write = offset == WAL_WRITE_LOCK && flags == SQLITE_SHM_UNLOCK | SQLITE_SHM_EXCLUSIVE;

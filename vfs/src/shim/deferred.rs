@@ -1,27 +1,28 @@
 //! The main file of a database that doesn't exist yet. SQLite leaves a new file empty until its first write, and many
 //! apps create their tables only if they find it so. A replicated database has a page from the start. So under
-//! `quire run`, it is created at the connection's first lock or pragma, and this object then becomes an ordinary
-//! [`super::file::QuireFile`] in place.
+//! `quire run`, it is created at the connection's first lock or pragma. This object then forwards all calls to an
+//! ordinary [`super::file::QuireFile`]. Its own methods stay the same, as a VFS above this one may have copied them.
 //!
-//! Until its first lock, SQLite only reads the header, and passes two pointers by file controls.
+//! Until its first lock, SQLite only reads the header, and passes two pointers and a limit by file controls.
 
 use super::ffi::*;
-use super::file::{HOST_OFFSET, guard};
+use super::file::{FILE_SIZE, guard};
 use super::historical;
-use super::host::HostFile;
+use super::host::{FileMemory, HostFile};
 use super::vfs::{OpenRequest, QuireVfs};
 use std::ffi::{c_char, c_int, c_void};
 
-/// The file, as SQLite sees it.
+/// The file, as SQLite sees it. `xClose` drops it.
 #[repr(C)]
 struct DeferredFile {
     base: sqlite3_file,
-    /// From `Box::into_raw`; dropped by `xClose`, or when the database is opened.
-    pending: *mut PendingOpen,
+    /// The database's file. It is open once `pending` is `None`.
+    inner: FileMemory,
+    pending: Option<Box<PendingOpen>>,
 }
 
-// SQLite allocates at least `HOST_OFFSET` bytes for each file of this VFS.
-const _: () = assert!(size_of::<DeferredFile>() <= HOST_OFFSET);
+// SQLite allocates at least `FILE_SIZE` bytes for each file of this VFS.
+const _: () = assert!(size_of::<DeferredFile>() <= FILE_SIZE as usize);
 
 /// The arguments of `xOpen`, and the file controls since.
 struct PendingOpen {
@@ -30,6 +31,7 @@ struct PendingOpen {
     name: *const c_char,
     flags: c_int,
     controls: Vec<(c_int, *mut c_void)>,
+    mmap_size: Option<i64>,
 }
 
 /// Initializes `file` as the file of a database that doesn't exist yet.
@@ -43,65 +45,140 @@ pub(super) unsafe fn install(
     name: *const c_char,
     flags: c_int,
 ) {
-    let pending = Box::into_raw(Box::new(PendingOpen { vfs, request, name, flags, controls: Vec::new() }));
-    // SAFETY: the allocation is large enough.
-    unsafe {
-        file.cast::<DeferredFile>().write(DeferredFile { base: sqlite3_file { methods: &METHODS }, pending })
+    let deferred = DeferredFile {
+        base: sqlite3_file { methods: &METHODS },
+        inner: FileMemory::new(FILE_SIZE),
+        pending: Some(Box::new(PendingOpen {
+            vfs,
+            request,
+            name,
+            flags,
+            controls: Vec::new(),
+            mmap_size: None,
+        })),
     };
+    // SAFETY: the allocation is large enough.
+    unsafe { file.cast::<DeferredFile>().write(deferred) };
 }
 
-/// Creates and opens the database, and then runs `call` on the new file. After a failure, the next call tries again.
+/// The database's file, if it is open.
+///
+/// # Safety
+/// `file` must be one of ours and open.
+unsafe fn opened(file: *mut sqlite3_file) -> Option<HostFile> {
+    // SAFETY: as the caller vouches. The inner file stays open until `x_close`.
+    unsafe {
+        let DeferredFile { inner, pending, .. } = &*file.cast::<DeferredFile>();
+        pending.is_none().then(|| HostFile::new(inner.as_ptr()))
+    }
+}
+
+/// Creates and opens the database unless it is open, and then runs `call` on its file. After a failure, the next call
+/// tries again.
 ///
 /// # Safety
 /// `file` must be one of ours and open.
 unsafe fn open_and(file: *mut sqlite3_file, call: impl FnOnce(HostFile) -> c_int) -> c_int {
-    // SAFETY: `install` left the pointer there, and a successful open overwrites it. SQLite keeps the name and the
-    // arguments of both file controls valid until `xClose`.
+    // SAFETY: SQLite uses each file on one thread at a time. It keeps the name and the two pointers valid until
+    // `xClose`.
     guard(SQLITE_CANTOPEN, || unsafe {
-        let pending = (*file.cast::<DeferredFile>()).pending;
-        let PendingOpen { vfs, request, name, flags, .. } = &*pending;
-        let code = vfs.open_main(request, *name, file, *flags, &mut 0);
-        if code != SQLITE_OK {
-            return code;
+        let DeferredFile { inner, pending, .. } = &mut *file.cast::<DeferredFile>();
+        if let Some(PendingOpen { vfs, request, name, flags, .. }) = pending.as_deref() {
+            let code = vfs.open_main(request, *name, inner.as_ptr(), *flags, &mut 0);
+            if code != SQLITE_OK {
+                return code;
+            }
         }
-        let opened = HostFile::new(file);
-        for (op, arg) in Box::from_raw(pending).controls {
-            opened.file_control(op, arg);
+        let opened = HostFile::new(inner.as_ptr());
+        if let Some(pending) = pending.take() {
+            for (op, arg) in pending.controls {
+                opened.file_control(op, arg);
+            }
+            if let Some(mut size) = pending.mmap_size {
+                opened.file_control(SQLITE_FCNTL_MMAP_SIZE, (&raw mut size).cast());
+            }
         }
         call(opened)
     })
 }
 
-/// The remaining methods are those of a read-only file without locks.
 static METHODS: sqlite3_io_methods = sqlite3_io_methods {
+    version: 3,
     close: Some(x_close),
     read: Some(x_read),
+    write: Some(x_write),
+    truncate: Some(x_truncate),
+    sync: Some(x_sync),
     file_size: Some(x_file_size),
     lock: Some(x_lock),
+    unlock: Some(x_unlock),
+    check_reserved_lock: Some(x_check_reserved_lock),
     file_control: Some(x_file_control),
+    sector_size: Some(x_sector_size),
     device_characteristics: Some(x_device_characteristics),
+    shm_map: Some(x_shm_map),
+    shm_lock: Some(x_shm_lock),
+    shm_barrier: Some(x_shm_barrier),
+    shm_unmap: Some(x_shm_unmap),
+    fetch: Some(x_fetch),
+    unfetch: Some(x_unfetch),
+};
+
+/// The methods until the database is open: those of an empty, read-only file without locks. None reads its `file`.
+static EMPTY: sqlite3_io_methods = sqlite3_io_methods {
+    close: None,
+    read: Some(empty_read),
+    file_size: Some(empty_file_size),
+    file_control: None,
+    device_characteristics: Some(empty_device_characteristics),
     ..historical::METHODS
 };
 
+/// Defines trampolines that call the method of the database's file, or else that of [`EMPTY`].
+macro_rules! forward {
+    ($($name:ident => $method:ident ( $($arg:ident : $type:ty),* ) -> $ret:ty = $absent:expr;)*) => {$(
+        unsafe extern "C" fn $name(file: *mut sqlite3_file $(, $arg: $type)*) -> $ret {
+            // SAFETY: SQLite passes an open file of ours and what the method's contract asks for, which is passed on.
+            unsafe {
+                let (target, methods) = match opened(file) {
+                    Some(inner) => (inner.as_ptr(), &*(*inner.as_ptr()).methods),
+                    None => (file, &EMPTY),
+                };
+                match methods.$method {
+                    Some(method) => method(target $(, $arg)*),
+                    None => $absent,
+                }
+            }
+        }
+    )*};
+}
+
+forward! {
+    x_read => read(data: *mut c_void, len: c_int, offset: i64) -> c_int = SQLITE_IOERR;
+    x_write => write(data: *const c_void, len: c_int, offset: i64) -> c_int = SQLITE_IOERR;
+    x_truncate => truncate(size: i64) -> c_int = SQLITE_IOERR;
+    x_sync => sync(flags: c_int) -> c_int = SQLITE_IOERR;
+    x_file_size => file_size(size: *mut i64) -> c_int = SQLITE_IOERR;
+    x_unlock => unlock(level: c_int) -> c_int = SQLITE_IOERR;
+    x_check_reserved_lock => check_reserved_lock(out: *mut c_int) -> c_int = SQLITE_IOERR;
+    x_sector_size => sector_size() -> c_int = 0;
+    x_device_characteristics => device_characteristics() -> c_int = 0;
+    x_shm_map => shm_map(region: c_int, size: c_int, extend: c_int, out: *mut *mut c_void) -> c_int = SQLITE_IOERR;
+    x_shm_lock => shm_lock(offset: c_int, n: c_int, flags: c_int) -> c_int = SQLITE_IOERR;
+    x_shm_barrier => shm_barrier() -> () = ();
+    x_shm_unmap => shm_unmap(delete: c_int) -> c_int = SQLITE_IOERR;
+    x_fetch => fetch(offset: i64, len: c_int, out: *mut *mut c_void) -> c_int = SQLITE_IOERR;
+    x_unfetch => unfetch(offset: i64, page: *mut c_void) -> c_int = SQLITE_IOERR;
+}
+
 unsafe extern "C" fn x_close(file: *mut sqlite3_file) -> c_int {
-    // SAFETY: SQLite closes each file once; the pointer is the one that `install` made.
+    // SAFETY: SQLite closes each file once, and doesn't use it afterwards.
     unsafe {
+        let code = opened(file).map_or(SQLITE_OK, HostFile::close);
+        drop(file.cast::<DeferredFile>().read());
         (*file).methods = std::ptr::null();
-        drop(Box::from_raw((*file.cast::<DeferredFile>()).pending));
+        code
     }
-    SQLITE_OK
-}
-
-unsafe extern "C" fn x_read(_: *mut sqlite3_file, data: *mut c_void, len: c_int, _: i64) -> c_int {
-    // SAFETY: SQLite passes a buffer of `len` bytes, which a short read must fill with zeros.
-    unsafe { data.cast::<u8>().write_bytes(0, len.max(0) as usize) };
-    SQLITE_IOERR_SHORT_READ
-}
-
-unsafe extern "C" fn x_file_size(_: *mut sqlite3_file, size: *mut i64) -> c_int {
-    // SAFETY: SQLite passes a valid out-pointer.
-    unsafe { *size = 0 };
-    SQLITE_OK
 }
 
 unsafe extern "C" fn x_lock(file: *mut sqlite3_file, level: c_int) -> c_int {
@@ -112,14 +189,30 @@ unsafe extern "C" fn x_lock(file: *mut sqlite3_file, level: c_int) -> c_int {
 unsafe extern "C" fn x_file_control(file: *mut sqlite3_file, op: c_int, arg: *mut c_void) -> c_int {
     // SAFETY: SQLite passes an open file of ours, on one thread at a time, and the argument that `op` requires.
     unsafe {
-        if !matches!(op, SQLITE_FCNTL_PDB | SQLITE_FCNTL_BUSYHANDLER) {
-            return open_and(file, |opened| opened.file_control(op, arg));
+        match ((*file.cast::<DeferredFile>()).pending.as_deref_mut(), op) {
+            (Some(pending), SQLITE_FCNTL_PDB | SQLITE_FCNTL_BUSYHANDLER) => pending.controls.push((op, arg)),
+            // A negative size only asks for the current one.
+            (Some(pending), SQLITE_FCNTL_MMAP_SIZE) if *arg.cast::<i64>() >= 0 => {
+                pending.mmap_size = Some(*arg.cast::<i64>());
+            }
+            _ => return open_and(file, |opened| opened.file_control(op, arg)),
         }
-        (*(*file.cast::<DeferredFile>()).pending).controls.push((op, arg));
     }
     SQLITE_OK
 }
 
-unsafe extern "C" fn x_device_characteristics(_: *mut sqlite3_file) -> c_int {
+unsafe extern "C" fn empty_read(_: *mut sqlite3_file, data: *mut c_void, len: c_int, _: i64) -> c_int {
+    // SAFETY: SQLite passes a buffer of `len` bytes, which a short read must fill with zeros.
+    unsafe { data.cast::<u8>().write_bytes(0, len.max(0) as usize) };
+    SQLITE_IOERR_SHORT_READ
+}
+
+unsafe extern "C" fn empty_file_size(_: *mut sqlite3_file, size: *mut i64) -> c_int {
+    // SAFETY: SQLite passes a valid out-pointer.
+    unsafe { *size = 0 };
+    SQLITE_OK
+}
+
+unsafe extern "C" fn empty_device_characteristics(_: *mut sqlite3_file) -> c_int {
     SQLITE_IOCAP_POWERSAFE_OVERWRITE
 }

@@ -1,14 +1,10 @@
 //! Trampolines: the method tables of a replicated database's main file and of its WAL.
 //!
-//! ```text
-//! what SQLite allocates for us (sqlite3_vfs.szOsFile bytes)
-//! ┌──────────────┬────────────────────────────────────────────┐
-//! │ QuireFile    │ the host VFS's own file object             │
-//! └──────────────┴────────────────────────────────────────────┘
-//! ```
+//! The memory that SQLite allocates for such a file holds a [`QuireFile`], which owns the host's file object. Other files
+//! never reach this module: the host's VFS opens them directly in that memory, so they carry the host's own methods.
 //!
-//! Other files never reach this module: the host's VFS opens them directly in the memory that SQLite gave us, so they
-//! carry the host's own methods.
+//! A VFS above this one may replace a file's table with a copy, or call it without checking its version. So no method
+//! reads or changes the file's table before `xClose`, and no entry of a table is null.
 //!
 //! No panic may cross into SQLite: every trampoline that runs our code goes through [`guard`]; the others only call the
 //! host.
@@ -16,10 +12,12 @@
 use super::caller::{BusyHandler, Caller, HandleSlot};
 use super::connection::{Connection, Verdict};
 use super::ffi::*;
-use super::host::HostFile;
+use super::historical;
+use super::host::{FileMemory, HostFile};
 use super::pragma::{self, PragmaResult};
 use super::report;
 use crate::format::wal_index::REGION_SIZE;
+use std::cell::Cell;
 use std::ffi::{CStr, CString, OsStr, c_char, c_int, c_void};
 use std::os::unix::ffi::OsStrExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -31,6 +29,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 #[repr(C)]
 pub struct QuireFile {
     base: sqlite3_file,
+    /// The host's file; dropped by `xClose`.
+    host: FileMemory,
     /// From `Arc::into_raw`; dropped by `xClose`.
     connection: *const Mutex<Connection>,
     vfs: *const super::vfs::QuireVfs,
@@ -41,8 +41,17 @@ pub struct QuireFile {
     has_private_index: bool,
 }
 
-/// Offset of the host's file object after the [`QuireFile`], aligned for any C type.
-pub const HOST_OFFSET: usize = size_of::<QuireFile>().next_multiple_of(16);
+/// The least `szOsFile` of this VFS.
+pub(super) const FILE_SIZE: c_int = size_of::<QuireFile>() as c_int;
+
+thread_local! {
+    static LAST_LOCKED: Cell<usize> = const { Cell::new(0) };
+}
+
+/// The address of the connection whose main file this thread has locked last, or 0. It may have been closed since.
+pub(super) fn last_locked() -> usize {
+    LAST_LOCKED.get()
+}
 
 /// Whether a file is the database or its WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,22 +62,14 @@ pub enum Kind {
     Wal,
 }
 
-/// The host's file that a [`QuireFile`] wraps.
-///
-/// # Safety
-/// `file` must point to `szOsFile` bytes that SQLite allocated for our VFS.
-pub unsafe fn host_object(file: *mut sqlite3_file) -> *mut sqlite3_file {
-    // SAFETY: the allocation is HOST_OFFSET bytes longer than the host's object.
-    unsafe { file.byte_add(HOST_OFFSET) }
-}
-
 /// Initializes `file` as a [`QuireFile`] that wraps an open host file.
 ///
 /// # Safety
-/// As for [`host_object`]; the host's file must be open, and `name` be valid until `xClose`.
-pub unsafe fn install(
+/// `file` must point to [`FILE_SIZE`] bytes, the host's file must be open, and `name` be valid until `xClose`.
+pub(super) unsafe fn install(
     file: *mut sqlite3_file,
     kind: Kind,
+    host: FileMemory,
     connection: Arc<Mutex<Connection>>,
     vfs: *const super::vfs::QuireVfs,
     name: *const c_char,
@@ -79,6 +80,7 @@ pub unsafe fn install(
     };
     let quire_file = QuireFile {
         base: sqlite3_file { methods },
+        host,
         connection: Arc::into_raw(connection),
         vfs,
         name,
@@ -99,8 +101,8 @@ pub fn guard(on_panic: c_int, body: impl FnOnce() -> c_int) -> c_int {
 /// # Safety
 /// `file` must be one of ours and open.
 unsafe fn host(file: *mut sqlite3_file) -> HostFile {
-    // SAFETY: `install` requires an open host file, which `x_close` closes last.
-    unsafe { HostFile::new(host_object(file)) }
+    // SAFETY: `install` requires an open host file, which `close` closes last.
+    unsafe { HostFile::new((*file.cast::<QuireFile>()).host.as_ptr()) }
 }
 
 /// Runs `body` on the file's connection.
@@ -108,7 +110,7 @@ unsafe fn host(file: *mut sqlite3_file) -> HostFile {
 /// # Safety
 /// `file` must be one of ours and open.
 unsafe fn with_connection<T>(file: *mut sqlite3_file, body: impl FnOnce(&mut Connection) -> T) -> T {
-    // SAFETY: `install` left a pointer from Arc::into_raw there, which lives until `x_close`.
+    // SAFETY: `install` left a pointer from Arc::into_raw there, which lives until `close`.
     let connection = unsafe { &*(*file.cast::<QuireFile>()).connection };
     body(&mut connection.lock().unwrap_or_else(PoisonError::into_inner))
 }
@@ -151,8 +153,8 @@ unsafe fn committing(
 
 static MAIN: sqlite3_io_methods = sqlite3_io_methods {
     version: 3,
-    close: Some(x_close),
-    read: Some(x_read),
+    close: Some(main_close),
+    read: Some(main_read),
     write: Some(main_write),
     truncate: Some(main_truncate),
     sync: Some(x_sync),
@@ -174,46 +176,35 @@ static MAIN: sqlite3_io_methods = sqlite3_io_methods {
 /// A WAL has neither shared memory nor memory-mapped reads of its own.
 static WAL: sqlite3_io_methods = sqlite3_io_methods {
     version: 1,
+    close: Some(wal_close),
+    read: Some(wal_read),
     write: Some(wal_write),
     truncate: Some(wal_truncate),
     sync: Some(wal_sync),
     lock: Some(x_lock),
     file_control: Some(x_file_control),
     device_characteristics: Some(x_device_characteristics),
-    shm_map: None,
-    shm_lock: None,
-    shm_barrier: None,
-    shm_unmap: None,
-    fetch: None,
-    unfetch: None,
-    ..MAIN
+    file_size: Some(x_file_size),
+    unlock: Some(x_unlock),
+    check_reserved_lock: Some(x_check_reserved_lock),
+    sector_size: Some(x_sector_size),
+    ..historical::METHODS
 };
 
 // ---- both files -------------------------------------------------------------------------------------
 
-unsafe extern "C" fn x_close(file: *mut sqlite3_file) -> c_int {
-    guard(SQLITE_IOERR, || {
-        // SAFETY: SQLite closes each file once; the pointer is the one that `install` made, and the
-        // connection is taken out of the file before it may be dropped.
-        unsafe {
-            let quire_file = &mut *file.cast::<QuireFile>();
-            if std::ptr::eq(quire_file.base.methods, &raw const MAIN) {
-                with_connection(file, Connection::abandon);
-                (*quire_file.vfs).forget(quire_file.name);
-                if with_connection(file, Connection::take_rewritten) && (*quire_file.vfs).is_transparent() {
-                    super::vfs::checkpoint(Path::new(OsStr::from_bytes(
-                        CStr::from_ptr(quire_file.name).to_bytes(),
-                    )));
-                }
-            } else {
-                with_connection(file, |c| c.attach_wal(None));
-            }
-            drop(Arc::from_raw(quire_file.connection));
-            let code = host(file).close();
-            quire_file.base.methods = std::ptr::null();
-            code
-        }
-    })
+/// Closes the host's file, and drops what `file` owns.
+///
+/// # Safety
+/// `file` must be one of ours and open, and is closed afterwards.
+unsafe fn close(file: *mut sqlite3_file) -> c_int {
+    // SAFETY: as the caller vouches; the connection's pointer is the one that `install` made.
+    unsafe {
+        let QuireFile { host, connection, .. } = file.cast::<QuireFile>().read();
+        (*file).methods = std::ptr::null();
+        drop(Arc::from_raw(connection));
+        HostFile::new(host.as_ptr()).close()
+    }
 }
 
 /// Defines trampolines that only call the host's method of the same name.
@@ -244,19 +235,24 @@ forward! {
     x_device_characteristics => device_characteristics();
 }
 
-/// SQLite looks the page up in the wal-index by itself, so a read must fail if the index was truncated.
-unsafe extern "C" fn x_read(file: *mut sqlite3_file, data: *mut c_void, len: c_int, offset: i64) -> c_int {
+/// `xRead`: from the host's file, unless `serve` returns a result. SQLite looks the page up in the wal-index by itself,
+/// so a read must fail if the index was truncated.
+///
+/// # Safety
+/// The first four arguments must be those of `xRead`.
+unsafe fn read(
+    file: *mut sqlite3_file,
+    data: *mut c_void,
+    len: c_int,
+    offset: i64,
+    serve: impl FnOnce(&mut Connection, &mut [u8], u64) -> Option<c_int>,
+) -> c_int {
     guard(SQLITE_IOERR, || {
         // SAFETY: SQLite passes an open file of ours and a buffer of `len` bytes, which is only written.
         unsafe {
             let out = std::slice::from_raw_parts_mut(data.cast::<u8>(), len.max(0) as usize);
-            let is_main = std::ptr::eq((*file).methods, &raw const MAIN);
             let served = with_connection(file, |c| {
-                let served = if is_main {
-                    c.read_snapshot(out, offset as u64)
-                } else {
-                    c.read_private_wal(out, offset as u64)
-                };
+                let served = serve(c, out, offset as u64);
                 if c.has_lost_index() { Some(SQLITE_IOERR) } else { served }
             });
             served.unwrap_or_else(|| host(file).read(out, offset as u64))
@@ -265,6 +261,26 @@ unsafe extern "C" fn x_read(file: *mut sqlite3_file, data: *mut c_void, len: c_i
 }
 
 // ---- the main file ----------------------------------------------------------------------------------
+
+unsafe extern "C" fn main_close(file: *mut sqlite3_file) -> c_int {
+    guard(SQLITE_IOERR, || {
+        // SAFETY: SQLite closes each file once, and keeps its name until then.
+        unsafe {
+            let QuireFile { vfs, name, connection, .. } = *file.cast::<QuireFile>();
+            with_connection(file, Connection::abandon);
+            (*vfs).forget(connection);
+            if with_connection(file, Connection::take_rewritten) && (*vfs).is_transparent() {
+                super::vfs::checkpoint(Path::new(OsStr::from_bytes(CStr::from_ptr(name).to_bytes())));
+            }
+            close(file)
+        }
+    })
+}
+
+unsafe extern "C" fn main_read(file: *mut sqlite3_file, data: *mut c_void, len: c_int, offset: i64) -> c_int {
+    // SAFETY: SQLite passes the arguments of xRead.
+    unsafe { read(file, data, len, offset, |c, out, at| c.read_snapshot(out, at)) }
+}
 
 unsafe extern "C" fn main_write(
     file: *mut sqlite3_file,
@@ -305,6 +321,8 @@ unsafe extern "C" fn main_lock(file: *mut sqlite3_file, level: c_int) -> c_int {
         return SQLITE_BUSY;
     }
     // SAFETY: SQLite passes an open file of ours.
+    LAST_LOCKED.set(unsafe { (*file.cast::<QuireFile>()).connection }.addr());
+    // SAFETY: as above.
     let code = unsafe { host(file) }.lock(level);
     if code & 0xff != SQLITE_BUSY {
         return code;
@@ -502,10 +520,10 @@ unsafe extern "C" fn main_fetch(
         *out = std::ptr::null_mut();
         let is_allowed =
             guard(0, || c_int::from(with_connection(file, |c| c.allows_fetch(offset as u64)))) != 0;
-        match (*(*host.as_ptr()).methods).fetch {
-            Some(fetch) if host.version() >= 3 && is_allowed => fetch(host.as_ptr(), offset, len, out),
-            _ => SQLITE_OK,
+        if host.version() < 3 || !is_allowed {
+            return SQLITE_OK;
         }
+        (*(*host.as_ptr()).methods).fetch.map_or(SQLITE_OK, |fetch| fetch(host.as_ptr(), offset, len, out))
     }
 }
 
@@ -513,14 +531,27 @@ unsafe extern "C" fn main_unfetch(file: *mut sqlite3_file, offset: i64, page: *m
     // SAFETY: as for `main_fetch`.
     unsafe {
         let host = host(file);
-        match (*(*host.as_ptr()).methods).unfetch {
-            Some(unfetch) if host.version() >= 3 => unfetch(host.as_ptr(), offset, page),
-            _ => SQLITE_OK,
+        if host.version() < 3 {
+            return SQLITE_OK;
         }
+        (*(*host.as_ptr()).methods).unfetch.map_or(SQLITE_OK, |unfetch| unfetch(host.as_ptr(), offset, page))
     }
 }
 
 // ---- the WAL ----------------------------------------------------------------------------------------
+
+unsafe extern "C" fn wal_close(file: *mut sqlite3_file) -> c_int {
+    // SAFETY: SQLite closes each file once.
+    guard(SQLITE_IOERR, || unsafe {
+        with_connection(file, |c| c.attach_wal(None));
+        close(file)
+    })
+}
+
+unsafe extern "C" fn wal_read(file: *mut sqlite3_file, data: *mut c_void, len: c_int, offset: i64) -> c_int {
+    // SAFETY: SQLite passes the arguments of xRead.
+    unsafe { read(file, data, len, offset, |c, out, at| c.read_private_wal(out, at)) }
+}
 
 unsafe extern "C" fn wal_write(
     file: *mut sqlite3_file,

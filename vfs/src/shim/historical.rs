@@ -3,7 +3,7 @@
 
 use super::connection::log;
 use super::ffi::*;
-use super::file::{HOST_OFFSET, guard};
+use super::file::{FILE_SIZE, guard};
 use super::vfs::QuireVfs;
 use crate::gate::historical::HistoricalGate;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
@@ -17,8 +17,8 @@ struct HistoricalFile {
     vfs: *const QuireVfs,
 }
 
-// SQLite allocates at least `HOST_OFFSET` bytes for each file of this VFS.
-const _: () = assert!(size_of::<HistoricalFile>() <= HOST_OFFSET);
+// SQLite allocates at least `FILE_SIZE` bytes for each file of this VFS.
+const _: () = assert!(size_of::<HistoricalFile>() <= FILE_SIZE as usize);
 
 /// Initializes `file` as a point-in-time file.
 ///
@@ -44,6 +44,7 @@ unsafe fn with_gate<T>(file: *mut sqlite3_file, body: impl FnOnce(&mut Historica
     }
 }
 
+/// The methods of versions 2 and 3 are for a VFS above this one that doesn't check the version.
 pub(super) static METHODS: sqlite3_io_methods = sqlite3_io_methods {
     version: 1,
     close: Some(x_close),
@@ -58,12 +59,12 @@ pub(super) static METHODS: sqlite3_io_methods = sqlite3_io_methods {
     file_control: Some(x_file_control),
     sector_size: Some(x_sector_size),
     device_characteristics: Some(x_device_characteristics),
-    shm_map: None,
-    shm_lock: None,
-    shm_barrier: None,
-    shm_unmap: None,
-    fetch: None,
-    unfetch: None,
+    shm_map: Some(x_shm_map),
+    shm_lock: Some(x_shm_lock),
+    shm_barrier: Some(x_shm_barrier),
+    shm_unmap: Some(x_noop),
+    fetch: Some(x_fetch),
+    unfetch: Some(x_unfetch),
 };
 
 unsafe extern "C" fn x_close(file: *mut sqlite3_file) -> c_int {
@@ -133,6 +134,33 @@ unsafe extern "C" fn x_sector_size(_: *mut sqlite3_file) -> c_int {
 
 unsafe extern "C" fn x_device_characteristics(_: *mut sqlite3_file) -> c_int {
     SQLITE_IOCAP_IMMUTABLE
+}
+
+unsafe extern "C" fn x_shm_map(
+    _: *mut sqlite3_file,
+    _: c_int,
+    _: c_int,
+    _: c_int,
+    _: *mut *mut c_void,
+) -> c_int {
+    SQLITE_IOERR_SHMMAP
+}
+
+unsafe extern "C" fn x_shm_lock(_: *mut sqlite3_file, _: c_int, _: c_int, _: c_int) -> c_int {
+    SQLITE_IOERR_SHMLOCK
+}
+
+unsafe extern "C" fn x_shm_barrier(_: *mut sqlite3_file) {}
+
+/// After a null pointer, SQLite uses `xRead`.
+unsafe extern "C" fn x_fetch(_: *mut sqlite3_file, _: i64, _: c_int, out: *mut *mut c_void) -> c_int {
+    // SAFETY: SQLite passes a valid out-pointer.
+    unsafe { *out = std::ptr::null_mut() };
+    SQLITE_OK
+}
+
+unsafe extern "C" fn x_unfetch(_: *mut sqlite3_file, _: i64, _: *mut c_void) -> c_int {
+    SQLITE_OK
 }
 
 /// `PRAGMA quire_index` returns the state's log index. Quire's other pragmas apply only to a live database.

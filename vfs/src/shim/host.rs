@@ -14,6 +14,28 @@ pub struct HostFile(*mut sqlite3_file);
 // "threading modes"); the owners of a HostFile ensure that.
 unsafe impl Send for HostFile {}
 
+/// Zeroed memory for a file object, at a fixed address and aligned for any C type. Dropping it doesn't close the file.
+pub(super) struct FileMemory(*mut [u128]);
+
+impl FileMemory {
+    /// `size` is a VFS's `szOsFile`.
+    pub(super) fn new(size: c_int) -> FileMemory {
+        let words = (size.max(1) as usize).div_ceil(size_of::<u128>());
+        FileMemory(Box::into_raw(vec![0; words].into_boxed_slice()))
+    }
+
+    pub(super) fn as_ptr(&self) -> *mut sqlite3_file {
+        self.0.cast()
+    }
+}
+
+impl Drop for FileMemory {
+    fn drop(&mut self) {
+        // SAFETY: the pointer is the one that `new` made.
+        drop(unsafe { Box::from_raw(self.0) });
+    }
+}
+
 macro_rules! call {
     ($self:ident, $method:ident, $absent:expr $(, $arg:expr)*) => {{
         // SAFETY: `new` vouched for an open file, whose method table is valid until it is closed.

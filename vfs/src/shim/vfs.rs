@@ -1,12 +1,14 @@
 //! The VFS object: recognises replicated databases when they are opened, and passes all other files to the host's VFS.
 
+mod methods;
+
 use super::connection::{self, Connection};
 use super::ffi::*;
 use super::file::{self, Kind};
-use super::host::HostFile;
+use super::host::{FileMemory, HostFile};
 use super::ordinary_open::OrdinaryOpen;
 use super::reads::{ParseError, ReadLevel, Reads, parse_switch, parse_token};
-use super::{busy_timeout, deferred, historical, report};
+use super::{deferred, historical, report};
 use crate::format::PageSize;
 use crate::gate::Gate;
 pub use crate::gate::MARKER;
@@ -15,12 +17,11 @@ use crate::gate::historical::HistoricalGate;
 use crate::gate::lock::mark;
 use crate::gate::proto::{FileOperation, Hello, RefusalCode};
 use std::collections::HashMap;
-use std::ffi::{CStr, CString, OsStr, c_char, c_double, c_int, c_void};
+use std::ffi::{CStr, CString, OsStr, c_char, c_int};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::Duration;
 
 /// The name of the node's socket in the database directory.
 pub const SOCKET: &str = "quire.sock";
@@ -127,8 +128,17 @@ pub struct QuireVfs {
     opener: Arc<Opener>,
     /// Whether this is the process's default VFS, which only handles paths in a node's directory.
     is_default: bool,
-    /// The open main files, keyed by SQLite's pointer to the file name, so that opening a WAL can find its database.
-    open: Mutex<HashMap<usize, Arc<Mutex<Connection>>>>,
+    /// The open main files, keyed by the address of their connection, so that opening a WAL can find its database.
+    open: Mutex<HashMap<usize, MainFile>>,
+}
+
+/// An open main file of a replicated database.
+#[derive(Clone)]
+struct MainFile {
+    path: PathBuf,
+    /// The address of the name that `xOpen` got.
+    name: usize,
+    connection: Arc<Mutex<Connection>>,
 }
 
 /// Why the VFS can't be registered.
@@ -137,9 +147,6 @@ pub enum RegisterError {
     /// There is no VFS to wrap.
     #[error("this SQLite has no default VFS")]
     NoDefault,
-    /// The VFS to wrap can't do WAL mode.
-    #[error("this SQLite's default VFS has version {0}, but WAL mode requires version 2")]
-    TooOld(c_int),
     /// `sqlite3_vfs_register` failed.
     #[error("sqlite3_vfs_register failed with code {0}")]
     Refused(c_int),
@@ -166,9 +173,6 @@ pub unsafe fn register(api: Api, opener: Opener, make_default: bool) -> Result<(
         if host.is_null() {
             return Err(RegisterError::NoDefault);
         }
-        if (*host).version < 2 {
-            return Err(RegisterError::TooOld((*host).version));
-        }
         let opener = Arc::new(opener);
         if !has_quire {
             register_one(api, host, opener.clone(), c"quire", false)?;
@@ -189,33 +193,8 @@ unsafe fn register_one(
 ) -> Result<(), RegisterError> {
     let quire_vfs = Box::leak(Box::new(QuireVfs { api, host, opener, is_default, open: Mutex::default() }));
     // SAFETY: `host` is a registered VFS, which SQLite never frees.
-    let (version, host_size, max_pathname) =
-        unsafe { ((*host).version, (*host).file_size, (*host).max_pathname) };
-    let vfs = Box::leak(Box::new(sqlite3_vfs {
-        version: version.min(3),
-        file_size: host_size + file::HOST_OFFSET as c_int,
-        max_pathname,
-        next: std::ptr::null_mut(),
-        name: name.as_ptr(),
-        app_data: std::ptr::from_mut(quire_vfs).cast(),
-        open: Some(x_open),
-        delete: Some(x_delete),
-        access: Some(x_access),
-        full_pathname: Some(x_full_pathname),
-        dl_open: Some(x_dl_open),
-        dl_error: Some(x_dl_error),
-        dl_sym: Some(x_dl_sym),
-        dl_close: Some(x_dl_close),
-        randomness: Some(x_randomness),
-        sleep: Some(x_sleep),
-        current_time: Some(x_current_time),
-        get_last_error: Some(x_get_last_error),
-        current_time_int64: Some(x_current_time_int64),
-        set_system_call: Some(x_set_system_call),
-        get_system_call: Some(x_get_system_call),
-        next_system_call: Some(x_next_system_call),
-    }));
-    // SAFETY: the object lives forever and all its methods are there.
+    let vfs = Box::leak(Box::new(unsafe { methods::vfs_object(quire_vfs, name) }));
+    // SAFETY: the object lives forever.
     match unsafe { (api.vfs_register)(vfs, c_int::from(is_default)) } {
         SQLITE_OK => Ok(()),
         code => Err(RegisterError::Refused(code)),
@@ -387,7 +366,7 @@ impl QuireVfs {
         &self.api
     }
 
-    fn open_files(&self) -> std::sync::MutexGuard<'_, HashMap<usize, Arc<Mutex<Connection>>>> {
+    fn open_files(&self) -> std::sync::MutexGuard<'_, HashMap<usize, MainFile>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -397,8 +376,28 @@ impl QuireVfs {
     }
 
     /// Forgets a main file, which was closed.
-    pub fn forget(&self, name: *const c_char) {
-        self.open_files().remove(&(name as usize));
+    pub(super) fn forget(&self, connection: *const Mutex<Connection>) {
+        self.open_files().remove(&connection.addr());
+    }
+
+    /// The replicated database whose WAL is being opened, if any. SQLite's name of a WAL points into the same buffer
+    /// as that of its database. If a VFS above this one has copied either name, the database is the one that this thread
+    /// has locked last, as SQLite opens a WAL right after that.
+    ///
+    /// # Safety
+    /// As for `parse_request`.
+    unsafe fn find_main_file(&self, wal: *const c_char) -> Option<MainFile> {
+        // SAFETY: as the caller vouches.
+        let path = unsafe { path_of(wal) }.as_os_str().as_bytes().strip_suffix(b"-wal")?;
+        let open = self.open_files();
+        let has_path = |main: &&MainFile| main.path.as_os_str().as_bytes() == path;
+        for main in open.values().filter(has_path) {
+            // SAFETY: as the caller vouches.
+            if main.name == unsafe { (self.api.filename_database)(wal) }.addr() {
+                return Some(main.clone());
+            }
+        }
+        open.get(&file::last_locked()).filter(has_path).cloned()
     }
 
     /// Parses the URI parameters of a main file. Returns `None` if the file is not replicated.
@@ -410,13 +409,21 @@ impl QuireVfs {
         name: *const c_char,
         flags: c_int,
     ) -> Result<Option<OpenRequest>, UriError> {
+        // SAFETY: as the caller vouches.
+        let path = unsafe { path_of(name) }.to_owned();
+        // This comes first, as a VFS above this one may pass a plain string, without room for parameters.
+        if self.is_default && !is_replicated(&path) {
+            // If the link were still there, SQLite would have resolved it to the database's real path.
+            let is_replaced =
+                flags & SQLITE_OPEN_READONLY == 0 && links().is_some_and(|links| links.contains(&path));
+            return if is_replaced { Err(UriError::ReplacedLink(path)) } else { Ok(None) };
+        }
         // SAFETY: as the caller vouches; parameters are C strings, or null if absent.
-        let (path, node, page_size, reads, session, at, pipeline, cache, forbidden) = unsafe {
+        let (node, page_size, reads, session, at, pipeline, cache, forbidden) = unsafe {
             let parameter = |key: &CStr| {
                 let value = (self.api.uri_parameter)(name, key.as_ptr());
                 (!value.is_null()).then(|| CStr::from_ptr(value))
             };
-            let path = PathBuf::from(OsStr::from_bytes(CStr::from_ptr(name).to_bytes()));
             let node = parameter(c"node").map(|v| PathBuf::from(OsStr::from_bytes(v.to_bytes())));
             let forbidden = [c"immutable", c"nolock"].into_iter().find(|key| {
                 parameter(key).is_some_and(|v| !matches!(v.to_bytes(), b"0" | b"no" | b"off" | b"false"))
@@ -424,7 +431,6 @@ impl QuireVfs {
             let text = |key| parameter(key).map(CStr::to_string_lossy);
             let at = text(c"at").map(|at| at.into_owned());
             (
-                path,
                 node,
                 parameter(c"page_size"),
                 text(c"reads"),
@@ -435,12 +441,6 @@ impl QuireVfs {
                 forbidden,
             )
         };
-        if self.is_default && !is_replicated(&path) {
-            // If the link were still there, SQLite would have resolved it to the database's real path.
-            let is_replaced =
-                flags & SQLITE_OPEN_READONLY == 0 && links().is_some_and(|links| links.contains(&path));
-            return if is_replaced { Err(UriError::ReplacedLink(path)) } else { Ok(None) };
-        }
         if let Some(key) = forbidden {
             return Err(UriError::Forbidden { path, key });
         }
@@ -484,7 +484,7 @@ impl QuireVfs {
     /// As for `parse_request`.
     unsafe fn warn_of_unreplicated(&self, name: *const c_char) {
         // SAFETY: as the caller vouches.
-        let path = Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(name) }.to_bytes()));
+        let path = unsafe { path_of(name) };
         if path.with_file_name(MARKER).is_file() {
             let name = path.with_extension(EXTENSION);
             let text = format!(
@@ -518,7 +518,7 @@ impl QuireVfs {
         SQLITE_CANTOPEN
     }
 
-    /// Opens a database at the node, and then its main file. If that fails, `file` keeps its methods.
+    /// Opens a database at the node, and then its main file.
     ///
     /// # Safety
     /// The last four arguments must be those of `xOpen`.
@@ -555,7 +555,8 @@ impl QuireVfs {
                 if !request.read_only && !out.is_null() && *out & SQLITE_OPEN_READONLY != 0 {
                     connection.lock().unwrap_or_else(PoisonError::into_inner).set_read_only();
                 }
-                self.open_files().insert(name as usize, connection);
+                let main = MainFile { path: request.path.clone(), name: name.addr(), connection };
+                self.open_files().insert(Arc::as_ptr(&main.connection).addr(), main);
             }
             code
         }
@@ -571,15 +572,18 @@ impl QuireVfs {
         flags: c_int,
         out: *mut c_int,
     ) -> c_int {
-        // SAFETY: SQLite allocated `szOsFile` bytes at `file`, which is enough for both objects.
+        // SAFETY: `file` has our `szOsFile` bytes, and `memory` the host's.
         unsafe {
-            let host = file::host_object(file);
-            (*host).methods = std::ptr::null();
-            let code = self.host_open(name, host, flags, out);
+            let memory = FileMemory::new((*self.host).file_size);
+            let code = self.host_open(name, memory.as_ptr(), flags, out);
+            let host = HostFile::new(memory.as_ptr());
             if code != SQLITE_OK {
+                // A file that has methods must be closed even if its open has failed (sqlite3.h, xOpen).
+                if !(*memory.as_ptr()).methods.is_null() {
+                    host.close();
+                }
                 return code;
             }
-            let host = HostFile::new(host);
             if kind == Kind::Main && host.version() < 2 {
                 host.close();
                 connection::log(&self.api, SQLITE_CANTOPEN, "the wrapped VFS does not support WAL mode here");
@@ -588,18 +592,132 @@ impl QuireVfs {
             if kind == Kind::Wal {
                 connection.lock().unwrap_or_else(PoisonError::into_inner).attach_wal(Some(host));
             }
-            file::install(file, kind, connection, self, name);
+            file::install(file, kind, memory, connection, self, name);
             SQLITE_OK
+        }
+    }
+
+    /// `xOpen`.
+    ///
+    /// # Safety
+    /// The arguments must be those of `xOpen`.
+    unsafe fn open(
+        &'static self,
+        name: *const c_char,
+        file: *mut sqlite3_file,
+        flags: c_int,
+        out: *mut c_int,
+    ) -> c_int {
+        // SAFETY: SQLite's contract for xOpen: an allocation of szOsFile bytes, a name with its parameters or
+        // null, and `methods` left null where the open fails (so that it isn't closed).
+        unsafe {
+            (*file).methods = std::ptr::null();
+            if !name.is_null()
+                && flags & SQLITE_OPEN_WAL != 0
+                && let Some(MainFile { path, connection, .. }) = self.find_main_file(name)
+            {
+                // SQLite opens the WAL by name, at the first read. Another database may have taken that name since.
+                if log_if_replaced(&connection.lock().unwrap_or_else(PoisonError::into_inner), &path) {
+                    return SQLITE_CANTOPEN;
+                }
+                return self.open_replicated(Kind::Wal, connection, name, file, flags, out);
+            }
+            if name.is_null() || flags & SQLITE_OPEN_MAIN_DB == 0 {
+                return self.host_open(name, file, flags, out);
+            }
+            let ordinary = OrdinaryOpen::take();
+            let request = match self.parse_request(name, flags) {
+                Ok(Some(request)) => request,
+                Ok(None) => {
+                    self.warn_of_unreplicated(name);
+                    return self.host_open(name, file, flags, out);
+                }
+                Err(why) => {
+                    connection::log(&self.api, SQLITE_CANTOPEN, &why.to_string());
+                    return SQLITE_CANTOPEN;
+                }
+            };
+            drop(ordinary);
+            if let Some(at) = &request.at {
+                return match open_historical(&request, at) {
+                    Ok(historical) => {
+                        historical::install(file, historical, self);
+                        if !out.is_null() {
+                            *out = SQLITE_OPEN_READONLY | SQLITE_OPEN_MAIN_DB;
+                        }
+                        SQLITE_OK
+                    }
+                    Err(why) => self.fail_open(&request, &why),
+                };
+            }
+            let may_defer = self.is_transparent() && request.create && request.node.is_none();
+            match if may_defer { reserve(&request.path) } else { Ok(false) } {
+                Ok(false) => self.open_main(&request, name, file, flags, out),
+                Ok(true) => {
+                    deferred::install(file, self, request, name, flags);
+                    if !out.is_null() {
+                        *out = flags;
+                    }
+                    SQLITE_OK
+                }
+                Err(why) => self.fail_open(&request, &why),
+            }
+        }
+    }
+
+    /// `xDelete`. Only the node may delete the WAL or the wal-index of a replicated database.
+    ///
+    /// # Safety
+    /// `name` must be a C string.
+    unsafe fn delete(&self, name: *const c_char, sync: c_int) -> c_int {
+        // SAFETY: as the caller vouches.
+        let bytes = unsafe { CStr::from_ptr(name) }.to_bytes();
+        let database = bytes.strip_suffix(b"-wal").or_else(|| bytes.strip_suffix(b"-shm"));
+        if database.is_some_and(|path| is_replicated(Path::new(OsStr::from_bytes(path)))) {
+            let text = format!("refused to delete {}", String::from_utf8_lossy(bytes));
+            connection::log(&self.api, SQLITE_IOERR_DELETE, &text);
+            return SQLITE_IOERR_DELETE;
+        }
+        // SAFETY: the host's VFS is registered. SQLite takes a missing method for success (`sqlite3OsDelete`).
+        unsafe { (*self.host).delete.map_or(SQLITE_OK, |delete| delete(self.host, name, sync)) }
+    }
+
+    /// `xFullPathname`. This is where SQLite first hits a permission error on a path (`unixFullPathname`), so the cause
+    /// is logged here.
+    ///
+    /// # Safety
+    /// `name` must be a C string, and `out` a buffer of `len` bytes.
+    unsafe fn full_pathname(&self, name: *const c_char, len: c_int, out: *mut c_char) -> c_int {
+        // SAFETY: as the caller vouches; the arguments are forwarded unchanged.
+        unsafe {
+            let look_up = || {
+                (*self.host).full_pathname.map_or(SQLITE_CANTOPEN, |method| method(self.host, name, len, out))
+            };
+            let is_ordinary = |code: c_int| code & 0xff == SQLITE_OK && !is_replicated(path_of(out));
+            drop(OrdinaryOpen::take());
+            let mut code = look_up();
+            if self.is_transparent() && is_ordinary(code) {
+                let open = OrdinaryOpen::begin();
+                code = look_up();
+                if is_ordinary(code) {
+                    open.keep();
+                }
+            }
+            if code & 0xff == SQLITE_CANTOPEN
+                && let Err(error) = std::fs::symlink_metadata(path_of(name))
+            {
+                connection::log(&self.api, SQLITE_CANTOPEN, &access_error_message(path_of(name), &error));
+            }
+            code
         }
     }
 }
 
 /// Checks whether the database whose WAL SQLite is about to open has been replaced, and logs it if so.
-fn log_if_replaced(connection: &Connection, database: *const c_char) -> bool {
+fn log_if_replaced(connection: &Connection, database: &Path) -> bool {
     let is_replaced = connection.is_replaced();
     if is_replaced {
-        // SAFETY: the name of an open database, which SQLite keeps until it is closed.
-        let path = unsafe { CStr::from_ptr(database) }.to_string_lossy();
+        let path = database.display();
         let text =
             format!("{path} was dropped, or replaced by another database; close it, and open it again");
         connection.log(SQLITE_CANTOPEN, &text);
@@ -613,190 +731,13 @@ fn is_replicated(path: &Path) -> bool {
         && path.parent().is_some_and(|directory| directory.join(MARKER).is_file())
 }
 
-/// The [`QuireVfs`] behind a VFS pointer.
+/// The path in a file name.
 ///
 /// # Safety
-/// `vfs` must be one that [`register_one`] made.
-unsafe fn quire_vfs<'a>(vfs: *mut sqlite3_vfs) -> &'a QuireVfs {
-    // SAFETY: `app_data` was set to a leaked QuireVfs.
-    unsafe { &*(*vfs).app_data.cast::<QuireVfs>() }
-}
-
-unsafe extern "C" fn x_open(
-    vfs: *mut sqlite3_vfs,
-    name: *const c_char,
-    file: *mut sqlite3_file,
-    flags: c_int,
-    out: *mut c_int,
-) -> c_int {
-    // SAFETY: SQLite's contract for xOpen: an allocation of szOsFile bytes, a name with its parameters or
-    // null, and `methods` left null where the open fails (so that it isn't closed).
-    unsafe {
-        (*file).methods = std::ptr::null();
-        let vfs = quire_vfs(vfs);
-        file::guard(SQLITE_CANTOPEN, || {
-            if !name.is_null() && flags & SQLITE_OPEN_WAL != 0 {
-                let database = (vfs.api.filename_database)(name);
-                let connection = vfs.open_files().get(&(database as usize)).cloned();
-                if let Some(connection) = connection {
-                    // SQLite opens the WAL by name, at the first read. Another database may have taken that name since.
-                    if log_if_replaced(&connection.lock().unwrap_or_else(PoisonError::into_inner), database) {
-                        return SQLITE_CANTOPEN;
-                    }
-                    return vfs.open_replicated(Kind::Wal, connection, name, file, flags, out);
-                }
-            }
-            if name.is_null() || flags & SQLITE_OPEN_MAIN_DB == 0 {
-                return vfs.host_open(name, file, flags, out);
-            }
-            let ordinary = OrdinaryOpen::take();
-            let request = match vfs.parse_request(name, flags) {
-                Ok(Some(request)) => request,
-                Ok(None) => {
-                    vfs.warn_of_unreplicated(name);
-                    return vfs.host_open(name, file, flags, out);
-                }
-                Err(why) => {
-                    connection::log(&vfs.api, SQLITE_CANTOPEN, &why.to_string());
-                    return SQLITE_CANTOPEN;
-                }
-            };
-            drop(ordinary);
-            if let Some(at) = &request.at {
-                return match open_historical(&request, at) {
-                    Ok(historical) => {
-                        historical::install(file, historical, vfs);
-                        if !out.is_null() {
-                            *out = SQLITE_OPEN_READONLY | SQLITE_OPEN_MAIN_DB;
-                        }
-                        SQLITE_OK
-                    }
-                    Err(why) => vfs.fail_open(&request, &why),
-                };
-            }
-            let may_defer = vfs.is_transparent() && request.create && request.node.is_none();
-            match if may_defer { reserve(&request.path) } else { Ok(false) } {
-                Ok(false) => vfs.open_main(&request, name, file, flags, out),
-                Ok(true) => {
-                    deferred::install(file, vfs, request, name, flags);
-                    if !out.is_null() {
-                        *out = flags;
-                    }
-                    SQLITE_OK
-                }
-                Err(why) => vfs.fail_open(&request, &why),
-            }
-        })
-    }
-}
-
-unsafe extern "C" fn x_delete(vfs: *mut sqlite3_vfs, name: *const c_char, sync: c_int) -> c_int {
-    // SAFETY: SQLite passes a registered VFS and a C string.
-    unsafe {
-        let quire_vfs = quire_vfs(vfs);
-        let refused = file::guard(SQLITE_IOERR_DELETE, || {
-            let bytes = CStr::from_ptr(name).to_bytes();
-            let database = bytes.strip_suffix(b"-wal").or_else(|| bytes.strip_suffix(b"-shm"));
-            match database {
-                Some(path) if is_replicated(Path::new(OsStr::from_bytes(path))) => {
-                    let text = format!("refused to delete {}", String::from_utf8_lossy(bytes));
-                    connection::log(&quire_vfs.api, SQLITE_IOERR_DELETE, &text);
-                    SQLITE_IOERR_DELETE
-                }
-                _ => SQLITE_OK,
-            }
-        });
-        match (*quire_vfs.host).delete {
-            Some(delete) if refused == SQLITE_OK => delete(quire_vfs.host, name, sync),
-            _ => SQLITE_IOERR_DELETE,
-        }
-    }
-}
-
-/// Defines VFS methods that only call the host's method of the same name, with the host's VFS object.
-macro_rules! forward {
-    ($($name:ident => $method:ident ( $($arg:ident : $type:ty),* ) -> $ret:ty = $absent:expr;)*) => {$(
-        unsafe extern "C" fn $name(vfs: *mut sqlite3_vfs $(, $arg: $type)*) -> $ret {
-            // SAFETY: SQLite passes a registered VFS and what the method's contract asks for, which goes
-            // to the host's method as it is.
-            unsafe {
-                let host = quire_vfs(vfs).host;
-                match (*host).$method {
-                    Some(method) => method(host $(, $arg)*),
-                    None => $absent,
-                }
-            }
-        }
-    )*};
-}
-
-forward! {
-    x_access => access(name: *const c_char, flags: c_int, out: *mut c_int) -> c_int = SQLITE_IOERR;
-    x_dl_open => dl_open(name: *const c_char) -> *mut c_void = std::ptr::null_mut();
-    x_dl_error => dl_error(len: c_int, out: *mut c_char) -> () = ();
-    x_dl_sym => dl_sym(library: *mut c_void, symbol: *const c_char) -> Option<DlSym> = None;
-    x_dl_close => dl_close(library: *mut c_void) -> () = ();
-    x_randomness => randomness(len: c_int, out: *mut c_char) -> c_int = 0;
-    x_current_time => current_time(out: *mut c_double) -> c_int = SQLITE_ERROR;
-    x_get_last_error => get_last_error(len: c_int, out: *mut c_char) -> c_int = 0;
-    x_current_time_int64 => current_time_int64(out: *mut i64) -> c_int = SQLITE_ERROR;
-    x_set_system_call => set_system_call(name: *const c_char, call: Option<DlSym>) -> c_int = SQLITE_NOTFOUND;
-    x_get_system_call => get_system_call(name: *const c_char) -> Option<DlSym> = None;
-    x_next_system_call => next_system_call(name: *const c_char) -> *const c_char = std::ptr::null();
-}
-
-/// This is where SQLite first hits a permission error on a path (`unixFullPathname`), so the cause is logged here.
-unsafe extern "C" fn x_full_pathname(
-    vfs: *mut sqlite3_vfs,
-    name: *const c_char,
-    len: c_int,
-    out: *mut c_char,
-) -> c_int {
-    // SAFETY: SQLite passes a registered VFS, a C string and a buffer of `len` bytes, which are forwarded unchanged.
-    unsafe {
-        let quire_vfs = quire_vfs(vfs);
-        let look_up = || {
-            (*quire_vfs.host)
-                .full_pathname
-                .map_or(SQLITE_CANTOPEN, |method| method(quire_vfs.host, name, len, out))
-        };
-        let is_ordinary = |code: c_int| {
-            code & 0xff == SQLITE_OK
-                && !is_replicated(Path::new(OsStr::from_bytes(CStr::from_ptr(out).to_bytes())))
-        };
-        drop(OrdinaryOpen::take());
-        let mut code = look_up();
-        if quire_vfs.is_transparent() && is_ordinary(code) {
-            let open = OrdinaryOpen::begin();
-            code = look_up();
-            if is_ordinary(code) {
-                open.keep();
-            }
-        }
-        if code & 0xff == SQLITE_CANTOPEN {
-            file::guard(SQLITE_OK, || {
-                let path = Path::new(OsStr::from_bytes(CStr::from_ptr(name).to_bytes()));
-                if let Err(error) = std::fs::symlink_metadata(path) {
-                    connection::log(&quire_vfs.api, SQLITE_CANTOPEN, &access_error_message(path, &error));
-                }
-                SQLITE_OK
-            });
-        }
-        code
-    }
-}
-
-/// The busy handler's sleeps are spent waiting at the gate instead; see [`busy_timeout`].
-unsafe extern "C" fn x_sleep(vfs: *mut sqlite3_vfs, microseconds: c_int) -> c_int {
-    let time = Duration::from_micros(microseconds.max(0) as u64);
-    if file::guard(0, || c_int::from(busy_timeout::defer_sleep(time))) != 0 {
-        return microseconds;
-    }
-    // SAFETY: SQLite passes a registered VFS; the host's method takes the same argument.
-    unsafe {
-        let host = quire_vfs(vfs).host;
-        (*host).sleep.map_or(0, |sleep| sleep(host, microseconds))
-    }
+/// `name` must be a C string that stays unchanged for `'a`.
+unsafe fn path_of<'a>(name: *const c_char) -> &'a Path {
+    // SAFETY: as the caller vouches.
+    Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(name) }.to_bytes()))
 }
 
 /// Converts a path to a C string.

@@ -145,6 +145,10 @@ impl Connection {
         self.options.wal = wal;
     }
 
+    pub(super) fn has_wal(&self) -> bool {
+        self.options.wal.is_some()
+    }
+
     /// Whether this connection's transactions may begin on undecided transactions.
     pub fn is_pipelining(&mut self) -> bool {
         let is_possible = self.pipelined.is_some() || self.region0.is_none();
