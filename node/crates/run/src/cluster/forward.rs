@@ -6,6 +6,7 @@
 //! can follow it anywhere. The proxy sees requests ([`http`]), and closes a connection between two of them when its app is
 //! about to stop, or this command is ([`drain`]).
 
+mod budget;
 mod capacity;
 pub(crate) mod drain;
 mod headers;
@@ -20,6 +21,7 @@ use crate::config::{ClientAddress, ProxyRoute};
 use crate::faults::{self, STALL_TIME};
 use crate::files::Files;
 use anyhow::{Context as _, bail};
+use budget::HeadBudget;
 use capacity::{MAX_CONNECTIONS, ProxyCapacity};
 use drain::{DrainGuards, ProxyDrain};
 use headers::ClientHeaders;
@@ -91,6 +93,7 @@ struct Target {
     files: Option<Arc<Files>>,
     drain: Arc<ProxyDrain>,
     capacity: ProxyCapacity,
+    heads: HeadBudget,
     /// The address that the app sees its connections come from, for messages.
     seen_as: &'static str,
 }
@@ -168,6 +171,7 @@ impl Forwarder {
             files,
             drain,
             capacity,
+            heads: HeadBudget::default(),
             seen_as,
         };
         Ok(Forwarder { listeners, target: Arc::new(target) })
@@ -293,7 +297,7 @@ impl Target {
         };
         let mode = if port.forward.is_some() { ClientAddress::None } else { self.config.mode };
         let rewriter = || ClientHeaders { peer: endpoints.source.ip(), trusted: self.config.trusted.clone() };
-        let mut http = HttpTracker::new((mode == ClientAddress::Headers).then(rewriter));
+        let mut http = HttpTracker::new((mode == ClientAddress::Headers).then(rewriter), &self.heads);
         if port.forward.is_some() {
             http.tunnel(Traffic::Opaque);
         }

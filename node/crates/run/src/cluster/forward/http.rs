@@ -5,6 +5,7 @@
 //! ambiguous framing is an error, and a pipelined request waits for the previous response. In the other modes, the
 //! client's bytes are never delayed or changed, and a connection that can't be followed becomes [`Traffic::Opaque`].
 
+use super::budget::{HeadBudget, HeadReservation};
 use super::headers::{ClientHeaders, has_name, list, offers_upgrade, write_header};
 use httparse::{EMPTY_HEADER, Header, ParserConfig, Status};
 use std::mem::{MaybeUninit, take};
@@ -14,6 +15,8 @@ use tokio::time::Instant;
 const MAX_HEADERS: usize = 1000;
 /// Maximum size of a head, of a chunk's first line, or of the trailers.
 const MAX_HEAD_BYTES: usize = 408 << 10;
+/// A buffer grows by multiples of this. Doubling could take twice the memory that its reservation counts.
+const BUFFER_STEP_BYTES: usize = 4 << 10;
 
 /// The sender of some bytes.
 #[derive(Clone, Copy)]
@@ -37,6 +40,8 @@ pub(super) enum Traffic {
 pub(super) enum MessageError {
     Malformed,
     TooLarge,
+    /// The unfinished heads of other connections leave no room for it.
+    OverBudget,
 }
 
 impl From<httparse::Error> for MessageError {
@@ -74,6 +79,8 @@ pub(super) struct HttpTracker {
     expected: [Expected; 2],
     /// By [`HttpSide`], the bytes that can't be parsed yet.
     buffered: [Vec<u8>; 2],
+    /// For the client's buffer.
+    reservation: HeadReservation,
     request: Option<OpenRequest>,
     /// Whether the connection ends after the current response.
     is_last: bool,
@@ -85,11 +92,12 @@ pub(super) struct HttpTracker {
 }
 
 impl HttpTracker {
-    pub(super) fn new(rewriter: Option<ClientHeaders>) -> HttpTracker {
+    pub(super) fn new(rewriter: Option<ClientHeaders>, budget: &HeadBudget) -> HttpTracker {
         HttpTracker {
             rewriter,
             expected: [Expected::Head; 2],
             buffered: Default::default(),
+            reservation: budget.empty_reservation(),
             request: None,
             is_last: false,
             responded_at: Instant::now(),
@@ -171,6 +179,9 @@ impl HttpTracker {
             buffered.is_empty() || input.is_empty() || self.ends_at_close(side) || input.contains(&b'\n');
         let mut rest = input;
         if !buffered.is_empty() {
+            buffered.reserve_exact(
+                (buffered.len() + input.len()).next_multiple_of(BUFFER_STEP_BYTES) - buffered.len(),
+            );
             buffered.extend_from_slice(input);
             rest = &buffered;
         }
@@ -201,6 +212,28 @@ impl HttpTracker {
             self.buffered[side as usize] =
                 if rest.len() == buffered.len() { buffered } else { rest.to_vec() };
         }
+        match side {
+            HttpSide::Client => self.reserve_buffer(),
+            HttpSide::App => Ok(()),
+        }
+    }
+
+    /// Counts the client's buffer against the budget. Without room, the connection can't be followed any longer.
+    fn reserve_buffer(&mut self) -> Result<(), MessageError> {
+        // Such bytes are from one read, and a refusal would pass for the response to the previous request.
+        if self.rewrites() && self.is_pipelined() {
+            return Ok(());
+        }
+        if self.reservation.resize(self.buffered[HttpSide::Client as usize].len()) {
+            return Ok(());
+        }
+        if self.rewrites() {
+            return Err(MessageError::OverBudget);
+        }
+        // The app has got these bytes already.
+        self.buffered[HttpSide::Client as usize] = Vec::new();
+        self.reservation.resize(0);
+        self.tunnel(Traffic::Opaque);
         Ok(())
     }
 

@@ -106,6 +106,7 @@ impl ProxyRelay {
             (RelayEnd::UpstreamFailed(reply), http) => reply.filter(|_| http.awaits_response()),
             (RelayEnd::Refused(_), http) if !http.awaits_request() && !http.awaits_response() => None,
             (RelayEnd::Refused(MessageError::TooLarge), _) => Some(reply::TOO_LARGE),
+            (RelayEnd::Refused(MessageError::OverBudget), _) => Some(reply::OVER_BUDGET),
             (RelayEnd::Refused(MessageError::Malformed), _) => {
                 static NOTED: Once = Once::new();
                 NOTED.call_once(|| {

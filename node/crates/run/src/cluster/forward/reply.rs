@@ -19,6 +19,8 @@ pub(super) struct ProxyReply(&'static str, &'static str);
 const UNAVAILABLE: &str = "503 Service Unavailable\r\nRetry-After: 1";
 pub(super) const NO_APP: ProxyReply = ProxyReply(UNAVAILABLE, "the app runs on no node at present");
 pub(super) const AT_LIMIT: ProxyReply = ProxyReply(UNAVAILABLE, "the proxy has too many connections");
+pub(super) const OVER_BUDGET: ProxyReply =
+    ProxyReply(UNAVAILABLE, "the proxy has too many unfinished requests with large headers");
 pub(super) const BAD_REQUEST: ProxyReply =
     ProxyReply("400 Bad Request", "this port accepts only valid HTTP/1, without TLS or CONNECT");
 pub(super) const TOO_LARGE: ProxyReply =

@@ -2,6 +2,7 @@ use super::hop::{Nonce, PREAMBLE_2};
 use super::*;
 use quire_node_core::apps::NodeSummary;
 use quire_raft::rng::{Rng, seed};
+use tokio::io::AsyncBufReadExt as _;
 use tokio::net::TcpSocket;
 
 /// The clients' address, which differs from that of the forwarders.
@@ -526,7 +527,8 @@ async fn a_malformed_response_becomes_502() {
 fn ambiguous_requests_are_refused_only_where_they_are_rewritten() {
     let feed = |rewrites: bool, text: &str, step: usize| {
         let rewriter = ClientHeaders { peer: CLIENT.parse().unwrap(), trusted: Arc::default() };
-        let (mut http, mut output) = (HttpTracker::new(rewrites.then_some(rewriter)), Vec::new());
+        let (mut http, mut output) =
+            (HttpTracker::new(rewrites.then_some(rewriter), &HeadBudget::default()), Vec::new());
         text.as_bytes()
             .chunks(step)
             .try_for_each(|part| http.feed(http::HttpSide::Client, part, &mut output))
@@ -558,6 +560,57 @@ fn ambiguous_requests_are_refused_only_where_they_are_rewritten() {
     }
 }
 
+/// Regression: each connection could keep 408 KiB, so a few thousand took gigabytes.
+#[tokio::test]
+async fn unfinished_heads_share_a_budget() {
+    let head = |bytes| format!("GET / HTTP/1.1\r\nConnection: close\r\nCookie: {}", "a".repeat(bytes));
+    for mode in [ClientAddress::Headers, ClientAddress::None] {
+        let app = serve(|stream| async move {
+            let mut stream = tokio::io::BufReader::new(stream);
+            let mut line = String::new();
+            while line != "\r\n" {
+                line.clear();
+                if !matches!(stream.read_line(&mut line).await, Ok(1..)) {
+                    return;
+                }
+            }
+            stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.unwrap();
+        });
+        let proxy = start(config(app.await, mode), AppLocation::Here).await;
+        let reserved = || proxy.target.heads.reserved();
+        // A reservation leaves out the first 16 KiB. Four heads take what others have left of the budget.
+        let mut others = proxy.target.heads.empty_reservation();
+        assert!(others.resize(budget::BUDGET_BYTES - (1 << 20) + (16 << 10)));
+        let unfinished = head(((256 + 16) << 10) - head(0).len());
+        let mut clients = Vec::new();
+        for _ in 0..4 {
+            let mut client = connect(&proxy.address).await;
+            client.write_all(unfinished.as_bytes()).await.unwrap();
+            clients.push(client);
+        }
+        until(|| reserved() == budget::BUDGET_BYTES).await;
+
+        let status = async |bytes| {
+            let response = request(connect(&proxy.address).await, &(head(bytes) + "\r\n\r\n")).await;
+            response["HTTP/1.1 ".len()..][..3].to_owned()
+        };
+        assert_eq!(status(400_000).await, if mode == ClientAddress::Headers { "503" } else { "200" });
+        assert_eq!(reserved(), budget::BUDGET_BYTES);
+        // An ordinary head passes, however it is split.
+        let rewriter = ClientHeaders { peer: CLIENT.parse().unwrap(), trusted: Arc::default() };
+        let mut http = HttpTracker::new(Some(rewriter), &proxy.target.heads);
+        http.feed(http::HttpSide::Client, head(16_000).as_bytes(), &mut Vec::new()).unwrap();
+        assert_eq!(status(16_000).await, "200");
+
+        // A head returns its room when it is complete, or its client leaves.
+        assert!(request(clients.pop().unwrap(), "\r\n\r\n").await.starts_with("HTTP/1.1 200 "));
+        assert!(reserved() < budget::BUDGET_BYTES);
+        drop((clients, others));
+        until(|| reserved() == 0).await;
+        assert_eq!(status(400_000).await, "200");
+    }
+}
+
 /// A message with a random kind of body, which may look like the end of a message.
 fn random_message(rng: &mut Rng, start: &str) -> Vec<u8> {
     let body = rng.pick(&["a", "\r\n", "0\r\n\r\n", "GET / HTTP/1.1\r\n\r\n"]).repeat(1 + rng.index(3));
@@ -573,7 +626,8 @@ fn random_message(rng: &mut Rng, start: &str) -> Vec<u8> {
 /// Feeds a request and its response in random parts. Returns the output, and whether another request may follow.
 fn track(rng: &mut Rng, rewrites: bool, messages: &[Vec<u8>; 2], max_part: usize) -> ([Vec<u8>; 2], bool) {
     let rewriter = ClientHeaders { peer: CLIENT.parse().unwrap(), trusted: Arc::default() };
-    let (mut http, mut output) = (HttpTracker::new(rewrites.then_some(rewriter)), [Vec::new(), Vec::new()]);
+    let (mut http, mut output) =
+        (HttpTracker::new(rewrites.then_some(rewriter), &HeadBudget::default()), [Vec::new(), Vec::new()]);
     for side in [http::HttpSide::Client, http::HttpSide::App] {
         let mut rest = &messages[side as usize][..];
         // The last part is empty, which parses an incomplete line.
