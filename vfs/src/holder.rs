@@ -59,13 +59,21 @@ pub enum HoldError {
     },
 }
 
+/// The byte of `-shm` of the first wal-index lock (SQLite's `UNIX_SHM_BASE`).
+const FIRST_LOCK_BYTE: i64 = 120;
 /// The byte of `-shm` that is locked by every process that maps the wal-index (SQLite's `UNIX_SHM_DMS`).
 const DEAD_MAN_SWITCH: i64 = 128;
 /// The byte range of the database file that readers lock (SQLite's `SHARED_FIRST` and `SHARED_SIZE`).
 const SHARED_RANGE: (i64, i64) = (0x4000_0002, 510);
 
 /// Whether another process holds a lock on a byte range.
-fn is_locked(file: &std::fs::File, (start, len): (i64, i64)) -> std::io::Result<bool> {
+fn is_locked(file: &std::fs::File, range: (i64, i64)) -> std::io::Result<bool> {
+    Ok(lock_owner(file, range)?.is_some())
+}
+
+/// Another process that holds a lock on a byte range. Its id isn't positive if the kernel can't name it, as in another
+/// PID namespace.
+fn lock_owner(file: &std::fs::File, (start, len): (i64, i64)) -> std::io::Result<Option<libc::pid_t>> {
     let mut region = libc::flock {
         l_type: libc::F_WRLCK as libc::c_short,
         l_whence: libc::SEEK_SET as libc::c_short,
@@ -75,7 +83,7 @@ fn is_locked(file: &std::fs::File, (start, len): (i64, i64)) -> std::io::Result<
     };
     // F_GETLK reports only the locks of other processes.
     fcntl(file, FcntlArg::F_GETLK(&mut region))?;
-    Ok(region.l_type != libc::F_UNLCK as libc::c_short)
+    Ok((region.l_type != libc::F_UNLCK as libc::c_short).then_some(region.l_pid))
 }
 
 /// Returns `(has_file_open, has_index_mapped)`: whether other processes have a database file open, and whether they
@@ -104,6 +112,8 @@ pub enum IndexLock {
     Readers,
     /// All reader slots, which must be free for a checkpoint. Readers in slot 0 read only the database file.
     AllReaders,
+    /// One reader slot, from 0 to 4.
+    Reader(usize),
 }
 
 impl IndexLock {
@@ -114,6 +124,7 @@ impl IndexLock {
             IndexLock::Recover => (WAL_RECOVER_LOCK, 1),
             IndexLock::Readers => (WAL_READ_LOCK0 + 1, 4),
             IndexLock::AllReaders => (WAL_READ_LOCK0, 5),
+            IndexLock::Reader(slot) => (WAL_READ_LOCK0 + slot as c_int, 1),
         }
     }
 
@@ -122,7 +133,7 @@ impl IndexLock {
             IndexLock::Write => "WRITE",
             IndexLock::Checkpoint => "CKPT",
             IndexLock::Recover => "RECOVER",
-            IndexLock::Readers | IndexLock::AllReaders => "READ",
+            IndexLock::Readers | IndexLock::AllReaders | IndexLock::Reader(_) => "READ",
         }
     }
 }
@@ -237,6 +248,13 @@ impl Holder {
     pub fn others_attached(&self) -> Result<bool, HoldError> {
         let locked = is_locked(&self.shm, (DEAD_MAN_SWITCH, 1));
         locked.map_err(|error| HoldError::Io { path: self.path.clone(), error })
+    }
+
+    /// The id of another process that holds a wal-index lock, if the kernel names one.
+    pub fn lock_owner(&self, lock: IndexLock) -> Option<u32> {
+        let (offset, n) = lock.range();
+        let pid = lock_owner(&self.shm, (FIRST_LOCK_BYTE + i64::from(offset), n.into())).ok()??;
+        u32::try_from(pid).ok().filter(|pid| *pid != 0)
     }
 
     /// Takes a wal-index lock exclusively. Returns `Ok(false)` if it is busy.

@@ -1,6 +1,7 @@
-//! The WAL file shrinks after a long read or a large transaction.
+//! The WAL file shrinks after a long read or a large transaction, and the status names a read that prevents that.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+use quire_tests::admin::quire;
 use quire_tests::cluster::{TestCluster, create};
 use quire_tests::hosts::rows;
 use rusqlite::Connection;
@@ -96,4 +97,63 @@ fn an_idle_wal_shrinks_and_leaves_no_old_commit_to_recover() {
     test.wait("a write", || app.execute_batch("UPDATE t SET n = 3").is_ok());
     drop(app);
     test.assert_identical("app", &["SELECT n FROM t, large"]);
+}
+
+/// Regression: a forgotten cursor filled the disk, and the status said nothing.
+#[test]
+fn the_status_names_a_long_read_that_holds_the_wal_or_the_log() {
+    let test = TestCluster::start(2, &FLAGS);
+    let status = || {
+        let output = quire(&["status", "--http-addr", &test.node(1).http]);
+        (output.status.success(), String::from_utf8(output.stdout).unwrap())
+    };
+    let advice = |name| format!("a long read of {name} in process {} holds ", std::process::id());
+    let readers = ["app", "quiet"].map(|name| {
+        create(&test.cluster, name, &json!(["CREATE TABLE t(n, x)", "INSERT INTO t VALUES (0, 0)"])).unwrap();
+        test.wait_applied(name);
+        let reader = test.open(2, name);
+        reader.execute_batch("BEGIN").unwrap();
+        assert_eq!(number(&reader), 0);
+        reader
+    });
+    // The WAL of this one stays short, but the log can't be purged beyond its commit.
+    test.open(1, "quiet").execute_batch("UPDATE t SET n = 1").unwrap();
+    let writer = test.open(1, "app");
+    for _ in 0..20 {
+        writer.execute_batch("UPDATE t SET x = randomblob(500000)").unwrap();
+    }
+    test.wait("the advice", || {
+        let (is_ok, text) = status();
+        let is_healthy = is_ok && text.starts_with("all 2 nodes are healthy");
+        is_healthy && text.contains(&advice("app")) && text.contains(&advice("quiet"))
+    });
+    assert_eq!(test.node(2).database_status("app")["wal_kept_by_reader"], true);
+    assert_eq!(test.node(2).database_status("quiet")["wal_kept_by_reader"], false);
+    drop(readers);
+    test.wait("the advice to end", || !status().1.contains("a long read"));
+}
+
+/// Regression: any reader was blamed for a WAL that one large commit had made long.
+#[test]
+fn a_reader_of_the_newest_state_is_not_blamed_for_a_long_wal() {
+    let test = TestCluster::start(1, &FLAGS);
+    let [current, old] = ["current", "old"].map(|name| {
+        create(&test.cluster, name, &json!(["CREATE TABLE t(n, x)", "INSERT INTO t VALUES (0, 0)"])).unwrap();
+        test.open(1, name)
+    });
+    let commit = |name| test.open(1, name).execute_batch("UPDATE t SET x = randomblob(9000000)").unwrap();
+    commit("current");
+    for reader in [&current, &old] {
+        reader.execute_batch("BEGIN").unwrap();
+        assert_eq!(number(reader), 0);
+    }
+    // Once the node reports this one, it has looked at the other for longer.
+    commit("old");
+    let warnings = || {
+        let log = test.node(1).log();
+        Vec::from_iter(log.lines().filter(|line| line.contains("its WAL grows")).map(str::to_owned))
+    };
+    test.wait("the warning", || warnings().iter().any(|line| line.contains("\"old\"")));
+    assert_eq!(test.node(1).database_status("current")["wal_kept_by_reader"], false);
+    assert_eq!(warnings().len(), 1, "{:?}", warnings());
 }

@@ -153,6 +153,8 @@ causes! {
     ReplicasDiffer: Replica, Degraded;
     /// A different copy of a database was set aside.
     CopyKept: Replica, Warning;
+    /// A long read keeps a node from freeing disk space. It may be intended, and a filling disk is a fault of its own.
+    LongRead: Replica, Ok;
 
     /// An app runs nowhere.
     AppDown: App, Degraded;

@@ -6,6 +6,7 @@ use super::message::{PeerRequest, PeerResponse};
 use crate::db::repair::Progress;
 use crate::db::repair::offline::kept::KeptFile;
 use crate::db::repair::verification::{Hashed, Scrubbed};
+use crate::db::storage::growth::LongRead;
 use crate::node::archived::ArchiveStatus;
 use crate::node::faults::{AWAITED, NodeFault};
 use crate::node::headroom::{DiskSpace, Headroom};
@@ -113,6 +114,7 @@ pub struct ReplicaReport {
     pub scrub_page: u32,
     pub scrubbed_at: u64,
     pub kept: Vec<KeptFile>,
+    pub long_read: Option<LongRead>,
 }
 
 impl ReplicaReport {
@@ -128,7 +130,7 @@ impl ReplicaReport {
     fn needs_attention(&self) -> bool {
         let is_busy =
             self.waiting > 0 && self.writer.is_some() || self.transfer.is_some() || self.scrub_page > 0;
-        self.faults().next().is_some() || is_busy || !self.kept.is_empty()
+        self.faults().next().is_some() || is_busy || !self.kept.is_empty() || self.long_read.is_some()
     }
 }
 
@@ -161,6 +163,7 @@ fn own_report(node: &Node) -> MemberReport {
         scrub_page: db.scrub_page,
         scrubbed_at: db.scrubbed_at,
         kept: db.kept,
+        long_read: db.long_read,
     });
     let mut databases = Vec::from_iter(databases);
     // The sort is stable: the remaining databases stay in id order, so all nodes list the same ones.

@@ -140,7 +140,7 @@ pub async fn run(node: Arc<Node>, requests: mpsc::UnboundedReceiver<DbId>) {
             _ = all.tick() => node.registry().open_databases(),
             _ = poll.tick() => {
                 for database in node.registry().open_databases() {
-                    database.watch_readers();
+                    database.watch_readers(|index| node.raft().bytes_after(index));
                     database.watch_wal_size();
                     database.watch_recovery(node.dispatched_index());
                 }

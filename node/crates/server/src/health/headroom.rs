@@ -1,5 +1,5 @@
 //! Warns of a disk that is filling and of a certificate that is about to expire. The alert rules have the same
-//! thresholds.
+//! thresholds. Also names the long reads that hold disk space.
 
 use super::responses::Member;
 use super::{FaultCause, Finding};
@@ -71,6 +71,7 @@ pub(super) fn check(member: &Member, report: &MemberReport, findings: &mut Vec<F
         let finding = Finding::on(member, FaultCause::DiskFilling, &what);
         findings.push(finding.advise("Free up space, or grow the volume"));
     }
+    check_long_reads(member, report, findings);
     let (cause, what) = match report.certificate_valid_s {
         Some(..0) => (FaultCause::CertificateExpired, "has expired".into()),
         Some(0..DAY_S) => (FaultCause::CertificateExpiring, "expires within a day".into()),
@@ -81,4 +82,24 @@ pub(super) fn check(member: &Member, report: &MemberReport, findings: &mut Vec<F
     };
     let finding = Finding::on(member, cause, &format!("its HTTPS certificate {what}"));
     findings.push(finding.advise("Replace the file of --http-cert; the node reloads it"));
+}
+
+fn check_long_reads(member: &Member, report: &MemberReport, findings: &mut Vec<Finding>) {
+    for db in &report.databases {
+        let Some(read) = db.long_read else { continue };
+        let process = read.pid.map(|pid| format!(" in process {pid}")).unwrap_or_default();
+        let what = format!(
+            "a long read of {}{process} holds {} MiB of its WAL and {} MiB of the Raft log on disk",
+            db.name,
+            read.wal_bytes >> 20,
+            read.log_bytes >> 20
+        );
+        let advice = match read.pid {
+            Some(_) => "To free the space, close that process's open cursor or transaction, or restart it",
+            None => {
+                "Unless it is a backup or a transfer, close the open cursor or transaction, or restart its app"
+            }
+        };
+        findings.push(Finding::on(member, FaultCause::LongRead, &what).of_database(&db.name).advise(advice));
+    }
 }

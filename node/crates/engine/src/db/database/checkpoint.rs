@@ -209,20 +209,32 @@ impl Database {
         growth.poll_idle(applied.last(), applied.durable().position.index, clock::now())
     }
 
-    /// Logs a warning when a reader makes the WAL grow, and again each time the WAL has doubled. Call it periodically.
-    pub(crate) fn watch_readers(&self) {
+    /// Looks for a long read that holds much of the WAL or the log, for the status and a warning. `log_bytes_after`
+    /// measures the log after an entry. Call it periodically.
+    pub(crate) fn watch_readers(&self, log_bytes_after: impl FnOnce(u64) -> u64) {
         // A running checkpoint also holds a read mark, and logs its own waits.
         if self.storage.try_lock_checkpoints().is_none() {
             return;
         }
-        let bytes = self.storage.index_header().map_or(0, |header| self.storage.wal_bytes(header.max_frame));
-        if self.state().growth.poll_report(bytes) && self.storage.has_readers() {
+        let Some(header) = self.storage.index_header() else { return };
+        let wal_bytes = self.storage.wal_bytes(header.max_frame);
+        let log = self.log_requirement();
+        let log_bytes = if log.needs_later_entries { log_bytes_after(log.durable.index) } else { 0 };
+        // Probing the locks makes readers retry.
+        let holds_much = self.state().growth.is_long(wal_bytes.max(log_bytes));
+        let oldest = if holds_much { self.storage.oldest_snapshot() } else { None };
+        let report = {
+            let growth = &mut self.state().growth;
+            growth.observe_readers(oldest, wal_bytes, log_bytes, clock::now());
+            growth.poll_report()
+        };
+        if let Some(read) = report {
             warn!(
                 database = self.name,
-                wal_mib = bytes >> 20,
+                wal_mib = wal_bytes >> 20,
+                pid = read.pid,
                 "its WAL grows: a reader of an old snapshot on this node keeps it from restarting"
             );
-            self.state().growth.mark_reported(bytes);
         }
     }
 }

@@ -5,6 +5,7 @@ use crate::db::repair::Progress;
 use crate::db::repair::fence::Fence;
 use crate::db::repair::offline::kept::KeptFile;
 use crate::db::repair::stats::RepairStats;
+use crate::db::storage::growth::LongRead;
 use quire_node_writers::LongWriter;
 use quire_vfs::format::wal_index::{self, WalIndex};
 use std::sync::Arc;
@@ -37,6 +38,8 @@ pub struct DatabaseStatus {
     pub wal_bytes: u64,
     /// Whether a reader on this node keeps a long WAL from restarting.
     pub wal_kept_by_reader: bool,
+    /// The read on this node that holds a long WAL, or much of the Raft log.
+    pub long_read: Option<LongRead>,
     /// Parts of an unfinished large transaction.
     pub unfinished_parts: u32,
     /// The number of entries that wait to be applied on this node.
@@ -91,7 +94,8 @@ impl Database {
             wal_frames: header.map_or(0, |header| header.max_frame.0),
             wal_backfilled: backfilled,
             wal_bytes,
-            wal_kept_by_reader: state.growth.suggests_reader(wal_bytes) && self.storage.has_readers(),
+            wal_kept_by_reader: state.growth.wal_reader().is_some(),
+            long_read: state.growth.long_read(),
             unfinished_parts: state.apply.run().parts(),
             queued: state.apply.queued() + usize::from(state.apply.is_worker_running()),
             lagging: state.apply.stalled_for().map(|stalled| {

@@ -1,6 +1,7 @@
 //! Keeps the WAL short: decides when to request a checkpoint, when to copy all of a long WAL so that the next writer
 //! can restart it, when to report a reader that prevents that, and when to truncate the file. No I/O.
 
+use quire_vfs::format::wal::Salts;
 use quire_vfs::format::wal_index::IndexHeader;
 use quire_vfs::format::{FrameNo, PageSize};
 use quire_vfs::gate::{BACKPRESSURE_COMPLETION_TIMEOUT, BACKPRESSURE_FACTOR, WAL_LIMIT_FACTOR};
@@ -9,8 +10,11 @@ use std::time::{Duration, Instant};
 /// If a checkpoint on the worker wasn't followed by a restart, it is retried after this interval, or as soon as the WAL
 /// has grown by the checkpoint threshold.
 const FULL_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
-/// A WAL that reaches this multiple of `wal_limit` is assumed to be held by a reader.
+/// A WAL that reaches this multiple of `wal_limit` is long: it had a very large commit, or a reader has held it.
 const LONG_WAL_FACTOR: u64 = 2;
+/// A read is reported once it has been seen on the same old snapshot for this long. Under load, ordinary reads are on
+/// old snapshots too, but only briefly.
+const LONG_READ_TIME: Duration = Duration::from_secs(3);
 /// The most that is truncated at once, in bytes. Commits wait meanwhile, and several GB would take seconds.
 const MAX_TRUNCATE_BYTES: u64 = 128 << 20;
 /// After this time without a commit, a WAL file needs no room beyond `wal_limit`.
@@ -30,6 +34,28 @@ pub(crate) enum CheckpointKind {
     Full,
 }
 
+/// A snapshot that is being read, although later commits exist.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OldSnapshot {
+    pub salts: Salts,
+    /// Its last frame, beyond which no checkpoint can copy.
+    pub frame: FrameNo,
+    /// A process that reads it, unless only the node does, or the kernel doesn't name it.
+    pub pid: Option<u32>,
+}
+
+/// A read that keeps a node from freeing much disk space.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
+pub struct LongRead {
+    /// The reading process, unless it is the node itself, or in another PID namespace.
+    pub pid: Option<u32>,
+    /// The bytes of the WAL that are in use.
+    pub wal_bytes: u64,
+    /// The bytes of the Raft log after the database's durable index.
+    pub log_bytes: u64,
+}
+
 /// The checkpoint policy of one database, with the state that rate-limits its checkpoints and warnings.
 #[derive(Debug)]
 pub(crate) struct WalGrowth {
@@ -44,6 +70,9 @@ pub(crate) struct WalGrowth {
     last_full_checkpoint: Option<(Instant, IndexHeader)>,
     /// The wal-index header at the last poll, and when a poll first saw that header.
     last_change: Option<(IndexHeader, Instant)>,
+    /// The old snapshot that was last seen, and since when.
+    old_snapshot: Option<((Salts, FrameNo), Instant)>,
+    long_read: Option<LongRead>,
     /// Bytes of the WAL when a reader was last reported.
     reported_bytes: u64,
     /// The index of the database's last entry, and when a poll first saw that index.
@@ -66,6 +95,8 @@ impl WalGrowth {
             merged_frames: 0,
             last_full_checkpoint: None,
             last_change: None,
+            old_snapshot: None,
+            long_read: None,
             reported_bytes: 0,
             idle: None,
             is_idle: false,
@@ -152,26 +183,45 @@ impl WalGrowth {
     /// ordinary commits use, as overwriting a file is cheaper than extending it.
     pub(crate) fn shrink_target(&self, file_bytes: u64) -> Option<u64> {
         let limit = wal_limit(self.checkpoint_bytes);
-        let is_due = self.suggests_reader(file_bytes) || self.is_idle && file_bytes > limit;
+        let is_due = self.is_long(file_bytes) || self.is_idle && file_bytes > limit;
         is_due.then(|| limit.max(file_bytes.saturating_sub(MAX_TRUNCATE_BYTES)))
     }
 
-    /// Whether a WAL is so long that a reader must be keeping it from restarting.
-    pub(crate) fn suggests_reader(&self, wal_bytes: u64) -> bool {
-        wal_bytes >= LONG_WAL_FACTOR * wal_limit(self.checkpoint_bytes)
+    /// Whether a WAL, or the log that a database needs, is far longer than checkpoints leave it.
+    pub(crate) fn is_long(&self, bytes: u64) -> bool {
+        bytes >= LONG_WAL_FACTOR * wal_limit(self.checkpoint_bytes)
     }
 
-    /// Whether to warn about a reader: once the length suggests one, and again each time it has doubled.
-    pub(crate) fn poll_report(&mut self, wal_bytes: u64) -> bool {
-        if !self.suggests_reader(wal_bytes) {
-            self.reported_bytes = 0;
-            return false;
-        }
-        wal_bytes >= 2 * self.reported_bytes
+    /// Records the oldest snapshot that is being read, and the space that it holds. Call it periodically.
+    pub(crate) fn observe_readers(
+        &mut self,
+        oldest: Option<OldSnapshot>,
+        wal_bytes: u64,
+        log_bytes: u64,
+        now: Instant,
+    ) {
+        let Some(OldSnapshot { salts, frame, pid }) = oldest else {
+            (self.old_snapshot, self.long_read, self.reported_bytes) = (None, None, 0);
+            return;
+        };
+        let is_long = unchanged_for(&mut self.old_snapshot, (salts, frame), now) >= LONG_READ_TIME;
+        self.long_read = is_long.then_some(LongRead { pid, wal_bytes, log_bytes });
     }
 
-    pub(crate) fn mark_reported(&mut self, wal_bytes: u64) {
-        self.reported_bytes = wal_bytes;
+    pub(crate) fn long_read(&self) -> Option<LongRead> {
+        self.long_read
+    }
+
+    /// The long read, if it holds a long WAL and not only the log.
+    pub(crate) fn wal_reader(&self) -> Option<LongRead> {
+        self.long_read.filter(|read| self.is_long(read.wal_bytes))
+    }
+
+    /// Returns such a read when it is due for a warning: at first, and again each time the WAL has doubled.
+    pub(crate) fn poll_report(&mut self) -> Option<LongRead> {
+        let read = self.wal_reader().filter(|read| read.wal_bytes >= 2 * self.reported_bytes)?;
+        self.reported_bytes = read.wal_bytes;
+        Some(read)
     }
 }
 
@@ -185,7 +235,6 @@ fn unchanged_for<T: PartialEq>(first_seen: &mut Option<(T, Instant)>, value: T, 
 mod tests {
     use super::CheckpointKind::{Background, Full};
     use super::*;
-    use quire_vfs::format::wal::Salts;
 
     /// The checkpoint threshold, in frames.
     const THRESHOLD: u32 = 100;

@@ -1,6 +1,7 @@
 //! Reads a database's pages directly from the WAL and the database file, and runs checkpoints through SQLite.
 
 use super::Storage;
+use super::growth::OldSnapshot;
 use super::stamp::Stamp;
 use super::wal::wal_path;
 use crate::db::{DbError, sql};
@@ -63,16 +64,29 @@ impl Storage {
         self.holder.region(wal_index::regions_for(last) - 1).map(drop).map_err(io::Error::other)
     }
 
-    /// Whether there is a reader now: an app, a stock reader, a backup.
-    pub(in crate::db) fn has_readers(&self) -> bool {
-        match self.holder.try_lock(IndexLock::AllReaders) {
-            Ok(true) => {
-                self.holder.unlock(IndexLock::AllReaders);
-                false
+    /// The oldest snapshot that is being read now, unless it is the newest state. Its reader may be an app, a stock
+    /// SQLite or the node itself.
+    pub(in crate::db) fn oldest_snapshot(&self) -> Option<OldSnapshot> {
+        let region0 = self.holder.region(0).ok()?;
+        let header = wal_index::read_header(region0)?;
+        let mut oldest: Option<OldSnapshot> = None;
+        for slot in 0..wal_index::READ_MARK_COUNT {
+            // Readers in slot 0 see only the database file, and no checkpoint copies anything meanwhile.
+            let frame = match slot {
+                0 => wal_index::backfilled(region0),
+                _ => FrameNo(wal_index::read_mark(region0, slot)),
+            };
+            if frame >= oldest.map_or(header.max_frame, |oldest| oldest.frame) {
+                continue;
             }
-            Ok(false) => true,
-            Err(_) => false,
+            let lock = IndexLock::Reader(slot);
+            if self.holder.try_lock(lock).ok()? {
+                self.holder.unlock(lock);
+            } else {
+                oldest = Some(OldSnapshot { salts: header.salts, frame, pid: self.holder.lock_owner(lock) });
+            }
         }
+        oldest
     }
 
     /// Reads consecutive pages without locking or waiting. During a write or a checkpoint, a page may be stale, too new
