@@ -1,6 +1,7 @@
 //! The setting `local-auth`: who gets in, and who gets the token.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+use crate::archive_history::Site;
 use crate::auth::{base64, routes};
 use nix::sys::signal::Signal;
 use quire_node::cli::local::LocalNode;
@@ -13,6 +14,7 @@ use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 fn token(node: &LocalNode) -> String {
@@ -162,6 +164,147 @@ fn a_new_node_is_closed_before_it_has_the_setting() {
         test.wait("the node to catch up", || status(test.node(id), "/readyz?sync", &[]) == Some(200));
         assert_eq!(status(test.node(id), "/status", &[]), Some(401));
     }
+}
+
+/// Requests without credentials that are under way. Each would read or change the table `t` of `main`, or the cluster.
+struct Anonymous(Vec<(String, TcpStream, &'static str)>);
+
+impl Anonymous {
+    /// Sends the heads of the requests. With `whole`, it also sends their bodies, and the requests that have none.
+    fn send(node: &LocalNode, whole: bool) -> Anonymous {
+        let requests = [
+            ("GET", "/db/query?q=SELECT+*+FROM+t", ""),
+            ("GET", "/db/backup?fmt=sql", ""),
+            ("POST", "/db/create?db=anonymous", ""),
+            ("POST", "/db/query", r#"["SELECT * FROM t"]"#),
+            ("POST", "/db/execute", r#"["INSERT INTO t VALUES ('anonymous')"]"#),
+            ("POST", "/db/request", r#"["INSERT INTO t VALUES ('anonymous') RETURNING *"]"#),
+            ("POST", "/db/load", "INSERT INTO t VALUES ('anonymous');"),
+            ("POST", "/config", r#"{"key":"local-auth","value":"off"}"#),
+        ];
+        let mut sent = Vec::new();
+        for (method, path, body) in requests.into_iter().filter(|(.., body)| whole || !body.is_empty()) {
+            let mut stream = http::connect(&node.http, scaled_timeout()).unwrap();
+            let (now, later) = if whole { (body, "") } else { ("", body) };
+            write!(stream, "{method} {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{now}", body.len())
+                .unwrap();
+            sent.push((format!("{method} {path}"), stream, later));
+        }
+        assert_eq!(status(node, "/status", &[]), Some(200), "the API is still open");
+        Anonymous(sent)
+    }
+
+    /// Completes the requests. A node without a leader may have given up on some before it closed its API.
+    fn assert_refused(self) {
+        for (request, mut stream, rest) in self.0 {
+            // The node may have responded and closed the connection.
+            let _ = stream.write_all(rest.as_bytes());
+            let mut line = String::new();
+            BufReader::new(stream).read_line(&mut line).unwrap();
+            assert!(line.contains(" 401 ") || line.contains(" 503 "), "{request}: {line}");
+        }
+    }
+}
+
+const CREATE_PRIVATE: &str = "CREATE TABLE t(x); INSERT INTO t VALUES ('private')";
+
+fn assert_untouched(node: &LocalNode) {
+    // It queues behind any write that is still under way.
+    assert_eq!(run(node, &["shell", "UPDATE t SET x = upper(x)", "SELECT x FROM t"]), "PRIVATE");
+    assert!(!run(node, &["db", "list"]).contains("anonymous"));
+    assert_eq!(status(node, "/status", &[]), Some(401));
+}
+
+/// Regression: requests were authorized only on arrival, and ran once the node had the cluster's data.
+#[test]
+fn requests_that_wait_for_a_node_to_join_are_refused() {
+    let mut test = TestCluster::start(1, &["--local-auth"]);
+    run(test.node(1), &["shell", CREATE_PRIVATE]);
+    test.node(1).signal(Signal::SIGSTOP).unwrap();
+    let id = test.cluster.add().unwrap();
+    test.node_mut(id).set_flags(&["--non-voter"]);
+    test.start_node(id);
+    let joiner = test.node(id);
+    test.wait("its port", || status(joiner, "/readyz", &[]).is_some());
+    let waiting = [true, false].map(|whole| Anonymous::send(joiner, whole));
+    test.node(1).signal(Signal::SIGCONT).unwrap();
+    test.wait("the node to catch up", || status(joiner, "/readyz?sync", &[]) == Some(200));
+    waiting.into_iter().for_each(Anonymous::assert_refused);
+    assert_untouched(joiner);
+}
+
+#[test]
+fn requests_that_wait_for_a_restore_are_refused() {
+    let site = Site::new();
+    let archive = format!("--archive {}", site.path());
+    let mut old = TestCluster::start(1, &[&archive, "--local-auth"]);
+    run(old.node(1), &["shell", CREATE_PRIVATE]);
+    old.wait("the archive", || {
+        let manifest = std::fs::read_to_string(format!("{}/quire.json", site.path()));
+        manifest.is_ok_and(|text| text.contains("local-auth"))
+    });
+    old.stop(1);
+
+    // The restore waits for the second founder.
+    let mut test = TestCluster::prepare(2, &[]);
+    let founders = format!("--bootstrap-expect 2 --join {},{}", test.node(1).raft, test.node(2).raft);
+    (1..=2).for_each(|id| test.node_mut(id).set_flags(&[&archive, "--archive-takeover", &founders]));
+    test.start_node(1);
+    test.wait("its port", || status(test.node(1), "/readyz", &[]).is_some());
+    let waiting = [true, false].map(|whole| Anonymous::send(test.node(1), whole));
+    test.start_node(2);
+    test.wait("the restore", || status(test.node(1), "/readyz?sync", &[]) == Some(200));
+    waiting.into_iter().for_each(Anonymous::assert_refused);
+    assert_untouched(test.node(1));
+}
+
+#[test]
+fn requests_that_wait_for_a_body_or_a_lock_are_refused() {
+    // The app keeps its lock, however slow the machine is.
+    let test = TestCluster::start(2, &["--lease-timeout-ms 600000"]);
+    let (first, second) = (test.node(1), test.node(2));
+    run(first, &["shell", CREATE_PRIVATE]);
+    let app = test.open(1, "main");
+    app.execute_batch("BEGIN IMMEDIATE").unwrap();
+    let mut waiting = [first, second].map(|node| Anonymous::send(node, false));
+    for (node, waiting) in [first, second].into_iter().zip(&mut waiting) {
+        let mut stream = http::connect(&node.http, scaled_timeout()).unwrap();
+        http::send(&mut stream, "POST", "/db/execute?timeout=10m", &[], br#"["DELETE FROM t"]"#).unwrap();
+        waiting.0.push(("a write behind the lock".into(), stream, ""));
+    }
+    run(first, &["config", "set", "local-auth", "on"]);
+    test.wait("the setting", || status(second, "/status", &[]) == Some(401));
+    waiting.into_iter().for_each(Anonymous::assert_refused);
+    app.execute_batch("ROLLBACK").unwrap();
+    assert_untouched(second);
+}
+
+/// Commands send a request again after status 401, so it must have had no effect.
+#[test]
+fn a_write_during_a_key_rotation_either_succeeds_or_is_refused_without_effect() {
+    let test = TestCluster::start(2, &["--local-auth"]);
+    run(test.node(1), &["shell", "CREATE TABLE t(n)"]);
+    let written = AtomicU64::new(0);
+    let write_until_refused = |node: &LocalNode, token: &str| {
+        loop {
+            let insert = br#"["INSERT INTO t VALUES (1)"]"#;
+            let response = request(&node.http, "POST", "/db/execute", &[token], insert).unwrap();
+            if response.status == 401 {
+                return;
+            }
+            assert!(response.is_done(), "{response:?}");
+            written.fetch_add(1, Ordering::Relaxed);
+        }
+    };
+    let token = bearer(test.node(1));
+    std::thread::scope(|scope| {
+        for node in [1, 1, 2, 2].map(|id| test.node(id)) {
+            scope.spawn(|| write_until_refused(node, &token));
+        }
+        test.wait("some writes", || written.load(Ordering::Relaxed) > 10);
+        run(test.node(1), &["rotate-key"]);
+    });
+    assert_eq!(run(test.node(1), &["shell", "SELECT count(*) FROM t"]), written.into_inner().to_string());
 }
 
 /// Passes requests on to a node, and records their heads. Returns its own address.

@@ -9,6 +9,7 @@
 use super::Node;
 use crate::config::Config;
 use crate::config::shared::LOCAL_AUTH;
+use quire_node_core::settings::ClusterSettings;
 use quire_node_util::files::remove_if_there;
 use quire_node_util::lock::lock;
 use std::io::{self, ErrorKind};
@@ -83,6 +84,20 @@ pub async fn update(node: &Arc<Node>) {
     let node = node.clone();
     // It fails only if the runtime is shutting down.
     let _ = spawn_blocking(move || node.update_local_auth()).await;
+}
+
+/// Whether a request needs credentials. Unlike [`LocalAuth::is_on`], this never lags behind the entries that this node
+/// has applied.
+pub async fn is_required(node: &Arc<Node>) -> bool {
+    if !node.local_auth.is_on() && is_set_in(&node.settings().cluster().borrow()) {
+        Box::pin(update(node)).await;
+    }
+    node.local_auth.is_on()
+}
+
+/// Whether a cluster's settings have `local-auth`.
+pub(crate) fn is_set_in(settings: &ClusterSettings) -> bool {
+    settings.values.get(LOCAL_AUTH).and_then(Option::as_deref).is_some_and(|value| value != "off")
 }
 
 /// Requires credentials until this node has caught up, as its cluster does.

@@ -18,7 +18,6 @@ use super::settings;
 use super::upload::LargeUpload;
 use crate::cluster::lifecycle::{Recheck, RestoreAttempt, RestoreSources};
 use crate::cluster::settings::epoch_id;
-use crate::config::shared::LOCAL_AUTH;
 use crate::db::storage::creation::{RestoredFile, import_file};
 use crate::db::storage::database_path;
 use crate::node::{Node, local_auth};
@@ -156,7 +155,7 @@ async fn stage(
 /// Moves the staged databases into `DIR/db`, and initializes Raft with them as its snapshot.
 async fn install(node: Arc<Node>, restoration: Restoration) -> Result<(), BootstrapError> {
     let Restoration { url, settings, position, databases } = restoration;
-    if settings.values.get(LOCAL_AUTH).is_some_and(|value| value.as_deref() != Some("off")) {
+    if local_auth::is_set_in(&settings) {
         local_auth::inherit(&node).await;
     }
     let (owned_node, count) = (node.clone(), databases.len());

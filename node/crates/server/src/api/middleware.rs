@@ -1,5 +1,8 @@
 //! Runs before every route: origin checks, authorization, the audit log, a timeout, and OPTIONS.
 //!
+//! A request is authorized on arrival, and again whenever the rules change while it lasts (`grant.rs`). Status 401 always
+//! means that it has changed nothing, as commands then send it again with the token.
+//!
 //! The checks are plain code instead of tower layers, as each layer costs every request a clone of its route and two
 //! allocations.
 
@@ -7,23 +10,27 @@ use super::audit::AuditRecord;
 use super::auth::{Auth, Authorization};
 use super::common::Api;
 use super::credentials::Credentials;
-use super::{RQLITE_VERSION, console, counts, error, monitor, origin, token};
+use super::grant::{Grant, Revoked};
+use super::{RQLITE_VERSION, counts, error, monitor, origin, token};
 use crate::backup::convert::BackupConverter;
 use crate::events::EventStore;
 use crate::feed::store::Feeds;
 use crate::health::monitor::Evaluations;
+use crate::sql::point_of_no_return::PointOfNoReturn;
 use crate::sql::service::Service as Sql;
 use axum::Router;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
+use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt as _;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use quire_node_engine::node::Node;
-use std::sync::Arc;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// Timeout of routes that have none of their own.
@@ -72,23 +79,17 @@ impl Middleware {
     pub(crate) async fn handle(&self, port: Port, mut request: Request) -> Response {
         strip_trailing_slash(&mut request);
         if port == Port::Monitor {
-            return Box::pin(monitor::handle(&self.api, &request.into_parts().0)).await;
+            let Parts { method, uri, .. } = request.into_parts().0;
+            return Box::pin(monitor::handle(&self.api, &method, &uri)).await;
         }
         let (parts, body) = request.into_parts();
         // A request for changes may wait for a commit that never comes, and its client can resume on another node.
         let in_flight = (parts.uri.path() != "/db/changes").then(|| self.api.node.requests.enter(None));
         let site = origin::allowed_site(&parts.headers, &self.api.node.config().http_allow_origin).cloned();
-        let credentials = Credentials::of(&parts);
-        let mut response = match self.intercept(&parts, &credentials, site.is_some()).await {
+        let grant = Grant::new(&self.api, Credentials::of(&parts));
+        let mut response = match self.intercept(&parts, &grant.credentials, site.is_some()).await {
             Some(response) => response,
-            None => {
-                let record = AuditRecord::begin(&self.api, &credentials, &parts).await;
-                let response = self.dispatch(Request::from_parts(parts, body)).await;
-                if let Some(record) = record {
-                    record.finish(&self.api, response.status());
-                }
-                credentials.abort_on_revocation(&self.api, response)
-            }
+            None => self.serve(grant, parts, body).await,
         };
         if in_flight.is_some() && response.body().size_hint().exact().is_none() {
             // A streamed response is in flight until its last chunk.
@@ -126,31 +127,104 @@ impl Middleware {
         if *method == Method::OPTIONS {
             return Some(token::respond_to_options(&self.api.node, request));
         }
-        match credentials.check(&self.api).await {
-            Authorization::Allowed => None,
+        let authorization = credentials.check(&self.api).await;
+        if authorization == Authorization::Allowed {
+            return None;
+        }
+        Some(self.refuse(authorization, credentials, method, uri).await)
+    }
+
+    /// Runs a request that was authorized on arrival, and refuses it if that changes before it has had any effect.
+    async fn serve(&self, mut grant: Grant, parts: Parts, body: Body) -> Response {
+        let record = AuditRecord::begin(&self.api, &grant.credentials, &parts).await;
+        let (method, uri) = (parts.method.clone(), parts.uri.clone());
+        let request = Request::from_parts(parts, body);
+        let result = match is_operation(&method, uri.path()) {
+            true => self.run_operation(&mut grant, request).await,
+            false => self.run(&mut grant, request, || false).await,
+        };
+        let response = match result {
+            Ok(response) => response,
+            Err(refusal) => self.refuse(refusal, &grant.credentials, &method, &uri).await,
+        };
+        if let Some(record) = record {
+            record.finish(&self.api, response.status());
+        }
+        match response.body().size_hint().exact() {
+            Some(_) => response,
+            None => response.map(|body| grant.guard(body, Arc::default())),
+        }
+    }
+
+    /// An operation changes nothing before it has read its body, and before this node is part of a cluster.
+    async fn run_operation(&self, grant: &mut Grant, request: Request) -> Result<Response, Authorization> {
+        let refused = Arc::new(OnceLock::new());
+        let request = request.map(|body| grant.clone().guard(body, refused.clone()));
+        let response = self.run(grant, request, || self.api.node.raft().is_initialized()).await?;
+        match refused.get() {
+            Some(refusal) => Err(*refusal),
+            None => Ok(response),
+        }
+    }
+
+    /// Runs a request's route, and cancels it if the grant is revoked before its point of no return. The request passes
+    /// that point when the route says so, or when the route has run while `may_have_effect`.
+    async fn run(
+        &self,
+        grant: &mut Grant,
+        mut request: Request,
+        may_have_effect: impl Fn() -> bool,
+    ) -> Result<Response, Authorization> {
+        let point = PointOfNoReturn::default();
+        request.extensions_mut().insert(point.clone());
+        let mut dispatched = pin!(self.dispatch(request));
+        let mut route = poll_fn(|context| {
+            let polled = dispatched.as_mut().poll(context);
+            if may_have_effect() {
+                point.pass();
+            }
+            polled
+        });
+        match grant.run(&mut route).await {
+            Ok(response) => Ok(response),
+            Err(Revoked { refusal, .. }) if point.cancel() => Err(refusal),
+            Err(Revoked { output: Some(response), .. }) => Ok(response),
+            Err(Revoked { output: None, .. }) => Ok(route.await),
+        }
+    }
+
+    /// The response to a request that isn't authorized.
+    async fn refuse(
+        &self,
+        refusal: Authorization,
+        credentials: &Credentials,
+        method: &Method,
+        uri: &Uri,
+    ) -> Response {
+        match refusal {
+            Authorization::RetryAfter(seconds) => {
+                (StatusCode::TOO_MANY_REQUESTS, [(header::RETRY_AFTER, seconds.to_string())]).into_response()
+            }
             Authorization::Denied if self.api.auth.is_none() && uri.path() == "/readyz" => {
-                Some(Box::pin(monitor::handle(&self.api, request)).await)
+                Box::pin(monitor::handle(&self.api, method, uri)).await
             }
-            Authorization::Denied if local_auth.is_on() => {
+            Authorization::Denied if self.api.node.local_auth.is_on() => {
                 let response = ([(token::ACCEPTS_TOKEN, "on")], error(StatusCode::UNAUTHORIZED, NO_TOKEN));
-                Some(unauthorized(headers, "wrong token, user name or password", response.into_response()))
+                unauthorized(credentials, "wrong token, user name or password", response.into_response())
             }
-            refusal @ (Authorization::Denied | Authorization::Forbidden) => {
+            _ => {
                 let required = credentials.required_permissions;
                 let why = match refusal {
                     Authorization::Denied => "wrong user name or password".into(),
                     _ => format!("the user lacks a permission: this needs {}", required.join(" and ")),
                 };
-                let response = match console::is_request_with_credentials(headers) {
+                let response = match credentials.is_from_console {
                     true => error(StatusCode::UNAUTHORIZED, NO_PERMISSION),
                     // The response has no body, as in rqlite.
                     false => StatusCode::UNAUTHORIZED.into_response(),
                 };
-                Some(unauthorized(headers, &why, response))
+                unauthorized(credentials, &why, response)
             }
-            Authorization::RetryAfter(seconds) => Some(
-                (StatusCode::TOO_MANY_REQUESTS, [(header::RETRY_AFTER, seconds.to_string())]).into_response(),
-            ),
         }
     }
 
@@ -179,9 +253,16 @@ impl Middleware {
     }
 }
 
+/// Whether a request may make changes that, unlike those of SQL, don't mark their own point of no return.
+fn is_operation(method: &Method, path: &str) -> bool {
+    let is_read = matches!(*method, Method::GET | Method::HEAD)
+        || matches!(path, "/db/query" | "/db/changes" | "/db/diff" | "/db/revert/tables/preview");
+    !is_read && !matches!(path, "/db/execute" | "/db/request")
+}
+
 /// Adds the reason for commands, and the header that makes a browser ask for a password.
-fn unauthorized(request: &HeaderMap, why: &str, response: Response) -> Response {
-    if console::is_request_with_credentials(request) {
+fn unauthorized(credentials: &Credentials, why: &str, response: Response) -> Response {
+    if credentials.is_from_console {
         return response;
     }
     ([(header::WWW_AUTHENTICATE, "Basic realm=\"quire\"")], [("x-quire-denied", why)], response)

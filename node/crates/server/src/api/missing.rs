@@ -31,7 +31,13 @@ async fn query(api: &Api, database: &str, names: &[String], level: &str) -> Resu
     );
     let statement: Vec<&String> = std::iter::once(&sql).chain(names).collect();
     let query = format!("db={database}&level={level}&exact&timeout=5s");
-    let call = Call { kind: Kind::Query, query, text: false, body: json!([statement]).to_string().into() };
+    let call = Call {
+        kind: Kind::Query,
+        query,
+        text: false,
+        body: json!([statement]).to_string().into(),
+        point: Default::default(),
+    };
     let failed = |why: &str| Refused::unavailable(format!("the tables of {database} can't be read: {why}"));
     let response: Value = match Box::pin(api.sql.serve(&api.node, call)).await.reply {
         Reply::Results(body) => serde_json::from_slice(&body).map_err(|why| failed(&why.to_string()))?,

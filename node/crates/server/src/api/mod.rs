@@ -55,6 +55,7 @@ mod files;
 #[cfg(fuzzing)]
 #[doc(hidden)]
 pub mod fuzzing;
+mod grant;
 mod live;
 pub(crate) mod load;
 pub(crate) mod members;

@@ -6,18 +6,17 @@
 
 use super::common::Api;
 use super::{Params, error, metrics, status};
-use axum::http::request::Parts;
-use axum::http::{Method, StatusCode};
+use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
 use std::time::Duration;
 
 /// Bounds a request, whatever its `timeout`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) async fn handle(api: &Api, request: &Parts) -> Response {
+pub(super) async fn handle(api: &Api, method: &Method, uri: &Uri) -> Response {
     let respond = async {
-        match (request.uri.path(), &request.method) {
-            ("/readyz", &Method::GET | &Method::HEAD) => readyz(api, request.uri.query()).await,
+        match (uri.path(), method) {
+            ("/readyz", &Method::GET | &Method::HEAD) => readyz(api, uri.query()).await,
             ("/metrics", &Method::GET | &Method::HEAD) => metrics::without_names(api).await,
             ("/readyz" | "/metrics", _) => error(StatusCode::METHOD_NOT_ALLOWED, "use GET"),
             _ => error(StatusCode::NOT_FOUND, "this address serves only /readyz and /metrics"),

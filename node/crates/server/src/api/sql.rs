@@ -40,7 +40,8 @@ pub(super) async fn serve(State(api): ApiState, kind: Kind, request: Request) ->
         }
     };
     let path = parts.uri.path().to_owned();
-    let call = Call { kind, query, text, body };
+    let point = parts.extensions.get().cloned().unwrap_or_default();
+    let call = Call { kind, query, text, body, point };
     let query = call.query.clone();
     let Served { reply, by, .. } = api.sql.serve(&api.node, call).await;
     let mut response = respond(reply, api.node.config().http_scheme(), &path, &query);

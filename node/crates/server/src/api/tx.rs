@@ -70,7 +70,8 @@ pub(super) async fn step(
         Err(response) => return Ok(response),
     };
     let text = super::sql::is_text(&parts.headers);
-    let call = Call { kind, query: query.unwrap_or_default(), text, body: request };
+    let call =
+        Call { kind, query: query.unwrap_or_default(), text, body: request, point: Default::default() };
     let results = api.sql.run_in_transaction(&id, &call).await?;
     Ok(results.map(|results| super::sql::respond(Reply::Results(results.into()), "", "", "")).into_response())
 }

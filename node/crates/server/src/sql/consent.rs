@@ -18,6 +18,7 @@
 //! lacks the log entries. Requests that the leader itself receives use the same protocol.
 
 use super::forward::{ConsentRequest, decode_consent};
+use super::point_of_no_return::PointOfNoReturn;
 use super::request::Request;
 use super::results::{LocalResults, WriteResults};
 use super::run::is_single_statement;
@@ -65,6 +66,7 @@ pub(crate) struct PendingRequests {
 struct PendingEntry {
     /// The node that runs the request; only that node may request consent.
     leader: NodeId,
+    point: PointOfNoReturn,
     consents: Consents,
 }
 
@@ -87,9 +89,9 @@ impl PendingRequests {
     }
 
     /// Registers a request that is about to be sent to `leader`.
-    pub(crate) fn register(self: &Arc<Self>, leader: NodeId) -> PendingRequest {
+    pub(crate) fn register(self: &Arc<Self>, leader: NodeId, point: PointOfNoReturn) -> PendingRequest {
         let number = self.next_number.fetch_add(1, Relaxed);
-        lock(&self.open).insert(number, PendingEntry { leader, consents: Consents::default() });
+        lock(&self.open).insert(number, PendingEntry { leader, point, consents: Consents::default() });
         PendingRequest { pending: self.clone(), number }
     }
 
@@ -112,6 +114,9 @@ impl PendingRequests {
             let Some(record) = open.get_mut(&number).filter(|record| record.leader == leader) else {
                 return Some(number);
             };
+            if !record.point.pass() {
+                return Some(number);
+            }
             record.consents.transactions.push(id);
             record.consents.results = results.map(wrap);
             None
@@ -257,9 +262,22 @@ mod tests {
     }
 
     #[test]
+    fn a_request_is_either_cancelled_or_consented_to() {
+        let pending = Arc::new(PendingRequests::new().unwrap());
+        let (early, late) = (PointOfNoReturn::default(), PointOfNoReturn::default());
+        let (one, two) = (pending.register(7, early.clone()), pending.register(7, late.clone()));
+        assert!(early.cancel());
+        assert_eq!(pending.consent(7, consent_request(1, &[one.number, two.number])), [one.number]);
+        assert!(!late.cancel());
+    }
+
+    #[test]
     fn consent_is_refused_once_the_node_has_stopped_waiting() {
         let pending = Arc::new(PendingRequests::new().unwrap());
-        let (one, two) = (pending.register(7), pending.register(7));
+        let (one, two) = (
+            pending.register(7, PointOfNoReturn::default()),
+            pending.register(7, PointOfNoReturn::default()),
+        );
         let numbers = [one.number, two.number];
         assert!(pending.consent(7, consent_request(1, &numbers)).is_empty());
         assert_eq!(
@@ -280,12 +298,12 @@ mod tests {
         );
         assert_eq!(two.revoke(), consents(&[1, 3, 4]));
         assert_eq!(pending.consent(7, consent_request(5, &numbers)), numbers);
-        let never = pending.register(7);
+        let never = pending.register(7, PointOfNoReturn::default());
         assert_eq!(never.revoke(), consents(&[]));
-        drop(pending.register(7));
+        drop(pending.register(7, PointOfNoReturn::default()));
         assert!(lock(&pending.open).is_empty());
         assert_ne!(
-            Arc::new(PendingRequests::new().unwrap()).register(7).number,
+            Arc::new(PendingRequests::new().unwrap()).register(7, PointOfNoReturn::default()).number,
             numbers[0],
             "a restarted node uses other numbers"
         );

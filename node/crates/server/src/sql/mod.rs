@@ -10,6 +10,7 @@
 //! | `threads` | the threads that serve connections and requests of other nodes |
 //! | `forward` | wire format of forwarded requests and their responses |
 //! | `consent` | resolves the outcome of a write whose response is lost |
+//! | `point_of_no_return` | until when a request can be cancelled without any effect |
 //! | `freshness` | opens a request's database, and enforces the read consistency level |
 //! | [`writer`] | group commit: the thread |
 //! | `write_queue` | group commit: queues requests and forms batches |
@@ -49,6 +50,7 @@ pub mod keywords;
 pub(crate) mod nesting;
 pub(crate) mod options;
 pub mod params;
+pub(crate) mod point_of_no_return;
 pub(crate) mod protected;
 pub(crate) mod queue;
 pub(crate) mod reader;

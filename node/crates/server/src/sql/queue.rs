@@ -110,6 +110,7 @@ impl Queues {
             }
             number
         };
+        context.point().pass();
         if options.wait && tokio::time::timeout_at(deadline.into(), written).await.is_err() {
             return Reply::Failed { status: 408, message: "timeout".into(), retry: false };
         }

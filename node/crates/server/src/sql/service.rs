@@ -14,6 +14,7 @@ use super::interactive::{Timeouts, TransactionError, Transactions};
 use super::nesting::is_balanced;
 use super::options::Options;
 use super::params::{ParamError, Params};
+use super::point_of_no_return::PointOfNoReturn;
 use super::queue::Queues;
 use super::reader::{ChunkStream, ReadError, Readers, Results, Source};
 use super::reader_pool::ReaderPool;
@@ -66,6 +67,8 @@ pub(crate) struct Call {
     /// The body is plain SQL.
     pub text: bool,
     pub body: Bytes,
+    /// A write passes it when this node consents to its transaction, or queues it.
+    pub point: PointOfNoReturn,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -106,7 +109,8 @@ impl Call {
         let timeout = request.db_timeout.unwrap_or_default().as_nanos();
         let transaction = if request.transaction { "&transaction" } else { "" };
         let query = format!("db={database}&exact&db_timeout={timeout}ns{transaction}&merged={merged}");
-        Call { kind: request.kind, query, text: false, body: encode_statements(&request.statements) }
+        let body = encode_statements(&request.statements);
+        Call { kind: request.kind, query, text: false, body, point: PointOfNoReturn::default() }
     }
 }
 
@@ -214,6 +218,13 @@ pub(crate) struct RequestContext<'a> {
     pub options: &'a Options,
     pub request: &'a Arc<Request>,
     pub deadline: Instant,
+}
+
+impl RequestContext<'_> {
+    /// The request's point of no return. A write from the queue has no client that could be refused.
+    pub(super) fn point(&self) -> PointOfNoReturn {
+        self.call.map(|call| call.point.clone()).unwrap_or_default()
+    }
 }
 
 #[derive(Clone)]
@@ -451,7 +462,7 @@ impl Service {
     ) -> ForwardResponse {
         let Forward { kind, text, timeout, number, query, body } = forward;
         let origin = number.map(|number| Origin { node: from, number });
-        let call = Call { kind, query, text, body };
+        let call = Call { kind, query, text, body, point: PointOfNoReturn::default() };
         let options = match Options::new(&Params::parse(&call.query)) {
             Ok(options) => options,
             Err(why) => return Reply::bad_request(why.to_string()).into(),
@@ -481,6 +492,7 @@ impl Service {
     /// Runs a write on the leader, with retries. Also returns the leader's HTTP address if the leader is another node.
     pub(super) async fn write(&self, context: RequestContext<'_>) -> (WriteOutcome, Option<String>) {
         let RequestContext { node, options, request, deadline, .. } = context;
+        let point = context.point();
         let mut tries = 0;
         let mut numbered = true;
         let mut why = String::from(NO_LEADER);
@@ -491,7 +503,7 @@ impl Service {
             };
             let (mut waiting, mut by) = (None, None);
             let response = if node.leadership().leading().is_ok() {
-                let registered = waiting.insert(self.settings.pending.register(node.id()));
+                let registered = waiting.insert(self.settings.pending.register(node.id(), point.clone()));
                 let origin = Some(Origin { node: node.id(), number: registered.number });
                 Some(self.write_locally(context, origin).await)
             } else {
@@ -500,11 +512,13 @@ impl Service {
                         return (WriteOutcome::Other(Reply::Redirect(peer.http_addr)), None);
                     }
                     Some((id, peer)) => {
-                        waiting = numbered.then(|| self.settings.pending.register(id));
+                        waiting = numbered.then(|| self.settings.pending.register(id, point.clone()));
                         by = Some(peer.http_addr);
                         let response = self.forward(context, id, waiting.as_ref()).await;
                         if response.is_none() {
                             numbered = false;
+                            // That leader asks for no consent.
+                            point.pass();
                             continue;
                         }
                         response
@@ -573,7 +587,7 @@ impl Service {
     ) -> Option<Attempt> {
         let RequestContext { node, call, options, request, deadline } = context;
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let Call { kind, query, text, body } =
+        let Call { kind, query, text, body, .. } =
             call.cloned().unwrap_or_else(|| Call::from_queued(options, request));
         let number = waiting.map(|waiting| waiting.number);
         let message = Forward { kind, text, timeout, number, query, body }.message();
