@@ -57,6 +57,8 @@ FAULTS = {
     "whole": "responds to a request for a range with status 200",
     "slow": "takes a second for each MiB",
     "put-latency": "takes this many milliseconds for each write",
+    "journal": "holds each write of a journal for as long as this fault lasts",
+    "quire.json": "holds each write of the manifest in the same way",
     "latency": "takes this many milliseconds for each request",
 }
 CONTROLS = "faults", "rate-limit", "uploads", "parts", "traffic", "load", "save", "tls", "operations", "keys"
@@ -243,6 +245,10 @@ class Handler(BaseHTTPRequestHandler):
         if "/denied/" in key and ("unreadable" if self.command == "GET" else "denied") in faults:
             return self.refuse(403, "AccessDenied")
         if self.command in ("PUT", "POST"):
+            while any(name in faults and f"/{name}" in key for name in ("journal", "quire.json")):
+                with lock:
+                    traffic["held"] += 1
+                time.sleep(0.05)
             return self.write(key, query, body)
         if self.command == "DELETE":
             if "uploadId" in query:

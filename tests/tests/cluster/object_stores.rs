@@ -182,6 +182,20 @@ impl S3 {
         get(&self.http(), &format!("/status?key={key}")).json()
     }
 
+    fn set(&self, key: &str, value: &str) {
+        let (done, printed) = self.quire(&["config", "set", key, value, "--http-addr", &self.http()]);
+        assert!(done, "{printed}");
+    }
+
+    fn wait_held(&self) {
+        wait("a write to be held", || get(&self.address, "/traffic").json()["held"].is_u64()).unwrap();
+    }
+
+    /// After a minute, a held write times out, which wakes the uploader. What a test has seen must not be due to that.
+    fn assert_still_held(&self) {
+        assert!(!self.status("store.archive.error").is_string(), "{}", self.status("store.archive"));
+    }
+
     fn await_archive(&self) {
         let index = self.status("store.db_applied_index").as_u64().expect("an entry");
         wait("all to be archived", || self.status("store.archive.index").as_u64() >= Some(index)).unwrap();
@@ -444,6 +458,25 @@ fn a_snapshot_in_cold_storage_is_followed_by_a_new_one() {
     })
     .unwrap();
     assert_rows(&store.restore(), 62);
+}
+
+/// Regression: only commits that the uploader had read counted as missing.
+#[test]
+fn an_archive_is_behind_while_the_uploader_waits_for_the_store() {
+    let mut store = S3::start(&json!({}));
+    store.variables.push(("AWS_READ_TIMEOUT", "600".into()));
+    store.start_node();
+    store.await_archive();
+    store.control("/faults", &json!({ "quire.json": 1 }));
+    store.set("archive-interval", "2");
+    store.wait_held();
+    store.write("INSERT INTO t(x) VALUES (1)");
+    let status = || store.quire(&["status", "--http-addr", &store.http()]).1;
+    wait("the lag", || status().contains(" s behind")).unwrap();
+    store.assert_still_held();
+    store.control("/faults", &json!({}));
+    wait("the archive to catch up", || status().contains(": up to date")).unwrap();
+    assert_rows(&store.restore(), 1);
 }
 
 /// Regression: its queue or its next large transaction stopped the uploads of all databases.

@@ -27,9 +27,7 @@ pub struct CommitClock(Mutex<ClockState>);
 
 #[derive(Debug, Default)]
 struct ClockState {
-    /// Sampled log indexes with their commit times. An unsampled entry committed at most [`SAMPLE_INTERVAL_MS`] after
-    /// the preceding sample.
-    samples: VecDeque<(u64, u64)>,
+    samples: VecDeque<Sample>,
     last: u64,
     /// The time of the last transaction, advanced by the time elapsed since.
     log: Option<SteadyClock>,
@@ -38,6 +36,14 @@ struct ClockState {
     /// How far this node's clock was behind the majority at that comparison, in milliseconds.
     behind: i64,
     warned_at: Option<Instant>,
+}
+
+/// The transactions from entry `first` to entry `last` committed at `time`, or at most [`SAMPLE_INTERVAL_MS`] later.
+#[derive(Debug)]
+struct Sample {
+    first: u64,
+    last: u64,
+    time: u64,
 }
 
 impl ClockState {
@@ -101,12 +107,14 @@ impl CommitClock {
                  can't tell transactions apart by their times"
             );
         }
-        if state.samples.back().is_none_or(|(_, before)| before + SAMPLE_INTERVAL_MS <= time) {
-            if state.samples.len() == MAX_SAMPLES {
-                state.samples.pop_front();
-            }
-            state.samples.push_back((index, time));
+        if let Some(sample) = state.samples.back_mut().filter(|it| time < it.time + SAMPLE_INTERVAL_MS) {
+            sample.last = index;
+            return;
         }
+        if state.samples.len() == MAX_SAMPLES {
+            state.samples.pop_front();
+        }
+        state.samples.push_back(Sample { first: index, last: index, time });
     }
 
     /// The correction of this node's clock, in milliseconds, if it was compared with others.
@@ -161,17 +169,25 @@ impl CommitClock {
     /// The commit time of an entry. For an entry before all samples, returns the oldest sampled time.
     pub fn time(&self, index: u64) -> u64 {
         let state = lock(&self.0);
-        let after = state.samples.partition_point(|(sampled, _)| *sampled <= index);
-        let found = state.samples.get(after.saturating_sub(1)).map(|(_, time)| *time);
+        let after = state.samples.partition_point(|sample| sample.first <= index);
+        let found = state.samples.get(after.saturating_sub(1)).map(|sample| sample.time);
         drop(state);
         found.unwrap_or_else(|| self.now())
+    }
+
+    /// The commit time of the first transaction at or after an entry; `None` if there is none. For an entry before all
+    /// samples, returns the oldest sampled time.
+    pub(crate) fn first_time_from(&self, index: u64) -> Option<u64> {
+        let state = lock(&self.0);
+        let before = state.samples.partition_point(|sample| sample.last < index);
+        state.samples.get(before).map(|sample| sample.time)
     }
 
     /// The last log index that may have committed by `time`; `None` if no sample is later.
     pub fn last_index_by(&self, time: u64) -> Option<u64> {
         let state = lock(&self.0);
-        let after = state.samples.partition_point(|(_, at)| *at <= time);
-        state.samples.get(after).map(|(index, _)| index - 1)
+        let after = state.samples.partition_point(|sample| sample.time <= time);
+        state.samples.get(after).map(|sample| sample.first - 1)
     }
 }
 
@@ -206,6 +222,11 @@ mod tests {
             [4, 4, 7, 7, 11, 11].map(Some)
         );
         assert_eq!(commit_clock.last_index_by(1300), None);
+        assert_eq!(
+            [4, 5, 6, 7, 9, 10, 12].map(|index| commit_clock.first_time_from(index)),
+            [1000, 1000, 1000, 1200, 1200, 1300, 1300].map(Some)
+        );
+        assert_eq!(commit_clock.first_time_from(13), None);
 
         let future = unix_millis() + 60_000;
         commit_clock.record(13, Some(future));

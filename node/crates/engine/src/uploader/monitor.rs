@@ -29,10 +29,21 @@ pub(super) async fn run(node: &Arc<Node>) {
             sleep(MANIFEST_INTERVAL).await;
             check_clock(node, began.elapsed());
             audit(node);
+            if is_uploader(node) {
+                // The uploader may be waiting for the store, and then misses new commits.
+                let oldest = oldest_missing_time(node);
+                node.archive().update(|status| status.record_missing(oldest));
+            }
         }
     };
     let probe = || async { probe(node).await.map_err(|why| why.to_string()) };
     tokio::join!(audits, node.archive().serve_probes(probe));
+}
+
+/// Commit time of the first transaction after the entry up to which the archive is known to be complete.
+pub(super) fn oldest_missing_time(node: &Node) -> Option<u64> {
+    let archived = node.archive().status()?.index?;
+    node.machine().commit_clock().first_time_from(archived.saturating_add(1))
 }
 
 /// Records a failure, and the commit time of the oldest transaction that waits for its upload.

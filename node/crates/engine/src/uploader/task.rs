@@ -1,7 +1,7 @@
 //! The task that every node with an archive runs. It uploads while the node leads, and otherwise reads the
 //! manifest, so that `monitor.rs` can compare it with the log.
 
-use super::monitor::{record_failure, record_manifest};
+use super::monitor::{oldest_missing_time, record_failure, record_manifest};
 use super::{MANIFEST_INTERVAL, interval, is_uploader, lineage, monitor, open_archive, run_uploader};
 use crate::cluster::{self, PeerRequest, PeerResponse, read_index};
 use crate::node::archived::{ArchiveStatus, FinalUploadError, LeaderReport, ShutdownPhase};
@@ -206,6 +206,7 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
                     .status()
                     .is_some_and(|status| status.is_current(report, node.dispatched_index()))
             });
+        let has_report = report.is_some();
         if let Some((leader, report)) = report {
             node.archive().update(|status| status.record_report(leader, report, is_current));
         }
@@ -218,6 +219,11 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
                 read_manifest(node, archive).await?;
             }
             reached_at = Instant::now();
+        }
+        if !has_report {
+            // The leader's last report says nothing about the commits since.
+            let oldest = oldest_missing_time(node);
+            node.archive().update(|status| status.waits_since = oldest);
         }
         let ArchiveStatus { index, complete_until, .. } = node.archive().status().unwrap_or_default();
         // The leader rewrites a manifest that lacks databases as soon as it has uploaded them.

@@ -155,6 +155,13 @@ impl ArchiveStatus {
         self.fault = Some(Fault { why, until: dispatched, is_over: false, since });
     }
 
+    /// Records the time of a commit that the archive lacks, unless it is known to lack an earlier one or a snapshot.
+    pub(crate) fn record_missing(&mut self, time: Option<u64>) {
+        if self.waits_since.is_none() && self.lacks_since.is_none() {
+            self.waits_since = time;
+        }
+    }
+
     pub(super) fn take_over(&mut self, dispatched: u64) {
         self.progressed_at = Some(clock::now());
         if let Some((node, why)) = self.leader_fault.take() {
