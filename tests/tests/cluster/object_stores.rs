@@ -187,6 +187,13 @@ impl S3 {
         assert!(done, "{printed}");
     }
 
+    /// Copies the archive to a new directory.
+    fn save(&self) -> PathBuf {
+        let copy = tempfile::tempdir_in(self.dir.path()).unwrap().keep();
+        self.control("/save", &json!({ "bucket": "bucket", "directory": copy }));
+        copy.join("site/one")
+    }
+
     fn wait_held(&self) {
         wait("a write to be held", || get(&self.address, "/traffic").json()["held"].is_u64()).unwrap();
     }
@@ -458,6 +465,82 @@ fn a_snapshot_in_cold_storage_is_followed_by_a_new_one() {
     })
     .unwrap();
     assert_rows(&store.restore(), 62);
+}
+
+/// Regression: each commit of over 1 MiB took two requests of its own, one after the other.
+#[test]
+fn large_commits_share_an_upload() {
+    let mut store = S3::start(&json!({}));
+    store.start_node();
+    store.await_archive();
+    store.set("archive-interval", "3600");
+    let mut states = Vec::new();
+    // The transaction of 400 rows is streamed. The others overwrite, truncate and append to each other's pages.
+    let rewrite = "UPDATE t SET x = randomblob(50000)";
+    let (some, many, delete) = (rows(30), rows(400), "DELETE FROM t WHERE n > 25");
+    for sql in [&*some, rewrite, &some, delete, "VACUUM", &some, &many, delete, "VACUUM", &some, rewrite] {
+        store.write(sql);
+        let (_, content) = store.quire(&["shell", &store.http(), CONTENT]);
+        states.push((store.status("store.db_applied_index").to_string(), content));
+    }
+    // It requests an upload.
+    retry(|| {
+        let (done, printed) = store.quire(&["verify", "--archive", "--http-addr", &store.http()]);
+        anyhow::ensure!(done, "{printed}");
+        Ok(())
+    })
+    .unwrap();
+    let journals = store.save().join("main/journal").read_dir().unwrap().count();
+    assert!(journals <= 6, "{journals}");
+    let content = |file: &Path| stock(file, CONTENT).unwrap();
+    for (index, expected) in &states {
+        let (done, printed) = store.quire(&["restore", "--from", URL, "--at", index, "--force", "at.db"]);
+        assert!(done && printed.contains("checksum verified"), "{printed}");
+        assert_eq!(content(&store.dir.path().join("at.db")), expected.trim());
+    }
+    assert_rows(&store.restore(), 55);
+}
+
+const CONTENT: &str = "SELECT count(*) || hex(max(substr(x, -8))) FROM t";
+
+/// Regression: a second large commit, or a drop, made the uploader wait for the upload before it. Meanwhile it wrote no
+/// manifest, so its lease ran out.
+#[test]
+fn the_manifest_stays_current_behind_a_slow_upload() {
+    let mut store = S3::start(&json!({}));
+    store.variables.push(("AWS_READ_TIMEOUT", "600".into()));
+    store.start_node();
+    let send = |path: &str, sql: &str| {
+        let response = post(&store.http(), &format!("/db/{path}?db=other"), &json!([sql]).to_string());
+        assert!(response.is_done(), "{response:?}");
+    };
+    let wait_manifest = |seconds: &str| {
+        store.set("archive-interval", seconds);
+        wait("a new manifest", || {
+            let manifest = std::fs::read(store.save().join("quire.json")).unwrap();
+            serde_json::from_slice::<Value>(&manifest).unwrap()["settings"]["archive-interval"] == seconds
+        })
+        .unwrap();
+        store.assert_still_held();
+    };
+    send("create", "");
+    send("execute", "CREATE TABLE t(x)");
+    store.await_archive();
+    store.control("/faults", &json!({ "journal": 1 }));
+    send("execute", &rows(30));
+    store.wait_held();
+    let oldest = store.status("store.archive.waits_since");
+    assert!(oldest.is_u64(), "{oldest}");
+    send("execute", &rows(30));
+    wait_manifest("2");
+    send("drop", "");
+    store.write(&rows(30));
+    wait_manifest("1");
+    assert_eq!(store.status("store.archive.waits_since"), oldest);
+    store.control("/faults", &json!({}));
+    store.await_archive();
+    wait("no lag", || !store.status("store.archive.waits_since").is_u64()).unwrap();
+    assert_rows(&store.restore(), 30);
 }
 
 /// Regression: only commits that the uploader had read counted as missing.

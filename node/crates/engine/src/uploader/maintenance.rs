@@ -55,7 +55,7 @@ impl Uploader<'_> {
         }
         // Report no progress while a database lacks its first snapshot, as its later files are useless without it.
         let index = self.states.values().all(|state| state.has_base).then(|| self.first_unarchived() - 1);
-        let oldest = self.oldest_pending_time();
+        let oldest = self.oldest_missing_time();
         let delayed =
             self.delayed.values().next().map(|delayed| format!("{}: {}", delayed.name, delayed.why));
         let delayed = delayed.or(self.poll_unreadable()?);
@@ -70,10 +70,21 @@ impl Uploader<'_> {
         self.start_due_snapshot().await;
         self.poll_survey().await?;
         self.poll_compaction();
-        if self.is_manifest_due() {
+        self.refresh_manifest().await
+    }
+
+    /// Keeps the manifest and the lease current. The final upload writes the manifest only at its end, as that marks a
+    /// clean stop.
+    pub(super) async fn refresh_manifest(&mut self) -> Result<(), ArchiveError> {
+        if self.node.archive().shutdown_phase() != ShutdownPhase::FinalUpload && self.is_manifest_due() {
             self.update_manifest().await?;
         }
         Ok(())
+    }
+
+    pub(super) fn report_lag(&self) {
+        let oldest = self.oldest_missing_time();
+        self.node.archive().update(|status| status.waits_since = oldest);
     }
 
     /// The first entry that may not be fully archived.
@@ -81,9 +92,10 @@ impl Uploader<'_> {
         self.waiting.first_key_value().map_or(self.next, |(first, _)| *first)
     }
 
-    /// Commit time of the oldest transaction that isn't uploaded yet.
-    pub(super) fn oldest_pending_time(&self) -> Option<u64> {
-        self.waiting.first_key_value().map(|(_, waiting)| waiting.time)
+    /// Commit time of the oldest transaction that isn't uploaded yet, whether it is queued or only in the log.
+    fn oldest_missing_time(&self) -> Option<u64> {
+        let queued = self.waiting.values().map(|waiting| waiting.time).min();
+        queued.or_else(|| self.node.machine().commit_clock().first_time_from(self.next))
     }
 
     /// Whether it is time to read the manifest, and to rewrite it if anything has changed.
@@ -159,7 +171,7 @@ impl Uploader<'_> {
         let missing = self.first_unarchived();
         let index = needed.unwrap_or(self.next).min(missing) - 1;
         let unread = (self.next <= dispatched).then(|| self.node.machine().commit_clock().time(self.next));
-        let pending = self.oldest_pending_time().into_iter().chain(unread).map(|time| time.saturating_sub(1));
+        let pending = self.oldest_missing_time().into_iter().chain(unread).map(|time| time.saturating_sub(1));
         let with_snapshot = self.states.iter().filter(|(_, state)| state.has_base);
         let databases = with_snapshot
             .map(|(id, state)| (id.0, Archived { name: state.name.clone(), last: state.archived }))

@@ -49,10 +49,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot::error::RecvError;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
-use upload::Batch;
+use upload::{Batch, QueuedTransaction};
 
 /// The default upload interval: for a directory, and for an object store, which charges per request.
 const DIRECTORY_UPLOAD_INTERVAL: Duration = Duration::from_millis(500);
@@ -61,6 +61,8 @@ pub(super) const STORE_UPLOAD_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const MANIFEST_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the uploader polls for new entries.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long the uploader reads a backlog before it attends to its uploads and the manifest.
+const READ_TIME_SLICE: Duration = Duration::from_millis(200);
 
 /// Runs blocking work on one of the node's threads.
 async fn on_thread<T: Send + 'static>(
@@ -127,7 +129,12 @@ pub(super) async fn run_uploader(node: &Arc<Node>, archive: &Archive) -> Result<
         if uploader.is_full() {
             uploader.stall_overdue();
         }
+        while let Some(done) = uploader.uploads.try_join_next() {
+            uploader.finish_upload(done)?;
+        }
         uploader.read_log().await?;
+        let has_backlog = uploader.can_read();
+        uploader.report_lag();
         let is_blocked = uploader.is_full() && uploader.uploads.is_empty();
         if let Some(restart) = uploader.restart.take_if(|restart| uploader.next > restart.index || is_blocked)
         {
@@ -141,6 +148,10 @@ pub(super) async fn run_uploader(node: &Arc<Node>, archive: &Archive) -> Result<
             uploader.update_manifest().await?;
             let delayed = node.archive().status().and_then(|status| status.delayed);
             return delayed.map_or(Ok(true), |why| Err(ArchiveError::Node(why)));
+        }
+        if has_backlog {
+            yield_now().await;
+            continue;
         }
         let poll_interval =
             if phase == ShutdownPhase::FinalUpload { POLL_INTERVAL } else { MANIFEST_INTERVAL };
@@ -187,18 +198,19 @@ struct DatabaseState {
     newest: (u64, u64),
     /// The number of gaps that the last survey found.
     holes: Option<usize>,
-    /// Transactions for the next upload.
-    queued: Vec<(journal::JournalRecord, Bytes)>,
+    /// The transactions of the next uploads, by batch.
+    queued: VecDeque<Vec<QueuedTransaction>>,
 }
 
 struct Uploader<'a> {
     node: &'a Arc<Node>,
     archive: &'a Archive,
     interval: Duration,
-    /// The next entry to read.
+    /// The next entry to process, and the entries from there on that were already read from the log.
     next: u64,
+    read_ahead: VecDeque<Committed>,
     states: BTreeMap<DbId, DatabaseState>,
-    /// Databases with queued transactions, by the index of the first one.
+    /// The batches that are queued or being uploaded, by their first entry.
     waiting: BTreeMap<u64, PendingUpload>,
     /// Uploads of catalogs that wait for other databases, by the index of their first transaction.
     catalogs: BTreeMap<u64, Batch>,
@@ -258,7 +270,7 @@ impl DatabaseState {
             snapshot_not_before: Instant::now(),
             newest: (0, 0),
             holes: None,
-            queued: Vec::new(),
+            queued: VecDeque::new(),
         }
     }
 
@@ -267,10 +279,10 @@ impl DatabaseState {
         if index == self.newest.0 { self.newest.1 } else { time.max(self.newest.1) }
     }
 
-    /// Takes the queued transactions for an upload.
+    /// Takes the oldest queued batch for an upload.
     fn take_batch(&mut self) -> Option<Batch> {
-        let transactions = std::mem::take(&mut self.queued);
-        let max = transactions.last()?.0.index;
+        let transactions = self.queued.pop_front()?;
+        let max = transactions.last()?.record.index;
         let min = std::mem::replace(&mut self.sent, max) + 1;
         Some(Batch { name: self.name.clone(), min, transactions })
     }
@@ -285,6 +297,7 @@ impl<'a> Uploader<'a> {
             archive,
             interval: interval(node, archive),
             next: node.dispatched_index() + 1,
+            read_ahead: VecDeque::new(),
             states: BTreeMap::new(),
             waiting: BTreeMap::new(),
             catalogs: BTreeMap::new(),
@@ -405,13 +418,21 @@ impl<'a> Uploader<'a> {
             && self.states.values().all(|state| state.has_base)
     }
 
-    /// Queues new transactions from the log.
+    /// Whether the log has more entries, and the queue has room for them.
+    fn can_read(&self) -> bool {
+        !self.is_full() && self.next <= self.node.dispatched_index()
+    }
+
+    /// Queues new transactions from the log, for at most [`READ_TIME_SLICE`].
     async fn read_log(&mut self) -> Result<(), ArchiveError> {
-        while !self.is_full() {
-            let dispatched = self.node.dispatched_index();
-            if self.next > dispatched {
-                break;
+        let began = Instant::now();
+        while self.can_read() && began.elapsed() < READ_TIME_SLICE {
+            if let Some(entry) = self.read_ahead.pop_front() {
+                self.next = entry.position.index + 1;
+                self.process_entry(entry).await?;
+                continue;
             }
+            let dispatched = self.node.dispatched_index();
             let entries = self.node.raft().entries(self.next, dispatched + 1).await;
             let entries = entries.map_err(|error| ArchiveError::Node(error.to_string()))?;
             // The log returns at least one entry, unless all of them were purged.
@@ -429,10 +450,7 @@ impl<'a> Uploader<'a> {
                 self.snapshot_all().await?;
                 continue;
             }
-            for entry in entries {
-                self.next = entry.position.index + 1;
-                self.process_entry(entry).await?;
-            }
+            self.read_ahead = entries.into();
         }
         Ok(())
     }
@@ -481,10 +499,10 @@ impl<'a> Uploader<'a> {
                             checksum: head.checksum,
                             pieces: parts.len() as u32 + 1,
                         };
-                        match parts.is_empty() {
-                            true => self.enqueue(record, &head, &body),
-                            false => self.upload_large(record, &head, parts, body).await?,
-                        }
+                        let part_bytes = txn.before().pages as usize * txn.page_size().bytes();
+                        // A slice would keep everything in memory that was read with it.
+                        let last = Bytes::copy_from_slice(&body);
+                        self.enqueue(head.database, QueuedTransaction { record, parts, part_bytes, last });
                     }
                     Effect::Gap => {
                         warn!(

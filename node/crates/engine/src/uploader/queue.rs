@@ -1,5 +1,8 @@
 //! Schedules uploads: one at a time per database, oldest first.
 //!
+//! An upload takes all transactions that were queued during the previous one, large ones included, so a backlog makes
+//! batches larger instead of more numerous. Only a transaction that is streamed has a batch of its own.
+//!
 //! The catalog of a directory (`quire run --dir`) follows the earlier transactions of that directory's databases. If it
 //! were ahead of them, a restore could replace a path's archived database with one that the archive lacks.
 //!
@@ -8,16 +11,13 @@
 //! upload has ended, the uploader restarts, and reads them from the log again.
 
 use super::Uploader;
-use super::log::read_part;
 use super::monitor::record_failure;
-use super::upload::{Batch, LargeUpload};
+use super::upload::{Batch, QueuedTransaction};
 use crate::node::Node;
-use bytes::Bytes;
 use quire_node_archive::ArchiveError;
-use quire_node_archive::format::journal;
 use quire_node_archive::history::point_in_time::now;
 use quire_node_archive::store::Archive;
-use quire_node_core::command::{DbId, TransactionHead};
+use quire_node_core::command::DbId;
 use quire_node_util::name::CATALOG_SUFFIX;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +34,7 @@ const MAX_STALLED_QUEUES: usize = 4;
 /// How long other databases wait for an upload that is being retried.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A database's transactions that are queued or being uploaded.
+/// A batch that is queued or being uploaded.
 #[derive(Debug)]
 pub(super) struct PendingUpload {
     database: DbId,
@@ -96,15 +96,19 @@ impl Uploader<'_> {
         self.stalled.extend(failing.map(|state| state.name.clone()));
     }
 
-    /// Queues a transaction.
-    pub(super) fn enqueue(&mut self, record: journal::JournalRecord, head: &TransactionHead, body: &Bytes) {
-        let Some(state) = self.states.get_mut(&head.database) else { return };
-        if state.queued.is_empty() {
-            let (time, since) = (record.time, Instant::now());
-            self.waiting.insert(record.index, PendingUpload { database: head.database, time, since });
+    /// Adds a transaction to its database's last batch, or begins another one.
+    pub(super) fn enqueue(&mut self, database: DbId, transaction: QueuedTransaction) {
+        let Some(state) = self.states.get_mut(&database) else { return };
+        self.queued_bytes += transaction.resident_bytes();
+        match state.queued.back_mut() {
+            Some(batch) if !transaction.is_streamed() && !is_closed(batch) => batch.push(transaction),
+            _ => {
+                let pending =
+                    PendingUpload { database, time: transaction.record.time, since: Instant::now() };
+                self.waiting.insert(transaction.first_entry(), pending);
+                state.queued.push_back(vec![transaction]);
+            }
         }
-        self.queued_bytes += body.len();
-        state.queued.push((record, body.clone()));
     }
 
     /// Starts uploads, oldest first: those that are due, that a client waits for, or whose database `is_urgent`.
@@ -148,7 +152,8 @@ impl Uploader<'_> {
             let state = self.states.get_mut(&waiting.database).filter(|state| !state.is_uploading);
             let Some(state) = state else { continue };
             let due = waiting.since + self.interval;
-            if due > now && !is_full && *first > awaited && !is_urgent(waiting.database) {
+            let may_grow = state.queued.len() == 1 && !state.queued.iter().any(|batch| is_closed(batch));
+            if may_grow && due > now && !is_full && *first > awaited && !is_urgent(waiting.database) {
                 next = next.or(Some(due));
                 continue;
             }
@@ -188,10 +193,8 @@ impl Uploader<'_> {
         if let Some(state) = self.states.get_mut(&id) {
             (state.archived, state.is_uploading) = (done.last, false);
         }
-        let oldest = self.oldest_pending_time();
         self.node.archive().update(|status| {
             status.record_upload(files);
-            status.waits_since = oldest;
             if let Some(waited) = waited {
                 status.delay_ms = now().saturating_sub(waited.time);
             }
@@ -208,6 +211,9 @@ impl Uploader<'_> {
                 return Ok(!self.waiting.values().any(|waiting| is_selected(waiting.database)));
             };
             self.start_uploads(&is_selected);
+            // An upload may take longer than the lease lasts.
+            self.report_lag();
+            self.refresh_manifest().await?;
             match timeout(STALL_TIMEOUT / 10, self.uploads.join_next()).await {
                 Ok(Some(done)) => self.finish_upload(done)?,
                 // A catalog waits for a database whose upload has failed.
@@ -242,39 +248,11 @@ impl Uploader<'_> {
         });
         self.flush(|other| other == id).await
     }
+}
 
-    /// Starts uploading a large transaction, which gets its own files.
-    pub(super) async fn upload_large(
-        &mut self,
-        record: journal::JournalRecord,
-        head: &TransactionHead,
-        parts: Vec<u64>,
-        last: Bytes,
-    ) -> Result<(), ArchiveError> {
-        let index = record.index;
-        let is_catalog = self.states.get(&head.database).is_some_and(|it| it.name.ends_with(CATALOG_SUFFIX));
-        let is_flushed = self.flush(|id| is_catalog || id == head.database).await?;
-        let Some(state) = self.states.get_mut(&head.database) else { return Ok(()) };
-        let min = std::mem::replace(&mut state.sent, index) + 1;
-        state.is_uploading = true;
-        // The log must keep the transaction's parts until the upload ends.
-        let first = parts.first().copied().unwrap_or(index);
-        let waiting = PendingUpload { database: head.database, time: record.time, since: Instant::now() };
-        self.waiting.insert(first, waiting);
-        if !is_flushed {
-            self.stall(head.database);
-            return Ok(());
-        }
-        self.queued_bytes += last.len();
-        let queued = last.len();
-        let large = LargeUpload { name: state.name.clone(), min, record, parts, last };
-        let (archive, node) = (self.archive.clone(), self.node.clone());
-        self.uploads.spawn(async move {
-            let files = large.upload(&archive, &node, |index| read_part(&node, index)).await;
-            FinishedUpload { first, last: index, queued, files }
-        });
-        Ok(())
-    }
+/// Whether a batch takes no further transactions.
+fn is_closed(batch: &[QueuedTransaction]) -> bool {
+    batch.first().is_some_and(QueuedTransaction::is_streamed)
 }
 
 /// Whether a database belongs to the directory of this catalog.
@@ -284,6 +262,7 @@ fn is_in_catalog(name: &str, catalog: &str) -> bool {
 }
 
 async fn upload(archive: Archive, node: Arc<Node>, first: u64, batch: Batch) -> FinishedUpload {
-    let (queued, last) = (batch.transactions.iter().map(|(_, body)| body.len()).sum(), batch.last());
+    let (queued, last) =
+        (batch.transactions.iter().map(QueuedTransaction::resident_bytes).sum(), batch.last());
     FinishedUpload { first, last, queued, files: batch.upload(&archive, &node).await }
 }

@@ -1,5 +1,6 @@
 //! Encodes and uploads transactions, as an LTX file and a journal, and full snapshots.
 
+use super::log::read_part;
 use super::{on_thread, thread_failed};
 use crate::db::database::Database;
 use crate::db::database::view::View;
@@ -20,6 +21,9 @@ use tokio::sync::mpsc;
 
 /// The size of the chunks in which a snapshot passes from the reading thread to the upload.
 const CHUNK_BYTES: usize = 1 << 20;
+/// A transaction with larger parts is streamed to files of its own. It then fills them as well as a batch would, so
+/// the store's latency limits neither. The simulation's transactions have only a few pages, and must take both paths.
+const MAX_BATCHED_BYTES: usize = if cfg!(test) { 512 } else { 16 << 20 };
 
 /// Transactions could not be encoded.
 #[derive(Debug, thiserror::Error)]
@@ -32,12 +36,41 @@ enum EncodeError {
     Empty,
 }
 
+/// A committed transaction. The parts of a large one stay in the log until its upload.
+#[derive(Debug)]
+pub(super) struct QueuedTransaction {
+    pub(super) record: journal::JournalRecord,
+    /// The entries of its parts, except for the last part.
+    pub(super) parts: Vec<u64>,
+    /// The size of the pages in those parts.
+    pub(super) part_bytes: usize,
+    /// The whole transaction, or its last part.
+    pub(super) last: Bytes,
+}
+
+impl QueuedTransaction {
+    /// The first entry that the log must keep until the upload has ended.
+    pub(super) fn first_entry(&self) -> u64 {
+        self.parts.first().copied().unwrap_or(self.record.index)
+    }
+
+    /// Whether it is too large to hold in memory. It then is alone in its batch.
+    pub(super) fn is_streamed(&self) -> bool {
+        self.part_bytes > MAX_BATCHED_BYTES
+    }
+
+    /// How much of it is in memory during the upload.
+    pub(super) fn resident_bytes(&self) -> usize {
+        self.last.len() + if self.is_streamed() { 0 } else { self.part_bytes }
+    }
+}
+
 /// The transactions of one database that are uploaded together.
 pub(super) struct Batch {
     pub(super) name: String,
     /// The first entry that the files cover.
     pub(super) min: u64,
-    pub(super) transactions: Vec<(journal::JournalRecord, Bytes)>,
+    pub(super) transactions: Vec<QueuedTransaction>,
 }
 
 fn header(record: &journal::JournalRecord, min: u64, txn: &Transaction<'_>) -> ltx::Header {
@@ -58,13 +91,29 @@ fn file_of(header: &ltx::Header) -> File {
 impl Batch {
     /// The entry of the last transaction.
     pub(super) fn last(&self) -> u64 {
-        self.transactions.last().map_or(self.min, |(record, _)| record.index)
+        self.transactions.last().map_or(self.min, |transaction| transaction.record.index)
     }
 
     /// Uploads the journal and the LTX file, and returns their total size.
     pub(super) async fn upload(self, archive: &Archive, node: &Node) -> Result<u64, ArchiveError> {
-        let (name, min) = (self.name.clone(), self.min);
-        let encoded = on_thread(node, move || self.encode()).await?;
+        let Batch { name, min, transactions } = self;
+        if let [transaction] = &transactions[..]
+            && transaction.is_streamed()
+        {
+            let (parts, last) = (transaction.parts.clone(), transaction.last.clone());
+            let large = LargeUpload { name, min, record: transaction.record, parts, last };
+            return large.upload(archive, node, |index| read_part(node, index)).await;
+        }
+        let mut loaded = Vec::new();
+        for QueuedTransaction { record, parts, last, .. } in transactions {
+            let mut pieces = Vec::new();
+            for index in parts {
+                pieces.push(read_part(node, index).await?);
+            }
+            pieces.push(last);
+            loaded.push((record, pieces));
+        }
+        let encoded = on_thread(node, move || encode(min, &loaded)).await?;
         let (header, pages, journal) = encoded.map_err(|why| ArchiveError::Node(format!("{name}: {why}")))?;
         let bytes = (pages.len() + journal.len()) as u64;
         // Write the journal first, so that it never lacks what the LTX file has.
@@ -74,24 +123,30 @@ impl Batch {
         folder.create(file_of(&header), header.time).finish(pages).await?;
         Ok(bytes)
     }
+}
 
-    fn encode(self) -> Result<(ltx::Header, Vec<u8>, Vec<u8>), EncodeError> {
-        let mut journal = journal::JournalEncoder::new()?;
-        let (mut pages, mut last) = (BTreeMap::<PageNo, &[u8]>::new(), None);
-        for (record, body) in &self.transactions {
+/// Encodes transactions with their pieces. Returns the LTX file's header, that file, and the journal.
+fn encode(
+    min: u64,
+    transactions: &[(journal::JournalRecord, Vec<Bytes>)],
+) -> Result<(ltx::Header, Vec<u8>, Vec<u8>), EncodeError> {
+    let mut journal = journal::JournalEncoder::new()?;
+    let (mut pages, mut last) = (BTreeMap::<PageNo, &[u8]>::new(), None);
+    for (record, pieces) in transactions {
+        journal.record(record)?;
+        for body in pieces {
             let txn = Transaction::decode(body)?;
-            journal.record(record)?;
             journal.piece(body)?;
             pages.extend(txn.pages());
-            // Drop truncated pages, which may come back as zeros.
-            pages.split_off(&PageNo(txn.db_size() + 1));
-            last = Some(header(record, self.min, &txn));
+            last = Some(header(record, min, &txn));
         }
-        let header = last.ok_or(EncodeError::Empty)?;
-        let mut encoder = ltx::LtxEncoder::new(header);
-        pages.iter().for_each(|(page, image)| encoder.page(*page, image));
-        Ok((header, encoder.finish(), journal.finish()?))
+        // Drop truncated pages, which may come back as zeros.
+        pages.split_off(&PageNo(last.ok_or(EncodeError::Empty)?.pages + 1));
     }
+    let header = last.ok_or(EncodeError::Empty)?;
+    let mut encoder = ltx::LtxEncoder::new(header);
+    pages.iter().for_each(|(page, image)| encoder.page(*page, image));
+    Ok((header, encoder.finish(), journal.finish()?))
 }
 
 /// A large transaction, which gets its own files. Its parts are read one at a time.
