@@ -16,6 +16,12 @@ impl Raft {
         last.is_some_and(|at| at.elapsed() <= self.inner.timing.member_timeout(id))
     }
 
+    /// A counter that changes about once a second while a member receives large entries or a snapshot, even if it can't
+    /// acknowledge any entry yet. Leader only.
+    pub fn deliveries(&self, id: NodeId) -> u64 {
+        self.inner.links.deliveries(id)
+    }
+
     /// Whether a new leader can expect a response from a member, which may not have had time for a heartbeat yet.
     ///
     /// A connection outlasts its peer by some seconds. So if the previous leader fell silent, perhaps with a whole zone,

@@ -1,8 +1,8 @@
 //! One stream of appends to a member.
 //!
 //! A single task drives the stream: it writes requests as openraft produces them, bounded by bytes in flight, and reads
-//! the responses in order. The stream ends if neither a response arrives nor a byte is accepted within the stall
-//! timeout.
+//! the responses in order. The stream ends if neither a response arrives nor bytes are accepted or delivered within
+//! the stall timeout.
 //!
 //! Under a steady stream of commits, only work that a commit waits for is done at once. The rest is batched:
 //!
@@ -30,6 +30,7 @@ use tokio::sync::Semaphore;
 
 use super::client::{Error, network, stopped, unreachable};
 use super::codec::{self, MAX_CALL_BYTES};
+use super::delivery::Delivery;
 use super::eager::EagerMode;
 use super::frame::{self, FrameReader};
 use super::link::Link;
@@ -45,6 +46,8 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 const COMMIT_NOTICE_DELAY: Duration = Duration::from_millis(3);
 /// How long a redundant commit notice, which has no new information, waits to be merged with the next append.
 const REDUNDANT_NOTICE_DELAY: Duration = Duration::from_millis(20);
+/// The interval between checks whether the connection delivers bytes.
+const DELIVERY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The member that a stream replicates to.
 #[derive(Clone)]
@@ -74,6 +77,7 @@ pub(crate) fn exchange<S>(
     input: S,
     sink: RequestSink,
     responses: FrameReader,
+    delivery: Delivery,
     (stall_timeout, stalled): (Duration, Error),
 ) -> impl Stream<Item = Result<AppendResult<C>, Error>>
 where
@@ -84,6 +88,8 @@ where
     let appends = AppendStream {
         member,
         responses,
+        delivery,
+        next_check: Instant::now(),
         in_flight,
         requests: Some(requests),
         stall_timeout,
@@ -106,7 +112,7 @@ struct Window {
 struct InFlight {
     /// Unanswered requests, oldest first.
     requests: VecDeque<PendingRequest>,
-    /// When a byte was last written or a response read.
+    /// When bytes were last written or delivered, or a response read.
     progress: Instant,
 }
 
@@ -294,6 +300,9 @@ where
 struct AppendStream {
     member: Member,
     responses: FrameReader,
+    delivery: Delivery,
+    /// When to check for progress next.
+    next_check: Instant,
     in_flight: Arc<Window>,
     /// `None` once all requests are written.
     requests: Option<BoxFuture<'static, Result<(), Error>>>,
@@ -318,18 +327,10 @@ impl AppendStream {
 
     async fn step(&mut self, stalled: &Error) -> Option<Result<StreamAppendResult<C>, Error>> {
         loop {
-            let deadline = {
-                let s = self.in_flight.state();
-                if s.requests.is_empty() {
-                    // End the stream once all requests are written and acknowledged.
-                    self.requests.as_ref()?;
-                    None
-                } else {
-                    Some(s.progress + self.stall_timeout)
-                }
-            };
-            // With nothing in flight, there is no timeout.
-            let wake = deadline.unwrap_or_else(|| Instant::now() + self.stall_timeout);
+            if self.in_flight.state().requests.is_empty() {
+                // End the stream once all requests are written and acknowledged.
+                self.requests.as_ref()?;
+            }
             tokio::select! {
                 biased;
                 response = self.responses.next(MAX_CALL_BYTES) => match self.handle_response(response) {
@@ -343,14 +344,28 @@ impl AppendStream {
                         return Some(Err(e));
                     }
                 }
-                () = tokio::time::sleep_until(wake.into()) => {
-                    let s = self.in_flight.state();
-                    if !s.requests.is_empty() && s.progress.elapsed() >= self.stall_timeout {
+                () = tokio::time::sleep_until(self.next_check.into()) => {
+                    if self.is_stalled() {
                         return Some(Err(stalled.clone()));
                     }
                 }
             }
         }
+    }
+
+    /// Records the connection's progress. Returns whether requests have waited for the stall timeout without any.
+    fn is_stalled(&mut self) -> bool {
+        self.next_check = Instant::now() + DELIVERY_INTERVAL;
+        let has_advanced = self.delivery.has_advanced();
+        let mut s = self.in_flight.state();
+        if s.requests.is_empty() {
+            return false;
+        }
+        if has_advanced {
+            s.progress = Instant::now();
+            self.member.link.record_delivery();
+        }
+        s.progress.elapsed() >= self.stall_timeout
     }
 
     /// Converts a response for openraft. Returns `None` for the response to this module's own commit notice.

@@ -27,6 +27,10 @@ impl Buffer {
         self.0.is_empty()
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     /// How many more bytes must arrive until `n` are buffered.
     pub(crate) fn missing(&self, n: usize) -> usize {
         n.saturating_sub(self.0.len())

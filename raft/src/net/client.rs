@@ -185,7 +185,7 @@ impl RaftNetworkV2<C> for Client {
             let rollbacks = self.majority.rollbacks(self.target);
             let opened = tokio::time::timeout(self.stall_timeout, data.open_appends(&self.machine)).await;
             let opened = opened.map_err(|_| self.timeout(RPCTypes::AppendEntries, self.stall_timeout))?;
-            let (send, responses, packer) = match opened {
+            let (send, responses, packer, delivery) = match opened {
                 Ok(stream) => stream,
                 Err(e) => {
                     // The core retries immediately, so delay the error.
@@ -199,7 +199,8 @@ impl RaftNetworkV2<C> for Client {
             let (eager, majority) = (self.eager.clone(), self.majority.clone());
             let member = Member { id: self.target, link: data, eager, majority, rollbacks };
             let stalled = (self.stall_timeout, self.timeout(RPCTypes::AppendEntries, self.stall_timeout));
-            Ok(Box::pin(appends::exchange(member, input, sink, responses, stalled)) as BoxStream<'s, _>)
+            Ok(Box::pin(appends::exchange(member, input, sink, responses, delivery, stalled))
+                as BoxStream<'s, _>)
         })
     }
 

@@ -1,5 +1,7 @@
 //! Length-prefixed frames on a QUIC stream.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
@@ -112,6 +114,23 @@ impl FrameReader {
     /// The next frame. The end of the stream is an error.
     pub(crate) async fn expect_frame(&mut self, max: usize) -> Result<Bytes, FrameError> {
         self.next(max).await?.ok_or_else(|| FrameError::Gone("stream ended without a response".into()))
+    }
+
+    /// As [`FrameReader::expect_frame`], but fails once a whole `stall_timeout` has passed without a byte.
+    pub(crate) async fn expect_slow_frame(
+        &mut self,
+        max: usize,
+        stall_timeout: Duration,
+    ) -> Result<Bytes, FrameError> {
+        loop {
+            let buffered = self.buffer.len();
+            if let Ok(frame) = tokio::time::timeout(stall_timeout, self.expect_frame(max)).await {
+                return frame;
+            }
+            if self.buffer.len() == buffered {
+                return Err(FrameError::Gone("timed out waiting for the peer".into()));
+            }
+        }
     }
 }
 

@@ -4,7 +4,7 @@
 //! doesn't cancel it.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -13,6 +13,7 @@ use futures_util::future::select_ok;
 use quinn::{Connection, SendStream};
 
 use super::codec::{self, Call, MAX_CALL_BYTES, StreamKind};
+use super::delivery::Delivery;
 use super::eager::EagerMembers;
 use super::endpoint::Endpoint;
 use super::frame::{self, FrameError, FrameReader};
@@ -126,6 +127,8 @@ pub(crate) struct Link {
     connecting: tokio::sync::Mutex<Backoff>,
     /// Consecutive calls that have timed out.
     unanswered: AtomicU32,
+    /// How often entries or a snapshot were found to be getting through.
+    deliveries: AtomicU64,
     /// When the peer last responded to a call or request.
     responded_at: Mutex<Option<Instant>>,
     /// When the peer last failed to restore an abridged command.
@@ -184,6 +187,7 @@ impl Links {
                 current: Mutex::default(),
                 connecting: tokio::sync::Mutex::default(),
                 unanswered: AtomicU32::new(0),
+                deliveries: AtomicU64::new(0),
                 responded_at: Mutex::default(),
                 missing_content_at: Mutex::default(),
             })
@@ -228,6 +232,13 @@ impl Links {
         let open = links.values().filter(|link| link.peer == Some(peer) && link.live().is_some());
         let responses = open.map(|link| *link.responded_at.lock().unwrap_or_else(|e| e.into_inner()));
         responses.map(|at| at.map_or(Duration::MAX, |at| at.elapsed())).min()
+    }
+
+    /// See [`crate::Raft::deliveries`].
+    pub(crate) fn deliveries(&self, peer: NodeId) -> u64 {
+        let links = self.links.lock().unwrap_or_else(|e| e.into_inner());
+        let to_peer = links.values().filter(|link| link.peer == Some(peer));
+        to_peer.map(|link| link.deliveries.load(Ordering::Relaxed)).sum()
     }
 
     /// Closes the connections to a peer whose process has exited, so that pending requests fail.
@@ -376,11 +387,12 @@ impl Link {
     pub(crate) async fn open_appends(
         self: &Arc<Self>,
         machine: &Arc<dyn StateMachine>,
-    ) -> Result<(SendStream, FrameReader, Option<Packer>), LinkError> {
+    ) -> Result<(SendStream, FrameReader, Option<Packer>, Delivery), LinkError> {
         let connection = self.connection().await?;
         let is_packed = tls::supports_packed(&connection);
         let kind = if is_packed { StreamKind::Packed } else { StreamKind::Append };
         let (send, responses) = self.open_on(&connection, kind).await?;
+        let delivery = Delivery::new(connection.clone());
         let packer = is_packed.then(|| {
             let (link, machine) = (self.clone(), machine.clone());
             let abridge = move |command: &Bytes| {
@@ -393,7 +405,12 @@ impl Link {
             };
             Packer::new(move || connection.rtt(), Box::new(abridge))
         });
-        Ok((send, responses, packer))
+        Ok((send, responses, packer, delivery))
+    }
+
+    /// Records that entries or a snapshot are getting through to the peer.
+    pub(crate) fn record_delivery(&self) {
+        self.deliveries.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records that the peer could not restore an abridged command, which suspends abridging.

@@ -7,6 +7,7 @@
 //! | `codec.rs`, `buffer.rs`, `pack.rs` | encodes frames; splits streams into them; compresses them |
 //! | `link.rs` | keeps the connections to peers |
 //! | `client.rs`, `appends.rs`, `eager.rs` | openraft's network; one stream of appends; eager commit notification |
+//! | `delivery.rs` | tells a slow connection from a stuck one |
 //! | `server.rs` | the receiving side |
 //! | `snapshot.rs`, `bulk.rs` | sends and receives snapshots; streams for bulk data |
 //! | `distance.rs` | measures round-trip times to the voters |
@@ -21,6 +22,7 @@ pub(crate) mod buffer;
 pub(crate) mod bulk;
 pub(crate) mod client;
 pub(crate) mod codec;
+pub(crate) mod delivery;
 pub(crate) mod distance;
 pub(crate) mod eager;
 pub(crate) mod endpoint;

@@ -45,7 +45,8 @@ const MAX_CONNECTIONS: usize = 512;
 pub(crate) const MAX_BULK_STREAMS: usize = 8;
 /// Bounds a handshake, during which an unauthenticated peer occupies a connection slot.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a peer may take to finish sending a frame, or to accept a response.
+/// How long a peer may take to finish sending a frame, or to accept a response. An append may take longer, as long
+/// as its bytes keep arriving.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the handler may take for a request.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(120);
@@ -410,12 +411,11 @@ impl Server {
                             reserve.await.map_err(gone)
                         };
                         let (permit, body) = match &mut unpacker {
-                            None => (
-                                reserve(len).await?,
-                                with_timeout(TRANSFER_TIMEOUT, recv.expect_frame(max)).await?,
-                            ),
+                            None => {
+                                (reserve(len).await?, recv.expect_slow_frame(max, TRANSFER_TIMEOUT).await?)
+                            }
                             Some(unpacker) => {
-                                let packed = with_timeout(TRANSFER_TIMEOUT, recv.expect_frame(max)).await?;
+                                let packed = recv.expect_slow_frame(max, TRANSFER_TIMEOUT).await?;
                                 let permit = reserve(Unpacker::size(&packed, max)?).await?;
                                 (permit, server.restore_append(unpacker.unpack(packed, max)?).await?)
                             }

@@ -126,7 +126,7 @@ pub(crate) async fn send(
             let next = tokio::time::timeout(STALL_TIMEOUT, recv.expect_frame(MAX_RESPONSE_BYTES)).await;
             let response = read_snapshot_reply(next.map_err(|_| stalled())?.map_err(network)?);
             match response.map_err(|e| StreamingError::from(NetworkError::from_string(e)))? {
-                SnapshotReply::InProgress => {}
+                SnapshotReply::InProgress => link.record_delivery(),
                 SnapshotReply::Installed(vote) => return Ok(SnapshotResponse::new(vote)),
                 SnapshotReply::Failed(why) => {
                     tracing::warn!(

@@ -14,6 +14,8 @@ pub struct Link {
     pub rejects: bool,
     /// Larger packets are lost, as on a path with too small an MTU.
     pub max_bytes: Option<usize>,
+    /// The bandwidth. Packets queue for it, and are lost when the queue is full.
+    pub bits_per_second: Option<u64>,
     /// Lost packets.
     pub loss: u64,
     /// Packets that arrive twice.

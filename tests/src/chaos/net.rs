@@ -24,6 +24,8 @@ use std::time::{Duration, Instant};
 pub const HARNESS: u8 = 254;
 /// Further packets are dropped, as by any switch.
 const MAX_QUEUED_PACKETS: usize = 20_000;
+/// The longest wait in the queue of a link with limited bandwidth.
+const MAX_QUEUE_DELAY: Duration = Duration::from_millis(100);
 /// How often the switch checks for new nodes and for shutdown.
 const POLL_INTERVAL_MS: u8 = 20;
 
@@ -166,6 +168,7 @@ type QueuedPacket = Reverse<(Instant, u64, u8, Vec<u8>)>;
 fn switch(shared: &Shared) {
     let mut heap: BinaryHeap<QueuedPacket> = BinaryHeap::new();
     let mut order = 0;
+    let mut busy_until = BTreeMap::new();
     let mut buffer = [0; 65536];
     while !shared.stop.load(Ordering::Relaxed) {
         let ports: Vec<Arc<File>> = shared.ports.lock().unwrap().values().cloned().collect();
@@ -195,10 +198,19 @@ fn switch(shared: &Shared) {
                 if links.get(from, to).max_bytes.is_some_and(|max| len > max) {
                     continue;
                 }
+                let mut sent = Instant::now();
+                if let Some(rate) = links.get(from, to).bits_per_second {
+                    let busy_until = busy_until.entry((from, to)).or_insert(sent);
+                    if *busy_until > sent + MAX_QUEUE_DELAY {
+                        continue;
+                    }
+                    sent = sent.max(*busy_until) + Duration::from_micros(len as u64 * 8_000_000 / rate);
+                    *busy_until = sent;
+                }
                 for delay in links.arrival_delays(from, to) {
                     if heap.len() < MAX_QUEUED_PACKETS {
                         order += 1;
-                        heap.push(Reverse((Instant::now() + delay, order, to, buffer[..len].to_vec())));
+                        heap.push(Reverse((sent + delay, order, to, buffer[..len].to_vec())));
                     }
                 }
             }
