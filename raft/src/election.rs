@@ -5,8 +5,8 @@
 //!
 //! - **The leader** sends a heartbeat at each interval.
 //! - **A leader is considered down** after [`Timing::liveness_timeout`] of silence. The failure is detected sooner if
-//!   the leader requests votes, which means that it has restarted, or if its port is closed (`net/probe.rs`). The port
-//!   is probed only when heartbeats are late.
+//!   the leader requests votes, which means that it has restarted, if it resigns (`resign.rs`), or if its port is closed
+//!   (`net/probe.rs`). The port is probed only when heartbeats are late.
 //! - **A campaign** always begins with a pre-vote. A voter that still has a live leader refuses the pre-vote. So a
 //!   false alarm costs only a message, and a leader that reaches a majority keeps its leadership.
 //! - **Slots**: voters campaign one after the other, in id order, each with enough time to win, so that they don't
@@ -48,7 +48,7 @@ const VOTE_SYNC_TIME: Duration = Duration::from_millis(150);
 /// The backoff stops doubling after this many attempts.
 const MAX_BACKOFF_EXPONENT: u32 = 4;
 /// An id that no node has.
-const NO_NODE: NodeId = 0;
+pub(crate) const NO_NODE: NodeId = 0;
 
 /// The election timer of one node.
 pub(crate) struct Elections {
@@ -71,6 +71,8 @@ struct LeaderContact {
     from: Option<SocketAddr>,
     /// The term whose leader is known to be down.
     dead_term: Option<u64>,
+    /// The term whose leader has resigned. Its messages that are still on their way don't revive it.
+    resigned_term: Option<u64>,
     /// Election slots that candidates with a shorter log have used up since the leader's last message.
     forfeited_slots: u32,
     /// When a quorum last acknowledged this node as leader; initially, when it started.
@@ -125,6 +127,7 @@ impl Elections {
             at: now,
             from: None,
             dead_term: None,
+            resigned_term: None,
             forfeited_slots: 0,
             last_led: now,
             last_tick: now,
@@ -146,14 +149,26 @@ impl Elections {
     /// Records a message from the leader of `term`.
     pub(crate) fn record_leader_message(&self, term: u64, from: SocketAddr) {
         self.contact().terms.record(term, Instant::now());
+        self.links.resignation.record_leader(term);
         if term < self.status.borrow().term {
             return;
         }
         let mut contact = self.contact();
         contact.at = Instant::now();
         contact.from = Some(from);
-        contact.dead_term = contact.dead_term.filter(|dead_term| *dead_term != term);
+        if contact.resigned_term != Some(term) {
+            contact.dead_term = contact.dead_term.filter(|dead_term| *dead_term != term);
+        }
         contact.forfeited_slots = 0;
+    }
+
+    /// Records that the leader of `term` has resigned.
+    pub(crate) fn record_resignation(&self, term: u64) {
+        if term == self.status.borrow().term {
+            let mut contact = self.contact();
+            (contact.dead_term, contact.resigned_term) = (Some(term), Some(term));
+            self.wake();
+        }
     }
 
     /// See [`crate::Raft::silence_before`].

@@ -10,7 +10,7 @@
 //! order, and the proposal resolves.
 //!
 //! `election.rs` runs elections, with timeouts that `timing.rs` derives from round-trip times. `read.rs` confirms
-//! leadership for reads.
+//! leadership for reads. `resign.rs` lets a leader that can't commit make way for another.
 //!
 //! # Invariants
 //! - Nothing is acknowledged, to a client or to a leader, before the local `fdatasync` that covers it has returned.
@@ -146,6 +146,7 @@ mod raft;
 mod read;
 pub mod recover;
 mod recovered;
+mod resign;
 #[cfg(any(test, feature = "simulation"))]
 pub mod rng;
 mod status;

@@ -67,6 +67,9 @@ impl Raft {
         {
             return Err(no_quorum());
         }
+        if self.inner.links.resignation.abstains() {
+            return Err(self.not_leader());
+        }
         let Some(committed) = committed else { return self.barrier_through_core(deadline).await };
         match tokio::time::timeout(timeout, self.confirm_quorum(lead)).await {
             Ok(true) => Ok(committed),

@@ -25,6 +25,7 @@ use crate::encode::Malformed;
 use crate::history::History;
 use crate::majority::Majority;
 use crate::read::AnnouncedCommit;
+use crate::resign::Resignation;
 use crate::types::{C, Snapshot, Vote};
 use crate::{NodeId, Peer, RequestError, StateMachine};
 
@@ -54,6 +55,7 @@ pub(crate) struct Client {
     eager: Arc<EagerMode>,
     offers: Arc<Offers>,
     announced: Arc<AnnouncedCommit>,
+    resignation: Arc<Resignation>,
     window: usize,
     stall_timeout: Duration,
     machine: Arc<dyn StateMachine>,
@@ -73,6 +75,7 @@ impl Factory {
             eager: self.links.eager.of(target),
             offers: self.links.offers.clone(),
             announced: self.links.announced.clone(),
+            resignation: self.links.resignation.clone(),
             window: self.window,
             stall_timeout: self.stall_timeout,
             machine: self.machine.clone(),
@@ -100,6 +103,10 @@ pub(super) fn unreachable(e: impl ToString) -> Error {
 
 pub(super) fn network(e: impl ToString) -> Error {
     RPCError::Network(NetworkError::from_string(e))
+}
+
+fn resigned() -> Error {
+    unreachable("this node has resigned")
 }
 
 pub(super) fn stopped() -> Error {
@@ -182,6 +189,10 @@ impl RaftNetworkV2<C> for Client {
                 let responses = input.then(move |req| this.append(req, timeout));
                 return Ok(Box::pin(responses) as BoxStream<'s, _>);
             };
+            if self.resignation.abstains() {
+                tokio::time::sleep(STREAM_RETRY_DELAY).await;
+                return Err(resigned());
+            }
             let rollbacks = self.majority.rollbacks(self.target);
             let opened = tokio::time::timeout(self.stall_timeout, data.open_appends(&self.machine)).await;
             let opened = opened.map_err(|_| self.timeout(RPCTypes::AppendEntries, self.stall_timeout))?;
@@ -209,6 +220,9 @@ impl RaftNetworkV2<C> for Client {
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest<C>, option: RPCOption) -> Result<VoteResponse<C>, Error> {
+        if self.resignation.abstains() {
+            return Err(resigned());
+        }
         self.request_vote(Call::PreVote(rpc), option.soft_ttl()).await
     }
 

@@ -21,6 +21,7 @@ use super::pack::Packer;
 use super::snapshot::Offers;
 use super::tls;
 use crate::read::AnnouncedCommit;
+use crate::resign::Resignation;
 use crate::{Incarnation, Message, NodeId, RequestError, StateMachine};
 
 /// Consecutive timed-out calls after which a connection is closed.
@@ -110,6 +111,7 @@ pub(crate) struct Links {
     pub(crate) announced: Arc<AnnouncedCommit>,
     /// The highest commit index that a leader has sent to this process.
     pub(crate) leader_commit: AnnouncedCommit,
+    pub(crate) resignation: Arc<Resignation>,
 }
 
 /// A link to one peer, on one lane.
@@ -165,6 +167,7 @@ impl Links {
             offers,
             announced,
             leader_commit,
+            resignation: Arc::default(),
         }
     }
 

@@ -32,7 +32,7 @@ use super::link::Links;
 use super::pack::{Unpacked, Unpacker};
 use super::tls;
 use super::{bulk::Bulk, snapshot};
-use crate::election::Elections;
+use crate::election::{Elections, NO_NODE};
 use crate::history::{Contradiction, History};
 use crate::log::LogStore;
 use crate::machine::{Core, Machine, read_core_state};
@@ -376,6 +376,9 @@ impl Server {
             }
             Call::Transfer(req) => {
                 self.check_sender(req.from_leader(), peer)?;
+                if *req.to_node_id() == NO_NODE {
+                    self.elections.record_resignation(req.from_leader().leader_id().term);
+                }
                 let response = self.core.handle_transfer_leader(req).await;
                 response.map_or_else(|_| codec::stopped_response(), |r| codec::transfer_response(&r))
             }

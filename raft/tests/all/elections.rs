@@ -259,3 +259,31 @@ async fn a_restarted_sole_voter_does_not_wait_for_a_lease() {
     assert_eq!(write(&sole).await.leader, 2);
     shut_down(&sole).await;
 }
+
+/// The timeouts outlast the test, so the voters must have learned of the resignation.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_resigns_is_replaced_at_once() {
+    let tmp = tempfile::tempdir().unwrap();
+    let nodes = without_timeouts(tmp.path(), &[7; 3]).await;
+    let before = write(&nodes).await;
+    let old = &nodes[leader(&nodes).await].raft;
+    assert!(matches!(old.resign(before.term + 1).await, Err(RaftError::NotLeader { .. })));
+    old.resign(before.term).await.unwrap();
+    let after = write(&nodes).await;
+    assert!(after.term > before.term && after.leader != before.leader, "{before}, {after}");
+    shut_down(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_leader_that_has_resigned_returns_if_no_other_voter_campaigns() {
+    let tmp = tempfile::tempdir().unwrap();
+    let nodes = cluster(tmp.path()).await;
+    let before = write(&nodes).await;
+    nodes.iter().for_each(|node| node.raft.set_participation(member(node.id == before.leader)));
+    let (old, began) = (&nodes[before.leader as usize - 1].raft, std::time::Instant::now());
+    old.resign(before.term).await.unwrap();
+    let after = write(&nodes).await;
+    assert!(after.term > before.term && began.elapsed() >= std::time::Duration::from_secs(5));
+    shut_down(&nodes).await;
+}

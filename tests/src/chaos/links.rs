@@ -59,8 +59,13 @@ impl Links {
     /// Drops the large packets from the other `nodes` to one: it gets heartbeats and small responses, but no large entry.
     pub fn drop_large_packets(&mut self, nodes: &[u8], to: u8) {
         for &from in nodes.iter().filter(|from| **from != to) {
-            self.set(from, to, Link { max_bytes: Some(1100), ..self.get(from, to) });
+            self.narrow(from, to);
         }
+    }
+
+    /// Drops the large packets in one direction.
+    pub fn narrow(&mut self, from: u8, to: u8) {
+        self.set(from, to, Link { max_bytes: Some(1100), ..self.get(from, to) });
     }
 
     /// Sets the baseline one-way latency between these nodes, and clears all faults.

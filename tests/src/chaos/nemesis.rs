@@ -145,6 +145,7 @@ impl<'a> Nemesis<'a> {
             Fault::Reject(target) => self.reject(target)?,
             Fault::Cut(target) => self.nodes.cut(self.resolve(target)?, true, true),
             Fault::OneWay(target, outward) => self.nodes.cut(self.resolve(target)?, outward, !outward),
+            Fault::NarrowPath(target, inward) => self.nodes.narrow(self.resolve(target)?, inward),
             Fault::Flap(target) => return Ok(Injected::Flap(self.resolve(target)?)),
             Fault::Loss(loss) => self.nodes.set_all_links(Link { loss, ..Link::default() }),
             Fault::Delay(ms) => {

@@ -405,6 +405,17 @@ impl Nodes {
         }
     }
 
+    /// Drops the large packets that a node sends, and those that it receives if `inward` is set.
+    pub fn narrow(&self, id: u64, inward: bool) {
+        let Some(network) = &self.network else { return };
+        for other in self.cluster.ids().into_iter().filter(|other| *other != id) {
+            network.links().narrow(id as u8, other as u8);
+        }
+        if inward {
+            self.drop_large_packets_to(id);
+        }
+    }
+
     /// Puts a firewall that rejects all packets between a node and the others.
     pub fn reject(&self, id: u64) {
         let Some(network) = &self.network else { return };
@@ -437,8 +448,8 @@ impl Nodes {
         let ids = self.cluster.ids();
         for from in &ids {
             for to in ids.iter().filter(|to| *to != from && *to != &u64::from(HARNESS)) {
-                let Link { cut, rejects, .. } = links.get(*from as u8, *to as u8);
-                links.set(*from as u8, *to as u8, Link { cut, rejects, ..link });
+                let Link { cut, rejects, max_bytes, .. } = links.get(*from as u8, *to as u8);
+                links.set(*from as u8, *to as u8, Link { cut, rejects, max_bytes, ..link });
             }
         }
     }

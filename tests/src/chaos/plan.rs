@@ -37,6 +37,8 @@ pub enum Fault {
     Reject(Target),
     /// Drops a node's outgoing packets (true) or its incoming ones.
     OneWay(Target, bool),
+    /// Drops a node's large outgoing packets, and also its incoming ones (true), long enough for a leader to resign.
+    NarrowPath(Target, bool),
     /// Alternately partitions and reconnects a node.
     Flap(Target),
     /// Packet loss on all links, in thousandths.
@@ -105,6 +107,7 @@ impl Fault {
             Fault::Cut(Target::Leader) => "partition, leader in the minority",
             Fault::Cut(_) => "partition, leader in the majority",
             Fault::OneWay(..) => "one-way partition",
+            Fault::NarrowPath(..) => "large packets dropped",
             Fault::Flap(_) => "flapping partition",
             Fault::Loss(_) => "packet loss",
             Fault::Delay(_) => "delay and jitter",
@@ -139,7 +142,9 @@ impl Fault {
             Fault::Kill(_) | Fault::KillAll | Fault::Stop(_) | Fault::Pause(_) | Fault::PauseWithLease(_) => {
                 0
             }
-            Fault::Cut(_) | Fault::Reject(_) | Fault::OneWay(..) | Fault::Flap(_) => 1,
+            Fault::Cut(_) | Fault::Reject(_) | Fault::OneWay(..) | Fault::NarrowPath(..) | Fault::Flap(_) => {
+                1
+            }
             Fault::Loss(_) | Fault::Delay(_) | Fault::Disorder => 2,
             Fault::Clock(..) => 3,
             Fault::SlowDisk(..) | Fault::BadDisk(..) | Fault::FullDisk(_) | Fault::FrozenDisk(_) => 4,
@@ -211,8 +216,9 @@ pub fn plan(seed: u64) -> impl Iterator<Item = Step> {
             faults.push(Fault::Large(Target::Any(rng.below(1 << 20)), rng.below(1 << 20)));
         }
         faults.sort_by_key(Fault::rank);
-        let is_frozen = faults.iter().any(|fault| matches!(fault, Fault::FrozenDisk(_)));
-        let duration = if is_frozen { rng.millis(7000, 10_000) } else { rng.millis(300, 3500) };
+        let is_stall =
+            faults.iter().any(|fault| matches!(fault, Fault::FrozenDisk(_) | Fault::NarrowPath(..)));
+        let duration = if is_stall { rng.millis(7000, 10_000) } else { rng.millis(300, 3500) };
         Step { faults, duration, cooldown: rng.millis(100, 1500), awaits_recovery: rng.below(3) == 0 }
     })
 }
@@ -276,6 +282,10 @@ fn all_kinds(rng: &mut Rng) -> Vec<Fault> {
         Fault::Wipe(Target::Any(pick())),
         Fault::RotateKey,
         Fault::PauseApp(pick()),
+        Fault::NarrowPath(
+            if pick() % 4 == 0 { Target::Any(pick()) } else { Target::Leader },
+            pick() % 2 == 0,
+        ),
     ]);
     all
 }
@@ -328,7 +338,7 @@ mod tests {
     fn every_kind_occurs_early_and_steps_combine_lanes() {
         let steps: Vec<Step> = plan(3).take(50).collect();
         let kinds: BTreeSet<_> = steps.iter().flat_map(|step| &step.faults).map(Fault::kind).collect();
-        assert_eq!(kinds.len(), 37, "{kinds:#?}");
+        assert_eq!(kinds.len(), 38, "{kinds:#?}");
         for step in &steps {
             let lanes: BTreeSet<u8> = step.faults.iter().map(Fault::lane).collect();
             assert_eq!(lanes.len(), step.faults.len(), "{step:?}");

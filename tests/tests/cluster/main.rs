@@ -43,6 +43,7 @@ mod lost_disk;
 mod many_databases;
 mod membership;
 mod monitoring;
+mod network;
 mod node_names;
 mod object_stores;
 mod outcomes;

@@ -107,9 +107,10 @@ fn the_verdict_follows_the_quorum() {
     machines.wait_verdict(2, 1, "no quorum: this node reaches 1 of 3 voters");
 }
 
-/// Three healthy machines, of which a leads.
-fn led_by_a() -> Option<Machines> {
-    let machines = Machines::start(|test| test.node_mut(1).flags.extend(["--leader".into(), "1".into()]))?;
+/// Three healthy machines, of which a leads and has these flags.
+fn led_by_a(flags: &[&str]) -> Option<Machines> {
+    let flags = ["--leader", "1"].iter().chain(flags).map(ToString::to_string);
+    let machines = Machines::start(|test| test.node_mut(1).flags.extend(flags))?;
     machines.write();
     machines.wait_verdict(1, 0, HEALTHY);
     Some(machines)
@@ -118,7 +119,8 @@ fn led_by_a() -> Option<Machines> {
 /// Regression: heartbeats passed and entries didn't, and the followers said that writes work.
 #[test]
 fn the_verdict_notices_that_nothing_commits() {
-    let Some(machines) = led_by_a() else { return };
+    // With this timeout, the leader doesn't resign during the test.
+    let Some(machines) = led_by_a(&["--commit-timeout-ms", "600000"]) else { return };
     for to in [2, 3] {
         machines.network.links().set(1, to, Link { max_bytes: Some(1100), ..Link::default() });
     }
@@ -158,7 +160,7 @@ fn a_leadership_transfer_is_no_outage() {
 /// Regression: this cluster was said to tolerate a failure, although it can't elect another leader.
 #[test]
 fn the_verdict_notices_followers_that_are_cut_from_each_other() {
-    let Some(machines) = led_by_a() else { return };
+    let Some(machines) = led_by_a(&[]) else { return };
     for (from, to) in [(2, 3), (3, 2)] {
         machines.network.links().set(from, to, Link { cut: true, ..Link::default() });
     }

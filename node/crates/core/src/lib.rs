@@ -8,6 +8,7 @@
 //! | [`owner_lease`] | when an archive's owner may change |
 //! | [`faults`] | what each fault means for the verdict, `/readyz` and the leadership |
 //! | [`leadership`] | when the leadership moves, and to which voter |
+//! | [`progress`] | when a leader that commits nothing resigns |
 //! | [`lease`] | who may write a database next |
 //! | [`claim`] | which node runs a single-instance app |
 //! | [`app`] | when `quire run` starts, restarts, hands over and stops its app |
@@ -37,6 +38,7 @@ pub mod leadership;
 pub mod lease;
 pub mod lifecycle;
 pub mod owner_lease;
+pub mod progress;
 pub mod recovery;
 pub mod rule;
 pub mod run;

@@ -4,7 +4,7 @@ use crate::cluster::lifecycle::{self, Restorer};
 use crate::cluster::{announce, catch_up, clocks, holders, membership, names, settings};
 use crate::db::context::MaintenanceRequests;
 use crate::gate::takeover;
-use crate::maintenance::{checkpointer, disk, leadership, members, repair, runs, seeds, slow_peer};
+use crate::maintenance::{checkpointer, disk, leadership, members, progress, repair, runs, seeds, slow_peer};
 use crate::node::Node;
 use crate::runtime::holds;
 use crate::witness;
@@ -49,6 +49,7 @@ impl RunningNode {
         running.spawn(close_idle(node.clone()));
         running.spawn(disk::watch(node.clone()));
         running.spawn(leadership::run(node.clone()));
+        running.spawn(progress::run(node.clone()));
         running.spawn(members::sample_log(node.clone()));
         running.spawn(members::remove_dead(node.clone()));
         running.spawn(slow_peer::watch(node.clone()));

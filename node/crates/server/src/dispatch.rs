@@ -8,7 +8,7 @@ use crate::sql::service::Service;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quire_node_engine::cluster::leases;
-use quire_node_engine::cluster::{PeerResponse, serve};
+use quire_node_engine::cluster::{PeerResponse, probe, serve};
 use quire_node_engine::node::Node;
 use quire_node_engine::transfer;
 use quire_raft::{Bulk, NodeId, RequestHandler};
@@ -72,7 +72,7 @@ impl RequestHandler for PeerHandler {
                 )),
                 (Some(node), Ok(request)) => serve::handle(&node, from, request).await,
             };
-            response.encode()
+            probe::pad_response(&request, response.encode())
         })
     }
 

@@ -24,7 +24,13 @@ pub(super) fn with_rank(node: &Node, rank: Rank, why: impl Into<String>) -> Fitn
 
 /// Whether this node knows that a voter has recently resigned for a fault, or has failed to take over.
 fn is_held_down(node: &Node, id: NodeId) -> bool {
-    node.leadership().is_held_down(id, HOLD_DOWN_WINDOWS * node.config().leader_window)
+    let period = hold_down_period(node);
+    node.leadership().is_held_down(id, period)
+        || id == node.id() && node.leadership().has_resigned_recently(period)
+}
+
+pub(crate) fn hold_down_period(node: &Node) -> Duration {
+    HOLD_DOWN_WINDOWS * node.config().leader_window
 }
 
 /// This node's response to a leader that looks for a successor. A new leader grants no lease until it has applied its log.

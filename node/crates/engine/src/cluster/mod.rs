@@ -27,6 +27,7 @@
 //! | `report` | the progress of a node's databases, for the status of the cluster |
 //! | [`sampler`] | polls the members' counters, for the console's plots |
 //! | [`catch_up`] | when a node has everything that is committed |
+//! | [`probe`] | tests whether full-size packets reach a member |
 //! | `client` | sends requests to the leader, or to another node |
 //! | `message` | the requests and responses |
 
@@ -47,6 +48,7 @@ mod message;
 pub mod names;
 pub mod outcome;
 pub(crate) mod pair;
+pub mod probe;
 pub mod report;
 pub mod rotation;
 pub mod sampler;

@@ -66,8 +66,13 @@ pub async fn watch(node: Arc<Node>) {
     tokio::join!(probes, detect_stalls(&node, || *probe_in_flight.borrow()));
 }
 
+/// How long an operation may take before it counts as stalled.
+pub(super) fn stall_timeout(node: &Node) -> Duration {
+    (node.limits().commit_deadline / 2).max(MIN_STALL_TIMEOUT)
+}
+
 async fn detect_stalls(node: &Node, probe_in_flight: impl Fn() -> Option<u64>) {
-    let limit = (node.limits().commit_deadline / 2).max(MIN_STALL_TIMEOUT);
+    let limit = stall_timeout(node);
     let (mut batch, mut probe) = (Unfinished::default(), Unfinished::default());
     loop {
         sleep(CHECK_INTERVAL).await;

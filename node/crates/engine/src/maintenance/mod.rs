@@ -7,6 +7,7 @@
 //! | [`drain`] | lets transactions end before a shutdown |
 //! | [`leadership`] | moves the leadership to a fitter voter, or to the one that writes most |
 //! | [`members`] | measures replication lag, and removes dead members |
+//! | [`progress`] | makes a leader resign that commits nothing |
 //! | [`repair`] | scrubs and repairs databases |
 //! | `runs` | voids abandoned large transactions |
 //! | `seeds` | verifies heads after an upgrade |
@@ -17,6 +18,7 @@ pub mod disk;
 pub mod drain;
 pub mod leadership;
 pub mod members;
+pub mod progress;
 pub mod repair;
 pub(crate) mod runs;
 pub(crate) mod seeds;

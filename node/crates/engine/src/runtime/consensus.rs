@@ -92,6 +92,7 @@ raft_interface! {
         fn leader_commit(&self) -> u64;
         fn notify_eagerly(&self, member: NodeId);
         fn is_responsive(&self, member: NodeId) -> bool;
+        fn deliveries(&self, member: NodeId) -> u64;
         fn is_presumed_up(&self, member: NodeId) -> bool;
         fn check_successor(&self, to: NodeId) -> Result<(), RaftError>;
         fn liveness_timeout(&self) -> Duration;
@@ -103,6 +104,7 @@ raft_interface! {
         fn sent_packets(&self) -> u64;
         async fn read_barrier(&self, timeout: Duration) -> Result<u64, RaftError>;
         async fn hand_over(&self, to: NodeId) -> Result<(), RaftError>;
+        async fn resign(&self, term: u64) -> Result<(), RaftError>;
         async fn time_since_leader_or_vote(&self) -> Option<Duration>;
     }
 }

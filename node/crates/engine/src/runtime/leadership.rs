@@ -4,6 +4,7 @@
 use crate::runtime::clock;
 use quire_node_core::command::DbId;
 use quire_node_core::lease::Who;
+use quire_node_core::progress::ResignationBackoff;
 use quire_node_util::lock::lock;
 use quire_raft::{NodeId, RaftStatus, ServerState};
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
@@ -46,6 +47,8 @@ pub struct Leadership {
     has_paused_grants: AtomicBool,
     /// When this node last gave up the leadership because of a fault, and when others last failed to take it over.
     held_down: Mutex<BTreeMap<NodeId, Instant>>,
+    /// Set once this node has resigned for lack of progress.
+    resigned: Mutex<Option<ResignationBackoff>>,
     /// Whether the lifecycle forbids leases.
     withholds_leases: AtomicBool,
 }
@@ -122,6 +125,16 @@ impl Leadership {
 
     pub(crate) fn is_held_down(&self, id: NodeId, period: Duration) -> bool {
         lock(&self.held_down).get(&id).is_some_and(|at| clock::since(*at) < period)
+    }
+
+    /// Holds this node down after a resignation, for a multiple of `period`.
+    pub(crate) fn record_resignation(&self, period: Duration) {
+        let mut resigned = lock(&self.resigned);
+        *resigned = Some(ResignationBackoff::after(*resigned, period, clock::now()));
+    }
+
+    pub(crate) fn has_resigned_recently(&self, period: Duration) -> bool {
+        lock(&self.resigned).is_some_and(|backoff| backoff.holds_down(period, clock::now()))
     }
 
     /// Stops or resumes granting leases, for all databases.

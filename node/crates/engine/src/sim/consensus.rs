@@ -7,6 +7,7 @@ use super::Visit;
 use super::net::unknown;
 use super::raft::{ELECTION_TIMEOUT, Output, Replica, Role};
 use super::world::{Member, World};
+use crate::cluster::probe;
 use crate::runtime::clock;
 use crate::runtime::consensus::{Consensus, Frames, RaftLeadership, RaftLog, RaftMembership, replaced};
 use bytes::{Bytes, BytesMut};
@@ -92,6 +93,11 @@ impl RaftLeadership for RaftHandle {
         self.world.live(member).is_some() && !self.world.is_cut(member, self.id)
     }
 
+    /// Messages arrive whole or not at all.
+    fn deliveries(&self, _: NodeId) -> u64 {
+        0
+    }
+
     fn is_presumed_up(&self, member: NodeId) -> bool {
         self.is_responsive(member)
     }
@@ -170,6 +176,12 @@ impl RaftLeadership for RaftHandle {
             let replaced = tokio::time::timeout(2 * self.liveness_timeout(), replaced).await;
             replaced.map(drop).map_err(|_| RaftError::TimedOut("leader transfer".into()))
         })
+    }
+
+    fn resign(&self, term: u64) -> BoxFuture<'_, Result<(), RaftError>> {
+        let outputs = self.member(|member| member.replica.resign(term, clock::now()));
+        let resigned = outputs.map(|outputs| self.world.perform(self.id, outputs));
+        Box::pin(ready(resigned.ok_or(RaftError::NotLeader { leader: None })))
     }
 
     fn time_since_leader_or_vote(&self) -> BoxFuture<'_, Option<Duration>> {
@@ -377,13 +389,20 @@ impl Consensus for RaftHandle {
     ) -> BoxFuture<'static, Result<Bytes, RequestError>> {
         let (world, from) = (self.world.clone(), self.id);
         Box::pin(async move {
+            let mut body = BytesMut::new();
+            message.body.iter().for_each(|part| body.extend_from_slice(part));
+            if probe::is_probe(&body) {
+                if world.passes_probe(from, to, body.len()) {
+                    return Ok(Bytes::new());
+                }
+                tokio::time::sleep(time_limit).await;
+                return Err(RequestError::TimedOut(time_limit));
+            }
             let is_unreachable = world.is_cut(from, to) || world.live(to).is_none();
             if world.is_rejected(from, to) || is_unreachable && world.rng(|rng| rng.chance(500)) {
                 tokio::time::sleep(world.delay()).await;
                 return Err(RequestError::Unreachable("no connection".into()));
             }
-            let mut body = BytesMut::new();
-            message.body.iter().for_each(|part| body.extend_from_slice(part));
             let (response, receiver) = oneshot::channel();
             // The request stays in transit even if its sender crashes.
             tokio::spawn(world.clone().carry(from, to, body.freeze(), response));

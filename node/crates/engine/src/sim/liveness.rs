@@ -6,7 +6,7 @@
 
 use super::nemesis::purge_all;
 use super::world::{COMMIT_DEADLINE, FaultRates, World, note};
-use super::{SOLO, file_faults, rest, until};
+use super::{SOLO, Visit, file_faults, rest, until};
 use crate::runtime::clock;
 use quire_raft::rng::Rng;
 use std::sync::Arc;
@@ -15,6 +15,8 @@ use tokio::time::sleep;
 
 /// How long the cluster may take to recover.
 pub(super) const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a leader behind a narrow path may stay.
+const NARROW_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Ends all faults of the network, of disks and of apps, and starts the nodes that are down.
 pub(super) fn end_faults(world: &World) {
@@ -92,4 +94,34 @@ pub(super) async fn stall_log(world: &Arc<World>, rng: &mut Rng) {
     }
     note!(world, "node {node} receives entries again");
     world.inner().stalled_log = None;
+}
+
+/// Drops the large messages from the leader, and often those to it, while heartbeats pass. The others must elect a leader,
+/// which must commit and stay.
+pub(super) async fn narrow_leaders_path(world: &Arc<World>, rng: &mut Rng) {
+    let rates = world.rates();
+    end_faults(world);
+    sleep(Duration::from_secs(3)).await;
+    let Some(old) = world.leader().filter(|_| world.nodes().len() > 2) else { return };
+    let is_both_ways = rng.chance(500);
+    note!(world, "large messages from node {old} are lost; also those to it: {is_both_ways}");
+    for other in world.nodes() {
+        world.inner().narrow.insert((old, other));
+        world.inner().narrow.extend(is_both_ways.then_some((other, old)));
+    }
+    if rng.chance(300) {
+        world.lull(NARROW_TIMEOUT);
+    }
+    let is_replaced = || world.leader().is_some_and(|leader| leader != old);
+    until(world, NARROW_TIMEOUT, "a leader that can't commit stays", is_replaced).await;
+    world.end_lull();
+    let before = world.last_committed();
+    until(world, NARROW_TIMEOUT, "its successor commits nothing", || world.last_committed() > before).await;
+    sleep(Duration::from_secs(3)).await;
+    if is_replaced() {
+        world.saw(Visit::Resigned);
+    }
+    note!(world, "large messages get through again");
+    world.inner().narrow.clear();
+    *world.rates.lock().unwrap() = rates;
 }

@@ -255,10 +255,12 @@ pub(crate) enum Rule {
     Close,
     /// A winner votes for the dummy leader before it reads the end of its log.
     Fence,
+    /// A leader that commits nothing resigns.
+    Progress,
 }
 
 impl Rule {
-    const ALL: [Rule; 20] = [
+    const ALL: [Rule; 21] = [
         Rule::Lease,
         Rule::Base,
         Rule::Term,
@@ -279,6 +281,7 @@ impl Rule {
         Rule::AtomicCreate,
         Rule::Close,
         Rule::Fence,
+        Rule::Progress,
     ];
 
     /// Parses a comma-separated list of rule names.
@@ -329,6 +332,8 @@ pub(crate) enum Visit {
     Idle,
     /// A writer that stalled, or was cut off, was refused.
     GaveWay,
+    /// A leader behind a narrow path was replaced, and didn't return.
+    Resigned,
     /// A node has committed an offline change.
     Adopted,
     /// A restore has confirmed what a node reports of the archive.

@@ -55,6 +55,8 @@ pub(crate) enum Fault {
     ExcludedLeader,
     /// See [`prefer_unelectable`]. Seeds don't choose this fault by themselves.
     Unelectable,
+    /// See [`liveness::narrow_leaders_path`]. Seeds don't choose this fault by themselves.
+    NarrowPath,
     /// See [`failover`]. Seeds don't choose this fault by themselves.
     Failover,
     /// The archive's store is down. Seeds don't choose this fault by themselves.
@@ -127,6 +129,7 @@ impl Fault {
                 Fault::FencedLeader,
                 Fault::ExcludedLeader,
                 Fault::Unelectable,
+                Fault::NarrowPath,
                 Fault::Failover,
                 Fault::Pair,
             ])
@@ -335,6 +338,7 @@ impl Nemesis {
             Fault::FencedLeader => fence_upgraded_leader(world, node).await,
             Fault::ExcludedLeader => exclude_leader(world).await,
             Fault::Unelectable => prefer_unelectable(world).await,
+            Fault::NarrowPath => liveness::narrow_leaders_path(world, &mut rng).await,
             Fault::Failover => failover::change_leader(world, &mut rng).await,
             Fault::StoreOutage => *world.bucket.down_until.lock().unwrap() = Some(clock::now() + outage),
             Fault::Pair => unreachable!("it only selects the kind of run"),

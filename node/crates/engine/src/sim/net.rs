@@ -16,6 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
+/// The largest message that gets through a narrow path.
+const NARROW_BYTES: usize = 1000;
+
 impl World {
     pub(super) fn perform(&self, id: u64, outputs: Vec<Output>) {
         // Update the log store before any message is sent.
@@ -59,6 +62,9 @@ impl World {
     }
 
     fn deliver(&self, from: u64, to: u64, message: Message) {
+        if self.is_too_large(from, to, message.command_bytes()) {
+            return;
+        }
         let outputs = {
             let mut inner = self.inner();
             if inner.cut.contains(&(from, to)) {
@@ -307,6 +313,17 @@ impl World {
         self.inner().cut.contains(&(from, to))
     }
 
+    fn is_too_large(&self, from: u64, to: u64, bytes: usize) -> bool {
+        bytes > NARROW_BYTES && self.inner().narrow.contains(&(from, to))
+    }
+
+    /// Whether a probe and its response get through. Only lasting faults stop them, so that the frequent probes draw no
+    /// random numbers.
+    pub(super) fn passes_probe(&self, from: u64, to: u64, bytes: usize) -> bool {
+        let passes = |from, to| !self.is_cut(from, to) && !self.is_too_large(from, to, bytes);
+        self.live(to).is_some() && passes(from, to) && passes(to, from)
+    }
+
     /// Proposes a command on the current leader, for the nemesis.
     pub(crate) fn command(&self, command: &Command) {
         let Some(leader) = self.leader() else { return };
@@ -350,7 +367,7 @@ impl World {
             tokio::time::sleep(wait).await;
             drop(response);
         };
-        if self.is_lost(from, to).await {
+        if self.is_lost(from, to).await || self.is_too_large(from, to, request.len()) {
             return lost(response).await;
         }
         // The sender may close the connection before the receiver has read the request.
@@ -399,7 +416,9 @@ impl World {
         let served = serving.await;
         let Some(response) = response else { return };
         match served {
-            Ok(bytes) if !self.is_lost(to, from).await => drop(response.send(bytes)),
+            Ok(bytes) if !self.is_lost(to, from).await && !self.is_too_large(to, from, bytes.len()) => {
+                drop(response.send(bytes))
+            }
             _ => lost(response).await,
         }
     }

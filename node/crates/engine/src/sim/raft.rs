@@ -30,6 +30,17 @@ pub(crate) enum Message {
     Refused { term: u64, voted: Option<u64> },
 }
 
+impl Message {
+    /// The bytes of the commands that it carries.
+    pub(crate) fn command_bytes(&self) -> usize {
+        let Message::Append { entries, .. } = self else { return 0 };
+        entries
+            .iter()
+            .map(|entry| if let Payload::Command(bytes) = &entry.payload { bytes.len() } else { 0 })
+            .sum()
+    }
+}
+
 /// An action or event that a replica passes to the simulation.
 #[derive(Debug)]
 pub(crate) enum Output {
@@ -253,6 +264,11 @@ impl Replica {
         self.step_down(self.term, &mut out);
         (self.leader, self.election) = (None, now);
         out
+    }
+
+    /// Steps down as the leader of `term`, and lets the others stand for election first.
+    pub(crate) fn resign(&mut self, term: u64, now: Instant) -> Option<Vec<Output>> {
+        (self.role == Role::Leader && self.term == term).then(|| self.rush(now + 10 * ELECTION_TIMEOUT))
     }
 
     /// The leader's machine rejects packets, so the replica stands for election once a heartbeat is late. The old

@@ -319,6 +319,20 @@ fn a_failed_transfer_is_not_repeated_at_once() {
     reaches_with(2, (&[Fault::Unelectable], Some(1)), Visit::HeldDown);
 }
 
+#[test]
+#[ignore = "slow"]
+fn a_leader_behind_a_narrow_path_is_replaced() {
+    for seed in [1, 2, 3] {
+        reaches_with(seed, (&[Fault::NarrowPath], Some(1)), Visit::Resigned);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_simulation_notices_a_leader_without_progress() {
+    notices_with(1, &[Rule::Progress], (&[Fault::NarrowPath], Some(1)), &["can't commit stays"]);
+}
+
 /// A database that was opened again after the wall clock had stepped back began with lower tokens than before.
 #[tokio::test(start_paused = true)]
 async fn tokens_rise_although_the_clock_steps_back() {

@@ -90,6 +90,8 @@ pub(super) struct Inner {
     pub(super) cut: BTreeSet<(u64, u64)>,
     /// Whether a firewall rejects those packets, so that their senders needn't wait for a timeout.
     pub(super) rejects: bool,
+    /// Pairs (from, to) between which only small messages get through.
+    pub(super) narrow: BTreeSet<(u64, u64)>,
     /// The node that receives heartbeats, but no entries.
     pub(super) stalled_log: Option<u64>,
     /// The node, slot and database of each app that writes.
