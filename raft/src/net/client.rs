@@ -204,8 +204,6 @@ impl RaftNetworkV2<C> for Client {
                     return Err(unreachable(e));
                 }
             };
-            // Prioritize appends over forwarded requests on the same connection.
-            let _ = send.set_priority(1);
             let sink = RequestSink { send, packer, announced: self.announced.clone(), window: self.window };
             let (eager, majority) = (self.eager.clone(), self.majority.clone());
             let member = Member { id: self.target, link: data, eager, majority, rollbacks };

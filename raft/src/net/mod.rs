@@ -15,7 +15,8 @@
 //!
 //! Up to three connections go from each node to each peer it talks to: *control* (votes, heartbeats, leader transfer),
 //! *data* (appends, forwarded requests), and *bulk* (snapshot offers and data). They are separate so that flow
-//! control and congestion on a bulk or data connection can't delay more urgent traffic.
+//! control and congestion on a bulk or data connection can't delay more urgent traffic. The streams of one connection
+//! take turns, so a backlog of appends doesn't starve the requests that decide whether a member is down.
 
 pub(crate) mod appends;
 pub(crate) mod buffer;

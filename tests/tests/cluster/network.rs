@@ -5,6 +5,7 @@ use quire_tests::chaos::links::{Link, Links};
 use quire_tests::cluster::QUICK_ELECTIONS;
 use quire_tests::crash::Fixture;
 use quire_tests::http;
+use serde_json::Value;
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
@@ -71,4 +72,24 @@ fn a_slow_link_keeps_its_leader() {
     insert(&fixture, 1, 900_000);
     fixture.test.wait("the commit", || applied() > Some(200));
     assert!(!fixture.test.node(1).log().contains(RESIGNED));
+}
+
+/// What the leader says of node 3: whether it is reachable, and the causes of the findings about it.
+fn state_of_node_3(fixture: &Fixture) -> (bool, Vec<Value>) {
+    let list = http::get(&fixture.test.node(1).http, "/nodes?ver=2&details").json();
+    let findings = list["verdict"]["findings"].as_array().unwrap().iter().filter(|it| it["node"] == "3");
+    (list["nodes"][2]["reachable"] == true, findings.map(|it| it["cause"].clone()).collect())
+}
+
+/// Regression: the leader's requests waited behind the backlog, so the status advised to replace the node.
+#[test]
+fn a_member_that_catches_up_is_behind_and_not_down() {
+    let Some(fixture) = start(&["--leader manual"]) else { return };
+    links(&fixture).set(1, 3, Link { bits_per_second: Some(1_000_000), ..Link::default() });
+    (0..10).for_each(|_| assert!(insert(&fixture, 1, 900_000)));
+    fixture.test.wait("the report of a node that is behind", || {
+        let (is_reachable, causes) = state_of_node_3(&fixture);
+        assert!(is_reachable);
+        causes == ["log-behind"]
+    });
 }

@@ -23,6 +23,7 @@
 //! | [`leases`] | leases and proposals, for the writers of this node |
 //! | `holders` | a new leader lets the writers that had leases go first |
 //! | [`apps`] | the apps' records, claims and moves |
+//! | [`reachability`] | when a member is down |
 //! | `names` | the members' names |
 //! | `report` | the progress of a node's databases, for the status of the cluster |
 //! | [`sampler`] | polls the members' counters, for the console's plots |
@@ -49,6 +50,7 @@ pub mod names;
 pub mod outcome;
 pub(crate) mod pair;
 pub mod probe;
+pub mod reachability;
 pub mod report;
 pub mod rotation;
 pub mod sampler;

@@ -45,9 +45,9 @@ pub async fn learn(node: Arc<Node>) {
     }
 }
 
-/// Checks that another member responds, and records its name, profile and instance. Warns if it is better or worse protected than
+/// Greets another member, and records its name, profile and instance. Warns if it is better or worse protected than
 /// this node, once for each profile.
-pub async fn greet(node: &Arc<Node>, id: NodeId, timeout: Duration) -> Result<(), ReportError> {
+pub(crate) async fn greet(node: &Arc<Node>, id: NodeId, timeout: Duration) -> Result<(), ReportError> {
     let (name, profile) = match call(node, id, &PeerRequest::Hello, timeout).await {
         PeerResponse::Hello { name, profile, instance, names, .. } => {
             node.archive().record_member(id, instance);

@@ -1,6 +1,7 @@
 //! On the leader: monitors how far the other members are behind, and removes dead ones if the cluster is configured to.
 
 use crate::cluster::membership::{Removal, remove_other};
+use crate::cluster::reachability::is_down;
 use crate::node::Node;
 use crate::node::log_times::LogTimes;
 use crate::runtime::clock;
@@ -32,8 +33,8 @@ pub async fn sample_log(node: Arc<Node>) {
     }
 }
 
-/// Removes members that have been silent for `remove-dead-after-s` while this node led with a quorum. Silence is
-/// measured in polls, so that a pause of this process doesn't count against other members.
+/// Removes members that are down, and have been silent for `remove-dead-after-s` while this node led with a quorum.
+/// Silence is measured in polls, so that a pause of this process doesn't count against other members.
 pub async fn remove_dead(node: Arc<Node>) {
     let mut silent = BTreeMap::<NodeId, Duration>::new();
     loop {
@@ -50,6 +51,10 @@ pub async fn remove_dead(node: Arc<Node>) {
             .collect();
         let is_removable = |id| status.voters.iter().filter(|voter| *voter != id).count() >= MIN_VOTERS;
         if let Some((&id, _)) = silent.iter().find(|(id, time)| **time >= limit && is_removable(*id)) {
+            if !is_down(&node, id).await {
+                silent.remove(&id);
+                continue;
+            }
             match remove_other(&node, id, Removal::Shrink).await {
                 Ok(()) => warn!(
                     node = id,

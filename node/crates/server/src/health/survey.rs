@@ -5,7 +5,7 @@ use super::{RaftView, assess};
 use futures_util::future::join_all;
 use quire_node_core::voters::IntendedVoters;
 use quire_node_engine::cluster::report::{self, ReportError};
-use quire_node_engine::cluster::{names, read_index, voters};
+use quire_node_engine::cluster::{reachability, read_index, voters};
 use quire_node_engine::node::{Node, confirmed, leader};
 use quire_node_util::lock::lock;
 use quire_raft::{NodeId, Peer};
@@ -91,8 +91,8 @@ pub(crate) async fn probe(
     let began = Instant::now();
     let reach = async {
         if id != node.id() {
-            let greet = async { names::greet(node, id, timeout).await.map_err(ProbeError::from) };
-            tokio::try_join!(greet, async {
+            let check = async { reachability::check(node, id, timeout).await.map_err(ProbeError::from) };
+            tokio::try_join!(check, async {
                 if details { Ok(()) } else { check_http(node, id, peer, timeout).await }
             })?;
         }

@@ -1,12 +1,13 @@
 //! On the leader: a node that has lost its disk joins under a new id, and replaces its former member.
 //!
 //! The former member is the one with the same Raft address, or else the only one with the same name. It is
-//! removed only if it doesn't respond, and the other voters form a quorum without it. So a wrong guess loses no commit:
+//! removed only if it is down, and the other voters form a quorum without it. So a wrong guess loses no commit:
 //! the member learns that it was removed when it returns.
 
 use super::{Removal, remove_other};
-use crate::cluster::client::{PROBE_TIMEOUT, call, call_address};
+use crate::cluster::client::{PROBE_TIMEOUT, call_address};
 use crate::cluster::message::{PeerRequest, PeerResponse};
+use crate::cluster::reachability::is_down;
 use crate::node::Node;
 use quire_raft::{NodeId, Peer, RaftError};
 use std::sync::Arc;
@@ -40,10 +41,7 @@ pub(super) async fn remove_predecessor(
     let named = name.iter().flat_map(|name| node.names.find(name, status.peers.keys().copied()));
     let only_named = <[NodeId; 1]>::try_from(named.collect::<Vec<_>>()).ok().map(|[old]| old);
     let Some(old) = at_address.or(only_named) else { return Ok(()) };
-    if old == node.id()
-        || !votes && status.voters.contains(&old)
-        || matches!(call(node, old, &PeerRequest::Hello, PROBE_TIMEOUT).await, PeerResponse::Hello { .. })
-    {
+    if old == node.id() || !votes && status.voters.contains(&old) || !is_down(node, old).await {
         return Ok(());
     }
     let retry = |why| RaftError::NoQuorum(format!("node {old} can't be replaced yet: {why}"));
