@@ -93,3 +93,21 @@ fn a_member_that_catches_up_is_behind_and_not_down() {
         causes == ["log-behind"]
     });
 }
+
+/// Regression: `/readyz` was 200, however far behind the node was.
+#[test]
+fn a_member_that_gets_no_entries_is_not_ready() {
+    let Some(fixture) = start(&["--leader manual"]) else { return };
+    let readyz = |query: &str| http::get(&fixture.test.node(3).http, &format!("/readyz{query}"));
+    fixture.test.wait("the node to be ready", || readyz("").status == 200);
+    links(&fixture).narrow(1, 3);
+    assert!(insert(&fixture, 1, 6000));
+    fixture.test.wait("the node not to be ready", || readyz("").body.contains("this node has entry"));
+    assert_eq!((readyz("").status, readyz("?noleader").status), (503, 200));
+    fixture.test.wait("the status", || {
+        let (is_reachable, causes) = state_of_node_3(&fixture);
+        is_reachable && causes.contains(&"log-behind".into())
+    });
+    fixture.heal();
+    fixture.test.wait("the node to be ready again", || readyz("").status == 200);
+}

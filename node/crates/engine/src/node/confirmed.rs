@@ -20,6 +20,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 const ROUND_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay after a failed round, unless the leader changes earlier.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// A node that lacks committed entries is stuck if it applies none for this long.
+const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result of one ReadIndex request to the leader.
 #[derive(Clone, Debug)]
@@ -60,6 +62,8 @@ pub(crate) struct Confirmations {
     /// Why the last round has failed, if it has.
     failed: Mutex<Option<String>>,
     round: Mutex<Option<Round>>,
+    /// The node's last dispatched entry, and when a later one was first confirmed.
+    behind: Mutex<Option<(u64, Instant)>>,
 }
 
 /// A ReadIndex request to the leader.
@@ -91,6 +95,20 @@ impl Confirmations {
         };
         *lock(&self.failed) = failed;
     }
+
+    fn record_behind(&self, dispatched: u64) {
+        let mut behind = lock(&self.behind);
+        if behind.is_none_or(|(index, _)| index != dispatched) {
+            *behind = Some((dispatched, Instant::now()));
+        }
+    }
+}
+
+/// Whether this node has known for some seconds that it lacks committed entries, and has got none since. The verdict's
+/// periodic confirmations keep this current.
+pub fn is_stuck(node: &Node) -> bool {
+    let Some((index, since)) = *lock(&node.confirmations.behind) else { return false };
+    index == node.dispatched_index() && since.elapsed() >= STUCK_TIMEOUT
 }
 
 /// The index that a replica must apply to see everything that is committed now. Fails if the leader refuses, or if no
@@ -169,6 +187,10 @@ fn join(node: &Arc<Node>, read_index: ReadIndexFn) -> Round {
     node.spawn(async move {
         let response = read_index(task_node.clone()).await;
         task_node.confirmations.record(began, &response);
+        let dispatched = task_node.dispatched_index();
+        if matches!(response, Confirmation::Confirmed(index) if index > dispatched) {
+            task_node.confirmations.record_behind(dispatched);
+        }
         sender.send_replace(Some(response));
     });
     *round = Some(new.clone());

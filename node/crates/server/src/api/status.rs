@@ -45,7 +45,8 @@ enum LeaderCheckError {
 ///
 /// A leader counts only if a quorum confirms it now: if the other nodes are paused or disconnected, Raft
 /// still shows this node, or the old leader, as leading. The node must have caught up once in this process, or, with
-/// `sync`, since this request. Apps count only with `app`, as the node serves HTTP clients without them.
+/// `sync` or while it is stuck, since this request. Apps count only with `app`, as the node serves HTTP clients
+/// without them.
 pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
     let (code, lines) = readiness(&api, &params).await?;
     Ok((code, lines.join("\n") + "\n").into_response())
@@ -63,7 +64,7 @@ pub(super) async fn readiness(api: &Api, params: &Params) -> Result<(StatusCode,
         false => Some(confirm_leader(node, sync, deadline).await),
     };
     let behind = match &confirmed {
-        Some(Ok(_)) if sync || !node.lifecycle().is_ready() => {
+        Some(Ok(_)) if sync || !node.lifecycle().is_ready() || confirmed::is_stuck(node) => {
             let step = watch::Sender::<CatchUpStep>::default();
             let catching_up = catch_up(node, requested_at, |_| sync, &step);
             let fault = match tokio::time::timeout_at(deadline, catching_up).await {
