@@ -49,6 +49,8 @@ const BIND_TIMEOUT: Duration = Duration::from_secs(5);
 /// The node's QUIC endpoint. All access to the socket goes through this type, so that closing it frees the address.
 pub(crate) struct Endpoint {
     current: Mutex<Option<quinn::Endpoint>>,
+    /// For connections from other ports.
+    client: Mutex<quinn::ClientConfig>,
     addr: SocketAddr,
     sent: Arc<Sent>,
     verifier: watch::Sender<Verifier>,
@@ -64,8 +66,9 @@ impl Endpoint {
         let (server, client, verifier) = configure(config, key)?;
         if let Some(endpoint) = &mut *self.current.lock().unwrap_or_else(|e| e.into_inner()) {
             endpoint.set_server_config(Some(server));
-            endpoint.set_default_client_config(client);
+            endpoint.set_default_client_config(client.clone());
         }
+        *self.client.lock().unwrap_or_else(|e| e.into_inner()) = client;
         self.verifier.send_replace(verifier);
         Ok(())
     }
@@ -87,6 +90,16 @@ impl Endpoint {
     /// The endpoint, unless closed.
     pub(crate) fn get(&self) -> Option<quinn::Endpoint> {
         self.current.lock().unwrap_or_else(|e| e.into_inner()).clone()
+    }
+
+    /// An endpoint on an ephemeral port, which accepts no connections. Its socket closes with its last connection.
+    pub(crate) fn on_ephemeral_port(&self) -> std::io::Result<quinn::Endpoint> {
+        let mut addr = self.addr;
+        addr.set_port(0);
+        let mut endpoint =
+            open(UdpSocket::bind(addr)?, quinn::EndpointConfig::default(), None, self.sent.clone())?;
+        endpoint.set_default_client_config(self.client.lock().unwrap_or_else(|e| e.into_inner()).clone());
+        Ok(endpoint)
     }
 
     /// The bound address.
@@ -173,21 +186,35 @@ pub(crate) async fn bind(config: &RaftConfig) -> Result<Endpoint, StartError> {
     let (server, client, verifier) = configure(config, &config.key)?;
     let socket = bind_socket(config.listen).await;
     let socket = socket.map_err(|error| StartError::Address { address: config.listen, error })?;
-    let runtime =
-        quinn::default_runtime().ok_or_else(|| network("runtime", &"not inside a tokio runtime"))?;
-    enlarge_buffers(&socket);
     let addr = socket.local_addr().map_err(|e| network("address", &e))?;
     // With a stable reset key, a restarted node can reset its peers' old connections.
     let reset_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &config.key.reset_key(config.node_id));
-    let mut endpoint_config = quinn::EndpointConfig::new(Arc::new(reset_key));
-    endpoint_config.max_udp_payload_size(MAX_PACKET_BYTES).map_err(|e| network("packet size", &e))?;
-    let socket = Arc::new(Socket::new(socket).map_err(|e| network("socket", &e))?);
-    let sent = socket.sent.clone();
-    let endpoint = quinn::Endpoint::new_with_abstract_socket(endpoint_config, Some(server), socket, runtime);
+    let sent = Arc::<Sent>::default();
+    let endpoint = open(socket, quinn::EndpointConfig::new(Arc::new(reset_key)), Some(server), sent.clone());
     let mut endpoint = endpoint.map_err(|e| network(&config.listen.to_string(), &e))?;
-    endpoint.set_default_client_config(client);
+    endpoint.set_default_client_config(client.clone());
     let (verifier, participation) = (watch::Sender::new(verifier), watch::Sender::new(config.participation));
-    Ok(Endpoint { current: Mutex::new(Some(endpoint)), addr, sent, verifier, participation })
+    Ok(Endpoint {
+        current: Mutex::new(Some(endpoint)),
+        client: Mutex::new(client),
+        addr,
+        sent,
+        verifier,
+        participation,
+    })
+}
+
+fn open(
+    socket: UdpSocket,
+    mut config: quinn::EndpointConfig,
+    server: Option<quinn::ServerConfig>,
+    sent: Arc<Sent>,
+) -> std::io::Result<quinn::Endpoint> {
+    let runtime =
+        quinn::default_runtime().ok_or_else(|| std::io::Error::other("not inside a tokio runtime"))?;
+    enlarge_buffers(&socket);
+    config.max_udp_payload_size(MAX_PACKET_BYTES).map_err(std::io::Error::other)?;
+    quinn::Endpoint::new_with_abstract_socket(config, server, Arc::new(Socket::new(socket, sent)?), runtime)
 }
 
 fn transport(config: &RaftConfig) -> Result<quinn::TransportConfig, StartError> {

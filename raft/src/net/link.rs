@@ -2,6 +2,10 @@
 //!
 //! Several tasks share one link. One connection attempt runs at a time, in a separate task, so that a caller's timeout
 //! doesn't cancel it.
+//!
+//! Connections come from the node's own port, which firewalls admit. But a NAT may still map that pair of ports to a container
+//! that is gone, and each attempt keeps the stale entry alive. So after some attempts without a response, each also tries an
+//! ephemeral port. Such a connection is kept only if the node's own port fails once more, while the peer is known to be up.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -28,6 +32,8 @@ use crate::{Incarnation, Message, NodeId, RequestError, StateMachine};
 const MAX_UNANSWERED_CALLS: u32 = 3;
 const BACKOFF_MIN: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// Consecutive attempts without a response, after which an ephemeral port is tried too.
+const TIMEOUTS_BEFORE_EPHEMERAL_PORT: u32 = 2;
 /// How long a member may be unreachable before a warning is logged.
 const OUTAGE_WARNING_DELAY: Duration = Duration::from_secs(10);
 /// How long a peer gets unabridged commands after it failed to restore an abridged command.
@@ -140,6 +146,8 @@ pub(crate) struct Link {
 #[derive(Default)]
 struct Backoff {
     failures: u32,
+    /// How many of the last attempts have timed out, in a row.
+    timeouts: u32,
     /// When the outage began. Cleared once the outage has been logged.
     since: Option<Instant>,
     /// The end of the backoff, and the failure that started it.
@@ -272,11 +280,13 @@ impl Links {
         }
     }
 
-    /// Drops all connections, because a remaining connection would keep the UDP socket open.
+    /// Closes and drops all connections, because a remaining connection would keep its UDP socket open.
     pub(crate) fn clear(&self) {
         let links = std::mem::take(&mut *self.links.lock().unwrap_or_else(|e| e.into_inner()));
         for link in links.into_values() {
-            *link.current.lock().unwrap_or_else(|e| e.into_inner()) = None;
+            if let Some(c) = link.current.lock().unwrap_or_else(|e| e.into_inner()).take() {
+                c.close(0u32.into(), b"shutdown");
+            }
         }
     }
 }
@@ -312,8 +322,7 @@ impl Link {
         {
             return Err(failed(cause.clone()));
         }
-        let attempt = tokio::time::timeout(self.connect_timeout, self.handshake(backoff.failures)).await;
-        match attempt.unwrap_or(Err(ConnectError::Timeout(self.connect_timeout))) {
+        match self.attempt(&backoff).await {
             Ok(c) if !self.endpoint.trusts(&c) => Err(LinkError::KeyRotated),
             Ok(c) => {
                 *backoff = Backoff::default();
@@ -332,6 +341,8 @@ impl Link {
                 }
                 let delay = BACKOFF_MIN * 2u32.pow(backoff.failures.min(5));
                 backoff.failures = backoff.failures.saturating_add(1);
+                let is_timeout = matches!(e, ConnectError::Timeout(_));
+                backoff.timeouts = if is_timeout { backoff.timeouts.saturating_add(1) } else { 0 };
                 let cause = Arc::new(e);
                 backoff.until = Some((Instant::now() + delay.min(BACKOFF_MAX), cause.clone()));
                 Err(failed(cause))
@@ -339,7 +350,37 @@ impl Link {
         }
     }
 
-    async fn handshake(&self, attempt: u32) -> Result<Connection, ConnectError> {
+    async fn attempt(&self, backoff: &Backoff) -> Result<Connection, ConnectError> {
+        let endpoint = self.endpoint.get().ok_or(ConnectError::ShuttingDown)?;
+        let from_own_port = async |limit| {
+            let connected = tokio::time::timeout(limit, self.handshake(&endpoint, backoff.failures)).await;
+            connected.unwrap_or(Err(ConnectError::Timeout(limit)))
+        };
+        if backoff.timeouts < TIMEOUTS_BEFORE_EPHEMERAL_PORT {
+            return from_own_port(self.connect_timeout).await;
+        }
+        let from_ephemeral_port = async {
+            tokio::time::sleep(CONNECT_STAGGER.min(self.connect_timeout / 4)).await;
+            self.handshake(&self.endpoint.on_ephemeral_port().ok()?, backoff.failures).await.ok()
+        };
+        let ephemeral = tokio::select! {
+            biased;
+            connected = from_own_port(self.connect_timeout) => return connected,
+            Some(connection) = from_ephemeral_port => connection,
+        };
+        // The peer may have started between the two handshakes.
+        if let Ok(connection) = from_own_port(2 * (CONNECT_STAGGER + ephemeral.rtt())).await {
+            return Ok(connection);
+        }
+        tracing::info!(
+            peer = self.server_name,
+            addr = self.addr,
+            "connected from an ephemeral port, as the peer doesn't respond to this node's own"
+        );
+        Ok(ephemeral)
+    }
+
+    async fn handshake(&self, endpoint: &quinn::Endpoint, attempt: u32) -> Result<Connection, ConnectError> {
         let moved = self.peer.and_then(|id| {
             self.moved
                 .lock()
@@ -350,7 +391,6 @@ impl Link {
         });
         let addrs = tokio::net::lookup_host(moved.as_ref().unwrap_or(&self.addr)).await?;
         let v4 = self.endpoint.local_addr().is_ipv4();
-        let endpoint = self.endpoint.get().ok_or(ConnectError::ShuttingDown)?;
         let addrs: Vec<_> = addrs.filter(|a| a.is_ipv4() || !v4).collect();
         let connect = async |addr| {
             let connecting = endpoint.connect(addr, &self.server_name)?;
@@ -504,6 +544,85 @@ async fn first_success<T, E>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::net::endpoint::bind;
+    use crate::{ClusterKey, Peer, RaftConfig};
+    use std::net::SocketAddr;
+    use tokio::net::UdpSocket;
+
+    /// Connects through a relay that passes the packets which `admits` accepts. Source ports are numbered as they
+    /// appear, so 0 is the node's own. `admits` gets a packet's port, and how many have appeared. Returns the port that has
+    /// connected.
+    async fn connect_through(admits: impl Fn(usize, usize) -> bool + Send + 'static) -> usize {
+        let config = |id| {
+            let key = ClusterKey::from_bytes([1; 32]);
+            RaftConfig::new(id, "unused", ([127, 0, 0, 1], 0).into(), Peer::default(), key)
+        };
+        let (local, remote) = (Arc::new(bind(&config(1)).await.unwrap()), bind(&config(2)).await.unwrap());
+        let front = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
+        let (addr, target) = (front.local_addr().unwrap().to_string(), remote.local_addr());
+        // Each source has a socket of its own towards the peer, as in a NAT.
+        let flows = Arc::new(Mutex::new(Vec::<(SocketAddr, Arc<UdpSocket>)>::new()));
+        let relay_flows = flows.clone();
+        tokio::spawn(async move {
+            let mut packet = vec![0; 1 << 16];
+            while let Ok((len, source)) = front.recv_from(&mut packet).await {
+                let known = relay_flows.lock().unwrap().iter().position(|(it, _)| *it == source);
+                if known.is_none() {
+                    let back = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
+                    relay_flows.lock().unwrap().push((source, back.clone()));
+                    let front = front.clone();
+                    tokio::spawn(async move {
+                        let mut packet = vec![0; 1 << 16];
+                        while let Ok(len) = back.recv(&mut packet).await {
+                            let _ = front.send_to(&packet[..len], source).await;
+                        }
+                    });
+                }
+                let flows = relay_flows.lock().unwrap().clone();
+                let port = known.unwrap_or(flows.len() - 1);
+                if admits(port, flows.len()) {
+                    let _ = flows[port].1.send_to(&packet[..len], target).await;
+                }
+            }
+        });
+        let (sources, mut source) = tokio::sync::mpsc::unbounded_channel();
+        tokio::spawn(async move {
+            while let Some(incoming) = remote.get().unwrap().accept().await {
+                let sources = sources.clone();
+                tokio::spawn(async move {
+                    let connection = incoming.await.ok()?;
+                    let _stream = connection.accept_bi().await.ok()?;
+                    sources.send(connection.remote_address()).ok()
+                });
+            }
+        });
+        let link = Links::new(local, 1, Duration::from_millis(500), Arc::default()).to(
+            Some(2),
+            &addr,
+            Lane::Control,
+        );
+        let connected = async {
+            loop {
+                match link.open(StreamKind::Call).await {
+                    Ok(_stream) => return source.recv().await.unwrap(),
+                    Err(_) => tokio::time::sleep(BACKOFF_MIN).await,
+                }
+            }
+        };
+        let source = tokio::time::timeout(Duration::from_secs(60), connected).await.unwrap();
+        flows.lock().unwrap().iter().position(|(_, back)| back.local_addr().unwrap() == source).unwrap()
+    }
+
+    /// Regression: a peer behind a stale NAT entry never came back.
+    #[tokio::test]
+    async fn a_peer_that_never_hears_the_own_port_is_reached_from_another() {
+        assert_ne!(connect_through(|port, _| port > 0).await, 0);
+    }
+
+    #[tokio::test]
+    async fn a_firewall_may_admit_only_the_own_port_also_after_an_outage() {
+        assert_eq!(connect_through(|port, ports| port == 0 && ports > 2).await, 0);
+    }
 
     #[tokio::test]
     async fn a_dead_address_does_not_hide_the_next_one() {

@@ -178,9 +178,11 @@ pub(crate) async fn receive(
         peer,
         &leader_node.map_or_else(|| addr.to_string(), |at| at.raft_addr.clone()),
     );
-    // The leader may have moved since this node's membership, or since the snapshot's.
+    // The leader may have moved since this node's membership, or since the snapshot's. But the source address may have an
+    // ephemeral port (`link.rs`), so it is only a guess for a leader that this node can't reach.
     let listed = server.status.borrow().peers.get(&peer).map(|at| at.raft_addr.clone());
-    if listed.is_some_and(|listed| listed != addr.to_string()) {
+    let is_connected = server.links.silence(peer).is_some();
+    if !is_connected && listed.is_some_and(|listed| listed != addr.to_string()) {
         server.links.record_move(peer, &addr.to_string());
     }
     let task_server = server.clone();

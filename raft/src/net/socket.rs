@@ -46,7 +46,7 @@ pub(crate) struct Socket {
     state: UdpSocketState,
     /// Whether the last send found the socket buffer full.
     is_full: AtomicBool,
-    pub(crate) sent: Arc<Sent>,
+    sent: Arc<Sent>,
 }
 
 fn register(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSocket>> {
@@ -55,11 +55,11 @@ fn register(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSock
 }
 
 impl Socket {
-    /// Registers a bound socket with the current runtime.
-    pub(crate) fn new(socket: UdpSocket) -> io::Result<Socket> {
+    /// Registers a bound socket with the current runtime. Its traffic is added to `sent`.
+    pub(crate) fn new(socket: UdpSocket, sent: Arc<Sent>) -> io::Result<Socket> {
         let state = UdpSocketState::new((&socket).into())?;
         let fd = register(socket, Interest::READABLE)?;
-        Ok(Socket { fd, state, is_full: AtomicBool::new(false), sent: Arc::default() })
+        Ok(Socket { fd, state, is_full: AtomicBool::new(false), sent })
     }
 }
 
@@ -157,7 +157,7 @@ mod tests {
     #[tokio::test]
     async fn the_largest_burst_of_the_largest_packets_arrives() {
         let [from, to] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
-        let socket = Socket::new(from).unwrap();
+        let socket = Socket::new(from, Arc::default()).unwrap();
         let (packets, size) = (socket.max_transmit_segments(), usize::from(MAX_PACKET_BYTES));
         let (destination, contents) = (to.local_addr().unwrap(), &vec![7; packets * size]);
         socket
@@ -174,7 +174,7 @@ mod tests {
     async fn packets_arrive_after_full_batches_and_after_short_ones() {
         let [from, to] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
         from.connect(to.local_addr().unwrap()).unwrap();
-        let socket = Socket::new(to).unwrap();
+        let socket = Socket::new(to, Arc::default()).unwrap();
         let (mut buffer, mut meta) = ([[0; 8]; 2], [RecvMeta::default(); 2]);
         for packets in [5, 1, 2, 1] {
             (0..packets).for_each(|_| _ = from.send(b"packet").unwrap());
@@ -189,7 +189,7 @@ mod tests {
 
     #[tokio::test]
     async fn blocked_senders_wake_when_the_socket_is_writable() {
-        let socket = Arc::new(Socket::new(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap());
+        let socket = Arc::new(Socket::new(UdpSocket::bind("127.0.0.1:0").unwrap(), Arc::default()).unwrap());
         let mut senders = [(); 2].map(|()| socket.clone().create_io_poller());
         // A loopback socket's buffer never fills up, so set the flag directly.
         socket.is_full.store(true, Ordering::Relaxed);
