@@ -2,12 +2,12 @@
 //!
 //! The changed names are opened and their sizes noted, until no event intervenes. That is quick, as only small files are
 //! read meanwhile. The others are then read through their descriptors, up to those sizes. So an index never names a file
-//! that the cut lacks, however long storing takes. Only an overwrite in place can be newer than the cut; then the cut is
-//! taken again.
+//! that the cut lacks, however long storing takes. Only an overwrite in place can be newer than the cut; if other files
+//! have changed too, the cut is taken again.
 
 use super::attributes::Accounts;
 use super::chunks::FileExtent;
-use super::content::Unread;
+use super::content::{Consistency, Unread};
 use super::index::Indexed;
 use super::open::OpenFile;
 use super::progress::WorkProgress;
@@ -51,6 +51,8 @@ pub(super) struct SeenFile {
     pub is_unrestored: bool,
     /// Set if a process has it open for writing.
     pub open: Option<OpenFile>,
+    /// Whether it has changed too fast to be read in one state.
+    pub is_torn: bool,
 }
 
 pub(super) enum SeenExtents {
@@ -90,9 +92,26 @@ pub(super) fn take(cuts: &mut [Cut<'_>], transaction: &mut FileTransaction<'_>) 
         if !is_overwritten {
             break;
         }
+        cuts.iter_mut().for_each(|cut| cut.watcher.poll(cut.root));
+        if cuts.iter().map(|cut| cut.watcher.changed_in_place()).sum::<Option<usize>>() == Some(1) {
+            break;
+        }
         transaction.list_staged()?;
     }
     Ok(())
+}
+
+/// One read isn't atomic, so that of an open file is repeated until it gives the same bytes again.
+fn read_small(file: &LocalFile, is_open: bool) -> std::io::Result<Vec<u8>> {
+    let mut bytes = file.block(0)?;
+    for _ in 0..if is_open { MAX_ATTEMPTS } else { 0 } {
+        let again = file.block(0)?;
+        if again == bytes {
+            break;
+        }
+        bytes = again;
+    }
+    Ok(bytes)
 }
 
 impl<'a> Cut<'a> {
@@ -207,6 +226,7 @@ impl<'a> Cut<'a> {
             is_unsettled: !is_open && (is_racy || is_changed_link),
             is_unrestored: unrestored.is_some(),
             open: is_open.then(|| OpenFile::new(now)),
+            is_torn: false,
         };
         let is_unchanged = |base: &&Indexed| match change {
             ContentChange::Metadata => base.fingerprint.has_same_data(now),
@@ -222,7 +242,7 @@ impl<'a> Cut<'a> {
                     let file_system = self.watcher.open.file_system;
                     open.is_write_protected = file_system.write_protect(&file.handle, now, progress)?;
                 }
-                bytes = Some(file.block(0)?);
+                bytes = Some(read_small(&file, is_open)?);
             }
             self.unread.insert(name.to_owned(), Unread { file, change, bytes, base });
         }
@@ -237,11 +257,22 @@ impl<'a> Cut<'a> {
             let Some(CutEntry::Present(seen)) = self.seen.get_mut(&name) else { continue };
             let staged = unread.stage(&name, seen.open.as_mut(), self.root, self.watcher, transaction);
             let staged = staged.context(shown)?;
-            (seen.content, seen.extents) = (staged.content, SeenExtents::New(staged.extents));
-            if staged.is_torn || seen.open.as_ref().is_some_and(|open| open.is_partly_read) {
+            if staged.consistency != Consistency::Truncated {
+                (seen.content, seen.extents) = (staged.content, SeenExtents::New(staged.extents));
+            } else if let Some(stored) = unread.base.or_else(|| self.root.index.get(&name))
+                && stored.file.attributes.is_regular()
+            {
+                // An outdated version is better than a mixture.
+                (seen.content, seen.extents) = (stored.file.content, SeenExtents::Stored(stored.file.id));
+            }
+            seen.is_torn = matches!(staged.consistency, Consistency::Mixed | Consistency::Truncated);
+            // A small file may have shrunk before it was read.
+            let is_newer =
+                staged.consistency != Consistency::Inspected || seen.content.size < unread.file.size();
+            if is_newer || seen.open.as_ref().is_some_and(|open| open.is_partly_read) {
                 seen.fingerprint = seen.fingerprint.unverified();
             }
-            if staged.is_torn {
+            if is_newer {
                 self.watcher.mark(name, ContentChange::Replaced);
                 is_overwritten = true;
             }

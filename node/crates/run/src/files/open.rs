@@ -2,20 +2,20 @@
 //!
 //! Each flush compares their fingerprints. That proves a file unchanged only if it was
 //! [write-protected](FileSystem::write_protect) before it was last read. Even then, a page fault sets the times before
-//! its write happens, and may stall in between. So the fingerprint isn't trusted while the file changes without events.
+//! its write happens, and may stall in between. So the fingerprint isn't trusted for some time after a change without an
+//! event.
 //!
-//! | an open file | up to [`LARGE_FILE_BYTES`] | larger |
-//! |---|---|---|
-//! | has another fingerprint | is read | is read, or [only its end](super::content) |
-//! | has the same, which is trusted | is unchanged | is unchanged |
-//! | has the same, which isn't | is read at each flush | is compared in the background, and reported until that is done |
+//! A file with another fingerprint is read, or [only its end](super::content). If it has the same one, which isn't trusted,
+//! each flush reads it too, unless that would [cost too much](OpenFile::is_read_at_each_flush). It is then compared in the
+//! background, and reported until that is done.
 
 use super::blocks;
 use super::chunks::FileExtent;
 use super::file_system::FileSystem;
 use super::progress::WorkProgress;
 use super::root::{Found, Root};
-use super::rules::MAX_PATH_CHARS;
+use super::rules::{MAX_PATH_CHARS, Skip};
+use super::torn::TornFiles;
 use super::truncation::TruncationDetector;
 use super::version::{BLOCK_BYTES, Fingerprint, Sha256};
 use quire_node_core::apps::UnverifiedFile;
@@ -23,13 +23,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 /// Reading a larger file before each commit would take too long.
 pub(super) const LARGE_FILE_BYTES: u64 = 16 << 20;
+/// A larger file isn't read before each commit merely because it might be mapped. Most are logs.
+const CHEAP_FILE_BYTES: u64 = 1 << 20;
+/// How long a page fault may take.
+const FAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How much one step compares in the background. Commits wait meanwhile.
 const COMPARED_BYTES: u64 = 16 * BLOCK_BYTES;
 
 const LARGE: &str = "it is large and open for writing, so a change in its middle may be stored late";
+const TORN: &str = "it changes faster than it can be read, so a failover may get a damaged or outdated copy";
+const UNPROTECTED: &str =
+    "it is open for writing, and on this file system writes through a memory mapping may be stored late";
 const NO_LEASE: &str = "writes through a memory mapping may be stored late, also in similar files; \
                         run quire run as the file's owner, or with CAP_LEASE";
 const OVERLAY: &str =
@@ -40,19 +48,23 @@ const OTHER_FILE_SYSTEM: &str = "on this file system, writes through a memory ma
 pub(super) struct OpenFile {
     pub inode: u64,
     pub size: u64,
-    /// The hashes of its blocks, if it is large.
+    /// The hashes of its blocks.
     pub hashes: Vec<Sha256>,
     pub truncation: Option<TruncationDetector>,
     pub is_write_protected: bool,
     /// Whether only its end was read.
     pub is_partly_read: bool,
-    /// Whether it was changed in its middle, since it has been open and large.
+    /// Whether that read has found stored bytes changed.
     pub is_overwritten: bool,
+    /// Whether it was changed in its middle, since it has been open and large.
+    pub has_new_middle: bool,
+    /// Whether it was ever overwritten without an event.
+    is_mapped: bool,
     /// Its latest fingerprint, which may be newer than that read.
     fingerprint: Fingerprint,
-    /// Whether its last change has caused no event.
-    is_silent: bool,
-    /// How much of a large file is yet to be compared, and where that continues. It wraps around, so that a file which
+    /// When its last change was noticed, if that has caused no event.
+    silent_change_at: Option<Instant>,
+    /// How much of it is yet to be compared, and where that continues. It wraps around, so that a file which
     /// keeps growing is compared, too.
     unverified_bytes: u64,
     next_offset: u64,
@@ -69,8 +81,10 @@ impl OpenFile {
             is_write_protected: fingerprint.size == 0,
             is_partly_read: false,
             is_overwritten: false,
+            has_new_middle: false,
+            is_mapped: false,
             fingerprint,
-            is_silent: false,
+            silent_change_at: None,
             unverified_bytes: 0,
             next_offset: 0,
         }
@@ -81,7 +95,18 @@ impl OpenFile {
     }
 
     fn has_trusted_fingerprint(&self) -> bool {
-        self.is_write_protected && !self.is_silent
+        self.is_write_protected && self.silent_change_at.is_none()
+    }
+
+    fn is_read_at_each_flush(&self, file_system: FileSystem) -> bool {
+        if self.has_trusted_fingerprint() || self.is_large() {
+            return false;
+        }
+        // On such a file system, that ends once the file is idle.
+        file_system == FileSystem::WriteProtecting
+            || self.size <= CHEAP_FILE_BYTES
+            || self.silent_change_at.is_some()
+            || self.is_mapped
     }
 }
 
@@ -91,13 +116,14 @@ pub(super) struct OpenFiles {
     /// The files whose lease the kernel has refused for another reason than a writer.
     without_lease: BTreeSet<PathBuf>,
     last_compared: PathBuf,
+    pub torn: TornFiles,
 }
 
 impl OpenFiles {
     pub(super) fn new(root: &Root) -> io::Result<OpenFiles> {
-        let (files, without_lease, last_compared) = Default::default();
+        let (files, without_lease, last_compared, torn) = Default::default();
         let file_system = FileSystem::of(&root.tree.directory)?;
-        Ok(OpenFiles { file_system, files, without_lease, last_compared })
+        Ok(OpenFiles { file_system, files, without_lease, last_compared, torn })
     }
 
     pub(super) fn get(&self, name: &Path) -> Option<&OpenFile> {
@@ -110,18 +136,21 @@ impl OpenFiles {
 
     /// The files that each flush has to read.
     pub(super) fn untrusted(&self) -> impl Iterator<Item = &PathBuf> {
-        let files = self.files.iter().filter(|(_, file)| !file.is_large() && !file.has_trusted_fingerprint());
+        let files = self.files.iter().filter(|(_, file)| file.is_read_at_each_flush(self.file_system));
         files.map(|(name, _)| name)
     }
 
-    /// Records what was committed of a name. `None` if it isn't open.
-    pub(super) fn set(&mut self, name: PathBuf, file: Option<OpenFile>) {
+    /// Records what was committed of a name, by a flush that began at `began`. `None` if it isn't open.
+    pub(super) fn set(&mut self, name: PathBuf, file: Option<OpenFile>, began: Instant) {
         let previous = self.files.remove(&name);
         let Some(mut file) = file else { return };
         if let Some(previous) = previous.filter(|previous| previous.inode == file.inode) {
-            (file.is_silent, file.next_offset) = (previous.is_silent, previous.next_offset);
+            file.is_mapped = previous.is_mapped || previous.silent_change_at.is_some() && file.is_overwritten;
+            file.silent_change_at =
+                previous.silent_change_at.filter(|at| began.saturating_duration_since(*at) < FAULT_TIMEOUT);
+            file.next_offset = previous.next_offset;
         }
-        if file.is_large() && !file.has_trusted_fingerprint() {
+        if !file.has_trusted_fingerprint() && !file.is_read_at_each_flush(self.file_system) {
             file.unverified_bytes = file.size;
         }
         self.files.insert(name, file);
@@ -136,7 +165,7 @@ impl OpenFiles {
 
     pub(super) fn set_silent(&mut self, name: &Path, is_silent: bool) {
         if let Some(file) = self.files.get_mut(name) {
-            file.is_silent = is_silent;
+            file.silent_change_at = is_silent.then(Instant::now);
         }
     }
 
@@ -161,7 +190,7 @@ impl OpenFiles {
         changed
     }
 
-    /// Compares a part of one large file with what is stored. Returns its name if it differs.
+    /// Compares a part of one unverified file with what is stored. Returns its name if it differs.
     pub(super) fn compare_next(
         &mut self,
         root: &Root,
@@ -194,7 +223,9 @@ impl OpenFiles {
         let blocks = (start / BLOCK_BYTES) as usize..end.div_ceil(BLOCK_BYTES) as usize;
         if file.hashes.get(blocks) != Some(&hashes) {
             let has_same_fingerprint = Fingerprint::of(&local.handle.metadata()?) == file.fingerprint;
-            file.is_silent |= has_same_fingerprint && !file.is_partly_read;
+            if has_same_fingerprint && !file.is_partly_read {
+                file.silent_change_at = Some(Instant::now());
+            }
             return Ok(Some(name.clone()));
         }
         file.next_offset = if end == file.size { 0 } else { end };
@@ -204,19 +235,17 @@ impl OpenFiles {
         Ok(None)
     }
 
-    /// The mapped files that a failover is likely to damage.
-    pub(super) fn at_risk(&self) -> Vec<&PathBuf> {
-        let mut names = Vec::new();
+    /// The files that a failover is likely to damage.
+    pub(super) fn at_risk(&self) -> Vec<(&PathBuf, Skip)> {
+        let mut names = Vec::from_iter(self.torn.recurring().map(|name| (name, Skip::Torn)));
         for (name, file) in &self.files {
-            let misses_writes = self.file_system != FileSystem::WriteProtecting
-                && file.is_large()
-                && file.is_silent
-                && file.is_overwritten;
+            let misses_writes =
+                self.file_system != FileSystem::WriteProtecting && file.is_large() && file.is_mapped;
             // A database and its WAL change during a flush, so their stored copies may not fit together.
             let database = name.to_str().and_then(|name| name.strip_suffix("-shm"));
             let is_wal_index = database.is_some_and(|database| self.files.contains_key(Path::new(database)));
             if misses_writes || is_wal_index {
-                names.push(name);
+                names.push((name, Skip::Mapped));
             }
         }
         names
@@ -237,9 +266,10 @@ impl OpenFiles {
         if let Some(name) = self.without_lease.first() {
             entries.push(entry(&root.path.join(name), NO_LEASE));
         }
+        entries.extend(self.torn.current().map(|name| entry(&root.path.join(name), TORN)));
         for (name, file) in &self.files {
             if file.unverified_bytes > 0 {
-                entries.push(entry(&root.path.join(name), LARGE));
+                entries.push(entry(&root.path.join(name), if file.is_large() { LARGE } else { UNPROTECTED }));
             }
         }
         entries

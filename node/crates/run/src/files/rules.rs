@@ -26,7 +26,8 @@ pub(super) enum Skip {
     Owner,
     /// On a standby: the link to a database has its place.
     Linked,
-    /// Its content is stored, but a failover is [likely to damage it](super::open::OpenFiles::at_risk).
+    /// These two are stored, but a failover is [likely to damage them](super::open::OpenFiles::at_risk).
+    Torn,
     Mapped,
     MountPoint,
     /// Standbys use its name for themselves.
@@ -43,6 +44,10 @@ pub(super) enum Skip {
 }
 
 impl Skip {
+    fn is_at_risk(self) -> bool {
+        matches!(self, Skip::Torn | Skip::Mapped)
+    }
+
     pub(super) fn reason(self) -> &'static str {
         match self {
             Skip::Unreadable => "unreadable",
@@ -50,6 +55,9 @@ impl Skip {
                 "without its owner, group or ACL here: only root can restore another user's or group's file, and an ACL needs a file system that has them"
             }
             Skip::Linked => "a database's link here, but another file on the machine that runs the app",
+            Skip::Torn => {
+                "overwritten faster than it can be read, so a failover may get a damaged or outdated copy"
+            }
             Skip::Mapped => "written through a memory mapping; a SQLite database needs --db or --dir",
             Skip::MountPoint => "a mount point, which needs its own --files",
             Skip::Special | Skip::Socket => SPECIAL_FILE,
@@ -192,8 +200,8 @@ impl Rules {
     pub(super) fn record(&self, path: PathBuf, skip: Option<Skip>) {
         let mut skipped = lock(&self.skipped);
         let Some(skip) = skip.filter(|skip| *skip < Skip::Socket) else {
-            // Only `set_mapped` knows whether a mapping has ended.
-            if skipped.get(&path) != Some(&Skip::Mapped) {
+            // Only `set_at_risk` knows whether that has ended.
+            if !skipped.get(&path).is_some_and(|skip| skip.is_at_risk()) {
                 skipped.remove(&path);
             }
             return;
@@ -214,10 +222,10 @@ impl Rules {
         }
     }
 
-    /// Replaces the list of files with [`Skip::Mapped`].
-    pub(super) fn set_mapped(&self, paths: Vec<PathBuf>) {
-        lock(&self.skipped).retain(|path, skip| *skip != Skip::Mapped || paths.contains(path));
-        paths.into_iter().for_each(|path| self.record(path, Some(Skip::Mapped)));
+    /// Replaces the list of files that are at risk.
+    pub(super) fn set_at_risk(&self, paths: BTreeMap<PathBuf, Skip>) {
+        lock(&self.skipped).retain(|path, skip| !skip.is_at_risk() || paths.contains_key(path));
+        paths.into_iter().for_each(|(path, skip)| self.record(path, Some(skip)));
     }
 
     /// Whether anything at or below a path was unreadable.

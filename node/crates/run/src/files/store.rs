@@ -11,7 +11,7 @@ use super::transaction::{Diverged, FileTransaction, OwnerState};
 use super::watcher::{ContentChange, Watcher};
 use anyhow::bail;
 use quire_node_core::apps::{CostlyFile, UnverifiedFile};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -203,7 +203,8 @@ impl ActiveStore {
             index.commit(self.position.seq);
             for (name, entry) in cut.seen {
                 let CutEntry::Present(file) = entry else {
-                    cut.watcher.open.set(name, None);
+                    cut.watcher.open.torn.record(&name, false, began);
+                    cut.watcher.open.set(name, None, began);
                     continue;
                 };
                 if file.is_unsettled {
@@ -212,7 +213,8 @@ impl ActiveStore {
                 if file.open.is_some() {
                     largest_open = largest_open.max(Some((file.content.size, path.join(&name))));
                 }
-                cut.watcher.open.set(name, file.open);
+                cut.watcher.open.torn.record(&name, file.is_torn, began);
+                cut.watcher.open.set(name, file.open, began);
             }
         }
         if self.position.seq == seq {
@@ -224,23 +226,24 @@ impl ActiveStore {
         Ok(())
     }
 
-    /// Compares parts of large open files, updates the reports, and frees some space. Returns whether more can be freed.
+    /// Compares parts of unverified files, updates the reports, and frees some space. Returns whether more can be freed.
     pub(super) fn maintain(
         &mut self,
         roots: &[Root],
         table: &FileTable,
         progress: &WorkProgress,
     ) -> anyhow::Result<bool> {
-        let mut at_risk = Vec::new();
+        let mut at_risk = BTreeMap::new();
         for (root, watcher) in roots.iter().zip(&mut self.watchers) {
             if let Some(name) = watcher.open.compare_next(root, progress)? {
                 watcher.mark(name, ContentChange::Replaced);
             }
-            at_risk.extend(watcher.open.at_risk().into_iter().map(|name| root.path.join(name)));
+            watcher.open.torn.forget_old(Instant::now());
+            at_risk.extend(watcher.open.at_risk().into_iter().map(|(name, why)| (root.path.join(name), why)));
         }
         // The roots share their rules.
         if let Some(root) = roots.first() {
-            root.rules.set_mapped(at_risk);
+            root.rules.set_at_risk(at_risk);
         }
         if self.costs_since.elapsed() >= COST_PERIOD {
             let period = std::mem::replace(&mut self.costs_since, Instant::now()).elapsed();

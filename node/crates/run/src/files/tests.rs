@@ -306,7 +306,10 @@ fn holes_are_not_read() {
     let file = File::create(pair.path("f")).unwrap();
     file.set_len(64 * BLOCK_BYTES).unwrap();
     // The last block is always read.
-    assert_eq!(pair.cost(|_| file.write_all_at(b"data", 16 * BLOCK_BYTES).unwrap()), [1, 2 * BLOCK, BLOCK]);
+    assert_eq!(
+        pair.cost(move |_| file.write_all_at(b"data", 16 * BLOCK_BYTES).unwrap()),
+        [1, 2 * BLOCK, BLOCK]
+    );
 }
 
 #[test]

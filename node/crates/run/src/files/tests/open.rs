@@ -10,7 +10,7 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 /// The sizes at which storing changes its method, or once did.
@@ -155,8 +155,8 @@ fn follow_random_writers(mut pair: Pair, rng: &mut Rng, threshold: usize, steps:
             pair.run_in_background();
         } else if step == "commit" {
             if !pair.commit_keeps("f") {
-                let is_admitted =
-                    size > LARGE && (is_patched && has_grown || is_mapped && !pair.is_write_protecting());
+                let is_admitted = size > LARGE && is_patched && has_grown
+                    || size > THRESHOLDS[2] && is_mapped && !pair.is_write_protecting();
                 assert!(is_admitted && pair.is_unverified("f"), "a change is lost: {log:#?}");
                 pair.wait_in_background("the late change", |pair| pair.commit_keeps("f"));
             }
@@ -177,7 +177,7 @@ fn each_commit_keeps_random_changes_of_open_files() {
 fn each_commit_keeps_random_changes_of_open_files_on_tmpfs() {
     let rng = &mut Rng::new(seed());
     // A container's /dev/shm has no room for a large file and its copies.
-    for threshold in &THRESHOLDS[..2] {
+    for threshold in &THRESHOLDS[..3] {
         follow_random_writers(Pair::on_tmpfs(), rng, *threshold, 100);
     }
 }
@@ -273,13 +273,80 @@ fn a_large_mapped_file_is_a_fault_where_its_writes_are_missed() {
     let mut pair = Pair::on_tmpfs();
     File::create(pair.path("f")).unwrap().set_len(LARGE_FILE_BYTES + 1).unwrap();
     let mut writer = Writer::open(&pair.path("f"), false);
-    writer.write_mapped(LARGE / 2, b"first");
+    // Regression: a change of the first block didn't count.
+    writer.write_mapped(0, b"first");
     assert!(pair.commit_keeps("f") && pair.is_unverified("f") && pair.skipped().is_empty());
-    writer.write_mapped(LARGE / 2, b"second");
+    writer.write_mapped(0, b"second");
     pair.wait_in_background("the fault", |pair| pair.skipped() == [pair.path("f")]);
     assert!(pair.commit_keeps("f"));
     drop(writer);
     pair.wait_in_background("the close", |pair| pair.skipped().is_empty() && !pair.is_unverified("f"));
+}
+
+#[test]
+fn an_idle_log_is_reported_instead_of_read_where_times_prove_nothing() {
+    let mut pair = Pair::on_tmpfs();
+    fs::write(pair.path("f"), vec![1; 2 << 20]).unwrap();
+    let mut writer = Writer::open(&pair.path("f"), true);
+    pair.wait_in_background("an idle file", |pair| {
+        pair.commit_keeps("f") && pair.store.is_flushed(&pair.active, Instant::now())
+    });
+    assert!(pair.is_unverified("f"));
+    // The first write to a page changes the times, which shows that the file is mapped.
+    for text in [b"one", b"two"] {
+        writer.write_mapped(0, text);
+        assert!(pair.commit_keeps("f") && !pair.is_unverified("f"));
+    }
+}
+
+/// Regression: a file that changed during each read was stored as a mixture, without a report.
+#[test]
+fn a_file_that_changes_during_a_flush_is_stored_in_one_state_or_reported() {
+    const BLOCKS: usize = 6;
+    // Each state of the file has at most two generations in order, of which the newer comes first.
+    let is_state = |content: &[u8], truncates: bool| {
+        let marks =
+            content.chunks_exact(BLOCK).map(|block| u64::from_le_bytes(block[..8].try_into().unwrap()));
+        let marks = Vec::from_iter(marks);
+        let spread = marks.first().zip(marks.last()).map(|(first, last)| first.wrapping_sub(*last));
+        marks.iter().rev().is_sorted() && spread <= Some(u64::from(!truncates))
+    };
+    for kind in ["pwrite", "map", "rewrite"] {
+        let (mut pair, stop) = (Pair::new(), AtomicBool::new(false));
+        fs::write(pair.path("f"), vec![0; BLOCKS * BLOCK]).unwrap();
+        let mut writer = Writer::open(&pair.path("f"), false);
+        let write_generations = || {
+            for generation in (1_u64..).take_while(|_| !stop.load(Relaxed)) {
+                let mark = generation.to_le_bytes();
+                if kind == "rewrite" {
+                    writer.appender.set_len(0).unwrap();
+                    writer.appender.write_all(&mark.repeat(BLOCKS * BLOCK / 8)).unwrap();
+                }
+                for offset in (0..BLOCKS * BLOCK).step_by(BLOCK) {
+                    match kind {
+                        "pwrite" => writer.file.write_all_at(&mark, offset as u64).unwrap(),
+                        "map" => writer.write_mapped(offset, &mark),
+                        _ => {}
+                    }
+                }
+                std::thread::sleep(Duration::from_millis(generation % 20));
+            }
+        };
+        let mixtures = std::thread::scope(|scope| {
+            scope.spawn(write_generations);
+            let is_mixture = |_: &usize| {
+                pair.commit_keeps("f");
+                let stored = fs::read(pair.standby.path.join("f")).unwrap();
+                !is_state(&stored, kind == "rewrite") && (kind == "rewrite" || !pair.is_unverified("f"))
+            };
+            let mixtures =
+                std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| (0..12).filter(is_mixture).count()));
+            stop.store(true, Relaxed);
+            mixtures.unwrap()
+        });
+        assert_eq!(mixtures, 0, "{kind}");
+        assert!(pair.commit_keeps("f"), "{kind}");
+    }
 }
 
 #[test]
