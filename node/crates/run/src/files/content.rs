@@ -12,7 +12,7 @@ use super::blocks;
 use super::chunks::FileExtent;
 use super::file_system::FileSystem;
 use super::index::Indexed;
-use super::open::{LARGE_FILE_BYTES, OpenFile};
+use super::open::{LARGE_FILE_BYTES, OpenFileState};
 use super::root::{LocalFile, Root};
 use super::transaction::FileTransaction;
 use super::truncation::TruncationDetector;
@@ -97,7 +97,7 @@ impl Unread {
     pub(super) fn stage(
         &self,
         name: &Path,
-        mut open: Option<&mut OpenFile>,
+        mut open: Option<&mut OpenFileState>,
         root: &Root,
         watcher: &mut Watcher,
         transaction: &mut FileTransaction<'_>,

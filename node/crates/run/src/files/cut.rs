@@ -9,7 +9,7 @@ use super::attributes::Accounts;
 use super::chunks::FileExtent;
 use super::content::{Consistency, Unread};
 use super::index::Indexed;
-use super::open::OpenFile;
+use super::open::OpenFileState;
 use super::progress::WorkProgress;
 use super::root::{Found, LocalFile, Root};
 use super::rules::Skip;
@@ -50,7 +50,7 @@ pub(super) struct SeenFile {
     /// Whether `attributes` are the stored ones, which this machine couldn't give it.
     pub is_unrestored: bool,
     /// Set if a process has it open for writing.
-    pub open: Option<OpenFile>,
+    pub open: Option<OpenFileState>,
     /// Whether it has changed too fast to be read in one state.
     pub is_torn: bool,
 }
@@ -225,7 +225,7 @@ impl<'a> Cut<'a> {
             extents: SeenExtents::New(Vec::new()),
             is_unsettled: !is_open && (is_racy || is_changed_link),
             is_unrestored: unrestored.is_some(),
-            open: is_open.then(|| OpenFile::new(now)),
+            open: is_open.then(|| OpenFileState::new(now)),
             is_torn: false,
         };
         let is_unchanged = |base: &&Indexed| match change {

@@ -6,7 +6,7 @@
 //! event.
 //!
 //! A file with another fingerprint is read, or [only its end](super::content). If it has the same one, which isn't trusted,
-//! each flush reads it too, unless that would [cost too much](OpenFile::is_read_at_each_flush). It is then compared in the
+//! each flush reads it too, unless that would [cost too much](OpenFileState::is_read_at_each_flush). It is then compared in the
 //! background, and reported until that is done.
 
 use super::blocks;
@@ -45,7 +45,7 @@ const OVERLAY: &str =
 const OTHER_FILE_SYSTEM: &str = "on this file system, writes through a memory mapping may be stored late";
 
 /// An open file, as it was last read.
-pub(super) struct OpenFile {
+pub(super) struct OpenFileState {
     pub inode: u64,
     pub size: u64,
     /// The hashes of its blocks.
@@ -70,9 +70,9 @@ pub(super) struct OpenFile {
     next_offset: u64,
 }
 
-impl OpenFile {
-    pub(super) fn new(fingerprint: Fingerprint) -> OpenFile {
-        OpenFile {
+impl OpenFileState {
+    pub(super) fn new(fingerprint: Fingerprint) -> OpenFileState {
+        OpenFileState {
             inode: fingerprint.inode,
             size: fingerprint.size,
             hashes: Vec::new(),
@@ -112,7 +112,7 @@ impl OpenFile {
 
 pub(super) struct OpenFiles {
     pub file_system: FileSystem,
-    files: BTreeMap<PathBuf, OpenFile>,
+    files: BTreeMap<PathBuf, OpenFileState>,
     /// The files whose lease the kernel has refused for another reason than a writer.
     without_lease: BTreeSet<PathBuf>,
     last_compared: PathBuf,
@@ -126,7 +126,7 @@ impl OpenFiles {
         Ok(OpenFiles { file_system, files, without_lease, last_compared, torn })
     }
 
-    pub(super) fn get(&self, name: &Path) -> Option<&OpenFile> {
+    pub(super) fn get(&self, name: &Path) -> Option<&OpenFileState> {
         self.files.get(name)
     }
 
@@ -141,7 +141,7 @@ impl OpenFiles {
     }
 
     /// Records what was committed of a name, by a flush that began at `began`. `None` if it isn't open.
-    pub(super) fn set(&mut self, name: PathBuf, file: Option<OpenFile>, began: Instant) {
+    pub(super) fn set(&mut self, name: PathBuf, file: Option<OpenFileState>, began: Instant) {
         let previous = self.files.remove(&name);
         let Some(mut file) = file else { return };
         if let Some(previous) = previous.filter(|previous| previous.inode == file.inode) {
