@@ -19,7 +19,7 @@ use super::truncation::TruncationDetector;
 use super::version::{BLOCK_BYTES, FileContent, Fingerprint, Sha256, ZERO_BLOCK, sha256};
 use super::watcher::{ContentChange, Watcher};
 use crate::system::procfs::write_descriptors;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
@@ -36,6 +36,8 @@ const MAX_BUFFERED_BYTES: usize = LARGE_FILE_BYTES as usize + BLOCK_BYTES as usi
 const MIN_PASSES: usize = 3;
 const MAX_PASSES: usize = 64;
 const MAX_PASS_BYTES: u64 = 128 << 20;
+/// A file whose zeros are merely being filled gets fewer, as a download may last long.
+const MAX_FILLED_PASSES: usize = 4;
 
 /// A file whose content is yet to be stored.
 pub(super) struct Unread {
@@ -62,6 +64,8 @@ pub(super) enum Consistency {
     Later,
     /// None, as it was overwritten during each pass. Each block is at least as new as the inspected state.
     Mixed,
+    /// The same, but only zeros were overwritten, as in a preallocated file.
+    Filled,
     /// None, as it was truncated during the last pass. Nothing is staged.
     Truncated,
 }
@@ -73,6 +77,8 @@ struct Pass {
     hashes: Vec<Sha256>,
     /// Whether it lacks any byte of the extents that it was compared with.
     is_overwritten: bool,
+    /// Whether any of those bytes is known not to have been a trailing zero of its block.
+    has_replaced_data: bool,
     /// Whether the file was truncated meanwhile.
     is_truncated: bool,
     truncation: Option<TruncationDetector>,
@@ -86,6 +92,8 @@ struct PassReader<'a, 'b> {
     transaction: &'a mut FileTransaction<'b>,
     chunks: Vec<(Sha256, Vec<u8>)>,
     buffered_bytes: usize,
+    /// By offset, the blocks that a pass has found overwritten: their size without trailing zeros, and its checksum.
+    data: HashMap<u64, (usize, u32)>,
 }
 
 fn end_of(extents: &[FileExtent]) -> u64 {
@@ -128,8 +136,15 @@ impl Unread {
                 file_system.write_protect(&self.file.handle, before, transaction.progress)?;
         }
 
-        let mut reader =
-            PassReader { unread: self, root, watcher, transaction, chunks: Vec::new(), buffered_bytes: 0 };
+        let mut reader = PassReader {
+            unread: self,
+            root,
+            watcher,
+            transaction,
+            chunks: Vec::new(),
+            buffered_bytes: 0,
+            data: HashMap::new(),
+        };
         let skipped_blocks = if reads_only_end { old_blocks.len() } else { 0 };
         let first = reader.read(&old, skipped_blocks, self.file.size(), truncation)?;
         let is_overwritten = first.is_overwritten;
@@ -137,8 +152,8 @@ impl Unread {
         let after = Fingerprint::of(&self.file.handle.metadata()?);
         let has_changed = !before.has_same_data(after);
         let may_have_changed = has_changed || open.as_ref().is_some_and(|open| !open.is_write_protected);
-        // A new file has nothing to be compared with. A large one that grows is left to the next flush.
-        let is_new = old.is_empty() && before.size <= LARGE_FILE_BYTES;
+        // A new file has nothing to be compared with.
+        let is_new = old.is_empty();
         let may_be_mixed = first.is_truncated
             || may_have_changed && (is_overwritten || is_new)
             || has_changed && after.size <= before.size;
@@ -203,6 +218,7 @@ impl PassReader<'_, '_> {
     fn read_until_stable(&mut self, mut previous: Pass) -> anyhow::Result<(Pass, Consistency)> {
         let (inspected, read_bytes) = (&self.unread.file.metadata, &self.transaction.progress.read_bytes);
         let (mut passes, read_before) = (1, read_bytes.load(Relaxed));
+        let mut has_replaced_data = false;
         loop {
             let now = self.unread.file.handle.metadata()?;
             let pass =
@@ -218,8 +234,14 @@ impl PassReader<'_, '_> {
                 return Ok((pass, if is_inspected { Consistency::Inspected } else { Consistency::Later }));
             }
             let has_read_much = read_bytes.load(Relaxed) - read_before >= MAX_PASS_BYTES;
-            if passes >= MAX_PASSES || passes >= MIN_PASSES && has_read_much {
-                let consistency = if pass.is_truncated { Consistency::Truncated } else { Consistency::Mixed };
+            has_replaced_data |= pass.has_replaced_data || pass.is_truncated;
+            let max_passes = if has_replaced_data { MAX_PASSES } else { MAX_FILLED_PASSES };
+            if passes >= max_passes || passes >= MIN_PASSES && has_read_much {
+                let consistency = match (pass.is_truncated, has_replaced_data) {
+                    (true, _) => Consistency::Truncated,
+                    (false, true) => Consistency::Mixed,
+                    (false, false) => Consistency::Filled,
+                };
                 return Ok((pass, consistency));
             }
             previous = pass;
@@ -238,6 +260,7 @@ impl PassReader<'_, '_> {
         let mut extents = old[..skipped_blocks].to_vec();
         let mut hashes: Vec<_> = extents.iter().map(|extent| extent.hash).collect();
         let mut is_overwritten = size < end_of(old);
+        let mut has_replaced_data = is_overwritten;
         progress.reread_bytes.fetch_add(old.len() as u64 * EXTENT_COST_BYTES, Relaxed);
         let old_from = |start| &old[old.partition_point(|extent| extent.start < start)..];
         let is_changed = |block: &FileExtent| old_from(block.start).first() != Some(block);
@@ -245,7 +268,10 @@ impl PassReader<'_, '_> {
             let (start, block) = (whole.start, read.unwrap_or_else(|| &ZERO_BLOCK.1));
             let mut kept = unchanged_prefix(old_from(start), &whole, block);
             let unchanged_end = end_of(kept).max(start);
-            is_overwritten |= unchanged_end < end_of(old).min(start + whole.size);
+            if unchanged_end < end_of(old).min(start + whole.size) {
+                is_overwritten = true;
+                has_replaced_data |= self.record_overwritten(start, block);
+            }
             // A full block is never in pieces.
             if is_changed(&whole) && (whole.size == BLOCK_BYTES || kept.len() >= MAX_TAIL_EXTENTS) {
                 kept = &[];
@@ -274,7 +300,17 @@ impl PassReader<'_, '_> {
             }
         }
         let is_truncated = end_of(&extents) < size || truncation.as_ref().is_some_and(|it| !it.is_intact());
-        Ok(Pass { extents, hashes, is_overwritten, is_truncated, truncation })
+        Ok(Pass { extents, hashes, is_overwritten, has_replaced_data, is_truncated, truncation })
+    }
+
+    /// Records a block that was overwritten. Returns whether it has lost data since the last time.
+    fn record_overwritten(&mut self, start: u64, block: &[u8]) -> bool {
+        let size = size_without_trailing_zeros(block);
+        let Some((old_size, old_checksum)) = self.data.insert(start, (size, crc32fast::hash(&block[..size])))
+        else {
+            return false;
+        };
+        block.get(..old_size).is_none_or(|data| crc32fast::hash(data) != old_checksum)
     }
 
     fn add_chunk(&mut self, hash: Sha256, bytes: &[u8]) -> anyhow::Result<()> {
@@ -303,6 +339,15 @@ impl PassReader<'_, '_> {
         self.watcher.read_events(self.root);
         Ok(())
     }
+}
+
+fn size_without_trailing_zeros(mut block: &[u8]) -> usize {
+    for zeros in [&[0; 4096][..], &[0; 64], &[0]] {
+        while let Some(rest) = block.strip_suffix(zeros) {
+            block = rest;
+        }
+    }
+    block.len()
 }
 
 /// Those of the `old` extents with which a block still begins.

@@ -51,8 +51,7 @@ pub(super) struct SeenFile {
     pub is_unrestored: bool,
     /// Set if a process has it open for writing.
     pub open: Option<OpenFileState>,
-    /// Whether it has changed too fast to be read in one state.
-    pub is_torn: bool,
+    pub consistency: Consistency,
 }
 
 pub(super) enum SeenExtents {
@@ -226,7 +225,7 @@ impl<'a> Cut<'a> {
             is_unsettled: !is_open && (is_racy || is_changed_link),
             is_unrestored: unrestored.is_some(),
             open: is_open.then(|| OpenFileState::new(now)),
-            is_torn: false,
+            consistency: Consistency::Inspected,
         };
         let is_unchanged = |base: &&Indexed| match change {
             ContentChange::Metadata => base.fingerprint.has_same_data(now),
@@ -265,7 +264,7 @@ impl<'a> Cut<'a> {
                 // An outdated version is better than a mixture.
                 (seen.content, seen.extents) = (stored.file.content, SeenExtents::Stored(stored.file.id));
             }
-            seen.is_torn = matches!(staged.consistency, Consistency::Mixed | Consistency::Truncated);
+            seen.consistency = staged.consistency;
             // A small file may have shrunk before it was read.
             let is_newer =
                 staged.consistency != Consistency::Inspected || seen.content.size < unread.file.size();

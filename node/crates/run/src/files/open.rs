@@ -38,8 +38,8 @@ const LARGE: &str = "it is large and open for writing, so a change in its middle
 const TORN: &str = "it changes faster than it can be read, so a failover may get a damaged or outdated copy";
 const UNPROTECTED: &str =
     "it is open for writing, and on this file system writes through a memory mapping may be stored late";
-const NO_LEASE: &str = "writes through a memory mapping may be stored late, also in similar files; \
-                        run quire run as the file's owner, or with CAP_LEASE";
+const NO_LEASE: &str = "writes through a memory mapping to other users' files may be stored late; \
+                        run quire run as their owner, or with CAP_LEASE";
 const OVERLAY: &str =
     "on overlayfs, writes through a memory mapping may be stored late once the file is closed; use a volume";
 const OTHER_FILE_SYSTEM: &str = "on this file system, writes through a memory mapping may be stored late";
@@ -244,8 +244,10 @@ impl OpenFiles {
             // A database and its WAL change during a flush, so their stored copies may not fit together.
             let database = name.to_str().and_then(|name| name.strip_suffix("-shm"));
             let is_wal_index = database.is_some_and(|database| self.files.contains_key(Path::new(database)));
-            if misses_writes || is_wal_index {
+            if misses_writes {
                 names.push((name, Skip::Mapped));
+            } else if is_wal_index {
+                names.push((name, Skip::WalIndex));
             }
         }
         names
@@ -263,8 +265,8 @@ impl OpenFiles {
             FileSystem::Overlay => entries.push(entry(&root.path, OVERLAY)),
             FileSystem::Other => entries.push(entry(&root.path, OTHER_FILE_SYSTEM)),
         }
-        if let Some(name) = self.without_lease.first() {
-            entries.push(entry(&root.path.join(name), NO_LEASE));
+        if !self.without_lease.is_empty() {
+            entries.push(entry(&root.path, NO_LEASE));
         }
         entries.extend(self.torn.current().map(|name| entry(&root.path.join(name), TORN)));
         for (name, file) in &self.files {

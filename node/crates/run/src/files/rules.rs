@@ -26,9 +26,10 @@ pub(super) enum Skip {
     Owner,
     /// On a standby: the link to a database has its place.
     Linked,
-    /// These two are stored, but a failover is [likely to damage them](super::open::OpenFiles::at_risk).
+    /// These three are stored, but a failover is [likely to damage them](super::open::OpenFiles::at_risk).
     Torn,
     Mapped,
+    WalIndex,
     MountPoint,
     /// Standbys use its name for themselves.
     Reserved,
@@ -45,7 +46,7 @@ pub(super) enum Skip {
 
 impl Skip {
     fn is_at_risk(self) -> bool {
-        matches!(self, Skip::Torn | Skip::Mapped)
+        matches!(self, Skip::Torn | Skip::Mapped | Skip::WalIndex)
     }
 
     pub(super) fn reason(self) -> &'static str {
@@ -58,7 +59,10 @@ impl Skip {
             Skip::Torn => {
                 "overwritten faster than it can be read, so a failover may get a damaged or outdated copy"
             }
-            Skip::Mapped => "written through a memory mapping; a SQLite database needs --db or --dir",
+            Skip::Mapped => {
+                "written through a memory mapping, which only ext4, XFS, Btrfs and F2FS report in time"
+            }
+            Skip::WalIndex => "written through a memory mapping; a SQLite database needs --db or --dir",
             Skip::MountPoint => "a mount point, which needs its own --files",
             Skip::Special | Skip::Socket => SPECIAL_FILE,
             Skip::Reserved => "named like Quire's own files",

@@ -1,5 +1,6 @@
 //! Stores the active machine's changes in the database: takes a cut, publishes it, and updates the indexes.
 
+use super::content::Consistency;
 use super::cut::{self, Cut, CutEntry};
 use super::index::Indexed;
 use super::progress::WorkProgress;
@@ -203,7 +204,7 @@ impl ActiveStore {
             index.commit(self.position.seq);
             for (name, entry) in cut.seen {
                 let CutEntry::Present(file) = entry else {
-                    cut.watcher.open.torn.record(&name, false, began);
+                    cut.watcher.open.torn.record(&name, Consistency::Inspected, began);
                     cut.watcher.open.set(name, None, began);
                     continue;
                 };
@@ -213,7 +214,7 @@ impl ActiveStore {
                 if file.open.is_some() {
                     largest_open = largest_open.max(Some((file.content.size, path.join(&name))));
                 }
-                cut.watcher.open.torn.record(&name, file.is_torn, began);
+                cut.watcher.open.torn.record(&name, file.consistency, began);
                 cut.watcher.open.set(name, file.open, began);
             }
         }

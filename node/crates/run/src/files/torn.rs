@@ -1,5 +1,6 @@
 //! The files that change too fast to be [read in one state](super::content).
 
+use super::content::Consistency;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -21,13 +22,20 @@ struct TornReads {
 
 impl TornFiles {
     /// Records how the committed content of a name was read.
-    pub(super) fn record(&mut self, name: &Path, is_torn: bool, now: Instant) {
-        if is_torn {
-            let count = self.0.get(name).map_or(0, |reads| reads.count).saturating_add(1);
-            self.0.insert(name.to_owned(), TornReads { count, last_at: now, is_stored: true });
-        } else if let Some(reads) = self.0.get_mut(name) {
-            reads.is_stored = false;
-        }
+    pub(super) fn record(&mut self, name: &Path, consistency: Consistency, now: Instant) {
+        let added = match consistency {
+            Consistency::Mixed | Consistency::Truncated => 1,
+            // No earlier data is at risk.
+            Consistency::Filled => 0,
+            Consistency::Inspected | Consistency::Later => {
+                if let Some(reads) = self.0.get_mut(name) {
+                    reads.is_stored = false;
+                }
+                return;
+            }
+        };
+        let count = self.0.get(name).map_or(0, |reads| reads.count).saturating_add(added);
+        self.0.insert(name.to_owned(), TornReads { count, last_at: now, is_stored: true });
     }
 
     pub(super) fn forget_old(&mut self, now: Instant) {
@@ -53,7 +61,7 @@ mod tests {
     fn a_file_is_a_fault_while_its_reads_keep_being_torn() {
         let (mut files, name, now) = (TornFiles::default(), Path::new("f"), Instant::now());
         let mut record = |is_torn, now| {
-            files.record(name, is_torn, now);
+            files.record(name, if is_torn { Consistency::Mixed } else { Consistency::Later }, now);
             files.forget_old(now);
             (files.current().count(), files.recurring().count())
         };

@@ -179,9 +179,9 @@ fn a_file_is_reported_while_its_writers_can_not_be_known() {
     std::os::unix::fs::lchown(pair.path("foreign"), Some(61_234), None).unwrap();
     without_capabilities(move || {
         pair.flush();
-        assert!(pair.is_unverified("foreign"));
+        assert!(pair.is_unverified(""));
         fs::remove_file(pair.path("foreign")).unwrap();
         pair.flush();
-        assert!(!pair.is_unverified("foreign"));
+        assert!(!pair.is_unverified(""));
     });
 }

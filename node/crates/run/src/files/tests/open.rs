@@ -299,54 +299,84 @@ fn an_idle_log_is_reported_instead_of_read_where_times_prove_nothing() {
     }
 }
 
-/// Regression: a file that changed during each read was stored as a mixture, without a report.
+/// Runs `work` while another thread calls `write` with 1, 2, 3 and so on. The first call has ended by then.
+fn while_writing<T>(mut write: impl FnMut(u64) + Send, work: impl FnOnce() -> T) -> T {
+    struct StopOnDrop<'a>(&'a AtomicBool);
+    impl Drop for StopOnDrop<'_> {
+        fn drop(&mut self) {
+            self.0.store(true, Relaxed);
+        }
+    }
+    let stop = AtomicBool::new(false);
+    write(1);
+    std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&stop);
+        scope.spawn(|| (2..).take_while(|_| !stop.load(Relaxed)).for_each(write));
+        work()
+    })
+}
+
+/// Regression: a file that changed during each read was stored as a mixture, without a report. So was a new, large one that
+/// also grew.
 #[test]
 fn a_file_that_changes_during_a_flush_is_stored_in_one_state_or_reported() {
-    const BLOCKS: usize = 6;
-    // Each state of the file has at most two generations in order, of which the newer comes first.
-    let is_state = |content: &[u8], truncates: bool| {
-        let marks =
-            content.chunks_exact(BLOCK).map(|block| u64::from_le_bytes(block[..8].try_into().unwrap()));
-        let marks = Vec::from_iter(marks);
-        let spread = marks.first().zip(marks.last()).map(|(first, last)| first.wrapping_sub(*last));
-        marks.iter().rev().is_sorted() && spread <= Some(u64::from(!truncates))
-    };
-    for kind in ["pwrite", "map", "rewrite"] {
-        let (mut pair, stop) = (Pair::new(), AtomicBool::new(false));
-        fs::write(pair.path("f"), vec![0; BLOCKS * BLOCK]).unwrap();
+    for (kind, blocks, commits) in [("pwrite", 6, 12), ("map", 6, 12), ("rewrite", 6, 12), ("grow", 70, 1)] {
+        let mut pair = Pair::new();
+        fs::write(pair.path("f"), vec![0; blocks * BLOCK]).unwrap();
         let mut writer = Writer::open(&pair.path("f"), false);
-        let write_generations = || {
-            for generation in (1_u64..).take_while(|_| !stop.load(Relaxed)) {
-                let mark = generation.to_le_bytes();
-                if kind == "rewrite" {
-                    writer.appender.set_len(0).unwrap();
-                    writer.appender.write_all(&mark.repeat(BLOCKS * BLOCK / 8)).unwrap();
-                }
-                for offset in (0..BLOCKS * BLOCK).step_by(BLOCK) {
-                    match kind {
-                        "pwrite" => writer.file.write_all_at(&mark, offset as u64).unwrap(),
-                        "map" => writer.write_mapped(offset, &mark),
-                        _ => {}
-                    }
-                }
-                std::thread::sleep(Duration::from_millis(generation % 20));
+        // It marks each block with the generation, from the first to the last.
+        let write_generation = |generation: u64| {
+            let mark = generation.to_le_bytes();
+            if kind == "rewrite" {
+                writer.appender.set_len(0).unwrap();
+                writer.appender.write_all(&mark.repeat(blocks * BLOCK / 8)).unwrap();
+            } else if kind == "grow" {
+                writer.appender.write_all(&mark).unwrap();
             }
+            for offset in (0..blocks * BLOCK).step_by(BLOCK) {
+                match kind {
+                    "pwrite" | "grow" => writer.file.write_all_at(&mark, offset as u64).unwrap(),
+                    "map" => writer.write_mapped(offset, &mark),
+                    _ => {}
+                }
+            }
+            std::thread::sleep(Duration::from_millis(generation % 20));
         };
-        let mixtures = std::thread::scope(|scope| {
-            scope.spawn(write_generations);
-            let is_mixture = |_: &usize| {
+        while_writing(write_generation, || {
+            for _ in 0..commits {
                 pair.commit_keeps("f");
                 let stored = fs::read(pair.standby.path.join("f")).unwrap();
-                !is_state(&stored, kind == "rewrite") && (kind == "rewrite" || !pair.is_unverified("f"))
-            };
-            let mixtures =
-                std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| (0..12).filter(is_mixture).count()));
-            stop.store(true, Relaxed);
-            mixtures.unwrap()
+                let mark = |block: &[u8]| u64::from_le_bytes(block[..8].try_into().unwrap());
+                let mut marks = Vec::from_iter(stored.chunks_exact(BLOCK).map(mark));
+                marks.dedup();
+                let is_right = match marks[..] {
+                    [] | [_] => true,
+                    _ if kind == "rewrite" => false,
+                    [newer, older] if newer == older + 1 => true,
+                    _ => pair.is_unverified("f"),
+                };
+                assert!(is_right, "{kind}: {marks:?}");
+            }
         });
-        assert_eq!(mixtures, 0, "{kind}");
         assert!(pair.commit_keeps("f"), "{kind}");
     }
+}
+
+/// Regression: a download into a preallocated file made the status fail.
+#[test]
+fn a_file_that_is_being_filled_is_no_fault() {
+    let mut pair = Pair::new();
+    let file = File::create(pair.path("f")).unwrap();
+    file.set_len(2 * LARGE_FILE_BYTES).unwrap();
+    // This part makes each pass long.
+    file.write_all_at(&vec![1; LARGE], 0).unwrap();
+    let fill = |n: u64| {
+        file.write_all_at(&[1], LARGE_FILE_BYTES + n).unwrap();
+        std::thread::sleep(Duration::from_micros(20));
+    };
+    while_writing(fill, || (0..5).for_each(|_| pair.run_in_background()));
+    assert_eq!(pair.skipped(), [""; 0].map(PathBuf::from));
+    assert!(pair.commit_keeps("f"));
 }
 
 #[test]
