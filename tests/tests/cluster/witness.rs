@@ -366,17 +366,26 @@ fn an_outage_of_the_store_prevents_only_the_failover() {
 }
 
 #[test]
-fn a_peer_with_a_slow_disk_is_reported_and_keeps_its_vote() {
+fn a_follower_with_a_slow_disk_is_reported_and_keeps_its_vote() {
+    slow_down(2);
+}
+
+#[test]
+fn a_leader_with_a_slow_disk_is_reported() {
+    slow_down(1);
+}
+
+fn slow_down(id: u64) {
     let mut pair = Pair::prepare(&[CALM, "--witness --leader 1"]);
     let dir = pair.test.dir.path().to_owned();
     let disk = Disk::create(dir.join("control")).unwrap();
-    let environment = disk.environment(&disk::build(&dir).unwrap(), &pair.test.node(2).dir);
-    pair.test.node_mut(2).env.extend(environment);
+    let environment = disk.environment(&disk::build(&dir).unwrap(), &pair.test.node(id).dir);
+    pair.test.node_mut(id).env.extend(environment);
     pair.test.cluster.start().unwrap();
     pair.assert_whole(1);
     disk.set_latency(Duration::from_millis(700), Duration::ZERO).unwrap();
     let says = |text: &str| pair.try_write(1) && pair.command(1, "status").contains(text);
-    pair.test.wait("the finding", || says("ms for it, as its disk takes"));
+    pair.test.wait("the finding", || says(&format!("node m{id}: every commit waits")));
     pair.test.wait_voters(&[1, 2]);
     disk.set_latency(Duration::ZERO, Duration::ZERO).unwrap();
     pair.test.wait("its end", || says(READY));

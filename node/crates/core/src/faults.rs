@@ -111,7 +111,7 @@ causes! {
     /// A member doesn't get the leader's entries in time.
     LogBehind: Node, Degraded;
     /// One of two voters slows every commit.
-    PeerSlow: Node, Degraded;
+    VoterSlow: Node, Degraded;
     /// Raft has stopped after a fatal error.
     RaftStopped: Node, Degraded;
     /// The node is shutting down.

@@ -4,7 +4,9 @@ use crate::cluster::lifecycle::{self, Restorer};
 use crate::cluster::{announce, catch_up, clocks, holders, membership, names, settings};
 use crate::db::context::MaintenanceRequests;
 use crate::gate::takeover;
-use crate::maintenance::{checkpointer, disk, leadership, members, progress, repair, runs, seeds, slow_peer};
+use crate::maintenance::{
+    checkpointer, disk, leadership, members, progress, repair, runs, seeds, slow_voter,
+};
 use crate::node::Node;
 use crate::runtime::holds;
 use crate::witness;
@@ -52,7 +54,7 @@ impl RunningNode {
         running.spawn(progress::run(node.clone()));
         running.spawn(members::sample_log(node.clone()));
         running.spawn(members::remove_dead(node.clone()));
-        running.spawn(slow_peer::watch(node.clone()));
+        running.spawn(slow_voter::watch(node.clone()));
         running.spawn(clocks::run(Arc::downgrade(&node)));
         running.spawn(settings::follow(node.clone()));
         running.spawn(witness::run(node.clone()));

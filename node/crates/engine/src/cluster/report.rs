@@ -56,8 +56,8 @@ pub struct MemberReport {
     pub uncommitted_ms: u64,
     /// On the leader: the age of the oldest entry that a member lacks, for those that lack any.
     pub lag_ms: BTreeMap<NodeId, u64>,
-    /// On the leader of a pair: how long the other voter takes to acknowledge an entry, if it is slow for all of them.
-    pub slow_peer_ms: Option<u64>,
+    /// On the leader of a pair: how long an entry waits for its commit, if all of them wait long.
+    pub slow_commit_ms: Option<u64>,
     /// How long the latest syncs of its log have taken.
     pub sync_ms: Option<u64>,
     /// The cluster setting `pipeline`.
@@ -179,9 +179,9 @@ fn own_report(node: &Node) -> MemberReport {
     let unreachable = lock(&node.names.unreachable).clone();
     let Headroom { disk, certificate_expiry } = *lock(&node.headroom);
     let witness = lock(&node.witness).clone();
-    let slow_peer = lock(&node.ack_times).slow(clock::now());
+    let slow_commit = lock(&node.commit_times).slow(clock::now());
     MemberReport {
-        slow_peer_ms: slow_peer.map(|time| time.as_millis() as u64),
+        slow_commit_ms: slow_commit.map(|time| time.as_millis() as u64),
         sync_ms: Some(node.sync_ms.load(Relaxed)),
         disk,
         witness,

@@ -11,7 +11,7 @@
 //! | [`repair`] | scrubs and repairs databases |
 //! | `runs` | voids abandoned large transactions |
 //! | `seeds` | verifies heads after an upgrade |
-//! | `slow_peer` | measures whether one voter of a pair slows every commit |
+//! | `slow_voter` | measures whether one voter of a pair slows every commit |
 
 pub mod checkpointer;
 pub mod disk;
@@ -22,4 +22,4 @@ pub mod progress;
 pub mod repair;
 pub(crate) mod runs;
 pub(crate) mod seeds;
-pub(crate) mod slow_peer;
+pub(crate) mod slow_voter;

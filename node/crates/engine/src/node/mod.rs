@@ -1,10 +1,10 @@
 //! A running node: a handle to its parts. [`crate::startup`] assembles them.
 
 pub mod access;
-pub(crate) mod ack_times;
 pub(crate) mod apps;
 pub mod archived;
 pub(crate) mod commit_clock;
+pub(crate) mod commit_times;
 pub mod confirmed;
 pub mod deletions;
 pub mod directory;
@@ -27,10 +27,10 @@ use crate::config::{Config, Limits};
 use crate::db::context::{Context, Leases};
 use crate::db::registry::Registry;
 use crate::node::access::Access;
-use crate::node::ack_times::AckTimes;
 use crate::node::apps::LocalApps;
 use crate::node::apps::claims::Claims;
 use crate::node::archived::ArchiveState;
+use crate::node::commit_times::CommitTimes;
 use crate::node::confirmed::Confirmations;
 use crate::node::deletions::Deletions;
 use crate::node::headroom::Headroom;
@@ -120,7 +120,7 @@ pub struct Node {
     pub resumed_transactions: AtomicU64,
     /// When the log reached each index, while this node leads.
     pub log_times: Mutex<LogTimes>,
-    pub(crate) ack_times: Mutex<AckTimes>,
+    pub(crate) commit_times: Mutex<CommitTimes>,
     /// How long the latest syncs of the log have taken.
     pub(crate) sync_ms: AtomicU64,
     pub(crate) time_series: Mutex<TimeSeries>,
@@ -201,7 +201,7 @@ impl Node {
             commit_latencies: Latencies::default(),
             resumed_transactions: AtomicU64::new(0),
             log_times: Mutex::default(),
-            ack_times: Mutex::default(),
+            commit_times: Mutex::default(),
             sync_ms: AtomicU64::new(0),
             time_series: Mutex::new(TimeSeries::new()),
             fatal: watch::Sender::default(),

@@ -151,9 +151,9 @@ fn the_advice_for_a_sole_voter_names_its_peers_disk() {
 }
 
 #[test]
-fn a_slow_peer_is_named_with_its_cause() {
+fn a_slow_voter_is_named_with_its_cause() {
     let mut pair = cluster(2);
-    pair[0]["details"]["slow_peer_ms"] = json!(1500);
+    pair[0]["details"]["slow_commit_ms"] = json!(1500);
     for (sync_ms, cause) in
         [(json!(1400), "its disk takes 1400 ms"), (json!(2), "the network"), (Value::Null, "stop b")]
     {
@@ -161,6 +161,14 @@ fn a_slow_peer_is_named_with_its_cause() {
         check(&pair, Severity::Degraded, "available", 0, "node b: every commit waits 1500 ms for it");
         check(&pair, Severity::Degraded, "available", 0, cause);
     }
+    pair[0]["details"]["sync_ms"] = json!(1400);
+    check(
+        &pair,
+        Severity::Degraded,
+        "available",
+        0,
+        "node a: every commit waits 1500 ms for it, as its disk",
+    );
 }
 
 #[test]

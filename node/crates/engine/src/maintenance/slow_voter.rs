@@ -1,9 +1,9 @@
-//! Measures whether one voter of a pair slows every commit, as each needs both. The verdict reports that. The leader doesn't
+//! Measures whether one voter of a pair slows every commit, as each needs both. The verdict reports that. The other voter doesn't
 //! continue alone for it: that would leave the commits with one copy.
 
 use crate::cluster::pair;
 use crate::node::Node;
-use crate::node::ack_times::AckTimes;
+use crate::node::commit_times::CommitTimes;
 use crate::runtime::clock;
 use quire_node_util::lock::lock;
 use quire_raft::{NodeId, RaftStatus, ServerState};
@@ -13,14 +13,14 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// An acknowledgement is slow if it takes this long, apart from the distance.
-const SLOW_ACK: Duration = Duration::from_millis(500);
+/// A commit is slow if it takes this long, apart from the distance.
+const SLOW_COMMIT: Duration = Duration::from_millis(500);
 /// A larger backlog takes long even on a sound machine, and so is no sample.
 const MAX_SAMPLE_BYTES: u64 = 256 << 10;
 
 /// Samples for as long as the node runs.
 pub(crate) async fn watch(node: Arc<Node>) {
-    tokio::join!(biased; sample_acks(&node), sample_syncs(&node));
+    tokio::join!(biased; sample_commits(&node), sample_syncs(&node));
 }
 
 /// The other voter, if this node leads a pair.
@@ -28,35 +28,35 @@ fn follower(status: &RaftStatus) -> Option<NodeId> {
     pair::peer_of(status).filter(|_| status.state == ServerState::Leader)
 }
 
-async fn sample_acks(node: &Node) {
+async fn sample_commits(node: &Node) {
     loop {
         sleep(SAMPLE_INTERVAL).await;
         if sample_next_entry(node).await.is_none() {
-            *lock(&node.ack_times) = AckTimes::default();
+            *lock(&node.commit_times) = CommitTimes::default();
         }
     }
 }
 
-/// Times the peer's acknowledgement of the next entry. `None` unless this node leads the same pair throughout.
+/// Times the commit of the next entry. `None` unless this node leads the same pair throughout.
 async fn sample_next_entry(node: &Node) -> Option<()> {
     let before = node.raft_status();
     let peer = follower(&before)?;
     let has_ended = |status: &RaftStatus| status.term != before.term || follower(status) != Some(peer);
-    let stored = |status: &RaftStatus| status.replication.get(&peer).copied();
 
     let mut statuses = node.raft().watch();
     let has_next = |status: &RaftStatus| has_ended(status) || status.last_log_index > before.last_log_index;
     let appended = statuses.wait_for(has_next).await.ok()?.clone();
     let began = clock::now();
-    let backlog = node.raft().bytes_after(stored(&appended).unwrap_or(0));
-    let is_stored = |status: &RaftStatus| has_ended(status) || stored(status) >= appended.last_log_index;
-    let acknowledged = statuses.wait_for(is_stored).await.ok()?.clone();
-    if has_ended(&acknowledged) {
+    let backlog = node.raft().bytes_after(appended.committed_index.unwrap_or(0));
+    let is_committed =
+        |status: &RaftStatus| has_ended(status) || status.committed_index >= appended.last_log_index;
+    let committed = statuses.wait_for(is_committed).await.ok()?.clone();
+    if has_ended(&committed) {
         return None;
     }
     if backlog <= MAX_SAMPLE_BYTES {
-        let (now, limit) = (clock::now(), SLOW_ACK + node.raft().round_trip_allowance(peer));
-        lock(&node.ack_times).record(now - began, limit, now);
+        let (now, limit) = (clock::now(), SLOW_COMMIT + node.raft().round_trip_allowance(peer));
+        lock(&node.commit_times).record(now - began, limit, now);
     }
     Some(())
 }

@@ -1,16 +1,16 @@
-//! Tells whether the other voter of a pair has been slow to acknowledge every entry.
+//! Tells whether a pair has been slow to commit every entry.
 
 use std::time::{Duration, Instant};
 
-/// A peer is slow if it has delayed every sampled entry for this long, and at least so many.
+/// A pair is slow if every sampled commit has been for this long, and there were at least so many.
 const MIN_DURATION: Duration = Duration::from_secs(15);
 const MIN_SAMPLES: u32 = 3;
 /// Older samples say nothing about an idle cluster.
-const MAX_AGE: Duration = Duration::from_secs(300);
+const MAX_AGE: Duration = Duration::from_secs(60);
 
 /// The samples since the last one that was quick. Empty unless the node leads a pair.
 #[derive(Debug, Default)]
-pub(crate) struct AckTimes(Option<SlowRun>);
+pub(crate) struct CommitTimes(Option<SlowRun>);
 
 #[derive(Debug)]
 struct SlowRun {
@@ -20,8 +20,8 @@ struct SlowRun {
     last: Duration,
 }
 
-impl AckTimes {
-    /// Records how long the peer has taken to acknowledge an entry. From `limit` on, that is slow.
+impl CommitTimes {
+    /// Records how long an entry has waited for its commit. From `limit` on, that is slow.
     pub(crate) fn record(&mut self, time: Duration, limit: Duration, now: Instant) {
         if time < limit {
             self.0 = None;
@@ -32,7 +32,7 @@ impl AckTimes {
         run.samples = run.samples.saturating_add(1);
     }
 
-    /// The last sample, if the peer is slow.
+    /// The last sample, if the pair is slow.
     pub(crate) fn slow(&self, now: Instant) -> Option<Duration> {
         let run = self.0.as_ref()?;
         let has_lasted = run.samples >= MIN_SAMPLES && run.last_at - run.first_at >= MIN_DURATION;
@@ -48,8 +48,8 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn a_peer_is_slow_only_while_every_recent_sample_is() {
-        let (start, mut times) = (Instant::now(), AckTimes::default());
+    fn a_pair_is_slow_only_while_every_recent_sample_is() {
+        let (start, mut times) = (Instant::now(), CommitTimes::default());
         let mut sample = |seconds: u32, at: u32| {
             times.record(seconds * SECOND, SECOND, start + at * SECOND);
             times.slow(start + at * SECOND).is_some()
