@@ -4,7 +4,7 @@
 use quire_tests::chaos::links::{Link, Links};
 use quire_tests::cluster::QUICK_ELECTIONS;
 use quire_tests::crash::Fixture;
-use quire_tests::http;
+use quire_tests::{http, scaled_timeout};
 use serde_json::Value;
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
@@ -110,4 +110,27 @@ fn a_member_that_gets_no_entries_is_not_ready() {
     });
     fixture.heal();
     fixture.test.wait("the node to be ready again", || readyz("").status == 200);
+}
+
+/// Regression: its app got the lease, and held it while it waited for entries.
+#[test]
+fn the_app_of_a_member_that_gets_no_entries_does_not_block_other_writers() {
+    let Some(fixture) = start(&["--leader manual"]) else { return };
+    fixture.test.wait_applied("main");
+    let (behind, sound) = (fixture.test.open(3, "main"), fixture.test.open(1, "main"));
+    let write = "INSERT INTO blobs VALUES (randomblob(6000))";
+    behind.execute_batch(write).unwrap();
+    links(&fixture).narrow(1, 3);
+    sound.execute_batch(write).unwrap();
+    let readyz = || http::get(&fixture.test.node(3).http, "/readyz");
+    fixture.test.wait("the node not to be ready", || readyz().body.contains("this node has entry"));
+    behind.busy_timeout(scaled_timeout()).unwrap();
+    sound.busy_timeout(Duration::from_secs(1)).unwrap();
+    let waiting = std::thread::spawn(move || behind.execute_batch(write));
+    let began = Instant::now();
+    while began.elapsed() < Duration::from_secs(2) {
+        sound.execute_batch(write).unwrap();
+    }
+    fixture.heal();
+    waiting.join().unwrap().unwrap();
 }

@@ -71,7 +71,11 @@ impl Session {
         reserves: bool,
         overlap: Option<Overlap>,
     ) -> Result<Response, SessionError> {
-        let (wait, mut retries_until) = (Duration::from_millis(wait_ms.into()), None::<Instant>);
+        let wait = match self.wait_for_log(Duration::from_millis(wait_ms.into())).await? {
+            Ok(wait) => wait,
+            Err(refusal) => return Ok(Response::Refused(refusal)),
+        };
+        let mut retries_until = None::<Instant>;
         // A writer that can't confirm may be supervised. It would then block the readers of its process, as SQLite holds
         // a mutex during the lock call.
         let is_exempt = self.by_name || !self.can_confirm;

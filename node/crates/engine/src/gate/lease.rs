@@ -3,13 +3,14 @@
 use super::session::{MAX_WAIT, RETRY_WINDOW, Session, SessionError};
 use crate::cluster::apps::claims;
 use crate::db::database::Database;
+use crate::node::confirmed;
 use quire_node_util::process;
 use quire_vfs::gate::proto::{self, Refusal, RefusalCode, Response};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// How often a session whose wait has timed out checks for a late response of the leader.
 const RESPONSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -51,6 +52,23 @@ impl Session {
             }
             Ok(grant) => Response::Granted { token: grant.token, base: grant.base, pages: grant.pages },
             Err(refusal) => Response::Refused(refusal),
+        })
+    }
+
+    /// Waits while this node is far behind. Its writer would hold the lease until the node has caught up, and so stop the
+    /// writers of all other nodes. Returns what is left of `wait`.
+    pub(super) async fn wait_for_log(
+        &mut self,
+        wait: Duration,
+    ) -> Result<Result<Duration, Refusal>, SessionError> {
+        let Some(index) = confirmed::overdue_entry(&self.node) else { return Ok(Ok(wait)) };
+        let (node, began) = (self.node.clone(), Instant::now());
+        let caught_up = timeout(wait.min(MAX_WAIT), node.wait_dispatched(index));
+        Ok(match self.while_app_waits(caught_up).await? {
+            Ok(_) => Ok(wait.saturating_sub(began.elapsed())),
+            Err(_) => {
+                Err(Refusal::new(RefusalCode::Busy, "this node is far behind the leader; see `quire status`"))
+            }
         })
     }
 

@@ -64,6 +64,8 @@ pub(crate) struct Confirmations {
     round: Mutex<Option<Round>>,
     /// The node's last dispatched entry, and when a later one was first confirmed.
     behind: Mutex<Option<(u64, Instant)>>,
+    /// A committed entry that the node lacked, and when that was confirmed. It is kept until the node has it.
+    missing: Mutex<Option<(u64, Instant)>>,
 }
 
 /// A ReadIndex request to the leader.
@@ -96,10 +98,14 @@ impl Confirmations {
         *lock(&self.failed) = failed;
     }
 
-    fn record_behind(&self, dispatched: u64) {
+    fn record_behind(&self, dispatched: u64, committed: u64) {
         let mut behind = lock(&self.behind);
         if behind.is_none_or(|(index, _)| index != dispatched) {
             *behind = Some((dispatched, Instant::now()));
+        }
+        let mut missing = lock(&self.missing);
+        if missing.is_none_or(|(index, _)| index <= dispatched) {
+            *missing = Some((committed, Instant::now()));
         }
     }
 }
@@ -109,6 +115,12 @@ impl Confirmations {
 pub fn is_stuck(node: &Node) -> bool {
     let Some((index, since)) = *lock(&node.confirmations.behind) else { return false };
     index == node.dispatched_index() && since.elapsed() >= STUCK_TIMEOUT
+}
+
+/// A committed entry that this node has lacked for some seconds, even if it gets earlier ones.
+pub(crate) fn overdue_entry(node: &Node) -> Option<u64> {
+    let (index, since) = (*lock(&node.confirmations.missing))?;
+    (index > node.dispatched_index() && since.elapsed() >= STUCK_TIMEOUT).then_some(index)
 }
 
 /// The index that a replica must apply to see everything that is committed now. Fails if the leader refuses, or if no
@@ -188,8 +200,10 @@ fn join(node: &Arc<Node>, read_index: ReadIndexFn) -> Round {
         let response = read_index(task_node.clone()).await;
         task_node.confirmations.record(began, &response);
         let dispatched = task_node.dispatched_index();
-        if matches!(response, Confirmation::Confirmed(index) if index > dispatched) {
-            task_node.confirmations.record_behind(dispatched);
+        if let Confirmation::Confirmed(committed) = response
+            && committed > dispatched
+        {
+            task_node.confirmations.record_behind(dispatched, committed);
         }
         sender.send_replace(Some(response));
     });
