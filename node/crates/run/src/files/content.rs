@@ -38,6 +38,8 @@ const MAX_PASSES: usize = 64;
 const MAX_PASS_BYTES: u64 = 128 << 20;
 /// A file whose zeros are merely being filled gets fewer, as a download may last long.
 const MAX_FILLED_PASSES: usize = 4;
+/// Such a file may be filled in any order, but each part of this size from its beginning.
+const PAGE_BYTES: usize = 4096;
 
 /// A file whose content is yet to be stored.
 pub(super) struct Unread {
@@ -77,7 +79,7 @@ struct Pass {
     hashes: Vec<Sha256>,
     /// Whether it lacks any byte of the extents that it was compared with.
     is_overwritten: bool,
-    /// Whether any of those bytes is known not to have been a trailing zero of its block.
+    /// Whether any of those bytes is known not to have been a trailing zero of its page.
     has_replaced_data: bool,
     /// Whether the file was truncated meanwhile.
     is_truncated: bool,
@@ -92,8 +94,9 @@ struct PassReader<'a, 'b> {
     transaction: &'a mut FileTransaction<'b>,
     chunks: Vec<(Sha256, Vec<u8>)>,
     buffered_bytes: usize,
-    /// By offset, the blocks that a pass has found overwritten: their size without trailing zeros, and its checksum.
-    data: HashMap<u64, (usize, u32)>,
+    /// By offset, the blocks that a pass has found overwritten: for each page, its size without trailing zeros, and the
+    /// checksum of that part.
+    data: HashMap<u64, Vec<(usize, u32)>>,
 }
 
 fn end_of(extents: &[FileExtent]) -> u64 {
@@ -305,12 +308,17 @@ impl PassReader<'_, '_> {
 
     /// Records a block that was overwritten. Returns whether it has lost data since the last time.
     fn record_overwritten(&mut self, start: u64, block: &[u8]) -> bool {
-        let size = size_without_trailing_zeros(block);
-        let Some((old_size, old_checksum)) = self.data.insert(start, (size, crc32fast::hash(&block[..size])))
-        else {
-            return false;
-        };
-        block.get(..old_size).is_none_or(|data| crc32fast::hash(data) != old_checksum)
+        let (mut pages, old_pages) = (Vec::new(), self.data.remove(&start).unwrap_or_default());
+        let mut has_lost_data = false;
+        for (number, page) in block.chunks(PAGE_BYTES).enumerate() {
+            if let Some(&(size, checksum)) = old_pages.get(number) {
+                has_lost_data |= page.get(..size).is_none_or(|data| crc32fast::hash(data) != checksum);
+            }
+            let size = size_without_trailing_zeros(page);
+            pages.push((size, crc32fast::hash(&page[..size])));
+        }
+        self.data.insert(start, pages);
+        has_lost_data
     }
 
     fn add_chunk(&mut self, hash: Sha256, bytes: &[u8]) -> anyhow::Result<()> {
@@ -341,13 +349,13 @@ impl PassReader<'_, '_> {
     }
 }
 
-fn size_without_trailing_zeros(mut block: &[u8]) -> usize {
-    for zeros in [&[0; 4096][..], &[0; 64], &[0]] {
-        while let Some(rest) = block.strip_suffix(zeros) {
-            block = rest;
+fn size_without_trailing_zeros(mut page: &[u8]) -> usize {
+    for zeros in [&[0; 1024][..], &[0; 32], &[0]] {
+        while let Some(rest) = page.strip_suffix(zeros) {
+            page = rest;
         }
     }
-    block.len()
+    page.len()
 }
 
 /// Those of the `old` extents with which a block still begins.

@@ -371,7 +371,8 @@ fn a_file_that_is_being_filled_is_no_fault() {
     // This part makes each pass long.
     file.write_all_at(&vec![1; LARGE], 0).unwrap();
     let fill = |n: u64| {
-        file.write_all_at(&[1], LARGE_FILE_BYTES + n).unwrap();
+        // It takes turns between four parts of one block.
+        file.write_all_at(&[1], LARGE_FILE_BYTES + n % 4 * (64 << 10) + n / 4).unwrap();
         std::thread::sleep(Duration::from_micros(20));
     };
     while_writing(fill, || (0..5).for_each(|_| pair.run_in_background()));
