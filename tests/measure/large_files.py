@@ -2,9 +2,9 @@
 
     /usr/bin/python3 tests/measure/large_files.py OLD NEW
 
-Prints the medians of three cases: a request appends a line to a closed file of 100 MB; 12 MiB are uploaded into a file
-with a preallocated size of 256 MiB, and into a growing one; the app writes a new file of 300 MB. Takes about three
-minutes, and needs 5 GB of disk.
+Prints the medians of three cases: a request appends a line to a closed file of 100 MB, and to an open one of 15 MiB;
+12 MiB are uploaded into a file with a preallocated size of 256 MiB, and into a growing one; the app writes a new file
+of 300 MB. Takes about three minutes, and needs 5 GB of disk.
 """
 
 from __future__ import annotations
@@ -36,6 +36,13 @@ def put(self):
         for _ in range(int(self.headers["content-length"]) >> 16): file.write(self.rfile.read(1 << 16))
     self.commit()
 Handler.do_PUT = put
+"""
+# Times a commit without its response.
+TIME_COMMIT = """
+import pathlib, time
+began = time.monotonic()
+db.execute("INSERT INTO t VALUES (1)")
+pathlib.Path("seconds").write_text(str(time.monotonic() - began))
 """
 Samples = Iterator[tuple[str, float]]
 
@@ -73,17 +80,32 @@ def check_standbys(site: Site, name: str) -> None:
     uploads.wait(is_copied)
 
 
+def time_read(site: Site, name: str) -> float:
+    buffer, began = bytearray(128 << 10), time.monotonic()
+    with (site.data(1) / name).open("rb", buffering=0) as file:
+        while file.readinto(buffer):
+            pass
+    return time.monotonic() - began
+
+
+def measure_open_log(site: Site, _: argparse.Namespace) -> Samples:
+    site.send(1, f"log = open('data/open', 'ab', 0); log.write(b'an earlier line\\n' * {15 * MIB // 16})")
+    check_standbys(site, "open")
+    for _repeat in repeats():
+        yield "plain read of the open log", time_read(site, "open")
+        yield "append to the open log", site.send(1, "log.write(b'a line\\n')")
+        for case, code in [("commit", ""), ("commit after that append", "log.write(b'a line\\n')")]:
+            site.send(1, code + TIME_COMMIT)
+            yield case, float((site.data(1).parent / "seconds").read_text())
+    site.send(1, "log.close()")
+
+
 def measure_append(site: Site, _: argparse.Namespace) -> Samples:
     # Equal blocks are stored once, which shortens the setup. Each is still read and hashed.
     site.send(1, f"with open('data/log', 'w') as log: log.write('an earlier line\\n' * {100 * MB // 16})")
     check_standbys(site, "log")
-    buffer = bytearray(128 << 10)
     for _repeat in repeats():
-        began = time.monotonic()
-        with (site.data(1) / "log").open("rb", buffering=0) as log:
-            while log.readinto(buffer):
-                pass
-        yield "plain read", time.monotonic() - began
+        yield "plain read", time_read(site, "log")
         for case, name in [("append", "log"), ("append to a small file", "first")]:
             yield case, site.send(1, f"with open('data/{name}', 'a') as log: log.write('a line\\n')")
     check_standbys(site, "log")
@@ -122,7 +144,8 @@ def main() -> None:
             with contextlib.ExitStack() as stack:
                 site = Site(stack, [arguments.old, arguments.new][build])
                 start(site)
-                for case in [measure_new_file] if turn else [measure_append, measure_uploads, measure_new_file]:
+                others = [] if turn else [measure_append, measure_open_log, measure_uploads]
+                for case in [*others, measure_new_file]:
                     os.sync()
                     for name, seconds in case(site, arguments):
                         samples[build][name].append(seconds)
