@@ -2,7 +2,7 @@
 
 use super::client::{Client, list, print, text};
 use crate::args::AppAction;
-use quire_node_core::apps::printable;
+use quire_node_apps::printable;
 use quire_node_util::files::uri_path;
 use std::path::Path;
 use std::process::ExitCode;

@@ -3,7 +3,7 @@
 use super::client::{Client, print, text};
 use super::time;
 use crate::args::{ClientArgs, EventsArgs};
-use quire_node_core::apps::printable;
+use quire_node_apps::printable;
 use serde_json::json;
 use std::process::ExitCode;
 

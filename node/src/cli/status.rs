@@ -5,7 +5,7 @@ mod apps;
 use super::client::{Client, error_message};
 use crate::args::ClientArgs;
 use anyhow::Context as _;
-use quire_node_core::apps::printable;
+use quire_node_apps::printable;
 use quire_node_engine::cluster::report::MemberReport;
 use quire_node_engine::node::archived::ArchiveStatus;
 use quire_node_engine::runtime::clock;

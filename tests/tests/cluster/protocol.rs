@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use quire_node_core::apps::RunReport;
+use quire_node_apps::RunReport;
 use quire_node_core::settings::SettingChange;
 use quire_node_engine::cluster::{PeerRequest, leases};
 use quire_raft::{

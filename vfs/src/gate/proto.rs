@@ -85,10 +85,10 @@
 //!
 //! Every `quire run` also opens a connection on which it sends Reports about its app instead of Hello; the first Report
 //! is empty. The node responds to each with a Summary of its own state, and keeps the last Report until the connection
-//! ends. `node/crates/core/src/apps.rs` defines the JSON of both.
+//! ends. `node/crates/apps/src/report.rs` defines the JSON of both.
 //!
 //! With `--single` or `--with`, it opens another such connection, which begins with Heartbeats.
-//! `node/crates/core/src/app/heartbeat.rs` defines the JSON of its Reports and Summaries.
+//! `node/crates/apps/src/heartbeat.rs` defines the JSON of its Reports and Summaries.
 //!
 //! Before it starts its app, `quire run` sends CatchUp instead of Hello. The node responds with a Summary of its progress
 //! twice a second, and closes the connection once it has caught up or its leader has refused it. That JSON is in

@@ -10,9 +10,6 @@
 //! | [`leadership`] | when the leadership moves, and to which voter |
 //! | [`progress`] | when a leader that commits nothing resigns |
 //! | [`lease`] | who may write a database next |
-//! | [`claim`] | which node runs a single-instance app |
-//! | [`app`] | when `quire run` starts, restarts, hands over and stops its app |
-//! | [`apps`] | which apps should run, where they do, and whether they are healthy |
 //! | [`head`] | a database's state according to the log, and what the next entry does to it |
 //! | [`heads`], [`head_table`] | the heads of all databases; their encoding in manifests |
 //! | [`rule`] | which committed entries change a database (the commit rule) |
@@ -22,9 +19,6 @@
 //! | [`cursor`] | which commits a reader that lags behind the log has to process |
 
 pub mod abridged;
-pub mod app;
-pub mod apps;
-pub mod claim;
 pub mod command;
 pub mod cursor;
 pub mod faults;

@@ -8,11 +8,13 @@
 //! A restored cluster continues the log at the next multiple of [`EPOCH_SPAN`]. So it never reuses the index of a lost
 //! entry, and a plain index, such as a session token or a feed position, identifies its epoch.
 
-use crate::apps::record::KEY_PREFIX;
 use crate::witness::WITNESS;
 use quire_raft::Incarnation;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+
+/// The key of an app's record is this prefix and the app's name.
+pub const APP_KEY_PREFIX: &str = "app/";
 
 /// A restored cluster continues at a multiple of this index. It exceeds the number of entries that a cluster could
 /// commit without archiving them. JavaScript numbers are exact for 9,000 spans.
@@ -101,7 +103,7 @@ impl ClusterSettings {
         self.index = index;
         match change {
             // No flag supplies an app's record, so its removal needn't be remembered.
-            SettingChange::Set { key, value: None } if key.starts_with(KEY_PREFIX) => {
+            SettingChange::Set { key, value: None } if key.starts_with(APP_KEY_PREFIX) => {
                 _ = self.values.remove(&key)
             }
             SettingChange::Set { key, value } => _ = self.values.insert(key, value),

@@ -462,8 +462,8 @@ fn golden_repair_of_the_archive() {
 #[test]
 fn golden_requests_about_apps() {
     use crate::cluster::AppRequest;
-    use quire_node_core::apps::record::{AppDeclaration, AppMove, AppRecord, MoveEnd, MoveStage};
-    use quire_node_core::apps::{Placement, Whereabouts};
+    use quire_node_apps::record::{AppDeclaration, AppMove, AppRecord, MoveEnd, MoveStage};
+    use quire_node_apps::{Placement, Whereabouts};
     let data = || ["app".to_owned()].into();
     let declared = AppDeclaration {
         single: true,
@@ -511,8 +511,8 @@ fn golden_requests_about_apps() {
 #[test]
 fn golden_paths_of_an_app() {
     use crate::cluster::AppRequest;
-    use quire_node_core::apps::data::{AppData, PathNames};
-    use quire_node_core::apps::record::{AppDeclaration, AppRecord};
+    use quire_node_apps::data::{AppData, PathNames};
+    use quire_node_apps::record::{AppDeclaration, AppRecord};
     let paths = || PathNames::from(["app", "data.dir", "up/"].map(String::from));
     let (node_id, app, address) = (2, || "shop".to_owned(), String::new());
     let requests = [

@@ -3,7 +3,7 @@
 //! A fault is listed for as long as its [`RaisedFault`] exists. So it can't outlive the task, the request or the run of
 //! the app that has found it. Like standard error, the list belongs to the process.
 
-use quire_node_core::apps::AppFault;
+use quire_node_apps::AppFault;
 use quire_node_core::faults::{FaultCause, Severity};
 use quire_node_util::lock::lock;
 use quire_node_util::text::truncate;

@@ -210,7 +210,7 @@ async fn prepare(
             Err(error) if is_unavailable(&error) => {
                 let text = format!("{error:#}");
                 if last_error.replace(text.clone()).as_ref() != Some(&text) {
-                    note!("the app waits for its database: {}", quire_node_core::apps::printable(&text));
+                    note!("the app waits for its database: {}", quire_node_apps::printable(&text));
                 }
             }
             linked => return linked,

@@ -4,7 +4,7 @@
 use super::NODE_UNIT;
 use crate::cli::configure::SERVICE_DIR;
 use anyhow::{Context as _, anyhow, ensure};
-use quire_node_core::apps::{AppStartup, printable};
+use quire_node_apps::{AppStartup, printable};
 use quire_node_core::witness::WitnessStatus;
 use quire_node_engine::runtime::clock::unix_millis;
 use std::net::TcpStream;

@@ -1,6 +1,6 @@
 //! The apps in `quire status`.
 
-use quire_node_core::apps::{AppStatus, OnNode, printable};
+use quire_node_apps::{AppStatus, OnNode, printable};
 use quire_node_engine::runtime::clock;
 use quire_node_server::health::responses::{Member, label_of};
 use quire_node_util::escape::quoted;

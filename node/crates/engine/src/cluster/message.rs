@@ -7,10 +7,10 @@
 use crate::node::names::Profile;
 use crate::node::time_series::Counters;
 use bytes::Bytes;
-use quire_node_core::apps::data::PathNames;
-use quire_node_core::apps::record::AppDeclaration;
-use quire_node_core::apps::revert::RevertStep;
-use quire_node_core::apps::{NodeApps, Placement};
+use quire_node_apps::data::PathNames;
+use quire_node_apps::record::AppDeclaration;
+use quire_node_apps::revert::RevertStep;
+use quire_node_apps::{NodeApps, Placement};
 use quire_node_core::leadership::Fitness;
 use quire_node_core::lease::SessionId;
 use quire_node_core::settings::SettingChange;
@@ -128,7 +128,7 @@ pub enum PeerRequest {
         to: Option<NodeId>,
     },
     /// Claims the right to run an app that runs on one node at a time, or renews the claim
-    /// ([`quire_node_core::claim`]). For the leader; returns [`PeerResponse::Claim`].
+    /// ([`quire_node_apps::claim`]). For the leader; returns [`PeerResponse::Claim`].
     Claim {
         /// The sender's id.
         node_id: NodeId,

@@ -12,7 +12,7 @@ use crate::node::faults::{AWAITED, NodeFault};
 use crate::node::headroom::{DiskSpace, Headroom};
 use crate::node::{Node, leader};
 use crate::runtime::clock;
-use quire_node_core::apps::NodeApps;
+use quire_node_apps::NodeApps;
 use quire_node_core::faults::FaultCause;
 use quire_node_core::witness::WitnessStatus;
 use quire_node_util::lock::lock;

@@ -5,7 +5,7 @@ use crate::cluster::catch_up::{CatchUpStep, catch_up, describe_snapshot, wait_ap
 use crate::db::database::Database;
 use crate::node::Node;
 use crate::node::confirmed::ConfirmError;
-use quire_node_core::apps::CatchUpStatus;
+use quire_node_apps::CatchUpStatus;
 use quire_vfs::gate::proto::Response;
 use std::sync::Arc;
 use std::time::Duration;

@@ -7,7 +7,7 @@
 use super::session::{Session, SessionError};
 use crate::db::database::Database;
 use crate::node::apps::claims::FlushSender;
-use quire_node_core::apps::{RunReport, uses_database};
+use quire_node_apps::{RunReport, uses_database};
 use quire_node_util::name::FILES_SUFFIX;
 use quire_vfs::gate::proto::{FlushState, Overlap, RefusalCode, Request, Response};
 use std::pin::pin;

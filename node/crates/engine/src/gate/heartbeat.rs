@@ -1,10 +1,10 @@
-//! The connection on which the commands of a `--single` app follow its claim ([`quire_node_core::app::heartbeat`]).
+//! The connection on which the commands of a `--single` app follow its claim ([`quire_node_apps::heartbeat`]).
 
 use super::flush;
 use super::session::{Session, SessionError};
 use crate::cluster::apps;
 use crate::node::Node;
-use quire_node_core::app::heartbeat::{AppHeartbeat, HeartbeatResponse};
+use quire_node_apps::heartbeat::{AppHeartbeat, HeartbeatResponse};
 use quire_vfs::gate::proto::{MAX_REPORT, Request, Response};
 use std::sync::Arc;
 

@@ -1,10 +1,10 @@
-//! The connection on which `quire run` reports its app, and gets a summary of the node ([`quire_node_core::apps`]).
+//! The connection on which `quire run` reports its app, and gets a summary of the node ([`quire_node_apps`]).
 
 use super::session::{Session, SessionError};
 use crate::cluster::apps::{self, evacuation};
 use crate::cluster::{pair, report, voters};
 use crate::node::Node;
-use quire_node_core::apps::{AppStartup, NeighborApp, NodeSummary, RunReport, Whereabouts};
+use quire_node_apps::{AppStartup, NeighborApp, NodeSummary, RunReport, Whereabouts};
 use quire_node_core::lease::SessionId;
 use quire_node_core::witness::WitnessStatus;
 use quire_node_util::lock::lock;

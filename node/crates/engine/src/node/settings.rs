@@ -10,8 +10,7 @@
 //! If it is unreadable, the node warns, counts all flags as new, and writes it again.
 
 use crate::config::shared::{SettingValues, SharedSettings, ZERO_RETENTION};
-use quire_node_core::apps::record::KEY_PREFIX;
-use quire_node_core::settings::{ClusterSettings, SettingChange};
+use quire_node_core::settings::{APP_KEY_PREFIX, ClusterSettings, SettingChange};
 use quire_node_core::voters::VOTERS;
 use quire_node_util::files::replace_file;
 use quire_node_util::lock::lock;
@@ -87,7 +86,7 @@ impl NodeSettings {
     pub fn values(&self) -> SettingValues {
         let mut values = self.flags.clone();
         for (key, value) in
-            self.cluster.borrow().values.iter().filter(|(key, _)| !key.starts_with(KEY_PREFIX))
+            self.cluster.borrow().values.iter().filter(|(key, _)| !key.starts_with(APP_KEY_PREFIX))
         {
             match value {
                 Some(value) => values.insert(key.clone(), value.clone()),

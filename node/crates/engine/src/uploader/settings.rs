@@ -2,8 +2,9 @@
 
 use crate::config::shared::check_key;
 use crate::node::Node;
+use quire_node_apps::record::AppRecord;
 use quire_node_archive::store::ArchiveManifest;
-use quire_node_core::apps::record::{AppRecord, KEY_PREFIX};
+use quire_node_core::settings::APP_KEY_PREFIX;
 use quire_node_core::settings::ClusterSettings;
 use quire_node_core::voters::VOTERS;
 use quire_node_core::witness::WITNESS;
@@ -19,7 +20,7 @@ pub(super) fn archived(cluster: &ClusterSettings) -> BTreeMap<String, String> {
         key => check_key(key).is_ok(),
     };
     let records = AppRecord::all(cluster).into_iter().filter_map(|(app, record)| {
-        Some((format!("{KEY_PREFIX}{app}"), serde_json::to_string(&record.without_nodes()).ok()?))
+        Some((format!("{APP_KEY_PREFIX}{app}"), serde_json::to_string(&record.without_nodes()).ok()?))
     });
     values.filter(is_portable).chain(records).collect()
 }
@@ -28,7 +29,7 @@ pub(super) fn archived(cluster: &ClusterSettings) -> BTreeMap<String, String> {
 /// and no witness.
 pub(super) fn restored(node: &Node, manifest: &ArchiveManifest, takes_over: bool) -> ClusterSettings {
     let (mut settings, flags) = (manifest.cluster_settings(), node.settings().values());
-    settings.values.retain(|key, _| takes_over || !key.starts_with(KEY_PREFIX) && key != WITNESS);
+    settings.values.retain(|key, _| takes_over || !key.starts_with(APP_KEY_PREFIX) && key != WITNESS);
     for (key, flag) in flags {
         settings.values.entry(key).and_modify(|value| *value = Some(flag));
     }

@@ -2,7 +2,7 @@
 
 use crate::config::RunConfig;
 use crate::databases::paths;
-use quire_node_core::apps::{NodeSummary, printable};
+use quire_node_apps::{NodeSummary, printable};
 use std::path::Path;
 
 const TWO_VOTERS_WARNING: &str = "warning: two nodes tolerate no failure: if either dies, writes stop, and so does an app under \

@@ -11,7 +11,7 @@ use crate::config::RunConfig;
 use crate::databases::paths;
 use crate::databases::{NO_MAJORITY, no_majority_to_eject};
 use anyhow::bail;
-use quire_node_core::apps::{CatchUpStatus, printable};
+use quire_node_apps::{CatchUpStatus, printable};
 use quire_vfs::gate::proto::{Hello, ReadGoal, RefusalCode, Request, Response};
 use quire_vfs::shim::vfs::SOCKET;
 use std::cell::Cell;

@@ -8,7 +8,7 @@ use crate::databases::paths::{self, RecordedPath, sanitize};
 use crate::files;
 use crate::system::systemd;
 use anyhow::{bail, ensure};
-use quire_node_core::apps::{NameCheck, RunReport, printable};
+use quire_node_apps::{NameCheck, RunReport, printable};
 use quire_node_util::name::CATALOG_SUFFIX;
 use quire_node_util::text::hex;
 use quire_node_util::user_files;

@@ -1,6 +1,6 @@
 //! Decides when a command imports and links its databases. Most do that at their start. A `--single` command with a new path
 //! stands by without its links, until it has the claim or the last holder has imported that path
-//! ([`quire_node_core::apps::data`]).
+//! ([`quire_node_apps::data`]).
 
 use super::{identity, report};
 use crate::config::RunConfig;
@@ -11,7 +11,7 @@ use crate::faults;
 use crate::files::RETRY_BACKOFF;
 use crate::files::imports::ImportGuard;
 use anyhow::Context as _;
-use quire_node_core::apps::{Ending, ExitRecord, RunReport, printable};
+use quire_node_apps::{Ending, ExitRecord, RunReport, printable};
 use quire_node_core::faults::FaultCause;
 use quire_node_engine::runtime::clock::unix_millis;
 use quire_node_server::backup::stop::Stop;

@@ -5,7 +5,7 @@ use super::report::SummaryReceiver;
 use super::{identity, strays};
 use crate::config::RunConfig;
 use crate::databases::paths::locate;
-use quire_node_core::apps::{NeighborApp, printable, uses_database};
+use quire_node_apps::{NeighborApp, printable, uses_database};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,11 +1,10 @@
-//! Sends the app's state to the node, and receives the node's summary ([`quire_node_core::apps`]). The node may be
+//! Sends the app's state to the node, and receives the node's summary ([`quire_node_apps`]). The node may be
 //! restarting, or of a version that refuses reports; the app runs anyway.
 
 use super::banner::Banner;
 use crate::channel::GateChannel;
 use crate::faults;
-use quire_node_core::app::AppPhase;
-use quire_node_core::apps::{NodeSummary, RunReport};
+use quire_node_apps::{AppPhase, NodeSummary, RunReport};
 use quire_vfs::gate::proto::{Request, Response};
 use quire_vfs::shim::vfs::SOCKET;
 use std::path::{Path, PathBuf};

@@ -5,7 +5,7 @@
 use super::heartbeat::{HeartbeatState, Heartbeats};
 use crate::faults;
 use crate::files::Files;
-use quire_node_core::app::heartbeat::{AppHeartbeat, PrimaryState};
+use quire_node_apps::heartbeat::{AppHeartbeat, PrimaryState};
 use quire_node_core::faults::{FaultCause, Severity};
 use std::convert::Infallible;
 use std::path::Path;

@@ -13,7 +13,7 @@ use super::version::{FileAttributes, StoredFile};
 use crate::databases::paths::replicated;
 use anyhow::{Context as _, bail, ensure};
 use nix::fcntl::OFlag;
-use quire_node_core::apps::printable;
+use quire_node_apps::printable;
 use quire_node_engine::db::sql;
 use quire_node_util::files::{beside, exists, uri_path};
 use quire_node_util::header::has_sqlite_header;

@@ -59,7 +59,7 @@ use crate::databases::Databases;
 use crate::faults;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use progress::WorkProgress;
-use quire_node_core::apps::{FilesReport, RunReport, printable};
+use quire_node_apps::{FilesReport, RunReport, printable};
 use quire_node_core::faults::FaultCause;
 use quire_node_util::files::{exists, may_exist};
 use quire_node_util::name::{self, FILES_SUFFIX};

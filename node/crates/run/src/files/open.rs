@@ -18,7 +18,7 @@ use super::rules::{MAX_PATH_CHARS, Skip};
 use super::torn::TornFiles;
 use super::truncation::TruncationDetector;
 use super::version::{BLOCK_BYTES, Fingerprint, Sha256};
-use quire_node_core::apps::UnverifiedFile;
+use quire_node_apps::UnverifiedFile;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Bound::{Excluded, Unbounded};

@@ -14,7 +14,7 @@ use super::tree::path_of;
 use super::version::{FileContent, Fingerprint, Sha256, StoredFile};
 use crate::databases::Databases;
 use anyhow::{Context as _, bail, ensure};
-use quire_node_core::apps::{CostlyFile, UnverifiedFile};
+use quire_node_apps::{CostlyFile, UnverifiedFile};
 use quire_node_util::files::exists;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

@@ -32,7 +32,7 @@ use crate::databases::paths::replicated;
 use anyhow::{Context as _, bail};
 use nix::fcntl::OFlag;
 use nix::libc::S_IFMT;
-use quire_node_core::apps::printable;
+use quire_node_apps::printable;
 use quire_node_engine::runtime::clock::{rfc3339, unix_millis};
 use quire_node_util::user_files;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};

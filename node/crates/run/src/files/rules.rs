@@ -5,7 +5,7 @@ use super::tree::is_missing;
 use crate::config::RunConfig;
 use crate::databases::paths::{AppPath, database_of_own_file, follow};
 use crate::ignore::Ignored;
-use quire_node_core::apps::{SPECIAL_FILE, SkippedFile, printable};
+use quire_node_apps::{SPECIAL_FILE, SkippedFile, printable};
 use quire_node_util::lock::lock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -11,7 +11,7 @@ use super::table::FileTable;
 use super::transaction::{Diverged, FileTransaction, OwnerState};
 use super::watcher::{ContentChange, Watcher};
 use anyhow::bail;
-use quire_node_core::apps::{CostlyFile, UnverifiedFile};
+use quire_node_apps::{CostlyFile, UnverifiedFile};
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

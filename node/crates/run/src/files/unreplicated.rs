@@ -15,7 +15,7 @@ use crate::ignore::Ignored;
 use crate::system::procfs::{self, children, with_descendants};
 use nix::libc;
 use nix::unistd::{AccessFlags, access, geteuid};
-use quire_node_core::apps::{RunReport, Unreplicated, printable};
+use quire_node_apps::{RunReport, Unreplicated, printable};
 use quire_node_util::files::beside;
 use quire_node_util::header::has_sqlite_header;
 use quire_node_util::lock::lock;

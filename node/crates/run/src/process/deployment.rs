@@ -10,7 +10,7 @@ use crate::faults::{self, RaisedFault};
 use crate::system::env_file::{EnvFiles, VariableChanges};
 use crate::system::procfs::{self, is_same};
 use anyhow::{Context as _, bail, ensure};
-use quire_node_core::app::heartbeat::AppPaths;
+use quire_node_apps::heartbeat::AppPaths;
 use quire_node_core::faults::FaultCause;
 use quire_node_util::files::exists;
 use quire_node_util::lock::lock;

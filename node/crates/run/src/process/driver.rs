@@ -15,11 +15,11 @@ use crate::faults::{self, RaisedFault};
 use crate::files::{self, FlushServer};
 use crate::system::systemd;
 use nix::sys::signal::Signal;
-use quire_node_core::app::health::{PROBE_INTERVAL, PROBE_TIMEOUT, ProbeHistory, ProbeVerdict};
-use quire_node_core::app::{AppEffect, AppEvent, AppExit, AppMachine, AppPhase, RestartPolicy};
-use quire_node_core::apps::revert::REVERT_REQUESTED;
-use quire_node_core::apps::{
-    CRASH_LOOP_FAILURES, Ending, ExitRecord, Placement, RunReport, Whereabouts, printable,
+use quire_node_apps::health::{PROBE_INTERVAL, PROBE_TIMEOUT, ProbeHistory, ProbeVerdict};
+use quire_node_apps::machine::{AppEffect, AppEvent, AppExit, AppMachine, RestartPolicy};
+use quire_node_apps::revert::REVERT_REQUESTED;
+use quire_node_apps::{
+    AppPhase, CRASH_LOOP_FAILURES, Ending, ExitRecord, Placement, RunReport, Whereabouts, printable,
 };
 use quire_node_core::faults::FaultCause;
 use quire_node_engine::runtime::clock::unix_millis;

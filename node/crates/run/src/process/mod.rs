@@ -3,7 +3,7 @@
 //! | module | what it does |
 //! |---|---|
 //! | `sidecar` | `--with`: jobs and workers that follow an app |
-//! | `driver`, `app` | perform the effects of [`quire_node_core::app`], which decides when the app starts and stops |
+//! | `driver`, `app` | perform the effects of [`quire_node_apps::machine`], which decides when the app starts and stops |
 //! | `role_hooks`, `probe` | `--on-active` and `--on-standby`; `--health` |
 //! | `child`, `group`, `signals` | one run of the app |
 //! | `state`, `orphans` | why a run ends, and the processes that the app leaves behind |

@@ -1,5 +1,5 @@
 //! `quire run --with APP`: a job or a worker that runs only beside the active instance of a `--single` app, with its
-//! paths and under its claim ([`quire_node_core::app::heartbeat`]). It never starts a node, and imports nothing.
+//! paths and under its claim ([`quire_node_apps::heartbeat`]). It never starts a node, and imports nothing.
 
 use super::child::{RunningApp, if_some};
 use super::deployment::{self, Deployment};
@@ -20,9 +20,8 @@ use crate::ignore;
 use crate::system::systemd::Relay;
 use anyhow::{Context as _, anyhow, bail};
 use nix::sys::signal::Signal;
-use quire_node_core::app::AppPhase;
-use quire_node_core::app::heartbeat::{AppHeartbeat, AppPaths};
-use quire_node_core::apps::{Ending, ExitRecord, RunReport, Whereabouts, printable};
+use quire_node_apps::heartbeat::{AppHeartbeat, AppPaths};
+use quire_node_apps::{AppPhase, Ending, ExitRecord, RunReport, Whereabouts, printable};
 use quire_node_engine::config::Config;
 use quire_node_engine::runtime::clock::unix_millis;
 use quire_vfs::gate::proto::MAX_REPORT;

@@ -5,7 +5,7 @@ use super::refused::{HttpResult, Refused};
 use super::{Params, body};
 use axum::extract::State;
 use axum::http::StatusCode;
-use quire_node_core::apps::record::AppRecord;
+use quire_node_apps::record::AppRecord;
 use quire_node_engine::cluster::apps::{self, moves};
 use quire_node_engine::cluster::{catalog, names};
 use serde_json::json;

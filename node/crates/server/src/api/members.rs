@@ -7,7 +7,7 @@ use super::{Params, body};
 use crate::health::survey::{PROBE_TIMEOUT, probe};
 use axum::body::Bytes;
 use axum::extract::State;
-use quire_node_core::apps::printable;
+use quire_node_apps::printable;
 use quire_node_engine::cluster::apps::moves;
 use quire_node_engine::cluster::{membership, names, rotation};
 use quire_node_engine::node::leader;

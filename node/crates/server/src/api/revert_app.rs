@@ -13,9 +13,9 @@ use crate::backup::app::{catalog_names, catalog_without, disown_files, has_all_f
 use crate::backup::load::{self, Overwrite};
 use crate::events::restore_event;
 use axum::extract::State;
+use quire_node_apps::record::AppRecord;
 use quire_node_archive::history::point_in_time::{PointInTime, rfc3339};
 use quire_node_archive::history::view::HistoricalView;
-use quire_node_core::apps::record::AppRecord;
 use quire_node_engine::cluster::apps::revert::RevertHandle;
 use quire_node_engine::cluster::catalog;
 use quire_node_engine::gate::own::WriteTarget;

@@ -10,7 +10,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use futures_util::future::join_all;
-use quire_node_core::apps::{self, AppState};
+use quire_node_apps::{self as apps, AppState};
 use quire_node_core::faults::{FaultCause, ReadyCheck};
 use quire_node_engine::cluster::catch_up::{CatchUpStep, catch_up};
 use quire_node_engine::cluster::{read_index, report, settings, voters};

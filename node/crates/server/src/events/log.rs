@@ -1,6 +1,6 @@
 //! The events that a node knows: a bounded set that merges with those of other nodes. No I/O.
 
-use quire_node_core::apps::printable;
+use quire_node_apps::printable;
 use quire_node_engine::runtime::clock::rfc3339;
 use quire_node_util::text::truncate;
 use quire_raft::NodeId;

@@ -5,7 +5,7 @@ use super::tracker::FaultTracker;
 use crate::health::responses::MemberList;
 use crate::health::{RaftView, Severity, assess};
 use proptest::prelude::*;
-use quire_node_core::apps::record::AppRecords;
+use quire_node_apps::record::AppRecords;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 

@@ -2,7 +2,7 @@
 
 use super::responses::{Member, label_of};
 use super::{FaultCause, FaultKind, Finding, Severity};
-use quire_node_core::apps::{
+use quire_node_apps::{
     AppFault, AppState, AppStatus, FilesReport, NEEDS_UPGRADE, OnNode, SPECIAL_FILE, printable,
 };
 use quire_node_util::escape::quoted;

@@ -16,8 +16,8 @@ mod witness;
 
 pub use quire_node_core::faults::{FaultCause, FaultKind, Severity};
 
-use quire_node_core::apps::record::AppRecords;
-use quire_node_core::apps::{AppStatus, printable, statuses};
+use quire_node_apps::record::AppRecords;
+use quire_node_apps::{AppStatus, printable, statuses};
 use quire_node_core::witness::WitnessStatus;
 use quire_node_engine::cluster::report::MemberReport;
 use quire_node_engine::node::names::Profile;

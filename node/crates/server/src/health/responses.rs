@@ -4,7 +4,7 @@
 //! healthy.
 
 use super::HealthVerdict;
-use quire_node_core::apps::AppStatus;
+use quire_node_apps::AppStatus;
 use quire_node_engine::cluster::report::MemberReport;
 use quire_node_engine::db::database::DatabaseStatus;
 use quire_node_engine::node::archived::ArchiveStatus;

@@ -283,7 +283,7 @@ fn an_app_that_is_down_is_a_fault_and_an_unreplicated_database_a_warning() {
 #[test]
 fn an_app_without_a_standby_or_that_restarts_after_a_failure_is_degraded() {
     use super::apps;
-    use quire_node_core::apps::{AppState, AppStatus};
+    use quire_node_apps::{AppState, AppStatus};
     let app = AppStatus { single: true, service: true, state: AppState::Running, ..AppStatus::default() };
     let stopped = AppStatus { stopped: vec!["2".into()], ..app.clone() };
     assert!(apps::is_degraded(&stopped));
@@ -297,7 +297,7 @@ fn an_app_without_a_standby_or_that_restarts_after_a_failure_is_degraded() {
 #[test]
 fn files_only_warn_of_pipes_and_of_what_an_upgrade_fixes() {
     use super::apps::is_degraded;
-    use quire_node_core::apps::{
+    use quire_node_apps::{
         AppState, AppStatus, FilesReport, NEEDS_UPGRADE, OnNode, SPECIAL_FILE, SkippedFile,
     };
     let app = |item| AppStatus {

@@ -1,5 +1,5 @@
 //! Acquires and renews claims: the right to run an app that runs on one node at a time. The leader grants claims
-//! ([`quire_node_core::claim`]).
+//! ([`quire_node_apps::claim`]).
 
 use super::{evacuation, placement};
 use crate::cluster::catch_up;
@@ -7,9 +7,9 @@ use crate::cluster::client::{ATTEMPT_TIMEOUT, attempt, call};
 use crate::cluster::message::{PeerRequest, PeerResponse, nonce};
 use crate::node::Node;
 use futures_util::future::join_all;
-use quire_node_core::apps::RunReport;
-use quire_node_core::apps::data::PathNames;
-use quire_node_core::claim::{ClaimResponse, EXPIRY, Renewal};
+use quire_node_apps::RunReport;
+use quire_node_apps::claim::{ClaimResponse, EXPIRY, Renewal};
+use quire_node_apps::data::PathNames;
 use quire_node_core::command::Command;
 use quire_node_core::lease::{SessionId, Who};
 use quire_raft::{NodeId, ServerState};

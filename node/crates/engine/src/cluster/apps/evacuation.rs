@@ -4,7 +4,7 @@
 use super::placement;
 use crate::node::Node;
 use futures_util::future::join_all;
-use quire_node_core::apps::{Placement, Whereabouts};
+use quire_node_apps::{Placement, Whereabouts};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};

@@ -1,4 +1,4 @@
-//! Keeps the apps' records ([`quire_node_core::apps::record`]). Each node declares its own commands to the leader,
+//! Keeps the apps' records ([`quire_node_apps::record`]). Each node declares its own commands to the leader,
 //! whenever their reports differ from the record. A leader of 0.3.0 or earlier refuses that, so nothing is recorded.
 //!
 //! [`claims`] decides where an app runs, and [`moves`] changes that on request. `node::apps` holds the state of all three.
@@ -14,13 +14,13 @@ use super::report;
 use crate::node::Node;
 use crate::runtime::clock;
 use futures_util::future::join_all;
-use quire_node_core::app::health::TRANSACTION_TIMEOUT;
-use quire_node_core::apps::record::{AppRecord, KEY_PREFIX, MoveStage};
-use quire_node_core::apps::{
-    self, AppStatus, Ending, NameCheck, NodeApps, Placement, RunReport, Whereabouts, uses_database,
+use quire_node_apps::health::TRANSACTION_TIMEOUT;
+use quire_node_apps::record::{AppRecord, MoveStage};
+use quire_node_apps::{
+    AppStatus, Ending, NameCheck, NodeApps, Placement, RunReport, Whereabouts, uses_database,
 };
 use quire_node_core::command::Command;
-use quire_node_core::settings::SettingChange;
+use quire_node_core::settings::{APP_KEY_PREFIX, SettingChange};
 use quire_node_util::name::FILES_SUFFIX;
 use quire_raft::NodeId;
 use std::sync::Arc;
@@ -147,7 +147,7 @@ pub(super) async fn update(
         return Err(PeerResponse::Refused(format!("this cluster has {MAX_RECORDS} apps already")));
     }
     let value = record.and_then(|record| serde_json::to_string(&record).ok());
-    let command = Command::Configure(SettingChange::Set { key: format!("{KEY_PREFIX}{app}"), value });
+    let command = Command::Configure(SettingChange::Set { key: format!("{APP_KEY_PREFIX}{app}"), value });
     let proposed = node.raft().propose_in_term(command.encode(), term).await;
     let index = proposed.map_err(|error| PeerResponse::Unavailable(error.to_string()))?.index;
     node.wait_dispatched(index).await;
@@ -297,7 +297,7 @@ pub async fn statuses(node: &Arc<Node>) -> Vec<AppStatus> {
     let members = node.raft_status().peers.into_keys();
     let members = members.filter(|id| *id == node.id() || node.raft().is_responsive(*id));
     let reports = join_all(members.map(|id| async move { Some((id, fetch(node, id).await?)) })).await;
-    apps::statuses(&reports.into_iter().flatten().collect(), &node.app_records())
+    quire_node_apps::statuses(&reports.into_iter().flatten().collect(), &node.app_records())
 }
 
 /// Deletes an app's record, and has the members forget its departed commands. Returns the members whose commands

@@ -58,7 +58,7 @@ pub(crate) enum LeaseRequest {
         incarnation: u64,
         wait_ms: u32,
         attempts: u32,
-        /// The claim of an app that runs on one node at a time ([`quire_node_core::claim`]).
+        /// The claim of an app that runs on one node at a time ([`quire_node_apps::claim`]).
         claim: Option<u64>,
     },
     Propose {

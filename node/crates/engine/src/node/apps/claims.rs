@@ -1,9 +1,9 @@
-//! Keeps the claims of apps that run on one node at a time: the leader's table ([`quire_node_core::claim`]), and the
+//! Keeps the claims of apps that run on one node at a time: the leader's table ([`quire_node_apps::claim`]), and the
 //! connections of apps that run on this node.
 
 use crate::runtime::clock;
-use quire_node_core::app::heartbeat::{AppHeartbeat, HeartbeatResponse};
-use quire_node_core::claim::{ClaimTable, EXPIRY};
+use quire_node_apps::claim::{ClaimTable, EXPIRY};
+use quire_node_apps::heartbeat::{AppHeartbeat, HeartbeatResponse};
 use quire_node_core::command::DbId;
 use quire_node_core::lease::SessionId;
 use quire_node_util::lock::lock;

@@ -1,4 +1,4 @@
-//! The `quire run` commands of this node: their reports and claims ([`quire_node_core::apps`]).
+//! The `quire run` commands of this node: their reports and claims ([`quire_node_apps`]).
 //!
 //! The last report of a command that has departed stays until the next command takes its place, and inherits its
 //! exits. So the status sees a crash loop that a service manager drives. `DIR/apps` has those reports as a JSON array.
@@ -8,11 +8,9 @@ pub(crate) mod claims;
 
 use super::Node;
 use crate::runtime::clock;
-use quire_node_core::apps::data::AppData;
-use quire_node_core::apps::record::{AppDeclaration, AppRecord, AppRecords};
-use quire_node_core::apps::{
-    self, AppStatus, ClaimReport, Ending, ExitRecord, NodeApps, RunReport, uses_database,
-};
+use quire_node_apps::data::AppData;
+use quire_node_apps::record::{AppDeclaration, AppRecord, AppRecords};
+use quire_node_apps::{AppStatus, ClaimReport, Ending, ExitRecord, NodeApps, RunReport, uses_database};
 use quire_node_core::lease::SessionId;
 use quire_node_util::files::replace_file;
 use quire_node_util::lock::lock;
@@ -231,7 +229,7 @@ impl Node {
     pub fn local_apps(&self) -> Vec<AppStatus> {
         let runs = self.apps.connected(|run| !run.single && run.with.is_none());
         let report = NodeApps { time: clock::unix_millis(), runs, ..NodeApps::default() };
-        apps::statuses(&BTreeMap::from([(self.id(), report)]), &AppRecords::new())
+        quire_node_apps::statuses(&BTreeMap::from([(self.id(), report)]), &AppRecords::new())
     }
 }
 

@@ -14,7 +14,7 @@
 mod model;
 
 use super::AppFault;
-use crate::faults::{FaultCause, Severity};
+use quire_node_core::faults::{FaultCause, Severity};
 use quire_node_util::name::CATALOG_SUFFIX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

@@ -2,7 +2,7 @@
 //! path. The claim is granted to one command at a time, as `app/model.rs` checks.
 
 use super::{AppData, HOLDER_TIMEOUT, PathNames};
-use crate::faults::Severity;
+use quire_node_core::faults::Severity;
 use stateright::{Checker, Model, Property};
 use std::time::Duration;
 

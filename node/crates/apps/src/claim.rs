@@ -18,7 +18,7 @@
 //! contact that a majority has had with an earlier leader. Each grant and each renewal needed a quorum, so none is later.
 //! Until a majority has reported that time, the leader counts from the start of its term.
 
-use super::lease::Who;
+use quire_node_core::lease::Who;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! What `quire run` and its node report to each other. [`record`] says what should run, and [`statuses`] compares the two.
+//! What `quire run` and its node report to each other.
 //!
 //! Each `quire run` owns its [`RunReport`], and sends it to its node over the gate each second. The node shares it with
 //! the other nodes, and keeps the last one of a command that has departed. No report is in the log or on the leader, so
@@ -7,18 +7,12 @@
 //! All types are JSON on the wire. Unknown keys are ignored and missing ones have defaults, so versions can differ.
 //! Times are milliseconds since 1970, and are only compared with times of the same machine.
 
-pub mod data;
-pub mod record;
-pub mod revert;
-mod startup;
-mod status;
-
-pub use startup::AppStartup;
-pub use status::{AppFault, AppState, AppStatus, NEEDS_UPGRADE, OnNode, statuses};
-
-use crate::app::AppPhase;
-use crate::faults::FaultCause;
-use crate::witness::WitnessStatus;
+use crate::AppPhase;
+use crate::data::PathNames;
+use crate::startup::AppStartup;
+use crate::status::AppFault;
+use quire_node_core::faults::FaultCause;
+use quire_node_core::witness::WitnessStatus;
 use quire_node_util::name::CATALOG_SUFFIX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -28,7 +22,7 @@ use std::time::Duration;
 pub const CRASH_LOOP_FAILURES: usize = 3;
 pub(crate) const FAILURE_WINDOW: Duration = Duration::from_secs(300);
 /// Maximum number of exits that are kept per `quire run`, and shown per app.
-const MAX_EXITS: usize = 5;
+pub(crate) const MAX_EXITS: usize = 5;
 /// The [`SkippedFile::reason`] of a file that has no content to lose.
 pub const SPECIAL_FILE: &str = "a pipe or a device";
 
@@ -67,7 +61,7 @@ pub struct RunReport {
     /// The absolute paths of `--files`.
     pub directories: Vec<String>,
     /// All paths of a `--single` command. Up to 0.4.0, commands don't send this key, and nodes drop it.
-    pub paths: Option<data::PathNames>,
+    pub paths: Option<PathNames>,
     /// What the command is doing.
     pub phase: Option<AppPhase>,
     /// Whether the command has `--health`.
@@ -381,7 +375,7 @@ impl RunReport {
     }
 
     /// Why the command's paths aren't those of its app.
-    fn path_fault(&self) -> Option<&AppFault> {
+    pub(crate) fn path_fault(&self) -> Option<&AppFault> {
         self.faults.iter().find(|it| matches!(it.cause, FaultCause::PathsDiffer | FaultCause::ImportFailed))
     }
 
@@ -411,7 +405,7 @@ impl RunReport {
     }
 }
 
-fn elapsed(since: u64, now: u64) -> Duration {
+pub(crate) fn elapsed(since: u64, now: u64) -> Duration {
     Duration::from_millis(now.saturating_sub(since))
 }
 

@@ -6,8 +6,8 @@
 //! timers, which take seconds, expire only when no message or task is pending.
 
 use super::{AppEffect, AppEvent, AppExit, AppMachine, AppPhase, RestartPolicy};
-use crate::apps::record::{AppMove, MoveEnd, MoveStage};
-use crate::apps::{Ending, RunReport, Whereabouts};
+use crate::record::{AppMove, MoveEnd, MoveStage};
+use crate::{Ending, RunReport, Whereabouts};
 use stateright::{Checker, HasDiscoveries, Model, Property};
 use std::time::Duration;
 

@@ -11,7 +11,7 @@
 //!   two always sees the other.
 
 use super::AppPhase;
-use crate::apps::Whereabouts;
+use crate::Whereabouts;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::time::Duration;

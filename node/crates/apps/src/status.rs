@@ -6,8 +6,8 @@ use super::{
     CRASH_LOOP_FAILURES, Ending, ExitRecord, FilesReport, MAX_EXITS, NodeApps, RunReport, Unreplicated,
     elapsed,
 };
-use crate::app::AppPhase;
-use crate::faults::{FaultCause, Severity};
+use crate::AppPhase;
+use quire_node_core::faults::{FaultCause, Severity};
 use quire_node_util::name::CATALOG_SUFFIX;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

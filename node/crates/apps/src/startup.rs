@@ -1,8 +1,8 @@
 //! Whether a command that was just started works on its node. `quire service install` waits for that.
 
 use super::{RunReport, Whereabouts};
-use crate::app::AppPhase;
-use crate::faults::FaultCause;
+use crate::AppPhase;
+use quire_node_core::faults::FaultCause;
 use serde::{Deserialize, Serialize};
 
 /// How far a `quire run` has come.
@@ -53,7 +53,7 @@ impl AppStartup {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apps::ExitRecord;
+    use crate::ExitRecord;
 
     #[test]
     fn a_standby_counts_only_once_another_node_has_the_app() {

@@ -7,15 +7,13 @@
 use super::data::AppData;
 use super::revert::AppRevert;
 use super::{NameCheck, RunReport};
-use crate::app::AppPhase;
-use crate::settings::ClusterSettings;
+use crate::AppPhase;
+use quire_node_core::settings::{APP_KEY_PREFIX, ClusterSettings};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-/// The key of a record is this prefix and the app's name.
-pub const KEY_PREFIX: &str = "app/";
 /// Stands for the nodes of the cluster that a record was restored from. No member has this id.
 const FORMER_NODES: u64 = 0;
 /// The least time that an app gets to return after a failed move.
@@ -107,12 +105,12 @@ pub enum MoveStage {
 impl AppRecord {
     /// The record of one app. One that this version can't read counts as missing.
     pub fn find(settings: &ClusterSettings, app: &str) -> Option<AppRecord> {
-        serde_json::from_str(settings.values.get(&format!("{KEY_PREFIX}{app}"))?.as_ref()?).ok()
+        serde_json::from_str(settings.values.get(&format!("{APP_KEY_PREFIX}{app}"))?.as_ref()?).ok()
     }
 
     /// All records.
     pub fn all(settings: &ClusterSettings) -> AppRecords {
-        let names = settings.values.keys().filter_map(|key| key.strip_prefix(KEY_PREFIX));
+        let names = settings.values.keys().filter_map(|key| key.strip_prefix(APP_KEY_PREFIX));
         names.filter_map(|app| Some((app.to_owned(), AppRecord::find(settings, app)?))).collect()
     }
 

@@ -22,67 +22,10 @@
 //! round: it requests the claim only if no other command does. If it gets the claim nevertheless, it keeps the app
 //! until a command that doesn't defer stands by.
 
-pub mod health;
-pub mod heartbeat;
 #[cfg(test)]
 mod model;
 
-use crate::apps::{Ending, Whereabouts};
-use serde::{Deserialize, Serialize};
-
-/// What a command is doing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum AppPhase {
-    /// It requests the claim.
-    Standby,
-    /// It requests the claim only if that stays vacant.
-    Deferring,
-    /// `--on-active` runs.
-    Activating,
-    /// The app runs, and hasn't passed a health check yet.
-    Starting,
-    /// The app has passed one.
-    Healthy,
-    /// New connections wait, while the app finishes its requests.
-    Draining,
-    /// The app was sent SIGTERM.
-    Stopping,
-    /// The app's last changes of files are stored.
-    Flushing,
-    /// The delay before a restart on this node.
-    Restarting,
-    /// `--on-standby` runs.
-    Deactivating,
-    /// The delay after a failure, in which another node can take the claim.
-    Backoff,
-    /// Before it exits, it waits for a standby to take the claim.
-    HandingOver,
-    /// The proxy finishes its connections.
-    Closing,
-    /// The command exits.
-    Ended,
-    /// The node catches up, and the files are taken over. Also stands for phases that this version doesn't know.
-    #[serde(other)]
-    Preparing,
-}
-
-impl AppPhase {
-    /// Whether the proxy connects new clients to the app on this machine.
-    pub fn serves(self) -> bool {
-        matches!(self, AppPhase::Starting | AppPhase::Healthy)
-    }
-
-    /// Whether the command would take the app over.
-    pub fn stands_by(self) -> bool {
-        matches!(self, AppPhase::Standby | AppPhase::Deferring | AppPhase::Backoff)
-    }
-
-    /// Whether the command has no connection for the claim, and so must poll for the app's location.
-    pub fn observes(self) -> bool {
-        matches!(self, AppPhase::Deferring | AppPhase::Backoff | AppPhase::HandingOver | AppPhase::Closing)
-    }
-}
+use crate::{AppPhase, Ending, Whereabouts};
 
 /// The flags that decide what follows a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

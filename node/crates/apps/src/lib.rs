@@ -1,0 +1,28 @@
+//! The decisions about apps, as sans-io state machines. A [`record`] says what should run, each command's [`RunReport`] says
+//! what does, and [`statuses`] compares the two.
+//!
+//! | module | what it decides |
+//! |---|---|
+//! | [`machine`] | when `quire run` starts, restarts, hands over and stops its app |
+//! | [`health`] | what the probes of one run say about the app |
+//! | [`heartbeat`] | when an app's workers and jobs may run |
+//! | [`claim`] | which node runs a single-instance app |
+//! | [`record`], [`revert`] | which apps should run; the stages of a move and of a revert |
+//! | [`data`] | which node may add or remove a path of an app |
+
+pub mod claim;
+pub mod data;
+pub mod health;
+pub mod heartbeat;
+pub mod machine;
+mod phase;
+pub mod record;
+mod report;
+pub mod revert;
+mod startup;
+mod status;
+
+pub use phase::AppPhase;
+pub use report::*;
+pub use startup::AppStartup;
+pub use status::{AppFault, AppState, AppStatus, NEEDS_UPGRADE, OnNode, statuses};
