@@ -9,7 +9,7 @@ use super::attributes::Accounts;
 use super::chunks::FileExtent;
 use super::content::{Consistency, Unread};
 use super::index::Indexed;
-use super::open::OpenFileState;
+use super::open::{OpenFileState, SMALL_FILE_BYTES};
 use super::progress::WorkProgress;
 use super::root::{Found, LocalFile, Root};
 use super::rules::Skip;
@@ -22,8 +22,6 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// A file of up to this size is read when it is opened.
-const SMALL_FILE_BYTES: u64 = 32 << 10;
 /// With this many open files, they are read before the cut is complete.
 const MAX_OPEN_FILES: usize = 128;
 /// After this many rounds, several files that keep being written don't prevent a cut.

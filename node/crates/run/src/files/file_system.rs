@@ -49,7 +49,7 @@ impl FileSystem {
     }
 
     /// Whether any process has a regular file open for writing. `None` if the kernel doesn't say: only the file's owner
-    /// may take a lease, or a process with `CAP_LEASE`.
+    /// may take a lease, or a process with `CAP_LEASE`. This can make [a concurrent open fail](super::recent).
     pub(super) fn has_writer(self, file: &File) -> Option<bool> {
         if self == FileSystem::Other {
             return None;

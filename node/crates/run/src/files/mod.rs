@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `replica` | a machine's role: follows, takes over, flushes |
 //! | `watcher`, `cut`, `content`, `blocks`, `publish`, `transaction`, `store` | from the directory to the database |
-//! | `open`, `file_system`, `truncation`, `torn` | finds the changes that inotify doesn't report, and those that can't be stored in time |
+//! | `open`, `recent`, `file_system`, `truncation`, `torn` | finds the changes that inotify doesn't report, and those that can't be stored in time |
 //! | `restore`, `aside` | from the database to the directory |
 //! | `extract`, `sqlar` | from a point in time or a backup to any path |
 //! | `browse` | from the database to a client of the node |
@@ -36,6 +36,7 @@ mod legacy;
 mod open;
 mod progress;
 mod publish;
+mod recent;
 mod replica;
 mod restore;
 mod root;

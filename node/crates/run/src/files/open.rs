@@ -13,6 +13,7 @@ use super::blocks;
 use super::chunks::FileExtent;
 use super::file_system::FileSystem;
 use super::progress::WorkProgress;
+use super::recent::RecentFiles;
 use super::root::{Found, Root};
 use super::rules::{MAX_PATH_CHARS, Skip};
 use super::torn::TornFiles;
@@ -29,6 +30,8 @@ use std::time::{Duration, Instant};
 pub(super) const LARGE_FILE_BYTES: u64 = 16 << 20;
 /// A larger file isn't read before each commit merely because it might be mapped. Most are logs.
 const CHEAP_FILE_BYTES: u64 = 1 << 20;
+/// A file of up to this size is read when it is opened.
+pub(super) const SMALL_FILE_BYTES: u64 = 32 << 10;
 /// How long a page fault may take.
 const FAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How much one step compares in the background. Commits wait meanwhile.
@@ -116,14 +119,15 @@ pub(super) struct OpenFiles {
     /// The files whose lease the kernel has refused for another reason than a writer.
     without_lease: BTreeSet<PathBuf>,
     last_compared: PathBuf,
+    pub recent: RecentFiles,
     pub torn: TornFiles,
 }
 
 impl OpenFiles {
     pub(super) fn new(root: &Root) -> io::Result<OpenFiles> {
-        let (files, without_lease, last_compared, torn) = Default::default();
+        let (files, without_lease, last_compared, recent, torn) = Default::default();
         let file_system = FileSystem::of(&root.tree.directory)?;
-        Ok(OpenFiles { file_system, files, without_lease, last_compared, torn })
+        Ok(OpenFiles { file_system, files, without_lease, last_compared, recent, torn })
     }
 
     pub(super) fn get(&self, name: &Path) -> Option<&OpenFileState> {
@@ -132,6 +136,16 @@ impl OpenFiles {
 
     pub(super) fn names(&self) -> impl Iterator<Item = &PathBuf> {
         self.files.keys()
+    }
+
+    /// Whether it costs little to treat a closed file of this size as open.
+    pub(super) fn is_cheap(&self, size: u64) -> bool {
+        match self.file_system {
+            FileSystem::WriteProtecting => size <= CHEAP_FILE_BYTES,
+            // Each flush reads it.
+            FileSystem::Local | FileSystem::Overlay => size <= SMALL_FILE_BYTES,
+            FileSystem::Other => false,
+        }
     }
 
     /// The files that each flush has to read.
@@ -179,9 +193,12 @@ impl OpenFiles {
 
     /// Updates the fingerprints, and returns the names of those that have changed.
     pub(super) fn poll(&mut self, root: &Root) -> Vec<PathBuf> {
+        for (name, stored) in self.recent.take_changed(root) {
+            self.files.entry(name).or_insert_with(|| OpenFileState::new(stored));
+        }
         let mut changed = Vec::new();
         for (name, file) in &mut self.files {
-            let now = root.tree.stat(name).map_or_else(|_| Fingerprint::default(), |it| Fingerprint::of(&it));
+            let now = root.tree.fingerprint_or_default(name);
             if now != file.fingerprint {
                 file.fingerprint = now;
                 changed.push(name.clone());

@@ -109,6 +109,11 @@ impl Tree {
         path_of(&self.directory).join(name).symlink_metadata()
     }
 
+    /// By [`Tree::stat`]. If that fails, the result matches no file.
+    pub(super) fn fingerprint_or_default(&self, name: &Path) -> Fingerprint {
+        self.stat(name).map_or_else(|_| Fingerprint::default(), |it| Fingerprint::of(&it))
+    }
+
     /// `None` if the name can't be found.
     pub(super) fn fingerprint(&self, name: &Path) -> Option<Fingerprint> {
         Some(Fingerprint::of(&self.resolve(name, OFlag::O_PATH).ok()?.metadata().ok()?))

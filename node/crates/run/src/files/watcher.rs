@@ -5,9 +5,10 @@
 //!
 //! The events don't tell which files that is: an open has no mode there, and equal events are merged. So each file that was
 //! opened or scanned is *probed*: the kernel is asked whether it has a writer. If it has none, any earlier writer has closed
-//! it, which has caused an event.
+//! it, which has caused an event. For files that are in use, that question is [postponed](super::recent).
 
 use super::attributes::Accounts;
+use super::file_system::FileSystem;
 use super::index::at_and_below;
 use super::open::OpenFiles;
 use super::progress::WorkProgress;
@@ -157,10 +158,20 @@ impl Watcher {
     pub(super) fn poll(&mut self, root: &Root) {
         self.read_events(root);
         let (opened, changed) = (std::mem::take(&mut self.opened), self.open.poll(root));
-        if opened.is_empty() && changed.is_empty() {
+        let mut probed = self.open.recent.expired();
+        let shows_new_mappings = self.open.file_system == FileSystem::WriteProtecting;
+        for name in opened {
+            let may_wait =
+                shows_new_mappings && self.open.get(&name).is_none() && !self.due.contains_key(&name);
+            if may_wait && self.open.recent.add_unchanged(root, &name) {
+                continue;
+            }
+            probed.push(name);
+        }
+        if probed.is_empty() && changed.is_empty() {
             return;
         }
-        for name in opened {
+        for name in probed {
             self.mark_if_opened_or_closed(root, name);
         }
         // A writer may have closed its file just before the probe.
@@ -184,13 +195,19 @@ impl Watcher {
         }
     }
 
-    /// Whether any process has a file open for writing. The caller has just inspected it, after this `change`.
+    /// Whether any process may have a file open for writing. The caller has just inspected it, after this `change`.
     pub(super) fn probe(&mut self, root: &Root, name: &Path, found: &Found, change: ContentChange) -> bool {
         // That has caused an event, too. The answer covers all opens up to here.
         self.read_events(root);
         self.opened.remove(name);
+        self.open.recent.remove_unchanged(name);
         let has_writer = match found {
-            Found::Present(file) if file.metadata.is_file() => self.open.file_system.has_writer(&file.handle),
+            Found::Present(file) if file.metadata.is_file() => {
+                if self.open.recent.is_reopened(name) && self.open.is_cheap(file.size()) {
+                    return true;
+                }
+                self.open.file_system.has_writer(&file.handle)
+            }
             _ => Some(false),
         };
         self.open.set_without_lease(name, has_writer.is_none());
@@ -245,6 +262,11 @@ impl Watcher {
             self.opened.insert(name);
             return;
         }
+        if mask.contains(Event::IN_CLOSE_WRITE) && self.is_reopened(root, &name) {
+            self.open.recent.add_reopened(&name);
+        }
+        // The name becomes due, and the cut probes it.
+        self.open.recent.remove_unchanged(&name);
         self.open.set_silent(&name, false);
         if mask.intersects(STRUCTURAL) {
             self.is_restructured = true;
@@ -274,6 +296,12 @@ impl Watcher {
             _ => ContentChange::Metadata,
         };
         self.mark(name, change);
+    }
+
+    /// Whether a stored file was opened again. An upload is opened only once, even if it was stored before its close.
+    fn is_reopened(&self, root: &Root, name: &Path) -> bool {
+        let was_opened = self.opened.contains(name) || self.open.recent.is_reopened(name);
+        was_opened && root.index.get(name).is_some_and(|it| self.open.is_cheap(it.file.content.size))
     }
 
     /// Whether nothing is due.

@@ -8,7 +8,7 @@ use memmap2::MmapMut;
 use quire_raft::rng::{Rng, seed};
 use std::fs::{self, File};
 use std::io::Write as _;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -359,6 +359,47 @@ fn a_file_that_changes_during_a_flush_is_stored_in_one_state_or_reported() {
             }
         });
         assert!(pair.commit_keeps("f"), "{kind}");
+    }
+}
+
+/// Regression: `touch` failed now and then, as each flush took a lease on its file.
+#[test]
+fn a_file_that_keeps_being_touched_can_always_be_opened() {
+    for mut pair in [Pair::new(), Pair::on_tmpfs()] {
+        let path = pair.path("f");
+        fs::write(&path, "content").unwrap();
+        pair.flush();
+        File::options().write(true).open(&path).unwrap();
+        // The number of opens is bounded, as a flush can take seconds while events come faster than it reads them.
+        let toucher = std::thread::spawn(move || {
+            for _ in 0..20_000 {
+                File::options().write(true).custom_flags(nix::libc::O_NONBLOCK).open(&path).unwrap();
+                std::thread::sleep(std::time::Duration::from_micros(50));
+            }
+        });
+        while !toucher.is_finished() {
+            pair.flush();
+        }
+        toucher.join().unwrap();
+    }
+}
+
+#[test]
+fn a_mapping_is_found_while_the_lease_of_its_file_is_postponed() {
+    for is_touched in [false, true] {
+        let mut pair = Pair::new();
+        fs::write(pair.path("f"), [0; 100]).unwrap();
+        pair.wait_in_background("a verified file", |pair| {
+            pair.active[0].index.get(Path::new("f")).is_some_and(|it| it.fingerprint.changed.is_some())
+        });
+        // The events of all these opens are merged.
+        let mut writer = Writer::open(&pair.path("f"), false);
+        drop(File::options().read(true).write(is_touched).open(pair.path("f")).unwrap());
+        assert!(pair.commit_keeps("f"));
+        for text in [b"one", b"two"] {
+            writer.write_mapped(0, text);
+            assert!(pair.commit_keeps("f"));
+        }
     }
 }
 
