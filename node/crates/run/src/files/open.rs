@@ -16,7 +16,7 @@ use super::progress::WorkProgress;
 use super::recent::RecentFiles;
 use super::root::{Found, Root};
 use super::rules::{MAX_PATH_CHARS, Skip};
-use super::torn::TornFiles;
+use super::torn::{TornFiles, TornSince};
 use super::truncation::TruncationDetector;
 use super::version::{BLOCK_BYTES, Fingerprint, Sha256};
 use quire_node_apps::UnverifiedFile;
@@ -39,6 +39,8 @@ const COMPARED_BYTES: u64 = 16 * BLOCK_BYTES;
 
 const LARGE: &str = "it is large and open for writing, so a change in its middle may be stored late";
 const TORN: &str = "it changes faster than it can be read, so a failover may get a damaged or outdated copy";
+const TORN_EARLIER: &str =
+    "it was stored while it changed, before the app's last start, so it may be damaged or outdated";
 const UNPROTECTED: &str =
     "it is open for writing, and on this file system writes through a memory mapping may be stored late";
 const NO_LEASE: &str = "writes through a memory mapping to other users' files may be stored late; \
@@ -270,8 +272,8 @@ impl OpenFiles {
         names
     }
 
-    /// The files whose changes may be stored only after the commit that follows them.
-    pub(super) fn unverified(&self, root: &Root) -> Vec<UnverifiedFile> {
+    /// The files whose changes may be stored only after the commit that follows them, and those that are `torn`.
+    pub(super) fn unverified(&self, root: &Root, torn: &BTreeMap<i64, TornSince>) -> Vec<UnverifiedFile> {
         let entry = |path: &Path, reason: &str| UnverifiedFile {
             path: path.to_string_lossy().chars().take(MAX_PATH_CHARS).collect(),
             reason: reason.into(),
@@ -285,7 +287,11 @@ impl OpenFiles {
         if !self.without_lease.is_empty() {
             entries.push(entry(&root.path, NO_LEASE));
         }
-        entries.extend(self.torn.current().map(|name| entry(&root.path.join(name), TORN)));
+        for (id, since) in torn {
+            let Some(name) = root.index.path_of(*id) else { continue };
+            let reason = if *since == TornSince::ThisTakeover { TORN } else { TORN_EARLIER };
+            entries.push(entry(&root.path.join(name), reason));
+        }
         for (name, file) in &self.files {
             if file.unverified_bytes > 0 {
                 entries.push(entry(&root.path.join(name), if file.is_large() { LARGE } else { UNPROTECTED }));

@@ -4,6 +4,7 @@
 use super::cut::{CutEntry, SeenExtents, SeenFile};
 use super::index::{Index, Indexed};
 use super::root::Root;
+use super::torn;
 use super::transaction::FileTransaction;
 use super::version::StoredFile;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -71,6 +72,13 @@ pub(super) fn publish(
         }
         updates.insert(name.to_path_buf(), Some(Indexed { fingerprint: seen.fingerprint, file }));
     }
+    let mut files = Vec::new();
+    for (name, seen) in &publication.present {
+        if let Some(Some(updated)) = updates.get(*name) {
+            files.push((&updated.file, seen.consistency));
+        }
+    }
+    torn::update_marks(&files, transaction)?;
     Ok(updates)
 }
 

@@ -8,6 +8,7 @@ use super::publish::publish;
 use super::root::Root;
 use super::rules::{MAX_LISTED, MAX_PATH_CHARS};
 use super::table::FileTable;
+use super::torn::{self, TornSince};
 use super::transaction::{Diverged, FileTransaction, OwnerState};
 use super::watcher::{ContentChange, Watcher};
 use anyhow::bail;
@@ -32,6 +33,8 @@ pub(super) struct ActiveStore {
     pub position: OwnerState,
     /// The names to look at once more.
     unsettled: Vec<Vec<PathBuf>>,
+    /// The marks of torn content, as of the last flush.
+    torn: BTreeMap<i64, TornSince>,
     /// When the last successful flush began for which the app has waited.
     last_barrier: Option<Instant>,
     /// The time spent on changes of existing files since `costs_since`, and the result of the period before.
@@ -46,6 +49,7 @@ impl ActiveStore {
             watchers: roots.iter().map(Watcher::new).collect::<Result<_, _>>()?,
             position,
             unsettled: vec![Vec::new(); roots.len()],
+            torn: BTreeMap::new(),
             last_barrier: None,
             costs: HashMap::new(),
             costs_since: Instant::now(),
@@ -74,7 +78,10 @@ impl ActiveStore {
 
     /// The first files whose changes may be stored late.
     pub(super) fn unverified(&self, roots: &[Root]) -> Vec<UnverifiedFile> {
-        let all = roots.iter().zip(&self.watchers).flat_map(|(root, watcher)| watcher.open.unverified(root));
+        let all = roots
+            .iter()
+            .zip(&self.watchers)
+            .flat_map(|(root, watcher)| watcher.open.unverified(root, &self.torn));
         all.take(MAX_LISTED).collect()
     }
 
@@ -178,7 +185,9 @@ impl ActiveStore {
             transaction.begin()?;
             table.touch()?;
         }
+        let torn = torn::marks(table)?;
         transaction.commit()?;
+        self.torn = torn;
         self.position.is_confirmed |= is_barrier || self.position.seq > seq;
         let (mut rewritten, mut largest_open) = (Vec::new(), None);
         for ((cut, updates), unsettled) in cuts.into_iter().zip(updates).zip(&mut self.unsettled) {

@@ -5,6 +5,8 @@
 //!   A link's content is its target, with a [prefix](super::version::DATABASE_PREFIX) if that is a replicated database.
 //! - `acls` has each node's [ACLs](FileAttributes::acl). Version 0.4.0 neither writes nor reads this table. So the table
 //!   may be missing, and a row counts only if it has its node's `seq`.
+//! - `torn` has the nodes whose content was [read while it changed](super::torn), and the token of the takeover under which
+//!   that happened. Versions up to 0.5.0 ignore it. So it may be missing, and a row counts only if it has its node's `hash`.
 //! - `removed` has the nodes that the last [`MAX_LAG`] of those transactions have deleted.
 //! - `extents`, `chunks`, `candidates` and `members` hold the content: see [`chunks`](super::chunks).
 //! - `roots` has the last [`Owner`] of each label.
@@ -219,10 +221,14 @@ impl FileTable {
         })?)
     }
 
+    pub(super) fn has_table(&self, name: &str) -> rusqlite::Result<bool> {
+        self.db.prepare_cached("SELECT 1 FROM sqlite_schema WHERE name = ?")?.exists([name])
+    }
+
     /// The result of a statement that uses `acls`; `None` without that table, which a revert can remove at any time.
-    fn with_acls<T>(result: rusqlite::Result<T>) -> rusqlite::Result<Option<T>> {
+    fn with_acls<T>(&self, result: rusqlite::Result<T>) -> rusqlite::Result<Option<T>> {
         match result {
-            Err(error) if error.to_string().contains("no such table: acls") => Ok(None),
+            Err(_) if !self.has_table("acls")? => Ok(None),
             result => result.map(Some),
         }
     }
@@ -246,7 +252,7 @@ impl FileTable {
             let sql = format!("SELECT {NODE_COLUMNS}, {acl} FROM {source} AS nodes WHERE {condition}");
             self.db.prepare_cached(&sql)?.query_map(values, NamedFile::read)?.collect()
         };
-        Self::with_acls(select("(SELECT entries FROM acls WHERE node = nodes.id AND acls.seq = nodes.seq)"))?
+        self.with_acls(select("(SELECT entries FROM acls WHERE node = nodes.id AND acls.seq = nodes.seq)"))?
             .map_or_else(|| select("NULL"), Ok)
     }
 
@@ -338,7 +344,7 @@ impl FileTable {
     pub(super) fn remove_node(&self, id: i64, seq: i64) -> anyhow::Result<()> {
         self.set_extents(id, &[], seq)?;
         self.change("DELETE FROM nodes WHERE id = ?", [id])?;
-        Self::with_acls(self.change("DELETE FROM acls WHERE node = ?", [id]))?;
+        self.with_acls(self.change("DELETE FROM acls WHERE node = ?", [id]))?;
         self.change("INSERT INTO removed VALUES (?, ?)", [seq, id])?;
         self.change("DELETE FROM removed WHERE seq < ?", [seq - MAX_LAG])?;
         Ok(())

@@ -1,8 +1,11 @@
 //! Files that stay open or mapped across flushes.
 
 use super::{BLOCK, HeldFile, Pair, bytes, hold_open};
+use crate::files::content::Consistency;
 use crate::files::file_system::FileSystem;
 use crate::files::open::LARGE_FILE_BYTES;
+use crate::files::torn;
+use crate::files::transaction::FileTransaction;
 use crate::files::truncation::TruncationDetector;
 use memmap2::MmapMut;
 use quire_raft::rng::{Rng, seed};
@@ -401,6 +404,48 @@ fn a_mapping_is_found_while_the_lease_of_its_file_is_postponed() {
             assert!(pair.commit_keeps("f"));
         }
     }
+}
+
+/// Stores the file `f`, and marks it as a torn read does.
+fn with_torn_file() -> Pair {
+    let mut pair = Pair::new();
+    fs::write(pair.path("f"), "mixture").unwrap();
+    pair.flush();
+    pair.table.execute("UPDATE takeovers SET token = 1").unwrap();
+    let file = pair.active[0].index.get(Path::new("f")).unwrap().file;
+    let mut transaction =
+        FileTransaction::new(&pair.active, &pair.table, &mut pair.store.position, &pair.progress);
+    torn::update_marks(&[(&file, Consistency::Mixed)], &mut transaction).unwrap();
+    transaction.commit().unwrap();
+    pair
+}
+
+#[test]
+fn a_torn_file_is_listed_after_a_failover_until_its_content_changes() {
+    let (lost, dir) = (with_torn_file(), tempfile::tempdir().unwrap());
+    fs::copy(lost.dir.path().join("files.db"), dir.path().join("files.db")).unwrap();
+    let mut pair = Pair::open(dir);
+    assert!(pair.is_unverified("f"));
+    fs::rename(pair.path("f"), pair.path("g")).unwrap();
+    drop(Writer::open(&pair.path("g"), false));
+    assert!(pair.commit_keeps("g") && pair.is_unverified("g"));
+    fs::write(pair.path("g"), "repaired").unwrap();
+    assert!(pair.commit_keeps("g") && !pair.is_unverified("g"));
+    assert_eq!(pair.table.number("SELECT count(*) FROM torn").unwrap(), 0);
+}
+
+#[test]
+fn a_torn_read_that_equals_the_original_file_is_not_listed() {
+    let mut pair = with_torn_file();
+    drop(Writer::open(&pair.path("f"), false));
+    assert!(pair.commit_keeps("f") && !pair.is_unverified("f"));
+}
+
+#[test]
+fn golden_torn() {
+    let rows = super::dump(&with_torn_file().table.db);
+    let rows = Vec::from_iter(rows.split_inclusive(";\n").filter(|it| it.contains(" torn"))).concat();
+    super::golden::golden("files-2-torn.sql", rows.as_bytes());
 }
 
 /// Regression: a download into a preallocated file made the status fail.
