@@ -27,6 +27,7 @@ mod empty_writes;
 mod encodings;
 mod events;
 mod failover;
+mod false_alarms;
 mod files;
 mod follow;
 mod host_matrix;

@@ -190,9 +190,8 @@ impl Forwarder {
     pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
         let Target { config, seen_as, .. } = &*self.target;
         let listen = config.listen.as_ref().and(match config.mode {
-            ClientAddress::ProxyProtocol => None,
+            ClientAddress::ProxyProtocol | ClientAddress::Headers => None,
             ClientAddress::None => Some("add --client-address headers or proxy-protocol"),
-            ClientAddress::Headers => Some("have it read X-Forwarded-For"),
         });
         let forward =
             config.forwards.first().map(|_| "it must not trust that address on a port of --forward");
