@@ -50,10 +50,36 @@ pub fn unquote(text: &str) -> &str {
     inner('"').or_else(|| inner('\'')).map_or(text, str::trim)
 }
 
-/// Keeps the characters that begin within the first `max_bytes`, and replaces the others by an ellipsis.
+/// Keeps the words that end within the first `max_bytes`, and replaces the others by an ellipsis.
 pub fn truncate(text: &str, max_bytes: usize) -> String {
-    let end = (max_bytes..text.len()).find(|at| text.is_char_boundary(*at));
-    end.map_or_else(|| text.to_owned(), |end| format!("{}…", &text[..end]))
+    if text.len() <= max_bytes {
+        return text.to_owned();
+    }
+    format!("{}…", first_words(text, max_bytes))
+}
+
+/// Like [`truncate`], but omits the middle: a message begins with its subject, and a library's error ends with its cause.
+pub fn abridge(text: &str, max_bytes: usize) -> String {
+    if text.len() <= max_bytes {
+        return text.to_owned();
+    }
+    let first = first_words(text, max_bytes / 2);
+    format!("{first} … {}", last_words(text, max_bytes - first.len()))
+}
+
+/// `text` is longer than `max_bytes`. A word is split only if more than half of the room would be unused, as with a long path.
+fn first_words(text: &str, max_bytes: usize) -> &str {
+    let space = (max_bytes / 2..=max_bytes).rfind(|at| text.as_bytes()[*at].is_ascii_whitespace());
+    let end = space.or_else(|| (0..=max_bytes).rfind(|at| text.is_char_boundary(*at)));
+    &text[..end.unwrap_or(0)]
+}
+
+/// The same, from the end.
+fn last_words(text: &str, max_bytes: usize) -> &str {
+    let earliest = text.len() - max_bytes;
+    let word = (earliest..=earliest + max_bytes / 2).find(|at| text.as_bytes()[at - 1].is_ascii_whitespace());
+    let start = word.or_else(|| (earliest..text.len()).find(|at| text.is_char_boundary(*at)));
+    &text[start.unwrap_or(text.len())..]
 }
 
 /// Removes the offending value from an error message of serde, as it may be a secret.
@@ -196,7 +222,7 @@ mod tests {
     fn text_is_truncated_between_characters() {
         assert_eq!(
             [0, 1, 2, 3, 4, 9].map(|max| truncate("aéé", max)),
-            ["…", "a…", "aé…", "aé…", "aéé", "aéé"]
+            ["…", "a…", "a…", "aé…", "aé…", "aéé"]
         );
     }
 
@@ -259,5 +285,15 @@ mod tests {
         for bad in [&b"\xff\xfeS"[..], b"\xff\xfe\0\xd8", b"\xff\xfe\0\xdcS\0", b"\xff\xfe\0\xd8S\0"] {
             assert_eq!(all(bad).unwrap_err().kind(), ErrorKind::InvalidData, "{bad:?}");
         }
+    }
+
+    #[test]
+    fn a_long_text_is_cut_between_words() {
+        let text = "the archive fails because the connection was refused";
+        assert_eq!([17, 20].map(|max| truncate(text, max)), ["the archive fails…"; 2]);
+        assert_eq!(abridge(text, 28), "the archive … was refused");
+        assert_eq!([truncate(text, text.len()), abridge(text, text.len())], [text; 2]);
+        assert_eq!(truncate("a /ééééééé", 8), "a /éé…");
+        (0..20).for_each(|max| assert!(abridge("漢字 漢字漢字", max).len() <= max + " … ".len()));
     }
 }

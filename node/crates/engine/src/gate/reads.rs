@@ -7,6 +7,7 @@ use crate::node::Node;
 use crate::node::confirmed::{self, ConfirmError, Confirmed};
 use crate::node::leader;
 use quire_node_core::head::UNVERIFIED;
+use quire_node_util::text::truncate;
 use quire_vfs::gate::proto::{NodeStatus, ReadGoal, Refusal, RefusalCode, Response};
 use serde_json::json;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 /// The maximum length of a fence reason in the status, in characters.
-const MAX_REASON_CHARS: usize = 300;
+const MAX_REASON_BYTES: usize = 300;
 
 impl Session {
     /// Waits until this node's replica is fresh enough for a reader.
@@ -97,7 +98,7 @@ async fn wait_for_goal(
 pub(super) fn status(node: &Node, database: &Arc<Database>) -> NodeStatus {
     let (raft, replica_status) = (node.raft_status(), database.status());
     let leader = leader::current(node).map(|(id, peer)| (id, peer.http_addr));
-    let fenced = replica_status.fenced.map(|why| why.chars().take(MAX_REASON_CHARS).collect::<String>());
+    let fenced = replica_status.fenced.map(|why| truncate(&why, MAX_REASON_BYTES));
     let json = json!({
         "node_id": raft.node_id,
         "state": raft.state.as_str(),

@@ -8,6 +8,7 @@ use quire_node_apps::{AppStartup, NeighborApp, NodeSummary, RunReport, Whereabou
 use quire_node_core::lease::SessionId;
 use quire_node_core::witness::WitnessStatus;
 use quire_node_util::lock::lock;
+use quire_node_util::text::truncate;
 use quire_vfs::gate::proto::{MAX_REPORT, Request, Response};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use std::time::Duration;
 /// Maximum bytes of names and paths of the neighbors, so that a summary fits into a message.
 const MAX_NEIGHBOR_BYTES: usize = 4096;
 /// The same for the reason that the witness isn't ready, which may quote the store.
-const MAX_CAUSE_CHARS: usize = 500;
+const MAX_CAUSE_BYTES: usize = 500;
 /// How long the other voter may take to report. `quire service install` waits 4 s for a summary.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -102,7 +103,7 @@ async fn pair_status(node: &Arc<Node>) -> Option<WitnessStatus> {
         }
         _ => return Some(own),
     };
-    Some(WitnessStatus::NotReady { why: why.chars().take(MAX_CAUSE_CHARS).collect() })
+    Some(WitnessStatus::NotReady { why: truncate(&why, MAX_CAUSE_BYTES) })
 }
 
 /// Whether a `--single` command runs its app, or is about to.

@@ -64,6 +64,7 @@ use quire_node_apps::{FilesReport, RunReport, printable};
 use quire_node_core::faults::FaultCause;
 use quire_node_util::files::{exists, may_exist};
 use quire_node_util::name::{self, FILES_SUFFIX};
+use quire_node_util::text::truncate;
 use quire_vfs::gate::proto::{FlushState, Request, Response};
 use quire_vfs::shim::vfs::SOCKET;
 use replica::Replica;
@@ -92,7 +93,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_REREAD_RATIO: u64 = 16;
 const COPYING: &str = "it is still copying files";
 const SLOW: &str = "its responses and commits wait until its files are stored. Add --ignore for large files that needn't fail over";
-const MAX_PROBLEM_CHARS: usize = 500;
+const MAX_PROBLEM_BYTES: usize = 500;
 
 /// The files of an app.
 pub(crate) struct Files {
@@ -138,7 +139,7 @@ pub(crate) fn check_none(app: &str, data_dir: &Path) -> anyhow::Result<()> {
 
 /// An error's text, short enough for a report.
 pub(crate) fn describe(error: &anyhow::Error) -> String {
-    format!("{error:#}").chars().take(MAX_PROBLEM_CHARS).collect()
+    truncate(&format!("{error:#}"), MAX_PROBLEM_BYTES)
 }
 
 /// The name of a directory in the database, which must be the same on all machines.

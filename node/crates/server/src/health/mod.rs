@@ -21,6 +21,7 @@ use quire_node_apps::{AppStatus, printable, statuses};
 use quire_node_core::witness::WitnessStatus;
 use quire_node_engine::cluster::report::MemberReport;
 use quire_node_engine::node::names::Profile;
+use quire_node_util::text::abridge;
 use quire_raft::{NodeId, RequestError};
 use responses::{Member, MemberList, VoterChange, label_of};
 use serde::{Deserialize, Serialize};
@@ -30,7 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// An entry that isn't committed, or hasn't reached a member, after this long counts as stalled.
 const STALL_MS: u64 = 5000;
 /// How much of a finding precedes the state of writes in the summary.
-const MAX_SUMMARY_CHARS: usize = 160;
+const MAX_SUMMARY_BYTES: usize = 160;
 
 /// What an HTTP API without credentials means for an app beside it.
 pub const OPEN_API_RISK: &str =
@@ -225,24 +226,14 @@ fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVer
     };
     let summary = match findings.first().filter(|worst| worst.level > Severity::Ok) {
         Some(Finding { message, advice: Some(advice), .. }) => {
-            format!("{}; {outlook}. {advice}", abridge(message))
+            format!("{}; {outlook}. {advice}", abridge(message, MAX_SUMMARY_BYTES))
         }
-        Some(Finding { message, .. }) => format!("{}; {outlook}", abridge(message)),
+        Some(Finding { message, .. }) => format!("{}; {outlook}", abridge(message, MAX_SUMMARY_BYTES)),
         None if members.len() == 1 => format!("the only node is healthy; {outlook}"),
         None => format!("all {} nodes are healthy; {outlook}", members.len()),
     };
     let failures_tolerated = spare.filter(|_| level < Severity::Down).unwrap_or(0);
     HealthVerdict { level, summary, writes: writes.into(), failures_tolerated, findings }
-}
-
-/// Omits the middle of a long message: it begins with the subject, and a library's error ends with its cause.
-fn abridge(message: &str) -> String {
-    let chars = Vec::from_iter(message.chars());
-    if chars.len() <= MAX_SUMMARY_CHARS {
-        return message.into();
-    }
-    let half = MAX_SUMMARY_CHARS / 2;
-    chars[..half].iter().chain(&['…']).chain(&chars[chars.len() - half..]).collect()
 }
 
 fn reports(members: &[Member]) -> impl Iterator<Item = (&Member, &MemberReport)> {

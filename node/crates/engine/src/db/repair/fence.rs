@@ -2,6 +2,7 @@
 //! has fetched its state from another node (`maintenance/repair.rs`).
 
 use crate::db::DbError;
+use quire_node_util::text::truncate;
 use std::fmt;
 
 /// Why a database is fenced.
@@ -15,7 +16,7 @@ pub(crate) struct Fence {
 }
 
 /// Bounds the reason of a failed repair. It quotes the peers' reasons, which in earlier versions quote this node's.
-const MAX_UNREPAIRED_CHARS: usize = 1000;
+const MAX_UNREPAIRED_BYTES: usize = 1000;
 
 impl<W: Into<String>> From<W> for Fence {
     fn from(why: W) -> Fence {
@@ -52,7 +53,7 @@ impl Fence {
     }
 
     pub(super) fn set_unrepaired(&mut self, why: String) {
-        self.unrepaired = Some(why.chars().take(MAX_UNREPAIRED_CHARS).collect());
+        self.unrepaired = Some(truncate(&why, MAX_UNREPAIRED_BYTES));
     }
 }
 
@@ -67,6 +68,6 @@ mod tests {
         for _ in 0..12 {
             fence.set_unrepaired(format!("node 2: {fence}; node 3: {fence}"));
         }
-        assert!(fence.to_string().len() < 2 * MAX_UNREPAIRED_CHARS);
+        assert!(fence.to_string().len() < 2 * MAX_UNREPAIRED_BYTES);
     }
 }
