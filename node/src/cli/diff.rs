@@ -2,7 +2,7 @@
 //! previews of `quire undo` and `quire db revert`.
 
 use super::backup::{escape, tables};
-use super::client::{Client, LOAD_TIMEOUT, list, text};
+use super::client::{Client, LOAD_TIMEOUT, StatusError, list, text};
 use super::display::{count, line};
 use super::progress::spinner;
 use super::{database, time};
@@ -112,12 +112,12 @@ pub(super) fn commit(
 ) -> anyhow::Result<Value> {
     let (before, after) = (index.saturating_sub(1).to_string(), index.to_string());
     let response = paired(client, name, (&before, &after), selection, limit).or_else(|error| {
+        if !is_not_found(&error) {
+            return Err(error);
+        }
         // The user has named the commit, not the entry before it.
-        if [format!("at entry {before}:"), format!("entry {before} does not")]
-            .iter()
-            .any(|part| error.to_string().contains(part))
-        {
-            paired(client, name, (&after, &after), "", 0)?;
+        paired(client, name, (&after, &after), "", 0)?;
+        if paired(client, name, (&before, &before), "", 0).is_err_and(|error| is_not_found(&error)) {
             anyhow::bail!(
                 "the archive has no state of {name} before commit {index}, so its changes are unknown"
             );
@@ -129,6 +129,10 @@ pub(super) fn commit(
         "{index} is not a commit of {name}; `quire history --db {name}` lists them"
     );
     Ok(response)
+}
+
+fn is_not_found(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<StatusError>().is_some_and(|error| error.status == 404)
 }
 
 /// How many rows of a table have changed.

@@ -48,14 +48,21 @@ pub(crate) struct ProbedHolder {
     was_denied: bool,
 }
 
+impl LongWriter {
+    /// Names the writer, with this label for its node.
+    pub fn describe(&self, node: &str) -> String {
+        let process = match self.pid {
+            0 => "an app".to_owned(),
+            pid => format!("process {pid}"),
+        };
+        let since = DateTime::from_timestamp(self.since.cast_signed(), 0).unwrap_or_default();
+        format!("{process} on node {node}{SINCE}{}", since.to_rfc3339_opts(SecondsFormat::Secs, true))
+    }
+}
+
 impl fmt::Display for LongWriter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.pid {
-            0 => f.write_str("an app")?,
-            pid => write!(f, "process {pid}")?,
-        }
-        let since = DateTime::from_timestamp(self.since.cast_signed(), 0).unwrap_or_default();
-        write!(f, " on node {}{SINCE}{}", self.node, since.to_rfc3339_opts(SecondsFormat::Secs, true))
+        f.write_str(&self.describe(&self.node.to_string()))
     }
 }
 

@@ -5,6 +5,7 @@ use super::NODE_UNIT;
 use crate::cli::configure::SERVICE_DIR;
 use anyhow::{Context as _, anyhow, ensure};
 use quire_node_apps::{AppStartup, printable};
+use quire_node_archive::store::witness::REMEDY;
 use quire_node_core::witness::WitnessStatus;
 use quire_node_engine::runtime::clock::unix_millis;
 use std::net::TcpStream;
@@ -118,7 +119,7 @@ impl Starting<'_> {
         let judge = |_| match quire_node_run::app_startup(Path::new(SERVICE_DIR), app).map(|it| it.witness) {
             None => AppStartup::Waiting("it doesn't respond".into()),
             Some(Some(WitnessStatus::Ready { .. })) => AppStartup::Running,
-            Some(Some(WitnessStatus::Refused { why })) => AppStartup::Failed(why),
+            Some(Some(WitnessStatus::Refused { why })) => AppStartup::Failed(format!("{why}. {REMEDY}")),
             Some(Some(WitnessStatus::NotReady { why })) => {
                 AppStartup::Waiting(format!("the witness isn't ready: {why}"))
             }

@@ -30,20 +30,34 @@ const RACERS: usize = 8;
 const RACE_TIMEOUT: Duration = Duration::from_secs(15);
 const SEVERAL_CREATES: WitnessError =
     WitnessError::Unfit("its store lets several conditional writes create the same object");
-const REMEDY: &str = "Use a bucket with conditional writes (docs/guides/pair.md#stores), or a third machine";
+/// What to do about an archive that can't be a witness.
+pub const REMEDY: &str =
+    "Use a bucket with conditional writes (docs/guides/pair.md#stores), or a third machine";
 
 /// Why a store has not passed a test.
 #[derive(Debug, thiserror::Error)]
 pub enum WitnessError {
     /// The store has shown that it can't arbitrate. A later success would only be luck.
-    #[error("the archive can't be a witness, as {0}. {REMEDY}")]
+    #[error("{}. {REMEDY}", self.problem())]
     Unfit(&'static str),
     /// The store says that it has no conditional writes. That may change.
-    #[error("the archive can't be a witness, as its store doesn't implement conditional writes. {REMEDY}")]
+    #[error("{}. {REMEDY}", self.problem())]
     Unsupported,
     /// The test couldn't be completed.
     #[error(transparent)]
     Archive(#[from] ArchiveError),
+}
+
+impl WitnessError {
+    /// The message without the [`REMEDY`].
+    pub fn problem(&self) -> String {
+        let why = match self {
+            WitnessError::Unfit(why) => why,
+            WitnessError::Unsupported => "its store doesn't implement conditional writes",
+            WitnessError::Archive(error) => return error.to_string(),
+        };
+        format!("the archive can't be a witness, as {why}")
+    }
 }
 
 /// One cluster's witness, as one node uses it.

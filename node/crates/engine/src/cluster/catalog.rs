@@ -7,7 +7,6 @@ use crate::db::database::Database;
 use crate::db::repair::fence::Fence;
 use crate::node::{Node, confirmed};
 use quire_node_core::command::DbId;
-use quire_raft::RequestError;
 use quire_vfs::format::PageSize;
 use std::sync::Arc;
 use std::time::Duration;
@@ -188,7 +187,7 @@ async fn create_with_deadline(
     let request = PeerRequest::CreateDatabase { name: name.to_owned(), page_size: page_size.get() };
     let left = deadline.saturating_duration_since(Instant::now());
     let index = call_leader(node, request, left).await.map_err(|error| match error {
-        LeaderError::Refused(why) => OpenError::Invalid(why),
+        LeaderError::Refused(_) | LeaderError::TooOld(_) => OpenError::Invalid(error.to_string()),
         LeaderError::Unavailable(why) => OpenError::Unavailable(format!("can't create {name}: {why}")),
     })?;
     let applied = timeout_at(deadline, node.wait_dispatched(index)).await;
@@ -217,8 +216,7 @@ pub async fn drop_database(node: &Arc<Node>, id: DbId, timeout: Duration) -> Res
 /// Like [`drop_database`], but is refused if the database has content.
 pub async fn drop_if_empty(node: &Arc<Node>, id: DbId, timeout: Duration) -> Result<(), LeaderError> {
     match request_drop(node, PeerRequest::DropEmptyDatabase { id: id.0 }, timeout).await {
-        // The leader is of a released version.
-        Err(LeaderError::Refused(why)) if why == RequestError::PeerTooOld.to_string() => {}
+        Err(LeaderError::TooOld(_)) => {}
         result => return result,
     }
     // A leader of an earlier version can't check. A check after a read barrier misses only concurrent commits.

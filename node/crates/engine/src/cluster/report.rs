@@ -1,7 +1,7 @@
 //! Reports the state of a node's databases to the others, so that each of them can describe the cluster to its
 //! HTTP clients: a browser may query only the node that its page came from.
 
-use super::client::call;
+use super::client::{UnknownRequest, try_call};
 use super::message::{PeerRequest, PeerResponse};
 use crate::db::repair::Progress;
 use crate::db::repair::offline::kept::KeptFile;
@@ -271,6 +271,9 @@ pub enum ReportError {
     /// The member can't be reached, or has rejected the request, for this reason.
     #[error("{0}")]
     Unavailable(String),
+    /// The first release sends no reports.
+    #[error(transparent)]
+    TooOld(#[from] UnknownRequest),
     /// The member's response is not a report.
     #[error("malformed response from the node: {0:?}")]
     Malformed(Box<PeerResponse>),
@@ -300,7 +303,7 @@ pub async fn fetch(
                 .map_err(|_| ReportError::Unavailable("timed out".into()))?,
         });
     }
-    match call(node, id, &PeerRequest::Report { verification: index }, timeout).await {
+    match try_call(node, id, &PeerRequest::Report { verification: index }, timeout).await? {
         PeerResponse::Report(report) => Ok(report),
         other => Err(other.into()),
     }

@@ -39,7 +39,7 @@ impl PairState {
     }
 
     pub(super) fn record_error(&self, error: &WitnessError) {
-        let why = error.to_string();
+        let why = error.problem();
         let status = match error {
             WitnessError::Unfit(_) | WitnessError::Unsupported => WitnessStatus::Refused { why },
             WitnessError::Archive(_) => WitnessStatus::NotReady { why },

@@ -22,7 +22,7 @@ use quire_node_core::witness::WitnessStatus;
 use quire_node_engine::cluster::report::MemberReport;
 use quire_node_engine::node::names::Profile;
 use quire_node_util::text::abridge;
-use quire_raft::{NodeId, RequestError};
+use quire_raft::NodeId;
 use responses::{Member, MemberList, VoterChange, label_of};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -247,7 +247,7 @@ fn fenced(report: &MemberReport) -> impl Iterator<Item = &str> {
 
 /// Why a reachable member has sent no report. The first release sends none, and must not stop a rolling upgrade.
 fn report_error(member: &Member) -> Option<&str> {
-    member.details_error.as_deref().filter(|why| *why != RequestError::PeerTooOld.to_string())
+    member.details_error.as_deref().filter(|_| !member.is_too_old_to_report)
 }
 
 fn labels<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
@@ -527,8 +527,7 @@ fn hints(view: &RaftView, members: &[Member], findings: &mut Vec<Finding>) {
     for db in &leader.databases {
         let (name, waiting) = (&db.name, db.waiting);
         if let Some(writer) = db.writer {
-            let [id, label] = [writer.node.to_string(), label_of(members, writer.node)];
-            let writer = writer.to_string().replace(&format!("node {id}"), &format!("node {label}"));
+            let writer = writer.describe(&label_of(members, writer.node));
             findings.push(hint(&format!("{name} is written by {writer}; {waiting} wait")));
         } else if waiting > 0 && leader.pipeline == Some(false) {
             let message =

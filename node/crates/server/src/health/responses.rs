@@ -61,6 +61,9 @@ pub struct Member {
     /// Why a reachable member has no report.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub details_error: Option<String>,
+    /// Whether the reason is its version. Only the node that has asked it knows this.
+    #[serde(skip)]
+    pub is_too_old_to_report: bool,
 }
 
 impl Member {

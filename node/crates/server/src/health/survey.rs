@@ -98,13 +98,12 @@ pub(crate) async fn probe(
         }
         Ok::<_, ProbeError>(())
     };
-    let fetch = async {
-        let report = details.then(|| report::fetch(node, id, None, timeout))?.await;
-        let parse = |report| serde_json::from_value(report).map_err(|why| format!("malformed report: {why}"));
-        Some(report.map_err(|why| why.to_string()).and_then(parse))
-    };
+    let fetch = async { Some(details.then(|| report::fetch(node, id, None, timeout))?.await) };
     let (reached, report) = tokio::join!(reach, fetch);
     let report = report.filter(|_| reached.is_ok());
+    let is_too_old_to_report = matches!(report, Some(Err(ReportError::TooOld(_))));
+    let parse = |report| serde_json::from_value(report).map_err(|why| format!("malformed report: {why}"));
+    let report = report.map(|report| report.map_err(|why| why.to_string()).and_then(parse));
     // Never send a client of HTTPS to plain HTTP.
     let scheme =
         if node.profile(id).is_some_and(|it| it.https) { "https" } else { node.config().http_scheme() };
@@ -122,6 +121,7 @@ pub(crate) async fn probe(
         label: Some(node.label(id)),
         profile: node.profile(id),
         details_error: report.as_ref().and_then(|report| report.as_ref().err().cloned()),
+        is_too_old_to_report,
         details: report.and_then(Result::ok),
         ..Member::default()
     };

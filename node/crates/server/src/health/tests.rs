@@ -123,7 +123,7 @@ fn a_pair_tolerates_a_failure_only_while_both_are_sound_and_have_proved_the_witn
         ("witness", Value::Null, "haven't both checked"),
         ("witness", json!({ "state": "of-a-later-version" }), "haven't both checked"),
         ("witness", json!({ "state": "not-ready", "why": "x" }), "node b: the witness isn't ready: x"),
-        ("witness", json!({ "state": "refused", "why": "x. Do y" }), "no failure. Do y"),
+        ("witness", json!({ "state": "refused", "why": "x" }), "no failure. Use a bucket"),
         ("databases", json!([{ "name": "app", "fenced": "x" }]), "node b: app"),
         ("archive", json!({ "error": "x" }), "the archive fails"),
     ] {

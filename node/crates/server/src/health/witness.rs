@@ -2,6 +2,7 @@
 
 use super::responses::{Member, label_of};
 use super::{FaultCause, Finding, RaftView, labels, reports};
+use quire_node_archive::store::witness::REMEDY;
 use quire_node_core::witness::WitnessStatus;
 use quire_node_engine::cluster::report::MemberReport;
 
@@ -96,9 +97,7 @@ pub(super) fn check_ready(view: &RaftView, members: &[Member], findings: &mut Ve
     let before = findings.len();
     for (member, report) in voters() {
         if let Some(WitnessStatus::Refused { why }) = &report.witness {
-            // The summary would abridge the two sentences as one.
-            let (why, advice) = why.split_once(". ").unwrap_or((why, "Use another archive"));
-            findings.push(Finding::on(member, FaultCause::WitnessRefused, why).advise(advice));
+            findings.push(Finding::on(member, FaultCause::WitnessRefused, why).advise(REMEDY));
         }
     }
     if findings.len() > before || members.iter().filter(|member| member.voter).count() != 2 {
