@@ -173,7 +173,7 @@ async fn try_attempt(
             };
             match response {
                 PeerResponse::Unavailable(why) => {
-                    PeerResponse::Unavailable(format!("leader (node {leader}): {why}"))
+                    PeerResponse::Unavailable(format!("leader (node {}): {why}", node.label(leader)))
                 }
                 // A new leader may not know all commits yet. If the mismatch persists, other nodes were restored from
                 // older backups, and this node has entries that the cluster lacks.
@@ -181,7 +181,8 @@ async fn try_attempt(
                     if matches!(request, PeerRequest::ReadIndex { .. }) && index < committed =>
                 {
                     PeerResponse::Unavailable(format!(
-                        "leader (node {leader}) has committed up to entry {index}, but this node up to {committed}"
+                        "leader (node {}) has committed up to entry {index}, but this node up to {committed}",
+                        node.label(leader)
                     ))
                 }
                 response => response,

@@ -37,12 +37,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub(crate) enum HandoverError {
     #[error("no other voter is responding, so leadership can't be transferred")]
     Alone,
-    #[error("node {id} is not fit to take over: {}", fitness.why)]
-    Unfit { id: NodeId, fitness: Fitness },
+    #[error("node {label} is not fit to take over: {}", fitness.why)]
+    Unfit { label: String, fitness: Fitness },
     #[error("node {0} has not reported whether it is fit to lead")]
-    Silent(NodeId),
+    Silent(String),
     #[error("node {0} can't take over yet, as its log is behind the leader's")]
-    Lagging(NodeId),
+    Lagging(String),
     #[error("a transaction is still open")]
     Busy,
     #[error(transparent)]
@@ -118,9 +118,9 @@ pub(crate) async fn transfer(
         fitness::of_voter(node, to, false, Rank::Fit),
         await_log(node, to, node.raft_status().last_log_index)
     );
-    let fitness = fitness.ok_or(HandoverError::Silent(to))?;
+    let fitness = fitness.ok_or_else(|| HandoverError::Silent(node.label(to)))?;
     if !motive.accepts(own.rank, to, &fitness) {
-        return Err(HandoverError::Unfit { id: to, fitness });
+        return Err(HandoverError::Unfit { label: node.label(to), fitness });
     }
     has_log?;
     let result = node.raft().hand_over(to).await;
@@ -171,7 +171,7 @@ async fn choose(node: &Arc<Node>, own: &mut Fitness, motive: Motive) -> Result<S
                 fitness::of_voter(node, id, probe, older),
                 await_log(node, id, status.committed_index)
             );
-            let fitness = fitness.ok_or(HandoverError::Silent(id))?;
+            let fitness = fitness.ok_or_else(|| HandoverError::Silent(node.label(id)))?;
             // A fault that rules the voter out anyway says more than the lag that it causes.
             if motive.accepts(rank, id, &fitness) {
                 has_log?;
@@ -197,7 +197,7 @@ async fn choose(node: &Arc<Node>, own: &mut Fitness, motive: Motive) -> Result<S
         return Ok(successor.clone());
     }
     Err(match voters.into_iter().max_by_key(|it| it.fitness.rank) {
-        Some(Successor { id, fitness, .. }) => HandoverError::Unfit { id, fitness },
+        Some(Successor { id, fitness, .. }) => HandoverError::Unfit { label: node.label(id), fitness },
         None => error,
     })
 }
@@ -216,7 +216,7 @@ async fn await_log(node: &Node, id: NodeId, last: Option<u64>) -> Result<(), Han
         }
     };
     let limit = CATCH_UP_TIMEOUT + node.raft().round_trip_allowance(id);
-    timeout(limit, acknowledged).await.unwrap_or(Err(HandoverError::Lagging(id)))
+    timeout(limit, acknowledged).await.unwrap_or_else(|_| Err(HandoverError::Lagging(node.label(id))))
 }
 
 fn not_leader() -> HandoverError {

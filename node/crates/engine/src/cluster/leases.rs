@@ -99,7 +99,8 @@ async fn handle(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseR
             let full = node.disk_full().map(|why| ("full", why));
             if let Some((fault, why)) = full.or_else(|| Some(("stalled", node.disk_stalled()?))) {
                 // This leader hands over if another node can lead, and the app's next attempt finds the new leader.
-                let why = format!("the disk of the leader, node {}, is {fault}: {why}", node.id());
+                let why =
+                    format!("the disk of the leader, node {}, is {fault}: {why}", node.label(node.id()));
                 return LeaseResponse::Refused(Refusal::new(RefusalCode::Unavailable, why));
             }
             let deadline = clock::now() + Duration::from_millis(wait_ms.into()).min(MAX_WAIT);
@@ -318,7 +319,7 @@ async fn acquire(
                 Ok(Some(LeaseResponse::Refused(refusal))) => refusal,
                 Ok(Some(LeaseResponse::NotLeader)) => no_leader("the leader is changing; try again"),
                 Ok(response) => no_leader(&format!("malformed response from the leader: {response:?}")),
-                Err(error) => no_leader(&format!("leader (node {leader}): {error}")),
+                Err(error) => no_leader(&format!("leader (node {}): {error}", node.label(leader))),
             },
             // The old leader's responses are void.
             _ = deposed => no_leader("the leader is changing; try again"),

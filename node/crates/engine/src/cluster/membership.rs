@@ -49,9 +49,10 @@ async fn promote(node: &Arc<Node>, id: NodeId) -> Result<(), RaftError> {
             pair::prove_peer(node).await?;
             node.raft().promote(id).await
         }
-        _ => {
-            Err(RaftError::TimedOut(format!("node {id} is stopping or doesn't respond, so it gets no vote")))
-        }
+        _ => Err(RaftError::TimedOut(format!(
+            "node {} is stopping or doesn't respond, so it gets no vote",
+            node.label(id)
+        ))),
     }
 }
 
@@ -209,14 +210,17 @@ pub(crate) async fn serve_remove(node: &Arc<Node>, id: NodeId) -> Result<PeerRes
     }
     if raft.status().voters == BTreeSet::from([id]) {
         return Err(RaftError::Refused(format!(
-            "node {id} is the only voter, and a cluster needs one: let another node join first"
+            "node {} is the only voter, and a cluster needs one: let another node join first",
+            node.label(id)
         )));
     }
     check_archive_without(node, id).await?;
     if id == node.id() {
         check_quorum_without(node, id).await?;
         handover::resign(node, "it is being removed").await.map_err(|error| match error.into() {
-            RaftError::Refused(why) => RaftError::Refused(format!("node {id} leads, and {why}")),
+            RaftError::Refused(why) => {
+                RaftError::Refused(format!("node {} leads, and {why}", node.label(id)))
+            }
             error => error,
         })?;
         return Ok(PeerResponse::NotLeader(None));
@@ -235,8 +239,9 @@ async fn check_archive_without(node: &Arc<Node>, id: NodeId) -> Result<(), RaftE
         return Ok(());
     }
     Err(RaftError::Refused(format!(
-        "the archive lacks commits that are only in the log of node {id}: try again once `quire verify --archive` \
-         succeeds, or accept a gap by stopping that node first"
+        "the archive lacks commits that are only in the log of node {}: try again once `quire verify --archive` \
+         succeeds, or accept a gap by stopping that node first",
+        node.label(id)
     )))
 }
 
@@ -284,7 +289,9 @@ async fn check_quorum_without(node: &Node, id: NodeId) -> Result<(), RaftError> 
         _ if status.state != ServerState::Leader => Err(RaftError::NotLeader { leader: None }),
         Some(other) if !has_quorum(&status) => Err(RaftError::Refused(format!(
             "removing node {id} would leave the cluster without a quorum, as node {other} is down or not replicating: \
-             bring node {other} back, or remove it first"
+             bring node {other} back, or remove it first",
+            id = node.label(id),
+            other = node.label(*other)
         ))),
         _ => Ok(()),
     }

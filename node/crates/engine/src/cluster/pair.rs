@@ -51,7 +51,12 @@ pub(super) async fn prove_learner(node: &Arc<Node>, id: NodeId) -> Result<(), Ra
         let limit = node.raft().liveness_timeout() / 2 + node.raft().round_trip_allowance(id);
         match call(node, id, &request, limit).await {
             PeerResponse::Index(_) => sleep(RETRY_DELAY).await,
-            other => return Err(RaftError::TimedOut(format!("no stable contact with node {id}: {other:?}"))),
+            other => {
+                return Err(RaftError::TimedOut(format!(
+                    "no stable contact with node {}: {other:?}",
+                    node.label(id)
+                )));
+            }
         }
     }
     store_barrier(node, id).await
@@ -66,10 +71,9 @@ async fn store_barrier(node: &Node, id: NodeId) -> Result<(), RaftError> {
         node.raft().watch().wait_for(has_entry).await.ok().map(drop)
     };
     let stored = timeout(PROBE_TIMEOUT + node.raft().round_trip_allowance(id), stored).await;
-    stored
-        .ok()
-        .flatten()
-        .ok_or_else(|| RaftError::NoQuorum(format!("node {id} has not stored an entry in time")))
+    stored.ok().flatten().ok_or_else(|| {
+        RaftError::NoQuorum(format!("node {} has not stored an entry in time", node.label(id)))
+    })
 }
 
 /// Commits a membership that is identical to `last`, for the caller to open.

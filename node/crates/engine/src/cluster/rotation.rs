@@ -64,8 +64,9 @@ async fn call_all(
             }
         };
         Err(LeaderError::Unavailable(format!(
-            "the old key may still be valid, as node {id} didn't take part: {failed}. Rotate the key again when all \
-             members are up and run this version"
+            "the old key may still be valid, as node {} didn't take part: {failed}. Rotate the key again when all \
+             members are up and run this version",
+            node.label(id)
         )))
     };
     try_join_all(members.iter().copied().map(call_one)).await

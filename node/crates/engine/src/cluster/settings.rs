@@ -101,7 +101,10 @@ async fn check_members(node: &Arc<Node>, request: &PeerRequest, what: &str) -> R
             PeerResponse::Refused(_) => "runs an earlier version of Quire: upgrade it",
             _ => "doesn't respond: start it, or remove it",
         };
-        return Err(PeerResponse::Refused(format!("{what} needs all members, and node {id} {why}")));
+        return Err(PeerResponse::Refused(format!(
+            "{what} needs all members, and node {} {why}",
+            node.label(id)
+        )));
     }
     Ok(())
 }

@@ -93,7 +93,7 @@ impl Session {
         // With a stalled disk, the app's commit would hold the lease until it times out, while writers on healthy nodes
         // wait.
         if let Some(why) = self.node.disk_stalled() {
-            let why = format!("the disk of node {} is stalled: {why}", self.node.id());
+            let why = format!("the disk of node {} is stalled: {why}", self.node.label(self.node.id()));
             return Err(Refusal::new(RefusalCode::Unavailable, why));
         }
         let claim = self.node.claims.of(self.id).or_else(|| self.inherit_claim());

@@ -120,13 +120,18 @@ async fn check_unusable_everywhere(node: &Arc<Node>, id: DbId, name: &str) -> Re
     for (member, report) in join_all(reports).await {
         let why = match report {
             Ok(report) if is_unusable(&report) => continue,
-            Ok(_) => format!("node {member} has a replica that isn't fenced: send the request there"),
+            Ok(_) => {
+                format!("node {} has a replica that isn't fenced: send the request there", node.label(member))
+            }
             Err(why) => format!(
                 "node {member}, which may have a usable replica, doesn't respond ({why}): start it, or first run \
                  quire db drop {name} --force"
             ),
         };
-        return Err(Refused::unavailable(format!("{name} is unusable on node {}, and {why}", node.id())));
+        return Err(Refused::unavailable(format!(
+            "{name} is unusable on node {}, and {why}",
+            node.label(node.id())
+        )));
     }
     Ok(())
 }

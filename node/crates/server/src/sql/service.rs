@@ -663,7 +663,9 @@ impl Service {
             Ok(()) => await_results(response, deadline, &start).await,
         };
         // The writer can't report a stalled disk, as the stall blocks the writer itself.
-        let stalled = || Some(format!("the disk of node {} is stalled: {}", node.id(), node.disk_stalled()?));
+        let stalled = || {
+            Some(format!("the disk of node {} is stalled: {}", node.label(node.id()), node.disk_stalled()?))
+        };
         let written = written.map_err(|error| match error {
             WriteError::TimedOut(why) => WriteError::TimedOut(stalled().unwrap_or(why)),
             WriteError::Unknown(why) => WriteError::Unknown(stalled().unwrap_or(why)),

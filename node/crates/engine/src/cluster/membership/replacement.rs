@@ -44,7 +44,7 @@ pub(super) async fn remove_predecessor(
     if old == node.id() || !votes && status.voters.contains(&old) || !is_down(node, old).await {
         return Ok(());
     }
-    let retry = |why| RaftError::NoQuorum(format!("node {old} can't be replaced yet: {why}"));
+    let retry = |why| RaftError::NoQuorum(format!("node {} can't be replaced yet: {why}", node.label(old)));
     remove_other(node, old, Removal::Replace).await.map_err(retry)?;
     warn!(node = old, by = id, name, "replaced an unresponsive member");
     Ok(())
