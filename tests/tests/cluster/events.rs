@@ -94,6 +94,24 @@ fn a_failed_delivery_shows_in_the_status_and_is_retried() {
     );
 }
 
+/// Regression: a deleted webhook got a request every minute, for ever.
+#[test]
+fn a_rejected_message_waits_for_a_successful_test() {
+    let receiver = Receiver::start(|number| Some(if number < 4 { 404 } else { 200 }));
+    let test = TestCluster::start(1, &["--pipeline on --notify", &receiver.url]);
+    let run =
+        |words: &[&str]| quire_json(&[words, &["--http-addr", &test.node(1).http]].concat()).to_string();
+    // The flag is now ignored, which is a warning.
+    run(&["config", "set", "pipeline", "off"]);
+    test.wait("the first attempt", || !receiver.requests().is_empty());
+    test.wait("the finding", || run(&["status"]).contains("repair the webhook"));
+    run(&["notify"]);
+    test.wait("the message", || {
+        texts(&receiver).iter().any(|text| text.contains("--pipeline on is ignored"))
+    });
+    assert!(!run(&["status"]).contains("notify-failing"));
+}
+
 /// Regression: a fork was recorded as a revert of its source.
 #[test]
 fn a_revert_is_an_event_but_a_fork_is_not() {

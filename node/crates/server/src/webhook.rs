@@ -1,6 +1,7 @@
 //! Posts JSON to a URL that the user has given. The URL may be a secret, so messages name only its origin.
 
 use crate::sql::json::base64;
+use chrono::{DateTime, Utc};
 use std::sync::Arc;
 use std::time::Duration;
 use ureq::http::StatusCode;
@@ -17,8 +18,13 @@ pub enum PostError {
     #[error("is not responding ({0})")]
     Unreachable(ureq::Error),
     /// The status isn't 2xx.
-    #[error("responded with {0}")]
-    Status(StatusCode),
+    #[error("responded with {status}")]
+    Status {
+        /// That status.
+        status: StatusCode,
+        /// The delay that `Retry-After` asks for; zero without that header.
+        retry_after: Duration,
+    },
 }
 
 /// A client for one URL.
@@ -69,7 +75,10 @@ impl WebhookClient {
             error => PostError::Unreachable(error),
         })?;
         if !response.status().is_success() {
-            return Err(PostError::Status(response.status()));
+            let header = response.headers().get("retry-after").and_then(|value| value.to_str().ok());
+            let retry_after =
+                header.and_then(|value| parse_retry_after(value, Utc::now())).unwrap_or_default();
+            return Err(PostError::Status { status: response.status(), retry_after });
         }
         let _ = response.body_mut().with_config().limit(MAX_RESPONSE_BYTES).read_to_vec();
         Ok(())
@@ -80,6 +89,14 @@ impl std::fmt::Debug for WebhookClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "WebhookClient({})", self.origin())
     }
+}
+
+/// Parses a number of seconds, or a date.
+fn parse_retry_after(value: &str, now: DateTime<Utc>) -> Option<Duration> {
+    if let Ok(seconds) = value.parse() {
+        return Duration::try_from_secs_f64(seconds).ok();
+    }
+    DateTime::parse_from_rfc2822(value).ok()?.signed_duration_since(now).to_std().ok()
 }
 
 /// Percent-decodes the user name or password of a URL.
@@ -99,5 +116,15 @@ mod tests {
         let client = WebhookClient::new(url, Duration::from_secs(1));
         assert_eq!(client.url.as_str(), "https://example.org/x");
         assert_eq!(client.authorization.unwrap(), "Basic YW5uOmEgYismYw==");
+    }
+
+    #[test]
+    fn retry_after_is_a_number_or_a_date() {
+        let seconds = |value| parse_retry_after(value, DateTime::UNIX_EPOCH).map(|delay| delay.as_secs_f64());
+        assert_eq!(
+            ["120", "0.5", "Thu, 01 Jan 1970 00:01:00 GMT"].map(seconds),
+            [120.0, 0.5, 60.0].map(Some)
+        );
+        assert_eq!(["", "-1", "NaN", "1e99", "Wed, 31 Dec 1969 00:00:00 GMT"].map(seconds), [None; 5]);
     }
 }

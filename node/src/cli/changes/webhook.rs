@@ -105,7 +105,7 @@ impl Webhook {
         let (mut backoff, mut reported) = (MIN_BACKOFF, None);
         let signature = self.secret.as_ref().map(|secret| ("x-quire-signature", signature(secret, &body)));
         while let Err(why) = self.client.post(&body, signature.clone()) {
-            let is_too_large = matches!(why, PostError::Status(StatusCode::PAYLOAD_TOO_LARGE));
+            let is_too_large = matches!(why, PostError::Status { status: StatusCode::PAYLOAD_TOO_LARGE, .. });
             if is_too_large && payload.events > 1 {
                 return false;
             }

@@ -43,7 +43,7 @@ impl fmt::Display for NodeFault {
             (DiskStalled, _) => write!(f, "the disk is stalled: {why}"),
             (RolledBack, _) => write!(f, "the log {why}"),
             (Removed, _) => write!(f, "out of service: {why}"),
-            (NotifyFailing, _) => write!(f, "a notification isn't delivered, and is retried: {why}"),
+            (NotifyFailing, _) => write!(f, "a notification isn't delivered: {why}"),
             (Stopping, _) => write!(f, "it {why}"),
             (ReplicaAwaited, Some(name)) => write!(f, "{name} {why}"),
             (ReplicaBlocked, Some(name)) => write!(f, "{name} is blocked: {why}"),
@@ -88,6 +88,11 @@ impl Node {
             Some(why) => faults.insert(cause, why),
             None => faults.remove(&cause),
         };
+    }
+
+    /// Whether [`Node::set_fault`] has added this fault.
+    pub fn has_recorded_fault(&self, cause: FaultCause) -> bool {
+        lock(&self.recorded_faults).contains_key(&cause)
     }
 
     fn disk_faults(&self) -> impl Iterator<Item = NodeFault> {

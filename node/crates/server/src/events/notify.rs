@@ -2,14 +2,14 @@
 //!
 //! Of the members that reach each other, one sends: the leader if it has a URL. So does each part of a partitioned
 //! cluster. After a delivery, the sender records what the receiver now knows ([`Notified`]) as an event, so that the next
-//! sender repeats nothing. A message is retried until it is delivered, or another node is the sender.
+//! sender repeats nothing. A message is retried until it is delivered or rejected, or another node is the sender.
 
 use super::EventStore;
 use super::log::{EventKind, EventLog, NewEvent, StoredEvent};
 use super::tracker::FaultTracker;
 use crate::health::responses::{Member, MemberList};
 use crate::health::{FaultCause, Finding, FindingId, Severity};
-use crate::webhook::WebhookClient;
+use crate::webhook::{PostError, WebhookClient};
 use futures_util::FutureExt as _;
 use quire_node_engine::node::Node;
 use quire_node_engine::runtime::clock::{rfc3339, unix_millis};
@@ -18,8 +18,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::{JoinError, JoinHandle, spawn_blocking};
 use tracing::warn;
+use ureq::http::StatusCode;
+use url::Url;
 
 /// How long a fault lasts before it is reported, and is gone before the recovery is. A restart takes less.
 const HOLD_TIME: Duration = Duration::from_secs(20);
@@ -29,6 +31,10 @@ const MAX_DOUBLINGS: usize = 6;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// The longest `Retry-After` that is obeyed.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(3600);
+/// A message is given up after this many responses such as 404. A proxy may send a few while its receiver restarts.
+const MAX_REJECTIONS: u32 = 4;
 /// Discord accepts 2,000 characters.
 const MAX_BODY_BYTES: usize = 1500;
 /// The most faults that [`Notified`] lists. Further ones cause no message of their own.
@@ -36,7 +42,7 @@ const MAX_FAULTS: usize = 50;
 const SUBJECT: &str = "notified";
 
 /// What the receiver was last told.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Notified {
     level: Severity,
     faults: BTreeSet<FindingId>,
@@ -146,6 +152,7 @@ impl DueMessage {
 ///
 /// The lines quote users' text, such as names of files. Chat services interpret nothing in a code block, except its end,
 /// and Slack's `<…>` for links and mentions. Look-alikes replace those characters, as no escape works in all services.
+/// Slack also decodes entities such as `&lt;`.
 pub(super) fn payload(node: &str, level: Severity, headline: &str, lines: &[String]) -> Value {
     let time = rfc3339(unix_millis() / 1000);
     let mut body = truncate(&lines.join("\n"), MAX_BODY_BYTES);
@@ -153,7 +160,7 @@ pub(super) fn payload(node: &str, level: Severity, headline: &str, lines: &[Stri
     let quoted = body.replace('`', "'").replace('<', "‹").replace('>', "›");
     let text = format!("Quire: {headline}\n```\n{quoted}\n```");
     json!({
-        "text": text,
+        "text": text.replace('&', "&amp;"),
         "content": text,
         "allowed_mentions": { "parse": [] },
         "message": format!("Quire: {headline}\n{body}"),
@@ -163,15 +170,28 @@ pub(super) fn payload(node: &str, level: Severity, headline: &str, lines: &[Stri
     })
 }
 
-/// Makes one attempt. The error names only the URL's host.
-fn post(client: WebhookClient, body: Value) -> JoinHandle<Result<(), String>> {
-    spawn_blocking(move || {
-        client.post(body.to_string().as_bytes(), None).map_err(|why| format!("{} {why}", client.origin()))
-    })
+/// Makes one attempt.
+fn post(client: WebhookClient, body: Value) -> JoinHandle<Result<(), PostError>> {
+    spawn_blocking(move || client.post(body.to_string().as_bytes(), None))
+}
+
+/// The result of an attempt whose thread has failed.
+fn aborted(error: JoinError) -> Result<(), PostError> {
+    Err(PostError::Unreachable(ureq::Error::Io(error.into())))
+}
+
+/// Without `wait=true`, Discord responds with a success even if it drops the message.
+fn with_confirmation(mut url: Url) -> Url {
+    let host = format!(".{}", url.host_str().unwrap_or_default());
+    let is_discord = host.ends_with(".discord.com") || host.ends_with(".discordapp.com");
+    if is_discord && url.query_pairs().all(|(key, _)| key != "wait") {
+        url.query_pairs_mut().append_pair("wait", "true");
+    }
+    url
 }
 
 fn client(node: &Node) -> Option<WebhookClient> {
-    Some(WebhookClient::new(node.config().notify.clone()?.0, REQUEST_TIMEOUT))
+    Some(WebhookClient::new(with_confirmation(node.config().notify.clone()?.0), REQUEST_TIMEOUT))
 }
 
 /// Sends a test message, and returns the receiver's host. `None` if this node has no URL.
@@ -179,7 +199,11 @@ pub(crate) async fn send_test(node: &Node) -> Option<Result<String, String>> {
     let (client, lines) = (client(node)?, ["Faults, recoveries and failovers will be reported here.".into()]);
     let origin = client.origin();
     let sent = post(client, payload(&node.config().node_name, Severity::Ok, "this is a test", &lines)).await;
-    Some(sent.unwrap_or_else(|error| Err(error.to_string())).map(|()| origin))
+    if let Err(why) = sent.unwrap_or_else(aborted) {
+        return Some(Err(format!("{origin} {why}")));
+    }
+    node.set_fault(FaultCause::NotifyFailing, None);
+    Some(Ok(origin))
 }
 
 /// Whether this node sends for the members that it reaches.
@@ -193,24 +217,49 @@ pub(super) fn is_sender(node: &str, list: &MemberList) -> bool {
     list.nodes.iter().filter(has_url).min_by_key(rank).is_some_and(|sender| sender.id == node)
 }
 
+/// The failed attempts to deliver one message.
+#[derive(Default)]
+struct Retries {
+    backoff: Duration,
+    rejections: u32,
+}
+
+impl Retries {
+    /// Records a failure, and returns the delay before the next attempt. `None` if the message is given up.
+    fn record(&mut self, error: &PostError) -> Option<Duration> {
+        self.backoff = (2 * self.backoff).clamp(MIN_BACKOFF, MAX_BACKOFF);
+        let PostError::Status { status, retry_after } = *error else { return Some(self.backoff) };
+        let is_temporary = status.is_server_error()
+            || matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS)
+            || !retry_after.is_zero();
+        if !is_temporary {
+            self.rejections += 1;
+        }
+        (self.rejections < MAX_REJECTIONS).then(|| retry_after.clamp(self.backoff, MAX_RETRY_AFTER))
+    }
+}
+
 /// A message that isn't delivered yet.
 struct Delivery {
     notification: DueMessage,
     body: Value,
-    attempt: Option<JoinHandle<Result<(), String>>>,
-    retry_at: Instant,
-    backoff: Duration,
+    attempt: Option<JoinHandle<Result<(), PostError>>>,
+    retries: Retries,
 }
 
 pub(super) struct Notifier {
     client: WebhookClient,
     pending: Option<Delivery>,
+    /// No attempt begins before this time.
+    retry_at: Instant,
+    /// The message that was given up. It stays due, for another sender or a repaired receiver.
+    rejected: Option<Notified>,
 }
 
 impl Notifier {
     /// `None` if this node has no URL.
     pub(super) fn new(node: &Node) -> Option<Notifier> {
-        Some(Notifier { client: client(node)?, pending: None })
+        Some(Notifier { client: client(node)?, pending: None, retry_at: Instant::now(), rejected: None })
     }
 
     /// Collects the result of the last attempt, and begins the next one if that is due. Never waits.
@@ -221,44 +270,92 @@ impl Notifier {
         list: &MemberList,
         faults: &FaultTracker,
     ) {
-        if let Some(delivery) = &mut self.pending
-            && let Some(attempt) = &mut delivery.attempt
-        {
+        if let Some(attempt) = self.pending.as_mut().and_then(|delivery| delivery.attempt.as_mut()) {
             let Some(result) = attempt.now_or_never() else { return };
-            match result.unwrap_or_else(|error| Err(error.to_string())) {
-                Ok(()) => {
-                    events.record(delivery.notification.delivered());
-                    self.pending = None;
-                }
-                Err(why) => {
-                    if delivery.backoff.is_zero() {
-                        warn!("a notification isn't delivered yet: {why}");
-                    }
-                    node.set_fault(FaultCause::NotifyFailing, Some(why));
-                    delivery.backoff = (2 * delivery.backoff).clamp(MIN_BACKOFF, MAX_BACKOFF);
-                    (delivery.attempt, delivery.retry_at) = (None, Instant::now() + delivery.backoff);
-                }
-            }
+            self.finish_attempt(node, events, result.unwrap_or_else(aborted));
         }
-        let is_sender = is_sender(&node.id().to_string(), list);
-        if !is_sender || self.pending.is_none() {
-            node.set_fault(FaultCause::NotifyFailing, None);
-            let due =
-                events.read(|log| DueMessage::due(log, list, faults, unix_millis())).filter(|_| is_sender);
-            self.pending = due.map(|notification| {
-                let DueMessage { headline, lines, state } = &notification;
-                let body = payload(&node.config().node_name, state.level, headline, lines);
-                Delivery {
-                    notification,
-                    body,
-                    attempt: None,
-                    retry_at: Instant::now(),
-                    backoff: Duration::ZERO,
-                }
-            });
+        if !is_sender(&node.id().to_string(), list) {
+            self.pending = None;
+            return node.set_fault(FaultCause::NotifyFailing, None);
         }
-        if let Some(delivery) = self.pending.as_mut().filter(|it| it.retry_at <= Instant::now()) {
+        // A delivery or a test has succeeded since, or another node has been the sender.
+        if self.rejected.is_some() && !node.has_recorded_fault(FaultCause::NotifyFailing) {
+            (self.rejected, self.retry_at) = (None, Instant::now());
+        }
+        if Instant::now() < self.retry_at {
+            return;
+        }
+        if self.pending.is_none()
+            && let Some(notification) = events.read(|log| DueMessage::due(log, list, faults, unix_millis()))
+            && self.rejected.as_ref() != Some(&notification.state)
+        {
+            let DueMessage { headline, lines, state } = &notification;
+            let body = payload(&node.config().node_name, state.level, headline, lines);
+            self.pending = Some(Delivery { notification, body, attempt: None, retries: Retries::default() });
+        }
+        if let Some(delivery) = &mut self.pending {
             delivery.attempt = Some(post(self.client.clone(), delivery.body.clone()));
         }
+    }
+
+    fn finish_attempt(&mut self, node: &Node, events: &EventStore, result: Result<(), PostError>) {
+        let Some(mut delivery) = self.pending.take() else { return };
+        let Err(error) = result else {
+            events.record(delivery.notification.delivered());
+            return node.set_fault(FaultCause::NotifyFailing, None);
+        };
+        let why = format!("{} {error}", self.client.origin());
+        if delivery.retries.backoff.is_zero() {
+            warn!("a notification isn't delivered yet: {why}");
+        }
+        let delay = delivery.retries.record(&error);
+        self.retry_at = Instant::now() + delay.unwrap_or(MAX_BACKOFF);
+        let outlook = if delay.is_some() {
+            self.pending = Some(Delivery { attempt: None, ..delivery });
+            "it is retried"
+        } else {
+            self.rejected = Some(delivery.notification.state);
+            "repair the webhook, then run `quire notify` there"
+        };
+        node.set_fault(FaultCause::NotifyFailing, Some(format!("{why}; {outlook}")));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The seconds after each of four equal responses.
+    fn delays(status: u16, retry_after: u64) -> [Option<u64>; 4] {
+        let (status, retry_after) = (StatusCode::from_u16(status).unwrap(), Duration::from_secs(retry_after));
+        let mut retries = Retries::default();
+        [(); 4].map(|()| Some(retries.record(&PostError::Status { status, retry_after })?.as_secs()))
+    }
+
+    #[test]
+    fn a_retry_waits_as_long_as_the_receiver_asks() {
+        assert_eq!(delays(429, 3), [3, 3, 4, 8].map(Some));
+        assert_eq!(delays(503, u64::MAX), [Some(3600); 4]);
+    }
+
+    #[test]
+    fn only_a_rejected_message_is_given_up() {
+        assert_eq!(delays(404, 0), [Some(1), Some(2), Some(4), None]);
+        assert_eq!([408, 429, 500].map(|status| delays(status, 0)[3]), [Some(8); 3]);
+    }
+
+    #[test]
+    fn discord_is_asked_to_confirm_a_message() {
+        let query = |url: &str| with_confirmation(url.parse().unwrap()).query().unwrap().to_owned();
+        assert_eq!(query("https://discord.com/api/webhooks/1/x?thread_id=2"), "thread_id=2&wait=true");
+        assert_eq!(query("https://discord.com/api/webhooks/1/x?wait=false"), "wait=false");
+        assert_eq!(query("https://chat.example/x?a=b"), "a=b");
+    }
+
+    #[test]
+    fn an_ampersand_is_escaped_only_for_slack() {
+        let body = payload("a", Severity::Ok, "test", &["a&lt;b".into()]);
+        assert!(body["text"].as_str().unwrap().contains("a&amp;lt;b"));
+        assert!(body["content"].as_str().unwrap().contains("a&lt;b"));
     }
 }
