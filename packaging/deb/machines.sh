@@ -80,6 +80,8 @@ boot() {
     await grep --quiet --line-regexp systemd "/proc/${init[$name]}/comm"
     await on "$name" systemctl is-active basic.target
     on "$name" hostname "$name"
+    # A boot id of its own, as in a system container. A hardened service mounts /proc anew, and sees the host's.
+    on "$name" sh -c 'cd /proc/sys/kernel/random && cat uuid >/run/boot_id && mount --bind /run/boot_id boot_id'
     for service in "${@:2}"; do
         printf '[Service]\nStandardError=append:/mnt/%s\n' "$name-$service.log" |
             on "$name" install -D -m 644 /dev/stdin "/run/systemd/system/$service.service.d/log.conf"

@@ -9,7 +9,7 @@ use quire_node_util::files::directory_from_env;
 use quire_node_util::lock::lock;
 use quire_node_util::text::hex;
 use ring::rand::{SystemRandom, generate};
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind, Read as _};
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -62,7 +62,9 @@ impl TokenFinder {
         let mut last = lock(&self.file);
         let files = [last.clone(), proof.token_file.as_ref().map(PathBuf::from)].into_iter().flatten();
         for file in files.chain(directories.into_iter().flatten().map(|it| it.join(TOKEN_FILE))) {
-            if let Some(token) = read(&file).filter(|token| proof.proves(token, &challenge)) {
+            if let Some((token, metadata)) = read(&file)
+                && proof.proves(&token, &metadata, &challenge)
+            {
                 *last = Some(file);
                 return Ok(Some(Login { base, token }));
             }
@@ -95,12 +97,13 @@ fn pin(base: &str, proven: SocketAddr) -> Option<String> {
 }
 
 /// Reads a token. The server may have chosen the path, so this opens no other kind of file, and never blocks.
-fn read(path: &Path) -> Option<String> {
+fn read(path: &Path) -> Option<(String, Metadata)> {
     let mut token = [0; TOKEN_BYTES];
     (path.ends_with(TOKEN_FILE) && path.is_file()).then_some(())?;
     let flags = nix::libc::O_NONBLOCK | nix::libc::O_NOFOLLOW;
-    File::options().read(true).custom_flags(flags).open(path).ok()?.read_exact(&mut token).ok()?;
-    String::from_utf8(token.into()).ok()
+    let mut file = File::options().read(true).custom_flags(flags).open(path).ok()?;
+    file.read_exact(&mut token).ok()?;
+    Some((String::from_utf8(token.into()).ok()?, file.metadata().ok()?))
 }
 
 #[cfg(test)]

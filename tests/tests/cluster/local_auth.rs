@@ -6,6 +6,7 @@ use crate::auth::{base64, routes};
 use nix::sys::signal::Signal;
 use quire_node::cli::local::LocalNode;
 use quire_tests::admin::{quire, quire_json};
+use quire_tests::chaos::single::power::with_boot_id;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::http::{self, request};
 use quire_tests::{programs, scaled_timeout};
@@ -305,6 +306,25 @@ fn a_write_during_a_key_rotation_either_succeeds_or_is_refused_without_effect() 
         run(test.node(1), &["rotate-key"]);
     });
     assert_eq!(run(test.node(1), &["shell", "SELECT count(*) FROM t"]), written.into_inner().to_string());
+}
+
+/// Regression: in a system container, the node's unit sees another boot id, and root was locked out.
+#[test]
+fn a_command_with_another_boot_id_needs_the_nodes_own_file() {
+    let test = TestCluster::start(1, &["--local-auth"]);
+    let (node, boot_id, copy) = (test.node(1), test.dir.path().join("boot_id"), test.dir.path().join("copy"));
+    std::fs::write(&boot_id, "another\n").unwrap();
+    if with_boot_id(&boot_id, || run(node, &["db", "list"])).is_err() {
+        return quire_tests::hosts::skip("another boot id needs a mount namespace");
+    }
+    // Another machine has the same token in a file of its own.
+    let file = node.dir.join("http-token");
+    std::fs::copy(&file, &copy).unwrap();
+    let elsewhere = with_boot_id(&boot_id, || {
+        assert!(Command::new("mount").arg("--bind").args([&copy, &file]).status().unwrap().success());
+        quire(&["db", "list", "--http-addr", &node.http])
+    });
+    assert!(String::from_utf8_lossy(&elsewhere.unwrap().stderr).contains("has local-auth"));
 }
 
 /// Passes requests on to a node, and records their heads. Returns its own address.

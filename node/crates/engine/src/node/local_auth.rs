@@ -12,9 +12,11 @@ use crate::config::shared::LOCAL_AUTH;
 use quire_node_core::settings::ClusterSettings;
 use quire_node_util::files::remove_if_there;
 use quire_node_util::lock::lock;
+use std::fs::Metadata;
 use std::io::{self, ErrorKind};
-use std::sync::Arc;
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -33,6 +35,13 @@ pub struct LocalAuth {
     tokens: watch::Sender<Vec<String>>,
     /// Whether the setting counts as on until the node has caught up.
     is_inherited: AtomicBool,
+    /// The [`file_id`] of the token's file, as of its last update.
+    file_id: Mutex<Option<String>>,
+}
+
+/// Tells a token's file from those of other nodes. It is the same in all namespaces of a machine.
+pub fn file_id(file: &Metadata) -> String {
+    format!("file {} {} {}.{}", file.dev(), file.ino(), file.mtime(), file.mtime_nsec())
 }
 
 impl LocalAuth {
@@ -40,12 +49,21 @@ impl LocalAuth {
         let file = config.data_dir.join(TOKEN_FILE).symlink_metadata();
         let was_on = file.err().is_none_or(|error| error.kind() != ErrorKind::NotFound);
         let is_inherited = was_on || config.is_invited_with_local_auth && !has_log;
-        LocalAuth { tokens: watch::Sender::default(), is_inherited: is_inherited.into() }
+        LocalAuth {
+            tokens: watch::Sender::default(),
+            is_inherited: is_inherited.into(),
+            file_id: Mutex::default(),
+        }
     }
 
     /// Whether requests need credentials.
     pub fn is_on(&self) -> bool {
         !self.tokens.borrow().is_empty()
+    }
+
+    /// The [`file_id`] of the token's file, if there is one.
+    pub fn file_id(&self) -> Option<String> {
+        lock(&self.file_id).clone()
     }
 
     /// The accepted tokens, as they change.
@@ -72,10 +90,11 @@ impl Node {
 
     fn store_token(&self, token: Option<&String>) -> io::Result<()> {
         let path = self.config().data_dir.join(TOKEN_FILE);
-        match token {
-            Some(token) => self.access().store_shared(&path, format!("{token}\n").as_bytes()),
-            None => remove_if_there(&path).map(drop),
-        }
+        let Some(token) = token else { return remove_if_there(&path).map(drop) };
+        self.access().store_shared(&path, format!("{token}\n").as_bytes())?;
+        let id = file_id(&path.metadata()?);
+        *lock(&self.local_auth.file_id) = Some(id);
+        Ok(())
     }
 }
 

@@ -5,6 +5,10 @@
 //! listen on the port of a node that is down. So it first sends `OPTIONS` with a random [`CHALLENGE`], and the node returns
 //! a [`TokenProof`]. The proof covers the address at which the node has accepted that connection, so it is of no use to a
 //! server that relays the challenge.
+//!
+//! All machines have the same loopback addresses, so a proof for one of those also covers the machine, in two ways. The boot
+//! id is all that version 0.5.0 knows, and works with a copy of the token's file. But in a system container, a hardened
+//! service sees another boot id than commands do. So a second signature covers the identity of that file.
 
 use super::{server::Remote, users};
 use axum::Json;
@@ -12,12 +16,13 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use quire_node_engine::node::Node;
-use quire_node_engine::node::local_auth::TOKEN_FILE;
+use quire_node_engine::node::local_auth::{TOKEN_FILE, file_id};
 use quire_node_util::process::boot_id;
 use quire_node_util::text::hex;
 use ring::digest::{SHA256, digest};
 use ring::hmac;
 use serde::{Deserialize, Serialize};
+use std::fs::Metadata;
 use std::net::SocketAddr;
 
 /// The header of a 401 response that says that the token is accepted.
@@ -34,20 +39,28 @@ pub struct TokenProof {
     pub address: SocketAddr,
     /// Where the node has stored the token.
     pub token_file: Option<String>,
-    /// One for each token that the node accepts.
+    /// One for each token that the node accepts, and each way to identify its machine.
     signatures: Vec<String>,
 }
 
 impl TokenProof {
-    /// Whether a node that accepts this token has responded to this challenge.
-    pub fn proves(&self, token: &str, challenge: &str) -> bool {
-        self.signatures.contains(&sign(token, challenge.as_bytes(), self.address))
+    /// Whether a node that accepts this token, which was read from `file`, has responded to this challenge.
+    pub fn proves(&self, token: &str, file: &Metadata, challenge: &str) -> bool {
+        let machines = machine_ids(self.address, Some(file_id(file)));
+        machines.iter().any(|machine| {
+            self.signatures.contains(&sign(token, challenge.as_bytes(), self.address, machine))
+        })
     }
 }
 
-fn sign(token: &str, challenge: &[u8], address: SocketAddr) -> String {
-    // Each machine has the same loopback addresses.
-    let machine = if address.ip().is_loopback() { boot_id().unwrap_or_default() } else { String::new() };
+fn machine_ids(address: SocketAddr, file_id: Option<String>) -> Vec<String> {
+    if !address.ip().is_loopback() {
+        return vec![String::new()];
+    }
+    [boot_id().unwrap_or_default()].into_iter().chain(file_id).collect()
+}
+
+fn sign(token: &str, challenge: &[u8], address: SocketAddr, machine: &str) -> String {
     let subject = format!("quire token proof v1\0{address}\0{machine}\0");
     let key = hmac::Key::new(hmac::HMAC_SHA256, token.as_bytes());
     hex(hmac::sign(&key, &[subject.as_bytes(), challenge].concat()).as_ref())
@@ -62,10 +75,14 @@ pub(super) fn respond_to_options(node: &Node, request: &Parts) -> Response {
     };
     let address = SocketAddr::new(local.ip().to_canonical(), local.port());
     let token_file = std::path::absolute(node.config().data_dir.join(TOKEN_FILE)).ok();
+    let mut signatures = Vec::new();
+    for machine in machine_ids(address, node.local_auth.file_id()) {
+        signatures.extend(tokens.iter().map(|token| sign(token, challenge.as_bytes(), address, &machine)));
+    }
     Json(TokenProof {
         address,
         token_file: token_file.and_then(|path| Some(path.to_str()?.to_owned())),
-        signatures: tokens.iter().map(|token| sign(token, challenge.as_bytes(), address)).collect(),
+        signatures,
     })
     .into_response()
 }
