@@ -76,6 +76,8 @@ pub struct AppPaths {
 pub struct HeartbeatResponse {
     /// For how long no other node can get the sender's claim; 0 if this node has lost it.
     pub valid_ms: u64,
+    /// Whether the claim also outlasts any stall of this node, as no other node can lead.
+    pub outlasts_stalls: bool,
     /// For the primary: how many sidecars name its claim.
     pub sidecars: usize,
     /// For the primary: the highest [`AppHeartbeat::wanted_searches`].

@@ -4,6 +4,7 @@ use super::flush;
 use super::session::{Session, SessionError};
 use crate::cluster::apps;
 use crate::node::Node;
+use quire_node_apps::claim::EXPIRY;
 use quire_node_apps::heartbeat::{AppHeartbeat, HeartbeatResponse};
 use quire_vfs::gate::proto::{MAX_REPORT, Request, Response};
 use std::sync::Arc;
@@ -22,6 +23,11 @@ impl Session {
             };
             let heartbeat: AppHeartbeat = serde_json::from_str(&json).map_err(SessionError::Report)?;
             response = node.claims.record_heartbeat(self.id, pid, &heartbeat);
+            if heartbeat.claim.is_some_and(|claim| node.claims.is_held(claim))
+                && apps::claims::is_sole_voter(&node)
+            {
+                (response.valid_ms, response.outlasts_stalls) = (EXPIRY.as_millis() as u64, true);
+            }
             self.while_app_waits(serve_requests(&node, &heartbeat, &mut response)).await?;
         }
     }

@@ -32,6 +32,8 @@ pub(crate) struct HeartbeatState {
     pub is_lost: bool,
     /// Whether it had sidecars at its last confirmation.
     has_sidecars: bool,
+    /// Whether the node has stalled, and the claim outlasts that. `response` is then the previous one.
+    is_stalled: bool,
 }
 
 /// Sends heartbeats until it is dropped.
@@ -87,7 +89,7 @@ impl Heartbeats {
     pub(crate) async fn wait_for_sidecars(&self) {
         let kill_at = self.wait_for(|state| {
             let is_current = state.sent == *self.next.borrow();
-            (state.is_lost || is_current && !state.has_sidecars)
+            (state.is_lost || state.is_stalled || is_current && !state.has_sidecars)
                 .then(|| state.kill_at.filter(|_| state.has_sidecars))
         });
         if let Some(kill_at) = kill_at.await {
@@ -110,14 +112,16 @@ async fn send_all(
             state =
                 HeartbeatState { kill_at, is_unsupported: state.is_unsupported, ..HeartbeatState::default() };
         }
-        (state.sent, state.response) = (sent.clone(), None);
+        state.sent = sent.clone();
+        state.response.take_if(|previous| !previous.outlasts_stalls);
         let mut exchange = std::pin::pin!(exchange(&socket, &mut channel, &sent));
         let deadline = state.kill_at.map_or(sent_at + EXPIRY, |at| at - TERMINATE_MARGIN);
         let result = match timeout_at(deadline.max(sent_at + MIN_RESPONSE_TIMEOUT), &mut exchange).await {
             Ok(result) => result,
             // Closing the connection would tell the node that the processes have ended.
             Err(_) => {
-                state.is_lost = state.kill_at.is_some();
+                state.is_stalled = state.response.is_some();
+                state.is_lost |= state.kill_at.is_some() && !state.is_stalled;
                 states.send_replace(state.clone());
                 exchange.await
             }
@@ -133,11 +137,12 @@ async fn send_all(
 impl HeartbeatState {
     fn record(&mut self, result: anyhow::Result<Option<HeartbeatResponse>>, sent_at: Instant) {
         self.is_unsupported = result.as_ref().map_or(self.is_unsupported, Option::is_none);
-        self.response = result.ok().flatten();
+        (self.response, self.is_stalled) = (result.ok().flatten(), false);
         match self.response.as_ref().filter(|response| response.valid_ms > 0) {
             Some(response) => {
                 let valid = Duration::from_millis(response.valid_ms).min(EXPIRY).saturating_sub(KILL_MARGIN);
-                (self.kill_at, self.has_sidecars) = (Some(sent_at + valid), response.sidecars > 0);
+                let start = if response.outlasts_stalls { Instant::now() } else { sent_at };
+                (self.kill_at, self.has_sidecars) = (Some(start + valid), response.sidecars > 0);
                 self.is_lost |= valid < TERMINATE_MARGIN;
             }
             None if self.is_unsupported => self.kill_at = None,

@@ -70,6 +70,11 @@ pub(crate) async fn wait_until_allowed(node: &Node, claim: Option<u64>) -> bool 
     true
 }
 
+/// Whether no other node can lead. Nobody gets this node's claims while it stalls, so they needn't expire.
+pub(crate) fn is_sole_voter(node: &Node) -> bool {
+    node.raft_status().voters.iter().eq([&node.id()]) && node.raft().joint_voters().is_none()
+}
+
 /// On the leader: grants a node a claim, or renews it.
 pub(crate) async fn serve(
     node: &Arc<Node>,
@@ -99,6 +104,8 @@ pub(crate) async fn serve(
         (node.app_record(app).unwrap_or_default(), node.claims.table(term).observe_vacancy(app, now));
     let awaited = paths.and_then(|paths| record.data.as_ref()?.awaited_holder(who.node, &paths, vacancy));
     let must_wait = match record.claimant() {
+        // This node has stalled, and is about to renew its claim.
+        _ if vacancy == Duration::MAX && node.claims.holds_app(app) && is_sole_voter(node) => true,
         Some(target) => target != who.node,
         None if awaited.is_some_and(|holder| node.raft_status().peers.contains_key(&holder)) => true,
         // That version never says that it is impaired, as it is once the app's files are converted. So no other node
@@ -248,8 +255,13 @@ impl Claim {
         let (node, step) = (self.node.clone(), watch::Sender::default());
         let wait_applied = |index| Box::pin(catch_up::wait_applied(&node, index, |_| false, &step));
         let (mut applied, mut last_holder) = (wait_applied(0), None);
+        let mut is_silent = false;
         loop {
             let sent_at = Instant::now();
+            // A sole voter counts only the time for which it has seen its command silent.
+            if !is_silent && is_sole_voter(&node) {
+                renewed_at = sent_at;
+            }
             let leader = {
                 let status = status.borrow_and_update();
                 (status.term, status.leader)
@@ -266,7 +278,7 @@ impl Claim {
             // Bound the attempt, so that the claim is given up in time even without a response.
             let left = LOCAL_EXPIRY.saturating_sub(renewed_at.elapsed());
             let limit = if self.number.is_some() { left.min(RENEW_TIMEOUT) } else { ATTEMPT_TIMEOUT };
-            let is_silent = self.node.apps.is_silent(&self.app);
+            is_silent = self.node.apps.is_silent(&self.app);
             let response = match is_silent {
                 true => PeerResponse::Unavailable(SILENT_COMMAND.into()),
                 false => match self.observe().await {
@@ -283,7 +295,7 @@ impl Claim {
             let delay = match response {
                 PeerResponse::Claim { number: Some(number), .. } => {
                     renewed_at = sent_at;
-                    self.node.claims.hold(number, sent_at.elapsed());
+                    self.node.claims.hold(number, &self.app, sent_at.elapsed());
                     if self.number.replace(number) != Some(number) {
                         applied = wait_applied(number);
                     }
@@ -316,7 +328,8 @@ impl Claim {
                     RETRY_DELAY
                 }
             };
-            if self.number.is_some() && renewed_at.elapsed() >= LOCAL_EXPIRY {
+            let may_expire = is_silent || !is_sole_voter(&node);
+            if self.number.is_some() && may_expire && renewed_at.elapsed() >= LOCAL_EXPIRY {
                 return self.lose(if is_silent { SILENT_COMMAND } else { "no leader could be reached" });
             }
             // Wake up on a change of leader, so that the new leader learns of the claim at once.

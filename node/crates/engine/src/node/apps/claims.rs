@@ -24,8 +24,8 @@ pub(crate) struct Claims {
 
 #[derive(Debug, Default)]
 struct LocalClaims {
-    /// Claims that this node holds, with the time before which no other node gets them.
-    held: BTreeMap<u64, Instant>,
+    /// Claims that this node holds, with their apps, and the time before which no other node gets them.
+    held: BTreeMap<u64, (String, Instant)>,
     /// The last heartbeat of each command.
     heartbeats: BTreeMap<SessionId, LastHeartbeat>,
     /// Whether the node is about to stop, and hands its apps over.
@@ -87,8 +87,13 @@ impl Claims {
     }
 
     /// Records that the leader has granted or renewed a claim of this node, on a request that was sent `age` ago.
-    pub(crate) fn hold(&self, number: u64, age: Duration) {
-        lock(&self.local).held.insert(number, clock::now() + EXPIRY.saturating_sub(age));
+    pub(crate) fn hold(&self, number: u64, app: &str, age: Duration) {
+        lock(&self.local).held.insert(number, (app.to_owned(), clock::now() + EXPIRY.saturating_sub(age)));
+    }
+
+    /// Whether this node has an app's claim, as far as it knows.
+    pub(crate) fn holds_app(&self, app: &str) -> bool {
+        lock(&self.local).held.values().any(|(held, _)| held == app)
     }
 
     pub(crate) fn set_evacuating(&self) {
@@ -113,7 +118,8 @@ impl Claims {
         let primaries = commands().filter(|it| it.primary.is_some() && heartbeat.primary.is_none());
         let expiry = heartbeat.claim.and_then(|claim| local.held.get(&claim));
         HeartbeatResponse {
-            valid_ms: expiry.map_or(0, |expiry| expiry.saturating_duration_since(now).as_millis() as u64),
+            valid_ms: expiry
+                .map_or(0, |(_, expiry)| expiry.saturating_duration_since(now).as_millis() as u64),
             sidecars: heartbeat
                 .claim
                 .map_or(0, |claim| local.users(claim).filter(|it| it.primary.is_none()).count()),
