@@ -326,3 +326,31 @@ fn a_node_with_a_full_disk_hands_its_app_over() {
     assert_eq!(written.status, 200);
     test.wait("the handover", || app()["node"] == "3");
 }
+
+/// Regression: the app was stopped for a standby that couldn't start it either, so its reads failed too.
+#[test]
+fn an_app_stays_on_a_full_disk_until_its_standby_has_room() {
+    let mut test = TestCluster::prepare(3, &["--log-segment-mib 1 --checkpoint-mib 1"]);
+    let disks = match [2, 3].map(|id| Tmpfs::mount(&test.node(id).dir, 12)) {
+        [Ok(active), Ok(standby)] => [active, standby],
+        [Err(why), _] | [_, Err(why)] => {
+            return skip(&format!("a small tmpfs, which only root may mount: {why}"));
+        }
+    };
+    test.cluster.start().unwrap();
+    let status = || get(&test.node(1).http, "/nodes?ver=2&details").json();
+    let _commands = [2, 3].map(|node| {
+        let command = Standby::start(test.node(node), &[], &["sleep", "600"]);
+        test.wait("the app", || status()["apps"][0]["state"] == "running");
+        command
+    });
+    test.wait("the standby", || status()["apps"][0]["ready"][0] == "3");
+    let since = status()["apps"][0]["since"].take();
+    assert!(std::fs::write(disks[0].0.join("filler"), vec![1; 12 << 20]).is_err());
+    test.wait("the full disk", || status()["nodes"][1]["details"]["disk_full"].is_string());
+    // A handover would begin within this time.
+    std::thread::sleep(std::time::Duration::from_secs(6));
+    test.wait("the same run of the app", || status()["apps"][0]["since"] == since);
+    disks[1].grow(200);
+    test.wait("the handover", || status()["apps"][0]["node"] == "3");
+}

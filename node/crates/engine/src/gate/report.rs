@@ -73,7 +73,9 @@ async fn respond(node: &Arc<Node>, session: SessionId, report: RunReport) -> Nod
     let asks = report.version.is_some() && (report.single || report.has_health) && report.ending.is_none();
     let placement = if asks { apps::locate(node, &report).await } else { Ok(None) };
     let (lacks_leader, mut placement) = (placement.is_err(), placement.ok().flatten());
-    if report.single && is_active(&report) && evacuation::is_due(node, &placement.clone().unwrap_or_default())
+    if report.single
+        && is_active(&report)
+        && evacuation::must_leave(node, &report, &placement.clone().unwrap_or_default()).await
     {
         placement.get_or_insert_default().target = Whereabouts::Elsewhere;
     }

@@ -7,6 +7,7 @@
 //! row. Unlike a clock, that count doesn't advance while the process is paused.
 
 use crate::node::Node;
+use quire_node_util::lock::lock;
 use std::fs::{File, FileTimes};
 use std::path::Path;
 use std::sync::Arc;
@@ -74,8 +75,10 @@ pub(super) fn stall_timeout(node: &Node) -> Duration {
 async fn detect_stalls(node: &Node, probe_in_flight: impl Fn() -> Option<u64>) {
     let limit = stall_timeout(node);
     let (mut batch, mut probe) = (Unfinished::default(), Unfinished::default());
+    let mut full = Unfinished::default();
     loop {
         sleep(CHECK_INTERVAL).await;
+        *lock(&node.full_for) = full.observe(node.disk_full().map(|_| 0));
         let waits = [
             ("raft", batch.observe(node.raft().log_batch_in_flight())),
             ("db", probe.observe(probe_in_flight())),

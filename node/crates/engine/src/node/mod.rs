@@ -157,6 +157,8 @@ pub struct Node {
     pub(crate) started_at: Instant,
     /// Its free space, and its certificate's expiry.
     pub headroom: Mutex<Headroom>,
+    /// For how long its disk has been full.
+    pub(crate) full_for: Mutex<Duration>,
     /// Whether it could continue without its peer; `None` unless the setting `witness` is on.
     pub witness: Mutex<Option<WitnessStatus>>,
     /// The faults that tasks have found, and that nothing else holds.
@@ -219,6 +221,7 @@ impl Node {
             started: SystemTime::now(),
             started_at: clock::now(),
             headroom: Mutex::default(),
+            full_for: Mutex::default(),
             witness: Mutex::default(),
             recorded_faults: Mutex::default(),
             space_error: Mutex::default(),

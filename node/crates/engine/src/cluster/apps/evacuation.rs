@@ -2,9 +2,13 @@
 //! move takes them elsewhere, and stops requesting claims. So each app is drained, and ends before its claim does.
 
 use super::placement;
+use crate::cluster::report::{self, MemberReport};
 use crate::node::Node;
 use futures_util::future::join_all;
-use quire_node_apps::{Placement, Whereabouts};
+use quire_node_apps::{Placement, RunReport, Whereabouts};
+use quire_node_core::faults::FaultCause;
+use quire_node_util::lock::lock;
+use quire_raft::NodeId;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -15,15 +19,68 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long the standbys get to take the claim.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same commits fill all disks. After this time, the other nodes have measured theirs again.
+const MEASURE_DELAY: Duration = Duration::from_secs(3);
+/// A standby with less free space may be full before the app has started.
+const MIN_STANDBY_BYTES: u64 = 16 << 20;
+/// Timeout for a member's report, in addition to two round trips. A command's own report waits meanwhile.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Whether this node would rather not run apps.
 pub(crate) fn is_unfit(node: &Node) -> bool {
     node.claims.is_evacuating() || node.disk_full().is_some()
 }
 
-/// Whether an app must leave this node, or stay away. On a full disk it can still read, which is better than nothing.
+/// Whether this node leaves an app's free claim to others.
 pub(crate) fn is_due(node: &Node, placement: &Placement) -> bool {
     node.claims.is_evacuating() || placement.has_ready_standby && node.disk_full().is_some()
+}
+
+/// Whether a running app must leave this node. On a full disk it can still read, so it is stopped only if it can start
+/// elsewhere. That takes a standby with free space, and a quorum that can commit.
+pub(crate) async fn must_leave(node: &Arc<Node>, run: &RunReport, placement: &Placement) -> bool {
+    if node.claims.is_evacuating() {
+        return true;
+    }
+    if !is_due(node, placement) || *lock(&node.full_for) < MEASURE_DELAY {
+        return false;
+    }
+    let status = node.raft_status();
+    let others = Vec::from_iter(status.peers.into_keys().filter(|id| *id != node.id()));
+    let reports = join_all(others.iter().map(|id| fetch_report(node, *id))).await;
+    let (mut has_standby, mut writable_voters) = (false, 0);
+    for (id, report) in others.iter().zip(reports) {
+        let Some(report) = report.filter(has_writable_disk) else { continue };
+        has_standby |= can_take_over(&report, run);
+        writable_voters += usize::from(status.voters.contains(id));
+    }
+    // The log may be on another disk, and the witness lets a pair's other node continue alone.
+    let has_writable_log = node.raft().disk_full().is_none();
+    let is_pair = node.settings().cluster().borrow().has_witness() && status.voters.len() == 2;
+    if status.voters.contains(&node.id()) && (has_writable_log || is_pair) {
+        writable_voters += 1;
+    }
+    has_standby && 2 * writable_voters > status.voters.len()
+}
+
+async fn fetch_report(node: &Arc<Node>, id: NodeId) -> Option<MemberReport> {
+    let limit = REPORT_TIMEOUT + node.raft().round_trip_allowance(id);
+    serde_json::from_value(report::fetch(node, id, None, limit).await.ok()?).ok()
+}
+
+fn has_writable_disk(member: &MemberReport) -> bool {
+    use FaultCause::{DiskFull, DiskStalled, LogCannotGrow};
+    !member.faults().iter().any(|fault| matches!(fault.cause, DiskFull | DiskStalled | LogCannotGrow))
+}
+
+fn can_take_over(member: &MemberReport, active: &RunReport) -> bool {
+    // Versions up to 0.4.0 and some file systems report no size.
+    if member.disk.is_some_and(|disk| disk.free_bytes < MIN_STANDBY_BYTES) {
+        return false;
+    }
+    let Some(apps) = &member.apps else { return false };
+    let mut standbys = apps.runs.iter().filter(|run| run.single && run.app == active.app);
+    standbys.any(|run| !run.has_failed_to_start && run.obstacle(&active.data).is_none())
 }
 
 /// Before a shutdown: returns once the apps have left.
