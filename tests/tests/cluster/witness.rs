@@ -426,18 +426,35 @@ fn a_replacement_needs_a_removal_only_under_another_name() {
 
 /// Regression: the survivor never registered the new pair, and so couldn't take over.
 #[test]
-fn the_survivor_outlives_a_replacement_that_cannot_use_the_store() {
+fn the_survivor_outlives_a_returned_peer_that_cannot_use_the_store() {
     let mut pair = Pair::start(&[CALM]);
-    pair.test.cluster.forget(2).unwrap();
+    pair.test.kill(2);
     pair.write(1);
-    let new = pair.add("m2");
-    pair.test.node_mut(new).env.push(("AWS_SECRET_ACCESS_KEY".into(), "wrong".into()));
-    pair.test.start_node(new);
-    pair.test.wait_voters(&[1, new]);
+    pair.test.node_mut(2).env.push(("AWS_SECRET_ACCESS_KEY".into(), "wrong".into()));
+    pair.test.start_node(2);
+    pair.test.wait_voters(&[1, 2]);
     pair.test.wait("the registration", || pair.test.node(1).log().matches(REGISTERED).count() > 1);
     assert_eq!(pair.wait_summary(1, &["writes work; tolerates no failure"])["level"], "degraded");
-    pair.test.kill(new);
+    pair.test.kill(2);
     pair.write(1);
+}
+
+/// Regression: once it had led, the survivor couldn't take over from it.
+#[test]
+fn a_replacement_on_another_bucket_gets_no_vote() {
+    let (mut pair, other) = (Pair::start(&[CALM]), Store::server(None).unwrap());
+    pair.test.cluster.forget(2).unwrap();
+    pair.write(1);
+    pair.wait_archived(1);
+    let new = pair.add("m2");
+    pair.test.node_mut(new).env = other.environment();
+    pair.test.start_node(new);
+    pair.test.wait("the refusal", || pair.test.node(new).log().contains("gets no vote yet"));
+    pair.test.wait("the finding", || pair.command(1, "status").contains("lacks this cluster's manifest"));
+    pair.wait_summary(1, &[ONE_COPY]);
+    pair.test.kill(new);
+    pair.test.node_mut(new).env = pair.store.environment();
+    pair.rejoin(new);
 }
 
 #[test]

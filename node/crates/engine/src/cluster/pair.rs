@@ -6,7 +6,7 @@
 
 use super::client::{ATTEMPT_TIMEOUT, PROBE_TIMEOUT, RETRY_DELAY, call};
 use super::message::{PeerRequest, PeerResponse, nonce};
-use super::voters;
+use super::{report, voters};
 use crate::node::Node;
 use quire_node_core::command::Command;
 use quire_node_core::settings::SettingChange;
@@ -59,7 +59,23 @@ pub(super) async fn prove_learner(node: &Arc<Node>, id: NodeId) -> Result<(), Ra
             }
         }
     }
+    check_bucket(node, id).await?;
     store_barrier(node, id).await
+}
+
+/// Fails if a new node hasn't found the archive that this one writes. While that fails here too, a second copy matters more.
+async fn check_bucket(node: &Arc<Node>, id: NodeId) -> Result<(), RaftError> {
+    let has_archive = node.archive().status().is_some_and(|status| status.error.is_none());
+    if !has_archive || voters::intended(node).ids.contains(&id) {
+        return Ok(());
+    }
+    let why = match report::fetch(node, id, None, PROBE_TIMEOUT + node.raft().round_trip_allowance(id)).await
+    {
+        Ok(report) if report["has_found_archive"] == false => "it hasn't read the cluster's archive".into(),
+        Ok(_) => return Ok(()),
+        Err(error) => error.to_string(),
+    };
+    Err(RaftError::TimedOut(format!("node {} gets no vote yet: {why}", node.label(id))))
 }
 
 async fn store_barrier(node: &Node, id: NodeId) -> Result<(), RaftError> {

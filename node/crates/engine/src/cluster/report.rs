@@ -64,6 +64,8 @@ pub struct MemberReport {
     pub pipeline: Option<bool>,
     /// `None` unless the setting `witness` is on.
     pub witness: Option<WitnessStatus>,
+    /// Whether it has read the cluster's manifest, as a new node of a pair must. `None` from versions up to 0.5.0.
+    pub has_found_archive: Option<bool>,
     /// Its apps.
     pub apps: Option<NodeApps>,
     /// How many databases it has. `databases` may list fewer.
@@ -185,6 +187,7 @@ fn own_report(node: &Node) -> MemberReport {
         sync_ms: Some(node.sync_ms.load(Relaxed)),
         disk,
         witness,
+        has_found_archive: Some(node.has_found_archive.load(Relaxed)),
         certificate_valid_s: certificate_expiry
             .map(|expiry| expiry - (clock::unix_millis() / 1000).cast_signed()),
         unreachable,

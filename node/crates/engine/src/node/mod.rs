@@ -157,6 +157,8 @@ pub struct Node {
     pub(crate) started_at: Instant,
     /// Its free space, and its certificate's expiry.
     pub headroom: Mutex<Headroom>,
+    /// Whether it has read the cluster's manifest, while it waited for its first vote in a pair.
+    pub(crate) has_found_archive: AtomicBool,
     /// For how long its disk has been full.
     pub(crate) full_for: Mutex<Duration>,
     /// Whether it could continue without its peer; `None` unless the setting `witness` is on.
@@ -221,6 +223,7 @@ impl Node {
             started: SystemTime::now(),
             started_at: clock::now(),
             headroom: Mutex::default(),
+            has_found_archive: AtomicBool::default(),
             full_for: Mutex::default(),
             witness: Mutex::default(),
             recorded_faults: Mutex::default(),

@@ -8,9 +8,11 @@
 //! | `observe` | watches Raft and the peer, and publishes this node's status |
 //! | `steps` | performs the steps of the rules |
 //! | `checks` | tests the store, and compares the archive with this node's log |
+//! | `joining` | has a new node find the archive before it gets a vote |
 //! | `replaced` | stops a node that runs alone, once its cluster continues without it |
 
 mod checks;
+mod joining;
 mod observe;
 mod replaced;
 mod steps;
@@ -71,6 +73,7 @@ pub(crate) async fn run(node: Arc<Node>) {
         let (is_on, has_flag, location) = &current;
         let why = "the setting takes effect once all members are upgraded and running";
         *lock(&node.witness) = (*is_on || *has_flag).then(|| WitnessStatus::NotReady { why: why.into() });
+        joining::reset(&node);
         let changed = async {
             while inputs() == current {
                 tokio::select! {
@@ -102,5 +105,6 @@ async fn serve(node: &Arc<Node>, location: &Location) {
         };
         tokio::join!(biased; steps::run(node, &store, &shared), replaced::watch(node, &store, location));
     };
-    tokio::join!(biased; observe::run(node, &shared), Box::pin(use_store));
+    let find_archive = Box::pin(joining::find_archive(node, location));
+    tokio::join!(biased; observe::run(node, &shared), Box::pin(use_store), find_archive);
 }
