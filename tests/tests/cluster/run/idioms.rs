@@ -194,6 +194,17 @@ fn idioms_work_in_every_mode_or_are_explained() {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
+#[test]
+fn a_failed_migration_gets_no_advice_about_chmod() {
+    if !Program::Python.is_available() || !Program::Cli.is_available() || !geteuid().is_root() {
+        return skip("an app and a node of different users");
+    }
+    let site = Site::start(true);
+    assert_eq!(site.check("shop", &MODES[0], "fill(connect())", None), None);
+    let failure = site.check("shop", &MODES[0], "fill(connect())", None).unwrap();
+    assert!(failure.contains("table t already exists") && !failure.contains("chmod"), "{failure}");
+}
+
 /// Many frameworks ask the user to create the file.
 #[test]
 fn an_empty_file_stays_empty_until_the_app_uses_it() {

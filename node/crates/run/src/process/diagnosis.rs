@@ -59,6 +59,8 @@ pub(crate) struct Diagnosis {
     /// The process that lacks the extension, for as long as it runs.
     culprit: Option<(u32, RaisedFault)>,
     began: Instant,
+    /// The app's databases that didn't exist when it began.
+    new_databases: Vec<PathBuf>,
     /// Reports opened files. `None` if inotify is unavailable; inspections are then periodic.
     events: Option<AsyncFd<Events>>,
     /// The files of the app's databases that were opened, by any process.
@@ -75,8 +77,11 @@ impl Diagnosis {
             // SAFETY: the instance owns its descriptor, which stays open until it is dropped.
             unsafe { AsyncFd::register(Events(inotify)) }.ok()
         });
+        let own = expectation.iter().flat_map(|expectation| &expectation.own);
+        let new_databases = own.filter(|database| is_uncreated(database)).cloned().collect();
         Diagnosis {
             expectation,
+            new_databases,
             is_reported: false,
             culprit: None,
             began: Instant::now(),
@@ -180,8 +185,7 @@ impl Diagnosis {
         } else if status.code().is_some_and(|code| (1..128).contains(&code))
             && self.began.elapsed() < STARTUP_TIME
         {
-            expectation
-                .own
+            self.new_databases
                 .iter()
                 .filter(|it| self.opened.contains(*it))
                 .for_each(|it| explain_ownership(it));
@@ -199,7 +203,8 @@ impl Diagnosis {
     }
 }
 
-/// Explains once that the app can't change the mode of another user's database. A failed `chmod` leaves no trace.
+/// Explains once that the app can't change the mode of another user's database. A failed `chmod` leaves no trace, so this
+/// is said only of a new database: a command that fails on an existing one, such as a migration, has other reasons.
 fn explain_ownership(database: &Path) {
     static EXPLAINED: Once = Once::new();
     let user = geteuid();
