@@ -4,6 +4,8 @@
 use nix::sys::signal::{Signal, kill};
 use quire_tests::admin::quire;
 use quire_tests::cluster::{TestCluster, unique_loopback_address};
+use quire_tests::crash::have_app;
+use quire_tests::hosts::Program;
 use quire_tests::programs;
 use quire_tests::standby::Standby;
 use serde_json::Value;
@@ -55,4 +57,22 @@ fn a_sole_voters_stall_ends_neither_its_app_nor_its_worker() {
         test.wait("a healthy status", || status(&test).0);
         assert_eq!(processes(), before, "{:?}", commands.each_ref().map(Standby::stderr_text));
     }
+}
+
+#[test]
+fn a_child_sqlite3_that_reads_is_no_failure() {
+    const APP: &str = "
+import sqlite3, subprocess, time
+sqlite3.connect('app.db').execute('CREATE TABLE t(n)')
+child = subprocess.Popen(['sqlite3', '-cmd', 'SELECT * FROM t', 'app.db'], stdin=subprocess.PIPE)
+time.sleep(600)
+";
+    if !have_app() || !Program::Cli.is_available() {
+        return;
+    }
+    let test = TestCluster::start(1, &[]);
+    let _command = start(&test, 1, &["--app", "shop", "--db", "app.db"], &["/usr/bin/python3", "-c", APP]);
+    test.wait("the finding", || status(&test).1.to_string().contains("without the extension"));
+    let (succeeds, printed) = status(&test);
+    assert!(succeeds, "{}", printed["verdict"]);
 }

@@ -134,10 +134,14 @@ impl Diagnosis {
         self.interval = MAX_INSPECTION_INTERVAL.min(self.interval * 5 / 4);
         self.next = Instant::now() + self.interval;
         let Some(expectation) = &self.expectation else { return };
-        let processes = procfs::with_descendants(app);
-        if self.culprit.as_ref().is_some_and(|(pid, _)| processes.contains(pid)) {
+        let mut processes = procfs::with_descendants(app);
+        if let Some((pid, _)) = &self.culprit
+            && processes.contains(pid)
+            && runs_same_program(*pid, app)
+        {
             return;
         }
+        processes.sort_by_cached_key(|pid| !runs_same_program(*pid, app));
         let lacks_extension = |pid: u32| {
             // A SQLite that writes opens the file to read and write, unlike a program that creates or copies it.
             let open = procfs::databases(pid, &expectation.databases, 0o600);
@@ -154,8 +158,12 @@ impl Diagnosis {
             ))
         };
         let found = processes.into_iter().find_map(|pid| Some((pid, lacks_extension(pid)?)));
-        self.culprit =
-            found.map(|(pid, found)| (pid, faults::raise(FaultCause::WritesRefused, &self.report(&found))));
+        self.culprit = found.map(|(pid, found)| {
+            // An open proves no write. Another program than the app's, such as `sqlite3`, may only read.
+            let cause =
+                if runs_same_program(pid, app) { FaultCause::WritesRefused } else { FaultCause::CallRefused };
+            (pid, faults::raise(cause, &self.report(&found)))
+        });
     }
 
     /// Runs a final check after the app has exited, as it may have exited before any inspection.
@@ -201,6 +209,13 @@ impl Diagnosis {
         }
         text
     }
+}
+
+/// Whether a process is one of the `app`'s own, or runs the same executable, as its workers do.
+fn runs_same_program(pid: u32, app: &[u32]) -> bool {
+    let program = |pid: u32| std::fs::read_link(format!("/proc/{pid}/exe")).ok();
+    let Some(own) = program(pid) else { return app.contains(&pid) };
+    app.iter().any(|other| program(*other).as_ref() == Some(&own))
 }
 
 /// Explains once that the app can't change the mode of another user's database. A failed `chmod` leaves no trace, so this
