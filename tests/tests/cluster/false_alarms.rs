@@ -76,3 +76,20 @@ time.sleep(600)
     let (succeeds, printed) = status(&test);
     assert!(succeeds, "{}", printed["verdict"]);
 }
+
+#[test]
+fn a_job_is_not_blamed_for_an_older_stray_file() {
+    let test = TestCluster::start(2, &[]);
+    let flags = ["--single=shop", "--files", "data"];
+    let _active = start(&test, 1, &flags, IDLE);
+    test.wait("the app", || status(&test).1["apps"][0]["state"] == "running");
+    let _standby = start(&test, 2, &flags, IDLE);
+    test.wait("the standby", || status(&test).1["apps"][0]["ready"][0] == "2");
+    std::fs::write(test.node(2).dir.with_extension("app").join("data/.DS_Store"), "x").unwrap();
+    // The clock of files advances in ticks.
+    std::thread::sleep(Duration::from_millis(20));
+    let mut job = start(&test, 2, &["--quiet"], &["true"]);
+    assert!(job.child.wait().unwrap().success() && !job.stderr_text().contains(".DS_Store"));
+    assert!(quire(&["app", "move", "shop", "--http-addr", &test.node(1).http]).status.success());
+    test.wait("a healthy status", || status(&test).0);
+}

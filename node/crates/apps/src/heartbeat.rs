@@ -35,6 +35,8 @@ pub struct AppHeartbeat {
     pub flushes: bool,
     /// Asks a standby's primary to search for stray files, until [`PrimaryState::searches`] has reached this number.
     pub wanted_searches: u64,
+    /// With that: when the command began, in nanoseconds since 1970. Files that were last changed earlier aren't its own.
+    pub job_began: i64,
 }
 
 /// What other commands need to know of the primary.
@@ -82,6 +84,8 @@ pub struct HeartbeatResponse {
     pub sidecars: usize,
     /// For the primary: the highest [`AppHeartbeat::wanted_searches`].
     pub wanted_searches: u64,
+    /// For the primary: the earliest [`AppHeartbeat::job_began`] of the commands that want a search.
+    pub job_began: i64,
     /// For other commands: the primary's last heartbeat.
     pub primary: Option<AppHeartbeat>,
     /// Who has the claim, if the leader was asked and has responded.

@@ -5,6 +5,7 @@ use super::report::SummaryReceiver;
 use super::{identity, strays};
 use crate::config::RunConfig;
 use crate::databases::paths::locate;
+use crate::files::file_clock;
 use quire_node_apps::{NeighborApp, printable, uses_database};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -36,6 +37,8 @@ pub(crate) struct NearbyStandbys {
     summaries: SummaryReceiver,
     is_quiet: bool,
     printed: BTreeSet<String>,
+    /// When the command began, by the clock of files; 0 if that is unknown.
+    began: i64,
 }
 
 impl NearbyStandbys {
@@ -46,7 +49,14 @@ impl NearbyStandbys {
         let roots =
             databases.chain(args.dir.iter().filter_map(|it| it.canonicalize().ok())).chain(cwd).collect();
         let (data, printed) = (identity::describe(args).data, BTreeSet::new());
-        NearbyStandbys { roots, data, summaries, is_quiet: args.quiet, printed }
+        NearbyStandbys {
+            roots,
+            data,
+            summaries,
+            is_quiet: args.quiet,
+            printed,
+            began: file_clock().unwrap_or(0),
+        }
     }
 
     fn current(&self) -> Vec<NeighborApp> {
@@ -97,7 +107,7 @@ impl NearbyStandbys {
 
     async fn search(&self, data_dir: &Path, has_warned: &mut bool) {
         for standby in self.current() {
-            if let Some(problem) = strays::request(data_dir, &standby.app).await
+            if let Some(problem) = strays::request(data_dir, &standby.app, self.began).await
                 && !std::mem::replace(has_warned, true)
             {
                 note!("warning: {}", printable(&problem));

@@ -42,18 +42,18 @@ fn describe_failure(error: &anyhow::Error) -> String {
 /// The files that a search has found, and how long it took.
 type SearchResult = (anyhow::Result<Vec<String>>, Duration);
 
-async fn search(files: &Files, is_for_job: bool) -> SearchResult {
+async fn search(files: &Files, job_began: Option<i64>) -> SearchResult {
     // A long copy must not count, or it would postpone the next search.
     files.wait_idle().await;
     let began = Instant::now();
-    (files.find_strays(is_for_job).await, began.elapsed())
+    (files.find_strays(job_began).await, began.elapsed())
 }
 
 /// As the app's command: lists a fault for as long as such files exist.
 pub(crate) async fn serve(app: &str, files: &Files, heartbeats: &Heartbeats) -> Infallible {
     tokio::select! {
         never = search_on_request(app, files, heartbeats) => never,
-        never = search_periodically(app, || search(files, false)) => never,
+        never = search_periodically(app, || search(files, None)) => never,
     }
 }
 
@@ -81,18 +81,30 @@ async fn search_on_request(app: &str, files: &Files, heartbeats: &Heartbeats) ->
         });
     };
     let (mut searches, mut found, mut _fault, mut pause) = (0, Vec::new(), None, sleep(Duration::ZERO));
+    // The start of the earliest job whose files may still be here.
+    let mut began = i64::MAX;
     loop {
-        let wanted =
-            heartbeats.wait_for(|state| (state.response.as_ref()?.wanted_searches > searches).then_some(()));
-        if timeout(REPEAT_INTERVAL, wanted).await.is_err() && found.is_empty() {
-            continue;
+        let requested = move |state: &HeartbeatState| {
+            let response = state.response.as_ref()?;
+            (response.wanted_searches > searches).then_some(response.job_began)
+        };
+        match timeout(REPEAT_INTERVAL, heartbeats.wait_for(requested)).await {
+            Ok(job_began) => began = began.min(job_began),
+            Err(_) if found.is_empty() => continue,
+            Err(_) => {}
         }
         pause.await;
         // A command that still sees the even number has made its changes before this search.
         publish(searches + 1, &found);
         heartbeats.wait_for(|state| (state.sent.primary.as_ref()?.searches > searches).then_some(())).await;
-        let (result, duration) = search(files, true).await;
+        if let Some(response) = heartbeats.state().response
+            && response.wanted_searches > 0
+        {
+            began = began.min(response.job_began);
+        }
+        let (result, duration) = search(files, Some(began)).await;
         match result {
+            Ok(now) if now.is_empty() => (found, began) = (now, i64::MAX),
             Ok(now) => found = now,
             Err(error) => note!("warning: {}", describe_failure(&error)),
         }
@@ -103,9 +115,12 @@ async fn search_on_request(app: &str, files: &Files, heartbeats: &Heartbeats) ->
 }
 
 /// As another command: has an app's standby search, and describes what that finds.
-pub(super) async fn request(data_dir: &Path, app: &str) -> Option<String> {
-    let heartbeats =
-        Heartbeats::start(data_dir, AppHeartbeat { app: app.to_owned(), ..AppHeartbeat::default() });
+pub(super) async fn request(data_dir: &Path, app: &str, job_began: i64) -> Option<String> {
+    // The first heartbeat asks already, so that the next search to begin knows of this job.
+    let heartbeats = Heartbeats::start(
+        data_dir,
+        AppHeartbeat { app: app.to_owned(), wanted_searches: 1, job_began, ..AppHeartbeat::default() },
+    );
     let primary =
         |state: &HeartbeatState| -> Option<PrimaryState> { state.response.clone()?.primary?.primary };
     let searched = async {

@@ -79,6 +79,8 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 use transaction::Diverged;
 
+pub(crate) use version::file_clock;
+
 /// How often a standby looks for changes, and the active machine stores those that nothing waits for.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The delay after a failure.
@@ -302,10 +304,10 @@ impl Files {
         drop(self.replica.lock().await);
     }
 
-    /// The first files that another program has written on this standby.
-    pub(crate) async fn find_strays(&self, is_for_job: bool) -> anyhow::Result<Vec<String>> {
+    /// The first files that another program has written on this standby; for a job, since it began.
+    pub(crate) async fn find_strays(&self, job_began: Option<i64>) -> anyhow::Result<Vec<String>> {
         let mut replica = self.replica.clone().lock_owned().await;
-        spawn_blocking(move || replica.find_strays(is_for_job)).await?
+        spawn_blocking(move || replica.find_strays(job_began)).await?
     }
 
     /// Prepares the directories for the app, and makes its commits wait for them.

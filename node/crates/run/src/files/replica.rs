@@ -212,14 +212,14 @@ impl Replica {
     }
 
     /// The first files of a standby whose content it hasn't written itself. A takeover would set them aside. Rows may
-    /// refer to those of a job, so they remain a fault after that.
-    pub(super) fn find_strays(&mut self, is_for_job: bool) -> anyhow::Result<Vec<String>> {
+    /// refer to those of a job, so they remain a fault after that. With `job_began`, older files are left out.
+    pub(super) fn find_strays(&mut self, job_began: Option<i64>) -> anyhow::Result<Vec<String>> {
         let (Role::Standby(Some((owners, _))), mut strays) = (&self.role, Vec::new()) else {
             return Ok(Vec::new());
         };
         let is_copy = |root: &&Root| owners.get(&root.label).is_some_and(|owner| !is_last_owner(root, owner));
         for root in self.roots.iter().filter(is_copy) {
-            let before = strays.len();
+            let (before, mut has_older) = (strays.len(), false);
             let mut visit = |name: PathBuf, found: Option<ScannedFile<'_>>| {
                 let indexed = root.index.get(&name);
                 let is_known =
@@ -228,13 +228,19 @@ impl Replica {
                     && let Found::Present(local) = root.inspect(&name)?
                     && local.matches([indexed.map(|it| it.file.content)], &self.progress)? == [false]
                 {
-                    strays.push(root.path.join(name));
+                    if Fingerprint::of(&local.metadata).changed < job_began {
+                        has_older = true;
+                    } else {
+                        strays.push(root.path.join(name));
+                    }
                 }
                 Ok(())
             };
             root.scan(Path::new(""), &mut |_, _| Ok(()), &mut visit)?;
-            if is_for_job {
-                root.first_sync.set_pending(strays.len() > before);
+            let has_newer = strays.len() > before;
+            // An older file may be that of a job before this command's start.
+            if job_began.is_some() && (has_newer || !has_older) {
+                root.first_sync.set_pending(has_newer);
             }
         }
         Ok(abridge(strays.into_iter()))

@@ -91,6 +91,12 @@ pub(super) fn replicated_mode(mode: u32) -> u32 {
     mode & (S_IFMT | if mode & S_IFMT == S_IFDIR { 0o7777 } else { 0o777 })
 }
 
+/// The earliest time that a file can get from now on, in nanoseconds since 1970.
+pub(crate) fn file_clock() -> nix::Result<i64> {
+    let now = ClockId::CLOCK_REALTIME_COARSE.now()?;
+    Ok(now.tv_sec() * NANOS_PER_SECOND + now.tv_nsec())
+}
+
 /// Metadata that changes whenever a file's content does. The default matches no file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Fingerprint {
@@ -114,8 +120,7 @@ impl Fingerprint {
 
     /// Whether a further write might get the same time: the clock of files advances in ticks.
     pub(super) fn is_in_current_tick(self) -> nix::Result<bool> {
-        let now = ClockId::CLOCK_REALTIME_COARSE.now()?;
-        let now = now.tv_sec() * NANOS_PER_SECOND + now.tv_nsec();
+        let now = file_clock()?;
         let age = self.changed.map(|changed| now.saturating_sub(changed));
         // A time that is far ahead has come from another clock.
         Ok(age.is_some_and(|age| (-NANOS_PER_SECOND..=0).contains(&age)))

@@ -124,6 +124,11 @@ impl Claims {
                 .claim
                 .map_or(0, |claim| local.users(claim).filter(|it| it.primary.is_none()).count()),
             wanted_searches: commands().map(|it| it.wanted_searches).max().unwrap_or(0),
+            job_began: commands()
+                .filter(|it| it.wanted_searches > 0)
+                .map(|it| it.job_began)
+                .min()
+                .unwrap_or(0),
             primary: primaries.max_by_key(|it| it.claim).cloned(),
             ..HeartbeatResponse::default()
         }
