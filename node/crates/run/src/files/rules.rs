@@ -215,11 +215,8 @@ impl Rules {
         }
         let similar = skipped.values().filter(|other| **other == skip).count();
         if similar < MAX_LISTED {
-            note!(
-                "warning: {} is not replicated: it is {}",
-                printable(&path.to_string_lossy()),
-                skip.reason()
-            );
+            let state = if skip.is_at_risk() { "at risk" } else { "not replicated" };
+            note!("warning: {} is {state}: it is {}", printable(&path.to_string_lossy()), skip.reason());
         }
         if similar < MAX_REMEMBERED {
             skipped.insert(path, skip);
