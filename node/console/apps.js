@@ -17,7 +17,7 @@ import { nodeName } from './members.js';
  * @property {string[]} [failed_starts] the standbys on which its last start has failed
  * @property {string[]} [stopped]
  * @property {string | null} [moving_to]
- * @property {{ node: string, problem: string, level?: string }[]} [faults]
+ * @property {{ node: string, problem: string, remedy?: string, level?: string }[]} [faults]
  * @property {{ node: string, time: number, uptime_ms: number, reason: string }[]} exits
  * @property {{ node: string, databases: string[], files: string[], truncated: boolean }[]} unreplicated
  * @property {FilesReport[]} [files]
@@ -51,7 +51,7 @@ export function describeApp(app, names) {
   const others = standby.length > 0 ? ` Standby: ${standby.map(on).join(', ')}.` : '';
   const missing = stopped.length > 0 ? ` Stopped: ${stopped.map(on).join(', ')}.` : '';
   const target = app.moving_to ? ` Destination: ${on(app.moving_to)}.` : '';
-  const problems = faults.map(({ node: id, problem }) => `On ${on(id)}, ${problem}`);
+  const problems = faults.map(({ node: id, problem, remedy }) => `On ${on(id)}, ${problem}${remedy ? `. ${remedy}` : ''}`);
   problems.push(...(app.failed_starts ?? []).map((id) => `On ${on(id)}, its last start has failed`));
   const exited = exits.map(
     (exit) =>

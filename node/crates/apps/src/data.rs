@@ -65,20 +65,24 @@ impl AppData {
     ) -> Option<AppFault> {
         let holder = self.holder.filter(|holder| *holder != node).map(label);
         let restart = holder.map(|it| format!("restart the command on node {it} with the same flags"));
-        let (level, problem) = match self.after_start(node, paths).missing.first() {
+        let (level, problem, remedy) = match self.after_start(node, paths).missing.first() {
             Some(path) => {
                 let remove =
                     restart.unwrap_or_else(|| format!("run `quire app remove {app}` while the app runs"));
                 let advice = format!("Add that flag. If the app no longer needs that path, {remove}");
-                (Severity::Degraded, format!("its command has no {}. {advice}", flag(path)))
+                (Severity::Degraded, format!("its command has no {}", flag(path)), advice)
             }
             // A rolling restart may wait for `quire status` to succeed before it goes on to the last holder.
             None => {
                 let added = flag(paths.difference(&self.paths).next()?);
-                (Severity::Warning, format!("its command adds {added}. To import that path, {}", restart?))
+                (
+                    Severity::Warning,
+                    format!("its command adds {added}"),
+                    format!("To import that path, {}", restart?),
+                )
             }
         };
-        Some(AppFault { cause: FaultCause::PathsDiffer, level, problem })
+        Some(AppFault { cause: FaultCause::PathsDiffer, level, problem, remedy: Some(remedy) })
     }
 }
 

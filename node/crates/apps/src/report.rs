@@ -23,7 +23,7 @@ pub const CRASH_LOOP_FAILURES: usize = 3;
 pub(crate) const FAILURE_WINDOW: Duration = Duration::from_secs(300);
 /// Maximum number of exits that are kept per `quire run`, and shown per app.
 pub(crate) const MAX_EXITS: usize = 5;
-/// The [`SkippedFile::reason`] of a file that has no content to lose.
+/// The [`SkippedFile::reason`] of a file that has no content to lose. Nodes up to 0.5.0 compare this text.
 pub const SPECIAL_FILE: &str = "a pipe or a device";
 
 /// The state of one `quire run`.
@@ -174,6 +174,9 @@ pub struct Placement {
     /// The process whose transaction has been open for too long, if it is on the node that asks; 0 if that is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub overdue_writer: Option<u32>,
+    /// Set by the command's own node: why that hands the app over.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub evacuation: Option<ExitCause>,
 }
 
 /// A `--single` command on the same node.
@@ -233,6 +236,10 @@ pub struct SkippedFile {
     pub path: String,
     /// Why it is skipped, as shown to the user.
     pub reason: String,
+    /// Whether it is stored after all, but may be damaged after a failover.
+    pub is_stored: bool,
+    /// Whether it has no content to lose, like a pipe.
+    pub is_special: bool,
 }
 
 /// A file below a directory of `--files` whose changes slow the app down.
@@ -255,8 +262,38 @@ pub struct ExitRecord {
     pub uptime_ms: u64,
     /// Whether the app failed. False if Quire stopped the app to move it, or because its claim was lost.
     pub failed: bool,
-    /// Why the process exited, as shown to the user.
+    /// Why the process exited.
+    pub cause: ExitCause,
+    /// The same, as shown to the user.
     pub reason: String,
+    /// What to do about it, if that is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub remedy: Option<String>,
+}
+
+/// Why an app's process has exited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ExitCause {
+    /// It has failed before it was healthy.
+    FailedStart,
+    /// A revert has stopped it.
+    Revert,
+    /// Its node has handed it over before a stop.
+    NodeStopping,
+    /// Its node has handed it over for lack of space.
+    DiskFull,
+    /// Any other cause. Versions up to 0.5.0 name none.
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+impl ExitRecord {
+    /// A failure at this time.
+    pub fn failure(time: u64, reason: String) -> ExitRecord {
+        ExitRecord { time, failed: true, reason, ..ExitRecord::default() }
+    }
 }
 
 /// Paths that an app has changed, and that exist on its machine only.
@@ -370,7 +407,7 @@ impl RunReport {
         match self.files.as_ref().and_then(|files| files.problem.as_ref()) {
             Some(why) => Some(format!("its files aren't ready: {why}")),
             None if self.lacks_database => Some("it can't serve one of the app's databases".into()),
-            None => self.path_fault().map(|fault| fault.problem.clone()).or_else(|| self.mismatch(data)),
+            None => self.path_fault().map(AppFault::to_string).or_else(|| self.mismatch(data)),
         }
     }
 

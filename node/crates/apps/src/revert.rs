@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// No member has this id.
 const NO_NODE: u64 = 0;
-/// The reason that an app's exit has if a revert has stopped it.
+/// The reason that an app's exit has if a revert has stopped it. Nodes of 0.5.0 compare this text.
 pub const REVERT_REQUESTED: &str = "a revert was requested";
 
 /// An unfinished revert. The app's holder leaves, and no node gets the claim.

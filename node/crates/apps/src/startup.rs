@@ -23,7 +23,11 @@ impl AppStartup {
     /// Judges a command by its report, by who has its app's claim, and by the archive's fault.
     pub fn of(run: &RunReport, holder: Whereabouts, archive_fault: Option<&str>) -> AppStartup {
         let exit = run.exits.iter().find(|exit| exit.failed && run.failures > 0);
-        if let Some(why) = exit.map(|exit| &exit.reason).or(run.hook_error.as_ref()) {
+        if let Some(exit) = exit {
+            let remedy = exit.remedy.as_ref().map(|remedy| format!(". {remedy}")).unwrap_or_default();
+            return AppStartup::Failed(format!("{}{remedy}", exit.reason));
+        }
+        if let Some(why) = &run.hook_error {
             return AppStartup::Failed(why.clone());
         }
         if let Some(why) = run.files.as_ref().and_then(|files| files.problem.as_ref()) {

@@ -6,19 +6,16 @@ use super::{
     CRASH_LOOP_FAILURES, Ending, ExitRecord, FilesReport, MAX_EXITS, NodeApps, RunReport, Unreplicated,
     elapsed,
 };
-use crate::AppPhase;
+use crate::{AppPhase, released};
 use quire_node_core::faults::{FaultCause, Severity};
 use quire_node_util::name::CATALOG_SUFFIX;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::time::Duration;
 
 /// A crash loop is over once the app has run this long.
 const STABLE_UPTIME: Duration = Duration::from_secs(60);
-/// The [`FilesReport::problem`] of a command of version 0.3.0, once a later one has converted the app's files.
-pub const NEEDS_UPGRADE: &str = "its `quire run` is too old to read the app's files";
-/// Part of that command's own message, which also advises another name. That would run the app twice.
-const UNKNOWN_FORMAT: &str = "belongs to a newer Quire";
 
 /// An app in the cluster. An app without `--single` is listed once per `quire run`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +50,8 @@ pub struct AppStatus {
     pub outdated: Vec<String>,
     /// The nodes on which its command reports no version, as that or the node is of 0.3.0 or earlier.
     pub unversioned: Vec<String>,
+    /// Those of them whose command can no longer read the app's files.
+    pub too_old: Vec<String>,
     /// The node that it is moving to.
     pub moving_to: Option<String>,
     /// The unfinished revert that keeps it stopped.
@@ -115,20 +114,40 @@ pub struct AppFault {
     pub cause: FaultCause,
     /// How bad it is.
     pub level: Severity,
-    /// As shown to the user.
+    /// What is the case, as shown to the user.
     pub problem: String,
+    /// What to do. Up to 0.5.0, that is part of the problem.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub remedy: Option<String>,
 }
 
 /// Versions up to 0.4.0 send only the problem.
 impl Default for AppFault {
     fn default() -> AppFault {
-        AppFault { cause: FaultCause::Unknown, level: Severity::Degraded, problem: String::new() }
+        AppFault {
+            cause: FaultCause::Unknown,
+            level: Severity::Degraded,
+            problem: String::new(),
+            remedy: None,
+        }
     }
 }
 
 impl AppFault {
-    fn new(cause: FaultCause, problem: String) -> AppFault {
-        AppFault { cause, level: cause.severity(), problem }
+    /// A fault about which the command's output says more.
+    fn of_command(cause: FaultCause, problem: &str) -> AppFault {
+        let remedy = Some("See the output of its `quire run` there, then restart that".into());
+        AppFault { cause, level: cause.severity(), problem: problem.into(), remedy }
+    }
+}
+
+/// The problem, followed by its remedy.
+impl fmt::Display for AppFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.remedy {
+            Some(remedy) => write!(f, "{}. {remedy}", self.problem),
+            None => f.write_str(&self.problem),
+        }
     }
 }
 
@@ -170,40 +189,67 @@ impl Run<'_> {
 
     /// The state of its files, if some command of the app has `--files`.
     fn files(&self) -> FilesReport {
-        let with_problem = |why: &str, files| FilesReport { problem: Some(why.into()), ..files };
-        let is_too_old = |why: &String| self.report.version.is_none() && why.contains(UNKNOWN_FORMAT);
-        match self.report.files.clone() {
-            None => with_problem("its command has no --files", FilesReport::default()),
-            Some(files) if files.problem.as_ref().is_some_and(is_too_old) => {
-                with_problem(NEEDS_UPGRADE, files)
+        let Some(mut files) = self.report.files.clone() else {
+            return FilesReport {
+                problem: Some("its command has no --files".into()),
+                ..FilesReport::default()
+            };
+        };
+        // That command's own message advises another name, which would run the app twice.
+        if released::is_too_old_for_files(self.report) {
+            files.problem = Some("its `quire run` is too old to read the app's files".into());
+        }
+        for file in &mut files.skipped {
+            file.is_special = released::is_special(file);
+        }
+        files
+    }
+
+    fn exits(&self) -> impl Iterator<Item = OnNode<ExitRecord>> {
+        let exits = self.report.exits.iter();
+        exits.map(|exit| self.on_node(ExitRecord { cause: released::exit_cause(exit), ..exit.clone() }))
+    }
+
+    fn faults(&self) -> Vec<AppFault> {
+        let mut faults = if self.is_one_off() { Vec::new() } else { self.faults_of_service() };
+        if self.has_departed() || self.report.is_silent {
+            return faults;
+        }
+        // Nothing that a one-off command does fails the status.
+        let worst = if self.is_one_off() { Severity::Warning } else { Severity::Degraded };
+        for fault in &self.report.faults {
+            faults.push(AppFault { level: fault.level.min(worst), ..fault.clone() });
+        }
+        faults
+    }
+
+    /// The faults that follow from the command's state, beside those that it lists itself.
+    fn faults_of_service(&self) -> Vec<AppFault> {
+        let RunReport { ending, is_silent, hook_error, health_error, .. } = self.report;
+        match ending {
+            Some(Ending::Failed) => vec![self.failure()],
+            Some(_) => Vec::new(),
+            None if *is_silent => {
+                vec![AppFault::of_command(FaultCause::CommandSilent, "its `quire run` doesn't respond")]
             }
-            Some(files) => files,
+            None => {
+                let hook = hook_error.iter().map(|why| AppFault::of_command(FaultCause::HookFailed, why));
+                let health =
+                    health_error.iter().map(|why| AppFault::of_command(FaultCause::AppUnhealthy, why));
+                hook.chain(health).collect()
+            }
         }
     }
 
-    fn faults(&self) -> impl Iterator<Item = AppFault> {
-        use FaultCause::*;
-        let RunReport { ending, exits, is_silent, hook_error, health_error, .. } = self.report;
-        let reason = exits.first().map_or(String::new(), |exit| match exit.reason.split_once(". ") {
-            Some((cause, remedy)) => format!(" ({cause}). {remedy}"),
-            None => format!(" ({})", exit.reason),
-        });
-        let problems = match ending {
-            _ if self.is_one_off() => Vec::new(),
-            Some(Ending::Failed) => {
-                vec![(CommandFailed, Some(format!("its `quire run` has failed{reason}")))]
-            }
-            Some(_) => Vec::new(),
-            None if *is_silent => vec![(CommandSilent, Some("its `quire run` doesn't respond".into()))],
-            None => vec![(HookFailed, hook_error.clone()), (AppUnhealthy, health_error.clone())],
-        };
-        let derived =
-            problems.into_iter().filter_map(|(cause, problem)| Some(AppFault::new(cause, problem?)));
-        // Nothing that a one-off command does fails the status.
-        let worst = if self.is_one_off() { Severity::Warning } else { Severity::Degraded };
-        let is_current = ending.is_none() && !is_silent;
-        let reported = self.report.faults.iter().filter(move |_| is_current);
-        derived.chain(reported.map(move |fault| AppFault { level: fault.level.min(worst), ..fault.clone() }))
+    /// The fault of a command that has failed.
+    fn failure(&self) -> AppFault {
+        let mut fault = AppFault::of_command(FaultCause::CommandFailed, "its `quire run` has failed");
+        let Some(exit) = self.report.exits.first() else { return fault };
+        fault.problem += &format!(" ({})", exit.reason);
+        if let Some(remedy) = &exit.remedy {
+            fault.remedy = Some(format!("{remedy}. Then restart its `quire run`"));
+        }
+        fault
     }
 }
 
@@ -323,14 +369,14 @@ fn single_status(
         // The catalog doesn't follow what the app renames and deletes meanwhile.
         let has_dir = |run: &Run<'_>| run.report.data.iter().any(|name| name.ends_with(CATALOG_SUFFIX));
         let is_alone = has_dir(run) && active.is_some_and(|it| it.report.version.is_some() && !has_dir(it));
-        let problem = match connected().any(is_rival) {
+        let problem: Option<String> = match connected().any(is_rival) {
             true => Some(rivalry.into()),
             false if run.report.path_fault().is_some() => None,
             false if is_alone => Some("its command has --dir, but the active one hasn't".into()),
             false => run.report.mismatch(&data),
         };
         let cause = FaultCause::CommandMismatch;
-        status.faults.extend(problem.map(|problem| run.on_node(AppFault::new(cause, problem))));
+        status.faults.extend(problem.map(|problem| run.on_node(AppFault::of_command(cause, &problem))));
     }
     status.faults.dedup();
     for id in ids.into_iter().filter(|id| status.node != Some(id.to_string())) {
@@ -361,7 +407,7 @@ fn instances(name: &str, runs: &[Run<'_>], is_expected: bool) -> Vec<AppStatus> 
     let first = connected.next();
     let with_departed: Vec<_> = first.into_iter().chain(runs.iter().copied().filter(is_idle)).collect();
     let waiting = |needs_health: bool| {
-        let is_fit = |run: &&Run<'_>| !needs_health || run.faults().next().is_none();
+        let is_fit = |run: &&Run<'_>| !needs_health || run.faults().is_empty();
         let ids: BTreeSet<_> =
             runs.iter().filter(|run| is_waiting(run)).filter(is_fit).map(|run| run.id).collect();
         ids.iter().map(u64::to_string).collect()
@@ -398,15 +444,15 @@ fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> A
         _ if location.is_some() => AppState::Running,
         _ => AppState::Down,
     };
-    let mut exits: Vec<_> =
-        runs.iter().flat_map(|run| run.report.exits.iter().map(|exit| run.on_node(exit.clone()))).collect();
+    let mut exits: Vec<_> = runs.iter().flat_map(Run::exits).collect();
     exits.sort_by_key(|exit| std::cmp::Reverse(exit.item.time));
     exits.truncate(MAX_EXITS);
-    let faults = runs.iter().flat_map(|run| run.faults().map(|fault| run.on_node(fault)));
+    let faults = runs.iter().flat_map(|run| run.faults().into_iter().map(|fault| run.on_node(fault)));
     let outdated =
         connected().filter(|run| run.node.version.is_some() && run.node.version != run.report.version);
     let unreplicated = connected().filter(|run| run.report.unreplicated != Unreplicated::default());
     let unversioned = connected().filter(|run| run.report.version.is_none());
+    let too_old = connected().filter(|run| released::is_too_old_for_files(run.report));
     // A fault that names the added or missing flag says more than "no --files".
     let needs_files = connected().any(|run| run.report.files.is_some())
         && connected().all(|run| run.report.path_fault().is_none());
@@ -419,6 +465,7 @@ fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> A
         since: location.and_then(|(_, since)| since),
         outdated: outdated.map(|run| run.id.to_string()).collect(),
         unversioned: unversioned.map(|run| run.id.to_string()).collect(),
+        too_old: too_old.map(|run| run.id.to_string()).collect(),
         faults: faults.collect(),
         recent_failures: failures,
         exits,
@@ -583,6 +630,30 @@ mod tests {
             node.runs.extend(worker.runs.clone());
             assert_eq!(statuses(&[(1, node)].into(), &records)[1].state, state);
         }
+    }
+
+    /// Regression: a reason was cut at its first period, and the rest was taken for advice.
+    #[test]
+    fn a_failed_command_has_its_whole_reason_and_its_remedy() {
+        let app = recorded([service(true, |run| {
+            let exit = ExitRecord::failure(NOW, "St. Louis.db has content".into());
+            run.record_exit(ExitRecord { remedy: Some("Move it".into()), ..exit });
+            run.ending = Some(Ending::Failed);
+        })]);
+        let AppFault { problem, remedy, .. } = &app.faults[0].item;
+        assert_eq!(problem, "its `quire run` has failed (St. Louis.db has content)");
+        assert_eq!(remedy.as_deref(), Some("Move it. Then restart its `quire run`"));
+    }
+
+    #[test]
+    fn the_words_of_released_commands_become_facts() {
+        let files =
+            r#"{"problem": "it belongs to a newer Quire", "skipped": [{"reason": "a pipe or a device"}]}"#;
+        let app = recorded([service(true, |run| {
+            (run.version, run.files) = (None, serde_json::from_str(files).ok())
+        })]);
+        assert_eq!(app.too_old, ["1"]);
+        assert!(app.files[0].item.skipped[0].is_special);
     }
 
     #[test]

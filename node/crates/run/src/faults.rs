@@ -3,8 +3,9 @@
 //! A fault is listed for as long as its [`RaisedFault`] exists. So it can't outlive the task, the request or the run of
 //! the app that has found it. Like standard error, the list belongs to the process.
 
-use quire_node_apps::AppFault;
+use quire_node_apps::{AppFault, ExitRecord};
 use quire_node_core::faults::{FaultCause, Severity};
+use quire_node_engine::runtime::clock::unix_millis;
 use quire_node_util::lock::lock;
 use quire_node_util::text::truncate;
 use std::cmp::Reverse;
@@ -20,6 +21,8 @@ const MAX_PROBLEM_BYTES: usize = 700;
 const WARN_AFTER: Duration = Duration::from_secs(2);
 /// How long clients may wait before that counts as a failure, like a stalled commit.
 pub(crate) const STALL_TIME: Duration = Duration::from_secs(5);
+/// The remedy if none is known.
+pub(crate) const SEE_OUTPUT: &str = "See the output of its `quire run` there";
 
 static FAULTS: Mutex<BTreeMap<u64, AppFault>> = Mutex::new(BTreeMap::new());
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
@@ -35,15 +38,51 @@ impl Drop for RaisedFault {
     }
 }
 
-/// Lists a fault. `problem` says what is wrong, and what to do.
-pub(crate) fn raise(cause: FaultCause, problem: &str) -> RaisedFault {
-    raise_at(cause.severity(), cause, problem)
+/// An error whose remedy the status can show apart from its problem.
+#[derive(Debug, thiserror::Error)]
+#[error("{problem}. {remedy}")]
+pub(crate) struct Remediable {
+    pub problem: String,
+    pub remedy: String,
+}
+
+/// An error's problem with its context, and its remedy if it is [`Remediable`].
+pub(crate) fn explain(error: &anyhow::Error) -> (String, Option<String>) {
+    let (mut problems, mut remedy) = (Vec::new(), None);
+    for link in error.chain() {
+        match link.downcast_ref::<Remediable>() {
+            Some(found) => {
+                problems.push(found.problem.clone());
+                remedy = Some(truncate(&found.remedy, MAX_PROBLEM_BYTES));
+            }
+            None => problems.push(link.to_string()),
+        }
+    }
+    (truncate(&problems.join(": "), MAX_PROBLEM_BYTES), remedy)
+}
+
+/// The exit of a command that ends with this error.
+pub(crate) fn exit_of(error: &anyhow::Error) -> ExitRecord {
+    let (reason, remedy) = explain(error);
+    ExitRecord { remedy, ..ExitRecord::failure(unix_millis(), reason) }
+}
+
+/// Lists a fault. `problem` says what is wrong, and `remedy` what to do.
+pub(crate) fn raise(cause: FaultCause, problem: &str, remedy: &str) -> RaisedFault {
+    raise_at(cause.severity(), cause, problem, remedy)
+}
+
+/// Lists an error as a fault.
+pub(crate) fn raise_error(cause: FaultCause, error: &anyhow::Error) -> RaisedFault {
+    let (problem, remedy) = explain(error);
+    raise(cause, &problem, remedy.as_deref().unwrap_or(SEE_OUTPUT))
 }
 
 /// Lists a fault with another level than that of its cause.
-pub(crate) fn raise_at(level: Severity, cause: FaultCause, problem: &str) -> RaisedFault {
-    let (id, problem) = (NEXT_ID.fetch_add(1, Relaxed), truncate(problem, MAX_PROBLEM_BYTES));
-    lock(&FAULTS).insert(id, AppFault { cause, level, problem });
+pub(crate) fn raise_at(level: Severity, cause: FaultCause, problem: &str, remedy: &str) -> RaisedFault {
+    let id = NEXT_ID.fetch_add(1, Relaxed);
+    let [problem, remedy] = [problem, remedy].map(|text| truncate(text, MAX_PROBLEM_BYTES));
+    lock(&FAULTS).insert(id, AppFault { cause, level, problem, remedy: Some(remedy) });
     RaisedFault(id)
 }
 
@@ -51,14 +90,15 @@ pub(crate) fn raise_at(level: Severity, cause: FaultCause, problem: &str) -> Rai
 pub(crate) async fn while_waiting<T>(
     cause: FaultCause,
     problem: &str,
+    remedy: &str,
     limit: Duration,
     work: impl Future<Output = T>,
 ) -> T {
     let escalate = async {
         sleep(WARN_AFTER).await;
-        let _warning = raise_at(Severity::Warning, cause, problem);
+        let _warning = raise_at(Severity::Warning, cause, problem, remedy);
         sleep(limit.saturating_sub(WARN_AFTER)).await;
-        let _fault = raise(cause, problem);
+        let _fault = raise(cause, problem, remedy);
         std::future::pending().await
     };
     tokio::select! {
@@ -92,8 +132,8 @@ mod tests {
             }
         };
         tokio::join!(
-            while_waiting(cause, "slow", STALL_TIME, work),
-            while_waiting(cause, "", STALL_TIME, sleep(STALL_TIME))
+            while_waiting(cause, "slow", "", STALL_TIME, work),
+            while_waiting(cause, "", "", STALL_TIME, sleep(STALL_TIME))
         );
         assert_eq!(levels(), []);
     }

@@ -4,7 +4,7 @@ use super::session::{Session, SessionError};
 use crate::cluster::apps::{self, evacuation};
 use crate::cluster::{pair, report, voters};
 use crate::node::Node;
-use quire_node_apps::{AppStartup, NeighborApp, NodeSummary, RunReport, Whereabouts};
+use quire_node_apps::{AppStartup, ExitCause, NeighborApp, NodeSummary, RunReport, Whereabouts};
 use quire_node_core::lease::SessionId;
 use quire_node_core::witness::WitnessStatus;
 use quire_node_util::lock::lock;
@@ -77,7 +77,9 @@ async fn respond(node: &Arc<Node>, session: SessionId, report: RunReport) -> Nod
         && is_active(&report)
         && evacuation::must_leave(node, &report, &placement.clone().unwrap_or_default()).await
     {
-        placement.get_or_insert_default().target = Whereabouts::Elsewhere;
+        let placement = placement.get_or_insert_default();
+        let cause = if node.claims.is_evacuating() { ExitCause::NodeStopping } else { ExitCause::DiskFull };
+        (placement.target, placement.evacuation) = (Whereabouts::Elsewhere, Some(cause));
     }
     NodeSummary { lacks_leader, placement, ..summary(node) }
 }

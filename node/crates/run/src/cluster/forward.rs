@@ -231,13 +231,17 @@ impl Target {
                 match listener.accept().await {
                     Ok((client, _)) => spawn(client),
                     Err(error) => {
-                        let problem = format!(
-                            "the proxy can't accept connections: {error}. Check its limit on open files"
-                        );
+                        let problem = format!("the proxy can't accept connections: {error}");
+                        let remedy = "Check its limit on open files";
                         let retry = retry_accept(&listener);
-                        let client =
-                            faults::while_waiting(FaultCause::ProxyAtLimit, &problem, STALL_TIME, retry)
-                                .await;
+                        let client = faults::while_waiting(
+                            FaultCause::ProxyAtLimit,
+                            &problem,
+                            remedy,
+                            STALL_TIME,
+                            retry,
+                        )
+                        .await;
                         client.into_iter().for_each(spawn);
                     }
                 }
@@ -361,15 +365,15 @@ impl Target {
             port.is_slow.notified().await;
             let AppLocation::There(address) = location.borrow_and_update().clone() else { continue };
             let Err(why) = self.check_hop(&address, port).await else { continue };
-            let problem = format!(
-                "this standby can't forward its clients to {address}: {why}. The other machines must be able to reach each --listen, and need the same --forward ports"
-            );
+            let problem = format!("this standby can't forward its clients to {address}: {why}");
+            let remedy =
+                "The other machines must be able to reach each --listen, and need the same --forward ports";
             let repaired = async {
                 while timeout(HOP_CHECK_INTERVAL, location.changed()).await.is_err()
                     && self.check_hop(&address, port).await.is_err()
                 {}
             };
-            faults::while_waiting(FaultCause::ProxyUnreachable, &problem, STALL_TIME, repaired).await;
+            faults::while_waiting(FaultCause::ProxyUnreachable, &problem, remedy, STALL_TIME, repaired).await;
         }
     }
 

@@ -11,9 +11,8 @@ use crate::faults;
 use crate::files::RETRY_BACKOFF;
 use crate::files::imports::ImportGuard;
 use anyhow::Context as _;
-use quire_node_apps::{Ending, ExitRecord, RunReport, printable};
+use quire_node_apps::{Ending, RunReport, printable};
 use quire_node_core::faults::FaultCause;
-use quire_node_engine::runtime::clock::unix_millis;
 use quire_node_server::backup::stop::Stop;
 use quire_node_util::lock::lock;
 use quire_vfs::shim::vfs::SOCKET;
@@ -70,7 +69,7 @@ impl AppLinks {
             note!("{}", printable(&why));
         } else if let Err(error) = links.link().await {
             if links.run.is_service && error.is::<ImportConflict>() {
-                links.report_failure(format!("{error:#}")).await;
+                links.report_failure(&error).await;
             }
             return Err(error);
         }
@@ -117,9 +116,10 @@ impl AppLinks {
             let may_import = summaries.borrow().as_ref().is_some_and(|it| it.may_import == Some(true));
             if may_import && let Err(error) = self.link().await {
                 let problem = printable(&format!("{error:#}"));
-                _fault = Some(faults::raise(FaultCause::ImportFailed, &problem));
-                if std::mem::replace(&mut last_problem, problem) != last_problem {
-                    note!("this machine can't take over: {last_problem}");
+                _fault = Some(faults::raise_error(FaultCause::ImportFailed, &error));
+                if problem != last_problem {
+                    note!("this machine can't take over: {problem}");
+                    last_problem = problem;
                 }
                 sleep(RETRY_BACKOFF).await;
             }
@@ -127,9 +127,9 @@ impl AppLinks {
     }
 
     /// Has the status show why this command ends, until it is started again.
-    async fn report_failure(&self, reason: String) {
+    async fn report_failure(&self, error: &anyhow::Error) {
         let mut run = RunReport { ending: Some(Ending::Failed), ..self.run.clone() };
-        run.record_exit(ExitRecord { time: unix_millis(), uptime_ms: 0, failed: true, reason });
+        run.record_exit(faults::exit_of(error));
         let socket = self.data_dir.join("db").join(SOCKET);
         let _ = timeout(report::FINISH_TIMEOUT, report::ask(&socket, &run)).await;
     }

@@ -3,7 +3,7 @@
 //! the files of programs that don't run under `quire run`.
 
 use super::heartbeat::{HeartbeatState, Heartbeats};
-use crate::faults;
+use crate::faults::{self, Remediable};
 use crate::files::Files;
 use quire_node_apps::heartbeat::{AppHeartbeat, PrimaryState};
 use quire_node_core::faults::{FaultCause, Severity};
@@ -25,13 +25,13 @@ const MAX_PERIODIC_PAUSE: Duration = Duration::from_secs(600);
 /// How long a command waits for the result. The status shows a later one.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn describe(app: &str, files: &[String]) -> Option<String> {
-    (!files.is_empty()).then(|| {
-        format!(
-            "files were written on this standby, so {app} doesn't have them. Run jobs with `quire run --with {app}`. Move \
-             these to the active machine, or delete them: {}",
+fn describe(app: &str, files: &[String]) -> Option<Remediable> {
+    (!files.is_empty()).then(|| Remediable {
+        problem: format!("files were written on this standby, so {app} doesn't have them"),
+        remedy: format!(
+            "Run jobs with `quire run --with {app}`. Move these to the active machine, or delete them: {}",
             files.join(", ")
-        )
+        ),
     })
 }
 
@@ -66,11 +66,17 @@ async fn search_periodically<F: Future<Output = SearchResult>>(
     loop {
         sleep(pause).await;
         let (found, duration) = search().await;
-        let problem =
-            found.map_or_else(|error| Some(describe_failure(&error)), |found| describe(app, &found));
+        let problem = match found {
+            Ok(found) => describe(app, &found),
+            Err(error) => Some(Remediable {
+                problem: describe_failure(&error),
+                remedy: "Check its directories of --files".into(),
+            }),
+        };
         let interval = if problem.is_none() { PERIODIC_INTERVAL } else { REPEAT_INTERVAL };
         pause = (PERIODIC_PAUSE_FACTOR * duration).clamp(interval, MAX_PERIODIC_PAUSE);
-        _fault = problem.map(|problem| faults::raise_at(Severity::Warning, FaultCause::StrayFiles, &problem));
+        _fault = problem
+            .map(|it| faults::raise_at(Severity::Warning, FaultCause::StrayFiles, &it.problem, &it.remedy));
     }
 }
 
@@ -109,7 +115,8 @@ async fn search_on_request(app: &str, files: &Files, heartbeats: &Heartbeats) ->
             Err(error) => note!("warning: {}", describe_failure(&error)),
         }
         (searches, pause) = (searches + 2, sleep(PAUSE_FACTOR * duration));
-        _fault = describe(app, &found).map(|problem| faults::raise(FaultCause::StrayFiles, &problem));
+        _fault =
+            describe(app, &found).map(|it| faults::raise(FaultCause::StrayFiles, &it.problem, &it.remedy));
         publish(searches, &found);
     }
 }
@@ -129,7 +136,7 @@ pub(super) async fn request(data_dir: &Path, app: &str, job_began: i64) -> Optio
         heartbeats.update(|next| next.wanted_searches = wanted);
         Some(heartbeats.wait_for(|state| primary(state).filter(|now| now.searches >= wanted)).await)
     };
-    describe(app, &timeout(RESULT_TIMEOUT, searched).await.ok()??.stray_files)
+    describe(app, &timeout(RESULT_TIMEOUT, searched).await.ok()??.stray_files).map(|it| it.to_string())
 }
 
 #[cfg(test)]

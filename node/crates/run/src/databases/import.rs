@@ -25,6 +25,7 @@
 use super::paths::{AppPath, IMPORT_SUFFIX, LinkTarget, follow, name_of};
 use super::source::{ImportSource, are_same, check_unused, has_content, page_size, set_journal};
 use super::{Databases, ImportConflict, POLL_INTERVAL};
+use crate::faults::Remediable;
 use anyhow::{Context as _, bail};
 use quire_node_engine::db::sql;
 use quire_node_engine::db::storage::creation;
@@ -241,12 +242,14 @@ impl Databases {
             return Ok(Some(found));
         }
         if !are_same(&source.reader, &found) {
-            bail!(ImportConflict(format!(
-                "this file and the cluster's database {name} both have content. To keep the database, move the file \
-                 away: mv {} OTHER_DIRECTORY. To keep the file, give it a database of its own with --name, or {}",
+            let problem = format!("this file and the cluster's database {name} both have content");
+            let remedy = format!(
+                "To keep the database, move the file away: mv {} OTHER_DIRECTORY. To keep the file, give it a database \
+                 of its own with --name, or {}",
                 quoted(&file.display().to_string()),
                 restore_advice(file, &self.path(name))
-            )));
+            );
+            bail!(ImportConflict(Remediable { problem, remedy }));
         }
         Ok(None)
     }
@@ -307,9 +310,10 @@ impl Databases {
                 }
             }
             Err(LoadError::NotEmpty(_)) => {
-                bail!(ImportConflict(
-                    "another app has just written to the database; nothing was imported".into()
-                ))
+                bail!(ImportConflict(Remediable {
+                    problem: "another app has just written to the database; nothing was imported".into(),
+                    remedy: "Start the command again to compare the two".into()
+                }))
             }
             copied => copied?,
         }

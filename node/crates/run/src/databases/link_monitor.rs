@@ -4,7 +4,7 @@
 
 use super::import::restore_advice;
 use super::paths::{AppPath, follow, is_unreadable};
-use crate::faults::{self, RaisedFault};
+use crate::faults::{self, RaisedFault, Remediable};
 use crate::system::procfs::users;
 use quire_node_core::faults::FaultCause;
 use quire_node_engine::db::storage::side_file::side_path;
@@ -101,48 +101,60 @@ impl WatchedPath {
             return None;
         }
         self.reported = state;
-        let text = self.text();
-        let raise = || faults::raise(FaultCause::LinkBroken, text.trim_start_matches("ATTENTION: "));
-        self._fault = (self.reported != LinkState::Database).then(raise);
-        Some(text)
+        let problem = self.problem();
+        self._fault =
+            problem.as_ref().map(|it| faults::raise(FaultCause::LinkBroken, &it.problem, &it.remedy));
+        let name = self.database.file_stem().unwrap_or_default().display();
+        Some(match problem {
+            Some(problem) => format!("ATTENTION: {problem}"),
+            None => format!("{} links to the database {name} again", self.file.display()),
+        })
     }
 
-    fn text(&self) -> String {
+    fn problem(&self) -> Option<Remediable> {
         let shown = self.file.display();
         let name = self.database.file_stem().unwrap_or_default().display();
         let opened_by = |file: &Path| {
             let users = file.metadata().map(|found| users(&found, None)).unwrap_or_default();
             users.first().map_or_else(String::new, |user| format!(", which {user} has open"))
         };
-        match &self.reported {
-            LinkState::Database => format!("{shown} links to the database {name} again"),
-            LinkState::Missing => format!(
-                "ATTENTION: {shown} was removed. It linked to the database {name}; what the app creates there now \
-                 is NOT REPLICATED. Restart this command to restore the link"
-            ),
-            LinkState::Unreadable(why) => {
-                format!("ATTENTION: can't tell whether {shown} still links to the database {name}: {why}")
-            }
-            LinkState::File(file) => format!(
-                "ATTENTION: {shown} no longer links to the database {name}: there is another file{}, \
-                 and what is written to it is NOT REPLICATED. Stop the app. To keep that file, {}. To keep the \
-                 database, move the file away. Then start the app again",
-                opened_by(file),
-                restore_advice(&self.file, &self.database)
-            ),
-            LinkState::Other(other) => {
+        let (problem, remedy) = match &self.reported {
+            LinkState::Database => return None,
+            LinkState::Missing => (
                 format!(
-                    "ATTENTION: {shown} links to {} now, and not to the database {name} any more",
-                    other.display()
-                )
-            }
-            LinkState::Stray => format!(
-                "ATTENTION: {shown} was created without the extension{}, and is NOT REPLICATED. Stop the app, and start this \
-                 command again: that imports the file. docs/reference/extension.md shows how programs load the \
-                 extension",
-                opened_by(&self.database)
+                    "{shown} was removed. It linked to the database {name}; what the app creates there now is NOT \
+                     REPLICATED"
+                ),
+                "Restart this command to restore the link".into(),
             ),
-        }
+            LinkState::Unreadable(why) => (
+                format!("can't tell whether {shown} still links to the database {name}: {why}"),
+                "Let the app's user read that path".into(),
+            ),
+            LinkState::File(file) => (
+                format!(
+                    "{shown} no longer links to the database {name}: there is another file{}, and what is written to \
+                     it is NOT REPLICATED",
+                    opened_by(file)
+                ),
+                format!(
+                    "Stop the app. To keep that file, {}. To keep the database, move the file away. Then start the app \
+                     again",
+                    restore_advice(&self.file, &self.database)
+                ),
+            ),
+            LinkState::Other(other) => (
+                format!("{shown} links to {} now, and not to the database {name} any more", other.display()),
+                "Restore the link, or restart this command".into(),
+            ),
+            LinkState::Stray => (
+                format!("{shown} was created without the extension{}, and is NOT REPLICATED", opened_by(&self.database)),
+                "Stop the app, and start this command again: that imports the file. docs/reference/extension.md shows \
+                 how programs load the extension"
+                    .into(),
+            ),
+        };
+        Some(Remediable { problem, remedy })
     }
 }
 

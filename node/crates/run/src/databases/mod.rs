@@ -42,8 +42,8 @@ pub(crate) fn no_majority_to_eject() -> String {
 
 /// A file can't be imported, because its database has other content. The text names the choices.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct ImportConflict(String);
+#[error("can't import it")]
+pub(crate) struct ImportConflict(#[source] crate::faults::Remediable);
 
 /// The database directory of this machine's node.
 #[derive(Clone, Debug)]

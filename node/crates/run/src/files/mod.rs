@@ -94,7 +94,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// An upload's flushes read at most this many unchanged bytes for each new one, which takes far longer to store.
 const MAX_REREAD_RATIO: u64 = 16;
 const COPYING: &str = "it is still copying files";
-const SLOW: &str = "its responses and commits wait until its files are stored. Add --ignore for large files that needn't fail over";
+const SLOW: &str = "its responses and commits wait until its files are stored";
+const SLOW_REMEDY: &str = "Add --ignore for large files that needn't fail over";
 const MAX_PROBLEM_BYTES: usize = 500;
 
 /// The files of an app.
@@ -380,7 +381,7 @@ impl Files {
             }
             self.run(replica, |replica| replica.flush(true)).await.map(drop)
         };
-        faults::while_waiting(FaultCause::FilesSlow, SLOW, faults::STALL_TIME, flush).await
+        faults::while_waiting(FaultCause::FilesSlow, SLOW, SLOW_REMEDY, faults::STALL_TIME, flush).await
     }
 
     /// Flushes during an upload. Returns how many bytes must follow before another such flush is worth its cost. So the

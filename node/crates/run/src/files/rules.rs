@@ -270,6 +270,8 @@ impl Rules {
         let mut all: Vec<_> = skipped.iter().collect();
         all.sort_by_key(|(_, skip)| **skip);
         let listed = all.iter().take(MAX_LISTED).map(|(path, skip)| SkippedFile {
+            is_stored: skip.is_at_risk(),
+            is_special: matches!(skip, Skip::Special | Skip::Socket),
             path: path.to_string_lossy().chars().take(MAX_PATH_CHARS).collect(),
             reason: skip.reason().into(),
         });

@@ -17,12 +17,12 @@ use crate::cluster::node_process::NodeProcess;
 use crate::cluster::report::{Reporting, SummaryReceiver};
 use crate::cluster::{identity, strays};
 use crate::config::{ProxyRoute, RunConfig};
+use crate::faults;
 use crate::files::unreplicated::FileMonitor;
 use crate::files::{self, Files, FlushServer};
 use anyhow::Context as _;
 use quire_node_apps::heartbeat::AppHeartbeat;
-use quire_node_apps::{Ending, ExitRecord, RunReport};
-use quire_node_engine::runtime::clock::unix_millis;
+use quire_node_apps::{Ending, RunReport};
 use quire_node_util::limits::raise_open_file_limit;
 use quire_vfs::shim::vfs::SOCKET;
 use std::path::Path;
@@ -110,8 +110,7 @@ pub(crate) async fn run(
     report.send_modify(|report| {
         report.ending = Some(ended.as_ref().map_or(Ending::Failed, |(ending, _)| *ending));
         if let Err(error) = &ended {
-            let reason = files::describe(error);
-            report.record_exit(ExitRecord { time: unix_millis(), uptime_ms: 0, failed: true, reason });
+            report.record_exit(faults::exit_of(error));
         }
     });
     reporting.finish().await;

@@ -134,8 +134,8 @@ impl Deployment {
         let deleted = if self.former.is_empty() { Vec::new() } else { procfs::deleted_working_directories() };
         let pruned = self.former.iter().find(|top| deleted.iter().any(|path| path.starts_with(top)));
         self.pruned = pruned.map(|top| {
-            let problem = format!("it runs in the deleted release {}. Restart it", top.display());
-            faults::raise(FaultCause::LinkBroken, &problem)
+            let problem = format!("it runs in the deleted release {}", top.display());
+            faults::raise(FaultCause::LinkBroken, &problem, "Restart it")
         });
     }
 
@@ -149,7 +149,8 @@ impl Deployment {
         let result = entered.and(ENV_FILES.changes().map(|changes| self.variables = changes));
         let problem = result.as_ref().err().map(|why| format!("{why:#}"));
         if problem.as_ref() != self.fault.as_ref().map(|(known, _)| known) {
-            self.fault = problem.map(|it| (it.clone(), faults::raise(FaultCause::StartOutdated, &it)));
+            self.fault = problem
+                .map(|it| (it.clone(), faults::raise(FaultCause::StartOutdated, &it, faults::SEE_OUTPUT)));
             self.fault.iter().for_each(|(problem, _)| note!("warning: {problem}"));
         }
         if can_start && !is_move { Ok(()) } else { result }

@@ -162,7 +162,7 @@ impl Diagnosis {
             // An open proves no write. Another program than the app's, such as `sqlite3`, may only read.
             let cause =
                 if runs_same_program(pid, app) { FaultCause::WritesRefused } else { FaultCause::CallRefused };
-            (pid, faults::raise(cause, &self.report(&found)))
+            (pid, faults::raise(cause, &self.report(&found), faults::SEE_OUTPUT))
         });
     }
 

@@ -359,7 +359,13 @@ impl<'a> Driver<'a> {
         let has_failed_to_start = is_at_fault && self.start.status.is_some() && !self.start.was_healthy;
         self.update_report(|report| {
             report.has_failed_to_start |= has_failed_to_start;
-            report.record_exit(ExitRecord { time: unix_millis(), uptime_ms, failed, reason })
+            report.record_exit(ExitRecord {
+                time: unix_millis(),
+                uptime_ms,
+                failed,
+                reason,
+                ..ExitRecord::default()
+            })
         });
     }
 
@@ -510,11 +516,10 @@ impl<'a> Driver<'a> {
     fn record_pass(&mut self, status: u16) {
         self.start.has_passed = true;
         self.start.has_succeeded |= (200..300).contains(&status);
-        let problem = format!(
-            "its health check gets only status {status}, which proves little. Give --health a URL that responds with 200"
-        );
+        let problem = format!("its health check gets only status {status}, which proves little");
+        let remedy = "Give --health a URL that responds with 200";
         self.start.unproven =
-            (!self.start.has_succeeded).then(|| faults::raise(FaultCause::HealthUnproven, &problem));
+            (!self.start.has_succeeded).then(|| faults::raise(FaultCause::HealthUnproven, &problem, remedy));
     }
 
     /// Whether a restart can't help an app that fails its probe, or would interrupt work.

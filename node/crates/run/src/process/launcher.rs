@@ -186,7 +186,7 @@ impl<'a> Launcher<'a> {
             let raise = |found: &WriteRefusal| {
                 let cause =
                     if found.is_certain { FaultCause::WritesRefused } else { FaultCause::CallRefused };
-                faults::raise(cause, &found.text)
+                faults::raise(cause, &found.text, faults::SEE_OUTPUT)
             };
             if let Some(refusal) = refusal.upgrade() {
                 *lock(&refusal) = found.map(raise);

@@ -126,8 +126,8 @@ pub(super) async fn check_forwards(args: &RunConfig, summaries: &SummaryReceiver
 /// Reports an app that doesn't listen at this address, until the future is dropped. That fails the status once the proxy
 /// has begun to refuse clients.
 pub(super) async fn watch_listener(flag: &'static str, address: String) {
-    let problem =
-        format!("nothing listens at {flag} {address}. Check the app's output, and the address that it uses");
+    let problem = format!("nothing listens at {flag} {address}");
+    let remedy = "Check the app's output, and the address that it uses";
     let mut is_dual_stack = false;
     loop {
         let listens = async {
@@ -135,7 +135,7 @@ pub(super) async fn watch_listener(flag: &'static str, address: String) {
                 sleep(LISTENER_POLL_INTERVAL).await;
             }
         };
-        faults::while_waiting(FaultCause::AppNotListening, &problem, MOVE_TIMEOUT, listens).await;
+        faults::while_waiting(FaultCause::AppNotListening, &problem, remedy, MOVE_TIMEOUT, listens).await;
         sleep(PROBE_INTERVAL).await;
     }
 }

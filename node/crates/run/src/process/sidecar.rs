@@ -164,7 +164,13 @@ impl Sidecar<'_> {
     }
 
     fn record_exit(&self, uptime: Duration, failed: bool, reason: String) {
-        let exit = ExitRecord { time: unix_millis(), uptime_ms: uptime.as_millis() as u64, failed, reason };
+        let exit = ExitRecord {
+            time: unix_millis(),
+            uptime_ms: uptime.as_millis() as u64,
+            failed,
+            reason,
+            ..ExitRecord::default()
+        };
         self.report.send_modify(|report| {
             (report.since, report.phase) =
                 (None, Some(if failed { AppPhase::Restarting } else { AppPhase::Standby }));

@@ -18,8 +18,7 @@ use super::tracker::{FaultTracker, TrackedFault};
 use crate::health::responses::{MemberList, label_of};
 use crate::health::{FaultCause, FindingId, Severity};
 use quire_node_apps::record::AppRecords;
-use quire_node_apps::revert::REVERT_REQUESTED;
-use quire_node_apps::{AppState, AppStatus, CRASH_LOOP_FAILURES, OnNode};
+use quire_node_apps::{AppState, AppStatus, CRASH_LOOP_FAILURES, ExitCause, OnNode};
 use quire_node_core::settings::Epoch;
 use quire_raft::NodeId;
 use serde_json::json;
@@ -252,7 +251,9 @@ impl Observer<'_> {
             _ if is_down => Err(format!("node {label} doesn't respond")),
             (_, [.., STOPPING, _]) => Ok(format!("node {label} was restarted")),
             (_, [.., _]) => Err(format!("node {label} has restarted after a crash")),
-            (Some(exit), []) if exit.reason == REVERT_REQUESTED => Ok(exit.reason.clone()),
+            (Some(exit), []) if matches!(exit.cause, ExitCause::Revert | ExitCause::NodeStopping) => {
+                Ok(exit.reason.clone())
+            }
             (Some(exit), []) => Err(exit.reason.clone()),
             (None, []) => Ok("its command was stopped".into()),
         }

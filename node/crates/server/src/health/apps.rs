@@ -2,9 +2,7 @@
 
 use super::responses::{Member, label_of};
 use super::{FaultCause, FaultKind, Finding, Severity};
-use quire_node_apps::{
-    AppFault, AppState, AppStatus, FilesReport, NEEDS_UPGRADE, OnNode, SPECIAL_FILE, printable,
-};
+use quire_node_apps::{AppFault, AppState, AppStatus, FilesReport, OnNode, printable};
 use quire_node_util::escape::quoted;
 
 fn finding(app: &AppStatus, cause: FaultCause, what: &str) -> Finding {
@@ -56,23 +54,12 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
         AppState::Down => findings.push(fault(AppDown, "is down").advise(&see_output)),
     }
     for it in &app.faults {
-        // The summary abridges a message, but not the commands in its advice.
-        let has_commands = matches!(it.item.cause, PathsDiffer | ImportFailed | CommandFailed);
-        let (problem, remedy) = it.item.problem.split_once(". ").filter(|_| has_commands).unzip();
-        let problem = problem.unwrap_or(it.item.problem.as_str());
+        let AppFault { cause, level, problem, remedy } = &it.item;
         let what = format!("has a fault on node {}: {problem}", label_of(members, &it.node));
-        let found = Finding { level: it.item.level, ..fault(it.item.cause, &what).at(&it.node) };
-        // The other faults name their remedy.
-        let needs_advice = matches!(
-            it.item.cause,
-            CommandFailed | CommandSilent | CommandMismatch | HookFailed | AppUnhealthy
-        );
-        let advice = "See the output of its `quire run` there, then restart that";
-        let advice = Vec::from_iter(remedy.into_iter().chain(needs_advice.then_some(advice))).join(". ");
-        findings.push(if advice.is_empty() { found } else { found.advise(&advice) });
+        let advice = remedy.as_deref().map(printable);
+        findings.push(Finding { level: *level, advice, ..fault(*cause, &what).at(&it.node) });
     }
-    let too_old = app.files.iter().filter(|files| files.item.problem.as_deref() == Some(NEEDS_UPGRADE));
-    let too_old = Vec::from_iter(too_old.map(|files| files.node.clone()));
+    let too_old = &app.too_old;
     let lacks_standby =
         app.single && app.standby.iter().all(|id| app.failed_starts.contains(id) || too_old.contains(id));
     let lost_standby = |cause, what: &str, ids: &[String]| match lacks_standby {
@@ -81,7 +68,7 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
     };
     if !too_old.is_empty() {
         let advice = "Upgrade there next: version 0.3.0 can no longer read its files, and so can't take over";
-        findings.push(lost_standby(CommandTooOld, "needs a newer Quire", &too_old).advise(advice));
+        findings.push(lost_standby(CommandTooOld, "needs a newer Quire", too_old).advise(advice));
     }
     if !app.failed_starts.is_empty() {
         let advice = format!("Fix that, then try `quire app move {name} --to NODE`");
@@ -120,7 +107,7 @@ fn check_files(
     findings: &mut Vec<Finding>,
 ) {
     let (id, node, files) = (&files.node, label_of(members, &files.node), &files.item);
-    if let Some(why) = files.problem.as_ref().filter(|why| *why != NEEDS_UPGRADE) {
+    if let Some(why) = files.problem.as_ref().filter(|_| !app.too_old.contains(id)) {
         let what = format!("has a fault in its files on node {node}: {why}");
         findings.push(finding(app, FaultCause::FilesFailing, &what).at(id));
     }
@@ -144,9 +131,12 @@ fn check_files(
             // The remedy is the upgrade, which waits for `quire status` to succeed.
             (true, "Only its machine has that file; see docs/guides/upgrade.md#from-030")
         } else {
-            (file.reason == SPECIAL_FILE, ignore)
+            (file.is_special, ignore)
         };
-        let what = format!("has skipped the file {}, which is {}", file.path, file.reason);
+        let what = match file.is_stored {
+            true => format!("may lose the file {} in a failover, as that is {}", file.path, file.reason),
+            false => format!("has skipped the file {}, which is {}", file.path, file.reason),
+        };
         findings
             .push(finding(app, FaultCause::FileSkipped, &what).at(id).warn_if(is_harmless).advise(advice));
     }

@@ -297,9 +297,7 @@ fn an_app_without_a_standby_or_that_restarts_after_a_failure_is_degraded() {
 #[test]
 fn files_only_warn_of_pipes_and_of_what_an_upgrade_fixes() {
     use super::apps::is_degraded;
-    use quire_node_apps::{
-        AppState, AppStatus, FilesReport, NEEDS_UPGRADE, OnNode, SPECIAL_FILE, SkippedFile,
-    };
+    use quire_node_apps::{AppState, AppStatus, FilesReport, OnNode, SkippedFile};
     let app = |item| AppStatus {
         single: true,
         state: AppState::Running,
@@ -307,15 +305,16 @@ fn files_only_warn_of_pipes_and_of_what_an_upgrade_fixes() {
         files: vec![OnNode { node: "2".into(), item }],
         ..AppStatus::default()
     };
-    let skipping = |reason: &str| {
-        let skipped = vec![SkippedFile { path: "f".into(), reason: reason.into() }];
+    let skipping = |is_special| {
+        let skipped = vec![SkippedFile { is_special, ..SkippedFile::default() }];
         app(FilesReport { skipped, ..FilesReport::default() })
     };
-    assert!(is_degraded(&skipping("unreadable")) && !is_degraded(&skipping(SPECIAL_FILE)));
-    assert!(!is_degraded(&AppStatus { unversioned: vec!["2".into()], ..skipping("larger than 100 MiB") }));
-    let failing = |why: &str| app(FilesReport { problem: Some(why.into()), ..FilesReport::default() });
-    assert!(is_degraded(&failing("the disk is full")) && !is_degraded(&failing(NEEDS_UPGRADE)));
-    assert!(is_degraded(&AppStatus { standby: vec!["2".into()], ..failing(NEEDS_UPGRADE) }));
+    assert!(is_degraded(&skipping(false)) && !is_degraded(&skipping(true)));
+    assert!(!is_degraded(&AppStatus { unversioned: vec!["2".into()], ..skipping(false) }));
+    let failing = app(FilesReport { problem: Some("why".into()), ..FilesReport::default() });
+    let too_old = AppStatus { too_old: vec!["2".into()], ..failing.clone() };
+    assert!(is_degraded(&failing) && !is_degraded(&too_old));
+    assert!(is_degraded(&AppStatus { standby: vec!["2".into()], ..too_old }));
 }
 
 #[test]

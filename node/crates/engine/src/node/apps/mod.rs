@@ -113,7 +113,7 @@ impl LocalApps {
         let now = clock::unix_millis();
         if last.is_service && last.ending.is_none() {
             let uptime_ms = last.since.map_or(0, |since| now.saturating_sub(since));
-            last.record_exit(ExitRecord { time: now, uptime_ms, failed: true, reason: "vanished".into() });
+            last.record_exit(ExitRecord { uptime_ms, ..ExitRecord::failure(now, "vanished".into()) });
             last.ending = Some(Ending::Failed);
         }
         // Nothing is missing if the same command runs on, as after a deployment that has started the new one first.

@@ -64,11 +64,13 @@ impl ProxyCapacity {
 
     /// Reports a fault while clients are refused.
     pub(super) async fn watch(&self) {
-        let advice = if self.limit < MAX_CONNECTIONS { ". Raise LimitNOFILE= or ulimit -Hn" } else { "" };
-        let problem = format!(
-            "the proxy refuses new clients, as it has room for at most {} connections{advice}",
-            self.limit
-        );
+        let remedy = if self.limit < MAX_CONNECTIONS {
+            "Raise LimitNOFILE= or ulimit -Hn"
+        } else {
+            "Check for clients that keep idle connections"
+        };
+        let problem =
+            format!("the proxy refuses new clients, as it has room for at most {} connections", self.limit);
         loop {
             self.refused.notified().await;
             let recovered = async {
@@ -76,7 +78,7 @@ impl ProxyCapacity {
                     || self.connections.available_permits() == 0
                 {}
             };
-            faults::while_waiting(FaultCause::ProxyAtLimit, &problem, STALL_TIME, recovered).await;
+            faults::while_waiting(FaultCause::ProxyAtLimit, &problem, remedy, STALL_TIME, recovered).await;
         }
     }
 }

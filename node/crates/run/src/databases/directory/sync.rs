@@ -44,16 +44,18 @@ impl AppDirectory {
                 let blocked = lock(&self.blocked).first().map(|path| self.root.join(path));
                 blocked_polls = if blocked.is_none() { 0 } else { blocked_polls.saturating_add(1) };
                 let problem = match (result, blocked) {
-                    (Err(why), _) if failures > MAX_SILENT_FAILURES => {
-                        Some(format!("{} is out of sync with the cluster: {why:#}", self.root.display()))
-                    }
-                    (_, Some(path)) if blocked_polls > MAX_SILENT_FAILURES => Some(format!(
-                        "{} can't be linked to its replicated database. If another file is there, move that away",
-                        path.display()
+                    (Err(why), _) if failures > MAX_SILENT_FAILURES => Some((
+                        format!("{} is out of sync with the cluster: {why:#}", self.root.display()),
+                        faults::SEE_OUTPUT,
+                    )),
+                    (_, Some(path)) if blocked_polls > MAX_SILENT_FAILURES => Some((
+                        format!("{} can't be linked to its replicated database", path.display()),
+                        "If another file is there, move that away",
                     )),
                     _ => None,
                 };
-                _fault = problem.map(|problem| faults::raise(FaultCause::DirectoryOutOfSync, &problem));
+                _fault = problem
+                    .map(|(problem, remedy)| faults::raise(FaultCause::DirectoryOutOfSync, &problem, remedy));
             }
         });
     }
