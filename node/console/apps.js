@@ -28,7 +28,7 @@ import { nodeName } from './members.js';
  * @typedef {object} FilesReport
  * @property {string} node
  * @property {string | null} problem
- * @property {{ path: string, reason: string }[]} skipped
+ * @property {{ path: string, reason: string, is_stored?: boolean, is_special?: boolean }[]} skipped
  * @property {number} more_skipped
  * @property {string[]} [excluded]
  * @property {string[]} set_aside
@@ -68,7 +68,7 @@ export function describeApp(app, names) {
     const [good, bad] = id === node ? ['replicated', 'not replicated'] : ['ready to take over', "can't take over"];
     return [
       `Files on ${on(id)}: ${problem === null ? good : `${bad}: ${problem}`}`,
-      ...skipped.map(({ path, reason }) => `Skipped ${path}: ${reason}`),
+      ...skipped.map(({ path, reason, is_stored: isStored }) => `${isStored ? 'At risk:' : 'Skipped'} ${path}: ${reason}`),
       ...(more > 0 ? [`At least ${more} more files are skipped`] : []),
       ...excluded.map((path) => `Skipped ${path}: excluded by its name`),
       ...unverified.map(({ path, reason }) => `Unverified ${path}: ${reason}`),
@@ -84,10 +84,12 @@ export function describeApp(app, names) {
  * @returns {import('./members.js').Severity}
  */
 export function appSeverity({ state, unreplicated, faults = [], files = [], stopped = [], failed_starts: failed = [] }) {
-  const hasFault = faults.some(({ level }) => level !== 'warning') || files.some(({ problem, skipped }) => problem !== null || skipped.length > 0);
+  const problems = faults.filter(({ level }) => level !== 'ok');
+  const losesFiles = files.some(({ problem, skipped }) => problem !== null || skipped.some((file) => !file.is_special));
+  const hasFault = losesFiles || problems.some(({ level }) => level !== 'warning');
   if (hasFault || !['running', 'starting', 'moving', 'failing'].includes(state)) return 'bad';
   const hasUnreplicated = unreplicated.some(({ databases }) => databases.length > 0);
-  return state !== 'running' || stopped.length + failed.length + faults.length > 0 || hasUnreplicated ? 'busy' : 'good';
+  return state !== 'running' || stopped.length + failed.length + problems.length > 0 || hasUnreplicated ? 'busy' : 'good';
 }
 
 /**

@@ -112,6 +112,22 @@ impl Site {
         status.unwrap()
     }
 
+    /// Waits for a healthy status that has, or lacks, this text below its first line.
+    fn expect_hint(&self, text: &str, is_present: bool) {
+        let status = retry(|| {
+            let output = quire(&["status", "--http-addr", &self.test.node(1).http]);
+            let all = String::from_utf8(output.stdout)?;
+            let (first, rest) = all.split_once('\n').context("no status")?;
+            ensure!(
+                first.contains(" healthy;") && rest.contains(text) == is_present,
+                "{all}\n{}",
+                self.printed()
+            );
+            Ok(output.status)
+        });
+        assert!(status.unwrap().success());
+    }
+
     fn wait_metric(&self, sample: &str) {
         let metrics = || get(&self.test.node(self.test.leader()).http, "/metrics").body;
         self.wait(sample, || metrics().lines().any(|line| line == sample));
@@ -237,7 +253,7 @@ time.sleep(3600)
     fs::rename(&link, &aside).unwrap();
     site.expect("degraded", "app.db was removed", json!({}));
     fs::rename(&aside, &link).unwrap();
-    site.expect("ok", "healthy", json!({}));
+    site.expect_hint("WAL mode", false);
 }
 
 /// Regression: a standby that responded to each request with 503 was healthy.

@@ -1,8 +1,9 @@
 //! Commands up to 0.5.0 report some facts only in the words of a message. Those words no longer change, and this is the only
-//! module that reads them.
+//! module that reads them. Such commands also report some hints as faults.
 
 use crate::revert::REVERT_REQUESTED;
-use crate::{ExitCause, ExitRecord, RunReport, SPECIAL_FILE, SkippedFile};
+use crate::{AppFault, ExitCause, ExitRecord, RunReport, SPECIAL_FILE, SkippedFile};
+use quire_node_core::faults::{FaultCause, Severity};
 
 /// Whether a command of 0.3.0 can't read its app's files, as a later version has converted them.
 pub(crate) fn is_too_old_for_files(run: &RunReport) -> bool {
@@ -18,4 +19,13 @@ pub(crate) fn is_special(file: &SkippedFile) -> bool {
 /// See [`ExitRecord::cause`].
 pub(crate) fn exit_cause(exit: &ExitRecord) -> ExitCause {
     if exit.reason == REVERT_REQUESTED { ExitCause::Revert } else { exit.cause }
+}
+
+/// See [`AppFault::level`].
+pub(crate) fn level(fault: &AppFault) -> Severity {
+    match (fault.cause, fault.level) {
+        (FaultCause::StrayFiles, Severity::Warning) => Severity::Ok,
+        (cause, _) if cause.severity() == Severity::Ok => Severity::Ok,
+        (_, level) => level,
+    }
 }

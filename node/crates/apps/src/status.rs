@@ -218,7 +218,7 @@ impl Run<'_> {
         // Nothing that a one-off command does fails the status.
         let worst = if self.is_one_off() { Severity::Warning } else { Severity::Degraded };
         for fault in &self.report.faults {
-            faults.push(AppFault { level: fault.level.min(worst), ..fault.clone() });
+            faults.push(AppFault { level: released::level(fault).min(worst), ..fault.clone() });
         }
         faults
     }
@@ -407,7 +407,7 @@ fn instances(name: &str, runs: &[Run<'_>], is_expected: bool) -> Vec<AppStatus> 
     let first = connected.next();
     let with_departed: Vec<_> = first.into_iter().chain(runs.iter().copied().filter(is_idle)).collect();
     let waiting = |needs_health: bool| {
-        let is_fit = |run: &&Run<'_>| !needs_health || run.faults().is_empty();
+        let is_fit = |run: &&Run<'_>| !needs_health || run.faults().iter().all(|it| it.level == Severity::Ok);
         let ids: BTreeSet<_> =
             runs.iter().filter(|run| is_waiting(run)).filter(is_fit).map(|run| run.id).collect();
         ids.iter().map(u64::to_string).collect()

@@ -2,6 +2,9 @@
 //!
 //! Each [`FaultCause`] has one row in a table: its kind and severity in the verdict and the metrics. Two more matches say
 //! which causes fail `/readyz`, and which lower a voter's rank. A new fault needs a row here, and no other list.
+//!
+//! Scripts wait for the status to say "healthy", or to exit 0. So a cause with which the cluster serves, loses nothing and
+//! can fail over is a hint: it has the severity `Ok`.
 
 use crate::leadership::Rank;
 use serde::{Deserialize, Serialize};
@@ -133,11 +136,11 @@ causes! {
     /// Little space is left.
     DiskFilling: Node, Warning;
     /// The free space can't be measured.
-    DiskUnmeasured: Node, Warning;
+    DiskUnmeasured: Node, Ok;
     /// The cluster's settings override a flag.
     IgnoredFlag: Node, Warning;
     /// The receiver of `--notify` doesn't accept a message.
-    NotifyFailing: Node, Warning;
+    NotifyFailing: Node, Ok;
 
     /// A replica is fenced or incomplete.
     ReplicaUnreadable: Replica, Degraded;
@@ -165,7 +168,7 @@ causes! {
     /// An app hasn't passed its health check yet.
     AppStarting: App, Warning;
     /// An app passes its health check, but never with a 2xx.
-    HealthUnproven: App, Warning;
+    HealthUnproven: App, Ok;
     /// An app is moving to another node.
     AppMoving: App, Warning;
     /// An app is stopped for a revert.
@@ -197,13 +200,15 @@ causes! {
     /// An app can't write its databases.
     WritesRefused: App, Degraded;
     /// The supervisor has refused a call, and the app hasn't written since.
-    CallRefused: App, Warning;
+    CallRefused: App, Ok;
     /// A path of `--db` no longer links to its replicated database.
     LinkBroken: App, Degraded;
     /// The links of `--dir` don't match the cluster's catalog.
     DirectoryOutOfSync: App, Degraded;
-    /// A start can't use the present working directory or environment file.
-    StartOutdated: App, Degraded;
+    /// A start can't use the present working directory or environment file, and would use the earlier one.
+    StartOutdated: App, Ok;
+    /// A start can use neither.
+    StartImpossible: App, Degraded;
     /// A standby can't forward its clients to the active machine.
     ProxyUnreachable: App, Degraded;
     /// A proxy can't accept further connections.
@@ -216,10 +221,12 @@ causes! {
     FilesFailing: App, Degraded;
     /// A file of an app isn't replicated.
     FileSkipped: App, Degraded;
-    /// Files were written on a standby, so the app doesn't have them.
+    /// Files were written on a standby, so the app doesn't have them. A hint, unless a job has written them.
     StrayFiles: App, Degraded;
     /// Replicated lock files may keep an app from starting.
-    LockFiles: App, Warning;
+    LockFiles: App, Ok;
+    /// An app uses a server on its own machine, whose state doesn't fail over.
+    LocalServer: App, Ok;
 
     /// The archive can't be written or read, or lacks commits.
     ArchiveFailing: Archive, Degraded;
@@ -237,9 +244,9 @@ causes! {
     /// The HTTPS certificate has expired.
     CertificateExpired: Protection, Degraded;
     /// The expiry of the HTTPS certificate can't be read.
-    CertificateUnreadable: Protection, Warning;
+    CertificateUnreadable: Protection, Ok;
     /// The changed file of the certificate or of the users was rejected, so the previous one is in use.
-    ReloadFailed: Protection, Warning;
+    ReloadFailed: Protection, Ok;
     /// A member lacks the users or the HTTPS that others have.
     LessProtected: Protection, Warning;
     /// The cluster has an app, and an HTTP API that needs no credentials. Scripts wait for the level `ok` of such clusters.

@@ -37,9 +37,10 @@ pub(super) fn lines(apps: &[AppStatus], members: &[Member]) -> Vec<String> {
                 (false, Some(why)) => format!("CAN'T TAKE OVER: {why}"),
             };
             lines.push(format!("  files on node {}: {state}", label(node)));
-            lines.extend(
-                files.skipped.iter().map(|file| format!("    skipped {}: {}", file.path, file.reason)),
-            );
+            for file in &files.skipped {
+                let what = if file.is_stored { "at risk:" } else { "skipped" };
+                lines.push(format!("    {what} {}: {}", file.path, file.reason));
+            }
             lines.extend(
                 (files.more_skipped > 0).then(|| format!("    and at least {} more", files.more_skipped)),
             );

@@ -158,7 +158,7 @@ db.execute('COMMIT')
 }
 
 #[test]
-fn a_health_check_without_a_2xx_is_a_warning() {
+fn a_health_check_without_a_2xx_gets_a_hint() {
     if !have_app() {
         return;
     }
@@ -166,9 +166,9 @@ fn a_health_check_without_a_2xx_is_a_warning() {
     let (host, address) = (site.ip.to_string(), format!("{}:8000", site.ip));
     let app = ["/usr/bin/python3", "-m", "http.server", "--bind", &host, "8000"];
     site.start(1, &["--health", "/up", "--app-addr", &address], &app);
-    site.expect("warning", "gets only status 404", json!({ "state": "running" }));
+    site.expect_hint("gets only status 404", true);
     fs::write(site.file(1, "up"), "").unwrap();
-    site.expect("ok", "", json!({}));
+    site.expect_hint("gets only status 404", false);
 }
 
 #[test]

@@ -215,14 +215,14 @@ fn a_worker_is_missed_where_its_app_runs() {
 
 /// Regression: a standby searched only when another `quire run` asked it to.
 #[test]
-fn files_that_any_program_writes_on_a_standby_get_a_warning() {
+fn files_that_any_program_writes_on_a_standby_get_a_hint() {
     let site = Site::with_shop(&[]);
     fs::write(site.file(1, "data/upload"), "x").unwrap();
     site.wait("the standby's copy", || site.file(2, "data/upload").exists());
     fs::write(site.file(2, "data/invoice"), "x").unwrap();
-    site.expect("warning", "files were written on this standby", json!({}));
+    site.expect_hint("files were written on this standby", true);
     quire_json(&site.app_command(&["move", "shop"]));
-    site.expect("ok", "", json!({ "node": "2" }));
+    site.expect_hint("files were written on this standby", false);
 }
 
 /// Regression: after a move, a cron job's files never reached the app, and the status was healthy.

@@ -57,7 +57,7 @@ pub(crate) async fn serve(app: &str, files: &Files, heartbeats: &Heartbeats) -> 
     }
 }
 
-/// Only warns: the writer may be a deployment or logrotate, whose files the app doesn't miss.
+/// Only a hint: the writer may be a deployment or logrotate, whose files the app doesn't miss.
 async fn search_periodically<F: Future<Output = SearchResult>>(
     app: &str,
     search: impl Fn() -> F,
@@ -75,8 +75,8 @@ async fn search_periodically<F: Future<Output = SearchResult>>(
         };
         let interval = if problem.is_none() { PERIODIC_INTERVAL } else { REPEAT_INTERVAL };
         pause = (PERIODIC_PAUSE_FACTOR * duration).clamp(interval, MAX_PERIODIC_PAUSE);
-        _fault = problem
-            .map(|it| faults::raise_at(Severity::Warning, FaultCause::StrayFiles, &it.problem, &it.remedy));
+        _fault =
+            problem.map(|it| faults::raise_at(Severity::Ok, FaultCause::StrayFiles, &it.problem, &it.remedy));
     }
 }
 

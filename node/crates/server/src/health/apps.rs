@@ -55,9 +55,16 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
     }
     for it in &app.faults {
         let AppFault { cause, level, problem, remedy } = &it.item;
-        let what = format!("has a fault on node {}: {problem}", label_of(members, &it.node));
+        // A standby with an added path isn't ready, which matters only if no other one is.
+        let is_spare = *cause == PathsDiffer && *level == Severity::Warning && !app.ready.is_empty();
+        let level = if is_spare { Severity::Ok } else { *level };
+        let node = label_of(members, &it.node);
+        let what = match level {
+            Severity::Ok => format!("on node {node}: {problem}"),
+            _ => format!("has a fault on node {node}: {problem}"),
+        };
         let advice = remedy.as_deref().map(printable);
-        findings.push(Finding { level: *level, advice, ..fault(*cause, &what).at(&it.node) });
+        findings.push(Finding { level, advice, ..fault(*cause, &what).at(&it.node) });
     }
     let too_old = &app.too_old;
     let lacks_standby =
@@ -127,18 +134,20 @@ fn check_files(
     // The worst comes first.
     if let Some(file) = files.skipped.first() {
         let ignore = "Fix that, or add --ignore if the file needn't fail over";
-        let (is_harmless, advice) = if app.unversioned.contains(id) {
+        let (level, advice) = if file.is_special {
+            (Severity::Ok, ignore)
+        } else if app.unversioned.contains(id) {
             // The remedy is the upgrade, which waits for `quire status` to succeed.
-            (true, "Only its machine has that file; see docs/guides/upgrade.md#from-030")
+            (Severity::Warning, "Only its machine has that file; see docs/guides/upgrade.md#from-030")
         } else {
-            (file.is_special, ignore)
+            (FaultCause::FileSkipped.severity(), ignore)
         };
         let what = match file.is_stored {
             true => format!("may lose the file {} in a failover, as that is {}", file.path, file.reason),
             false => format!("has skipped the file {}, which is {}", file.path, file.reason),
         };
         findings
-            .push(finding(app, FaultCause::FileSkipped, &what).at(id).warn_if(is_harmless).advise(advice));
+            .push(Finding { level, ..finding(app, FaultCause::FileSkipped, &what).at(id).advise(advice) });
     }
     let is_failing = matches!(app.state, AppState::CrashLooping | AppState::Unhealthy);
     if !files.lock_files.is_empty() && (is_failing || app.failed_starts.contains(id)) {

@@ -479,3 +479,67 @@ fn the_faults_of_a_command_count_by_their_level_and_only_warn_for_a_one_off() {
     check(&with(true, "files-slow", "warning"), Severity::Warning, "available", 1, "why; writes work");
     check(&with(true, "of-a-later-version", "new"), Severity::Degraded, "available", 1, "why; writes work");
 }
+
+/// The verdict if the second node's standby reports these keys, beside an active command and a ready standby.
+fn with_standby(keys: Value) -> super::HealthVerdict {
+    let mut members = cluster(3);
+    for (n, own) in [json!({ "since": 1 }), keys, json!({})].iter().enumerate() {
+        let mut run =
+            json!({ "app": "shop", "single": true, "version": "1", "is_service": true, "files": {} });
+        own.as_object().unwrap().iter().for_each(|(key, value)| run[key] = value.clone());
+        members[n]["details"]["apps"] = json!({ "runs": [run] });
+    }
+    judge(&confirmed(), &members)
+}
+
+fn with_app_fault(cause: &str, level: &str) -> super::HealthVerdict {
+    with_standby(json!({ "faults": [{ "cause": cause, "level": level, "problem": "why" }] }))
+}
+
+fn with_node_fault(cause: &str) -> super::HealthVerdict {
+    let mut members = cluster(3);
+    members[1]["details"]["other_faults"] = json!([{ "cause": cause, "why": "why" }]);
+    judge(&confirmed(), &members)
+}
+
+#[track_caller]
+fn assert_hint(verdict: super::HealthVerdict, cause: &str) {
+    assert_eq!(verdict.summary, "all 3 nodes are healthy; writes work; tolerates 1 failure", "{cause}");
+    assert_eq!(verdict.level, Severity::Ok, "{cause}");
+    assert!(verdict.findings.iter().any(|finding| json!(finding.cause) == cause), "{cause}: {verdict:#?}");
+}
+
+/// Regression: each of these replaced the first line, so the loop after a reboot never ended.
+#[test]
+fn advice_follows_below_a_healthy_first_line() {
+    for cause in ["notify-failing", "disk-unmeasured", "certificate-unreadable", "reload-failed", "long-read"]
+    {
+        assert_hint(with_node_fault(cause), cause);
+    }
+    // These are the levels that commands of 0.5.0 report.
+    for cause in ["health-unproven", "call-refused", "stray-files", "paths-differ"] {
+        assert_hint(with_app_fault(cause, "warning"), cause);
+    }
+    assert_hint(with_app_fault("start-outdated", "degraded"), "start-outdated");
+    assert_hint(with_standby(json!({ "files": { "skipped": [{ "is_special": true }] } })), "file-skipped");
+}
+
+#[test]
+fn what_can_lose_data_or_fail_requests_takes_the_first_line() {
+    let of_apps = "app-not-listening writes-refused link-broken directory-out-of-sync proxy-unreachable proxy-at-limit \
+                   files-slow stray-files import-failed paths-differ start-impossible";
+    for cause in of_apps.split(' ') {
+        assert_eq!(with_app_fault(cause, "degraded").level, Severity::Degraded, "{cause}");
+    }
+    for files in
+        [json!({ "skipped": [{}] }), json!({ "lost_import": ["a", "b"] }), json!({ "problem": "why" })]
+    {
+        assert_eq!(with_standby(json!({ "files": files })).level, Severity::Degraded, "{files}");
+    }
+    for cause in ["raft-stopped", "archive-damaged", "archive-unlisted"] {
+        assert_eq!(with_node_fault(cause).level, Severity::Degraded, "{cause}");
+    }
+    for cause in ["log-cannot-grow", "history-unreadable", "stopping", "restoring"] {
+        assert_eq!(with_node_fault(cause).level, Severity::Warning, "{cause}");
+    }
+}
