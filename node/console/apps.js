@@ -1,4 +1,4 @@
-// The apps that `quire run` runs on the cluster: where each runs, since when, its last exits, and what it changes on one
+// The apps that `quire run` runs on the cluster: where each runs, since when, why it fails, and what it changes on one
 // machine only. A `--single` app can be moved from here.
 
 import { openDialog } from './dialog.js';
@@ -53,7 +53,7 @@ export function describeApp(app, names) {
   const target = app.moving_to ? ` Destination: ${on(app.moving_to)}.` : '';
   const problems = faults.map(({ node: id, problem, remedy }) => `On ${on(id)}, ${problem}${remedy ? `. ${remedy}` : ''}`);
   problems.push(...(app.failed_starts ?? []).map((id) => `On ${on(id)}, its last start has failed`));
-  const exited = exits.map(
+  const exited = (appSeverity(app) === 'good' ? [] : exits).map(
     (exit) =>
       `Exited on ${on(exit.node)} at ${when(exit.time)}, after ${(exit.uptime_ms / 1000).toFixed(1)} s: ${exit.reason}`,
   );

@@ -299,6 +299,8 @@ async function descriptions() {
   assert.equal(describeApp({ ...app, files }, {}).details[1], "Files on node 1: can't take over: its disk is full");
   assert.equal(describeApp({ ...app, state: 'down', node: null, standby: [] }, {}).text, 'shop is down.');
   const sound = { ...app, unreplicated: [] };
+  assert.deepEqual(describeApp(sound, {}).details, []);
+  assert.equal(appSeverity({ ...sound, faults: [{ node: '1', problem: 'a hint', level: 'ok' }] }), 'good');
   const faulty = { ...sound, faults: [{ node: '1', problem: 'it fails' }] };
   assert.equal(describeApp(faulty, {}).details[0], 'On node 1, it fails');
   const others = [{ ...sound, stopped: ['3'] }, { ...sound, files }, { ...sound, state: 'unknown' }];

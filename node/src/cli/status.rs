@@ -49,7 +49,7 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
         print_verdict(&verdict);
         print_members(&nodes);
         print_databases(&store, &status["store"]["raft"], &nodes);
-        apps::lines(&apps, &nodes).iter().for_each(|line| println!("{line}"));
+        apps::lines(&apps, &nodes, &verdict.findings).iter().for_each(|line| println!("{line}"));
         let leader = nodes.iter().find(|node| node.leader).and_then(|leader| leader.details.as_ref());
         if let Some(archive) = leader.map_or(&store.archive, |leader| &leader.archive) {
             println!("\n{}", archive_state(archive));

@@ -1,12 +1,13 @@
 //! The apps in `quire status`.
 
-use quire_node_apps::{AppStatus, OnNode, printable};
+use quire_node_apps::{AppState, AppStatus, OnNode, printable};
 use quire_node_engine::runtime::clock;
 use quire_node_server::health::responses::{Member, label_of};
+use quire_node_server::health::{Finding, Severity};
 use quire_node_util::escape::quoted;
 
-/// The table of apps, with their last exits and unreplicated paths. Empty if there are no apps.
-pub(super) fn lines(apps: &[AppStatus], members: &[Member]) -> Vec<String> {
+/// The table of apps, with their unreplicated paths, and the last exits of those that have a fault. Empty if there are no apps.
+pub(super) fn lines(apps: &[AppStatus], members: &[Member], findings: &[Finding]) -> Vec<String> {
     if apps.is_empty() {
         return Vec::new();
     }
@@ -25,7 +26,12 @@ pub(super) fn lines(apps: &[AppStatus], members: &[Member]) -> Vec<String> {
             Vec::from_iter(app.standby.iter().map(label)).join(", ")
         };
         lines.push(row(&app.name, state, &app.node.as_ref().map_or("-".into(), label), &since, &standby));
-        for OnNode { node, item: exit } in &app.exits {
+        let has_fault =
+            findings.iter().any(|it| it.level > Severity::Ok && it.app.as_ref() == Some(&app.name));
+        // The findings of versions up to 0.4.0 name no app.
+        let is_down = matches!(app.state, AppState::Down | AppState::CrashLooping);
+        let exits = if has_fault || is_down { &app.exits[..] } else { &[] };
+        for OnNode { node, item: exit } in exits {
             let (node, at, uptime) = (label(node), time(exit.time), exit.uptime_ms as f64 / 1000.0);
             lines.push(format!("  exited on node {node} at {at}, after {uptime:.1} s: {}", exit.reason));
         }

@@ -113,6 +113,7 @@ fn an_app_can_signal_its_process_group() {
     site.expect("ok", "", json!({ "ready": ["2"] }));
     quire_json(&site.app_command(&["move", "shop"]));
     site.expect("ok", "", json!({ "node": "2", "ready": ["1"] }));
+    site.expect_hint("exited on node", false);
 }
 
 /// Regression: PHP-FPM's workers had no claim, and so could write beside the next instance.
