@@ -327,6 +327,8 @@ pub struct ClaimReport {
 pub struct NodeApps {
     /// The current time by the node's clock.
     pub time: u64,
+    /// When the node was started; 0 up to 0.5.0.
+    pub started: u64,
     /// The latest report of each connected `quire run`.
     pub runs: Vec<RunReport>,
     /// The claims that the node holds or has requested.

@@ -32,11 +32,12 @@ const MIN_FAULT_DURATION: Duration = Duration::from_secs(10);
 const MAX_OPEN_FAULTS: usize = 50;
 /// How long a crash loop doesn't repeat a failure with the same reason.
 const REPEAT_FAILURE_MILLIS: u64 = 3_600_000;
+const STARTED: &str = "started";
 const STOPPING: &str = "stopping";
 
 pub(super) fn node_start(id: NodeId, label: &str, time: u64) -> NewEvent {
     let message = format!("node {label} has started, with version {}", env!("CARGO_PKG_VERSION"));
-    NewEvent::new(EventKind::Node, format!("node/{id}"), "started").saying(message).at(time)
+    NewEvent::new(EventKind::Node, format!("node/{id}"), STARTED).saying(message).at(time)
 }
 
 pub(super) fn node_stop(id: NodeId, label: &str) -> NewEvent {
@@ -238,12 +239,20 @@ impl Observer<'_> {
             app.exits.iter().find(|exit| exit.node == from && exit.item.time >= since).map(|exit| &exit.item);
         let own = log.events().iter().filter(|event| event.subject == format!("node/{from}"));
         let (earlier, later): (Vec<_>, Vec<_>) = own.partition(|event| event.time < since);
-        let starts_and_stops = Vec::from_iter(later.iter().map(|event| event.state.as_str()));
-        let (label, is_down) = (self.label(from), self.is_down(from));
+        let mut starts_and_stops = Vec::from_iter(later.iter().map(|event| event.state.as_str()));
+        let member = self.list.nodes.iter().find(|member| member.id == from);
+        let report = member.and_then(|member| member.details.as_ref());
+        // A node responds before it has recorded its start.
+        let has_restarted =
+            report.and_then(|report| report.apps.as_ref()).is_some_and(|apps| apps.started > since);
+        if has_restarted && starts_and_stops.is_empty() {
+            starts_and_stops.push(STARTED);
+        }
+        let (label, is_down) = (self.label(from), report.is_none());
         match (exit, &starts_and_stops[..]) {
             (Some(exit), _) if exit.failed => Err(exit.reason.clone()),
             (_, [.., STOPPING]) => Ok(format!("node {label} was stopped")),
-            _ if self.list.nodes.iter().all(|member| member.id != from) => Ok("its node was removed".into()),
+            _ if member.is_none() => Ok("its node was removed".into()),
             // Versions up to 0.4.0 don't record their stop. If such a node stays down, that is reported as a fault.
             _ if earlier.is_empty() && (is_down || !later.is_empty()) => {
                 Ok(format!("node {label} was stopped, or has failed"))

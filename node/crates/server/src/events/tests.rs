@@ -171,6 +171,20 @@ fn a_late_message_from_an_isolated_node_repeats_no_failover() {
     assert_eq!(majority.sent, ["an app has failed over", "the cluster is degraded"]);
 }
 
+/// Regression: it was a move, whose reason was "its command was stopped", and nobody was notified.
+#[test]
+fn a_killed_machine_that_returns_at_once_is_a_failover() {
+    let mut cluster = Cluster::new();
+    cluster.members[2]["details"]["apps"]["started"] = json!(cluster.millis);
+    cluster.start_app(1);
+    cluster.run(2);
+    assert_eq!(
+        cluster.story(),
+        ["app shop has failed over from node c to node b: node c has restarted after a crash"]
+    );
+    assert_eq!(cluster.sent, ["an app has failed over"]);
+}
+
 #[test]
 fn a_revert_is_no_failover() {
     let mut cluster = Cluster::new();
