@@ -622,6 +622,7 @@ fn a_failed_move_returns_the_app() {
     for (flags, why) in [(["2", "300"], "exit status: 3"), (["3", "2"], "wasn't healthy within 2s")] {
         let error = quire_fails(&site.app_command(&["move", "web", "--to", flags[0], "--timeout", flags[1]]));
         assert!(error.contains("sent back to node 1") && error.contains(why), "{error}");
+        assert!(error.contains("journalctl -u quire-web"), "{error}");
         assert!(site.responder().starts_with("1 "));
     }
     // Regression: they still counted as ready.

@@ -8,6 +8,7 @@ use axum::http::StatusCode;
 use quire_node_apps::record::AppRecord;
 use quire_node_engine::cluster::apps::{self, moves};
 use quire_node_engine::cluster::{catalog, names};
+use quire_node_util::escape::quoted;
 use serde_json::json;
 use std::time::Duration;
 
@@ -32,7 +33,11 @@ pub(super) async fn move_app(State(api): ApiState, params: Params) -> HttpResult
     let ended = moves::move_app(node, app, to, timeout).await?;
     let [from, to] = [ended.from, ended.to].map(|end| node.label(end.node));
     if let Some(why) = ended.error {
-        let message = format!("{app} has failed on node {to}, and was sent back to node {from}: {why}");
+        let message = format!(
+            "{app} has failed on node {to}, and was sent back to node {from}: {why}. See the output of its `quire run` \
+             on node {to}; for an installed service, run `journalctl -u {}` there",
+            quoted(&format!("quire-{app}"))
+        );
         return Err(Refused(StatusCode::CONFLICT, message));
     }
     Ok(body(&json!({ "app": app, "from": from, "to": to }), false))
