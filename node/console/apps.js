@@ -16,6 +16,7 @@ import { nodeName } from './members.js';
  * @property {string[]} [ready] the standbys that could take over now
  * @property {string[]} [failed_starts] the standbys on which its last start has failed
  * @property {string[]} [stopped]
+ * @property {Record<string, string>} [releases] by the node's id
  * @property {string | null} [moving_to]
  * @property {{ node: string, problem: string, remedy?: string, level?: string }[]} [faults]
  * @property {{ node: string, time: number, uptime_ms: number, reason: string }[]} exits
@@ -51,6 +52,8 @@ export function describeApp(app, names) {
   const others = standby.length > 0 ? ` Standby: ${standby.map(on).join(', ')}.` : '';
   const missing = stopped.length > 0 ? ` Stopped: ${stopped.map(on).join(', ')}.` : '';
   const target = app.moving_to ? ` Destination: ${on(app.moving_to)}.` : '';
+  const releases = Object.entries(app.releases ?? {}).map(([id, one]) => `${one} on ${on(id)}`);
+  const release = releases.length > 0 ? ` Release: ${releases.join(', ')}.` : '';
   const problems = faults.map(({ node: id, problem, remedy }) => `On ${on(id)}, ${problem}${remedy ? `. ${remedy}` : ''}`);
   problems.push(...(app.failed_starts ?? []).map((id) => `On ${on(id)}, its last start has failed`));
   const exited = (appSeverity(app) === 'good' ? [] : exits).map(
@@ -76,7 +79,7 @@ export function describeApp(app, names) {
       ...aside.map((path) => `Local differences on ${on(id)} were set aside in ${path}`),
     ];
   });
-  return { text: `${name} is ${state}${where}.${target}${others}${missing}`, details: [...problems, ...exited, ...copies, ...paths] };
+  return { text: `${name} is ${state}${where}.${target}${others}${missing}${release}`, details: [...problems, ...exited, ...copies, ...paths] };
 }
 
 /**

@@ -301,6 +301,7 @@ async function descriptions() {
   const sound = { ...app, unreplicated: [] };
   assert.deepEqual(describeApp(sound, {}).details, []);
   assert.equal(appSeverity({ ...sound, faults: [{ node: '1', problem: 'a hint', level: 'ok' }] }), 'good');
+  assert.match(describeApp({ ...sound, releases: { 1: '42', 2: '41' } }, { 1: 'a', 2: 'b' }).text, /Release: 42 on a, 41 on b\.$/);
   const faulty = { ...sound, faults: [{ node: '1', problem: 'it fails' }] };
   assert.equal(describeApp(faulty, {}).details[0], 'On node 1, it fails');
   const others = [{ ...sound, stopped: ['3'] }, { ...sound, files }, { ...sound, state: 'unknown' }];

@@ -4,6 +4,7 @@
 mod deploys;
 mod paths;
 mod processes;
+mod starts;
 
 use anyhow::{Context as _, ensure};
 use nix::sys::signal::{Signal, kill};
@@ -160,12 +161,15 @@ fn an_app_that_does_not_listen_or_has_lost_its_link_is_a_fault_until_that_is_rep
     let mut site = Site::new(1);
     let (listen, address) = (site.listen(1), format!("{}:8001", site.ip));
     site.start(1, &["--single=web", "--db", "app.db", "--listen", &listen, "--app-addr", &address], IDLE);
-    let app = site.expect("degraded", "nothing listens at --app-addr", json!({ "state": "running" }));
+    let app = site.expect("warning", "nothing listens at --app-addr", json!({ "state": "running" }));
     let listener = std::net::TcpListener::bind(&address).unwrap();
     site.expect("ok", "healthy", json!({ "since": app["since"], "exits": [] }));
     listener.set_nonblocking(true).unwrap();
     // One check may have been under way when the socket appeared.
     assert!(listener.incoming().map_while(Result::ok).count() <= 1);
+    drop(listener);
+    site.expect("degraded", "nothing listens at --app-addr", json!({}));
+    let _listener = std::net::TcpListener::bind(&address).unwrap();
 
     let (link, aside) = (site.file(1, "app.db"), site.file(1, "link"));
     fs::rename(&link, &aside).unwrap();

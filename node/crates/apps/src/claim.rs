@@ -83,8 +83,8 @@ pub struct ClaimTable {
     claims: BTreeMap<String, Claim>,
     /// When all claims of earlier terms have expired, according to a majority.
     all_expired: Option<Instant>,
-    /// By app: when a node without a known fault last requested the claim.
-    preferred: BTreeMap<String, Instant>,
+    /// By app and node: when a node without a known fault last requested the claim.
+    preferred: BTreeMap<(String, u64), Instant>,
     /// By app: when a requester first found the claim free.
     vacant_since: BTreeMap<String, Instant>,
 }
@@ -135,20 +135,23 @@ impl ClaimTable {
         wanted.is_some_and(|at| now.saturating_duration_since(at) < STANDBY_TIMEOUT)
     }
 
-    /// Whether a node without a known fault requests an app's claim.
-    pub fn has_ready_standby(&self, app: &str, now: Instant) -> bool {
-        self.preferred.get(app).is_some_and(|at| now.saturating_duration_since(*at) < STANDBY_TIMEOUT)
+    /// Whether a node without a known fault, other than `asker`, requests an app's claim.
+    pub fn has_ready_standby(&self, app: &str, asker: u64, now: Instant) -> bool {
+        let mut requests = self.preferred.range((app.to_owned(), 0)..=(app.to_owned(), u64::MAX));
+        requests.any(|((_, node), at)| *node != asker && now.saturating_duration_since(*at) < STANDBY_TIMEOUT)
     }
 
     /// Records a request, and returns whether it must leave a free claim to another node. That is so if it `is_impaired`,
     /// and another requester isn't. The last holder may still restart its app.
     pub fn must_yield(&mut self, app: &str, node: u64, is_impaired: bool, now: Instant) -> bool {
         self.preferred.retain(|_, at| now.saturating_duration_since(*at) < STANDBY_TIMEOUT);
-        if !is_impaired {
-            self.preferred.insert(app.to_owned(), now);
+        if is_impaired {
+            self.preferred.remove(&(app.to_owned(), node));
+        } else {
+            self.preferred.insert((app.to_owned(), node), now);
         }
         is_impaired
-            && self.preferred.contains_key(app)
+            && self.has_ready_standby(app, node, now)
             && self.holder(app, now).is_none()
             && self.claims.get(app).is_none_or(|claim| claim.who.node != node)
     }
@@ -196,6 +199,7 @@ impl ClaimTable {
             wanted: None,
         };
         self.claims.insert(app.to_owned(), claim);
+        self.preferred.remove(&(app.to_owned(), who.node));
         ClaimResponse::Reserved { before }
     }
 

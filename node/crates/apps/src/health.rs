@@ -1,4 +1,7 @@
 //! Judges the probes of `--health` during one run of an app.
+//!
+//! A start lasts until its first pass, or [`START_TIMEOUT`]. Meanwhile no response and the statuses 502 to 504 mean that the
+//! app is starting. Any other status is an error, and three in a row fail the start, however it came about.
 
 use std::time::Duration;
 
@@ -11,9 +14,9 @@ const REPORT_AFTER: Duration = Duration::from_secs(8);
 /// They count as a crash after this long.
 const RESTART_AFTER: Duration = Duration::from_secs(30);
 /// An app that has passed no probe is reported after this long. It is never killed, as it may be migrating.
-const START_TIMEOUT: Duration = Duration::from_secs(300);
+pub const START_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A move goes back after this many errors in a row.
+/// A start has failed after this many errors in a row.
 const MAX_START_ERRORS: u32 = 3;
 /// How long the app's own transaction excuses failed probes, unless the cluster has a lease timeout. It may be a `VACUUM`.
 pub const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(300);
@@ -25,6 +28,8 @@ pub enum ProbeVerdict {
     Tolerated,
     /// The status shows the failure.
     Failing,
+    /// The start has failed.
+    Broken,
     /// The app counts as crashed.
     Unresponsive,
 }
@@ -36,8 +41,6 @@ pub struct ProbeHistory {
     last_probe: Duration,
     /// How long the app has failed since its last pass, without an excuse.
     failed_for: Duration,
-    /// When the app first responded with an error.
-    first_error: Option<Duration>,
     /// How many probes in a row have got a status that doesn't mean "starting".
     errors: u32,
 }
@@ -48,46 +51,52 @@ impl ProbeHistory {
         *self = ProbeHistory { last_pass: Some(uptime), last_probe: uptime, ..ProbeHistory::default() };
     }
 
-    /// Records the status of a failed probe, if it has got a response.
-    pub fn record_status(&mut self, uptime: Duration, status: Option<u16>) {
-        self.first_error = self.first_error.or(status.map(|_| uptime));
-        // A web server sends these while the app behind it starts.
-        let is_starting = matches!(status, None | Some(502..=504));
-        self.errors = if is_starting { 0 } else { self.errors.saturating_add(1) };
-    }
-
-    /// Whether the app has started, but keeps responding with errors.
-    pub fn is_broken(&self) -> bool {
-        self.errors >= MAX_START_ERRORS
-    }
-
-    /// Records a failed probe. It `is_excused` if a restart can't help, as the app's database is unavailable.
-    pub fn fail(&mut self, uptime: Duration, is_excused: bool) -> ProbeVerdict {
-        let gap = uptime.saturating_sub(std::mem::replace(&mut self.last_probe, uptime));
+    /// Records a failed probe, with its status if it has got a response. It `is_excused` if a restart can't help, as the
+    /// app's database is unavailable.
+    pub fn fail(&mut self, uptime: Duration, status: Option<u16>, is_excused: bool) -> ProbeVerdict {
+        let gap = uptime.saturating_sub(self.last_probe);
+        self.last_probe = uptime;
+        let Some(last_pass) = self.last_pass else { return self.judge_start(uptime, status, is_excused) };
         if !is_excused {
             // A longer gap means that the machine was paused.
             self.failed_for += gap.min(PROBE_INTERVAL + PROBE_TIMEOUT);
-        }
-        let is_lasting = |since: Duration| uptime.saturating_sub(since) >= REPORT_AFTER;
-        match self.last_pass {
-            Some(_) if !is_excused && self.failed_for >= RESTART_AFTER => ProbeVerdict::Unresponsive,
-            Some(pass) if is_lasting(pass) => ProbeVerdict::Failing,
-            None if uptime >= START_TIMEOUT || self.first_error.is_some_and(is_lasting) => {
-                ProbeVerdict::Failing
+            if self.failed_for >= RESTART_AFTER {
+                return ProbeVerdict::Unresponsive;
             }
-            _ => ProbeVerdict::Tolerated,
         }
+        if uptime.saturating_sub(last_pass) >= REPORT_AFTER {
+            return ProbeVerdict::Failing;
+        }
+        ProbeVerdict::Tolerated
+    }
+
+    /// Whether the last probe of a start has got an error.
+    pub fn has_errors(&self) -> bool {
+        self.errors > 0
+    }
+
+    fn judge_start(&mut self, uptime: Duration, status: Option<u16>, is_excused: bool) -> ProbeVerdict {
+        // A web server sends these while the app behind it starts.
+        let is_starting = matches!(status, None | Some(502..=504));
+        self.errors = if is_starting { 0 } else { self.errors.saturating_add(1) };
+        if self.errors >= MAX_START_ERRORS {
+            return if is_excused { ProbeVerdict::Failing } else { ProbeVerdict::Broken };
+        }
+        if uptime >= START_TIMEOUT {
+            return ProbeVerdict::Failing;
+        }
+        ProbeVerdict::Tolerated
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::ProbeVerdict::{Failing, Tolerated, Unresponsive};
+    use super::ProbeVerdict::{Broken, Failing, Tolerated, Unresponsive};
     use super::*;
 
-    /// The seconds at which the verdict changes, if a probe fails every two seconds.
+    /// The seconds at which the verdict changes, if a probe gets 503 every two seconds.
     fn changes(history: &mut ProbeHistory, from: u64, to: u64, is_excused: bool) -> Vec<(u64, ProbeVerdict)> {
-        let probe = |at| (at, history.fail(Duration::from_secs(at), is_excused));
+        let probe = |at| (at, history.fail(Duration::from_secs(at), Some(503), is_excused));
         let mut verdicts: Vec<_> = (from..to).step_by(2).map(probe).collect();
         verdicts.dedup_by_key(|(_, verdict)| *verdict);
         verdicts
@@ -102,25 +111,17 @@ mod tests {
         assert_eq!(changes(&mut history, 6002, 6100, false), expected);
     }
 
-    /// Regression: a deployment that failed every request was a mere warning for five minutes.
     #[test]
-    fn errors_from_the_start_are_reported_soon() {
-        let mut history = ProbeHistory::default();
-        history.record_status(Duration::from_secs(4), Some(500));
-        assert_eq!(changes(&mut history, 4, 6000, false), [(4, Tolerated), (12, Failing)]);
-    }
-
-    #[test]
-    fn only_consecutive_errors_show_a_broken_release() {
+    fn only_consecutive_errors_fail_a_start() {
         let mut history = ProbeHistory::default();
         for starting in [None, Some(502), Some(503), Some(504)] {
             for status in [Some(500), Some(500), starting, starting, starting] {
-                history.record_status(Duration::ZERO, status);
-                assert!(!history.is_broken());
+                assert_eq!(history.fail(Duration::ZERO, status, false), Tolerated);
             }
         }
-        [500, 400, 500].into_iter().for_each(|status| history.record_status(Duration::ZERO, Some(status)));
-        assert!(history.is_broken());
+        let verdicts = [500, 400, 500].map(|status| history.fail(Duration::ZERO, Some(status), false));
+        assert_eq!(verdicts, [Tolerated, Tolerated, Broken]);
+        assert_eq!(history.fail(Duration::ZERO, Some(500), true), Failing);
     }
 
     #[test]
@@ -130,6 +131,6 @@ mod tests {
         assert_eq!(changes(&mut history, 2, 600, true), [(2, Tolerated), (8, Failing)]);
         assert_eq!(changes(&mut history, 600, 700, false), [(600, Failing), (628, Unresponsive)]);
         history.pass(Duration::from_secs(700));
-        assert_eq!(history.fail(Duration::from_secs(4000), false), Failing);
+        assert_eq!(history.fail(Duration::from_secs(4000), None, false), Failing);
     }
 }

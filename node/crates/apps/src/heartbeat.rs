@@ -12,6 +12,7 @@
 
 use super::AppPhase;
 use crate::Whereabouts;
+use crate::release::StartOrigin;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -45,8 +46,10 @@ pub struct AppHeartbeat {
 pub struct PrimaryState {
     /// What it is doing.
     pub phase: Option<AppPhase>,
-    /// Whether it has `--health`.
+    /// Whether it has `--health`, and the app hasn't passed that yet.
     pub has_health: bool,
+    /// How often its app has exited. A restart may keep the claim, and fall between two heartbeats.
+    pub exits: u64,
     /// `None` if they don't fit into a message, or aren't UTF-8.
     pub paths: Option<AppPaths>,
     /// Twice the number of its searches for stray files; odd during one.
@@ -94,6 +97,8 @@ pub struct HeartbeatResponse {
     pub holder_name: Option<String>,
     /// Whether the cluster has a record of such a `--single` app. Set with `holder`.
     pub is_recorded: bool,
+    /// For a primary that prepares a start: how that has come about. Nodes up to 0.5.0 don't say.
+    pub origin: Option<StartOrigin>,
     /// Why the flush has failed.
     pub flush_error: Option<String>,
 }

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`machine`] | when `quire run` starts, restarts, hands over and stops its app |
 //! | [`health`] | what the probes of one run say about the app |
+//! | [`release`] | which release a start uses |
 //! | [`heartbeat`] | when an app's workers and jobs may run |
 //! | [`claim`] | which node runs a single-instance app |
 //! | [`record`], [`revert`] | which apps should run; the stages of a move and of a revert |
@@ -17,6 +18,7 @@ pub mod heartbeat;
 pub mod machine;
 mod phase;
 pub mod record;
+pub mod release;
 mod released;
 mod report;
 pub mod revert;

@@ -16,11 +16,20 @@
 //!
 //! - A command releases its claim only after its app has ended and `--on-standby` has run.
 //! - `--on-active` and `--on-standby` alternate, also if the command is killed.
+//! - An app ends up serving if any node can serve it.
 //! - An app that fails on every node comes to rest, and so does a move.
 //!
-//! **Rounds.** A command whose `--on-active` has failed, or that has given up an app with `--health`, *defers* for one
-//! round: it requests the claim only if no other command does. If it gets the claim nevertheless, it keeps the app
-//! until a command that doesn't defer stands by.
+//! **Starts.** A start *fails* if the app exits before its first pass, or is [`AppEvent::Broken`]. The app then goes to a ready
+//! standby, which this node isn't until the app passes here or there is a reason to retry. Without one, it keeps running or is
+//! restarted. During a move, the leader sees the same failure, and names the origin as that standby.
+//!
+//! **Restarts.** A restart takes a new claim, which waits for the sidecars, and ensures that all transactions of the last
+//! start are decided. If there are sidecars, it keeps the claim instead, and goes from the exit to `Restarting` and
+//! `Preparing`. Such an app must expect commits that it hasn't made in any case.
+//!
+//! **Rounds.** A command whose `--on-active` has failed, or that has given up a failed start or an app with `--health`,
+//! *defers* for one round: it requests the claim only if no other command does. If it gets the claim nevertheless, it keeps
+//! the app until a command that doesn't defer stands by.
 
 #[cfg(test)]
 mod model;
@@ -50,9 +59,40 @@ pub enum AppExit {
         /// Whether it isn't meant to finish, as it has an address, has told a service manager that it is ready, or is a
         /// daemon.
         is_server: bool,
+        /// Whether workers or jobs still run.
+        has_sidecars: bool,
     },
     /// After a stop signal that was forwarded to it.
     Stopped(Ending),
+}
+
+/// Where the leader or the node wants the app.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum AppDestination {
+    /// It may run on any node.
+    #[default]
+    Anywhere,
+    /// A move takes it to this node.
+    Here,
+    /// It must leave this node.
+    Elsewhere,
+    /// The same, as a move has failed.
+    Back,
+}
+
+/// The leader's view of the app.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct AppObservation {
+    /// Who has the claim.
+    pub holder: Whereabouts,
+    /// Whether nobody has had it for a while.
+    pub is_vacant: bool,
+    /// Where the app should go.
+    pub destination: AppDestination,
+    /// Whether another node requests the claim.
+    pub has_standby: bool,
+    /// Whether one without a known fault does.
+    pub has_ready_standby: bool,
 }
 
 /// An input of [`AppMachine`].
@@ -67,6 +107,8 @@ pub enum AppEvent {
         /// Whether it has succeeded.
         is_ok: bool,
     },
+    /// The app responds with errors before its first pass. This is repeated at each probe.
+    Broken,
     /// The app has failed its probes for too long.
     Unresponsive,
     /// The app and its orphans have exited.
@@ -74,16 +116,9 @@ pub enum AppEvent {
     /// The command has to end.
     Stop(Ending),
     /// The leader's view of the app.
-    Observed {
-        /// Who has the claim.
-        holder: Whereabouts,
-        /// Whether nobody has had it for a while.
-        is_vacant: bool,
-        /// Where a move takes the app.
-        target: Whereabouts,
-        /// Whether another node requests the claim.
-        has_standby: bool,
-    },
+    Observed(AppObservation),
+    /// Earlier failures no longer say anything about this node, as it has another release, or the app always starts so.
+    Retry,
     /// The timer of [`AppEffect::StartRound`] has expired.
     RoundOver,
 }
@@ -101,6 +136,8 @@ pub enum AppEffect {
     Deactivate,
     /// Task: catch up, and take over the files.
     Prepare,
+    /// Task: catch up, under the claim of the last start.
+    Resume,
     /// Start the app. Task: probe it.
     Spawn,
     /// Task: wait for the app's requests.
@@ -146,10 +183,16 @@ pub struct AppMachine {
     /// `None` while nothing has ended the current start.
     next: Option<Next>,
     has_claim: bool,
+    /// Whether a restart is under way for which the files and the sidecars keep the claim.
+    keeps_claim: bool,
     /// Whether the app is being stopped because it fails its probes.
     is_unresponsive: bool,
+    /// Whether the current run has passed a probe.
+    has_passed: bool,
+    has_failed_to_start: bool,
     defers: bool,
     has_standby: bool,
+    has_ready_standby: bool,
     is_target: bool,
 }
 
@@ -161,9 +204,13 @@ impl AppMachine {
             phase: AppPhase::Standby,
             next: None,
             has_claim: false,
+            keeps_claim: false,
             is_unresponsive: false,
+            has_passed: false,
+            has_failed_to_start: false,
             defers: false,
             has_standby: false,
+            has_ready_standby: false,
             is_target: false,
         };
         let effects = if policy.single && was_active { machine.deactivate() } else { machine.begin() };
@@ -173,6 +220,16 @@ impl AppMachine {
     /// What the command is doing.
     pub fn phase(&self) -> AppPhase {
         self.phase
+    }
+
+    /// Whether the app has passed a probe since it was last spawned.
+    pub fn has_passed(&self) -> bool {
+        self.has_passed
+    }
+
+    /// Whether the last start that was decided here has failed, so that this node is no ready standby.
+    pub fn has_failed_to_start(&self) -> bool {
+        self.has_failed_to_start
     }
 
     /// Why the command ends, once that is decided.
@@ -185,7 +242,7 @@ impl AppMachine {
 
     /// Handles an event, and returns the effects in their order. Events that don't apply to the phase are ignored.
     pub fn step(&mut self, event: AppEvent) -> Vec<AppEffect> {
-        use AppPhase::{Closing, Deferring, Draining, HandingOver, Healthy, Standby, Starting, Stopping};
+        use AppPhase::{Closing, Draining, HandingOver, Healthy, Standby, Starting, Stopping};
         match (event, self.phase) {
             (AppEvent::Granted, Standby) => {
                 self.has_claim = true;
@@ -196,10 +253,13 @@ impl AppMachine {
                 self.leave(Next::StandBy, false)
             }
             (AppEvent::Finished { is_ok }, _) => self.finish(is_ok),
-            (AppEvent::Unresponsive, Healthy) if !self.stays_put() => {
-                self.is_unresponsive = true;
-                self.enter(Stopping, AppEffect::Terminate)
+            (AppEvent::Broken, Starting) => {
+                self.has_failed_to_start = true;
+                // A move may give the app more time.
+                let can_leave = self.has_ready_standby && !self.is_target;
+                if can_leave { self.give_up() } else { Vec::new() }
             }
+            (AppEvent::Unresponsive, Healthy) if !self.stays_put() => self.give_up(),
             (AppEvent::Exited(exit), Starting | Healthy | Draining | Stopping) => self.exit(exit),
             // A repeated signal is impatient.
             (AppEvent::Stop(_), HandingOver | Closing) => {
@@ -212,27 +272,53 @@ impl AppMachine {
                 self.has_claim &= ending != Ending::Failed;
                 self.leave(Next::End(ending), ending == Ending::Stopped && self.ending().is_none())
             }
-            (AppEvent::Observed { holder, is_vacant, target, has_standby }, phase) => {
-                (self.has_standby, self.is_target) = (has_standby, target == Whereabouts::Here);
-                let is_elsewhere = holder == Whereabouts::Elsewhere;
-                match phase {
-                    Standby if is_elsewhere && self.defers && !self.is_target => {
-                        self.enter(Deferring, AppEffect::ReleaseClaim)
-                    }
-                    Deferring if is_vacant || self.is_target => self.enter(Standby, AppEffect::RequestClaim),
-                    HandingOver if is_elsewhere => self.enter(Closing, AppEffect::Close),
-                    _ if target == Whereabouts::Elsewhere && self.has_claim && !self.is_unresponsive => {
-                        self.leave(Next::StandBy, true)
-                    }
-                    _ => Vec::new(),
-                }
+            (AppEvent::Observed(observation), _) => self.observe(observation),
+            (AppEvent::Retry, phase) if phase.stands_by() => {
+                self.has_failed_to_start = false;
+                self.end_round()
             }
-            (AppEvent::RoundOver, phase) => {
-                self.defers = false;
-                if phase == Deferring { self.begin() } else { Vec::new() }
+            (AppEvent::RoundOver, _) => self.end_round(),
+            _ => Vec::new(),
+        }
+    }
+
+    fn observe(&mut self, observation: AppObservation) -> Vec<AppEffect> {
+        use AppPhase::{Closing, Deferring, HandingOver, Standby, Starting};
+        let AppObservation { holder, is_vacant, destination, has_standby, has_ready_standby } = observation;
+        self.has_standby = has_standby;
+        self.has_ready_standby = has_ready_standby && self.policy.single;
+        self.is_target = destination == AppDestination::Here;
+        let is_elsewhere = holder == Whereabouts::Elsewhere;
+        let must_leave = matches!(destination, AppDestination::Elsewhere | AppDestination::Back);
+        match self.phase {
+            Standby if is_elsewhere && self.defers && !self.is_target => {
+                self.enter(Deferring, AppEffect::ReleaseClaim)
+            }
+            Deferring if is_vacant || self.is_target => self.enter(Standby, AppEffect::RequestClaim),
+            HandingOver if is_elsewhere => self.enter(Closing, AppEffect::Close),
+            phase if must_leave && self.has_claim && !self.is_unresponsive => {
+                // The move has timed out. One that is cancelled says nothing about this node.
+                self.has_failed_to_start |= phase == Starting && destination == AppDestination::Back;
+                self.leave(Next::StandBy, true)
             }
             _ => Vec::new(),
         }
+    }
+
+    fn end_round(&mut self) -> Vec<AppEffect> {
+        self.defers = false;
+        if self.phase == AppPhase::Deferring { self.begin() } else { Vec::new() }
+    }
+
+    /// Stops an app that fails its probes.
+    fn give_up(&mut self) -> Vec<AppEffect> {
+        self.is_unresponsive = true;
+        self.enter(AppPhase::Stopping, AppEffect::Terminate)
+    }
+
+    fn flush(&mut self, has_claim: bool) -> Vec<AppEffect> {
+        self.keeps_claim = false;
+        self.enter(AppPhase::Flushing, AppEffect::Flush { has_claim })
     }
 
     fn enter(&mut self, phase: AppPhase, effect: AppEffect) -> Vec<AppEffect> {
@@ -265,7 +351,8 @@ impl AppMachine {
         }
         match self.phase {
             Standby | Deferring | Backoff => self.release(),
-            Preparing => self.enter(AppPhase::Flushing, AppEffect::Flush { has_claim: false }),
+            Restarting | Preparing if self.keeps_claim => self.flush(self.has_claim),
+            Preparing => self.flush(false),
             Starting | Healthy if drains => self.enter(Draining, AppEffect::Drain),
             Starting | Healthy | Draining if !drains => self.enter(AppPhase::Stopping, AppEffect::Terminate),
             Restarting => self.deactivate(),
@@ -280,19 +367,29 @@ impl AppMachine {
                 self.enter(AppPhase::Preparing, AppEffect::Prepare)
             }
             AppPhase::Activating => [self.fail(Next::Offer, true), self.deactivate()].concat(),
-            AppPhase::Preparing if is_ok => self.enter(AppPhase::Starting, AppEffect::Spawn),
+            AppPhase::Preparing if is_ok => {
+                (self.keeps_claim, self.has_passed) = (false, false);
+                self.enter(AppPhase::Starting, AppEffect::Spawn)
+            }
             AppPhase::Preparing => {
                 [self.fail(Next::Offer, self.policy.has_health), self.leave(Next::Offer, false)].concat()
             }
             AppPhase::Starting => {
-                self.phase = AppPhase::Healthy;
+                // That disproves a failed start, but not a later failure.
+                if self.has_failed_to_start {
+                    (self.has_failed_to_start, self.defers) = (false, false);
+                }
+                (self.phase, self.has_passed) = (AppPhase::Healthy, true);
                 Vec::new()
             }
             AppPhase::Draining => self.enter(AppPhase::Stopping, AppEffect::Terminate),
             AppPhase::Flushing if self.next == Some(Next::Restart) => {
                 self.enter(AppPhase::Restarting, AppEffect::AwaitRestart)
             }
-            // Each start needs a new claim, which ensures that all transactions of the last one are decided.
+            AppPhase::Restarting if self.keeps_claim => {
+                self.next = None;
+                self.enter(AppPhase::Preparing, AppEffect::Resume)
+            }
             AppPhase::Flushing | AppPhase::Restarting => self.deactivate(),
             AppPhase::Deactivating => self.release(),
             AppPhase::Backoff => self.begin(),
@@ -306,7 +403,7 @@ impl AppMachine {
     }
 
     fn exit(&mut self, exit: AppExit) -> Vec<AppEffect> {
-        let RestartPolicy { single, restarts, has_health } = self.policy;
+        let has_health = self.policy.has_health;
         let is_unresponsive = std::mem::take(&mut self.is_unresponsive);
         let mut effects = Vec::new();
         match (self.next, exit) {
@@ -317,21 +414,39 @@ impl AppMachine {
             (None, AppExit::Ended { is_success: true, is_server, .. }) if !has_health => {
                 self.next = Some(Next::End(if is_server { Ending::Stopped } else { Ending::Retired }));
             }
-            (None, AppExit::Ended { is_looping, .. }) => {
-                let next = match single {
-                    // If the cause is this machine, a restart would never pass a probe, and so never be stopped.
-                    true if is_unresponsive && self.has_standby => Next::Offer,
-                    true if self.stays_put() || restarts && !is_looping => Next::Restart,
-                    // The command keeps running, as the cluster needs its node.
-                    true => Next::Offer,
-                    false if restarts || is_unresponsive => Next::Restart,
-                    false => Next::End(Ending::Failed),
-                };
-                effects = self.fail(next, has_health && next == Next::Offer);
+            (None, AppExit::Ended { is_looping, has_sidecars, .. }) => {
+                self.has_failed_to_start = !self.has_passed;
+                let next = self.after_failure(is_unresponsive, is_looping);
+                let defers = next == Next::Offer && (has_health || self.has_failed_to_start);
+                effects = self.fail(next, defers);
+                if next == Next::Restart && has_sidecars {
+                    self.keeps_claim = true;
+                    effects.extend(self.enter(AppPhase::Restarting, AppEffect::AwaitRestart));
+                    return effects;
+                }
             }
         }
-        effects.extend(self.enter(AppPhase::Flushing, AppEffect::Flush { has_claim: self.has_claim }));
+        effects.extend(self.flush(self.has_claim));
         effects
+    }
+
+    fn after_failure(&self, is_unresponsive: bool, is_looping: bool) -> Next {
+        let RestartPolicy { single, restarts, .. } = self.policy;
+        if !single {
+            return if restarts || is_unresponsive { Next::Restart } else { Next::End(Ending::Failed) };
+        }
+        if self.has_failed_to_start && (self.has_ready_standby || self.is_target) {
+            return Next::Offer;
+        }
+        // If the cause is this machine, a restart would never pass a probe, and so never be stopped.
+        if is_unresponsive && self.has_standby {
+            return Next::Offer;
+        }
+        if self.stays_put() || restarts && !is_looping {
+            return Next::Restart;
+        }
+        // The command keeps running, as the cluster needs its node.
+        Next::Offer
     }
 
     fn fail(&mut self, next: Next, defers: bool) -> Vec<AppEffect> {

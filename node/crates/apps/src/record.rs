@@ -8,6 +8,7 @@ use super::data::AppData;
 use super::revert::AppRevert;
 use super::{NameCheck, RunReport};
 use crate::AppPhase;
+use crate::release::StartOrigin;
 use quire_node_core::settings::{APP_KEY_PREFIX, ClusterSettings};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -215,6 +216,16 @@ impl AppMove {
             MoveStage::Out => Some(self.to),
             MoveStage::Back => Some(self.from),
             MoveStage::Done => None,
+        }
+    }
+
+    /// What a start on this node has to do with the move.
+    pub fn origin_on(&self, node: u64) -> StartOrigin {
+        match self.target() {
+            Some(target) if target.node != node => StartOrigin::Other,
+            Some(_) if self.from.node == node => StartOrigin::Return,
+            Some(_) => StartOrigin::Move,
+            None => StartOrigin::Other,
         }
     }
 

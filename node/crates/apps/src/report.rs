@@ -78,8 +78,14 @@ pub struct RunReport {
     pub hook_error: Option<String>,
     /// Whatever else the command knows to be broken. Nodes up to 0.4.0 drop this key.
     pub faults: Vec<AppFault>,
-    /// Whether the app's last start under this command has ended before it was healthy.
+    /// Whether the app's last start under this command has failed.
     pub has_failed_to_start: bool,
+    /// Whether that start has responded with errors, even if it has passed later.
+    pub had_start_errors: bool,
+    /// The release that the app runs, or else would start, if its directory is behind a link.
+    pub release: Option<String>,
+    /// Whether that is an earlier one than is deployed, as a move has failed.
+    pub is_pinned: bool,
     /// How many starts have failed under this command.
     pub failures: u64,
     /// The last claim whose app has ended. A node that was restarted can release it only by this number.
@@ -162,7 +168,7 @@ pub struct Placement {
     /// The holder's id. Leaders up to 0.4.0 send neither this nor the following keys.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub holder_id: Option<u64>,
-    /// Whether a node without a known fault requests the claim.
+    /// Whether another node without a known fault requests the claim. A leader of 0.5.0 also counts the one that asks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_ready_standby: bool,
     /// Whether a move is under way that hasn't failed, and so isn't going back.
@@ -177,6 +183,19 @@ pub struct Placement {
     /// Set by the command's own node: why that hands the app over.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub evacuation: Option<ExitCause>,
+    /// Set by the command's own node, if the command has a pin or a failed start: how the app has passed on the holder.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub passed: Option<PassedStart>,
+}
+
+/// A start of a deployed release that has passed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PassedStart {
+    /// See [`RunReport::release`].
+    pub release: Option<String>,
+    /// See [`RunReport::had_start_errors`].
+    pub had_errors: bool,
 }
 
 /// A `--single` command on the same node.
@@ -404,13 +423,23 @@ impl RunReport {
         self.single && stands_by && !self.is_silent && self.obstacle(data).is_none()
     }
 
-    /// Why the app wouldn't find its files here, or one of these databases.
+    /// Why the app couldn't start here with its files and these databases.
     pub fn obstacle(&self, data: &BTreeSet<String>) -> Option<String> {
-        match self.files.as_ref().and_then(|files| files.problem.as_ref()) {
-            Some(why) => Some(format!("its files aren't ready: {why}")),
-            None if self.lacks_database => Some("it can't serve one of the app's databases".into()),
-            None => self.path_fault().map(AppFault::to_string).or_else(|| self.mismatch(data)),
+        if let Some(why) = self.files.as_ref().and_then(|files| files.problem.as_ref()) {
+            return Some(format!("its files aren't ready: {why}"));
         }
+        if self.lacks_database {
+            return Some("it can't serve one of the app's databases".into());
+        }
+        if let Some(fault) = self.path_fault().or(self.fault(FaultCause::StartImpossible)) {
+            return Some(fault.to_string());
+        }
+        self.mismatch(data)
+    }
+
+    /// The command's fault with this cause.
+    pub fn fault(&self, cause: FaultCause) -> Option<&AppFault> {
+        self.faults.iter().find(|fault| fault.cause == cause)
     }
 
     /// Why the command's paths aren't those of its app.
@@ -440,7 +469,11 @@ impl RunReport {
 
     /// The number of failures within `FAILURE_WINDOW` before `now`.
     pub fn recent_failures(&self, now: u64) -> usize {
-        self.exits.iter().filter(|exit| exit.failed && elapsed(exit.time, now) < FAILURE_WINDOW).count()
+        self.recent_failed_exits(now).count()
+    }
+
+    pub(crate) fn recent_failed_exits(&self, now: u64) -> impl Iterator<Item = &ExitRecord> {
+        self.exits.iter().filter(move |exit| exit.failed && elapsed(exit.time, now) < FAILURE_WINDOW)
     }
 }
 

@@ -6,7 +6,7 @@ use super::{
     CRASH_LOOP_FAILURES, Ending, ExitRecord, FilesReport, MAX_EXITS, NodeApps, RunReport, Unreplicated,
     elapsed,
 };
-use crate::{AppPhase, released};
+use crate::{AppPhase, ExitCause, released};
 use quire_node_core::faults::{FaultCause, Severity};
 use quire_node_util::name::CATALOG_SUFFIX;
 use serde::{Deserialize, Serialize};
@@ -52,6 +52,8 @@ pub struct AppStatus {
     pub unversioned: Vec<String>,
     /// Those of them whose command can no longer read the app's files.
     pub too_old: Vec<String>,
+    /// The release that each node runs, or else would start, by the node's id.
+    pub releases: BTreeMap<String, String>,
     /// The node that it is moving to.
     pub moving_to: Option<String>,
     /// The unfinished revert that keeps it stopped.
@@ -423,6 +425,20 @@ fn instances(name: &str, runs: &[Run<'_>], is_expected: bool) -> Vec<AppStatus> 
     .collect()
 }
 
+/// Whether the failures of `runs` no longer say anything about the `active` one.
+fn has_recovered(active: &Run<'_>, runs: &[Run<'_>]) -> bool {
+    if active.recent_failures() == 0 {
+        return true;
+    }
+    if active.report.since.is_some_and(|since| elapsed(since, active.node.time) >= STABLE_UPTIME) {
+        return true;
+    }
+    // A pass ends a series of failed starts, but not one of crashes that have each followed a pass.
+    let failures = runs.iter().flat_map(|run| run.report.recent_failed_exits(run.node.time));
+    let crashes = failures.filter(|exit| exit.cause != ExitCause::FailedStart).count();
+    active.report.phase == Some(AppPhase::Healthy) && crashes < CRASH_LOOP_FAILURES
+}
+
 /// The status of one app. `holder` gives the app's node and start time if none of `runs` is running it.
 fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> AppStatus {
     let connected = || runs.iter().filter(|run| !run.has_departed());
@@ -432,11 +448,7 @@ fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> A
     let active = running.max_by_key(|run| run.report.since);
     let location = active.map(|run| (run.id, run.report.since)).or(holder);
     let failures: usize = runs.iter().map(Run::recent_failures).sum();
-    // An app that has moved to a machine where it hasn't failed has recovered.
-    let has_recovered = active.map_or(holder.is_some(), |run| {
-        let is_stable = |since| elapsed(since, run.node.time) >= STABLE_UPTIME;
-        run.recent_failures() == 0 || run.report.since.is_some_and(is_stable)
-    });
+    let has_recovered = active.map_or(holder.is_some(), |active| has_recovered(active, runs));
     let state = match active.map(|run| run.report) {
         _ if failures >= CRASH_LOOP_FAILURES && !has_recovered => AppState::CrashLooping,
         Some(run) if run.health_error.is_some() => AppState::Unhealthy,
@@ -453,6 +465,7 @@ fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> A
     let unreplicated = connected().filter(|run| run.report.unreplicated != Unreplicated::default());
     let unversioned = connected().filter(|run| run.report.version.is_none());
     let too_old = connected().filter(|run| released::is_too_old_for_files(run.report));
+    let releases = connected().filter_map(|run| Some((run.id.to_string(), run.report.release.clone()?)));
     // A fault that names the added or missing flag says more than "no --files".
     let needs_files = connected().any(|run| run.report.files.is_some())
         && connected().all(|run| run.report.path_fault().is_none());
@@ -466,6 +479,7 @@ fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> A
         outdated: outdated.map(|run| run.id.to_string()).collect(),
         unversioned: unversioned.map(|run| run.id.to_string()).collect(),
         too_old: too_old.map(|run| run.id.to_string()).collect(),
+        releases: releases.collect(),
         faults: faults.collect(),
         recent_failures: failures,
         exits,
@@ -513,6 +527,20 @@ mod tests {
         let moved = app([node(None, &[2, 3, 4]), node(Some(1), &[])]);
         assert_eq!((moved.state, moved.node.as_deref()), (AppState::Running, Some("2")));
         assert_eq!((moved.standby, moved.exits.len()), (vec!["1".to_owned()], 3));
+    }
+
+    /// Regression: an app that served again was crash-looping for a minute.
+    #[test]
+    fn a_pass_ends_a_series_of_failed_starts() {
+        let state = |phase, cause| {
+            let mut node = node(Some(4), &[5, 6, 7]);
+            node.runs[0].phase = Some(phase);
+            node.runs[0].exits.iter_mut().for_each(|exit| exit.cause = cause);
+            app([node]).state
+        };
+        assert_eq!(state(AppPhase::Healthy, ExitCause::FailedStart), AppState::Running);
+        assert_eq!(state(AppPhase::Starting, ExitCause::FailedStart), AppState::CrashLooping);
+        assert_eq!(state(AppPhase::Healthy, ExitCause::Other), AppState::CrashLooping);
     }
 
     #[test]

@@ -209,6 +209,8 @@ causes! {
     StartOutdated: App, Ok;
     /// A start can use neither.
     StartImpossible: App, Degraded;
+    /// A machine keeps an earlier release after a failed move, while a failover would start the deployed one.
+    ReleasePinned: App, Warning;
     /// A standby can't forward its clients to the active machine.
     ProxyUnreachable: App, Degraded;
     /// A proxy can't accept further connections.

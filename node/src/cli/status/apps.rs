@@ -26,6 +26,10 @@ pub(super) fn lines(apps: &[AppStatus], members: &[Member], findings: &[Finding]
             Vec::from_iter(app.standby.iter().map(label)).join(", ")
         };
         lines.push(row(&app.name, state, &app.node.as_ref().map_or("-".into(), label), &since, &standby));
+        if !app.releases.is_empty() {
+            let releases = app.releases.iter().map(|(node, name)| format!("{name} on node {}", label(node)));
+            lines.push(format!("  release {}", Vec::from_iter(releases).join(", ")));
+        }
         let has_fault =
             findings.iter().any(|it| it.level > Severity::Ok && it.app.as_ref() == Some(&app.name));
         // The findings of versions up to 0.4.0 name no app.

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Runs `change` while clients send requests through each machine.
-fn under_load(site: &mut Site, change: impl FnOnce(&mut Site)) {
+pub(super) fn under_load(site: &mut Site, change: impl FnOnce(&mut Site)) {
     let (count, stop) = (&AtomicU64::new(0), &AtomicBool::new(false));
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(stop);
@@ -65,6 +65,11 @@ fn a_stopped_node_fails_no_request() {
         [2, 3].into_iter().for_each(|node| fs::write(site.file(node, "cold"), "").unwrap());
         site.test.stop(1);
         assert!(!site.responder().starts_with("1 "));
+        assert!(
+            site.printed().contains("was stopped on this node: its node is stopping"),
+            "{}",
+            site.printed()
+        );
     });
 }
 

@@ -5,8 +5,11 @@
 //! Safety is checked for all orders of events. That the app comes to rest depends on time, so those scenarios let
 //! timers, which take seconds, expire only when no message or task is pending.
 
-use super::{AppEffect, AppEvent, AppExit, AppMachine, AppPhase, RestartPolicy};
+use super::{
+    AppDestination, AppEffect, AppEvent, AppExit, AppMachine, AppObservation, AppPhase, RestartPolicy,
+};
 use crate::record::{AppMove, MoveEnd, MoveStage};
+use crate::release::{ReleaseHistory, StartOrigin};
 use crate::{Ending, RunReport, Whereabouts};
 use stateright::{Checker, HasDiscoveries, Model, Property};
 use std::time::Duration;
@@ -24,6 +27,9 @@ enum Defect {
     Crashes,
     Freezes,
     NeverHealthy,
+    RespondsWithErrors,
+    /// It responds with errors for a while, and then passes.
+    WarmsUp,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -41,6 +47,11 @@ struct Host {
     claim: Claim,
     task: Option<AppEffect>,
     is_running: bool,
+    /// Whether the app runs the new release.
+    is_new: bool,
+    has_start_error: bool,
+    /// Whether the files are taken over, so that sidecars may run.
+    has_files: bool,
     has_marker: bool,
     /// Whether `--on-active` has begun, and `--on-standby` hasn't ended since.
     has_address: bool,
@@ -53,6 +64,9 @@ struct Host {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
     hosts: [Host; NODES],
+    /// Whether the new release is deployed, which happens on all hosts at once.
+    is_deployed: bool,
+    releases: [ReleaseHistory<bool>; NODES],
     last_move: Option<AppMove>,
     last_holder: usize,
     moves: u8,
@@ -70,6 +84,7 @@ enum Action {
     AdvanceMove,
     // Timers.
     FinishDelay,
+    FinishWarmUp,
     ObserveVacancy,
     ShowDefect,
     TimeOutMove,
@@ -81,19 +96,30 @@ enum Action {
     Expire,
     EndRound,
     MoveHere,
+    Deploy,
 }
 
 use Action::*;
 const PROMPT: [Action; 6] = [Grant, NoticeExpiry, FinishTask, ExitOnSignal, Observe, AdvanceMove];
-const TIMERS: [Action; 4] = [FinishDelay, ObserveVacancy, ShowDefect, TimeOutMove];
+const TIMERS: [Action; 4] = [FinishDelay, FinishWarmUp, ObserveVacancy, ShowDefect];
 const FAULTS: [Action; 7] = [Kill, Stop, Interrupt, Crash, Expire, EndRound, MoveHere];
 
 #[derive(Clone, Copy, Debug)]
 struct Scenario {
     policy: RestartPolicy,
     defects: [Defect; NODES],
+    /// What is wrong with the new release, on all nodes.
+    new_defect: Defect,
+    faults: &'static [Action],
     max_faults: u8,
     is_timed: bool,
+    has_sidecars: bool,
+    /// Whether the leader tells of ready standbys.
+    has_ready_standbys: bool,
+    /// Whether a failed move returns to its release.
+    has_pins: bool,
+    /// Whether a round lasts longer than the other timers.
+    has_rounds: bool,
     /// Whether a restarted command heeds the marker.
     has_markers: bool,
 }
@@ -131,7 +157,8 @@ impl World {
                     host.claim = Claim::Requested;
                 }
                 AppEffect::ReleaseClaim => {
-                    self.require(!host.is_running && !host.has_address, "the claim is released last");
+                    let is_idle = !host.is_running && !host.has_address && !host.has_files;
+                    self.require(is_idle, "the claim is released last");
                     host.claim = Claim::None;
                 }
                 AppEffect::Activate => {
@@ -146,8 +173,13 @@ impl World {
                         has_claim && host.has_address && !host.is_running,
                         "a start needs the claim",
                     );
-                    host.is_running = true;
+                    (host.is_running, host.has_files) = (true, true);
+                    host.is_new = self.releases[n].pinned().map_or(self.is_deployed, |pinned| pinned.earlier);
+                    self.releases[n].record_start(host.is_new);
                 }
+                AppEffect::Prepare => self.require(!host.has_files, "files are taken over once"),
+                AppEffect::Resume => self.require(has_claim && host.has_files, "a restart keeps the files"),
+                AppEffect::Flush { .. } => host.has_files = false,
                 AppEffect::RecordExit { failed: true } => {
                     host.failures = 2.min(host.failures + 1);
                     host.has_failed_since_move = self.target().is_some();
@@ -166,29 +198,16 @@ impl World {
         }
     }
 
-    fn observe(&mut self, n: usize, is_vacant: bool) {
-        let relative = |node: Option<usize>| Whereabouts::of(node.map(|id| id as u64), n as u64);
-        let has_standby = (0..NODES).any(|other| other != n && self.hosts[other].claim == Claim::Requested);
-        let (holder, target) = (relative(self.holder()), relative(self.target()));
-        self.step(n, AppEvent::Observed { holder, is_vacant, target, has_standby });
-    }
-
-    fn exit(&mut self, n: usize, is_success: bool) {
-        (self.hosts[n].is_running, self.hosts[n].task) = (false, None);
-        self.step(
-            n,
-            AppEvent::Exited(AppExit::Ended {
-                is_success,
-                is_looping: self.hosts[n].failures == 2,
-                is_server: true,
-            }),
-        );
+    fn has_ready_standby(&self, n: usize) -> bool {
+        let is_ready = |host: &Host| host.claim == Claim::Requested && !host.machine.has_failed_to_start();
+        (0..NODES).any(|other| other != n && is_ready(&self.hosts[other]))
     }
 
     fn advance_move(&mut self, n: usize, elapsed: Duration) -> Option<()> {
         let host = self.hosts[self.target().filter(|target| *target == n)?];
         let (phase, failures) = (Some(host.machine.phase()), host.has_failed_since_move.into());
-        let run = RunReport { phase, failures, ..RunReport::default() };
+        let start_error = host.has_start_error.then(String::new);
+        let run = RunReport { phase, failures, start_error, ..RunReport::default() };
         let next = self.last_move.as_ref()?.advance(Some(&run), elapsed)?;
         if next.stage == MoveStage::Done && next.error.is_none() {
             self.require(host.is_running, "a successful move has started the app");
@@ -203,11 +222,67 @@ impl World {
 }
 
 impl Scenario {
+    fn observe(&self, world: &mut World, n: usize, is_vacant: bool) {
+        let is_back = world.last_move.as_ref().is_some_and(|last| last.stage == MoveStage::Back);
+        let destination = match world.target() {
+            None => AppDestination::Anywhere,
+            Some(target) if target == n => AppDestination::Here,
+            Some(_) if is_back => AppDestination::Back,
+            Some(_) => AppDestination::Elsewhere,
+        };
+        let observation = AppObservation {
+            holder: Whereabouts::of(world.holder().map(|id| id as u64), n as u64),
+            is_vacant,
+            destination,
+            has_standby: (0..NODES).any(|other| other != n && world.hosts[other].claim == Claim::Requested),
+            has_ready_standby: self.has_ready_standbys && world.has_ready_standby(n),
+        };
+        world.step(n, AppEvent::Observed(observation));
+    }
+
+    fn exit(&self, world: &mut World, n: usize, is_success: bool) {
+        let host = &mut world.hosts[n];
+        (host.is_running, host.is_new, host.has_start_error, host.task) = (false, false, false, None);
+        let (is_looping, has_sidecars) = (host.failures == 2, self.has_sidecars);
+        world.step(
+            n,
+            AppEvent::Exited(AppExit::Ended { is_success, is_looping, is_server: true, has_sidecars }),
+        );
+    }
+
+    /// Whether a node could serve the app. One that a fault has struck may rightly be avoided.
+    fn can_serve(&self, world: &World, n: usize) -> bool {
+        match self.defects[n] {
+            Defect::None => world.hosts[n].failures == 0 || world.is_deployed,
+            defect => defect == Defect::WarmsUp,
+        }
+    }
+
+    /// What is wrong with a world in which nothing is pending.
+    fn violation_at_rest(&self, world: &World) -> Option<&'static str> {
+        let count = |is: fn(&Host) -> bool| world.hosts.iter().filter(|host| is(host)).count();
+        if count(|host| host.is_running) != 1
+            || count(|host| host.has_address) != 1
+            || world.last_move.is_some()
+        {
+            return Some("at rest, the app runs once");
+        }
+        let serves = count(|host| host.machine.phase() == AppPhase::Healthy) == 1;
+        // An app that is still starting is never stopped, as it may be migrating.
+        let is_starting =
+            (0..NODES).any(|n| world.hosts[n].is_running && self.defects[n] == Defect::NeverHealthy);
+        if self.is_timed && !serves && !is_starting && (0..NODES).any(|n| self.can_serve(world, n)) {
+            return Some("the app serves if it can");
+        }
+        None
+    }
+
     /// Starts a command in place of the one that has ended.
     fn restart(&self, world: &mut World, n: usize) {
         let Host { has_marker, has_address, .. } = world.hosts[n];
         let (machine, effects) = AppMachine::start(self.policy, has_marker && self.has_markers);
         world.hosts[n] = Host { has_marker, has_address, ..Scenario::host(machine) };
+        world.releases[n] = ReleaseHistory::new(world.releases[n].pinned().cloned());
         world.perform(n, effects);
     }
 
@@ -217,6 +292,9 @@ impl Scenario {
             claim: Claim::None,
             task: None,
             is_running: false,
+            is_new: false,
+            has_start_error: false,
+            has_files: false,
             has_marker: false,
             has_address: false,
             has_round: false,
@@ -227,7 +305,8 @@ impl Scenario {
 
     /// The state after an action, if that is possible and changes anything.
     fn apply(&self, before: &World, n: usize, action: Action) -> Option<World> {
-        let (mut world, host, defect) = (before.clone(), before.hosts[n], self.defects[n]);
+        let (mut world, host) = (before.clone(), before.hosts[n]);
+        let defect = if host.is_new { self.new_defect } else { self.defects[n] };
         let phase = host.machine.phase();
         let is_delay = matches!(
             host.task,
@@ -235,7 +314,13 @@ impl Scenario {
         );
         match action {
             Grant if host.claim == Claim::Requested && world.holder().is_none() => {
-                world.target().is_none_or(|target| target == n).then_some(())?;
+                let must_yield = host.machine.has_failed_to_start() && world.has_ready_standby(n);
+                world.target().map_or(!must_yield, |target| target == n).then_some(())?;
+                let origin =
+                    world.last_move.as_ref().map_or(StartOrigin::Other, |last| last.origin_on(n as u64));
+                if self.has_pins {
+                    world.releases[n].prepare(origin, &world.is_deployed);
+                }
                 world.hosts[n].claim = Claim::Held;
                 if self.is_timed {
                     world.moves += u8::from(std::mem::replace(&mut world.last_holder, n) != n);
@@ -243,11 +328,11 @@ impl Scenario {
                 world.step(n, AppEvent::Granted);
             }
             NoticeExpiry if host.claim == Claim::Expired => world.step(n, AppEvent::Evicted),
-            ExitOnSignal if host.task == Some(AppEffect::Terminate) => world.exit(n, true),
+            ExitOnSignal if host.task == Some(AppEffect::Terminate) => self.exit(&mut world, n, true),
             FinishTask | FinishDelay if is_delay == (action == FinishDelay) => {
                 let is_ok = match world.hosts[n].task.take()? {
                     AppEffect::Terminate => return None,
-                    AppEffect::Spawn if matches!(defect, Defect::NeverHealthy | Defect::Crashes) => {
+                    AppEffect::Spawn if !matches!(defect, Defect::None | Defect::Hook | Defect::Freezes) => {
                         return None;
                     }
                     AppEffect::Activate => defect != Defect::Hook,
@@ -260,18 +345,39 @@ impl Scenario {
                 };
                 world.step(n, AppEvent::Finished { is_ok });
             }
-            Observe => world.observe(n, false),
-            ObserveVacancy if world.holder().is_none() => world.observe(n, true),
+            Observe => self.observe(&mut world, n, false),
+            ObserveVacancy if world.holder().is_none() => self.observe(&mut world, n, true),
             AdvanceMove => world.advance_move(n, Duration::ZERO)?,
             TimeOutMove => world.advance_move(n, Duration::MAX)?,
             ShowDefect if defect == Defect::Freezes && phase == AppPhase::Healthy => {
                 world.step(n, AppEvent::Unresponsive);
             }
-            ShowDefect if defect == Defect::Crashes && host.is_running => world.exit(n, false),
+            ShowDefect if defect == Defect::Crashes && host.is_running => self.exit(&mut world, n, false),
+            ShowDefect
+                if matches!(defect, Defect::RespondsWithErrors | Defect::WarmsUp)
+                    && phase == AppPhase::Starting =>
+            {
+                world.hosts[n].has_start_error = true;
+                world.step(n, AppEvent::Broken);
+            }
+            FinishWarmUp
+                if defect == Defect::WarmsUp && phase == AppPhase::Starting && host.has_start_error =>
+            {
+                (world.hosts[n].has_start_error, world.hosts[n].task) = (false, None);
+                world.step(n, AppEvent::Finished { is_ok: true });
+            }
+            Deploy if world.hosts[world.holder()?].machine.phase() == AppPhase::Healthy => {
+                world = self.apply(&world, n, MoveHere)?;
+                world.is_deployed = true;
+                for other in 0..NODES {
+                    world.releases[other].unpin();
+                    world.step(other, AppEvent::Retry);
+                }
+            }
             Kill => self.restart(&mut world, n),
             Stop => world.step(n, AppEvent::Stop(Ending::Stopped)),
             Interrupt => world.step(n, AppEvent::Stop(Ending::Retired)),
-            Crash if host.is_running => world.exit(n, self.policy.has_health),
+            Crash if host.is_running => self.exit(&mut world, n, self.policy.has_health),
             Expire if host.claim == Claim::Held => world.hosts[n].claim = Claim::Expired,
             EndRound if host.has_round => {
                 world.hosts[n].has_round = false;
@@ -290,6 +396,9 @@ impl Scenario {
                 });
             }
             _ => return None,
+        }
+        if !self.has_rounds {
+            world.step(n, AppEvent::RoundOver);
         }
         let host = world.hosts[n];
         if host.machine.phase() == AppPhase::Ended {
@@ -318,7 +427,7 @@ impl Scenario {
     }
 
     fn is_at_rest(&self, world: &World) -> bool {
-        self.enabled(world, &PROMPT).is_empty() && self.enabled(world, &TIMERS).is_empty()
+        [&PROMPT[..], &TIMERS, &[TimeOutMove]].iter().all(|actions| self.enabled(world, actions).is_empty())
     }
 
     /// The violated invariant, if any.
@@ -326,7 +435,7 @@ impl Scenario {
         let checker = self.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
         println!("{self:?}: {} states", checker.unique_state_count());
         let path = checker.discoveries().into_values().next()?;
-        let violation = path.last_state().violation.unwrap_or("at rest, the app runs once");
+        let violation = path.last_state().violation.or(self.violation_at_rest(path.last_state()))?;
         println!("{violation}: {:?}", path.into_actions());
         Some(violation)
     }
@@ -338,33 +447,41 @@ impl Model for Scenario {
 
     fn init_states(&self) -> Vec<World> {
         let hosts = [Scenario::host(AppMachine::start(self.policy, false).0); NODES];
-        let mut world =
-            World { hosts, last_move: None, last_holder: 0, moves: 0, faults: 0, violation: None };
+        let mut world = World {
+            hosts,
+            is_deployed: false,
+            releases: Default::default(),
+            last_move: None,
+            last_holder: 0,
+            moves: 0,
+            faults: 0,
+            violation: None,
+        };
         (0..NODES).for_each(|n| self.restart(&mut world, n));
         vec![world]
     }
 
     fn actions(&self, world: &World, actions: &mut Vec<Self::Action>) {
         actions.extend(self.enabled(world, &PROMPT));
-        if !self.is_timed || actions.is_empty() {
-            actions.extend(self.enabled(world, &TIMERS));
+        for timers in [&TIMERS[..], &[TimeOutMove]] {
+            if !self.is_timed || actions.is_empty() {
+                actions.extend(self.enabled(world, timers));
+            }
         }
         if world.faults < self.max_faults {
-            actions.extend(FAULTS.iter().flat_map(|fault| (0..NODES).map(|n| (n, *fault))));
+            actions.extend(self.faults.iter().flat_map(|fault| (0..NODES).map(|n| (n, *fault))));
         }
     }
 
     fn next_state(&self, world: &World, (n, action): Self::Action) -> Option<World> {
-        let faults = world.faults + u8::from(FAULTS.contains(&action));
+        let faults = world.faults + u8::from(self.faults.contains(&action));
         self.apply(&World { faults, ..world.clone() }, n, action)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![Property::always("the invariants hold", |scenario: &Scenario, world: &World| {
-            let count = |is: fn(&Host) -> bool| world.hosts.iter().filter(|host| is(host)).count();
-            let runs_once = count(|host| host.is_running) == 1 && count(|host| host.has_address) == 1;
             world.violation.is_none()
-                && (runs_once && world.last_move.is_none() || !scenario.is_at_rest(world))
+                && (scenario.violation_at_rest(world).is_none() || !scenario.is_at_rest(world))
         })]
     }
 }
@@ -372,7 +489,52 @@ impl Model for Scenario {
 fn scenario(defects: [Defect; NODES], restarts: bool, max_faults: u8, is_timed: bool) -> Scenario {
     let policy = RestartPolicy { single: true, restarts, has_health: true };
     let is_long = std::env::var_os("QUIRE_LONG").is_some_and(|value| !value.is_empty() && value != "0");
-    Scenario { policy, defects, max_faults: max_faults + u8::from(is_long), is_timed, has_markers: true }
+    Scenario {
+        policy,
+        defects,
+        new_defect: Defect::None,
+        faults: &FAULTS,
+        max_faults: max_faults + u8::from(is_long),
+        is_timed,
+        has_sidecars: false,
+        has_ready_standbys: true,
+        has_pins: true,
+        has_rounds: true,
+        has_markers: true,
+    }
+}
+
+/// A release with this defect is deployed on all nodes, and the app is moved.
+fn deploy(new_defect: Defect) -> Scenario {
+    Scenario { new_defect, faults: &[Deploy], ..scenario([Defect::None; NODES], true, 1, true) }
+}
+
+fn check_differing_nodes(max_faults: u8) {
+    use Defect::{Crashes, RespondsWithErrors, WarmsUp};
+    for defects in [[RespondsWithErrors, Crashes, Defect::None], [WarmsUp; NODES]] {
+        assert_eq!(
+            Scenario { has_sidecars: true, ..scenario(defects, true, max_faults, true) }.check(),
+            None
+        );
+    }
+}
+
+#[test]
+fn an_app_serves_if_any_node_can() {
+    check_differing_nodes(0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_app_serves_again_after_any_fault() {
+    check_differing_nodes(1);
+}
+
+#[test]
+fn a_failed_move_returns_to_its_release() {
+    for defect in [Defect::Crashes, Defect::RespondsWithErrors, Defect::NeverHealthy] {
+        assert_eq!(deploy(defect).check(), None);
+    }
 }
 
 #[test]
@@ -380,6 +542,10 @@ fn scenario(defects: [Defect; NODES], restarts: bool, max_faults: u8, is_timed: 
 fn one_instance_is_active_and_hooks_are_paired_in_any_order_of_events() {
     use Defect::{Files, Freezes, Hook, NeverHealthy};
     assert_eq!(scenario([Defect::None; NODES], true, 2, false).check(), None);
+    assert_eq!(
+        Scenario { has_sidecars: true, ..scenario([Defect::None; NODES], true, 2, false) }.check(),
+        None
+    );
     assert_eq!(scenario([Defect::None, Hook, NeverHealthy], false, 1, false).check(), None);
     assert_eq!(scenario([Defect::None, Files, Freezes], false, 1, false).check(), None);
 }
@@ -387,11 +553,21 @@ fn one_instance_is_active_and_hooks_are_paired_in_any_order_of_events() {
 #[test]
 #[ignore = "slow"]
 fn an_app_that_is_broken_everywhere_comes_to_rest() {
-    for defect in [Defect::Hook, Defect::Crashes, Defect::Freezes, Defect::NeverHealthy] {
+    for defect in
+        [Defect::Hook, Defect::Crashes, Defect::Freezes, Defect::NeverHealthy, Defect::RespondsWithErrors]
+    {
         for restarts in [false, true] {
             assert_eq!(scenario([defect; NODES], restarts, u8::from(!restarts), true).check(), None);
         }
     }
+}
+
+/// Regression: it went from node to node for ever.
+#[test]
+fn an_app_without_a_health_check_that_starts_nowhere_comes_to_rest() {
+    let mut crashing = scenario([Defect::Crashes; NODES], false, 0, true);
+    crashing.policy.has_health = false;
+    assert_eq!(crashing.check(), None);
 }
 
 /// The effects of these events on a command whose app has passed a probe.
@@ -406,7 +582,7 @@ fn after(policy: RestartPolicy, events: &[AppEvent]) -> (AppMachine, Vec<AppEffe
 }
 
 fn exit_0(is_server: bool) -> AppEvent {
-    AppEvent::Exited(AppExit::Ended { is_success: true, is_looping: false, is_server })
+    AppEvent::Exited(AppExit::Ended { is_success: true, is_looping: false, is_server, has_sidecars: false })
 }
 
 /// Regression: PocketBase exits with 0 if a migration fails, and its record was deleted.
@@ -424,8 +600,7 @@ fn a_server_that_exits_with_0_is_missed() {
 #[test]
 fn an_unresponsive_app_moves_if_it_can_and_is_restarted_otherwise() {
     let is_restarted = |single, has_standby| {
-        let (holder, target) = (Whereabouts::Here, Whereabouts::Nowhere);
-        let observed = AppEvent::Observed { holder, is_vacant: false, target, has_standby };
+        let observed = AppEvent::Observed(AppObservation { has_standby, ..AppObservation::default() });
         let policy = RestartPolicy { single, restarts: single, has_health: true };
         let events = [observed, AppEvent::Unresponsive, exit_0(true), AppEvent::Finished { is_ok: true }];
         after(policy, &events).1.contains(&AppEffect::AwaitRestart)
@@ -440,7 +615,13 @@ fn an_unresponsive_app_moves_if_it_can_and_is_restarted_otherwise() {
 fn removed_safeguards_have_counterexamples() {
     let without_markers = Scenario { has_markers: false, ..scenario([Defect::None; NODES], true, 1, false) };
     assert_eq!(without_markers.check(), Some("hooks alternate"));
-    let mut without_rounds = scenario([Defect::Crashes; NODES], false, 0, true);
-    without_rounds.policy.has_health = false;
+    let without_rounds = Scenario { has_rounds: false, ..scenario([Defect::Crashes; NODES], false, 0, true) };
     assert_eq!(without_rounds.check(), Some("moves are bounded"));
+    let one_broken = scenario([Defect::RespondsWithErrors, Defect::None, Defect::None], true, 0, true);
+    assert_eq!(
+        Scenario { has_ready_standbys: false, ..one_broken }.check(),
+        Some("the app serves if it can")
+    );
+    let without_pins = Scenario { has_pins: false, ..deploy(Defect::RespondsWithErrors) };
+    assert_eq!(without_pins.check(), Some("the app serves if it can"));
 }

@@ -4,8 +4,10 @@ use super::flush;
 use super::session::{Session, SessionError};
 use crate::cluster::apps;
 use crate::node::Node;
+use quire_node_apps::AppPhase;
 use quire_node_apps::claim::EXPIRY;
 use quire_node_apps::heartbeat::{AppHeartbeat, HeartbeatResponse};
+use quire_node_apps::release::StartOrigin;
 use quire_vfs::gate::proto::{MAX_REPORT, Request, Response};
 use std::sync::Arc;
 
@@ -35,6 +37,11 @@ impl Session {
 
 async fn serve_requests(node: &Arc<Node>, heartbeat: &AppHeartbeat, response: &mut HeartbeatResponse) {
     let app = &heartbeat.app;
+    // This node has applied the log up to the claim, and so any move that has led to it.
+    if heartbeat.primary.as_ref().is_some_and(|primary| primary.phase == Some(AppPhase::Preparing)) {
+        let last_move = node.app_record(app).and_then(|record| record.last_move);
+        response.origin = Some(last_move.map_or(StartOrigin::Other, |last| last.origin_on(node.id())));
+    }
     if heartbeat.locates {
         let placement = apps::placement(node, app).await;
         response.holder = placement.as_ref().map(|it| it.holder);

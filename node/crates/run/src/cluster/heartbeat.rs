@@ -85,6 +85,14 @@ impl Heartbeats {
         self.wait_for(|state| (state.sent.claim == Some(claim) && state.is_lost).then_some(())).await
     }
 
+    /// For a primary that has stopped admitting sidecars: whether any still run. A slow node's last response counts.
+    pub(crate) async fn has_sidecars(&self) -> bool {
+        let current =
+            self.wait_for(|state| (state.is_lost || state.sent == *self.next.borrow()).then_some(()));
+        let _ = timeout(4 * HEARTBEAT_INTERVAL, current).await;
+        self.state.borrow().has_sidecars
+    }
+
     /// For a primary that has stopped admitting sidecars: returns once they have ended, or must have been killed.
     pub(crate) async fn wait_for_sidecars(&self) {
         let kill_at = self.wait_for(|state| {

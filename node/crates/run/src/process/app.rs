@@ -22,7 +22,8 @@ use crate::files::unreplicated::FileMonitor;
 use crate::files::{self, Files, FlushServer};
 use anyhow::Context as _;
 use quire_node_apps::heartbeat::AppHeartbeat;
-use quire_node_apps::{Ending, RunReport};
+use quire_node_apps::release::StartOrigin;
+use quire_node_apps::{AppPhase, Ending, Placement, RunReport, Whereabouts};
 use quire_node_util::limits::raise_open_file_limit;
 use quire_vfs::shim::vfs::SOCKET;
 use std::path::Path;
@@ -145,11 +146,33 @@ impl App<'_> {
         ClaimRequest::new(self.data_dir.join("db").join(SOCKET), self.name.clone(), self.address.clone())
     }
 
-    /// Waits until the node, the links and the files are current.
-    pub(super) async fn prepare(&self, claim: Option<u64>) -> anyhow::Result<Option<FlushServer>> {
+    /// How the start that is being prepared under this claim has come about.
+    async fn origin(&self, claim: Option<u64>) -> StartOrigin {
+        let Some(heartbeats) = &self.heartbeats else { return StartOrigin::Other };
+        let response = heartbeats.wait_for(|state| {
+            let is_current =
+                state.sent.claim == claim && state.sent.primary.as_ref()?.phase == Some(AppPhase::Preparing);
+            is_current.then(|| state.response.clone())
+        });
+        if let Some(origin) = response.await.and_then(|response| response.origin) {
+            return origin;
+        }
+        // The node is of 0.5.0 or earlier.
+        let placement = self.placement();
+        let is_move = placement.target == Whereabouts::Here && placement.is_moving_out;
+        if is_move { StartOrigin::Move } else { StartOrigin::Other }
+    }
+
+    /// The leader's last view of the app.
+    pub(super) fn placement(&self) -> Placement {
+        self.summaries.borrow().as_ref().and_then(|summary| summary.placement.clone()).unwrap_or_default()
+    }
+
+    /// Waits until the node, the release and the links are current.
+    pub(super) async fn catch_up(&self, claim: Option<u64>) -> anyhow::Result<()> {
         let caught_up = async {
             self.waiter.wait().await;
-            self.launcher.refresh(super::probe::is_target(&self.summaries)).await?;
+            self.launcher.refresh(self.origin(claim).await).await?;
             if let Some(files) = &self.files {
                 files.wait_idle().await;
             }
@@ -158,14 +181,16 @@ impl App<'_> {
             }
             anyhow::Ok(())
         };
-        let Some(claim) = claim else {
-            caught_up.await?;
-            return Ok(None);
-        };
-        timeout(CLAIMED_CATCH_UP_TIMEOUT, caught_up)
-            .await
-            .ok()
-            .context("this node has not caught up yet")??;
+        if claim.is_none() {
+            return caught_up.await;
+        }
+        timeout(CLAIMED_CATCH_UP_TIMEOUT, caught_up).await.ok().context("this node has not caught up yet")?
+    }
+
+    /// Catches up, and takes the files over.
+    pub(super) async fn prepare(&self, claim: Option<u64>) -> anyhow::Result<Option<FlushServer>> {
+        self.catch_up(claim).await?;
+        let Some(claim) = claim else { return Ok(None) };
         self.links.link().await?;
         let Some(files) = &self.files else {
             return files::check_none(&self.name, self.data_dir).map(|()| None);
@@ -173,6 +198,13 @@ impl App<'_> {
         let server = files.take_over(claim).await?;
         self.launcher.refresh_links().await;
         Ok(Some(server))
+    }
+
+    /// After the app's exit: tells its workers and jobs to end. Returns whether any still run.
+    pub(super) async fn stop_sidecars(&self) -> bool {
+        let Some(heartbeats) = &self.heartbeats else { return false };
+        heartbeats.update(|next| next.primary.get_or_insert_default().phase = Some(AppPhase::Stopping));
+        heartbeats.has_sidecars().await
     }
 
     /// Waits until the app may be stopped, and closes its streams. New connections are held already.

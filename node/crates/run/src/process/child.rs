@@ -15,6 +15,7 @@ use nix::unistd::{Pid, getpgid};
 use quire_node_util::process::is_stopped;
 use std::io::{self, IsTerminal};
 use std::process::ExitStatus;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::process::Child;
@@ -31,6 +32,8 @@ pub(super) struct RunningApp {
     _refusal: Arc<Mutex<Option<RaisedFault>>>,
     /// Checks that the app listens, wherever `--health` doesn't.
     listening: JoinSet<()>,
+    /// For each of those addresses, whether the app has listened there.
+    listeners: Vec<Arc<AtomicBool>>,
     stop_timeout: Duration,
     has_terminal: bool,
     /// Whether the orphans of a failed app keep running.
@@ -58,11 +61,11 @@ impl RunningApp {
         let (orphans, diagnosis, has_terminal) =
             (Orphans::new()?, launcher.diagnosis(), io::stdin().is_terminal());
         let (refusal, mut listening) = (Arc::default(), JoinSet::new());
-        if let Some(address) = args.app_addr.clone().filter(|_| args.health.is_none()) {
-            listening.spawn(probe::watch_listener("--app-addr", address));
-        }
-        for route in &args.forward {
-            listening.spawn(probe::watch_listener("the --forward target", route.app.clone()));
+        let mut listeners = Vec::new();
+        for (flag, address) in probe::listeners(args) {
+            let has_listened = Arc::<AtomicBool>::default();
+            listening.spawn(probe::watch_listener(flag, address, has_listened.clone()));
+            listeners.push(has_listened);
         }
         let spawn = |group| launcher.spawn(claim, group, Arc::downgrade(&refusal));
         let (child, group) = match claim {
@@ -76,6 +79,7 @@ impl RunningApp {
             is_killed: false,
             _refusal: refusal,
             listening,
+            listeners,
             orphans,
             state: RunState::default(),
             diagnosis,
@@ -84,6 +88,11 @@ impl RunningApp {
             is_interactive: has_terminal && !args.restart && claim.is_none(),
             began: Instant::now(),
         })
+    }
+
+    /// Whether the app has opened all its ports.
+    pub(super) fn has_listened(&self) -> bool {
+        self.listeners.iter().all(|has_listened| has_listened.load(Relaxed))
     }
 
     fn pids(&self) -> Vec<u32> {

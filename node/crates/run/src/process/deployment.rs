@@ -2,22 +2,31 @@
 //!
 //! The directory's path may lead elsewhere by then: a deploy switches a link, or a volume is mounted. This whole process
 //! then changes to it, provided that the app finds the same data there. Otherwise it stays, and raises a fault. A move to
-//! this machine then fails, but a failover doesn't, as the earlier release is better than none.
+//! this machine is then refused, but a failover isn't, as the earlier release is better than none. After a failed move, starts
+//! use the [pinned release](quire_node_apps::release) instead.
 
+use super::hooks;
+use super::pin::{DeployStamp, PinFile};
+use crate::cluster::identity;
 use crate::config::RunConfig;
 use crate::databases::paths::{AppPath, follow};
-use crate::faults::{self, RaisedFault};
-use crate::system::env_file::{EnvFiles, VariableChanges};
+use crate::faults::{self, RaisedFault, Remediable};
+use crate::system::env_file::{self, EnvFiles, VariableChanges};
 use crate::system::procfs::{self, is_same};
 use anyhow::{Context as _, bail, ensure};
+use quire_node_apps::PassedStart;
 use quire_node_apps::heartbeat::AppPaths;
+use quire_node_apps::release::{AppRelease, PinnedRelease, ReleaseHistory, StartOrigin};
 use quire_node_core::faults::FaultCause;
 use quire_node_util::files::exists;
 use quire_node_util::lock::lock;
 use quire_node_util::user_files;
+use std::ffi::OsString;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, Mutex, Weak};
 use std::time::Duration;
+use tokio::sync::watch;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -40,6 +49,27 @@ fn is_current(path: &Path) -> bool {
     matches!((path.metadata(), Path::new(".").metadata()), (Ok(one), Ok(other)) if is_same(&one, &other))
 }
 
+/// The link that a deploy switches.
+fn release_link() -> Option<&'static Path> {
+    PATH.as_ref()?.ancestors().find(|path| path.is_symlink())
+}
+
+fn read_stamp() -> DeployStamp {
+    let link = release_link();
+    let files = env_file::paths().into_iter().map(|path| path.metadata());
+    let found = link.map(Path::symlink_metadata).into_iter().chain(files).flatten();
+    (link.and_then(|link| link.canonicalize().ok()), found.map(|it| (it.mtime(), it.mtime_nsec())).collect())
+}
+
+/// Where a path would lead if the link had this target.
+fn through(target: Option<&Path>, path: &Path) -> PathBuf {
+    let rest = release_link().and_then(|link| path.strip_prefix(link).ok());
+    match target.zip(rest) {
+        Some((target, rest)) => target.iter().chain(rest).collect(),
+        None => path.to_owned(),
+    }
+}
+
 /// The links at these paths, and their databases.
 pub(super) fn linked<'a>(
     files: impl IntoIterator<Item = &'a PathBuf>,
@@ -58,11 +88,11 @@ pub(super) async fn follow_releases(deployment: Weak<Mutex<Deployment>>) {
         let Some(deployment) = deployment.upgrade() else { return };
         let _ = tokio::task::spawn_blocking(move || {
             // A link is switched once its release is complete. Any other new directory may still be being filled.
-            let is_complete =
-                |path: &PathBuf| is_current(path) || path.canonicalize().is_ok_and(|it| it != *path);
+            let is_complete = release_link().is_some() || PATH.as_deref().is_none_or(is_current);
             let mut deployment = lock(&deployment);
-            if deployment.fault.is_some() || PATH.iter().all(is_complete) {
-                let _ = deployment.refresh(false);
+            if deployment.fault.is_some() || is_complete {
+                // An error is listed as a fault.
+                let _ = deployment.refresh(StartOrigin::Other);
             }
             deployment.check_former_releases();
         })
@@ -70,7 +100,19 @@ pub(super) async fn follow_releases(deployment: Weak<Mutex<Deployment>>) {
     }
 }
 
+/// What the next start would use.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct DeploymentState {
+    /// The release's name.
+    pub release: Option<String>,
+    pub is_pinned: bool,
+    /// How many deploys this command has seen.
+    pub deploys: u64,
+}
+
 pub(super) struct Deployment {
+    /// The app and its arguments.
+    command: Vec<OsString>,
     /// The paths of `--db` as they were given, and their databases.
     databases: Vec<(PathBuf, PathBuf)>,
     /// Those that have no link yet, as they are new to the app.
@@ -79,7 +121,16 @@ pub(super) struct Deployment {
     directories: Vec<(PathBuf, PathBuf)>,
     /// The links to the app's databases.
     pub links: Vec<PathBuf>,
-    variables: VariableChanges,
+    /// What the next start uses.
+    release: AppRelease,
+    stamp: DeployStamp,
+    history: ReleaseHistory<AppRelease>,
+    /// `None` without `--single`.
+    pin_file: Option<PinFile>,
+    pin_warning: Option<RaisedFault>,
+    /// For a worker or a job: the pin of its app.
+    app_pin: Option<PinnedRelease<AppRelease>>,
+    pub state: watch::Sender<DeploymentState>,
     /// The releases that this command has left since the app's start, and the fault that a deleted one is in use.
     former: Vec<PathBuf>,
     pruned: Option<RaisedFault>,
@@ -94,12 +145,24 @@ impl Deployment {
         let directories = args.dir.iter().chain(&args.files).map(PathBuf::as_path).chain([data_dir]);
         let directories =
             directories.filter_map(|it| Some((it.to_owned(), it.canonicalize().ok()?))).collect();
+        let pin_file = args.single.as_ref().map(|_| PinFile::new(&identity::describe(args).app, data_dir));
+        let (stamp, pinned) = pin_file.as_ref().and_then(PinFile::load).unzip();
+        let app_pin = args.with.as_ref().and_then(|app| PinFile::new(app, data_dir).load());
+        // The link may have been switched since this command began.
+        let target = read_stamp().0.filter(|_| PATH.as_deref().is_some_and(is_current));
         let mut deployment = Deployment {
+            command: args.app.clone(),
             databases: Vec::new(),
             unlinked: args.db.clone(),
             directories,
             links: Vec::new(),
-            variables: [].into(),
+            release: AppRelease { target, variables: ENV_FILES.variables.clone() },
+            stamp: stamp.unwrap_or_else(read_stamp),
+            history: ReleaseHistory::new(pinned),
+            pin_file,
+            pin_warning: None,
+            app_pin: app_pin.map(|(_, pinned)| pinned),
+            state: watch::Sender::default(),
             former: Vec::new(),
             entered: std::env::current_dir().ok(),
             pruned: None,
@@ -122,11 +185,20 @@ impl Deployment {
         }
     }
 
-    /// Returns the changes of the environment for a start.
-    pub(super) fn begin_run(&mut self) -> VariableChanges {
+    /// Returns the command line and the changes of the environment for a start.
+    pub(super) fn begin_run(&mut self) -> (Vec<OsString>, VariableChanges) {
         self.find_new_links();
         self.former.clear();
-        self.variables.clone()
+        self.history.record_start(self.release.clone());
+        let mut changes = ENV_FILES.changes_to(&self.release.variables);
+        let Some(earlier) = self.release.target.as_deref().filter(|_| self.release.target != self.stamp.0)
+        else {
+            return (self.command.clone(), changes);
+        };
+        note!("starting the earlier release {}, and not the one behind the link", earlier.display());
+        changes.insert("PWD".into(), self.entered.as_ref().and_then(|path| path.to_str()).map(str::to_owned));
+        let command = self.command.iter().map(|word| through(Some(earlier), Path::new(word)).into());
+        (command.collect(), changes)
     }
 
     /// A process in a deleted release can't reach the app's data by relative paths, and may create private data there.
@@ -139,21 +211,96 @@ impl Deployment {
         });
     }
 
-    /// Looks again. Fails if the app must not start; with `is_move`, also if it would be outdated. Blocks.
-    pub(super) fn refresh(&mut self, is_move: bool) -> anyhow::Result<()> {
+    /// Looks again. Fails if the app must not start; for a move, also if it would be outdated. Blocks.
+    pub(super) fn refresh(&mut self, origin: StartOrigin) -> anyhow::Result<()> {
         self.find_new_links();
-        let entered = PATH.as_ref().filter(|path| !is_current(path)).map_or(Ok(()), |path| {
-            self.enter(path).with_context(|| format!("the app can't start in the present {}", path.display()))
-        });
-        let can_start = entered.is_ok() || std::env::current_dir().is_ok_and(|it| self.enter(&it).is_ok());
-        let result = entered.and(ENV_FILES.changes().map(|changes| self.variables = changes));
-        let problem = result.as_ref().err().map(|why| format!("{why:#}"));
-        if problem.as_ref() != self.fault.as_ref().map(|(known, _)| known) {
-            self.fault = problem
-                .map(|it| (it.clone(), faults::raise(FaultCause::StartOutdated, &it, faults::SEE_OUTPUT)));
-            self.fault.iter().for_each(|(problem, _)| note!("warning: {problem}"));
+        let stamp = read_stamp();
+        if stamp != self.stamp {
+            self.stamp = stamp;
+            self.state.send_modify(|state| state.deploys += 1);
+            self.unpin();
         }
-        if can_start && !is_move { Ok(()) } else { result }
+        let read = ENV_FILES.read_again();
+        let variables = read.as_ref().unwrap_or(&self.release.variables).clone();
+        let wanted = self.choose(origin, AppRelease { target: self.stamp.0.clone(), variables });
+        self.release.variables = wanted.variables;
+        let entered = self.enter_release(wanted.target);
+        if let Err(why) = &entered
+            && self.history.pinned().is_some()
+        {
+            note!("warning: the earlier release is given up: {why:#}");
+            self.unpin();
+            return self.refresh(if origin == StartOrigin::Return { StartOrigin::Other } else { origin });
+        }
+        let can_start = entered.is_ok() || std::env::current_dir().is_ok_and(|it| self.enter(&it).is_ok());
+        let result = entered.and(read.map(drop).map_err(|why| {
+            Remediable { problem: why.to_string(), remedy: "Restart this service".into() }.into()
+        }));
+        let cause = if can_start { FaultCause::StartOutdated } else { FaultCause::StartImpossible };
+        self.set_fault(cause, result.as_ref().err());
+        self.publish();
+        if can_start && origin != StartOrigin::Move { Ok(()) } else { result }
+    }
+
+    /// The release that a start should use.
+    fn choose(&mut self, origin: StartOrigin, deployed: AppRelease) -> AppRelease {
+        if let Some(pinned) = &self.app_pin {
+            return pinned.apply_to(&deployed);
+        }
+        let was_pinned = self.history.pinned().is_some();
+        self.history.prepare(origin, &deployed);
+        let Some(pinned) = self.history.pinned() else { return deployed };
+        if let Some(file) = self.pin_file.as_ref().filter(|_| !was_pinned) {
+            file.store(&self.stamp, Some(pinned));
+        }
+        pinned.earlier.clone()
+    }
+
+    /// Ends the pin if this start on another machine shows that the deployed release works. Blocks.
+    pub(super) fn record_pass_elsewhere(&mut self, passed: &PassedStart) {
+        if self.history.pinned().is_some_and(|pinned| pinned.is_ended_by(passed)) {
+            self.unpin();
+        }
+    }
+
+    fn unpin(&mut self) {
+        if let Some(file) = self.pin_file.as_ref().filter(|_| self.history.pinned().is_some()) {
+            file.store(&self.stamp, None);
+        }
+        self.history.unpin();
+    }
+
+    fn set_fault(&mut self, cause: FaultCause, error: Option<&anyhow::Error>) {
+        let fault = error.map(|error| (format!("{error:#}"), faults::raise_error(cause, error)));
+        if let Some((text, _)) = &fault
+            && self.fault.as_ref().is_none_or(|(known, _)| known != text)
+        {
+            note!("warning: {text}");
+        }
+        self.fault = fault;
+    }
+
+    fn publish(&mut self) {
+        self.pin_warning = self.history.pinned().map(warn_of_pin);
+        // A link such as `/srv -> /data/srv` names no release.
+        let link_name = release_link().and_then(Path::file_name);
+        let release = self.release.name().filter(|name| link_name != Some(name.as_ref()));
+        self.state
+            .send_modify(|state| (state.release, state.is_pinned) = (release, self.pin_warning.is_some()));
+    }
+
+    /// Changes to the app's directory, as it is while the link has this target.
+    fn enter_release(&mut self, target: Option<PathBuf>) -> anyhow::Result<()> {
+        let Some(named) = PATH.as_ref() else { return Ok(()) };
+        let top = through(target.as_deref(), named);
+        if !is_current(&top) {
+            let program = self.command.first().map(|word| through(target.as_deref(), Path::new(word)));
+            check_program(&top, program.as_deref())
+                .and_then(|()| self.enter(&top))
+                .with_context(|| format!("the app can't start in the present {}", named.display()))?;
+        }
+        self.release.target = target;
+        Ok(())
     }
 
     /// Changes the working directory, if the app finds its data from there. Creates what is missing.
@@ -169,6 +316,25 @@ impl Deployment {
     }
 }
 
+fn warn_of_pin(PinnedRelease { earlier, deployed }: &PinnedRelease<AppRelease>) -> RaisedFault {
+    let kept = match (earlier.name(), deployed.name()) {
+        _ if earlier.target == deployed.target => "its earlier variables".into(),
+        (Some(earlier), Some(deployed)) => format!("release {earlier} instead of {deployed}"),
+        _ => "its earlier release".into(),
+    };
+    let remedy = "A failover would start what is deployed, so deploy something that works on all machines";
+    faults::raise(FaultCause::ReleasePinned, &format!("it keeps {kept}, as a move has gone back"), remedy)
+}
+
+fn check_program(top: &Path, program: Option<&Path>) -> anyhow::Result<()> {
+    // A mere name is searched in `PATH`.
+    let Some(program) = program.filter(|program| program.components().count() > 1) else { return Ok(()) };
+    if let Err(why) = hooks::find(top.join(program).as_os_str()) {
+        bail!(Remediable { problem: format!("{why:#}"), remedy: "Complete that release".into() });
+    }
+    Ok(())
+}
+
 fn check_directories(top: &Path, directories: &[(PathBuf, PathBuf)]) -> anyhow::Result<()> {
     for (given, real) in directories {
         let path = top.join(given);
@@ -177,9 +343,10 @@ fn check_directories(top: &Path, directories: &[(PathBuf, PathBuf)]) -> anyhow::
         }
         ensure!(
             path.canonicalize().is_ok_and(|found| found == *real),
-            "{} there isn't {}. Make it a link to that, or restart the app's command",
-            given.display(),
-            real.display()
+            Remediable {
+                problem: format!("{} there isn't {}", given.display(), real.display()),
+                remedy: "Make it a link to that, or restart the app's command".into()
+            }
         );
     }
     Ok(())
@@ -192,10 +359,10 @@ fn link_databases(top: &Path, databases: &[(PathBuf, PathBuf)]) -> anyhow::Resul
             AppPath::Ordinary(file) if !exists(&file)? => {
                 user_files::link(own, &file).with_context(|| given.display().to_string())?;
             }
-            _ => bail!(
-                "{} there isn't the replicated database. Move it away, and check it for rows",
-                given.display()
-            ),
+            _ => bail!(Remediable {
+                problem: format!("{} there isn't the replicated database", given.display()),
+                remedy: "Move it away, and check it for rows".into()
+            }),
         }
     }
     Ok(())

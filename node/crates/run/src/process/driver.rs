@@ -16,10 +16,13 @@ use crate::files::{self, FlushServer};
 use crate::system::systemd;
 use nix::sys::signal::Signal;
 use quire_node_apps::health::{PROBE_INTERVAL, PROBE_TIMEOUT, ProbeHistory, ProbeVerdict};
-use quire_node_apps::machine::{AppEffect, AppEvent, AppExit, AppMachine, RestartPolicy};
+use quire_node_apps::machine::{
+    AppDestination, AppEffect, AppEvent, AppExit, AppMachine, AppObservation, RestartPolicy,
+};
 use quire_node_apps::revert::REVERT_REQUESTED;
 use quire_node_apps::{
-    AppPhase, CRASH_LOOP_FAILURES, Ending, ExitRecord, Placement, RunReport, Whereabouts, printable,
+    AppPhase, CRASH_LOOP_FAILURES, Ending, ExitCause, ExitRecord, PassedStart, Placement, RunReport,
+    Whereabouts, printable,
 };
 use quire_node_core::faults::FaultCause;
 use quire_node_engine::runtime::clock::unix_millis;
@@ -37,7 +40,8 @@ pub(super) const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(10);
 /// How long the standbys get to take a free claim. They request it twice a second.
 const HANDOVER_DELAY: Duration = Duration::from_secs(2);
 /// Outside a move, an app gets requests after this long even if it isn't healthy, as some of its pages may work.
-const WARM_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// That leaves a slow app the time for three errors, and is less than the proxy holds a request.
+const WARM_UP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The length of the first round. It doubles for as long as rounds follow each other.
 const FIRST_ROUND: Duration = Duration::from_secs(600);
 const MAX_ROUND: Duration = Duration::from_secs(86_400);
@@ -49,7 +53,8 @@ enum TaskResult {
     Activated(Result<(), String>),
     Deactivated(Result<(), String>),
     Prepared(anyhow::Result<Option<FlushServer>>),
-    Probed(Result<u16, HealthError>),
+    /// The status is `None` without `--health`.
+    Probed(Result<Option<u16>, HealthError>),
     Flushed(anyhow::Result<()>),
     Waited,
 }
@@ -64,16 +69,13 @@ struct Start<'a> {
     /// The search for unreplicated files, which finishes once the sender is dropped.
     scan: Option<(oneshot::Sender<()>, Task<'a, ()>)>,
     is_evicted: bool,
-    was_healthy: bool,
     is_claim_lost: bool,
-    /// Whether a probe has passed, and whether one has got a 2xx.
-    has_passed: bool,
+    /// Whether the app passes `--health`, and whether it has ever responded to that with a 2xx.
+    responds: bool,
     has_succeeded: bool,
-    /// The warning that none has.
+    /// The hint that it hasn't.
     unproven: Option<RaisedFault>,
-    /// Whether a move has brought the app here, and wasn't cancelled while the app was merely slow.
-    was_target: bool,
-    is_reverted: bool,
+    cause: ExitCause,
     /// Why it ends, unless the app's status says so.
     reason: Option<String>,
     status: Option<ExitStatus>,
@@ -96,6 +98,10 @@ pub(super) struct Driver<'a> {
     /// The holder that the user was told of.
     reported_holder: Option<u64>,
     has_failed_to_deactivate: bool,
+    /// How many deploys there had been at the last start or retry.
+    deploys: u64,
+    /// How often the app has exited.
+    exits: u64,
     code: Option<u8>,
     error: Option<anyhow::Error>,
 }
@@ -127,6 +133,8 @@ impl<'a> Driver<'a> {
             held_at: Instant::now(),
             reported_holder: None,
             has_failed_to_deactivate: false,
+            deploys: 0,
+            exits: 0,
             code: None,
             error: None,
         };
@@ -157,7 +165,8 @@ impl<'a> Driver<'a> {
             if let Some(status) =
                 this.start.process.as_mut().and_then(|process| process.poll_exit(node.pid()))
             {
-                this.on_exit(status);
+                let has_sidecars = app.stop_sidecars().await;
+                this.on_exit(status, has_sidecars);
             }
             if this.machine.phase() == AppPhase::Starting && this.start.process.is_none() {
                 this.spawn().await;
@@ -195,13 +204,22 @@ impl<'a> Driver<'a> {
         });
     }
 
-    /// Whether requests wait for the first passed probe. During a move they always do, as that can still go back.
+    fn uptime(&self) -> Duration {
+        self.start.process.as_ref().map_or(Duration::ZERO, |process| process.began.elapsed())
+    }
+
+    /// Whether requests wait for the first passed probe.
     fn holds_requests(&self) -> bool {
-        let is_young =
-            self.start.process.as_ref().is_none_or(|process| process.began.elapsed() < WARM_UP_TIMEOUT);
-        self.app.args.health.is_some()
-            && !self.start.has_passed
-            && (is_young || probe::is_target(&self.app.summaries))
+        if self.app.args.health.is_none() || self.start.responds {
+            return false;
+        }
+        // A move can still go back.
+        if self.app.placement().target == Whereabouts::Here {
+            return true;
+        }
+        // A failed start that keeps running has no standby to go to.
+        let has_failed = self.app.report.borrow().start_error.is_some();
+        !has_failed && self.uptime() < WARM_UP_TIMEOUT
     }
 
     fn perform(&mut self, effects: Vec<AppEffect>) {
@@ -211,10 +229,14 @@ impl<'a> Driver<'a> {
         } else if *app.location.borrow() == AppLocation::Here {
             self.set_location(AppLocation::Nowhere);
         }
-        self.start.was_healthy |= phase == AppPhase::Healthy;
         self.update_report(|report| {
             report.phase = Some(phase);
-            report.has_failed_to_start &= phase != AppPhase::Healthy;
+            report.has_failed_to_start = self.machine.has_failed_to_start();
+            // The report names the release that runs, even if another one is deployed meanwhile.
+            if self.start.process.is_none() {
+                let deployed = app.launcher.deployed.borrow();
+                (report.release, report.is_pinned) = (deployed.release.clone(), deployed.is_pinned);
+            }
         });
         for effect in effects {
             match effect {
@@ -238,6 +260,13 @@ impl<'a> Driver<'a> {
                     self.start = Start { claim, ..Start::default() };
                     self.set_task(async move { TaskResult::Prepared(app.prepare(claim).await) });
                 }
+                AppEffect::Resume => {
+                    let Start { claim, flush_server, .. } = std::mem::take(&mut self.start);
+                    self.start = Start { claim, flush_server, ..Start::default() };
+                    self.set_task(
+                        async move { TaskResult::Prepared(app.catch_up(claim).await.map(|()| None)) },
+                    );
+                }
                 // The loop calls `spawn`, which has to await.
                 AppEffect::Spawn => {}
                 AppEffect::Drain => self.wait_for(app.drain()),
@@ -246,11 +275,9 @@ impl<'a> Driver<'a> {
                     self.start.process.iter_mut().for_each(RunningApp::terminate);
                 }
                 AppEffect::Flush { has_claim } => {
-                    let scan = self.start.scan.take().map(|(_, scan)| scan);
+                    let scan = self.finish_scan();
                     self.set_task(async move {
-                        if let Some(scan) = scan {
-                            scan.await;
-                        }
+                        scan.await;
                         if let Some(heartbeats) = &app.heartbeats {
                             heartbeats.wait_for_sidecars().await;
                         }
@@ -267,7 +294,11 @@ impl<'a> Driver<'a> {
                         self.exit_reason(),
                         self.backoff
                     );
-                    self.wait_for(sleep(self.backoff));
+                    let (scan, delay) = (self.finish_scan(), sleep(self.backoff));
+                    self.wait_for(async move {
+                        scan.await;
+                        delay.await
+                    });
                 }
                 AppEffect::AwaitOffer => {
                     self.backoff = self.backoff.max(HANDOVER_DELAY);
@@ -286,17 +317,31 @@ impl<'a> Driver<'a> {
                 AppEffect::Close => self.wait_for(app.close()),
             }
         }
-        if let Some(heartbeats) = &app.heartbeats {
-            heartbeats.update(|next| {
-                let primary = next.primary.get_or_insert_default();
-                primary.phase = Some(phase);
-                // The working directory follows the deploys.
-                if phase.serves() {
-                    (primary.paths, primary.has_health) =
-                        (sidecar::paths_of(app.args).or(primary.paths.take()), app.args.health.is_some());
-                }
-                next.claim = self.start.claim;
-            });
+        self.update_heartbeat();
+    }
+
+    fn update_heartbeat(&self) {
+        let (args, phase) = (self.app.args, self.machine.phase());
+        let Some(heartbeats) = &self.app.heartbeats else { return };
+        // Workers don't wait for the app's other ports, which may be their own.
+        let is_proven = self.start.responds && self.uptime() >= probe::SETTLE_TIME;
+        heartbeats.update(|next| {
+            let primary = next.primary.get_or_insert_default();
+            (primary.phase, primary.exits) = (Some(phase), self.exits);
+            // The working directory follows the deploys.
+            if phase.serves() {
+                primary.paths = sidecar::paths_of(args).or(primary.paths.take());
+                primary.has_health = args.health.is_some() && !is_proven;
+            }
+            next.claim = self.start.claim;
+        });
+    }
+
+    /// Ends the search for unreplicated files.
+    fn finish_scan(&mut self) -> Task<'a, ()> {
+        match self.start.scan.take() {
+            Some((_end, scan)) => scan,
+            None => Box::pin(async {}),
         }
     }
 
@@ -311,7 +356,10 @@ impl<'a> Driver<'a> {
         match RunningApp::spawn(app.args, &app.launcher, self.start.claim) {
             Ok(process) => {
                 self.start.process = Some(process);
-                self.update_report(|report| report.since = Some(unix_millis()));
+                self.deploys = app.launcher.deployed.borrow().deploys;
+                self.update_report(|report| {
+                    (report.since, report.had_start_errors) = (Some(unix_millis()), false)
+                });
                 self.probe(Duration::ZERO);
             }
             Err(error) => {
@@ -322,17 +370,14 @@ impl<'a> Driver<'a> {
     }
 
     fn probe(&mut self, delay: Duration) {
-        let app = self.app;
-        match app.args.app_addr.as_ref().zip(app.args.health.as_ref()) {
-            Some((address, check)) => self.set_task(async move {
-                sleep(delay).await;
-                TaskResult::Probed(match probe::check_forwards(app.args, &app.summaries).await {
-                    Ok(()) => probe::request(address, check, app.args.client_address).await,
-                    Err(why) => Err(why),
-                })
-            }),
-            None => self.wait_for(probe::settle(app.args, &app.summaries)),
-        }
+        let args = self.app.args;
+        self.set_task(async move {
+            sleep(delay).await;
+            TaskResult::Probed(match args.app_addr.as_ref().zip(args.health.as_ref()) {
+                Some((address, check)) => probe::request(address, check, args.client_address).await.map(Some),
+                None => Ok(None),
+            })
+        });
     }
 
     fn exit_reason(&self) -> String {
@@ -343,8 +388,6 @@ impl<'a> Driver<'a> {
     fn record_exit(&mut self, failed: bool) {
         let uptime = self.start.uptime;
         if !failed {
-            let why = if self.start.is_reverted { REVERT_REQUESTED } else { "moved to another node" };
-            self.start.reason.get_or_insert(why.into());
             note!("{} was stopped on this node: {}", self.app.name, self.exit_reason());
         } else if self.start.status.is_none() {
             // Another attempt to take the files over may write much.
@@ -354,19 +397,10 @@ impl<'a> Driver<'a> {
             self.backoff = (2 * last).clamp(MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF);
         }
         let (uptime_ms, reason) = (uptime.as_millis() as u64, self.exit_reason());
-        // A move gives up on an app that doesn't become healthy.
-        let is_at_fault = failed || self.start.was_target && !self.start.is_evicted;
-        let has_failed_to_start = is_at_fault && self.start.status.is_some() && !self.start.was_healthy;
-        self.update_report(|report| {
-            report.has_failed_to_start |= has_failed_to_start;
-            report.record_exit(ExitRecord {
-                time: unix_millis(),
-                uptime_ms,
-                failed,
-                reason,
-                ..ExitRecord::default()
-            })
-        });
+        let is_failed_start = failed && (self.start.status.is_none() || !self.machine.has_passed());
+        let cause = if is_failed_start { ExitCause::FailedStart } else { self.start.cause };
+        let exit = ExitRecord { time: unix_millis(), uptime_ms, failed, cause, reason, remedy: None };
+        self.update_report(|report| report.record_exit(exit));
     }
 
     /// Ends the command with an error.
@@ -442,28 +476,51 @@ impl<'a> Driver<'a> {
     }
 
     fn on_summary(&mut self) {
-        let summary = self.app.summaries.borrow().as_ref().map(|it| (it.placement.clone(), it.lacks_leader));
-        let (placement, lacks_leader) = summary.unwrap_or_default();
-        let Placement { holder, address, target, has_standby, is_early, is_moving_out, is_reverting, .. } =
-            placement.unwrap_or_default();
+        let lacks_leader = self.app.summaries.borrow().as_ref().is_some_and(|summary| summary.lacks_leader);
+        let placement = self.app.placement();
+        let Placement { holder, target, has_standby, has_ready_standby, is_early, .. } = placement;
         self.app.proxy.set_moving(target != Whereabouts::Nowhere);
-        self.start.is_reverted |= is_reverting;
-        self.start.was_target |= target == Whereabouts::Here;
-        if target == Whereabouts::Elsewhere && is_moving_out && self.machine.phase().serves() {
-            self.start.was_target &= self.start.probes.is_broken();
+        let destination = destination_of(&placement);
+        if target == Whereabouts::Elsewhere && self.start.claim.is_some() && self.machine.phase().serves() {
+            let (cause, reason) = why_leave(&placement);
+            (self.start.cause, self.start.reason) = (cause, Some(reason.into()));
         }
         // The claim is vacant only while a standby could have taken it.
         if holder != Whereabouts::Nowhere || lacks_leader || is_early {
             self.held_at = Instant::now();
         }
         if holder == Whereabouts::Elsewhere && self.machine.phase().observes() {
-            self.follow(address);
+            self.follow(placement.address);
             if self.machine.ending().is_none() {
                 notify_standby();
             }
         }
         let is_vacant = self.held_at.elapsed() >= HANDOVER_DELAY;
-        self.step(AppEvent::Observed { holder, is_vacant, target, has_standby });
+        self.step(AppEvent::Observed(AppObservation {
+            holder,
+            is_vacant,
+            destination,
+            has_standby,
+            has_ready_standby,
+        }));
+        if self.machine.phase().stands_by() {
+            self.review_failure(placement.passed);
+        }
+    }
+
+    /// On a standby: ends a failed start and a pin, if a deploy or the app's start elsewhere has outdated them.
+    fn review_failure(&mut self, passed: Option<PassedStart>) {
+        let deploys = self.app.launcher.deployed.borrow().deploys;
+        // The app has passed elsewhere after errors, so they are just how it starts.
+        let was_warming_up =
+            self.app.report.borrow().had_start_errors && passed.as_ref().is_some_and(|it| it.had_errors);
+        if deploys != self.deploys || was_warming_up {
+            self.deploys = deploys;
+            self.step(AppEvent::Retry);
+        }
+        if let Some(passed) = passed {
+            self.app.launcher.record_pass_elsewhere(passed);
+        }
     }
 
     fn end_round(&mut self) {
@@ -492,7 +549,7 @@ impl<'a> Driver<'a> {
                 true
             }
             TaskResult::Prepared(Ok(server)) => {
-                self.start.flush_server = server;
+                self.start.flush_server = server.or(self.start.flush_server.take());
                 true
             }
             TaskResult::Prepared(Err(error)) => {
@@ -512,9 +569,9 @@ impl<'a> Driver<'a> {
         self.step(AppEvent::Finished { is_ok });
     }
 
-    /// Warns for as long as the probes pass only with redirects or client errors, which may come before any of the app's code.
+    /// Gives a hint for as long as the probes pass only with redirects or client errors, which may come before any of the app's code.
     fn record_pass(&mut self, status: u16) {
-        self.start.has_passed = true;
+        self.start.responds = true;
         self.start.has_succeeded |= (200..300).contains(&status);
         let problem = format!("its health check gets only status {status}, which proves little");
         let remedy = "Give --health a URL that responds with 200";
@@ -538,47 +595,66 @@ impl<'a> Driver<'a> {
         is_reading || summary.lacks_leader || summary.placement.as_ref().is_some_and(is_blocked)
     }
 
-    fn on_probe(&mut self, result: Result<u16, HealthError>) {
-        let Some(process) = &self.start.process else { return };
-        let uptime = process.began.elapsed();
+    fn on_probe(&mut self, result: Result<Option<u16>, HealthError>) {
+        if self.start.process.is_none() {
+            return;
+        }
         let has_problem = self.app.report.borrow().files.as_ref().is_some_and(|it| it.problem.is_some());
-        let is_cut_off = has_problem && (self.app.args.listen.is_some() || !self.app.args.forward.is_empty());
-        let result = result.and_then(|status| if is_cut_off { Err(HealthError::Files) } else { Ok(status) });
-        let Err(why) = result.map(|status| self.record_pass(status)) else {
-            // Another program may respond at that address, while the app is about to fail for that reason.
-            if uptime < probe::SETTLE_TIME && probe::is_target(&self.app.summaries) {
-                self.perform(Vec::new());
-                return self.probe(probe::SETTLE_TIME - uptime);
-            }
-            self.start.probes.pass(uptime);
-            self.update_report(|report| report.health_error = None);
+        let has_proxy = self.app.args.listen.is_some() || !self.app.args.forward.is_empty();
+        match result {
+            Ok(Some(_)) if has_problem && has_proxy => self.on_failed_probe(HealthError::Files),
+            Ok(status) => self.on_passed_probe(status),
+            Err(why) => self.on_failed_probe(why),
+        }
+    }
+
+    fn on_passed_probe(&mut self, status: Option<u16>) {
+        if let Some(status) = status {
+            self.record_pass(status);
+        }
+        self.update_report(|report| (report.health_error, report.start_error) = (None, None));
+        let uptime = self.uptime();
+        let has_listened = self.start.process.as_ref().is_some_and(RunningApp::has_listened);
+        if uptime < probe::SETTLE_TIME || !has_listened {
+            self.start.probes = ProbeHistory::default();
+            self.probe(probe::SETTLE_TIME.checked_sub(uptime).unwrap_or(PROBE_INTERVAL));
+            return self.perform(Vec::new());
+        }
+        self.start.probes.pass(uptime);
+        if status.is_some() {
             self.probe(PROBE_INTERVAL);
-            return self.step(AppEvent::Finished { is_ok: true });
-        };
-        self.start.has_passed &= self.machine.phase() != AppPhase::Starting;
-        self.start
-            .probes
-            .record_status(uptime, if let HealthError::Status(status) = why { Some(status) } else { None });
-        let is_excused = self.is_excused();
-        let verdict = self.start.probes.fail(uptime, is_excused);
+        }
+        self.step(AppEvent::Finished { is_ok: true });
+    }
+
+    fn on_failed_probe(&mut self, why: HealthError) {
         let is_starting = self.machine.phase() == AppPhase::Starting;
-        let start_error =
-            (is_starting && self.start.probes.is_broken() && !is_excused).then(|| why.to_string());
-        self.update_report(|report| report.start_error = start_error);
+        if is_starting {
+            self.start.responds = false;
+        }
+        let status = if let HealthError::Status(status) = why { Some(status) } else { None };
+        let (uptime, is_excused) = (self.uptime(), self.is_excused());
+        let verdict = self.start.probes.fail(uptime, status, is_excused);
+        let problem = format!("it fails its health check: {why}");
+        if verdict != ProbeVerdict::Tolerated && self.app.report.borrow().health_error.is_none() {
+            note!("warning: {}: {problem}", self.app.name);
+        }
+        self.update_report(|report| {
+            report.start_error = (verdict == ProbeVerdict::Broken).then(|| why.to_string());
+            report.had_start_errors |= self.start.probes.has_errors();
+            if verdict != ProbeVerdict::Tolerated {
+                report.health_error = Some(problem.clone());
+            }
+        });
         let is_early = is_starting && matches!(why, HealthError::Connect(_));
         self.probe(if is_early { probe::CONNECT_INTERVAL } else { PROBE_INTERVAL });
-        let problem = format!("it fails its health check: {why}");
-        if verdict != ProbeVerdict::Tolerated {
-            if self.app.report.borrow().health_error.is_none() {
-                note!("warning: {}: {problem}", self.app.name);
-            }
-            self.update_report(|report| report.health_error = Some(problem.clone()));
+        match verdict {
+            ProbeVerdict::Broken => self.step(AppEvent::Broken),
+            ProbeVerdict::Unresponsive => self.step(AppEvent::Unresponsive),
+            ProbeVerdict::Tolerated | ProbeVerdict::Failing => {}
         }
-        if verdict == ProbeVerdict::Unresponsive {
-            self.step(AppEvent::Unresponsive);
-            if self.machine.phase() == AppPhase::Stopping {
-                self.start.reason = Some(problem);
-            }
+        if self.machine.phase() == AppPhase::Stopping {
+            self.start.reason = Some(problem);
         }
     }
 
@@ -590,12 +666,13 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn on_exit(&mut self, status: ExitStatus) {
+    fn on_exit(&mut self, status: ExitStatus, has_sidecars: bool) {
         // The exit may have been noticed first.
         self.on_kill();
         let Some(process) = self.start.process.take() else { return };
         (self.start.status, self.start.uptime) = (Some(status), process.began.elapsed());
         self.start.unproven = None;
+        self.exits += 1;
         self.update_report(|report| {
             (report.since, report.health_error, report.start_error) = (None, None, None)
         });
@@ -614,12 +691,36 @@ impl<'a> Driver<'a> {
         }
         self.step(AppEvent::Exited(match process.stop_request() {
             Some(signal) => AppExit::Stopped(ending_of(signal)),
-            None => AppExit::Ended { is_success: status.success(), is_looping, is_server },
+            None => AppExit::Ended { is_success: status.success(), is_looping, is_server, has_sidecars },
         }));
         if let Some(ending) = self.machine.ending() {
             // An unresponsive app may exit with 0 at SIGTERM.
             self.code = Some(exit_code(status).max((ending == Ending::Failed).into()));
         }
+    }
+}
+
+fn destination_of(placement: &Placement) -> AppDestination {
+    let is_planned = placement.is_moving_out || placement.is_reverting || placement.evacuation.is_some();
+    match placement.target {
+        Whereabouts::Nowhere => AppDestination::Anywhere,
+        Whereabouts::Here => AppDestination::Here,
+        // A leader of 0.4.0 names neither the holder nor a move's direction.
+        Whereabouts::Elsewhere if is_planned || placement.holder_id.is_none() => AppDestination::Elsewhere,
+        Whereabouts::Elsewhere => AppDestination::Back,
+    }
+}
+
+/// Why an app has to leave this node.
+fn why_leave(placement: &Placement) -> (ExitCause, &'static str) {
+    match placement.evacuation {
+        _ if placement.is_reverting => (ExitCause::Revert, REVERT_REQUESTED),
+        Some(ExitCause::DiskFull) => (ExitCause::DiskFull, "its node's disk is full"),
+        Some(cause) => (cause, "its node is stopping"),
+        None if destination_of(placement) == AppDestination::Back => {
+            (ExitCause::Other, "the move has failed")
+        }
+        None => (ExitCause::Other, "moved to another node"),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Starts the app's process, with the extension's hooks or a supervisor.
 
-use super::deployment::{self, Deployment};
+use super::deployment::{self, Deployment, DeploymentState};
 use super::diagnosis::{Diagnosis, ExpectedSetup};
 use super::hooks::{self, WriteMode};
 use crate::cluster::identity;
@@ -10,6 +10,8 @@ use crate::faults::{self, RaisedFault};
 use crate::system::env_file;
 use crate::system::parent::PARENT_PID_VARIABLE;
 use anyhow::Context as _;
+use quire_node_apps::PassedStart;
+use quire_node_apps::release::StartOrigin;
 use quire_node_core::faults::FaultCause;
 use quire_node_engine::config::Config;
 use quire_node_engine::db::sql;
@@ -37,6 +39,7 @@ pub(crate) struct Launcher<'a> {
     /// How the app's writes reach the node.
     write_mode: WriteMode,
     deployment: Arc<Mutex<Deployment>>,
+    pub(super) deployed: watch::Receiver<DeploymentState>,
     environment: Vec<(&'static str, OsString)>,
     directory: Option<Arc<AppDirectory>>,
     expectation: ExpectedSetup,
@@ -74,6 +77,7 @@ impl<'a> Launcher<'a> {
         let own = names.map(|name| databases.join(format!("{name}.db"))).collect();
         let environment = hooks::variables(&extension);
         let deployment = Arc::new(Mutex::new(Deployment::new(args, &config.data_dir)));
+        let deployed = lock(&deployment).state.subscribe();
         tokio::spawn(deployment::follow_releases(Arc::downgrade(&deployment)));
         let shown = program.display();
         let remedy = match write_mode {
@@ -98,6 +102,7 @@ impl<'a> Launcher<'a> {
             program,
             write_mode,
             deployment,
+            deployed,
             environment,
             directory,
             expectation,
@@ -116,9 +121,15 @@ impl<'a> Launcher<'a> {
     }
 
     /// Before a start: see [`Deployment::refresh`].
-    pub(crate) async fn refresh(&self, is_move: bool) -> anyhow::Result<()> {
+    pub(crate) async fn refresh(&self, origin: StartOrigin) -> anyhow::Result<()> {
         let deployment = self.deployment.clone();
-        spawn_blocking(move || lock(&deployment).refresh(is_move)).await?
+        spawn_blocking(move || lock(&deployment).refresh(origin)).await?
+    }
+
+    /// Calls [`Deployment::record_pass_elsewhere`] in the background.
+    pub(crate) fn record_pass_elsewhere(&self, passed: PassedStart) {
+        let deployment = self.deployment.clone();
+        spawn_blocking(move || lock(&deployment).record_pass_elsewhere(&passed));
     }
 
     /// Waits until the links of `--dir` match the catalog: another machine may have changed it just before the app moved
@@ -147,8 +158,8 @@ impl<'a> Launcher<'a> {
         refusal: Weak<Mutex<Option<RaisedFault>>>,
     ) -> anyhow::Result<Child> {
         let mut command = Command::new("/proc/self/exe");
-        command.args(["exec-app", "--"]).args(&self.args.app);
-        let changes = lock(&self.deployment).begin_run();
+        let (words, changes) = lock(&self.deployment).begin_run();
+        command.args(["exec-app", "--"]).args(words);
         for (name, value) in &changes {
             command.env_remove(name).envs(value.as_ref().map(|value| (name, value)));
         }

@@ -8,7 +8,7 @@
 //! | `child`, `group`, `signals` | one run of the app |
 //! | `state`, `orphans` | why a run ends, and the processes that the app leaves behind |
 //! | `launcher`, `diagnosis` | start the app, and explain why it can't write |
-//! | `deployment` | the working directory and the environment of each start |
+//! | `deployment`, `pin` | the working directory and the environment of each start |
 //! | `hooks` | makes the app's runtime load the extension, or decides that the app needs a supervisor |
 
 pub(crate) mod app;
@@ -20,6 +20,7 @@ mod group;
 pub(crate) mod hooks;
 pub(crate) mod launcher;
 mod orphans;
+mod pin;
 mod probe;
 mod role_hooks;
 pub(crate) mod sidecar;

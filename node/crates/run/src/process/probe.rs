@@ -1,21 +1,21 @@
 //! Asks the app whether it works.
 
 use crate::cluster::forward::{MOVE_TIMEOUT, proxy_header};
-use crate::cluster::report::SummaryReceiver;
 use crate::config::{ClientAddress, HealthCheck, RunConfig};
 use crate::faults;
 use crate::system::procfs;
-use quire_node_apps::Whereabouts;
-use quire_node_apps::health::{PROBE_INTERVAL, PROBE_TIMEOUT};
+use quire_node_apps::health::{PROBE_INTERVAL, PROBE_TIMEOUT, START_TIMEOUT};
 use quire_node_core::faults::FaultCause;
 use std::io;
 use std::net::Ipv6Addr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-/// Without `--health`, an app counts as started after this long. A move never ends sooner.
+/// No start passes sooner. Another program may respond at the app's address, while the app is about to fail for that reason.
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// The delay between attempts while the app doesn't listen yet.
 pub(super) const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
@@ -94,48 +94,28 @@ async fn read_status(response: impl AsyncBufRead + Unpin) -> Result<u16, HealthE
     }
 }
 
-/// Whether a move takes the app to this node.
-pub(super) fn is_target(summaries: &SummaryReceiver) -> bool {
-    let summary = summaries.borrow();
-    summary.as_ref().and_then(|it| it.placement.as_ref()).is_some_and(|it| it.target == Whereabouts::Here)
+/// The addresses at which the app has to listen, apart from that of `--health`, each with its flag.
+pub(super) fn listeners(args: &RunConfig) -> Vec<(&'static str, String)> {
+    let main = args.app_addr.clone().filter(|_| args.health.is_none()).map(|address| ("--app-addr", address));
+    let forwards = args.forward.iter().map(|route| ("the --forward target", route.app.clone()));
+    main.into_iter().chain(forwards).collect()
 }
 
-/// Stands in for a probe without `--health`. Only a move waits for that, so only then does the app get a connection.
-pub(super) async fn settle(args: &RunConfig, summaries: &SummaryReceiver) {
-    sleep(SETTLE_TIME).await;
-    while let Some(address) = args.app_addr.as_ref().filter(|_| is_target(summaries))
-        && TcpStream::connect(address).await.is_err()
-    {
-        sleep(CONNECT_INTERVAL).await;
-    }
-    while check_forwards(args, summaries).await.is_err() {
-        sleep(LISTENER_POLL_INTERVAL).await;
-    }
-}
-
-/// During a move, fails until the app also listens at the targets of `--forward`.
-pub(super) async fn check_forwards(args: &RunConfig, summaries: &SummaryReceiver) -> Result<(), HealthError> {
-    for route in &args.forward {
-        if is_target(summaries) && !is_listening(&route.app, &mut false).await {
-            return Err(HealthError::Connect(io::Error::other(format!("nothing listens at {}", route.app))));
-        }
-    }
-    Ok(())
-}
-
-/// Reports an app that doesn't listen at this address, until the future is dropped. That fails the status once the proxy
-/// has begun to refuse clients.
-pub(super) async fn watch_listener(flag: &'static str, address: String) {
+/// Reports an app that doesn't listen at this address, until the future is dropped. That fails the status once the start has
+/// timed out, and later once the proxy has begun to refuse clients.
+pub(super) async fn watch_listener(flag: &'static str, address: String, has_listened: Arc<AtomicBool>) {
     let problem = format!("nothing listens at {flag} {address}");
     let remedy = "Check the app's output, and the address that it uses";
-    let mut is_dual_stack = false;
+    let (mut is_dual_stack, mut limit) = (false, START_TIMEOUT);
     loop {
         let listens = async {
             while !is_listening(&address, &mut is_dual_stack).await {
                 sleep(LISTENER_POLL_INTERVAL).await;
             }
         };
-        faults::while_waiting(FaultCause::AppNotListening, &problem, remedy, MOVE_TIMEOUT, listens).await;
+        faults::while_waiting(FaultCause::AppNotListening, &problem, remedy, limit, listens).await;
+        has_listened.store(true, Relaxed);
+        limit = MOVE_TIMEOUT;
         sleep(PROBE_INTERVAL).await;
     }
 }

@@ -20,7 +20,8 @@ use crate::ignore;
 use crate::system::systemd::Relay;
 use anyhow::{Context as _, anyhow, bail};
 use nix::sys::signal::Signal;
-use quire_node_apps::heartbeat::{AppHeartbeat, AppPaths};
+use quire_node_apps::heartbeat::{AppHeartbeat, AppPaths, PrimaryState};
+use quire_node_apps::release::StartOrigin;
 use quire_node_apps::{AppPhase, Ending, ExitRecord, RunReport, Whereabouts, printable};
 use quire_node_engine::config::Config;
 use quire_node_engine::runtime::clock::unix_millis;
@@ -36,6 +37,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// How long a job waits for an app that runs nowhere. That covers a failover.
 const JOB_TIMEOUT: Duration = Duration::from_secs(15);
+/// The delay before a worker that has exited with 0 starts again.
+const RESPAWN_DELAY: Duration = Duration::from_secs(1);
 
 /// What the primary's flags give its sidecars.
 pub(super) fn paths_of(args: &RunConfig) -> Option<AppPaths> {
@@ -62,6 +65,19 @@ struct Sidecar<'a> {
     report: watch::Sender<RunReport>,
     /// The variable through which the process notifies a service manager.
     relay: Option<(&'static str, OsString)>,
+}
+
+/// The run of the app that a process belongs to.
+#[derive(Clone, Copy, PartialEq)]
+struct PrimaryRun {
+    claim: u64,
+    exits: u64,
+}
+
+impl PrimaryRun {
+    fn of(heartbeat: &AppHeartbeat) -> Option<PrimaryRun> {
+        Some(PrimaryRun { claim: heartbeat.running_claim()?, exits: heartbeat.primary.as_ref()?.exits })
+    }
 }
 
 /// How one run of the process has ended.
@@ -124,9 +140,9 @@ impl Sidecar<'_> {
                 signal = signals.next_stop() => return Ok((ending_of(signal), 128 + signal as u8)),
                 joined = async { sleep(backoff).await; self.join().await } => joined?,
             };
-            let Some((claim, paths)) = joined else { return Ok((Ending::Retired, 0)) };
+            let Some((run, paths)) = joined else { return Ok((Ending::Retired, 0)) };
             let began = Instant::now();
-            let exit = self.run_process(claim, paths, signals).await;
+            let exit = self.run_process(run, paths, signals).await;
             self.heartbeats.update(|next| next.claim = None);
             let (failed, reason) = match exit {
                 Ok(SidecarExit { status, signal: Some(signal), interruption }) => {
@@ -139,10 +155,12 @@ impl Sidecar<'_> {
                 Ok(SidecarExit { interruption: Some(why), .. }) => {
                     bail!("the job may be incomplete: {}", printable(&why))
                 }
-                // Many workers exit with 0 after some work, to be started afresh.
-                Ok(SidecarExit { status, .. }) if is_worker => {
-                    (!status.success() || began.elapsed() < BACKOFF_RESET_UPTIME, status.to_string())
+                // Many workers exit with 0 after some work, to be started afresh. They count as running meanwhile.
+                Ok(SidecarExit { status, .. }) if is_worker && status.success() => {
+                    backoff = RESPAWN_DELAY;
+                    continue;
                 }
+                Ok(SidecarExit { status, .. }) if is_worker => (true, status.to_string()),
                 Ok(SidecarExit { status, .. }) if status.success() => return Ok((Ending::Retired, 0)),
                 Ok(SidecarExit { status, .. }) => {
                     self.record_exit(began.elapsed(), true, status.to_string());
@@ -178,36 +196,43 @@ impl Sidecar<'_> {
         });
     }
 
-    /// Waits until the primary admits this command. Returns the claim and the paths; `None` if a job is skipped.
-    async fn join(&self) -> anyhow::Result<Option<(u64, AppPaths)>> {
+    /// Waits until the primary admits this command. Returns its run and its paths; `None` if a job is skipped.
+    async fn join(&self) -> anyhow::Result<Option<(PrimaryRun, AppPaths)>> {
         let (heartbeats, is_worker) = (&self.heartbeats, self.args.restart);
-        self.report.send_modify(|report| report.phase = Some(AppPhase::Standby));
         let admitted = async {
             loop {
                 let offer = |state: &HeartbeatState| {
                     primary(state).filter(|_| state.sent.claim.is_none())?.admits(is_worker)
                 };
-                let claim = heartbeats.wait_for(offer).await;
+                let claim = match offer(&heartbeats.state()) {
+                    Some(claim) => claim,
+                    None => {
+                        self.report.send_modify(|report| {
+                            (report.since, report.phase) = (None, Some(AppPhase::Standby))
+                        });
+                        heartbeats.wait_for(offer).await
+                    }
+                };
                 heartbeats.update(|next| (next.claim, next.locates) = (Some(claim), false));
                 let state = heartbeats
                     .wait_for(|state| (state.sent.claim == Some(claim)).then(|| state.clone()))
                     .await;
                 match primary(&state).filter(|it| it.admits(is_worker) == Some(claim) && !state.is_lost) {
-                    Some(primary) => break (claim, primary.primary.clone().and_then(|it| it.paths)),
+                    Some(primary) => break (claim, primary.primary.clone().unwrap_or_default()),
                     None => heartbeats.update(|next| (next.claim, next.locates) = (None, !is_worker)),
                 }
                 sleep(MIN_RESTART_BACKOFF).await;
             }
         };
         heartbeats.update(|next| next.locates = true);
-        let (claim, paths) = tokio::select! {
+        let (claim, PrimaryState { paths, exits, .. }) = tokio::select! {
             biased;
             admitted = admitted => admitted,
             skipped = self.explain_wait() => return skipped.map(|()| None),
         };
         let paths = paths
             .with_context(|| format!("the paths of {} are too many for --with, or aren't UTF-8", self.app))?;
-        Ok(Some((claim, paths)))
+        Ok(Some((PrimaryRun { claim, exits }, paths)))
     }
 
     /// Says why the process doesn't start. Returns only for a job: it is skipped, or fails.
@@ -264,12 +289,12 @@ impl Sidecar<'_> {
     /// Runs the process until it ends or the app leaves, and has its files stored.
     async fn run_process(
         &self,
-        claim: u64,
+        run: PrimaryRun,
         paths: AppPaths,
         signals: &mut Signals,
     ) -> anyhow::Result<SidecarExit> {
-        let data_dir = &self.config.data_dir;
-        Deployment::new(self.args, data_dir).refresh(false)?;
+        let (claim, data_dir) = (run.claim, &self.config.data_dir);
+        Deployment::new(self.args, data_dir).refresh(StartOrigin::Other)?;
         let args = &RunConfig {
             db: deployment::link_releases(&paths)?,
             dir: paths
@@ -291,15 +316,15 @@ impl Sidecar<'_> {
             .map(|root| AppDirectory::new(root, args, data_dir).map(Arc::new))
             .transpose()?;
         let mut launcher = Launcher::new(args, self.config, program, write_mode, directory)?;
-        launcher.refresh(false).await?;
+        launcher.refresh(StartOrigin::Other).await?;
         self.relay.iter().for_each(|variable| launcher.set_variable(variable.clone()));
         tokio::select! {
             biased;
-            why = self.wait_evicted(claim) => bail!(why),
+            why = self.wait_evicted(run) => bail!(why),
             () = launcher.refresh_links() => {}
         }
         let monitor = FileMonitor::new(args, data_dir, launcher.unpacked())?;
-        let mut exit = monitor.observe(&self.report, self.drive(claim, args, &launcher, signals)).await?;
+        let mut exit = monitor.observe(&self.report, self.drive(run, args, &launcher, signals)).await?;
         if !args.files.is_empty() {
             let flush = AppHeartbeat {
                 app: self.app.to_owned(),
@@ -320,10 +345,9 @@ impl Sidecar<'_> {
     }
 
     /// Returns once the process must end, with the reason. Cancel safe.
-    async fn wait_evicted(&self, claim: u64) -> String {
-        let is_over = |state: &HeartbeatState| {
-            state.is_lost || primary(state).and_then(AppHeartbeat::running_claim) != Some(claim)
-        };
+    async fn wait_evicted(&self, run: PrimaryRun) -> String {
+        let is_over =
+            |state: &HeartbeatState| state.is_lost || primary(state).and_then(PrimaryRun::of) != Some(run);
         self.heartbeats
             .wait_for(|state| is_over(state).then(|| format!("{} has stopped on this machine", self.app)))
             .await
@@ -331,21 +355,21 @@ impl Sidecar<'_> {
 
     async fn drive(
         &self,
-        claim: u64,
+        run: PrimaryRun,
         args: &RunConfig,
         launcher: &Launcher<'_>,
         signals: &mut Signals,
     ) -> anyhow::Result<SidecarExit> {
         let mut kills = launcher.kill_reason.subscribe();
-        let mut process = RunningApp::spawn(args, launcher, Some(claim))?;
+        let mut process = RunningApp::spawn(args, launcher, Some(run.claim))?;
         self.report.send_modify(|report| {
-            (report.since, report.phase) = (Some(unix_millis()), Some(AppPhase::Healthy))
+            (report.since, report.phase) = (report.since.or(Some(unix_millis())), Some(AppPhase::Healthy))
         });
         let (mut signal, mut interruption, mut is_lost) = (None, None, false);
         loop {
             let interrupted = async {
                 tokio::select! {
-                    why = self.wait_evicted(claim) => Some(why),
+                    why = self.wait_evicted(run) => Some(why),
                     Ok(why) = kills.wait_for(Option::is_some) => why.clone(),
                 }
             };
@@ -366,7 +390,7 @@ impl Sidecar<'_> {
                         process.terminate();
                     }
                 }
-                () = self.heartbeats.wait_lost(claim), if !is_lost => {
+                () = self.heartbeats.wait_lost(run.claim), if !is_lost => {
                     is_lost = true;
                     process.kill_at = self.heartbeats.state().kill_at;
                 }

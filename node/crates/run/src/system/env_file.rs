@@ -2,6 +2,7 @@
 //! starts. So what has changed in them since then is applied to each start.
 
 use anyhow::bail;
+use quire_node_apps::release::AppVariables;
 use quire_node_util::files::is_absent;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -16,15 +17,19 @@ pub(crate) type VariableChanges = BTreeMap<String, Option<String>>;
 /// The files at one moment.
 #[derive(Default)]
 pub(crate) struct EnvFiles {
-    variables: BTreeMap<String, String>,
+    pub variables: AppVariables,
     /// The files that only systemd may read, with their inode and modification time.
     unreadable: BTreeMap<PathBuf, Option<(u64, i64, i64)>>,
+}
+
+pub(crate) fn paths() -> Vec<PathBuf> {
+    std::env::var_os(VARIABLE).iter().flat_map(std::env::split_paths).collect()
 }
 
 impl EnvFiles {
     pub(crate) fn read() -> EnvFiles {
         let mut files = EnvFiles::default();
-        for path in std::env::var_os(VARIABLE).iter().flat_map(std::env::split_paths) {
+        for path in paths() {
             match std::fs::read(&path) {
                 Ok(text) => files.variables.extend(parse(&String::from_utf8_lossy(&text))),
                 Err(error) if is_absent(&error) => {}
@@ -37,19 +42,21 @@ impl EnvFiles {
         files
     }
 
-    /// What has changed since this was read. Fails if that can't be told.
-    pub(crate) fn changes(&self) -> anyhow::Result<VariableChanges> {
+    /// The variables as they are now. Fails if a file has changed that can't be read.
+    pub(crate) fn read_again(&self) -> anyhow::Result<AppVariables> {
         let now = EnvFiles::read();
         let mut unreadable = self.unreadable.keys().chain(now.unreadable.keys());
         if let Some(path) = unreadable.find(|it| self.unreadable.get(*it) != now.unreadable.get(*it)) {
-            bail!(
-                "{} has changed, but the app's user couldn't read it. Restart this service",
-                path.display()
-            );
+            bail!("{} has changed, but the app's user couldn't read it", path.display());
         }
-        let names = self.variables.keys().chain(now.variables.keys());
-        let changed = names.filter(|name| self.variables.get(*name) != now.variables.get(*name));
-        Ok(changed.map(|name| (name.clone(), now.variables.get(name).cloned())).collect())
+        Ok(now.variables)
+    }
+
+    /// The changes that lead from these files to other variables.
+    pub(crate) fn changes_to(&self, variables: &AppVariables) -> VariableChanges {
+        let names = self.variables.keys().chain(variables.keys());
+        let changed = names.filter(|name| self.variables.get(*name) != variables.get(*name));
+        changed.map(|name| (name.clone(), variables.get(name).cloned())).collect()
     }
 }
 

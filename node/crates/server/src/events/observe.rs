@@ -198,7 +198,8 @@ impl Observer<'_> {
         if app.state == AppState::CrashLooping && !left.is_some_and(|(_, from, _)| self.is_down(from)) {
             return Some(NewEvent::new(EventKind::Other, subject, format!("{node} {since} hidden")));
         }
-        let (to, state) = (self.label(node), format!("{node} {since}"));
+        let release = app.releases.get(node).map(|name| format!(" (release {name})")).unwrap_or_default();
+        let (to, state) = (self.label(node) + &release, format!("{node} {since}"));
         let Some((start, from, last)) = left else {
             let event = NewEvent::new(EventKind::AppStart, subject, state);
             return Some(event.saying(format!("app {name} has started on node {to}")).at(since));

@@ -17,7 +17,8 @@ use futures_util::future::join_all;
 use quire_node_apps::health::TRANSACTION_TIMEOUT;
 use quire_node_apps::record::{AppRecord, MoveStage};
 use quire_node_apps::{
-    AppStatus, Ending, NameCheck, NodeApps, Placement, RunReport, Whereabouts, uses_database,
+    AppPhase, AppStatus, Ending, NameCheck, NodeApps, PassedStart, Placement, RunReport, Whereabouts,
+    uses_database,
 };
 use quire_node_core::command::Command;
 use quire_node_core::settings::{APP_KEY_PREFIX, SettingChange};
@@ -95,10 +96,11 @@ pub(super) async fn handle(
                 is_blocked: !writers.is_empty(),
                 overdue_writer: overdue.map(|writer| writer.pid),
                 holder_id,
-                has_ready_standby: table.has_ready_standby(app, now),
+                has_ready_standby: table.has_ready_standby(app, from, now),
                 is_early,
                 is_reverting: record.revert.is_some(),
                 is_moving_out: record.last_move.is_some_and(|last| last.stage == MoveStage::Out),
+                ..Placement::default()
             }))
         }
         AppRequest::Move { id, to, timeout_ms, fails_fast } => {
@@ -208,10 +210,27 @@ pub(crate) async fn locate(node: &Arc<Node>, run: &RunReport) -> Result<Option<P
     let locate = AppRequest::Locate { ended_claim: run.ended_claim, data: run.data.clone() };
     let limit = request_timeout(node, node.raft_status().leader);
     match attempt(node, &request(node, &run.app, locate), limit, limit).await {
-        PeerResponse::Placement(placement) => Ok(Some(placement)),
+        PeerResponse::Placement(mut placement) => {
+            if run.is_pinned || run.has_failed_to_start && run.had_start_errors {
+                placement.passed = passed_elsewhere(node, &run.app, &placement).await;
+            }
+            Ok(Some(placement))
+        }
         PeerResponse::Refused(_) => Ok(None),
         other => Err(LeaderError::Unavailable(format!("{other:?}"))),
     }
+}
+
+/// See [`Placement::passed`].
+async fn passed_elsewhere(node: &Arc<Node>, app: &str, placement: &Placement) -> Option<PassedStart> {
+    let holder = placement.holder_id.filter(|id| *id != node.id())?;
+    // The move may still go back.
+    if placement.target != Whereabouts::Nowhere {
+        return None;
+    }
+    let run = moves::command_on(node, holder, app).await?;
+    let has_passed = run.phase == Some(AppPhase::Healthy) && !run.is_pinned;
+    has_passed.then_some(PassedStart { release: run.release, had_errors: run.had_start_errors })
 }
 
 /// Where an app runs, if the leader says so in one attempt.

@@ -11,6 +11,7 @@ use crate::runtime::clock;
 use futures_util::future::join_all;
 use quire_node_apps::RunReport;
 use quire_node_apps::record::{AppMove, AppRecord, MoveEnd, MoveStage};
+use quire_node_core::faults::FaultCause;
 use quire_raft::NodeId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,19 +28,24 @@ const GONE_TIMEOUT: Duration = Duration::from_secs(5);
 const OUTCOME_MARGIN: Duration = Duration::from_secs(120);
 
 /// A member's command for a `--single` app; the active one if there are several.
-async fn command_on(node: &Arc<Node>, id: NodeId, app: &str) -> Option<RunReport> {
+pub(super) async fn command_on(node: &Arc<Node>, id: NodeId, app: &str) -> Option<RunReport> {
     let runs = fetch(node, id).await?.runs.into_iter();
     runs.filter(|run| run.single && run.app == app && !run.is_silent).max_by_key(|run| run.since)
 }
 
-/// Why a member's command can't take an app over.
-fn obstacle(run: Option<&RunReport>, source: &RunReport) -> Option<String> {
+/// Why a member's command can't take an app over. An app that returns to it needs only the release that it had there.
+fn obstacle(run: Option<&RunReport>, source: &RunReport, is_return: bool) -> Option<String> {
     let Some(run) = run else { return Some("no `quire run` stands by there".into()) };
-    match run.version {
-        None => Some("its node or its `quire run` is of an earlier version".into()),
-        Some(_) if run.is_ready_standby(&source.data) => None,
-        Some(_) => run.obstacle(&source.data).or(Some("its `quire run` is starting or stopping".into())),
+    if run.version.is_none() {
+        return Some("its node or its `quire run` is of an earlier version".into());
     }
+    if !run.is_ready_standby(&source.data) {
+        return run.obstacle(&source.data).or(Some("its `quire run` is starting or stopping".into()));
+    }
+    if is_return {
+        return None;
+    }
+    run.fault(FaultCause::StartOutdated).map(ToString::to_string)
 }
 
 /// On the leader: records a move. Obstacles count as temporary, so that the caller tries again for some seconds.
@@ -83,7 +89,8 @@ pub(super) async fn begin(
     let mut ranked = Vec::from_iter(candidates.iter().zip(&runs));
     ranked.sort_by_key(|(_, run)| run.as_ref().is_some_and(|run| run.has_failed_to_start));
     for (&id, run) in ranked {
-        match obstacle(run.as_ref(), source).filter(|_| id != from) {
+        let is_return = origin.is_some_and(|end| end.node == id);
+        match obstacle(run.as_ref(), source, is_return).filter(|_| id != from) {
             Some(why) => obstacles.push(format!("node {}: {why}", node.label(id))),
             None => chosen = chosen.or(run.as_ref().map(|run| MoveEnd { node: id, failures: run.failures })),
         }

@@ -1,0 +1,230 @@
+//! One rule judges each start, whether a move, a failover or a restart has caused it.
+
+use super::deploys::under_load;
+use super::*;
+use std::os::unix::fs::symlink;
+
+/// Has a command start behind the link `current`, with the variables of the file `env`.
+const IN_RELEASE: &str = r#"set -a; QUIRE_ENV_FILES=$PWD/env; . ./env; cd current; exec "$0" "$@""#;
+/// A worker that records its release and its variable.
+const WORKER: &str = r#"echo "$(basename "$(pwd -P)") $COLOR" >../worker; exec sleep 600"#;
+
+impl Site {
+    /// Switches a node's link to a release that has these files.
+    fn switch(&self, node: u64, release: &str, files: &[&str]) {
+        fs::create_dir_all(self.file(node, release)).unwrap();
+        files.iter().for_each(|file| fs::write(self.file(node, release).join(file), "").unwrap());
+        symlink(release, self.file(node, "next")).unwrap();
+        fs::rename(self.file(node, "next"), self.file(node, "current")).unwrap();
+    }
+
+    fn spawn_in_release(&self, node: u64, flags: &[&str], app: &[&str]) -> Standby {
+        let mut command = Command::new("sh");
+        command.args(["-c", IN_RELEASE]).arg(&programs().quire);
+        Standby::with_command(command, self.test.node(node), flags, app)
+    }
+
+    /// Starts `web`, whose command names the link again.
+    fn start_release(&mut self, node: u64) {
+        let (listen, address) = (self.listen(node), format!("{}:{}", self.ip, 8000 + node));
+        let flags =
+            format!("--single=web --restart --db app.db --health / --listen {listen} --app-addr {address}");
+        let (script, link) = (ProgramGroup("apps").source("python/web.py"), self.file(node, "current"));
+        let [script, link] = [&script, &link].map(|path| path.to_str().unwrap());
+        let app = ["env", "-C", link, "/usr/bin/python3", script, &node.to_string(), &address];
+        self.commands.insert(node, self.spawn_in_release(node, &Vec::from_iter(flags.split(' ')), &app));
+    }
+
+    /// Two nodes with the release `v1` of `web`, which runs on the first.
+    fn with_releases() -> Site {
+        let mut site = Site::new(2);
+        for node in [1, 2] {
+            site.switch(node, "v1", &[]);
+            fs::write(site.file(node, "env"), "COLOR=red").unwrap();
+            site.start_release(node);
+            site.expect("ok", "", json!({ "node": "1" }));
+        }
+        site.expect("ok", "", json!({ "ready": ["2"] }));
+        site
+    }
+
+    fn wait_text(&self, node: u64, file: &str, text: &str) {
+        self.wait(text, || fs::read_to_string(self.file(node, file)).is_ok_and(|found| found.trim() == text));
+    }
+
+    fn starts_on(&self, node: u64) -> usize {
+        self.commands[&node].stderr_text().matches("web.py has started").count()
+    }
+
+    /// Stops the first node's command while the second is the only standby, and then starts it again.
+    fn hand_over_to_second(&mut self) {
+        fs::write(self.file(2, "slow"), "").unwrap();
+        self.end(3, Signal::SIGINT);
+        self.end(1, Signal::SIGTERM);
+        self.wait("the start", || self.starts_on(2) == 1);
+        self.start_web(1, &[]);
+        self.expect("warning", "", json!({ "node": "2", "ready": ["1"] }));
+        fs::remove_file(self.file(2, "slow")).unwrap();
+    }
+}
+
+/// Regression: the origin started the broken release, too.
+#[test]
+fn a_failed_move_returns_to_its_release_and_variables() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::with_releases();
+    let _worker = site.spawn_in_release(1, &["--with", "web", "--restart"], &["sh", "-c", WORKER]);
+    site.wait_text(1, "worker", "v1 red");
+    fs::remove_file(site.file(1, "worker")).unwrap();
+    under_load(&mut site, |site| {
+        for node in [1, 2] {
+            fs::write(site.file(node, "env"), "COLOR=blue").unwrap();
+            site.switch(node, "v2", &["sick"]);
+        }
+        assert!(quire_fails(&site.app_command(&["move", "web"])).contains("status 500"));
+    });
+    site.wait_text(1, "worker", "v1 red");
+    site.expect(
+        "degraded",
+        "no standby left",
+        json!({ "state": "running", "releases": { "1": "v1", "2": "v2" } }),
+    );
+
+    // The pin outlasts its command, and the next deploy makes the standby ready again.
+    site.end(1, Signal::SIGTERM);
+    site.start_release(1);
+    site.expect("degraded", "no standby left", json!({ "state": "running", "node": "1" }));
+    site.switch(2, "v3", &[]);
+    site.expect("warning", "it keeps release v1 instead of v2", json!({ "ready": ["2"] }));
+    site.switch(1, "v3", &[]);
+    site.expect_hint("release v1 on node 1, v3 on node 2", true);
+}
+
+#[test]
+fn a_pin_ends_once_its_release_has_passed_elsewhere() {
+    if !have_app() {
+        return;
+    }
+    let site = Site::with_releases();
+    site.switch(1, "v2", &[]);
+    site.switch(2, "v2", &["broken"]);
+    assert!(quire_fails(&site.app_command(&["move", "web"])).contains("exit status: 3"));
+    site.expect("degraded", "", json!({ "state": "running", "releases": { "1": "v1", "2": "v2" } }));
+    fs::remove_file(site.file(2, "v2/broken")).unwrap();
+    quire_json(&site.app_command(&["move", "web"]));
+    site.expect("ok", "", json!({ "node": "2", "releases": { "1": "v2", "2": "v2" } }));
+    let events =
+        || String::from_utf8(quire(&["events", "--http-addr", &site.test.node(1).http]).stdout).unwrap();
+    site.wait("the event", || events().contains("to node 2 (release v2)"));
+}
+
+/// Regression: the app was stopped first, and then its own machine refused it, too.
+#[test]
+fn a_move_into_an_unusable_release_is_refused_while_the_app_runs_on() {
+    if !have_app() {
+        return;
+    }
+    let site = Site::with_releases();
+    let before = site.responder();
+    [1, 2].into_iter().for_each(|node| site.switch(node, "v2", &["app.db"]));
+    site.expect_hint("on node 2: the app can't start in the present", true);
+    let error = quire_fails(&site.app_command(&["move", "web"]));
+    assert!(error.contains("can't move") && error.contains("isn't the replicated database"), "{error}");
+    assert_eq!(site.responder(), before);
+}
+
+/// Regression: after a reboot, the app stayed on a standby that responded with 500.
+#[test]
+fn a_failed_start_goes_to_a_ready_standby() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::with_web();
+    fs::write(site.file(2, "sick"), "").unwrap();
+    site.hand_over_to_second();
+    site.expect("degraded", "has failed to start on node 2", json!({ "state": "running", "node": "1" }));
+    assert_eq!(site.starts_on(2), 1);
+}
+
+#[test]
+fn an_app_that_always_begins_with_errors_serves_and_keeps_its_standbys() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::with_web();
+    [1, 2].into_iter().for_each(|node| fs::write(site.file(node, "sick"), "").unwrap());
+    site.hand_over_to_second();
+    let app = site.expect(
+        "degraded",
+        "status 500",
+        json!({ "state": "unhealthy", "node": "1", "failed_starts": ["2"] }),
+    );
+    fs::remove_file(site.file(1, "sick")).unwrap();
+    site.expect("ok", "", json!({ "since": app["since"], "ready": ["2"] }));
+}
+
+/// Regression: the app was down until the worker had finished its task.
+#[test]
+fn a_restart_in_place_does_not_wait_for_a_worker() {
+    const BUSY: &str = "trap 'touch stopping' TERM; echo run >>runs; until test -e finish; do sleep 0.1; done; rm finish
+        echo done >data/result; /usr/bin/sqlite3 -cmd '.timeout 60000' app.db 'CREATE TABLE t(n)'; echo $? >committed";
+    let mut site = Site::new(2);
+    let flags = ["--single=shop", "--restart", "--db", "app.db", "--files", "data"];
+    site.start(
+        1,
+        &flags,
+        &["sh", "-c", "echo start >>starts; until rm crash 2>&-; do sleep 0.1; done; exit 1"],
+    );
+    let _worker =
+        site.spawn(1, &["--with", "shop", "--restart", "--stop-timeout", "600"], &["sh", "-c", BUSY]);
+    site.wait_text(1, "runs", "run");
+    site.wait_metric("quire_app_running{app=\"shop.worker\"} 1");
+    fs::write(site.file(1, "crash"), "").unwrap();
+    site.wait_text(1, "starts", "start\nstart");
+
+    // The worker finishes its task under the same claim, and is then restarted, too.
+    site.wait("SIGTERM", || site.file(1, "stopping").exists());
+    fs::write(site.file(1, "finish"), "").unwrap();
+    site.wait_text(1, "committed", "0");
+    site.wait_text(1, "runs", "run\nrun");
+    site.start(2, &flags, IDLE);
+    site.wait_text(2, "data/result", "done");
+}
+
+/// Regression: it was crash-looping, and its backlog waited for a growing backoff.
+#[test]
+fn a_worker_that_exits_with_0_has_not_crashed() {
+    let mut site = Site::new(1);
+    site.start(1, &["--single=shop"], IDLE);
+    let _worker =
+        site.spawn(1, &["--with", "shop", "--restart", "--app", "batch"], &["sh", "-c", "echo >>batches"]);
+    site.wait("four batches", || fs::read(site.file(1, "batches")).is_ok_and(|lines| lines.len() > 4));
+    site.expect("ok", "", json!({ "name": "batch", "state": "running", "exits": [] }));
+}
+
+for_each_release!(from_7c38fc1 = "7c38fc1": a_mixed_cluster_moves_and_fails_over);
+
+fn a_mixed_cluster_moves_and_fails_over(released: &Programs) {
+    let mut test = TestCluster::prepare(3, &[]);
+    test.node_mut(2).program.clone_from(&released.quire);
+    test.cluster.start().unwrap();
+    let mut site = Site { commands: BTreeMap::new(), test, ip: unique_loopback_address() };
+    let flags = ["--single=shop", "--restart"];
+    site.start(1, &flags, IDLE);
+    site.wait_metric("quire_app_running{app=\"shop\"} 1");
+    site.commands.insert(2, Standby::with_flags(&released.quire, site.test.node(2), &flags, IDLE));
+    site.start(3, &flags, &["false"]);
+    site.wait_metric("quire_app_ready_standbys{app=\"shop\"} 2");
+    for leader in [1, 2] {
+        site.test.make_leader(leader);
+        quire_json(&site.app_command(&["move", "shop", "--to", "2"]));
+        assert!(
+            quire_fails(&site.app_command(&["move", "shop", "--to", "3"])).contains("sent back to node 2")
+        );
+        quire_json(&site.app_command(&["move", "shop", "--to", "1"]));
+    }
+    site.end(1, Signal::SIGKILL);
+    site.expect("degraded", "", json!({ "state": "running", "node": "2" }));
+}
