@@ -632,7 +632,7 @@ fn a_failed_move_returns_the_app() {
     // Regression: they still counted as ready.
     site.expect(
         "degraded",
-        "has failed to start on node 2, 3, and has no standby left",
+        "has failed to start on node 2, 3, and has no standby left; writes work; the app can't fail over",
         json!({ "ready": [] }),
     );
     // The node that has failed takes the app only on request.

@@ -67,9 +67,7 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
         findings.push(Finding { level, advice, ..fault(*cause, &what).at(&it.node) });
     }
     let too_old = &app.too_old;
-    let lacks_standby =
-        app.single && app.standby.iter().all(|id| app.failed_starts.contains(id) || too_old.contains(id));
-    let lost_standby = |cause, what: &str, ids: &[String]| match lacks_standby {
+    let lost_standby = |cause, what: &str, ids: &[String]| match has_lost_standbys(app) {
         true => fault(cause, &format!("{what} on node {}, and has no standby left", labels(ids))),
         false => fault(cause, &format!("{what} on node {}", labels(ids))).warn_if(true),
     };
@@ -156,6 +154,13 @@ fn check_files(
         let advice = "If they make it fail, add --ignore for them on all machines, and then delete them";
         findings.push(finding(app, FaultCause::LockFiles, &what).at(id).advise(advice));
     }
+}
+
+/// Whether a `--single` app should have standbys, but none of them can take over.
+pub(super) fn has_lost_standbys(app: &AppStatus) -> bool {
+    let is_lost = |id: &String| app.failed_starts.contains(id) || app.too_old.contains(id);
+    let has_losses = [&app.stopped, &app.failed_starts, &app.too_old].iter().any(|ids| !ids.is_empty());
+    app.single && has_losses && app.standby.iter().all(is_lost)
 }
 
 /// Whether the app makes the verdict `degraded`.

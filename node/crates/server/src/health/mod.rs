@@ -217,6 +217,9 @@ fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVer
         _ if level == Severity::Down => ("unavailable", "writes fail".into()),
         (Some(_), Some(outlook)) if !is_leader_impaired => ("limited", outlook),
         (Some(0), _) if !is_leader_impaired => ("available", "writes work; tolerates no failure".into()),
+        (Some(_), _) if !is_leader_impaired && apps.iter().any(apps::has_lost_standbys) => {
+            ("available", "writes work; the app can't fail over".into())
+        }
         (Some(1), _) if !is_leader_impaired => ("available", "writes work; tolerates 1 failure".into()),
         (Some(n), _) if !is_leader_impaired => ("available", format!("writes work; tolerates {n} failures")),
         _ => (
