@@ -13,6 +13,7 @@
 
 pub mod claim;
 pub mod data;
+mod differences;
 pub mod health;
 pub mod heartbeat;
 pub mod machine;

@@ -86,6 +86,12 @@ pub struct RunReport {
     pub release: Option<String>,
     /// Whether that is an earlier one than is deployed, as a move has failed.
     pub is_pinned: bool,
+    /// A hash of the app's definition, without what properly differs between machines.
+    pub definition: Option<String>,
+    /// The names of the variables in its environment files, if they are known.
+    pub variables: Option<BTreeSet<String>>,
+    /// Whether no start of the app is known to have passed on this machine.
+    pub is_untried: bool,
     /// How many starts have failed under this command.
     pub failures: u64,
     /// The last claim whose app has ended. A node that was restarted can release it only by this number.

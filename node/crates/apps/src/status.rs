@@ -6,7 +6,7 @@ use super::{
     CRASH_LOOP_FAILURES, Ending, ExitRecord, FilesReport, MAX_EXITS, NodeApps, RunReport, Unreplicated,
     elapsed,
 };
-use crate::{AppPhase, ExitCause, released};
+use crate::{AppPhase, ExitCause, differences, released};
 use quire_node_core::faults::{FaultCause, Severity};
 use quire_node_util::name::CATALOG_SUFFIX;
 use serde::{Deserialize, Serialize};
@@ -44,6 +44,8 @@ pub struct AppStatus {
     pub ready: Vec<String>,
     /// Those of them on which its last start has failed.
     pub failed_starts: Vec<String>,
+    /// The ready ones on which no start is known to have passed.
+    pub untried: Vec<String>,
     /// The nodes on which its command is expected, but was stopped.
     pub stopped: Vec<String>,
     /// The nodes whose version differs from that of the app's command.
@@ -379,6 +381,10 @@ fn single_status(
         };
         let cause = FaultCause::CommandMismatch;
         status.faults.extend(problem.map(|problem| run.on_node(AppFault::of_command(cause, &problem))));
+        if let Some(active) = active {
+            let hints = differences::between(active.report, run.report);
+            status.faults.extend(hints.into_iter().map(|hint| run.on_node(hint)));
+        }
     }
     status.faults.dedup();
     for id in ids.into_iter().filter(|id| status.node != Some(id.to_string())) {
@@ -388,6 +394,9 @@ fn single_status(
             status.failed_starts.push(id.to_string());
         } else if own.peek().is_none() || own.any(|run| run.report.is_ready_standby(&data)) {
             status.ready.push(id.to_string());
+            if connected().any(|run| run.id == id && run.report.is_untried) {
+                status.untried.push(id.to_string());
+            }
         }
     }
     if target.is_some() && matches!(status.state, AppState::Down | AppState::Starting) {

@@ -229,6 +229,12 @@ causes! {
     LockFiles: App, Ok;
     /// An app uses a server on its own machine, whose state doesn't fail over.
     LocalServer: App, Ok;
+    /// A standby's command, workers or jobs differ from the active machine's.
+    DefinitionDiffers: App, Ok;
+    /// A standby lacks variables that the active machine has.
+    VariablesMissing: App, Ok;
+    /// No start of an app has passed on a standby.
+    StandbyUntried: App, Ok;
 
     /// The archive can't be written or read, or lacks commits.
     ArchiveFailing: Archive, Degraded;

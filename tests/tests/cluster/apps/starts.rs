@@ -204,6 +204,23 @@ fn a_worker_that_exits_with_0_has_not_crashed() {
     site.expect("ok", "", json!({ "name": "batch", "state": "running", "exits": [] }));
 }
 
+/// Regression: such a standby was ready, and nothing said why its start would fail.
+#[test]
+fn hints_name_a_standby_that_is_untried_or_lacks_a_variable() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::with_releases();
+    site.expect_hint("app web is untried on node 2", true);
+    fs::write(site.file(2, "env"), "COLOR=red\nSECRET_KEY=swordfish").unwrap();
+    quire_json(&site.app_command(&["move", "web"]));
+    site.end(1, Signal::SIGTERM);
+    site.start_release(1);
+    site.expect_hint("on node 1: it lacks variables that the active machine has, such as SECRET_KEY", true);
+    site.expect_hint("untried", false);
+    assert!(!get(&site.test.node(1).http, "/nodes?ver=2&details").body.contains("swordfish"));
+}
+
 for_each_release!(from_7c38fc1 = "7c38fc1": a_mixed_cluster_moves_and_fails_over);
 
 fn a_mixed_cluster_moves_and_fails_over(released: &Programs) {

@@ -17,6 +17,7 @@ use crate::cluster::node_process::NodeProcess;
 use crate::cluster::report::{Reporting, SummaryReceiver};
 use crate::cluster::{identity, strays};
 use crate::config::{ProxyRoute, RunConfig};
+use crate::databases::paths::sanitize;
 use crate::faults;
 use crate::files::unreplicated::FileMonitor;
 use crate::files::{self, Files, FlushServer};
@@ -24,12 +25,15 @@ use anyhow::Context as _;
 use quire_node_apps::heartbeat::AppHeartbeat;
 use quire_node_apps::release::StartOrigin;
 use quire_node_apps::{AppPhase, Ending, Placement, RunReport, Whereabouts};
+use quire_node_util::files::may_exist;
 use quire_node_util::limits::raise_open_file_limit;
+use quire_node_util::user_files;
 use quire_vfs::shim::vfs::SOCKET;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 /// How long a node may take to catch up while it has the claim. After that, a standby gets its chance.
@@ -70,6 +74,8 @@ pub(crate) async fn run(
 ) -> anyhow::Result<u8> {
     let report = &watch::Sender::new(identity::describe(args));
     let name = report.borrow().app.clone();
+    report
+        .send_modify(|report| report.is_untried = report.single && !may_exist(&pass_marker(&name, data_dir)));
     let files = Files::start(args, &name, data_dir, report.clone())?;
     let socket = data_dir.join("db").join(SOCKET);
     let reporting = Reporting::start(socket, report.subscribe(), Banner::new(args, data_dir)).await;
@@ -118,7 +124,25 @@ pub(crate) async fn run(
     ended.map(|(_, code)| code)
 }
 
+/// The file that exists once the app has passed a start on this machine.
+fn pass_marker(app: &str, data_dir: &Path) -> PathBuf {
+    data_dir.join("db").join(format!(".{:.200}.passed", sanitize(app)))
+}
+
 impl App<'_> {
+    pub(super) fn record_first_pass(&self) {
+        if !self.report.borrow().is_untried {
+            return;
+        }
+        self.report.send_modify(|report| report.is_untried = false);
+        let marker = pass_marker(&self.name, self.data_dir);
+        spawn_blocking(move || {
+            if let Err(error) = user_files::write(&marker, b"") {
+                note!("warning: {}: {error}", marker.display());
+            }
+        });
+    }
+
     /// Starts the proxy of `--listen` and `--forward`.
     async fn listen(&mut self) -> anyhow::Result<()> {
         let args = self.args;

@@ -21,6 +21,7 @@ use quire_node_core::faults::FaultCause;
 use quire_node_util::files::exists;
 use quire_node_util::lock::lock;
 use quire_node_util::user_files;
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -29,6 +30,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The total length of the names of variables that fits into a report.
+const MAX_NAME_BYTES: usize = 4096;
 
 pub(super) static PATH: LazyLock<Option<PathBuf>> = LazyLock::new(working_directory);
 static ENV_FILES: LazyLock<EnvFiles> = LazyLock::new(EnvFiles::read);
@@ -106,6 +109,8 @@ pub(super) struct DeploymentState {
     /// The release's name.
     pub release: Option<String>,
     pub is_pinned: bool,
+    /// See [`quire_node_apps::RunReport::variables`].
+    pub variables: Option<BTreeSet<String>>,
     /// How many deploys this command has seen.
     pub deploys: u64,
 }
@@ -285,8 +290,11 @@ impl Deployment {
         // A link such as `/srv -> /data/srv` names no release.
         let link_name = release_link().and_then(Path::file_name);
         let release = self.release.name().filter(|name| link_name != Some(name.as_ref()));
-        self.state
-            .send_modify(|state| (state.release, state.is_pinned) = (release, self.pin_warning.is_some()));
+        let names = BTreeSet::from_iter(self.release.variables.keys().cloned());
+        let fits = names.iter().map(String::len).sum::<usize>() <= MAX_NAME_BYTES;
+        let variables = (fits && ENV_FILES.are_known()).then_some(names);
+        let is_pinned = self.pin_warning.is_some();
+        self.state.send_modify(|state| *state = DeploymentState { release, is_pinned, variables, ..*state });
     }
 
     /// Changes to the app's directory, as it is while the link has this target.

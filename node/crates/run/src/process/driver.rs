@@ -236,6 +236,7 @@ impl<'a> Driver<'a> {
             if self.start.process.is_none() {
                 let deployed = app.launcher.deployed.borrow();
                 (report.release, report.is_pinned) = (deployed.release.clone(), deployed.is_pinned);
+                report.variables.clone_from(&deployed.variables);
             }
         });
         for effect in effects {
@@ -621,6 +622,7 @@ impl<'a> Driver<'a> {
             return self.perform(Vec::new());
         }
         self.start.probes.pass(uptime);
+        self.app.record_first_pass();
         if status.is_some() {
             self.probe(PROBE_INTERVAL);
         }

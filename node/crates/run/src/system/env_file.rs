@@ -52,6 +52,11 @@ impl EnvFiles {
         Ok(now.variables)
     }
 
+    /// Whether there are such files, and all could be read.
+    pub(crate) fn are_known(&self) -> bool {
+        !paths().is_empty() && self.unreadable.is_empty()
+    }
+
     /// The changes that lead from these files to other variables.
     pub(crate) fn changes_to(&self, variables: &AppVariables) -> VariableChanges {
         let names = self.variables.keys().chain(variables.keys());
