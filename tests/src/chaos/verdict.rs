@@ -114,7 +114,8 @@ pub fn get(address: &str, path: &str) -> anyhow::Result<String> {
     Ok(response.body)
 }
 
-fn fetch(address: &str) -> anyhow::Result<Value> {
+/// A node's verdict.
+pub fn fetch(address: &str) -> anyhow::Result<Value> {
     Ok(serde_json::from_str::<Value>(&get(address, "/nodes?ver=2&details")?)?["verdict"].take())
 }
 
@@ -126,7 +127,7 @@ pub fn require_tolerance(address: &str) -> anyhow::Result<()> {
 }
 
 /// Whether a verdict or a finding fails `quire status`.
-fn is_failing(it: &Value) -> bool {
+pub fn is_failing(it: &Value) -> bool {
     it["level"] != "ok" && it["level"] != "warning"
 }
 

@@ -5,6 +5,7 @@
 use quire_tests::chaos::nodes::PIPELINED_SEED;
 use quire_tests::chaos::plan::{Fault, Step, Target};
 use quire_tests::chaos::run::{Config, run, run_steps};
+use quire_tests::chaos::single::starts::{Defect, Event, Scenario, Scope};
 use quire_tests::chaos::{single, wipes};
 use quire_tests::crash::have_app;
 use quire_tests::{Programs, for_each_release};
@@ -204,6 +205,39 @@ fn rows_and_files_are_reverted_together() {
 #[test]
 fn rows_and_files_are_restored_together() {
     the_whole_app_survives(&[single::plan::Fault::Restore; 2]);
+}
+
+fn starts_follow_the_rules(scenarios: &[Scenario]) {
+    the_whole_app_survives(&Vec::from_iter(scenarios.iter().copied().map(single::plan::Fault::Start)));
+}
+
+/// Regression: only a move noticed a start that responded with 500.
+#[test]
+fn a_failed_start_goes_to_a_sound_standby() {
+    starts_follow_the_rules(&[
+        Scenario(Defect::Errors, Scope::NextMachine, Event::Reboot),
+        Scenario(Defect::Exits, Scope::NextMachine, Event::StopNode),
+    ]);
+}
+
+#[test]
+fn a_failed_start_goes_to_a_sound_machine_that_returns() {
+    starts_follow_the_rules(&[Scenario(Defect::Errors, Scope::Standbys, Event::KillMachine)]);
+}
+
+/// Regression: the move returned to its machine, which started the broken release too.
+#[test]
+fn a_failed_deploy_returns_to_its_release_and_variables() {
+    starts_follow_the_rules(&[
+        Scenario(Defect::Errors, Scope::Release, Event::KillApp),
+        Scenario(Defect::Exits, Scope::Variables, Event::StopNode),
+    ]);
+}
+
+/// Regression: an app that responded with 503 for 8 s of its start was reported as unhealthy.
+#[test]
+fn a_slow_start_fails_neither_the_status_nor_a_request() {
+    starts_follow_the_rules(&[Scenario(Defect::Slow, Scope::Release, Event::Reboot)]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 It logs each successful commit to a journal outside the database: NODE RUN N BEGAN ENDED, in nanoseconds. Over
 HTTP it reports which run it is. It ends by force, or while a file says that it is broken.
 Before each commit but its first, it changes files. If it is supervised, it also runs write transactions that change
-nothing, and logs what they find. uploader.py has its other processes.
+nothing, and logs what they find. uploader.py has its other processes, and defects.py the ways in which it starts.
 """
 
 import os
@@ -16,14 +16,16 @@ import time
 from pathlib import Path
 
 from app_files import Files, Format1Files
+from defects import Start
 from uploader import first_commit, writers
 
 journal, logs, seed, pipeline, node, address, ticks, files_format, load = sys.argv[1:]
 is_light = load == "light"
 run = f"{node}-{time.time_ns()}"
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
-if os.path.exists("broken") or os.path.exists("cannot-start"):
+if os.path.exists("broken"):
     sys.exit(3)
+start = Start(Path(journal).parent, node)
 
 
 def serve():
@@ -34,7 +36,7 @@ def serve():
         with client:
             try:
                 client.recv(65536)
-                client.sendall(b"HTTP/1.0 200 OK\r\n\r\n" + run.encode())
+                client.sendall((start.response_head() + run).encode())
             except OSError:
                 pass
 

@@ -1,20 +1,23 @@
 //! The machines of a run: each has a node and `quire run --single`, and one runs the app. Injects and heals their
 //! faults.
 
+mod deployment;
 mod operations;
 mod processes;
+mod starts;
 mod witness;
 
 use super::super::links::Link;
 use super::super::nodes::Nodes;
 use super::super::store::{self, Store};
 use super::super::tally::Tally;
-use super::super::verdict::{GRACE_PERIOD, await_recovery};
+use super::super::verdict::{self, GRACE_PERIOD, await_recovery};
 use super::check::{Ack, Journal, Write, check};
 use super::overlap::{LIFETIMES, Pause};
 use super::plan::{Fault, FaultDuration, Part, Step, Target};
 use super::power::{FORMAT_1_STATE, Snapshot, with_boot_id};
 use super::rollback::{Point, Rollback};
+use super::starts::{Defect, Scope};
 use super::uploads::Uploads;
 use super::{DATABASE, files, ticks};
 use crate::hosts::skip;
@@ -34,9 +37,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
-const SCRIPTS: [(&str, &str); 4] = [
+const SCRIPTS: [(&str, &str); 5] = [
     ("app.py", include_str!("app.py")),
     ("app_files.py", include_str!("app_files.py")),
+    ("defects.py", include_str!("defects.py")),
     ("open_files.py", include_str!("open_files.py")),
     ("uploader.py", include_str!("uploader.py")),
 ];
@@ -46,9 +50,8 @@ const APP: &str = "counter";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The writes before and after the first write-back, so that even the first fault finds synced and unsynced files.
 const FIRST_WRITES: usize = 12;
-/// The files that make the app exit: at any time, and at its start.
+/// The file that makes the app exit, at its start or later.
 const BROKEN: &str = "broken";
-const CANNOT_START: &str = "cannot-start";
 /// How long the caller of a move that must fail waits.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The directory with each run's log of file operations.
@@ -168,6 +171,7 @@ impl Fixture {
             paused: Vec::new(),
             locks,
         };
+        fixture.switch_to_original()?;
         ids.into_iter().try_for_each(|id| fixture.start_command(id))?;
         let fill = |fixture: &mut Fixture| {
             (0..FIRST_WRITES)
@@ -205,7 +209,8 @@ impl Fixture {
         let app =
             [python, &[&script, &journal, &logs, &seed, pipeline, &id_text, &address, &ticks, format, load]]
                 .concat();
-        let mut arguments = vec!["--restart", "--files", "data", "--listen", &listen, "--app-addr", &address];
+        let mut arguments = vec!["--single=counter", "--restart", "--stop-timeout", "1", "--db", "app.db"];
+        arguments.extend(["--files", "data", "--listen", &listen, "--app-addr", &address]);
         if !self.has_command_of_0_3(id) {
             arguments.extend(["--health", "/"]);
         }
@@ -217,7 +222,10 @@ impl Fixture {
         std::fs::write(text("stores"), self.stores.to_string())?;
         std::fs::rename(text("stores"), text(&format!("stores{id}")))?;
         let program = if self.upgraded.contains(&id) { &programs().quire } else { &self.nodes.program };
-        let start = || Standby::start_program(program, node, &arguments, &app);
+        let prefix = self.service_prefix(id)?;
+        let mut service = Command::new(&prefix[0]);
+        service.args(&prefix[1..]).arg(program);
+        let start = || Standby::with_command(service, node, &arguments, &app);
         let before = std::fs::read_to_string(node.dir.with_extension("app").join("errors"));
         let before = before.map_or(0, |output| output.len());
         let mut command = self.on_machine(id, start)?;
@@ -318,8 +326,7 @@ impl Fixture {
             let mut response = String::new();
             let journal = &mut self.journal;
             wait("an address to lead to the app", || {
-                response = http::request(&listen, "GET", "/", &[], b"")
-                    .map_or_else(|error| error.to_string(), |response| response.body);
+                response = verdict::get(&listen, "/").unwrap_or_else(|error| error.to_string());
                 journal.acks().last().is_some_and(|ack| ack.write.run == response)
             })
             .with_context(|| format!("{listen} returned {response}\n{}", self.logs()))?;
@@ -405,17 +412,13 @@ impl Fixture {
         ensure!(!fault.needs_network() || self.nodes.network.is_some(), "there is no virtual network");
         let needs_0_4 = matches!(fault, Fault::Move(_) | Fault::FailingMove(_) | Fault::Freeze);
         ensure!(!needs_0_4 || !self.runs_0_3(), "version 0.3.0 has neither moves nor health checks");
-        let resolve = |target| {
-            let others =
-                || self.nodes.cluster.ids().into_iter().filter(|id| *id != active).collect::<Vec<_>>();
-            match target {
-                Target::Active => Ok(active),
-                Target::Standby(pick) => {
-                    let others = others();
-                    others.get(pick as usize % others.len().max(1)).copied().context("no node stands by")
-                }
-                Target::Leader => self.nodes.leader().context("there is no leader"),
+        let resolve = |target| match target {
+            Target::Active => Ok(active),
+            Target::Standby(pick) => {
+                let others = self.others(active);
+                others.get(pick as usize % others.len().max(1)).copied().context("no node stands by")
             }
+            Target::Leader => self.nodes.leader().context("there is no leader"),
         };
         match *fault {
             Fault::Kill(target, part) => self.kill(resolve(target)?, part)?,
@@ -454,7 +457,7 @@ impl Fixture {
             Fault::Move(ms) => drop(self.move_app(active, "", Duration::from_millis(ms))?),
             Fault::FailingMove(target) => {
                 let id = resolve(target)?;
-                std::fs::write(self.app_file(id, CANNOT_START)?, "")?;
+                std::fs::write(self.defect_file(id), Defect::Exits.name())?;
                 let moved = self.move_app(active, &format!("&to={id}"), MOVE_TIMEOUT)?;
                 // The app may have been there already.
                 if let Some(moved) = moved.filter(|moved| moved["from"] != moved["to"]) {
@@ -462,6 +465,8 @@ impl Fixture {
                 }
             }
             Fault::Break(target) => std::fs::write(self.app_file(resolve(target)?, BROKEN)?, "")?,
+            Fault::NextStart(defect) => self.add_defect(defect, Scope::NextMachine, active)?,
+            Fault::Start(scenario) => self.run_scenario(scenario)?,
             Fault::Freeze => self.freeze()?,
             Fault::Upgrade(id, part) => self.upgrade(id, part)?,
             Fault::KillAfterUpload(role) => self.kill_after_upload(active, role)?,
@@ -470,6 +475,11 @@ impl Fixture {
             Fault::Restore => self.restore()?,
         }
         Ok(())
+    }
+
+    /// All machines but this one.
+    fn others(&self, id: u64) -> Vec<u64> {
+        self.nodes.cluster.ids().into_iter().filter(|other| *other != id).collect()
     }
 
     fn app_file(&self, id: u64, name: &str) -> anyhow::Result<PathBuf> {
@@ -590,11 +600,15 @@ impl Fixture {
         }
         self.pauses.iter_mut().for_each(|(_, pause)| pause.end = pause.end.min(now()));
         for id in self.nodes.cluster.ids() {
-            for name in [BROKEN, CANNOT_START] {
-                let _ = std::fs::remove_file(self.app_file(id, name)?);
-            }
+            let _ = std::fs::remove_file(self.app_file(id, BROKEN)?);
         }
+        self.repair_machines()?;
         self.witness.iter().try_for_each(Store::heal)?;
+        self.restart_processes()
+    }
+
+    /// Heals the nodes, and restarts the commands that are down.
+    fn restart_processes(&mut self) -> anyhow::Result<()> {
         self.nodes.heal()?;
         for id in std::mem::take(&mut self.stopping) {
             // Unless it was killed as well.

@@ -4,7 +4,8 @@
 //! after a cut of [`power`]. A run can begin on a released version, which it then upgrades.
 //!
 //! Otherwise the app also has a child without an environment, a worker and jobs, whose [`uploads`] must keep their rows and
-//! files. No two instances [`overlap`]. Paths are added, and a revert or a restore causes a [`rollback`].
+//! files. No two instances [`overlap`]. Paths are added, and a revert or a restore causes a [`rollback`]. Machines
+//! and releases differ in how the app [`starts`].
 //!
 //! A [`pair`] with a witness has a schedule of its own.
 
@@ -16,6 +17,7 @@ pub mod pair;
 pub mod plan;
 pub mod power;
 pub mod rollback;
+pub mod starts;
 pub mod ticks;
 pub mod uploads;
 

@@ -2,11 +2,12 @@
 //! resolved at injection.
 
 use super::super::plan::{self, Bag};
+use super::starts::{Defect, Scenario};
 use quire_raft::rng::Rng;
 use std::time::Duration;
 
 /// The number of steps between two exclusive faults.
-const EXCLUSIVE_INTERVAL: usize = 4;
+const EXCLUSIVE_INTERVAL: usize = 3;
 
 /// The node that a fault hits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,6 +85,10 @@ pub enum Fault {
     FailingMove(Target),
     /// The app exits on a node, and at each start there.
     Break(Target),
+    /// The machine that starts the app next has this defect, while the step's other faults last.
+    NextStart(Defect),
+    /// A start with a defect and no other fault, which must follow [the rules](super::starts).
+    Start(Scenario),
     /// SIGSTOP of the app, until its health check has ended it.
     Freeze,
     /// Restarts the node with this id, its command, or both, with the current build.
@@ -128,6 +133,10 @@ impl Fault {
             Fault::Move(_) => "move",
             Fault::FailingMove(_) => "move that fails",
             Fault::Break(_) => "broken app",
+            Fault::NextStart(_) => "defective start during other faults",
+            Fault::Start(Scenario(Defect::Exits, ..)) => "start that exits",
+            Fault::Start(Scenario(Defect::Errors, ..)) => "start that responds with 500",
+            Fault::Start(Scenario(Defect::Slow, ..)) => "slow start",
             Fault::Freeze => "frozen app",
             Fault::Upgrade(_, Part::Node) => "upgrade of a node",
             Fault::Upgrade(_, Part::Machine) => "upgrade of a machine",
@@ -158,9 +167,14 @@ impl Fault {
             Fault::Move(_) | Fault::FailingMove(_) => 6,
             Fault::Break(_) => 7,
             Fault::Upgrade(..) => 8,
-            Fault::KillAfterUpload(_) | Fault::AddPaths(_) | Fault::Revert(_) | Fault::Restore => 9,
+            Fault::KillAfterUpload(_)
+            | Fault::AddPaths(_)
+            | Fault::Revert(_)
+            | Fault::Restore
+            | Fault::Start(_) => 9,
             Fault::Stall(..) => 10,
             Fault::Store(_) | Fault::CutStore(_) => 11,
+            Fault::NextStart(_) => 12,
         }
     }
 
@@ -222,7 +236,8 @@ pub fn plan(seed: u64) -> impl Iterator<Item = Step> {
 fn exclusive_kinds(rng: &mut Rng) -> Vec<Fault> {
     let reverts = [Revert::Plain, Revert::Interrupted(rng.below(6000)), Revert::Undone].map(Fault::Revert);
     let kills = ["child", "worker", "job"].map(Fault::KillAfterUpload);
-    [&reverts[..], &kills, &[true, false].map(Fault::AddPaths), &[Fault::Restore; 2]].concat()
+    let starts = Vec::from_iter(Scenario::sample(rng).into_iter().map(Fault::Start));
+    [&reverts[..], &kills, &starts, &[true, false].map(Fault::AddPaths), &[Fault::Restore; 2]].concat()
 }
 
 /// Endless steps of the faults that can be combined.
@@ -230,6 +245,10 @@ fn combined_faults(seed: u64) -> impl Iterator<Item = Step> {
     let (mut rng, mut bag) = (Rng::new(seed), Bag::default());
     std::iter::repeat_with(move || {
         let mut faults = bag.draw(&mut rng, all_kinds, Fault::lane);
+        let may_start = |fault: &Fault| fault.moves() || matches!(fault, Fault::Move(_));
+        if faults.iter().any(may_start) && rng.chance(300) {
+            faults.insert(0, Fault::NextStart(rng.pick(&Defect::ALL)));
+        }
         // Other faults could excuse the app's failed probes, so they follow its restart.
         faults.sort_by_key(|fault| *fault != Fault::Freeze);
         let (least, most) = rng.pick(&[(100, 1000), (1000, 5000), (5000, 15_000)]);
@@ -323,7 +342,7 @@ mod tests {
         assert_ne!(steps(1), steps(2));
         let steps = steps(1);
         let kinds: BTreeSet<_> = steps.iter().flat_map(|step| &step.faults).map(Fault::kind).collect();
-        assert_eq!(kinds.len(), 29, "{kinds:?}");
+        assert_eq!(kinds.len(), 33, "{kinds:?}");
         assert!(steps.iter().any(|step| step.duration == FaultDuration::UntilMoved));
     }
 }
