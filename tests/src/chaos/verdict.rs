@@ -3,18 +3,21 @@
 //! - **No false green.** An observer for each node asks it for its verdict, and then writes through it. While the verdict
 //!   says that writes work, a write through some node must succeed within [`GRACE_PERIOD`]. While it says that all is
 //!   healthy, the observer's own write must, and so must its use of the app.
+//! - **Red in an outage.** Most faults end within the grace period, and so prove nothing. [`Observers::watch_outage`] outlasts
+//!   it, and requires failing verdicts.
 //! - **No lasting red.** Once all faults are healed, no node's verdict may stay degraded or down ([`await_recovery`]).
 //!
-//! A slow machine fails neither check: one success, or one verdict that admits a fault, begins a new grace period.
+//! A slow machine fails none of these checks: one success, or one verdict that admits a fault, begins a new grace period.
 
 use super::clients::Endpoint;
 use super::history::Outcome;
 use super::http_client;
 use super::liveness::{BALLAST, probe};
 use super::nodes::Nodes;
-use crate::http;
+use crate::{http, wait};
 use anyhow::Context as _;
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::thread::sleep;
@@ -43,17 +46,30 @@ impl Contradictions {
     }
 }
 
+/// How many verdicts of a node were compared with its client.
+#[derive(Clone, Copy, Debug, Default)]
+struct Counts {
+    verdicts: u32,
+    failing: u32,
+}
+
 /// What the observers of a run share.
 #[derive(Debug, Default)]
 pub struct Observers {
     writes: AtomicU64,
-    verdicts: AtomicU64,
-    failing_verdicts: AtomicU64,
+    counts: Mutex<BTreeMap<u64, Counts>>,
+    /// Replaces every verdict.
+    lie: Option<Value>,
     longest_contradiction_ms: AtomicU64,
     violations: Mutex<Vec<String>>,
 }
 
 impl Observers {
+    /// Observers to which every node gives this verdict, for a test of the checks themselves.
+    pub fn with_lie(verdict: Value) -> Observers {
+        Observers { lie: Some(verdict), ..Observers::default() }
+    }
+
     /// Observes a node until `should_stop`. `use_app` fails unless the app has worked for a client of that node.
     pub fn observe(
         &self,
@@ -71,8 +87,7 @@ impl Observers {
                 (of_writes, of_health) = Default::default();
                 continue;
             };
-            self.verdicts.fetch_add(1, Relaxed);
-            self.failing_verdicts.fetch_add(is_failing(&verdict).into(), Relaxed);
+            let verdict = self.lie.as_ref().unwrap_or(&verdict);
             let outcome = http_client::run(&node, &probe(BALLAST, 16), false);
             let has_written = matches!(outcome, Outcome::Done(_));
             self.writes.fetch_add(has_written.into(), Relaxed);
@@ -92,14 +107,52 @@ impl Observers {
                     ));
                 }
             }
+            let mut counts = self.counts.lock().unwrap();
+            let counts = counts.entry(node.id).or_default();
+            counts.verdicts += 1;
+            counts.failing += u32::from(is_failing(verdict));
         }
+    }
+
+    /// Waits until an outage that has just begun would have exposed a false verdict of these nodes. From then on, their
+    /// verdicts must be failing.
+    pub fn watch_outage(&self, ids: &[u64]) -> anyhow::Result<()> {
+        // The first may have begun before the outage.
+        self.wait_verdicts(ids, 2)?;
+        sleep(GRACE_PERIOD);
+        for (id, Counts { verdicts, failing }) in
+            ids.iter().zip(self.wait_verdicts(ids, MIN_CONTRADICTIONS - 1)?)
+        {
+            if failing < verdicts {
+                let why = format!(
+                    "in a long outage, only {failing} of {verdicts} verdicts of node {id} were failing"
+                );
+                self.violations.lock().unwrap().push(why);
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for at least `count` further verdicts of each node, and counts those.
+    fn wait_verdicts(&self, ids: &[u64], count: u32) -> anyhow::Result<Vec<Counts>> {
+        let before = self.counts.lock().unwrap().clone();
+        let further = |id: &u64| {
+            let old = before.get(id).copied().unwrap_or_default();
+            let new = self.counts.lock().unwrap().get(id).copied().unwrap_or_default();
+            Counts { verdicts: new.verdicts - old.verdicts, failing: new.failing - old.failing }
+        };
+        wait("verdicts during an outage", || ids.iter().all(|id| further(id).verdicts >= count))?;
+        Ok(ids.iter().map(further).collect())
     }
 
     /// Prints what was observed, and returns the violations.
     pub fn finish(self) -> Vec<String> {
+        let counts = self.counts.into_inner().unwrap();
+        let verdicts: u32 = counts.values().map(|it| it.verdicts).sum();
+        let failing: u32 = counts.values().map(|it| it.failing).sum();
         println!(
-            "{:?} verdicts, of which {:?} were degraded or down; {:?} writes beside them; the longest contradiction took {:?} ms",
-            self.verdicts, self.failing_verdicts, self.writes, self.longest_contradiction_ms
+            "{verdicts} verdicts, of which {failing} were degraded or down; {:?} writes beside them; the longest contradiction took {:?} ms",
+            self.writes, self.longest_contradiction_ms
         );
         self.violations.into_inner().unwrap()
     }

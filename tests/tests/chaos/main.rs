@@ -6,9 +6,11 @@ use quire_tests::chaos::nodes::PIPELINED_SEED;
 use quire_tests::chaos::plan::{Fault, Step, Target};
 use quire_tests::chaos::run::{Config, run, run_steps};
 use quire_tests::chaos::single::starts::{Defect, Event, Scenario, Scope};
+use quire_tests::chaos::verdict::Observers;
 use quire_tests::chaos::{single, wipes};
 use quire_tests::crash::have_app;
 use quire_tests::{Programs, for_each_release};
+use serde_json::{Value, json};
 use std::time::Duration;
 
 fn survives(seed: u64, seconds: u64) {
@@ -238,6 +240,43 @@ fn a_failed_deploy_returns_to_its_release_and_variables() {
 #[test]
 fn a_slow_start_fails_neither_the_status_nor_a_request() {
     starts_follow_the_rules(&[Scenario(Defect::Slow, Scope::Release, Event::Reboot)]);
+}
+
+const LOST_QUORUM: single::plan::Fault = single::plan::Fault::LostQuorum(single::plan::Target::Leader);
+
+#[test]
+fn the_verdict_admits_a_lost_quorum_and_a_dead_app() {
+    the_whole_app_survives(&[LOST_QUORUM, single::plan::Fault::DeadApp]);
+}
+
+/// Runs an outage in which every node gives this verdict. Each of `expected` must be part of a violation.
+fn a_lie_is_caught(outage: single::plan::Fault, verdict: Value, expected: &[&str]) {
+    if !have_app() {
+        return;
+    }
+    let config = Config { seed: 0, duration: Duration::ZERO, nodes: 3 };
+    let report =
+        single::run_observed(&config, [outage.alone()].into_iter(), Observers::with_lie(verdict)).unwrap();
+    println!("{report}");
+    for part in expected {
+        assert!(
+            report.violations.iter().any(|violation| violation.contains(part)),
+            "no violation has {part:?}"
+        );
+    }
+    std::fs::remove_dir_all(report.kept.unwrap()).unwrap();
+}
+
+#[test]
+fn the_verdict_is_caught_if_it_denies_a_lost_quorum() {
+    let verdict = json!({ "level": "degraded", "writes": "available", "summary": "writes work" });
+    a_lie_is_caught(LOST_QUORUM, verdict, &[r#""writes work" while its client failed"#]);
+}
+
+#[test]
+fn the_verdict_is_caught_if_it_denies_a_dead_app() {
+    let verdict = json!({ "level": "ok", "writes": "available", "summary": "all 3 nodes are healthy" });
+    a_lie_is_caught(single::plan::Fault::DeadApp, verdict, &["the app: Err", "in a long outage, only 0 of"]);
 }
 
 #[test]

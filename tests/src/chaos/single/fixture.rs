@@ -11,7 +11,7 @@ use super::super::links::Link;
 use super::super::nodes::Nodes;
 use super::super::store::{self, Store};
 use super::super::tally::Tally;
-use super::super::verdict::{self, GRACE_PERIOD, await_recovery};
+use super::super::verdict::{self, GRACE_PERIOD, Observers, await_recovery};
 use super::check::{Ack, Journal, Write, check};
 use super::overlap::{LIFETIMES, Pause};
 use super::plan::{Fault, FaultDuration, Part, Step, Target};
@@ -371,7 +371,7 @@ impl Fixture {
     }
 
     /// Injects a step's faults, waits, and heals them. Returns false if none could be injected.
-    pub fn step(&mut self, step: &Step) -> anyhow::Result<bool> {
+    pub fn step(&mut self, step: &Step, observers: &Observers) -> anyhow::Result<bool> {
         if step.faults.iter().any(Fault::is_exclusive) {
             self.wait_write("the app to write", now(), None)?;
             self.wait_verdict()?;
@@ -397,6 +397,7 @@ impl Fixture {
             // The only upgraded command has converted the files, which the others can't read.
             FaultDuration::UntilMoved if self.began_on_0_3 && self.upgraded == [active].into() => {}
             FaultDuration::UntilMoved => self.wait_write("the app to move", began, Some(active))?,
+            FaultDuration::UntilObserved => observers.watch_outage(&self.nodes.up())?,
             FaultDuration::UntilResumed(time) => {
                 self.wait_resumed(attempts)?;
                 std::thread::sleep(time);
@@ -473,6 +474,12 @@ impl Fixture {
             Fault::AddPaths(is_active_last) => self.add_paths(is_active_last)?,
             Fault::Revert(kind) => self.revert(kind)?,
             Fault::Restore => self.restore()?,
+            Fault::LostQuorum(survivor) => {
+                for id in self.others(resolve(survivor)?) {
+                    self.kill(id, Part::Node)?;
+                }
+            }
+            Fault::DeadApp => self.break_everywhere()?,
         }
         Ok(())
     }
@@ -494,6 +501,16 @@ impl Fixture {
         let Ok(response) = http::read(&mut stream) else { return Ok(None) };
         ensure!([200, 409].contains(&response.status), "the move was refused");
         Ok((response.status == 200).then(|| response.json()))
+    }
+
+    /// Makes the app exit on every machine, and waits until it has.
+    fn break_everywhere(&mut self) -> anyhow::Result<()> {
+        for id in self.nodes.cluster.ids() {
+            std::fs::write(self.app_file(id, BROKEN)?, "")?;
+        }
+        let active = self.last()?.node;
+        let [_, address] = self.addresses(active)?;
+        wait("the app to exit", || verdict::get(&address, "/").is_err())
     }
 
     /// Stops a healthy app, and waits until it runs again.

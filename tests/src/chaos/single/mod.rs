@@ -184,13 +184,26 @@ pub fn run(config: &Config) -> anyhow::Result<Report> {
 
 /// The same with these steps, instead of the seed's.
 pub fn run_steps(config: &Config, steps: impl Iterator<Item = Step> + Send) -> anyhow::Result<Report> {
-    run_on_own_thread("chaos --single", config, |config| run_on_this_thread(config, Setup::Current, steps))
+    run_observed(config, steps, Observers::default())
+}
+
+/// The same with these observers of the verdict.
+pub fn run_observed(
+    config: &Config,
+    steps: impl Iterator<Item = Step> + Send,
+    observers: Observers,
+) -> anyhow::Result<Report> {
+    run_on_own_thread("chaos --single", config, |config| {
+        run_on_this_thread(config, Setup::Current, steps, observers)
+    })
 }
 
 /// Runs it on two machines with a witness, whatever the configured number of nodes.
 pub fn run_pair(config: &Config, steps: impl Iterator<Item = Step> + Send) -> anyhow::Result<Report> {
     let config = Config { nodes: 2, ..config.clone() };
-    run_on_own_thread("chaos --pair", &config, |config| run_on_this_thread(config, Setup::Pair, steps))
+    run_on_own_thread("chaos --pair", &config, |config| {
+        run_on_this_thread(config, Setup::Pair, steps, Observers::default())
+    })
 }
 
 /// Begins with released programs, and ends when all are upgraded, whatever the configured duration.
@@ -198,7 +211,7 @@ pub fn run_upgrade(config: &Config, released: &Programs) -> anyhow::Result<Repor
     let config = Config { duration: MAX_UPGRADE_DURATION, ..config.clone() };
     let steps = plan::with_upgrades(config.seed, config.nodes).into_iter();
     run_on_own_thread("chaos --single --from", &config, |config| {
-        run_on_this_thread(config, Setup::Released(released), steps)
+        run_on_this_thread(config, Setup::Released(released), steps, Observers::default())
     })
 }
 
@@ -206,6 +219,7 @@ fn run_on_this_thread(
     config: &Config,
     setup: Setup<'_>,
     steps: impl Iterator<Item = Step>,
+    observers: Observers,
 ) -> anyhow::Result<Report> {
     let dir = tempfile::Builder::new().prefix("quire-chaos-").tempdir()?;
     let mut nodes = Nodes::prepare(dir.path(), config.seed)?;
@@ -229,7 +243,7 @@ fn run_on_this_thread(
     let addresses = fixture.nodes.cluster.nodes.iter().filter(|_| is_supervised(config.seed));
     let (addresses, stop) = (Vec::from_iter(addresses.map(|node| node.http.clone())), AtomicBool::new(false));
     let tick_log = dir.path().join(ticks::LOG);
-    let (observers, journal) = (Observers::default(), dir.path().join(JOURNAL));
+    let journal = dir.path().join(JOURNAL);
     // The verdicts of released versions have known faults.
     let observed = fixture.nodes.cluster.ids().into_iter().filter(|_| !matches!(setup, Setup::Released(_)));
     let observed = observed.map(|id| Ok((fixture.nodes.endpoint(id)?, fixture.addresses(id)?)));
@@ -244,8 +258,9 @@ fn run_on_this_thread(
         let clients = observed.iter().filter(|_| matches!(setup, Setup::Pair));
         let clients =
             Vec::from_iter(clients.map(|(node, _)| scope.spawn(|| pair::append(&node.http, &stop))));
-        let faults =
-            std::panic::AssertUnwindSafe(|| inject_faults(config, steps, &mut fixture, &mut injections));
+        let faults = std::panic::AssertUnwindSafe(|| {
+            inject_faults(config, steps, &observers, &mut fixture, &mut injections)
+        });
         let survived = std::panic::catch_unwind(faults);
         stop.store(true, Relaxed);
         let ticks = Vec::from_iter(writers.into_iter().flat_map(|writer| writer.join().unwrap()));
@@ -315,6 +330,7 @@ fn observe(observers: &Observers, node: &Endpoint, listen: &str, journal: &Path,
 fn inject_faults(
     config: &Config,
     steps: impl Iterator<Item = Step>,
+    observers: &Observers,
     fixture: &mut Fixture,
     injections: &mut Vec<Injection>,
 ) -> anyhow::Result<()> {
@@ -324,7 +340,7 @@ fn inject_faults(
         let is_last = start.elapsed() >= config.duration || steps.peek().is_none();
         let began = now();
         println!("{:7.1?} {began:.1?} {step:?}", start.elapsed());
-        if fixture.step(&step).with_context(|| format!("in {step:?}"))? {
+        if fixture.step(&step, observers).with_context(|| format!("in {step:?}"))? {
             injections.push(Injection { step: step.clone(), began, ended: now() });
         }
         if step.awaits_recovery || is_last {

@@ -101,6 +101,10 @@ pub enum Fault {
     Revert(Revert),
     /// All disks are lost, and the cluster is restored from its archive.
     Restore,
+    /// SIGKILL of all nodes but this one, for long enough to check its verdict.
+    LostQuorum(Target),
+    /// The app exits on every machine, for as long.
+    DeadApp,
 }
 
 impl Fault {
@@ -147,6 +151,8 @@ impl Fault {
             Fault::Revert(Revert::Interrupted(_)) => "interrupted revert",
             Fault::Revert(Revert::Undone) => "undone revert",
             Fault::Restore => "restore from the archive",
+            Fault::LostQuorum(_) => "lasting loss of the quorum",
+            Fault::DeadApp => "lasting outage of the app",
         }
     }
 
@@ -171,6 +177,8 @@ impl Fault {
             | Fault::AddPaths(_)
             | Fault::Revert(_)
             | Fault::Restore
+            | Fault::LostQuorum(_)
+            | Fault::DeadApp
             | Fault::Start(_) => 9,
             Fault::Stall(..) => 10,
             Fault::Store(_) | Fault::CutStore(_) => 11,
@@ -185,8 +193,11 @@ impl Fault {
 
     /// A step with only this fault. If the app must move, the fault lasts until it has.
     pub fn alone(self) -> Step {
-        let duration =
-            if self.moves() { FaultDuration::UntilMoved } else { FaultDuration::Fixed(Duration::ZERO) };
+        let duration = match self {
+            Fault::LostQuorum(_) | Fault::DeadApp => FaultDuration::UntilObserved,
+            _ if self.moves() => FaultDuration::UntilMoved,
+            _ => FaultDuration::Fixed(Duration::ZERO),
+        };
         Step { faults: vec![self], duration, cooldown: Duration::from_millis(500), awaits_recovery: true }
     }
 
@@ -216,6 +227,8 @@ pub enum FaultDuration {
     Fixed(Duration),
     /// Until the app writes on another node.
     UntilMoved,
+    /// Until a verdict that denies the outage would be a violation.
+    UntilObserved,
     /// From when a pair says that it tolerates a failure, until so long after the app writes again.
     UntilResumed(Duration),
 }
@@ -237,7 +250,10 @@ fn exclusive_kinds(rng: &mut Rng) -> Vec<Fault> {
     let reverts = [Revert::Plain, Revert::Interrupted(rng.below(6000)), Revert::Undone].map(Fault::Revert);
     let kills = ["child", "worker", "job"].map(Fault::KillAfterUpload);
     let starts = Vec::from_iter(Scenario::sample(rng).into_iter().map(Fault::Start));
-    [&reverts[..], &kills, &starts, &[true, false].map(Fault::AddPaths), &[Fault::Restore; 2]].concat()
+    let survivor = rng.pick(&[Target::Active, Target::Leader, Target::Standby(0)]);
+    let outages = [Fault::LostQuorum(survivor), Fault::DeadApp];
+    [&reverts[..], &kills, &outages, &starts, &[true, false].map(Fault::AddPaths), &[Fault::Restore; 2]]
+        .concat()
 }
 
 /// Endless steps of the faults that can be combined.
@@ -342,7 +358,7 @@ mod tests {
         assert_ne!(steps(1), steps(2));
         let steps = steps(1);
         let kinds: BTreeSet<_> = steps.iter().flat_map(|step| &step.faults).map(Fault::kind).collect();
-        assert_eq!(kinds.len(), 33, "{kinds:?}");
+        assert_eq!(kinds.len(), 35, "{kinds:?}");
         assert!(steps.iter().any(|step| step.duration == FaultDuration::UntilMoved));
     }
 }
