@@ -125,6 +125,11 @@ impl Nodes {
         self.flags.push("--witness".into());
     }
 
+    /// Keeps a busy machine from causing elections among the nodes that are added from now on.
+    pub fn slow_elections(&mut self) {
+        self.variant = &["--election-timeout-ms", "3000"];
+    }
+
     /// Starts `count` nodes, and waits until all are voters.
     pub fn start_all(&mut self, count: u64) -> anyhow::Result<()> {
         for _ in 0..count {

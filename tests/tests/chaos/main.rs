@@ -209,8 +209,19 @@ fn rows_and_files_are_restored_together() {
     the_whole_app_survives(&[single::plan::Fault::Restore; 2]);
 }
 
+fn a_light_app_survives(faults: &[single::plan::Fault]) {
+    if !have_app() {
+        return;
+    }
+    let config = Config { seed: 0, duration: Duration::from_secs(3600), nodes: 3 };
+    let steps = faults.iter().map(|fault| fault.alone());
+    let report = single::run_light(&config, steps, Observers::default()).unwrap();
+    println!("{report}");
+    assert!(report.violations.is_empty());
+}
+
 fn starts_follow_the_rules(scenarios: &[Scenario]) {
-    the_whole_app_survives(&Vec::from_iter(scenarios.iter().copied().map(single::plan::Fault::Start)));
+    a_light_app_survives(&Vec::from_iter(scenarios.iter().copied().map(single::plan::Fault::Start)));
 }
 
 /// Regression: only a move noticed a start that responded with 500.
@@ -246,7 +257,7 @@ const LOST_QUORUM: single::plan::Fault = single::plan::Fault::LostQuorum(single:
 
 #[test]
 fn the_verdict_admits_a_lost_quorum_and_a_dead_app() {
-    the_whole_app_survives(&[LOST_QUORUM, single::plan::Fault::DeadApp]);
+    a_light_app_survives(&[LOST_QUORUM, single::plan::Fault::DeadApp]);
 }
 
 /// Runs an outage in which every node gives this verdict. Each of `expected` must be part of a violation.
@@ -256,7 +267,7 @@ fn a_lie_is_caught(outage: single::plan::Fault, verdict: Value, expected: &[&str
     }
     let config = Config { seed: 0, duration: Duration::ZERO, nodes: 3 };
     let report =
-        single::run_observed(&config, [outage.alone()].into_iter(), Observers::with_lie(verdict)).unwrap();
+        single::run_light(&config, [outage.alone()].into_iter(), Observers::with_lie(verdict)).unwrap();
     println!("{report}");
     for part in expected {
         assert!(

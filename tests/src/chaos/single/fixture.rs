@@ -103,8 +103,10 @@ pub struct Fixture {
     pub undone: Vec<Rollback>,
     /// The pauses of commands and of whole machines. One that still lasts has no end.
     pub pauses: Vec<Pause>,
-    /// The store of a pair. Its app writes slowly, and has no worker or jobs, so that several runs can share a machine.
+    /// The store of a pair. Its app has no worker or jobs, so that several runs can share a machine.
     pub witness: Option<Store>,
+    /// Whether the app writes slowly, and only small files.
+    is_light: bool,
     /// Where a revert may return to.
     points: Vec<Point>,
     /// How many stores of uploads a new command gets. Released versions get none, and their app is a single process.
@@ -135,7 +137,13 @@ pub struct Fixture {
 
 impl Fixture {
     /// Starts a command on each node. The nodes must be running.
-    pub fn start(dir: &Path, nodes: Nodes, witness: Option<Store>, seed: u64) -> anyhow::Result<Fixture> {
+    pub fn start(
+        dir: &Path,
+        nodes: Nodes,
+        witness: Option<Store>,
+        is_light: bool,
+        seed: u64,
+    ) -> anyhow::Result<Fixture> {
         processes::leave_terminal();
         SCRIPTS.iter().try_for_each(|(name, text)| std::fs::write(dir.join(name), text))?;
         std::fs::create_dir(dir.join(LOGS))?;
@@ -149,6 +157,7 @@ impl Fixture {
             stores: usize::from(nodes.program == programs().quire),
             nodes,
             witness,
+            is_light,
             uploads: Uploads::create(dir)?,
             rollbacks: Vec::new(),
             undone: Vec::new(),
@@ -205,7 +214,7 @@ impl Fixture {
             false => (&[PYTHON][..], String::new()),
         };
         let format = if self.began_on_0_3 { "1" } else { "2" };
-        let load = if self.witness.is_some() { "light" } else { "heavy" };
+        let load = if self.is_light { "light" } else { "heavy" };
         let app =
             [python, &[&script, &journal, &logs, &seed, pipeline, &id_text, &address, &ticks, format, load]]
                 .concat();

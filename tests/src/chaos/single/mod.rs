@@ -54,6 +54,8 @@ const MAX_UPGRADE_DURATION: Duration = Duration::from_secs(3600);
 enum Setup<'a> {
     /// The current build, with an archive in a directory.
     Current,
+    /// The same, with slow elections and an app that writes little.
+    Light,
     /// These programs, until they are upgraded.
     Released(&'a Programs),
     /// Two nodes, with an S3 server as their archive and witness.
@@ -184,17 +186,19 @@ pub fn run(config: &Config) -> anyhow::Result<Report> {
 
 /// The same with these steps, instead of the seed's.
 pub fn run_steps(config: &Config, steps: impl Iterator<Item = Step> + Send) -> anyhow::Result<Report> {
-    run_observed(config, steps, Observers::default())
+    run_on_own_thread("chaos --single", config, |config| {
+        run_on_this_thread(config, Setup::Current, steps, Observers::default())
+    })
 }
 
-/// The same with these observers of the verdict.
-pub fn run_observed(
+/// The same with an app that writes little, so that a busy machine adds no failovers, and with these observers.
+pub fn run_light(
     config: &Config,
     steps: impl Iterator<Item = Step> + Send,
     observers: Observers,
 ) -> anyhow::Result<Report> {
     run_on_own_thread("chaos --single", config, |config| {
-        run_on_this_thread(config, Setup::Current, steps, observers)
+        run_on_this_thread(config, Setup::Light, steps, observers)
     })
 }
 
@@ -233,12 +237,16 @@ fn run_on_this_thread(
             store.limit_rate()?;
             nodes.use_witness(witness.insert(store));
         }
-        Setup::Current => nodes.archive_to(&Store::Directory(dir.path().join("archive"))),
+        Setup::Current | Setup::Light => nodes.archive_to(&Store::Directory(dir.path().join("archive"))),
+    }
+    if let Setup::Light = setup {
+        nodes.slow_elections();
     }
     nodes.start_all(config.nodes)?;
     create(&nodes.cluster, DATABASE, &serde_json::json!([TABLE, ticks::TABLE]))?;
     create(&nodes.cluster, BALLAST, &serde_json::json!([liveness::TABLE, pair::TABLE]))?;
-    let mut fixture = Fixture::start(dir.path(), nodes, witness, config.seed)?;
+    let is_light = matches!(setup, Setup::Light | Setup::Pair);
+    let mut fixture = Fixture::start(dir.path(), nodes, witness, is_light, config.seed)?;
     let mut injections = Vec::new();
     let addresses = fixture.nodes.cluster.nodes.iter().filter(|_| is_supervised(config.seed));
     let (addresses, stop) = (Vec::from_iter(addresses.map(|node| node.http.clone())), AtomicBool::new(false));
