@@ -243,7 +243,7 @@ fn a_failed_start_goes_to_a_sound_machine_that_returns() {
 fn a_failed_deploy_returns_to_its_release_and_variables() {
     starts_follow_the_rules(&[
         Scenario(Defect::Errors, Scope::Release, Event::KillApp),
-        Scenario(Defect::Exits, Scope::Variables, Event::StopNode),
+        Scenario(Defect::Exits, Scope::Variables, Event::Reboot),
     ]);
 }
 

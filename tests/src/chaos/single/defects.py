@@ -1,4 +1,4 @@
-"""Makes a start of the app exit, respond with errors, or take long, as its machine, release or variables say (starts.rs)."""
+"""Makes a start exit, respond with errors, or take long, as its machine, release or variables say (starts.rs)."""
 
 import contextlib
 import os
@@ -6,8 +6,8 @@ import sys
 import time
 from pathlib import Path
 
-# Longer than a running app may fail its health checks before the status says so.
-SLOW_SECONDS = 14
+# The status reports a running app after 8 s of failed health checks, and the proxy waits 20 s for a start.
+SLOW_SECONDS = 12
 
 
 def read(path: Path) -> str:
