@@ -8,3 +8,4 @@ mod machine;
 mod markdown;
 mod operations;
 mod tables;
+mod wait_loops;

@@ -58,14 +58,14 @@ fn read(file: &str) -> String {
 }
 
 /// The machines' directories and network.
-struct Site {
+pub(crate) struct Site {
     dir: TempDir,
     subnet: String,
 }
 
 impl Site {
     /// `None` if the test is skipped.
-    fn new() -> Option<Site> {
+    pub(crate) fn new() -> Option<Site> {
         for program in ["/usr/bin/python3", "/usr/bin/sqlite3", "/usr/bin/curl", "/usr/bin/flock"] {
             if let Err(why) = require_with_args(program, &["--version"]) {
                 skip(&format!("the operator's guides: {why}"));
@@ -75,7 +75,7 @@ impl Site {
         Some(Site { dir: tempfile::tempdir().unwrap(), subnet: random_subnet() })
     }
 
-    fn prepare(&self, n: u8) -> Machine {
+    pub(crate) fn prepare(&self, n: u8) -> Machine {
         Machine::prepare(self.dir.path(), &format!("node{n}"), format!("{}{n}", self.subnet))
     }
 
@@ -92,7 +92,7 @@ impl Site {
     }
 }
 
-fn status(machine: &Machine) -> Value {
+pub(crate) fn status(machine: &Machine) -> Value {
     serde_json::from_str(&machine.run("quire status --json || true")).unwrap_or_default()
 }
 
@@ -120,7 +120,7 @@ fn ending_with<'a>(machines: &'a [Machine; 3], pointer: &str) -> [&'a Machine; 3
     sorted
 }
 
-fn active_last(machines: &[Machine; 3]) -> [&Machine; 3] {
+pub(crate) fn active_last(machines: &[Machine; 3]) -> [&Machine; 3] {
     ending_with(machines, "/apps/0/node")
 }
 
