@@ -91,6 +91,8 @@ pub struct Fixture {
     pub nodes: Nodes,
     /// The writes that the app has reported.
     pub journal: Journal,
+    /// What clients and the status have wrongly shown during starts. Unlike violations of the data, these don't end a run.
+    pub start_violations: Vec<String>,
     /// The faults so far.
     pub tally: Tally,
     /// What power cuts have done to files, by kind.
@@ -166,6 +168,7 @@ impl Fixture {
             services: BTreeMap::new(),
             indexes: BTreeMap::new(),
             journal: Journal::create(&dir.join(JOURNAL))?,
+            start_violations: Vec::new(),
             tally: Tally::default(),
             damage: BTreeMap::new(),
             dir: dir.to_owned(),

@@ -287,6 +287,7 @@ fn run_on_this_thread(
     // The data is also checked before each rollback.
     let mut seen = BTreeSet::new();
     violations.retain(|violation| seen.insert(violation.clone()));
+    violations.append(&mut fixture.start_violations);
     violations.extend(observers.finish());
     violations
         .extend(overlap::check(dir.path(), &fixture.pauses).unwrap_or_else(|why| vec![format!("{why:#}")]));
