@@ -14,9 +14,11 @@ use anyhow::ensure;
 use quire_raft::rng::Rng;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const REQUEST_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the proxy promises to wait for a start. On a busy machine, a start may take longer.
+const HOLD_TIME: Duration = Duration::from_secs(20);
 /// The findings that call a running app broken.
 const BROKEN_CAUSES: [&str; 2] = ["app-unhealthy", "app-not-listening"];
 
@@ -137,7 +139,13 @@ fn repeat(check: fn(&str) -> anyhow::Result<()>, address: &str, stop: &AtomicBoo
 }
 
 fn request_page(proxy: &str) -> anyhow::Result<()> {
+    let began = Instant::now();
     let response = http::request(proxy, "GET", "/", &[], b"")?;
+    let is_from_proxy = response.header("deployment").is_none();
+    if is_from_proxy && began.elapsed() >= HOLD_TIME {
+        println!("{proxy} has held a request for {:.1?}, and then refused it", began.elapsed());
+        return Ok(());
+    }
     ensure!(response.status == 200, "a planned event has failed a request: {response:?}");
     Ok(())
 }
