@@ -39,7 +39,7 @@ pub use data::{
 pub use history::{ChangeKind, CommitFilterArgs, HistoryArgs, UndoArgs};
 pub use quire_node_engine::config::args::NodeArgs;
 pub use recover::RecoverArgs;
-pub use run::{ClientAddressArg, ExtensionArgs, InviteArgs, LibcArg, RunArgs};
+pub use run::{ExtensionArgs, InviteArgs, LibcArg, RunArgs};
 pub use service::{GivenFlag, InstallArgs, ServiceAction};
 
 /// Quire makes SQLite apps highly available: it replicates each committed transaction's pages by Raft.

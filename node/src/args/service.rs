@@ -18,7 +18,7 @@ pub enum ServiceAction {
         settings. `--join-file -` reads an invitation from standard input.",
         after_help = super::help::INSTALL_EXAMPLES,
         // These flags of `quire run` make no service. They are parsed so that the error can explain that.
-        mut_arg("undo", |arg| arg.hide(true)),
+        mut_arg("eject", |arg| arg.hide(true)),
         mut_arg("no_leader", |arg| arg.hide(true))
     )]
     Install(Box<InstallArgs>),

@@ -1,69 +1,120 @@
-//! The settings of `quire run`.
+//! The settings of `quire run`. The comments of the flags are their help.
 
+use clap::{ArgGroup, Args, ValueEnum};
 pub use ipnet::IpNet;
+use quire_node_engine::config::args::parse_listen_addr;
 use std::ffi::OsString;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use url::{Position, Url};
 
+const SINGLE: &str = "On one node at a time";
+
 /// What to run, and what to replicate.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Args)]
+#[command(group = ArgGroup::new("databases").args(["db", "dir"]).multiple(true))]
+#[command(group = ArgGroup::new("app_clients").args(["listen", "health"]).multiple(true))]
 pub struct RunConfig {
-    /// The app and its arguments; empty for an eject.
-    pub app: Vec<OsString>,
-    /// The app's database files.
+    /// The app's database: import it, and link its path to the replicated database. May be given several times.
+    #[arg(long, value_name = "FILE")]
     pub db: Vec<PathBuf>,
-    /// A directory whose databases are all replicated.
+    /// Replicate every SQLite database below this directory, including those that the app creates later.
+    #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// Patterns of paths that belong to this machine alone.
+    /// Paths that belong to this machine alone, such as 'cache' or '*.log': --dir and --files skip them, and they
+    /// aren't reported as unreplicated. May be given several times.
+    #[arg(long, value_name = "PATTERN")]
     pub ignore: Vec<String>,
-    /// The name of the database, or of the directory.
+    /// Name of the replicated database, or of the directory [default: the file's name without its extension,
+    /// or the directory's name].
+    #[arg(long, value_name = "NAME", requires = "databases")]
     pub name: Option<String>,
-    /// Whether to replace the links by ordinary files.
+    /// Replace the link at the path of --db, or the links below --dir, by ordinary files with the current
+    /// content.
+    #[arg(long, alias = "undo", requires = "databases", conflicts_with_all = ["app", "restart"])]
     pub eject: bool,
-    /// Whether an eject may use this node's replica, however old.
+    /// With --eject: use this node's replica without waiting for the cluster. It may lack the newest commits.
+    #[arg(long, requires = "eject", conflicts_with = "app")]
     pub no_leader: bool,
-    /// Whether to intercept the app's writes even if it can load the extension.
+    /// Intercept the app's writes instead of loading the extension into it. For Python, Node.js and other
+    /// runtimes whose driver has its own SQLite, such as libsql.
+    #[arg(long, conflicts_with = "eject")]
     pub supervise: bool,
-    /// Whether a supervised app's signal handlers get `SA_RESTART`.
+    /// Add SA_RESTART to the signal handlers of a supervised app, so that signals can't fail its database calls.
+    /// They then don't interrupt its blocking reads and waits either.
+    #[arg(long, conflicts_with = "eject")]
     pub restart_syscalls: bool,
-    /// Whether to restart the app and the node when they fail.
+    /// Restart the app and the node when they fail.
+    #[arg(long)]
     pub restart: bool,
-    /// Whether to omit the summary, and unreplicated files other than databases.
-    pub quiet: bool,
-    /// Seconds between SIGTERM and SIGKILL.
-    pub stop_timeout: u64,
-    /// The name of an app that runs on one node at a time; empty for the default name.
-    pub single: Option<String>,
-    /// The app's name in the cluster, with or without `single`.
+    /// Name of the app in the cluster, which then reports it when it doesn't run [default: the database's name, or else the
+    /// program's].
+    #[arg(long = "app", value_name = "NAME", value_parser = parse_app_name, conflicts_with = "eject")]
     pub app_name: Option<String>,
-    /// The app that this command is a job or a worker of.
-    pub with: Option<String>,
-    /// What is probed at `app_addr`.
+    /// Request this URL, such as https://shop.example/up, from --app-addr every 2 s. It must respond with a 2xx; a mere path
+    /// with any status below 500. Once it has, 30 s without such a response count as a crash.
+    #[arg(long, value_name = "URL", requires = "app_addr", conflicts_with = "eject")]
+    #[allow(rustdoc::bare_urls, reason = "this is the flag's help")]
     pub health: Option<HealthCheck>,
-    /// Directories whose files are replicated.
+    /// Print no summary at the start, and no unreplicated files other than databases. For cron jobs.
+    #[arg(long, short)]
+    pub quiet: bool,
+    /// Kill the app if it still runs this many seconds after SIGTERM.
+    #[arg(long, default_value_t = 10, value_name = "S")]
+    pub stop_timeout: u64,
+    /// Run the app on one node of the cluster at a time. Start this command on several nodes: the others
+    /// stand by, and take over if it fails. NAME identifies the app in the cluster [default: the database's
+    /// name, or else the program's].
+    #[arg(long, value_name = "NAME", num_args = 0..=1, require_equals = true, default_missing_value = "")]
+    #[arg(conflicts_with = "eject", help_heading = SINGLE)]
+    pub single: Option<String>,
+    /// Run a job as part of this --single app, with its databases and files. On a standby, the job is skipped. With
+    /// --restart it is a worker, which runs whenever the app is on this machine.
+    #[arg(long, value_name = "APP", help_heading = SINGLE, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(conflicts_with_all = ["single", "databases", "name", "files", "eject", "health", "listen", "forward", "on_active", "on_standby"])]
+    pub with: Option<String>,
+    /// Replicate the app's files below this directory, such as uploads and keys, so that they fail over with it. May be
+    /// given several times.
+    #[arg(long, value_name = "DIR", requires = "single", help_heading = SINGLE)]
     pub files: Vec<PathBuf>,
-    /// A command to run before the app starts here.
+    /// Run this command before the app starts on this node.
+    #[arg(long, value_name = "COMMAND", requires = "single", help_heading = SINGLE)]
     pub on_active: Option<String>,
-    /// A command to run after the app has exited here.
+    /// Run this command after the app has exited on this node.
+    #[arg(long, value_name = "COMMAND", requires = "single", help_heading = SINGLE)]
     pub on_standby: Option<String>,
-    /// Where to accept connections for the app.
+    /// Listen for HTTP at this address, on every node, and forward requests to the app, wherever it runs.
+    #[arg(long, value_name = "ADDR", value_parser = parse_listen_addr, help_heading = SINGLE)]
+    #[arg(requires_all = ["single", "app_addr"])]
     pub listen: Option<SocketAddr>,
-    /// Where the app itself listens.
+    /// Where the app itself listens for HTTP, for --listen and --health.
+    #[arg(long, value_name = "HOST:PORT", requires = "app_clients")]
     pub app_addr: Option<String>,
-    /// How the app learns its clients' addresses.
+    /// How the app learns the addresses of the clients of --listen.
+    #[arg(long, value_enum, default_value_t, value_name = "MODE", requires = "listen", help_heading = SINGLE)]
     pub client_address: ClientAddress,
-    /// The balancers whose headers name the client.
+    /// With --client-address headers: take the client's address and scheme from the headers of a load balancer at this
+    /// address or in this network. May be given several times.
+    #[arg(long, value_name = "CIDR", value_parser = parse_network, requires = "listen", help_heading = SINGLE)]
     pub trusted_proxy: Vec<IpNet>,
-    /// Further ports of the app, with any protocol.
+    /// Listen at ADDR, on every node, and forward any TCP protocol to the app's APP_ADDR, wherever it runs. May be given
+    /// several times.
+    #[arg(long, value_name = "ADDR=APP_ADDR", value_parser = parse_route, requires = "single", help_heading = SINGLE)]
     pub forward: Vec<ProxyRoute>,
-    /// The loadable extension, instead of the embedded one.
+    /// The loadable extension [default: the extension embedded in this program].
+    #[arg(long, env = "QUIRE_EXTENSION", value_name = "FILE")]
     pub extension: Option<PathBuf>,
+    /// The app and its arguments.
+    #[arg(last = true, required_unless_present = "eject", value_name = "APP")]
+    pub app: Vec<OsString>,
     /// The URL of the node's archive, if it was given.
+    #[arg(skip)]
     pub archive: Option<String>,
     /// The flags that only a node started by this command would get.
+    #[arg(skip)]
     pub node_flags: Vec<String>,
     /// That node's settings, as environment variables.
+    #[arg(skip)]
     pub node_env: Vec<(OsString, OsString)>,
 }
 
@@ -105,18 +156,48 @@ impl std::str::FromStr for HealthCheck {
     }
 }
 
-/// How the proxy passes a client's address to the app.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// How `--listen` passes a client's address to the app.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum ClientAddress {
-    /// Not at all.
+    /// Pass the client's bytes on unchanged, as from a proxy that sets the headers.
+    #[default]
     None,
-    /// In HTTP headers.
+    /// Set X-Forwarded-For, X-Real-IP and Forwarded, and refuse all but HTTP/1.
     Headers,
-    /// In a header of the PROXY protocol.
+    /// Begin each connection with a header of the PROXY protocol, version 1.
     ProxyProtocol,
 }
 
+fn parse_app_name(name: &str) -> Result<String, &'static str> {
+    let advice = "use 1 to 64 letters, digits, '_', '-' or '.', not starting with '.' or '-'";
+    quire_node_util::name::check(name).map(|()| name.to_owned()).map_err(|_| advice)
+}
+
+fn parse_network(text: &str) -> Result<IpNet, &'static str> {
+    text.parse()
+        .or_else(|_| text.parse::<IpAddr>().map(IpNet::from))
+        .map_err(|_| "give an address or a network, such as 10.0.0.0/24")
+}
+
+fn parse_route(text: &str) -> Result<ProxyRoute, &'static str> {
+    let advice = "give two addresses with ports, such as 0.0.0.0:22=127.0.0.1:2222";
+    let (listen, app) = text.split_once('=').ok_or(advice)?;
+    app.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok()).ok_or(advice)?;
+    let listen = parse_listen_addr(listen).map_err(|_| advice)?;
+    Ok(ProxyRoute { listen, app: app.into() })
+}
+
 impl RunConfig {
+    /// Checks what clap's rules can't express.
+    pub fn check(&self) -> anyhow::Result<()> {
+        let has_headers = self.client_address == ClientAddress::Headers;
+        anyhow::ensure!(
+            has_headers || self.trusted_proxy.is_empty(),
+            "--trusted-proxy needs --client-address headers"
+        );
+        Ok(())
+    }
+
     /// The app's name, if a flag gives it.
     pub(crate) fn given_name(&self) -> Option<&str> {
         self.app_name.as_deref().or(self.single.as_deref().filter(|name| !name.is_empty()))

@@ -159,7 +159,7 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
     starting.wait_for_node(deadline)?;
     finish_founding(|| Ok(plan.config.raft_adv_addr.clone()))?;
     print_line!("the node runs as the service quire");
-    let state = starting.wait_for_app(&plan.app, args.run.app_addr.as_deref(), deadline)?;
+    let state = starting.wait_for_app(&plan.app, args.run.config.app_addr.as_deref(), deadline)?;
     starting.print_warnings();
     let summary = quire_node_run::app_startup(Path::new(SERVICE_DIR), &plan.app);
     if summary.as_ref().is_some_and(|node| !node.auth && !node.local_auth) {
@@ -172,7 +172,7 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
         print_line!("there is no failover yet: the witness needs exactly two machines (docs/guides/pair.md)");
     }
     print_line!("`quire status` shows whether its data is replicated and archived");
-    if args.run.single.is_some() {
+    if args.run.config.single.is_some() {
         print_line!("to try this command on each machine: quire app move {} --to NODE", plan.app);
     }
     Ok(())

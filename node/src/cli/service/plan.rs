@@ -71,7 +71,7 @@ pub(super) struct ServicePlan {
 
 impl ServicePlan {
     pub(super) fn new(args: &InstallArgs) -> anyhow::Result<ServicePlan> {
-        args.run.check()?;
+        args.run.config.check()?;
         let app = app_name(args)?;
         let user = &args.run_as;
         let is_plain = user.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
@@ -80,7 +80,7 @@ impl ServicePlan {
             user != NODE_USER,
             "--run-as: the user quire can read the cluster's key; give the app its own"
         );
-        ensure!(!args.run.undo, "--eject is no service: use `quire run --eject`");
+        ensure!(!args.run.config.eject, "--eject is no service: use `quire run --eject`");
         let here = quire_node_run::working_directory().unwrap_or_default();
         let directory = absolute_text(&here.join(args.chdir.as_deref().unwrap_or(Path::new("."))))?;
         // systemd has no quotes for this setting.
@@ -135,7 +135,7 @@ impl ServicePlan {
         }
         run.push("--".into());
         next += " --join-file - --";
-        for word in &args.run.app {
+        for word in &args.run.config.app {
             run.push(utf8(word)?);
             next += &format!(" {}", quoted(&utf8(word)?));
         }
@@ -148,7 +148,7 @@ impl ServicePlan {
         let app_unit =
             format!("{MARK}{NEXT_MACHINE}{next}\n{}", app_unit(args, &app, &quire, &directory, &run));
         let (has_settings, join) = (!settings.is_empty(), (!join.is_empty()).then(|| join.join("\n")));
-        let program = args.run.app.first().map(PathBuf::from).unwrap_or_default();
+        let program = args.run.config.app.first().map(PathBuf::from).unwrap_or_default();
         Ok(ServicePlan {
             app,
             app_unit,
@@ -161,7 +161,7 @@ impl ServicePlan {
             quire,
             directory,
             program,
-            databases: args.run.db.iter().chain(&args.run.dir).cloned().collect(),
+            databases: args.run.config.db.iter().chain(&args.run.config.dir).cloned().collect(),
         })
     }
 
@@ -255,7 +255,7 @@ impl ServicePlan {
 
 /// The unit of an app or a worker. `run` has the arguments of `quire`.
 fn app_unit(args: &InstallArgs, app: &str, quire: &str, directory: &str, run: &[String]) -> String {
-    let (flags, top) = (&args.run, Path::new(directory));
+    let (flags, top) = (&args.run.config, Path::new(directory));
     let data = flags.db.iter().chain(&flags.dir).chain(&flags.files).map(|path| top.join(path));
     let mounts = mounts::unit_lines(quire, "", &Vec::from_iter([top.to_owned()].into_iter().chain(data)));
     let primary = flags.with.as_deref();
@@ -289,14 +289,14 @@ fn app_unit(args: &InstallArgs, app: &str, quire: &str, directory: &str, run: &[
 
 /// A derived name would change with the flags, and so leave a second unit.
 fn app_name(args: &InstallArgs) -> anyhow::Result<String> {
-    if let Some(primary) = args.run.with.as_deref() {
-        let name = args.run.app_name.clone().unwrap_or_else(|| format!("{primary}.worker"));
+    if let Some(primary) = args.run.config.with.as_deref() {
+        let name = args.run.config.app_name.clone().unwrap_or_else(|| format!("{primary}.worker"));
         ensure!(name != primary, "with --with, --app names the worker; give it a name of its own");
         quire_node_util::name::check(primary).and(quire_node_util::name::check(&name)).context("--with")?;
         return Ok(name);
     }
-    let single = args.run.single.as_ref().filter(|name| !name.is_empty());
-    match (&args.run.app_name, single) {
+    let single = args.run.config.single.as_ref().filter(|name| !name.is_empty());
+    match (&args.run.config.app_name, single) {
         (Some(one), Some(other)) if one != other => {
             bail!("--app and --single give different names; give only one")
         }
