@@ -362,7 +362,7 @@ fn a_failed_run_or_import_changes_nothing() {
     std::fs::write(dir.join("notes.txt"), "no database, but a text").unwrap();
     assert!(run(&["--db", "notes.txt"]).contains("this is not a SQLite database"));
     assert!(run(&["--db", "."]).contains("this is a directory"));
-    assert!(run(&["--db", "missing/app.db"]).contains("missing: No such file"));
+    assert!(run(&["--db", "notes.txt/app.db"]).contains("notes.txt is not a directory"));
 
     let sql = "PRAGMA journal_mode = WAL; CREATE TABLE t(a); INSERT INTO t VALUES (1)";
     stock(&dir.join("app.db"), sql).unwrap();

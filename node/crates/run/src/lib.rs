@@ -4,6 +4,7 @@
 //!
 //! | module | what it holds |
 //! |---|---|
+//! | `preflight` | the checks that precede everything else |
 //! | `process` | the app's process: its start, restarts and end |
 //! | `cluster` | its place in the cluster: the node, the claim, reports and the proxy |
 //! | `files` | its files |
@@ -28,6 +29,7 @@ mod databases;
 mod faults;
 mod files;
 mod ignore;
+pub mod preflight;
 mod process;
 pub mod system;
 
@@ -38,7 +40,7 @@ pub use files::{extract, sqlar};
 pub use process::deployment::working_directory;
 pub use process::state::exit_code;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use cluster::catch_up::CatchUpWaiter;
 use cluster::links::AppLinks;
 use cluster::node_process::NodeProcess;
@@ -76,20 +78,9 @@ const LINK_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Runs the app, or ejects its databases. `config` is that of its node.
 pub fn run(args: &RunConfig, config: &Config) -> anyhow::Result<ExitCode> {
     process::deployment::record_initial();
-    // Checked before a node is started.
+    preflight::check(args, &[], config)?;
+    preflight::create_directories(args, config)?;
     let program = args.app.first().map(|program| hooks::find(program)).transpose()?;
-    ensure!(args.name.is_none() || args.db.len() <= 1, "--name can't be used with more than one --db");
-    let names = args.app_name.as_ref().zip(args.single.as_ref().filter(|name| !name.is_empty()));
-    ensure!(
-        names.is_none_or(|(one, other)| one == other),
-        "--app and --single give different names; give only one"
-    );
-    ensure!(
-        args.with.is_none() || args.with != args.app_name,
-        "with --with, --app names the worker; give it a name of its own"
-    );
-    ignore::Ignored::new(&args.ignore)?;
-    files::create_directories(args)?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let code = match &args.with {
         Some(app) => runtime.block_on(Box::pin(process::sidecar::run(args, app, config))),

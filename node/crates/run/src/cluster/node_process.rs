@@ -60,7 +60,7 @@ enum Node {
     Foreign,
 }
 
-fn name_of(user: Uid) -> String {
+pub(crate) fn name_of(user: Uid) -> String {
     User::from_uid(user).ok().flatten().map_or_else(|| user.to_string(), |user| user.name)
 }
 
@@ -73,6 +73,19 @@ fn foreign_owner(directory: &Path) -> Option<String> {
         false => owner == geteuid() || owner.is_root() && Access::is_group_volume(directory),
     };
     (!is_own).then(|| name_of(owner))
+}
+
+fn connect(directory: &Path) -> io::Result<UnixStream> {
+    let socket = SocketPath::new(&directory.join("db").join(SOCKET))?;
+    UnixStream::connect(socket.as_path())
+}
+
+fn access_denied(directory: &Path) -> anyhow::Error {
+    anyhow!(
+        "this user may not open the databases of the node in {}: {}. Or run your own node, with another --data-dir",
+        directory.display(),
+        access_advice(directory)
+    )
 }
 
 /// Advice on how this user can get access to the node's databases.
@@ -130,6 +143,16 @@ impl NodeProcess {
         }
     }
 
+    /// Whether a command would start a node in this directory. Fails if it may not use the node of another user there.
+    pub(crate) fn would_start(dir: &Path) -> anyhow::Result<bool> {
+        let Err(error) = connect(dir) else { return Ok(false) };
+        let is_foreign = foreign_owner(dir).is_some();
+        if is_foreign && error.kind() == io::ErrorKind::PermissionDenied {
+            return Err(access_denied(dir));
+        }
+        Ok(!is_foreign)
+    }
+
     /// Finds or starts the node of the data directory, and waits until it accepts connections.
     pub(crate) async fn start(&mut self) -> anyhow::Result<()> {
         if let Some(owner) = foreign_owner(&self.dir) {
@@ -175,11 +198,7 @@ impl NodeProcess {
         let mut hint = Some(WAIT_NOTICE_DELAY);
         while let Err(error) = self.connect() {
             if error.kind() == io::ErrorKind::PermissionDenied {
-                bail!(
-                    "this user may not open the databases of the node in {dir}: {}. Or run your own node, with \
-                     another --data-dir",
-                    access_advice(&self.dir)
-                );
+                return Err(access_denied(&self.dir));
             }
             if began.elapsed() > START_TIMEOUT && !self.restarts {
                 bail!(
@@ -197,8 +216,7 @@ impl NodeProcess {
     }
 
     fn connect(&self) -> io::Result<UnixStream> {
-        let socket = SocketPath::new(&self.dir.join("db").join(SOCKET))?;
-        UnixStream::connect(socket.as_path())
+        connect(&self.dir)
     }
 
     /// Whether a node accepts connections from apps.

@@ -12,7 +12,7 @@ pub(crate) mod eject;
 mod import;
 pub(crate) mod link_monitor;
 pub mod paths;
-mod source;
+pub(crate) mod source;
 
 use anyhow::{Context as _, bail};
 use quire_node_engine::db::sql;

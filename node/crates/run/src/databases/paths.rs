@@ -36,7 +36,7 @@ pub(crate) const IMPORT_SUFFIX: &str = ".quire-import";
 /// The suffix of an ejected file until it is complete.
 pub(super) const EJECT_SUFFIX: &str = ".quire-undo";
 /// Maximum number of links to follow, as links can form a cycle.
-const MAX_LINKS: usize = 40;
+pub(crate) const MAX_LINKS: usize = 40;
 /// How long to wait for another process that records a path.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay between attempts to get that lock.

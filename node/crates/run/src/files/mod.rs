@@ -118,18 +118,6 @@ pub(crate) struct Files {
 /// Serves the node's requests for a flush, until this is dropped.
 pub(crate) type FlushServer = JoinSet<anyhow::Result<()>>;
 
-/// Creates the directories of `--files`, and those of the `--db` paths in them, which a new machine lacks.
-pub(crate) fn create_directories(args: &RunConfig) -> anyhow::Result<()> {
-    for directory in &args.files {
-        let top = std::path::absolute(directory)?;
-        let databases = args.db.iter().filter_map(|file| std::path::absolute(file.parent()?).ok());
-        for path in databases.filter(|parent| parent.starts_with(&top)).chain([top.clone()]) {
-            std::fs::create_dir_all(&path).with_context(|| format!("--files: {}", path.display()))?;
-        }
-    }
-    Ok(())
-}
-
 /// Fails if the cluster has files of an app that runs without `--files` here.
 pub(crate) fn check_none(app: &str, data_dir: &Path) -> anyhow::Result<()> {
     let name = format!("{app}{FILES_SUFFIX}");

@@ -6,4 +6,5 @@ pub(crate) mod inode;
 pub mod libc;
 pub mod parent;
 pub(crate) mod procfs;
+pub(crate) mod sockets;
 pub mod systemd;

@@ -78,6 +78,19 @@ struct Links {
     reader: Option<(Catalog, Option<i64>)>,
 }
 
+/// The name of `--dir` in the cluster. `root` is its canonical path.
+pub(crate) fn directory_name(root: &Path, args: &RunConfig) -> anyhow::Result<String> {
+    let own = || {
+        sanitize(&root.file_name().unwrap_or_default().to_string_lossy()).trim_matches(['.', '-']).to_owned()
+    };
+    // With `--db`, `--name` applies to that file, not to the directory.
+    let given = args.name.clone().filter(|_| args.db.is_empty());
+    let name = given.unwrap_or_else(own);
+    name::check(&format!("{name}{}", name::CATALOG_SUFFIX)).context("name the directory with --name")?;
+    ensure!(name.len() <= MAX_NAME_LEN, "give the directory a --name of at most {MAX_NAME_LEN} characters");
+    Ok(name)
+}
+
 impl AppDirectory {
     pub(crate) fn new(root: &Path, args: &RunConfig, data_dir: &Path) -> anyhow::Result<AppDirectory> {
         std::fs::create_dir_all(root)?;
@@ -86,20 +99,8 @@ impl AppDirectory {
             !root.starts_with(&data_dir),
             "this is in the node's data directory; name the app's directory"
         );
-        let own = || {
-            sanitize(&root.file_name().unwrap_or_default().to_string_lossy())
-                .trim_matches(['.', '-'])
-                .to_owned()
-        };
-        // With `--db`, `--name` applies to that file, not to the directory.
-        let given = args.name.clone().filter(|_| args.db.is_empty());
-        let may_share = given.is_some();
-        let name = given.unwrap_or_else(own);
-        name::check(&format!("{name}{}", name::CATALOG_SUFFIX)).context("name the directory with --name")?;
-        ensure!(
-            name.len() <= MAX_NAME_LEN,
-            "give the directory a --name of at most {MAX_NAME_LEN} characters"
-        );
+        let name = directory_name(&root, args)?;
+        let may_share = args.name.is_some() && args.db.is_empty();
         let excluded = args.db.iter().filter_map(|file| locate(file)).chain([data_dir.clone()]).collect();
         let (ignored, databases) = (Ignored::new(&args.ignore)?, Databases::new(&data_dir)?);
         let files = args.files.iter().map(|directory| directory.canonicalize()).collect::<io::Result<_>>()?;

@@ -1,0 +1,158 @@
+//! The checks that need only this machine. They precede a join, an import and a restart of services, and change nothing.
+//!
+//! A node that has joined counts towards the quorum. So two new machines that fail on one mistake after their join would
+//! stop the app on the first. The later steps keep their own checks, as the machine may change meanwhile.
+
+mod data_dir;
+mod paths;
+mod ports;
+
+pub use ports::PortCheck;
+
+use crate::cluster::node_process::NodeProcess;
+use crate::config::RunConfig;
+use crate::process::hooks;
+use crate::system::procfs;
+use anyhow::{Context as _, bail, ensure};
+use quire_node_engine::config::Config;
+use quire_node_util::files::may_exist;
+use rustix::fs::Access;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::Read as _;
+use std::path::Path;
+
+/// How much of a script's first line the kernel reads.
+const SHEBANG_BYTES: u64 = 256;
+
+/// The failed checks of a command, each with its fix.
+#[derive(Debug, Default)]
+pub struct Mistakes(pub Vec<String>);
+
+impl Mistakes {
+    /// Records a check's failure, or returns its value.
+    pub fn check<T>(&mut self, result: anyhow::Result<T>) -> Option<T> {
+        result.map_err(|error| self.add(format!("{error:#}"))).ok()
+    }
+
+    /// Records a mistake, unless another check has found it.
+    pub fn add(&mut self, mistake: String) {
+        if !self.0.contains(&mistake) {
+            self.0.push(mistake);
+        }
+    }
+
+    /// Fails with all of them.
+    pub fn into_result(self) -> anyhow::Result<()> {
+        match &self.0[..] {
+            [] => Ok(()),
+            [only] => bail!("{only}"),
+            all => bail!("{} things to fix first:\n  - {}", all.len(), all.join("\n  - ")),
+        }
+    }
+}
+
+/// All checks of `quire run`. `workers` are the commands that run beside the app.
+pub(crate) fn check(args: &RunConfig, workers: &[RunConfig], config: &Config) -> anyhow::Result<()> {
+    let mut mistakes = Mistakes::default();
+    for command in [args].into_iter().chain(workers) {
+        check_access(command, &config.data_dir, &mut mistakes);
+    }
+    if args.eject || args.with.is_some() {
+        return mistakes.into_result();
+    }
+    let is_member = may_exist(&config.data_dir.join("identity"));
+    // A standby imports a new path only once the app has left it.
+    if !is_member || args.single.is_none() {
+        paths::check_unused(args, &[], &mut mistakes);
+    }
+    PortCheck::new(&[]).check_proxy(args, &mut mistakes);
+    if mistakes.check(NodeProcess::would_start(&config.data_dir)) != Some(true) {
+        return mistakes.into_result();
+    }
+    data_dir::check_group(config, is_member, &mut mistakes);
+    ports::check_distinct(args, config, &mut mistakes);
+    // The node binds its ports before it joins, and a trial could take them from another command's node.
+    if !mistakes.0.is_empty() {
+        let mut ports = PortCheck::new(&[]);
+        mistakes.check(ports.tcp("--http-addr", config.http_addr));
+        mistakes.check(ports.udp("--raft-addr", config.raft_addr));
+    }
+    mistakes.into_result()
+}
+
+/// Checks the flags, and that this user can use the program and the paths.
+pub fn check_access(args: &RunConfig, data_dir: &Path, mistakes: &mut Mistakes) {
+    check_flags(args, mistakes);
+    if let Some(program) = args.app.first() {
+        mistakes.check(check_program(args, program));
+    }
+    if let Some(extension) = &args.extension {
+        mistakes.check(File::open(extension).with_context(|| format!("--extension {}", extension.display())));
+    }
+    if !args.eject {
+        paths::check(args, data_dir, mistakes);
+    }
+}
+
+/// Checks that no process has the command's ports or databases, other than those in `replaced` and their descendants.
+pub fn check_unused(args: &RunConfig, replaced: &[u32], mistakes: &mut Mistakes) {
+    paths::check_unused(args, &procfs::with_descendants(replaced), mistakes);
+    PortCheck::new(replaced).check_proxy(args, mistakes);
+}
+
+/// Creates the directories that a new machine lacks, once the checks have passed.
+pub(crate) fn create_directories(args: &RunConfig, config: &Config) -> anyhow::Result<()> {
+    if args.eject || args.with.is_some() {
+        return Ok(());
+    }
+    let parents = args.db.iter().filter_map(|file| file.parent());
+    for directory in args.files.iter().chain(&args.dir).map(|it| it.as_path()).chain(parents) {
+        std::fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
+    }
+    data_dir::create_parents(config)
+}
+
+fn check_flags(args: &RunConfig, mistakes: &mut Mistakes) {
+    mistakes.check(args.check());
+    mistakes.check(crate::ignore::Ignored::new(&args.ignore));
+    if args.name.is_some() && args.db.len() > 1 {
+        mistakes.add("--name can't be used with more than one --db".into());
+    }
+    if let (Some(name), Some(single)) = (&args.app_name, &args.single)
+        && !single.is_empty()
+        && name != single
+    {
+        mistakes.add("--app and --single give different names; give only one".into());
+    }
+    if args.with.is_some() && args.with == args.app_name {
+        mistakes.add("with --with, --app names the worker; give it a name of its own".into());
+    }
+}
+
+fn check_program(args: &RunConfig, program: &OsStr) -> anyhow::Result<()> {
+    let path = match hooks::find(program) {
+        Ok(path) => path,
+        Err(why) => bail!("{why:#}. Install the program, or correct the command"),
+    };
+    let shown = path.display();
+    // The search of PATH continues after a file that can't be executed.
+    let is_denied = path == program && paths::is_denied(&path, Access::EXEC_OK);
+    ensure!(!is_denied, "{shown}: {} may not execute it. Change its mode or its owner", paths::user_name());
+    if let Some(interpreter) = interpreter(&path) {
+        let is_installed = may_exist(Path::new(&interpreter));
+        ensure!(
+            is_installed,
+            "{shown}: its interpreter {interpreter:?} is missing. Install that, or correct the first line"
+        );
+    }
+    hooks::choose_write_mode(args, &path).map(drop)
+}
+
+/// The program that a script's first line names.
+fn interpreter(script: &Path) -> Option<String> {
+    let mut head = Vec::new();
+    File::open(script).ok()?.take(SHEBANG_BYTES).read_to_end(&mut head).ok()?;
+    let line = head.strip_prefix(b"#!")?.split(|byte| *byte == b'\n').next()?;
+    str::from_utf8(line).ok()?.split([' ', '\t']).find(|word| !word.is_empty()).map(String::from)
+}
