@@ -40,7 +40,7 @@ pub use history::{ChangeKind, CommitFilterArgs, HistoryArgs, UndoArgs};
 pub use quire_node_engine::config::args::NodeArgs;
 pub use recover::RecoverArgs;
 pub use run::{ExtensionArgs, InviteArgs, LibcArg, RunArgs};
-pub use service::{GivenFlag, InstallArgs, ServiceAction};
+pub use service::{GivenFlag, InstallArgs, ServiceAction, ServiceCheckArgs};
 
 /// Quire makes SQLite apps highly available: it replicates each committed transaction's pages by Raft.
 #[derive(Debug, Parser)]

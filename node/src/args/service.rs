@@ -3,6 +3,7 @@
 use super::{NodeArgs, RunArgs};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, Subcommand};
+use quire_node_run::RunConfig;
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
@@ -31,6 +32,9 @@ pub enum ServiceAction {
     /// Record that the node is in its cluster. Its unit runs this after each start.
     #[command(hide = true)]
     Started(Box<NodeArgs>),
+    /// Print what would keep an app's unit from starting. `quire service install` runs this first.
+    #[command(hide = true)]
+    Check(Box<ServiceCheckArgs>),
     /// Fail unless the file systems of these paths are mounted. The units run this before each start.
     #[command(hide = true)]
     Mounted {
@@ -40,6 +44,22 @@ pub enum ServiceAction {
         /// A directory, and further paths.
         paths: Vec<PathBuf>,
     },
+}
+
+/// Flags of `quire service check`.
+#[derive(Debug, Args)]
+pub struct ServiceCheckArgs {
+    /// The unit's user.
+    #[arg(long)]
+    pub run_as: String,
+    /// The unit's working directory.
+    #[arg(long)]
+    pub chdir: PathBuf,
+    /// A process that the installation stops.
+    #[arg(long)]
+    pub replaced: Vec<u32>,
+    #[command(flatten)]
+    pub config: RunConfig,
 }
 
 /// Flags of `quire service install`.

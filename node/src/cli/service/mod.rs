@@ -13,6 +13,7 @@
 //! The last is outside the data directory, so a node that has lost that never starts a second cluster. Units begin with
 //! [`syntax::MARK`]; no other is overwritten or removed.
 
+mod check;
 mod mounts;
 mod plan;
 mod shell_syntax;
@@ -28,6 +29,7 @@ use anyhow::{Context as _, bail, ensure};
 use nix::unistd::{User, geteuid};
 use plan::{JOIN_FILE, SETTINGS_FILE, ServicePlan};
 use quire_node_engine::node::identity::Identity;
+use quire_node_run::preflight::Mistakes;
 use quire_node_server::health::{CLOSE_API, OPEN_API_RISK};
 use quire_node_util::user_files;
 use std::fs::Permissions;
@@ -61,6 +63,7 @@ pub(super) fn run(action: &ServiceAction) -> anyhow::Result<ExitCode> {
         ServiceAction::Install(args) if args.print => print(&ServicePlan::new(args)?)?,
         ServiceAction::Install(args) => check_machine().and_then(|()| install(args))?,
         ServiceAction::Remove { app } => check_machine().and_then(|()| remove(app.as_deref()))?,
+        ServiceAction::Check(args) => check::run(args)?,
         ServiceAction::Mounted { for_empty_node, paths } => {
             // An empty node would take a missing archive for an empty one, and start a new cluster.
             let is_member =
@@ -112,18 +115,15 @@ fn print(plan: &ServicePlan) -> anyhow::Result<()> {
 
 fn install(args: &InstallArgs) -> anyhow::Result<()> {
     let plan = ServicePlan::new(args)?;
-    plan.check_paths()?;
-    let user = &args.run_as;
-    ensure!(
-        User::from_name(user)?.is_some(),
-        "--run-as: there is no such user; create it with `useradd --system {user}`"
-    );
-    let unit = unit_name(&plan.app);
+    let (user, unit) = (&args.run_as, unit_name(&plan.app));
+    let mut mistakes = Mistakes::default();
+    check::find_mistakes(&plan, &mut mistakes)?;
     for name in [&unit, ARCHIVE_DROP_IN, START_DROP_IN] {
-        ensure!(!is_foreign(name)?, "{UNIT_DIR}/{name} wasn't written by this command: move it away first");
+        mistakes.check(check_not_foreign(name));
     }
-    check_cluster(&plan)?;
-    let notices = check_settings(&plan, &args.exported)?;
+    mistakes.check(check_cluster(&plan));
+    let notices = mistakes.check(check_settings(&plan, &args.exported)).unwrap_or_default();
+    mistakes.into_result()?;
 
     if User::from_name(NODE_USER)?.is_none() {
         let account = ["--system", "--user-group", "--no-create-home", "--shell", "/usr/sbin/nologin"];
@@ -238,8 +238,7 @@ fn finish_founding(own_address: impl FnOnce() -> anyhow::Result<String>) -> anyh
 }
 
 fn remove(app: Option<&str>) -> anyhow::Result<()> {
-    let is_meant =
-        |unit: &AppUnit| app.is_none_or(|app| unit.name == unit_name(app) || unit.primary() == Some(app));
+    let is_meant = |unit: &AppUnit| app.is_none_or(|app| unit.belongs_to(app));
     let mut units = Vec::from_iter(app_units()?.into_iter().rev().filter(is_meant).map(|unit| unit.name));
     if let Some(app) = app {
         ensure!(!units.is_empty(), "`quire service install` has installed no app {app} on this machine");
@@ -281,6 +280,11 @@ struct AppUnit {
 }
 
 impl AppUnit {
+    /// Whether this is the unit of an app, or of one of its workers.
+    fn belongs_to(&self, app: &str) -> bool {
+        self.name == unit_name(app) || self.primary() == Some(app)
+    }
+
     /// The app that this is a worker of.
     fn primary(&self) -> Option<&str> {
         self.text.lines().find_map(|line| line.strip_prefix(syntax::AFTER_APP)?.strip_suffix(".service"))
@@ -323,6 +327,11 @@ fn node_unit(plan: &ServicePlan) -> anyhow::Result<Option<String>> {
 /// Whether somebody else has written this unit.
 fn is_foreign(unit: &str) -> anyhow::Result<bool> {
     Ok(read(&Path::new(UNIT_DIR).join(unit))?.is_some_and(|text| !text.starts_with(MARK)))
+}
+
+fn check_not_foreign(unit: &str) -> anyhow::Result<()> {
+    ensure!(!is_foreign(unit)?, "{UNIT_DIR}/{unit} wasn't written by this command: move it away first");
+    Ok(())
 }
 
 /// Writes a unit, or removes it. Like the following functions, returns whether that was a change.

@@ -50,6 +50,13 @@ pub(super) fn unit_lines(quire: &str, flags: &str, paths: &[PathBuf]) -> String 
 
 /// Fails unless all that is configured for these paths is mounted, and this user can enter the first.
 pub(super) fn check(paths: &[PathBuf]) -> anyhow::Result<()> {
+    check_mounted(paths)?;
+    paths
+        .first()
+        .map_or(Ok(()), |first| std::env::set_current_dir(first).with_context(|| first.display().to_string()))
+}
+
+pub(super) fn check_mounted(paths: &[PathBuf]) -> anyhow::Result<()> {
     // In a unit's sandbox, each writable directory is a mount point. Process 1 is outside it, but may be hidden.
     let process = if std::fs::File::open("/proc/1/mountinfo").is_ok() { 1 } else { std::process::id() };
     for (unit, path) in units(paths) {
@@ -62,7 +69,5 @@ pub(super) fn check(paths: &[PathBuf]) -> anyhow::Result<()> {
             "{path} is not mounted: mount it, or remove it from /etc/fstab and run `systemctl daemon-reload`"
         );
     }
-    paths
-        .first()
-        .map_or(Ok(()), |first| std::env::set_current_dir(first).with_context(|| first.display().to_string()))
+    Ok(())
 }

@@ -10,12 +10,11 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use quire_node_archive::url::{archive_url, without_credentials};
 use quire_node_engine::config::Config;
 use quire_node_engine::config::args::parse_listen_addr;
-use quire_node_run::paths::{AppPath, follow};
+use quire_node_run::RunConfig;
 use quire_node_run::system::env_file::VARIABLE as ENV_FILES_VARIABLE;
 use quire_node_util::text;
 use std::ffi::OsStr;
 use std::io::{Read as _, stdin};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf, absolute};
 
 pub(super) const SETTINGS_FILE: &str = "/etc/default/quire";
@@ -62,9 +61,16 @@ pub(super) struct ServicePlan {
     pub config: Config,
     /// How many of the settings are from `--env-file`.
     secrets: usize,
-    quire: String,
-    directory: String,
-    program: PathBuf,
+    /// The path of this program.
+    pub quire: String,
+    pub user: String,
+    pub directory: String,
+    /// The app that this is a worker of.
+    pub primary: Option<String>,
+    /// The arguments of the unit's `quire run`, without the node's directory.
+    pub run_flags: Vec<String>,
+    /// The working directory, and the paths of the app's data.
+    pub paths: Vec<PathBuf>,
     /// The paths of `--db` and `--dir`.
     databases: Vec<PathBuf>,
 }
@@ -88,8 +94,7 @@ impl ServicePlan {
             !directory.contains(|c: char| c.is_control() || c == '\\') && directory.trim() == directory;
         ensure!(is_literal, "--chdir: systemd can't name this directory; rename it");
 
-        let words = |words: &[&str]| Vec::from_iter(words.iter().map(|&word| word.to_owned()));
-        let mut run = words(&["run", "--data-dir", SERVICE_DIR, "--restart", "--app", &app]);
+        let mut run = vec!["--restart".to_owned(), "--app".to_owned(), app.clone()];
         let mut next = format!("--app {app} --run-as {user} --chdir {}", quoted(&directory));
         let mut next_node_flags = String::new();
         let mut settings = Vec::new();
@@ -148,7 +153,6 @@ impl ServicePlan {
         let app_unit =
             format!("{MARK}{NEXT_MACHINE}{next}\n{}", app_unit(args, &app, &quire, &directory, &run));
         let (has_settings, join) = (!settings.is_empty(), (!join.is_empty()).then(|| join.join("\n")));
-        let program = args.run.config.app.first().map(PathBuf::from).unwrap_or_default();
         Ok(ServicePlan {
             app,
             app_unit,
@@ -159,50 +163,13 @@ impl ServicePlan {
             config,
             secrets,
             quire,
+            user: user.clone(),
+            primary: args.run.config.with.clone(),
+            run_flags: run,
+            paths: paths(&args.run.config, &directory),
             directory,
-            program,
             databases: args.run.config.db.iter().chain(&args.run.config.dir).cloned().collect(),
         })
-    }
-
-    /// Fails if a service couldn't find its program, its directory or its databases.
-    pub(super) fn check_paths(&self) -> anyhow::Result<()> {
-        let (quire, directory) = (&self.quire, Path::new(&self.directory));
-        ensure!(
-            !["/root", "/home", "/tmp", "/var/tmp", "/run/user"]
-                .iter()
-                .any(|dir| Path::new(quire).starts_with(dir)),
-            "the node's service can't see {quire}: install it with `install {} /usr/local/bin/`, and run that",
-            quoted(quire)
-        );
-        // Root runs it after each start of the node.
-        let is_roots = |path: &Path| path.metadata().is_ok_and(|it| it.uid() == 0 && it.mode() & 0o002 == 0);
-        ensure!(
-            Path::new(quire).ancestors().all(is_roots),
-            "another user could replace {quire}: install it with `install {} /usr/local/bin/`, and run that",
-            quoted(quire)
-        );
-        ensure!(directory.is_dir(), "--chdir {}: there is no such directory", self.directory);
-        // A bare name is looked up in the service's PATH, which may differ from this one.
-        let (program, is_path) = (directory.join(&self.program), self.program.components().count() > 1);
-        ensure!(!is_path || program.is_file(), "{}: there is no such program", program.display());
-        let own = Path::new(SERVICE_DIR).canonicalize().unwrap_or(SERVICE_DIR.into());
-        for path in self.databases.iter().map(|path| directory.join(path)) {
-            let entries = path.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
-            for path in entries.chain([path]) {
-                if let Ok(AppPath::Replicated { database, .. }) = follow(&path)
-                    && !database.starts_with(&own)
-                {
-                    bail!(
-                        "{} links to {}, a database of another node. Make it a file first, with that node's `quire run \
-                         --eject`",
-                        path.display(),
-                        database.display()
-                    );
-                }
-            }
-        }
-        Ok(())
     }
 
     /// The paths of `--db` and `--dir` that don't exist, unless the cluster will provide them.
@@ -253,14 +220,12 @@ impl ServicePlan {
     }
 }
 
-/// The unit of an app or a worker. `run` has the arguments of `quire`.
+/// The unit of an app or a worker. `run` has the arguments of `quire run`.
 fn app_unit(args: &InstallArgs, app: &str, quire: &str, directory: &str, run: &[String]) -> String {
-    let (flags, top) = (&args.run.config, Path::new(directory));
-    let data = flags.db.iter().chain(&flags.dir).chain(&flags.files).map(|path| top.join(path));
-    let mounts = mounts::unit_lines(quire, "", &Vec::from_iter([top.to_owned()].into_iter().chain(data)));
+    let flags = &args.run.config;
+    let mounts = mounts::unit_lines(quire, "", &paths(flags, directory));
     let primary = flags.with.as_deref();
-    let env_files =
-        Vec::from_iter(primary.into_iter().chain([app]).map(|it| format!("{SETTINGS_FILE}-{it}")));
+    let env_files = Vec::from_iter(primary.into_iter().chain([app]).map(variables_file));
     let after = primary.map_or(String::new(), |primary| format!("{AFTER_APP}{primary}.service\n"));
     let own = flags.listen.iter().chain(flags.forward.iter().map(|route| &route.listen)).map(|it| it.port());
     let targets = flags.app_addr.iter().chain(flags.forward.iter().map(|route| &route.app));
@@ -272,7 +237,7 @@ fn app_unit(args: &InstallArgs, app: &str, quire: &str, directory: &str, run: &[
          {after}{mounts}Type=exec\nUser={user}\n{capability}WorkingDirectory=-{literal}\nEnvironment={pwd}\n\
          CacheDirectory=quire-{app}\nEnvironment=XDG_CACHE_HOME=/var/cache/quire-{app}\n\
          EnvironmentFile=-{read}\nEnvironment={ENV_FILES_VARIABLE}={reread}\n\
-         ExecStart={quire} {command}\nExecReload=/bin/sh -c \"kill -HUP $$MAINPID\"\n\
+         ExecStart={quire} run --data-dir {SERVICE_DIR} {command}\nExecReload=/bin/sh -c \"kill -HUP $$MAINPID\"\n\
          KillMode=mixed\nTimeoutStopSec={timeout}\nSuccessExitStatus=143\nRestart=always\nRestartSec=2\nLimitNOFILE=65536\n\n\
          [Install]\nWantedBy=multi-user.target\n",
         user = args.run_as,
@@ -285,6 +250,17 @@ fn app_unit(args: &InstallArgs, app: &str, quire: &str, directory: &str, run: &[
         command = Vec::from_iter(run.iter().map(|word| exec_word(word))).join(" "),
         timeout = flags.stop_timeout.min(u32::MAX.into()) * 3 + STOP_MARGIN_S,
     )
+}
+
+/// The working directory, and the paths of the app's data.
+fn paths(flags: &RunConfig, directory: &str) -> Vec<PathBuf> {
+    let data = flags.db.iter().chain(&flags.dir).chain(&flags.files);
+    [directory.into()].into_iter().chain(data.map(|path| Path::new(directory).join(path))).collect()
+}
+
+/// The environment file of an app or a worker.
+pub(super) fn variables_file(app: &str) -> String {
+    format!("{SETTINGS_FILE}-{app}")
 }
 
 /// A derived name would change with the flags, and so leave a second unit.

@@ -37,6 +37,12 @@ pub(super) fn exists(unit: &str) -> anyhow::Result<bool> {
     Ok(systemctl(&["show", "--value", "--property=LoadState", unit])? != "not-found")
 }
 
+/// The main process of a unit, if it runs.
+pub(super) fn main_process(unit: &str) -> anyhow::Result<Option<u32>> {
+    let pid = systemctl(&["show", "--value", "--property=MainPID", unit])?.parse()?;
+    Ok((pid != 0).then_some(pid))
+}
+
 /// What systemd says about a unit.
 struct UnitState {
     /// Identifies its latest start.

@@ -1,0 +1,144 @@
+//! Checks this machine before `quire service install` changes it.
+//!
+//! The checks of `quire run` need the service's user, directory and `PATH`. So a child process, `quire service check`,
+//! runs them for each unit, and prints the mistakes as JSON.
+
+use super::plan::{ServicePlan, variables_file};
+use super::systemd::{main_process, systemctl};
+use super::{NODE_UNIT, NODE_USER, UNIT_DIR, app_units, mounts, syntax, unit_name};
+use crate::args::ServiceCheckArgs;
+use crate::cli::configure::SERVICE_DIR;
+use crate::cli::display::quoted;
+use crate::cli::print_line;
+use anyhow::{Context as _, ensure};
+use nix::unistd::{Group, User, getgrouplist, setgid, setgroups, setuid};
+use quire_node_engine::config::args::parse_listen_addr;
+use quire_node_run::preflight::{self, Mistakes, PortCheck};
+use quire_node_util::files::{exists, is_absent};
+use std::ffi::CString;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+/// Finds what would keep the node or the app from starting.
+pub(super) fn find_mistakes(plan: &ServicePlan, mistakes: &mut Mistakes) -> anyhow::Result<()> {
+    mistakes.check(check_own_program(&plan.quire));
+    let user = &plan.user;
+    if User::from_name(user)?.is_none() {
+        mistakes.add(format!("--run-as: there is no such user; create it with `useradd --system {user}`"));
+    }
+    if !Path::new(&plan.directory).is_dir() {
+        mistakes.add(format!("--chdir {}: there is no such directory; put the app there", plan.directory));
+    }
+    check_node(plan, mistakes)?;
+    check_unit(plan, &plan.app, &plan.run_flags, mistakes)
+}
+
+fn check_own_program(quire: &str) -> anyhow::Result<()> {
+    let fix = format!("install it with `install {} /usr/local/bin/`, and run that", quoted(quire));
+    let hidden = ["/root", "/home", "/tmp", "/var/tmp", "/run/user"];
+    ensure!(
+        !hidden.iter().any(|dir| Path::new(quire).starts_with(dir)),
+        "the node's service can't see {quire}: {fix}"
+    );
+    // Root runs it after each start of the node.
+    let is_roots = |path: &Path| path.metadata().is_ok_and(|it| it.uid() == 0 && it.mode() & 0o002 == 0);
+    ensure!(Path::new(quire).ancestors().all(is_roots), "another user could replace {quire}: {fix}");
+    Ok(())
+}
+
+/// Checks the addresses and the files that the command gives the node.
+fn check_node(plan: &ServicePlan, mistakes: &mut Mistakes) -> anyhow::Result<()> {
+    let setting = |name: &str| plan.settings.iter().rfind(|it| it.name == name).map(|it| it.value.as_str());
+    let address = |name: &str| setting(name).map(|it| parse_listen_addr(it).context(name.to_owned()));
+    let mut ports = PortCheck::new(main_process(NODE_UNIT)?.as_slice());
+    for (flag, name) in [("--http-addr", "QUIRE_HTTP_ADDR"), ("--monitor-addr", "QUIRE_MONITOR_ADDR")] {
+        if let Some(address) = address(name) {
+            mistakes.check(address.and_then(|address| ports.tcp(flag, address)));
+        }
+    }
+    if let Some(address) = address("QUIRE_RAFT_ADDR") {
+        mistakes.check(address.and_then(|address| ports.udp("--raft-addr", address)));
+    }
+    for path in ["QUIRE_AUTH", "QUIRE_HTTP_CERT", "QUIRE_HTTP_KEY"].into_iter().filter_map(setting) {
+        if !exists(&Path::new("/").join(path))? {
+            mistakes.add(format!("{path}: the node's settings name this file, but it is missing. Create it"));
+        }
+    }
+    Ok(())
+}
+
+/// Checks the `quire run` of one unit.
+fn check_unit(
+    plan: &ServicePlan,
+    app: &str,
+    flags: &[String],
+    mistakes: &mut Mistakes,
+) -> anyhow::Result<()> {
+    let mut check = Command::new(&plan.quire);
+    check.args(["service", "check", &format!("--run-as={}", plan.user), "--chdir", &plan.directory]);
+    for unit in app_units()?.iter().filter(|unit| unit.belongs_to(app)) {
+        check.args(main_process(&unit.name)?.map(|pid| format!("--replaced={pid}")));
+    }
+    check.args(flags).current_dir("/").env_clear().envs(search_path(plan, app)?.map(|it| ("PATH", it)));
+    let output = check.stderr(Stdio::inherit()).output().context("can't check the app")?;
+    ensure!(output.status.success(), "can't check the app ({})", output.status);
+    let found: Vec<String> = serde_json::from_slice(&output.stdout)?;
+
+    // A drop-in may give the unit other rights or paths, and so may a mount that its start brings up.
+    let has_drop_in = exists(&Path::new(UNIT_DIR).join(unit_name(app) + ".d"))?;
+    let is_certain = !has_drop_in && mounts::check_mounted(&plan.paths).is_ok();
+    for mistake in found {
+        if is_certain {
+            mistakes.add(mistake);
+        } else {
+            eprintln!("quire: warning: {}", quire_node_apps::printable(&mistake));
+        }
+    }
+    Ok(())
+}
+
+/// The `PATH` of a unit: that of its own variables, of its app's, or of systemd.
+fn search_path(plan: &ServicePlan, app: &str) -> anyhow::Result<Option<String>> {
+    for file in [app, plan.primary.as_ref().unwrap_or(&plan.app)].map(variables_file) {
+        let content = match std::fs::read(&file) {
+            Err(error) if is_absent(&error) => continue,
+            content => content.context(file)?,
+        };
+        if let Some(path) = syntax::value(&String::from_utf8_lossy(&content), "PATH") {
+            return Ok(Some(path));
+        }
+    }
+    Ok(syntax::value(&systemctl(&["show-environment"])?, "PATH"))
+}
+
+/// `quire service check`. Its caller reports a missing user or directory.
+pub(super) fn run(args: &ServiceCheckArgs) -> anyhow::Result<()> {
+    let (mut mistakes, directory) = (Mistakes::default(), &args.chdir);
+    let has_directory = std::env::set_current_dir(directory).is_ok();
+    // Only root sees all processes.
+    preflight::check_unused(&args.config, &args.replaced, &mut mistakes);
+    if let Some(user) = User::from_name(&args.run_as)? {
+        switch_to(&user).with_context(|| format!("can't switch to the user {}", user.name))?;
+    }
+    match std::env::set_current_dir(directory) {
+        Ok(()) => preflight::check_access(&args.config, Path::new(SERVICE_DIR), &mut mistakes),
+        Err(error) if has_directory => mistakes.add(format!(
+            "--chdir {}: {error}. Let {} enter it, or move the app to a place such as /srv",
+            directory.display(),
+            args.run_as
+        )),
+        Err(_) => {}
+    }
+    print_line!("{}", serde_json::to_string(&mistakes.0)?);
+    Ok(())
+}
+
+/// Takes the rights that the user has after the installation.
+fn switch_to(user: &User) -> anyhow::Result<()> {
+    let mut groups = getgrouplist(&CString::new(user.name.as_str())?, user.gid)?;
+    groups.extend(Group::from_name(NODE_USER)?.map(|group| group.gid));
+    setgroups(&groups)?;
+    setgid(user.gid)?;
+    Ok(setuid(user.uid)?)
+}
