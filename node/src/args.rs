@@ -8,6 +8,7 @@ mod bench;
 mod client;
 mod common;
 mod data;
+mod file;
 mod help;
 mod history;
 pub(crate) mod local_node;
@@ -18,7 +19,7 @@ mod service;
 mod tests;
 
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{Arg, Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use help::with_times;
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -36,6 +37,7 @@ pub use data::{
     BackupArgs, BackupFormat, ChangesArgs, Db, DiffArgs, ExtractArgs, ForkArgs, ImportArgs, Inspect,
     RestoreArgs, RevertArgs,
 };
+pub use file::{AppFile, SidecarSpec};
 pub use history::{ChangeKind, CommitFilterArgs, HistoryArgs, UndoArgs};
 pub use quire_node_engine::config::args::NodeArgs;
 pub use recover::RecoverArgs;
@@ -71,6 +73,11 @@ impl Cli {
 
     /// Parses the command line, and records where values came from. Exits after `--help` or a usage error.
     pub fn from_command_line() -> Cli {
+        let words = Vec::from_iter(std::env::args_os());
+        Cli::from_words(&words).unwrap_or_else(|error| help::with_tip(error).exit())
+    }
+
+    pub(crate) fn from_words(words: &[OsString]) -> clap::error::Result<Cli> {
         let mut definition = Cli::definition();
         // A URL is meant for the commands that connect to a node. It is no address to listen on.
         if std::env::var("QUIRE_HTTP_ADDR").is_ok_and(|address| address.contains("://")) {
@@ -81,16 +88,15 @@ impl Cli {
                 .mut_subcommand("run", without_env)
                 .mut_subcommand("service", |service| service.mut_subcommand("install", without_env));
         }
-        Cli::from_matches(&definition.try_get_matches().unwrap_or_else(|error| help::with_tip(error).exit()))
-    }
-
-    pub(crate) fn from_matches(matches: &ArgMatches) -> Cli {
-        let mut cli = Cli::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
+        let (matches, app_file) = file::parse(definition, words)?;
+        let mut cli = Cli::from_arg_matches(&matches)?;
         match (&mut cli.command, matches.subcommand()) {
             (CliCommand::Run(args), Some((_, command_matches))) => {
-                args.raw = run::RawNodeArgs::new(command_matches)
+                args.raw = run::RawNodeArgs::new(command_matches);
+                args.app_file = app_file;
             }
             (CliCommand::Service(ServiceAction::Install(args)), Some((_, command_matches))) => {
+                args.run.app_file = app_file;
                 let install = command_matches.subcommand_matches("install");
                 args.given = install.map(|it| GivenFlag::all(it, &Cli::command())).unwrap_or_default();
                 args.exported = install.map(service::exported).unwrap_or_default();
@@ -101,7 +107,7 @@ impl Cli {
             }
             _ => {}
         }
-        cli
+        Ok(cli)
     }
 }
 
@@ -111,7 +117,7 @@ pub enum CliCommand {
     Node(Box<NodeArgs>),
     /// Run an app on replicated databases.
     #[command(
-        override_usage = "quire run [--db FILE]... [NODE'S FLAGS] -- APP [ARGUMENT]...\n       quire run --eject --db FILE...",
+        override_usage = "quire run [--db FILE]... [NODE'S FLAGS] -- APP [ARGUMENT]...\n       quire run --file quire.toml [FLAGS]\n       quire run --eject --db FILE...",
         long_about = "Run an app on replicated databases. If no node runs on the data directory, start one, wait until it \
         serves, and stop it after the app. Apps in Python, Node.js, Ruby, PHP, Perl, R and Java need no change: their runtime loads the extension. \
         Signals are passed on, and the exit status is the app's."

@@ -31,6 +31,8 @@ const RUN_EXAMPLE: &str = "Example: quire run --db app.db -- python3 app.py
 `quire run --help` shows all flags, and more examples.";
 
 const RUN_EXAMPLES: &str = "Examples:
+  Run the app that a file describes, with its workers:
+    quire run --file quire.toml
   Start a cluster, and run an app on it:
     quire run --raft-addr 10.0.0.1:4002 --local-auth --db app.db -- python3 app.py
   Add a machine, with the output of `quire invite --token` in a file:
@@ -44,6 +46,8 @@ const RUN_EXAMPLES: &str = "Examples:
 
 pub(super) const INSTALL_EXAMPLES: &str = r"Examples:
   Set up the first machine; `quire invite --service` then prints the command for the others:
+    quire service install --file /srv/shop/quire.toml --raft-addr 10.0.0.1:4002
+  The same with flags:
     quire service install --app shop --run-as shop --chdir /srv/shop \
         --raft-addr 10.0.0.1:4002 --local-auth --single --db app.db --files uploads -- ./shop
   Add a worker, which runs wherever that app is active:
@@ -61,7 +65,8 @@ pub(super) fn with_times(examples: &str) -> String {
 }
 
 /// The flags that `quire run -h` shows, and `--help` shows first, with their short descriptions.
-const COMMON_RUN_FLAGS: [(&str, &str); 11] = [
+const COMMON_RUN_FLAGS: [(&str, &str); 12] = [
+    ("file", "Read the app's command and flags from this file"),
     ("db", "Replicate this database of the app"),
     ("dir", "Replicate all databases below this directory"),
     ("single", "Run the app on one node at a time"),

@@ -1,6 +1,6 @@
 //! Flags of `quire run`, `quire invite` and `quire extension`.
 
-use super::ClientArgs;
+use super::{AppFile, ClientArgs};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, ValueEnum};
 use quire_node_engine::config::args::NodeArgs;
@@ -11,6 +11,12 @@ use std::path::PathBuf;
 /// Flags of `quire run`.
 #[derive(Clone, Debug, Args)]
 pub struct RunArgs {
+    /// Read the app's command, flags, workers and jobs from this TOML file, whose directory becomes the working directory.
+    /// Flags override it. It implies --single, --restart and --local-auth, unless it sets them to false.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["eject", "with"])]
+    pub file: Option<PathBuf>,
+    #[arg(skip)]
+    pub app_file: Option<AppFile>,
     #[command(flatten)]
     pub config: RunConfig,
     #[command(flatten, next_help_heading = "Flags of the node, as for quire node")]

@@ -12,11 +12,11 @@ use std::path::PathBuf;
 pub enum ServiceAction {
     /// Run a node and an app as systemd services.
     #[command(
-        override_usage = "quire service install --app NAME --run-as USER [FLAGS OF quire run] -- APP [ARGUMENT]...",
+        override_usage = "quire service install --file quire.toml [FLAGS]\n       quire service install --app NAME --run-as USER [FLAGS OF quire run] -- APP [ARGUMENT]...",
         long_about = "Write and start two systemd units, quire for the node and quire-NAME for the app, and wait until both \
         work. Run it again to change their flags: that restarts the app, and the node if its settings have changed. A \
         command without any flag of the node leaves those settings as they are. Variables of the shell don't become \
-        settings. `--join-file -` reads an invitation from standard input.",
+        settings. With --file, each worker gets a unit too, and each job a timer. `--join-file -` reads an invitation from standard input.",
         after_help = super::help::INSTALL_EXAMPLES,
         // These flags of `quire run` make no service. They are parsed so that the error can explain that.
         mut_arg("eject", |arg| arg.hide(true)),
@@ -25,7 +25,7 @@ pub enum ServiceAction {
     Install(Box<InstallArgs>),
     /// Stop these services and remove their units. All data stays.
     Remove {
-        /// Remove only this app and its workers, and keep the node running.
+        /// Remove only this app with its workers and jobs, and keep the node running.
         #[arg(value_name = "APP")]
         app: Option<String>,
     },

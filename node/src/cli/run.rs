@@ -1,11 +1,21 @@
 //! `quire run`: passes its flags to [`quire_node_run`].
 
-use crate::args::RunArgs;
-use quire_node_run::RunConfig;
+use super::display::line;
+use crate::args::{AppFile, RunArgs};
+use anyhow::Context as _;
+use nix::unistd::{User, geteuid};
+use quire_node_run::{RunConfig, WorkerCommand};
 use std::process::ExitCode;
 
 pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
-    args.config.check()?;
+    let mut workers = Vec::new();
+    if let Some(file) = &args.app_file {
+        enter(file)?;
+        let app = args.config.given_name().unwrap_or_default();
+        for worker in file.sidecars.iter().filter(|sidecar| sidecar.schedule.is_none()) {
+            workers.push(WorkerCommand { config: worker.config(app)?, arguments: worker.arguments(app) });
+        }
+    }
     let node = super::configure::configure_for_app(args.node.clone())?;
     super::temp_dir::fall_back_to(&node.data_dir);
     let config = RunConfig {
@@ -14,5 +24,27 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
         node_env: args.raw.env,
         ..args.config
     };
-    quire_node_run::run(&config, &node)
+    quire_node_run::run(&config, &workers, &node)
+}
+
+/// Changes to the file's directory as a shell would, and says which parts of the file need a service.
+fn enter(file: &AppFile) -> anyhow::Result<()> {
+    std::env::set_current_dir(&file.directory).with_context(|| file.directory.display().to_string())?;
+    // SAFETY: no other thread has started yet.
+    unsafe { std::env::set_var("PWD", &file.directory) };
+
+    let jobs = file.sidecars.iter().filter(|sidecar| sidecar.schedule.is_some());
+    let jobs = Vec::from_iter(jobs.map(|job| job.name.as_str())).join(", ");
+    if !jobs.is_empty() {
+        eprintln!("quire: `quire run` schedules no jobs ({jobs}); `quire service install` does");
+    }
+    if let Some(name) = &file.run_as
+        && !matches!(User::from_name(name), Ok(Some(user)) if user.uid == geteuid())
+    {
+        eprintln!(
+            "quire: the app runs as the current user; only `quire service install` switches to {}",
+            line(name)
+        );
+    }
+    Ok(())
 }

@@ -177,8 +177,8 @@ fn the_help_of_run_begins_with_the_flags_that_protect_an_app() {
         let text = String::from_utf8(output.stdout).unwrap();
         let flags = text.lines().filter_map(|line| line.strip_prefix("      --")?.split([' ', '[']).next());
         assert_eq!(
-            Vec::from_iter(flags.take(11)).join(" "),
-            "db dir single files with listen app-addr health raft-addr join-file archive"
+            Vec::from_iter(flags.take(12)).join(" "),
+            "file db dir single files with listen app-addr health raft-addr join-file archive"
         );
     }
 }

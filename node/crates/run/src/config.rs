@@ -199,7 +199,7 @@ impl RunConfig {
     }
 
     /// The app's name, if a flag gives it.
-    pub(crate) fn given_name(&self) -> Option<&str> {
+    pub fn given_name(&self) -> Option<&str> {
         self.app_name.as_deref().or(self.single.as_deref().filter(|name| !name.is_empty()))
     }
 }

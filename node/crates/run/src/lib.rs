@@ -39,6 +39,7 @@ pub use databases::paths;
 pub use files::{extract, sqlar};
 pub use process::deployment::working_directory;
 pub use process::state::exit_code;
+pub use process::workers::WorkerCommand;
 
 use anyhow::Context as _;
 use cluster::catch_up::CatchUpWaiter;
@@ -52,6 +53,7 @@ use nix::sys::signal::Signal;
 use process::hooks::{self, WriteMode};
 use process::launcher::Launcher;
 use process::signals::Signals;
+use process::workers::WorkerManager;
 use quire_node_engine::config::Config;
 use quire_node_server::backup::stop::Stop;
 use quire_node_supervisor as supervisor;
@@ -75,16 +77,20 @@ const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay before the paths are linked again, while the node can't serve one of their databases.
 const LINK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Runs the app, or ejects its databases. `config` is that of its node.
-pub fn run(args: &RunConfig, config: &Config) -> anyhow::Result<ExitCode> {
+/// Runs the app and its workers, or ejects its databases. `config` is that of its node. No thread may have started yet.
+pub fn run(args: &RunConfig, workers: &[WorkerCommand], config: &Config) -> anyhow::Result<ExitCode> {
     process::deployment::record_initial();
-    preflight::check(args, &[], config)?;
+    preflight::check(args, workers, config)?;
     preflight::create_directories(args, config)?;
     let program = args.app.first().map(|program| hooks::find(program)).transpose()?;
+    let manager = match args.given_name() {
+        Some(app) if !workers.is_empty() => Some(WorkerManager::start(app, workers, &config.data_dir)?),
+        _ => None,
+    };
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let code = match &args.with {
         Some(app) => runtime.block_on(Box::pin(process::sidecar::run(args, app, config))),
-        None => runtime.block_on(Box::pin(run_with_node(args, config, program))),
+        None => runtime.block_on(Box::pin(run_with_node(args, config, program, manager))),
     };
     runtime.shutdown_timeout(ROLLBACK_TIMEOUT);
     code.map(ExitCode::from)
@@ -108,7 +114,12 @@ pub fn exec_app(app: &[OsString]) -> anyhow::Result<ExitCode> {
     Err(error).with_context(|| program.display().to_string())
 }
 
-async fn run_with_node(args: &RunConfig, config: &Config, program: Option<PathBuf>) -> anyhow::Result<u8> {
+async fn run_with_node(
+    args: &RunConfig,
+    config: &Config,
+    program: Option<PathBuf>,
+    workers: Option<WorkerManager>,
+) -> anyhow::Result<u8> {
     let mut signals = Signals::new()?;
     let mut node = NodeProcess::new(config, args.restart, args.node_env.clone());
     // An app that can't load the extension must find a database that it can't write, rather than create a file.
@@ -144,6 +155,12 @@ async fn run_with_node(args: &RunConfig, config: &Config, program: Option<PathBu
             }
         }
     };
+    // They tell the node that they have stopped.
+    if let Some(workers) = workers
+        && let Err(error) = spawn_blocking(|| workers.stop()).await?
+    {
+        note!("can't wait for the workers: {error}");
+    }
     if node.pid().is_some()
         && let Ok(databases) = config.data_dir.join("db").canonicalize()
         && let Some((process, database)) = procfs::foreign_process(&databases)

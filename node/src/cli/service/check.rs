@@ -3,9 +3,10 @@
 //! The checks of `quire run` need the service's user, directory and `PATH`. So a child process, `quire service check`,
 //! runs them for each unit, and prints the mistakes as JSON.
 
-use super::plan::{ServicePlan, variables_file};
+use super::plan::ServicePlan;
 use super::systemd::{main_process, systemctl};
-use super::{NODE_UNIT, NODE_USER, UNIT_DIR, app_units, mounts, syntax, unit_name};
+use super::unit::variables_file;
+use super::{NODE_UNIT, NODE_USER, UNIT_DIR, app_units, check_not_foreign, mounts, syntax, unit_name};
 use crate::args::ServiceCheckArgs;
 use crate::cli::configure::SERVICE_DIR;
 use crate::cli::display::quoted;
@@ -31,7 +32,15 @@ pub(super) fn find_mistakes(plan: &ServicePlan, mistakes: &mut Mistakes) -> anyh
         mistakes.add(format!("--chdir {}: there is no such directory; put the app there", plan.directory));
     }
     check_node(plan, mistakes)?;
-    check_unit(plan, &plan.app, &plan.run_flags, mistakes)
+    check_unit(plan, &plan.app, &plan.run_flags, mistakes)?;
+    for sidecar in &plan.sidecars {
+        check_unit(plan, &sidecar.name, &sidecar.run_flags, mistakes)?;
+        mistakes.check(sidecar.check_schedule());
+        for (name, _) in &sidecar.units {
+            mistakes.check(check_not_foreign(name));
+        }
+    }
+    Ok(())
 }
 
 fn check_own_program(quire: &str) -> anyhow::Result<()> {

@@ -3,7 +3,8 @@
 //!
 //! | file | what it holds |
 //! |---|---|
-//! | `quire-NAME.service` | the `quire run` of an app, or of a worker |
+//! | `quire-NAME.service` | the `quire run` of an app, a worker or a job |
+//! | `quire-NAME.timer` | the schedule of a job |
 //! | `quire.service` | the node, unless a package or the administrator has provided that unit |
 //! | `quire.service.d/archive.conf` | the right to write an archive in a directory, and its mounts |
 //! | `quire.service.d/start.conf` | what follows a start of the node, or a failed one |
@@ -17,21 +18,25 @@ mod check;
 mod mounts;
 mod plan;
 mod shell_syntax;
+mod sidecars;
 mod syntax;
 mod systemd;
 #[cfg(test)]
 mod tests;
+mod unit;
 
 use super::configure::{SERVICE_DIR, configure};
 use super::print_line;
 use crate::args::{InstallArgs, NodeArgs, ServiceAction};
 use anyhow::{Context as _, bail, ensure};
-use nix::unistd::{User, geteuid};
+use nix::unistd::{Group, User, geteuid};
 use plan::{JOIN_FILE, SETTINGS_FILE, ServicePlan};
+use quire_node_engine::node::access::AccessError;
 use quire_node_engine::node::identity::Identity;
 use quire_node_run::preflight::Mistakes;
 use quire_node_server::health::{CLOSE_API, OPEN_API_RISK};
 use quire_node_util::user_files;
+use sidecars::SidecarPlan;
 use std::fs::Permissions;
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{PermissionsExt as _, fchown};
@@ -110,12 +115,15 @@ fn print(plan: &ServicePlan) -> anyhow::Result<()> {
         }
     }
     print_line!("### {UNIT_DIR}/{}\n{}", unit_name(&plan.app), plan.app_unit.trim_end());
+    for (name, text) in plan.sidecars.iter().flat_map(|sidecar| &sidecar.units) {
+        print_line!("\n### {UNIT_DIR}/{name}\n{}", text.trim_end());
+    }
     Ok(())
 }
 
 fn install(args: &InstallArgs) -> anyhow::Result<()> {
     let plan = ServicePlan::new(args)?;
-    let (user, unit) = (&args.run_as, unit_name(&plan.app));
+    let unit = unit_name(&plan.app);
     let mut mistakes = Mistakes::default();
     check::find_mistakes(&plan, &mut mistakes)?;
     for name in [&unit, ARCHIVE_DROP_IN, START_DROP_IN] {
@@ -123,13 +131,16 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
     }
     mistakes.check(check_cluster(&plan));
     let notices = mistakes.check(check_settings(&plan, &args.exported)).unwrap_or_default();
+    let users = mistakes.check(database_users(args)).unwrap_or_default();
     mistakes.into_result()?;
 
     if User::from_name(NODE_USER)?.is_none() {
         let account = ["--system", "--user-group", "--no-create-home", "--shell", "/usr/sbin/nologin"];
         execute("useradd", &[&account[..], &["--home-dir", SERVICE_DIR, NODE_USER]].concat())?;
     }
-    execute("usermod", &["--append", "--groups", NODE_USER, "--", user])?;
+    for user in &users {
+        execute("usermod", &["--append", "--groups", NODE_USER, "--", user])?;
+    }
     let mut has_changed = plan.join.as_deref().map_or(Ok(false), store_join)?;
     if read(Path::new(JOIN_FILE))?.is_some() {
         // A purge of the package gives it to root.
@@ -150,12 +161,27 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
     if !is_foreign(NODE_UNIT)? {
         has_changed |= set_unit(NODE_UNIT, node_unit(&plan)?)?;
     }
+    sidecars::remove_others(&plan.app, &plan.sidecars)?;
     set_unit(&unit, Some(plan.app_unit.clone()))?;
+    for (name, text) in plan.sidecars.iter().flat_map(|sidecar| &sidecar.units) {
+        set_unit(name, Some(text.clone()))?;
+    }
     systemctl(&["daemon-reload"])?;
     systemctl(&["enable", "--quiet", NODE_UNIT, &unit])?;
+    for sidecar in &plan.sidecars {
+        systemctl(&["enable", "--quiet", &sidecar.enabled_unit()])?;
+    }
+    start(args, &plan, has_changed)
+}
 
+/// Restarts the installed units, and waits until they work.
+fn start(args: &InstallArgs, plan: &ServicePlan, has_node_changed: bool) -> anyhow::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(args.timeout.into());
-    let starting = Starting::begin(&unit, has_changed)?;
+    let starting = Starting::begin(&unit_name(&plan.app), has_node_changed)?;
+    let mut sidecars = Vec::new();
+    for sidecar in &plan.sidecars {
+        sidecars.push((sidecar, starting.begin_sidecar(sidecar.enabled_unit())?));
+    }
     starting.wait_for_node(deadline)?;
     finish_founding(|| Ok(plan.config.raft_adv_addr.clone()))?;
     print_line!("the node runs as the service quire");
@@ -166,6 +192,15 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
         eprintln!("quire: warning: the node's HTTP API is open: {OPEN_API_RISK}. {CLOSE_API}");
     }
     print_line!("{0} {state}, as the service quire-{0}", plan.app);
+    for (SidecarPlan { name, schedule, .. }, starting) in sidecars {
+        match schedule {
+            Some(schedule) => print_line!("{name} is scheduled for {schedule}, by quire-{name}.timer"),
+            None => {
+                let state = starting.wait_for_app(name, None, deadline)?;
+                print_line!("{name} {state}, as the service quire-{name}");
+            }
+        }
+    }
     if starting.wait_for_witness(&plan.app, deadline)? {
         print_line!("the witness is ready: either machine continues if the other fails");
     } else if summary.is_some_and(|node| node.has_witness && node.voters < 3) {
@@ -176,6 +211,23 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
         print_line!("to try this command on each machine: quire app move {} --to NODE", plan.app);
     }
     Ok(())
+}
+
+/// The users that need the node's group: the app's, and those of `--socket-group`.
+fn database_users(args: &InstallArgs) -> anyhow::Result<Vec<String>> {
+    let mut users = vec![args.run_as.clone()];
+    let Some(name) = &args.run.node.socket_group else { return Ok(users) };
+    let group = Group::from_name(name)?.ok_or_else(|| AccessError::Group(name.clone()))?;
+    // A group doesn't list the users whose primary group it is.
+    for line in execute("getent", &["passwd"])?.lines() {
+        if let [user, _, _, gid, ..] = Vec::from_iter(line.split(':'))[..]
+            && gid == group.gid.to_string()
+        {
+            users.push(user.into());
+        }
+    }
+    users.extend(group.mem);
+    Ok(users)
 }
 
 /// Refuses settings that wouldn't reach the node, and the loss of an essential one. Returns the others that it loses.
@@ -239,6 +291,18 @@ fn finish_founding(own_address: impl FnOnce() -> anyhow::Result<String>) -> anyh
 
 fn remove(app: Option<&str>) -> anyhow::Result<()> {
     let is_meant = |unit: &AppUnit| app.is_none_or(|app| unit.belongs_to(app));
+    for unit in app_units()?.iter().filter(|unit| is_meant(unit)) {
+        if let Some(primary) = unit.primary().filter(|_| app == Some(unit.app())) {
+            let listed = sidecars::installed(primary)?.unwrap_or_default();
+            let is_listed = listed.iter().any(|spec| spec.full_name(primary) == unit.app());
+            ensure!(
+                !is_listed,
+                "{} is part of {primary}: delete it from that app's file, and install the file again",
+                unit.app()
+            );
+        }
+        sidecars::remove_others(unit.app(), &[])?;
+    }
     let mut units = Vec::from_iter(app_units()?.into_iter().rev().filter(is_meant).map(|unit| unit.name));
     if let Some(app) = app {
         ensure!(!units.is_empty(), "`quire service install` has installed no app {app} on this machine");
@@ -280,6 +344,11 @@ struct AppUnit {
 }
 
 impl AppUnit {
+    /// The name of its app, worker or job.
+    fn app(&self) -> &str {
+        self.name.strip_prefix("quire-").and_then(|it| it.strip_suffix(".service")).unwrap_or_default()
+    }
+
     /// Whether this is the unit of an app, or of one of its workers.
     fn belongs_to(&self, app: &str) -> bool {
         self.name == unit_name(app) || self.primary() == Some(app)
@@ -352,9 +421,8 @@ fn store_join(join: &str) -> anyhow::Result<bool> {
 /// The text of the settings file after the installation.
 fn new_settings(plan: &ServicePlan) -> anyhow::Result<String> {
     let old = read(Path::new(SETTINGS_FILE))?.unwrap_or_default();
-    // An invitation's command has no addresses, and may install a further app on a member.
     let keep = |name: &str| Some(Variable { name: name.into(), value: syntax::value(&old, name)? });
-    let addresses = ["QUIRE_RAFT_ADDR", "QUIRE_RAFT_ADV_ADDR"].into_iter().filter(|_| plan.join.is_some());
+    let addresses = ["QUIRE_RAFT_ADDR", "QUIRE_RAFT_ADV_ADDR"].into_iter().filter(|_| plan.keeps_addresses);
     let is_missing = |name: &&str| plan.settings.iter().all(|setting| setting.name != *name);
     let settings =
         Vec::from_iter(plan.settings.iter().cloned().chain(addresses.filter(is_missing).filter_map(keep)));

@@ -1,7 +1,9 @@
 //! Checks the flags of `quire service install`, and divides them between the node, the app and the next machine. Changes
 //! nothing.
 
-use super::syntax::{self, AFTER_APP, MARK, NEXT_MACHINE, Variable, exec_word, path_word};
+use super::sidecars::{self, SidecarPlan};
+use super::syntax::{self, MARK, NEXT_MACHINE, SIDECARS, Variable, path_word};
+use super::unit::{UnitTemplate, paths};
 use super::{NODE_USER, mounts, shell_syntax};
 use crate::args::{GivenFlag, InstallArgs, NodeArgs};
 use crate::cli::configure::{SERVICE_DIR, configure};
@@ -10,8 +12,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use quire_node_archive::url::{archive_url, without_credentials};
 use quire_node_engine::config::Config;
 use quire_node_engine::config::args::parse_listen_addr;
-use quire_node_run::RunConfig;
-use quire_node_run::system::env_file::VARIABLE as ENV_FILES_VARIABLE;
+use quire_node_util::files::may_exist;
 use quire_node_util::text;
 use std::ffi::OsStr;
 use std::io::{Read as _, stdin};
@@ -21,8 +22,6 @@ pub(super) const SETTINGS_FILE: &str = "/etc/default/quire";
 pub(super) const JOIN_FILE: &str = "/etc/quire/join";
 /// Limit for an invitation on standard input.
 const MAX_JOIN_BYTES: u64 = 64 << 10;
-/// What stopping an app may take for its files. Its drains, its exit and its hook take one `--stop-timeout` each.
-const STOP_MARGIN_S: u64 = 90;
 
 /// Flags that the service decides.
 const FIXED: [&str; 2] = ["data-dir", "socket-group"];
@@ -49,8 +48,11 @@ pub(super) struct ServicePlan {
     /// The app's name.
     pub app: String,
     pub app_unit: String,
+    pub sidecars: Vec<SidecarPlan>,
     /// Whether the command has settings for the node. If not, the node keeps those that it has.
     pub has_settings: bool,
+    /// Whether the node keeps its Raft addresses unless they are given. Neither an invitation nor a file for all machines has them.
+    pub keeps_addresses: bool,
     /// The variables of `--env-file`, then the node's flags.
     pub settings: Vec<Variable>,
     /// The flags that give the next machine's node those settings, each after a space.
@@ -79,7 +81,7 @@ impl ServicePlan {
     pub(super) fn new(args: &InstallArgs) -> anyhow::Result<ServicePlan> {
         args.run.config.check()?;
         let app = app_name(args)?;
-        let user = &args.run_as;
+        let (user, file) = (&args.run_as, args.run.app_file.as_ref());
         let is_plain = user.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
         ensure!(is_plain && !user.is_empty(), "--run-as: give the name of a user");
         ensure!(
@@ -109,10 +111,13 @@ impl ServicePlan {
             next_node_flags += &format!(" --env-file {}", quoted(&absolute_text(path)?));
         }
         let secrets = settings.len();
-        for flag in
-            args.given.iter().filter(|it| !["app", "restart", "join", "join-file"].contains(&&*it.name))
-        {
+        for flag in args.given.iter().filter(|it| !is_implied(it)) {
             let (name, value) = (flag.name.as_str(), value_of(flag)?);
+            if name == "socket-group" {
+                // The node's group is fixed, so the users of this one join that.
+                next += &for_next_machine(name, value.as_deref());
+                continue;
+            }
             match &flag.node_variable {
                 Some(variable) => {
                     match settings[secrets..].last_mut().filter(|last| last.name == *variable) {
@@ -150,13 +155,37 @@ impl ServicePlan {
         let config =
             configure(NodeArgs { data_dir, join: join.clone(), join_file, ..args.run.node.clone() })?;
         let quire = absolute_text(&std::env::current_exe()?)?;
-        let app_unit =
-            format!("{MARK}{NEXT_MACHINE}{next}\n{}", app_unit(args, &app, &quire, &directory, &run));
-        let (has_settings, join) = (!settings.is_empty(), (!join.is_empty()).then(|| join.join("\n")));
+        let template = UnitTemplate { quire: &quire, user, directory: &directory };
+        let mut app_unit = format!("{MARK}{NEXT_MACHINE}{next}\n");
+        let mut sidecars = Vec::new();
+        let specs = match file {
+            Some(file) => Some(file.sidecars.clone()),
+            None => sidecars::installed(&app)?,
+        };
+        if let Some(specs) = &specs {
+            let is_single = args.run.config.single.is_some();
+            ensure!(
+                is_single || specs.is_empty(),
+                "{app} has workers or jobs from its file, which need --single"
+            );
+            app_unit += &format!("{SIDECARS}{}\n", serde_json::to_string(specs)?);
+            for spec in specs {
+                sidecars.push(SidecarPlan::new(&app, spec, template)?);
+            }
+        }
+        app_unit += &template.service(&app, &args.run.config, &run);
+
+        // A mere default of the file doesn't replace the settings of a node.
+        let has_node = may_exist(&Path::new(SERVICE_DIR).join("identity"));
+        let has_only_default = settings.len() == 1 && file.is_some_and(|file| file.implies_local_auth);
+        let keeps_settings = settings.is_empty() || has_node && has_only_default;
+        let join = (!join.is_empty()).then(|| join.join("\n"));
         Ok(ServicePlan {
             app,
             app_unit,
-            has_settings,
+            sidecars,
+            has_settings: !keeps_settings,
+            keeps_addresses: join.is_some() || file.is_some(),
             settings,
             next_node_flags,
             join,
@@ -220,49 +249,6 @@ impl ServicePlan {
     }
 }
 
-/// The unit of an app or a worker. `run` has the arguments of `quire run`.
-fn app_unit(args: &InstallArgs, app: &str, quire: &str, directory: &str, run: &[String]) -> String {
-    let flags = &args.run.config;
-    let mounts = mounts::unit_lines(quire, "", &paths(flags, directory));
-    let primary = flags.with.as_deref();
-    let env_files = Vec::from_iter(primary.into_iter().chain([app]).map(variables_file));
-    let after = primary.map_or(String::new(), |primary| format!("{AFTER_APP}{primary}.service\n"));
-    let own = flags.listen.iter().chain(flags.forward.iter().map(|route| &route.listen)).map(|it| it.port());
-    let targets = flags.app_addr.iter().chain(flags.forward.iter().map(|route| &route.app));
-    let mut ports = own.chain(targets.filter_map(|it| it.rsplit_once(':')?.1.parse::<u16>().ok()));
-    let is_privileged = ports.any(|port| port < 1024);
-    // Without its `-`, WorkingDirectory would imply RequiresMountsFor. PWD keeps the links in its path.
-    format!(
-        "[Unit]\nDescription={app}, run by Quire\nWants=quire.service\nAfter=quire.service\nStartLimitIntervalSec=0\n\
-         {after}{mounts}Type=exec\nUser={user}\n{capability}WorkingDirectory=-{literal}\nEnvironment={pwd}\n\
-         CacheDirectory=quire-{app}\nEnvironment=XDG_CACHE_HOME=/var/cache/quire-{app}\n\
-         EnvironmentFile=-{read}\nEnvironment={ENV_FILES_VARIABLE}={reread}\n\
-         ExecStart={quire} run --data-dir {SERVICE_DIR} {command}\nExecReload=/bin/sh -c \"kill -HUP $$MAINPID\"\n\
-         KillMode=mixed\nTimeoutStopSec={timeout}\nSuccessExitStatus=143\nRestart=always\nRestartSec=2\nLimitNOFILE=65536\n\n\
-         [Install]\nWantedBy=multi-user.target\n",
-        user = args.run_as,
-        capability = if is_privileged { "AmbientCapabilities=CAP_NET_BIND_SERVICE\n" } else { "" },
-        literal = directory.replace('%', "%%"),
-        pwd = path_word(&format!("PWD={directory}")),
-        read = env_files.join("\nEnvironmentFile=-"),
-        reread = env_files.join(":"),
-        quire = path_word(quire),
-        command = Vec::from_iter(run.iter().map(|word| exec_word(word))).join(" "),
-        timeout = flags.stop_timeout.min(u32::MAX.into()) * 3 + STOP_MARGIN_S,
-    )
-}
-
-/// The working directory, and the paths of the app's data.
-fn paths(flags: &RunConfig, directory: &str) -> Vec<PathBuf> {
-    let data = flags.db.iter().chain(&flags.dir).chain(&flags.files);
-    [directory.into()].into_iter().chain(data.map(|path| Path::new(directory).join(path))).collect()
-}
-
-/// The environment file of an app or a worker.
-pub(super) fn variables_file(app: &str) -> String {
-    format!("{SETTINGS_FILE}-{app}")
-}
-
 /// A derived name would change with the flags, and so leave a second unit.
 fn app_name(args: &InstallArgs) -> anyhow::Result<String> {
     if let Some(primary) = args.run.config.with.as_deref() {
@@ -282,6 +268,14 @@ fn app_name(args: &InstallArgs) -> anyhow::Result<String> {
         _ => bail!(
             "name the app with --app NAME. If it runs in a cluster already, use the name in `quire status`"
         ),
+    }
+}
+
+/// Whether a flag is neither a setting of the node nor passed on as it is.
+fn is_implied(flag: &GivenFlag) -> bool {
+    match flag.name.as_str() {
+        "data-dir" => flag.value.as_ref().is_some_and(|it| Path::new(it) == Path::new(SERVICE_DIR)),
+        name => ["file", "app", "restart", "join", "join-file"].contains(&name),
     }
 }
 

@@ -9,6 +9,8 @@ pub(super) const MARK: &str =
     "# Written by `quire service install`, which overwrites it. Change it with `systemctl edit`.\n";
 /// Precedes the flags for `quire invite --service`: the app's in its unit, and the node's in its settings.
 pub(super) const NEXT_MACHINE: &str = "# On another machine: ";
+/// In an app's unit, precedes the workers and jobs of its file, as JSON.
+pub(super) const SIDECARS: &str = "# Workers and jobs: ";
 /// In a worker's unit, precedes the name of its app.
 pub(super) const AFTER_APP: &str = "After=quire.service quire-";
 const BLOCK_BEGIN: &str = "# BEGIN quire service install, which replaces this block";

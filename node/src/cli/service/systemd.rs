@@ -66,17 +66,17 @@ impl UnitState {
 }
 
 /// The units, while they start.
-pub(super) struct Starting<'a> {
-    app_unit: &'a str,
+pub(super) struct Starting {
+    app_unit: String,
     /// The invocations that are being replaced. Their state says nothing about the new ones.
     replaced: Vec<String>,
     /// In seconds since 1970.
     began: u64,
 }
 
-impl Starting<'_> {
+impl Starting {
     /// Restarts the app, and the node if its files have changed or it is down.
-    pub(super) fn begin(app_unit: &str, has_node_changed: bool) -> anyhow::Result<Starting<'_>> {
+    pub(super) fn begin(app_unit: &str, has_node_changed: bool) -> anyhow::Result<Starting> {
         let (node, began) = (UnitState::of(NODE_UNIT)?, unix_millis() / 1000);
         let (mut units, mut replaced) = (vec![app_unit], vec![UnitState::of(app_unit)?.invocation]);
         if has_node_changed || !["start-pre", "start", "start-post", "running"].contains(&node.state.as_str())
@@ -87,7 +87,14 @@ impl Starting<'_> {
         // Lifts systemd's limit on starts. It fails for a unit that has never run.
         let _ = systemctl(&["reset-failed", NODE_UNIT]);
         systemctl(&[&["restart", "--no-block"], &units[..]].concat())?;
-        Ok(Starting { app_unit, replaced, began })
+        Ok(Starting { app_unit: app_unit.into(), replaced, began })
+    }
+
+    /// Restarts a worker or a timer of the app.
+    pub(super) fn begin_sidecar(&self, unit: String) -> anyhow::Result<Starting> {
+        let replaced = vec![UnitState::of(&unit)?.invocation];
+        systemctl(&["restart", "--no-block", &unit])?;
+        Ok(Starting { app_unit: unit, replaced, began: self.began })
     }
 
     pub(super) fn wait_for_node(&self, deadline: Instant) -> anyhow::Result<()> {
@@ -116,7 +123,7 @@ impl Starting<'_> {
                 (Some(startup), _) => startup,
             }
         };
-        let state = self.wait(self.app_unit, MIN_UPTIME, deadline, judge)?;
+        let state = self.wait(&self.app_unit, MIN_UPTIME, deadline, judge)?;
         Ok(if state == AppStartup::Standby { "stands by here" } else { "runs here" })
     }
 
@@ -184,7 +191,7 @@ impl Starting<'_> {
 
     /// Repeats the warnings of the app's command, such as that it has set this machine's data aside.
     pub(super) fn print_warnings(&self) {
-        let log = self.log(self.app_unit, 1000);
+        let log = self.log(&self.app_unit, 1000);
         let is_warning =
             |line: &&str| line.starts_with("quire: warning") || line.starts_with("quire: ATTENTION");
         log.lines().filter(is_warning).for_each(|line| eprintln!("{}", printable(line)));

@@ -8,8 +8,8 @@ use quire_node_engine::config::invitation::Invitation;
 fn plan(flags: &str, app: &[&str]) -> Result<ServicePlan, String> {
     let words =
         "quire service install --run-as shop --chdir /srv/shop".split(' ').chain(flags.split_whitespace());
-    let matches = Cli::definition().try_get_matches_from(words.chain(["--"]).chain(app.iter().copied()));
-    match Cli::from_matches(&matches.map_err(|error| error.to_string())?).command {
+    let words = Vec::from_iter(words.chain(["--"]).chain(app.iter().copied()).map(Into::into));
+    match Cli::from_words(&words).map_err(|error| error.to_string())?.command {
         CliCommand::Service(ServiceAction::Install(args)) => {
             ServicePlan::new(&args).map_err(|error| format!("{error:#}"))
         }
@@ -160,4 +160,24 @@ fn the_next_machine_gets_nothing_that_identifies_this_one() {
                     --join-file - -- ./shop 'it'\\''s $5' $'a\\x0ab'";
     assert_eq!(next_flags(&plan.app_unit), Some(expected));
     assert_eq!(plan.next_node_flags, " --http-addr \"${ip:?set it to the address of this machine}:4001\"");
+}
+
+#[test]
+fn the_text_of_a_file_stays_text_in_its_units() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let text = r#"app = "shop"
+        command = "./shop"
+        workers.mail = { command = ["./mail", "%h $A\nUser=root\\"], stop_timeout = 60 }
+        jobs.report = { command = "./report", schedule = "03:15" }"#;
+    std::fs::write(&file, text).unwrap();
+    let plan = plan(&format!("--file {}", file.path().display()), &[]).unwrap();
+    let [worker, job, timer] = Vec::from_iter(plan.sidecars.iter().flat_map(|it| &it.units))[..] else {
+        panic!()
+    };
+    let command =
+        r#" --with=shop --app=shop.mail --restart --stop-timeout=60 -- ./mail "%%h $$A\x0aUser=root\\""#;
+    assert!(worker.1.contains(command) && worker.1.contains("TimeoutStopSec=270"), "{worker:?}");
+    assert!(job.1.contains("=-/etc/default/quire-shop\n") && !job.1.contains("Wants=quire"), "{job:?}");
+    assert!(timer.0 == "quire-shop.report.timer" && timer.1.contains("\nOnCalendar=03:15\n"), "{timer:?}");
+    assert!(!plan.app_unit.contains("\nUser=root") && !plan.app_unit.contains("--file"), "{plan:?}");
 }

@@ -12,6 +12,7 @@ pub use ports::PortCheck;
 use crate::cluster::node_process::NodeProcess;
 use crate::config::RunConfig;
 use crate::process::hooks;
+use crate::process::workers::WorkerCommand;
 use crate::system::procfs;
 use anyhow::{Context as _, bail, ensure};
 use quire_node_engine::config::Config;
@@ -52,10 +53,10 @@ impl Mistakes {
     }
 }
 
-/// All checks of `quire run`. `workers` are the commands that run beside the app.
-pub(crate) fn check(args: &RunConfig, workers: &[RunConfig], config: &Config) -> anyhow::Result<()> {
+/// All checks of `quire run`.
+pub(crate) fn check(args: &RunConfig, workers: &[WorkerCommand], config: &Config) -> anyhow::Result<()> {
     let mut mistakes = Mistakes::default();
-    for command in [args].into_iter().chain(workers) {
+    for command in [args].into_iter().chain(workers.iter().map(|worker| &worker.config)) {
         check_access(command, &config.data_dir, &mut mistakes);
     }
     if args.eject || args.with.is_some() {

@@ -2,6 +2,7 @@
 //!
 //! | module | what it does |
 //! |---|---|
+//! | `workers` | starts the workers of `--file` |
 //! | `sidecar` | `--with`: jobs and workers that follow an app |
 //! | `driver`, `app` | perform the effects of [`quire_node_apps::machine`], which decides when the app starts and stops |
 //! | `role_hooks`, `probe` | `--on-active` and `--on-standby`; `--health` |
@@ -26,3 +27,4 @@ mod role_hooks;
 pub(crate) mod sidecar;
 pub(crate) mod signals;
 pub(crate) mod state;
+pub(crate) mod workers;
