@@ -59,7 +59,8 @@ pub struct InviteArgs {
     /// Print only the invitation, for QUIRE_JOIN or --join-file.
     #[arg(long)]
     pub token: bool,
-    /// Print this machine's `quire service install` for the next one, with the invitation on its standard input.
+    /// Print this machine's `quire service install` for the next one, with the invitation and the app's workers, jobs and
+    /// variables on its standard input.
     #[arg(long, conflicts_with = "token")]
     pub service: bool,
     /// Data directory of a node on this machine, for its cluster.key [default: ~/.local/share/quire, or else /var/lib/quire].

@@ -31,6 +31,9 @@ pub(super) fn find_mistakes(plan: &ServicePlan, mistakes: &mut Mistakes) -> anyh
     if !Path::new(&plan.directory).is_dir() {
         mistakes.add(format!("--chdir {}: there is no such directory; put the app there", plan.directory));
     }
+    for file in &plan.files {
+        mistakes.check(file.check());
+    }
     check_node(plan, mistakes)?;
     check_unit(plan, &plan.app, &plan.run_flags, mistakes)?;
     for sidecar in &plan.sidecars {
@@ -111,7 +114,11 @@ fn check_unit(
 fn search_path(plan: &ServicePlan, app: &str) -> anyhow::Result<Option<String>> {
     for file in [app, plan.primary.as_ref().unwrap_or(&plan.app)].map(variables_file) {
         let content = match std::fs::read(&file) {
-            Err(error) if is_absent(&error) => continue,
+            Err(error) if is_absent(&error) => match plan.files.iter().find(|it| it.path == Path::new(&file))
+            {
+                Some(attached) => attached.content.clone(),
+                None => continue,
+            },
             content => content.context(file)?,
         };
         if let Some(path) = syntax::value(&String::from_utf8_lossy(&content), "PATH") {

@@ -9,12 +9,15 @@
 //! | `quire.service.d/archive.conf` | the right to write an archive in a directory, and its mounts |
 //! | `quire.service.d/start.conf` | what follows a start of the node, or a failed one |
 //! | `/etc/default/quire` | the node's flags and credentials, in a marked block. Other lines stay |
+//! | `/etc/default/quire-NAME` | the app's variables. The user writes it, or an invitation brings it |
 //! | `/etc/quire/join` | the invitation; on the first machine, only its own address |
 //!
 //! The last is outside the data directory, so a node that has lost that never starts a second cluster. Units begin with
 //! [`syntax::MARK`]; no other is overwritten or removed.
 
+mod attachment;
 mod check;
+mod invite;
 mod mounts;
 mod plan;
 mod shell_syntax;
@@ -24,6 +27,8 @@ mod systemd;
 #[cfg(test)]
 mod tests;
 mod unit;
+
+pub(super) use invite::commands_for_next_machine;
 
 use super::configure::{SERVICE_DIR, configure};
 use super::print_line;
@@ -104,6 +109,9 @@ fn print(plan: &ServicePlan) -> anyhow::Result<()> {
     if plan.join.is_some() {
         print_line!("### {JOIN_FILE}\n(hidden)\n");
     }
+    for file in &plan.files {
+        print_line!("### {}, unless it exists\n(hidden)\n", file.path.display());
+    }
     let archive = syntax::value(&syntax::with_block("", &plan.settings, ""), "QUIRE_ARCHIVE");
     for (name, text) in [
         (ARCHIVE_DROP_IN, archive.as_deref().and_then(|it| plan.archive_drop_in(it))),
@@ -140,6 +148,9 @@ fn install(args: &InstallArgs) -> anyhow::Result<()> {
     }
     for user in &users {
         execute("usermod", &["--append", "--groups", NODE_USER, "--", user])?;
+    }
+    for file in &plan.files {
+        file.install()?;
     }
     let mut has_changed = plan.join.as_deref().map_or(Ok(false), store_join)?;
     if read(Path::new(JOIN_FILE))?.is_some() {
@@ -374,18 +385,6 @@ fn app_units() -> anyhow::Result<Vec<AppUnit>> {
     Ok(units)
 }
 
-/// The commands that install this machine's apps on another one, and read `invitation` from standard input.
-pub(super) fn commands_for_next_machine(invitation: &str) -> anyhow::Result<String> {
-    let units = app_units()?;
-    let settings = read(Path::new(SETTINGS_FILE))?.unwrap_or_default();
-    let node = syntax::next_flags(&settings).unwrap_or_default();
-    let apps = units.iter().filter_map(|unit| syntax::next_flags(&unit.text));
-    let commands: String =
-        apps.map(|app| format!("quire service install{node} {app} <<'END'\n{invitation}\nEND\n")).collect();
-    ensure!(!commands.is_empty(), "--service: `quire service install` has installed no app on this machine");
-    Ok(commands)
-}
-
 /// The node's unit, unless the machine has another.
 fn node_unit(plan: &ServicePlan) -> anyhow::Result<Option<String>> {
     let is_packaged =
@@ -438,11 +437,21 @@ fn write_settings<'a>(lines: impl Iterator<Item = &'a str>) -> anyhow::Result<bo
     store(Path::new(SETTINGS_FILE), &text, 0o600, None)
 }
 
-/// Replaces a file atomically. Nobody else can read it before it has its mode.
 fn store(path: &Path, text: &str, mode: u32, owner: Option<User>) -> anyhow::Result<bool> {
     if read(path)?.is_some_and(|old| old == text) {
         return Ok(false);
     }
+    write_file(path, text.as_bytes(), mode, owner, None).map(|()| true)
+}
+
+/// Replaces a file atomically. Nobody else can read it before it has its mode.
+fn write_file(
+    path: &Path,
+    content: &[u8],
+    mode: u32,
+    owner: Option<User>,
+    group: Option<Group>,
+) -> anyhow::Result<()> {
     let write = || {
         // Whatever the umask, the node must be able to enter the directory.
         if let Some(parent) = path.parent().filter(|parent| !parent.exists()) {
@@ -451,14 +460,14 @@ fn store(path: &Path, text: &str, mode: u32, owner: Option<User>) -> anyhow::Res
         }
         let partial = user_files::partial(path);
         let mut file = user_files::create_temporary(&partial)?;
-        file.write_all(text.as_bytes())?;
+        file.write_all(content)?;
+        fchown(&file, owner.map(|owner| owner.uid.as_raw()), group.map(|group| group.gid.as_raw()))?;
         file.set_permissions(Permissions::from_mode(mode))?;
-        fchown(&file, owner.map(|owner| owner.uid.as_raw()), None)?;
         file.sync_all()?;
         user_files::rename(&partial, path)?;
         user_files::sync_parent(path)
     };
-    write().map(|()| true).with_context(|| path.display().to_string())
+    write().with_context(|| path.display().to_string())
 }
 
 fn read(path: &Path) -> anyhow::Result<Option<String>> {

@@ -1,6 +1,7 @@
 //! Checks the flags of `quire service install`, and divides them between the node, the app and the next machine. Changes
 //! nothing.
 
+use super::attachment::{self, AttachedFile, ServiceAttachment};
 use super::sidecars::{self, SidecarPlan};
 use super::syntax::{self, MARK, NEXT_MACHINE, SIDECARS, Variable, path_word};
 use super::unit::{UnitTemplate, paths};
@@ -20,8 +21,6 @@ use std::path::{Path, PathBuf, absolute};
 
 pub(super) const SETTINGS_FILE: &str = "/etc/default/quire";
 pub(super) const JOIN_FILE: &str = "/etc/quire/join";
-/// Limit for an invitation on standard input.
-const MAX_JOIN_BYTES: u64 = 64 << 10;
 
 /// Flags that the service decides.
 const FIXED: [&str; 2] = ["data-dir", "socket-group"];
@@ -59,6 +58,8 @@ pub(super) struct ServicePlan {
     pub next_node_flags: String,
     /// The invitation or the addresses to join.
     pub join: Option<String>,
+    /// The files that came with the invitation.
+    pub files: Vec<AttachedFile>,
     /// The node's configuration, as far as the flags decide it.
     pub config: Config,
     /// How many of the settings are from `--env-file`.
@@ -96,13 +97,17 @@ impl ServicePlan {
             !directory.contains(|c: char| c.is_control() || c == '\\') && directory.trim() == directory;
         ensure!(is_literal, "--chdir: systemd can't name this directory; rename it");
 
+        let (join, attachment) = read_invitation(&args.run.node)?;
         let mut run = vec!["--restart".to_owned(), "--app".to_owned(), app.clone()];
         let mut next = format!("--app {app} --run-as {user} --chdir {}", quoted(&directory));
         let mut next_node_flags = String::new();
         let mut settings = Vec::new();
         if let Some(path) = &args.env_file {
             let flag = || format!("--env-file {}", path.display());
-            let text = text::read(path).with_context(flag)?;
+            let text = match attachment.files.iter().find(|file| file.path == *path) {
+                Some(file) if !may_exist(path) => String::from_utf8(file.content.clone())?,
+                _ => text::read(path).with_context(flag)?,
+            };
             settings = syntax::parse_variables(&text).with_context(flag)?;
             let installed = std::fs::read_to_string(SETTINGS_FILE).unwrap_or_default();
             for warning in shell_syntax::check(&text, &installed).with_context(flag)? {
@@ -136,7 +141,7 @@ impl ServicePlan {
             }
         }
         for fixed in FIXED {
-            let variable = format!("QUIRE_{}", fixed.to_uppercase().replace('-', "_"));
+            let variable = variable_of(fixed);
             ensure!(
                 settings.iter().all(|setting| setting.name != variable),
                 "--{fixed} and {variable} don't apply: the service uses {SERVICE_DIR}, so mount its disk there, and the \
@@ -150,7 +155,6 @@ impl ServicePlan {
             next += &format!(" {}", quoted(&utf8(word)?));
         }
 
-        let join = join_words(&args.run.node)?;
         let (data_dir, join_file) = (Some(SERVICE_DIR.into()), None);
         let config =
             configure(NodeArgs { data_dir, join: join.clone(), join_file, ..args.run.node.clone() })?;
@@ -160,6 +164,7 @@ impl ServicePlan {
         let mut sidecars = Vec::new();
         let specs = match file {
             Some(file) => Some(file.sidecars.clone()),
+            None if attachment.sidecars.is_some() => attachment.sidecars,
             None => sidecars::installed(&app)?,
         };
         if let Some(specs) = &specs {
@@ -189,6 +194,7 @@ impl ServicePlan {
             settings,
             next_node_flags,
             join,
+            files: attachment.files,
             config,
             secrets,
             quire,
@@ -271,6 +277,16 @@ fn app_name(args: &InstallArgs) -> anyhow::Result<String> {
     }
 }
 
+/// The environment variable of a node's flag.
+fn variable_of(flag: &str) -> String {
+    format!("QUIRE_{}", flag.to_uppercase().replace('-', "_"))
+}
+
+/// Whether the next machine doesn't get this variable of the node.
+pub(super) fn is_local_variable(name: &str) -> bool {
+    LOCAL.iter().chain(&["join", "join-file"]).any(|flag| variable_of(flag) == name)
+}
+
 /// Whether a flag is neither a setting of the node nor passed on as it is.
 fn is_implied(flag: &GivenFlag) -> bool {
     match flag.name.as_str() {
@@ -316,17 +332,19 @@ fn for_next_machine(name: &str, value: Option<&str>) -> String {
     }
 }
 
-/// The values of `--join` and `--join-file`.
-fn join_words(node: &NodeArgs) -> anyhow::Result<Vec<String>> {
-    let Some(path) = &node.join_file else { return Ok(node.join.clone()) };
+/// The values of `--join` and `--join-file`, and what is attached to the latter.
+fn read_invitation(node: &NodeArgs) -> anyhow::Result<(Vec<String>, ServiceAttachment)> {
+    let Some(path) = &node.join_file else { return Ok((node.join.clone(), ServiceAttachment::default())) };
     let read = match path == Path::new("-") {
-        true => std::io::read_to_string(stdin().take(MAX_JOIN_BYTES)),
+        true => std::io::read_to_string(stdin().take(attachment::MAX_BYTES)),
         false => text::read(path),
     };
-    let read = read.with_context(|| format!("--join-file {}", path.display()))?;
+    let flag = || format!("--join-file {}", path.display());
+    let read = read.with_context(flag)?;
+    let (read, attachment) = ServiceAttachment::split(&read).with_context(flag)?;
     let words = Vec::from_iter(read.split([',', '\n']).map(text::unquote).filter(|word| !word.is_empty()));
     ensure!(!words.is_empty(), "--join-file {}: it has no invitation", path.display());
-    Ok(words.into_iter().map(str::to_owned).chain(node.join.clone()).collect())
+    Ok((words.into_iter().map(str::to_owned).chain(node.join.clone()).collect(), attachment))
 }
 
 fn absolute_text(path: &Path) -> anyhow::Result<String> {

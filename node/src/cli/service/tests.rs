@@ -1,5 +1,6 @@
 //! `packaging/deb/service` tests the same under systemd.
 
+use super::attachment::ServiceAttachment;
 use super::plan::ServicePlan;
 use super::syntax::{Variable, exec_word, next_flags, parse_variables, with_block};
 use crate::args::{Cli, CliCommand, ServiceAction};
@@ -180,4 +181,28 @@ fn the_text_of_a_file_stays_text_in_its_units() {
     assert!(job.1.contains("=-/etc/default/quire-shop\n") && !job.1.contains("Wants=quire"), "{job:?}");
     assert!(timer.0 == "quire-shop.report.timer" && timer.1.contains("\nOnCalendar=03:15\n"), "{timer:?}");
     assert!(!plan.app_unit.contains("\nUser=root") && !plan.app_unit.contains("--file"), "{plan:?}");
+}
+
+const ATTACHMENT_1: &str = "127.0.0.1:1\nattachment-1
+        H4sIAAAAAAACAy2NSw7DIAxE7+I1KaUtWeQqVRYInI8EmPJRF1HuXqNm6ZnxeweU3aE1ucD0PiCa
+        gDBBxkS5goDFm7U3MAyftmOFWYClEEx0Pb3Ja8lxsRu65vv7/TkpDSeHy+7xT06mblxJrFY6XEzz
+        VTIy41A2Sqyib8Tc3UTdvGZqic+rDeSY/FJj98eKsTJ11GJU4qG1UPf5nM8f5LFP5c0AAAA=";
+
+#[test]
+fn an_attachment_of_version_1_is_read_and_written() {
+    let (invitation, attachment) = ServiceAttachment::split(ATTACHMENT_1).unwrap();
+    assert_eq!(invitation, "127.0.0.1:1");
+    assert_eq!((attachment.files[0].mode, &attachment.files[0].content[..]), (0o640, &b"A=\xff\n"[..]));
+    assert_eq!(attachment.sidecars.as_ref().unwrap()[0].schedule.as_deref(), Some("03:15"));
+    assert_eq!(ServiceAttachment::split(&attachment.encode().unwrap()).unwrap().1, attachment);
+    assert_eq!(ServiceAttachment::default().encode().unwrap(), "");
+}
+
+#[test]
+fn a_damaged_or_later_attachment_is_refused() {
+    let error = |text: &str| ServiceAttachment::split(text).unwrap_err().to_string();
+    assert!(error(&ATTACHMENT_1.replace("attachment-1", "attachment-2")).contains("version 2"));
+    for end in ATTACHMENT_1.find("H4sI").unwrap()..ATTACHMENT_1.len() {
+        assert!(error(&ATTACHMENT_1[..end]).contains("truncated"), "{end}");
+    }
 }
