@@ -17,6 +17,9 @@ pub struct RunArgs {
     pub file: Option<PathBuf>,
     #[arg(skip)]
     pub app_file: Option<AppFile>,
+    /// In an app's unit: the hash of the workers and jobs that were installed with it.
+    #[arg(long, hide = true, value_name = "HASH")]
+    pub sidecars: Option<String>,
     #[command(flatten)]
     pub config: RunConfig,
     #[command(flatten, next_help_heading = "Flags of the node, as for quire node")]

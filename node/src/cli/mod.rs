@@ -13,6 +13,7 @@ mod confirm;
 mod console;
 mod database;
 pub(crate) mod db;
+mod definition;
 pub(crate) mod demo;
 mod diff;
 mod display;

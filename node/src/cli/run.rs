@@ -1,5 +1,6 @@
 //! `quire run`: passes its flags to [`quire_node_run`].
 
+use super::definition;
 use super::display::line;
 use crate::args::{AppFile, RunArgs};
 use anyhow::Context as _;
@@ -8,9 +9,10 @@ use quire_node_run::{RunConfig, WorkerCommand};
 use std::process::ExitCode;
 
 pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
-    let mut workers = Vec::new();
+    let (mut workers, mut sidecars) = (Vec::new(), args.sidecars);
     if let Some(file) = &args.app_file {
         enter(file)?;
+        sidecars = definition::hash_sidecars(&file.sidecars);
         let app = args.config.given_name().unwrap_or_default();
         for worker in file.sidecars.iter().filter(|sidecar| sidecar.schedule.is_none()) {
             workers.push(WorkerCommand { config: worker.config(app)?, arguments: worker.arguments(app) });
@@ -18,7 +20,9 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     }
     let node = super::configure::configure_for_app(args.node.clone())?;
     super::temp_dir::fall_back_to(&node.data_dir);
+    let directory = quire_node_run::working_directory().unwrap_or_default();
     let config = RunConfig {
+        definition: Some(definition::hash(&args.config, &directory, sidecars.as_deref())),
         archive: args.node.archive,
         node_flags: args.raw.flags,
         node_env: args.raw.env,

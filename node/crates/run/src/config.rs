@@ -107,6 +107,9 @@ pub struct RunConfig {
     /// The app and its arguments.
     #[arg(last = true, required_unless_present = "eject", value_name = "APP")]
     pub app: Vec<OsString>,
+    /// A hash of the app's definition, without what properly differs between machines.
+    #[arg(skip)]
+    pub definition: Option<String>,
     /// The URL of the node's archive, if it was given.
     #[arg(skip)]
     pub archive: Option<String>,
@@ -134,6 +137,15 @@ pub struct HealthCheck {
     pub(crate) origin: Option<(String, String)>,
     /// The path and the query.
     pub(crate) path: String,
+}
+
+impl std::fmt::Display for HealthCheck {
+    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if let Some((scheme, host)) = &self.origin {
+            write!(to, "{scheme}://{host}")?;
+        }
+        to.write_str(&self.path)
+    }
 }
 
 impl std::str::FromStr for HealthCheck {

@@ -8,6 +8,7 @@ use super::unit::{UnitTemplate, paths};
 use super::{NODE_USER, mounts, shell_syntax};
 use crate::args::{GivenFlag, InstallArgs, NodeArgs};
 use crate::cli::configure::{SERVICE_DIR, configure};
+use crate::cli::definition;
 use crate::cli::display::quoted;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use quire_node_archive::url::{archive_url, without_credentials};
@@ -178,7 +179,9 @@ impl ServicePlan {
                 sidecars.push(SidecarPlan::new(&app, spec, template)?);
             }
         }
-        app_unit += &template.service(&app, &args.run.config, &run);
+        let hash = definition::hash_sidecars(&specs.unwrap_or_default());
+        let words = Vec::from_iter(hash.iter().map(|hash| format!("--sidecars={hash}")).chain(run.clone()));
+        app_unit += &template.service(&app, &args.run.config, &words);
 
         // A mere default of the file doesn't replace the settings of a node.
         let has_node = may_exist(&Path::new(SERVICE_DIR).join("identity"));
@@ -291,7 +294,7 @@ pub(super) fn is_local_variable(name: &str) -> bool {
 fn is_implied(flag: &GivenFlag) -> bool {
     match flag.name.as_str() {
         "data-dir" => flag.value.as_ref().is_some_and(|it| Path::new(it) == Path::new(SERVICE_DIR)),
-        name => ["file", "app", "restart", "join", "join-file"].contains(&name),
+        name => ["file", "sidecars", "app", "restart", "join", "join-file"].contains(&name),
     }
 }
 

@@ -85,6 +85,7 @@ pub(crate) fn describe(args: &RunConfig) -> RunReport {
         data,
         directories: directories.map(|path| path.to_string_lossy().into_owned()).take(MAX_LISTED).collect(),
         has_health,
+        definition: args.definition.clone(),
         ..RunReport::default()
     }
 }
