@@ -41,7 +41,7 @@ pub use file::{AppFile, SidecarSpec};
 pub use history::{ChangeKind, CommitFilterArgs, HistoryArgs, UndoArgs};
 pub use quire_node_engine::config::args::NodeArgs;
 pub use recover::RecoverArgs;
-pub use run::{ExtensionArgs, InviteArgs, LibcArg, RunArgs};
+pub use run::{ExtensionArgs, InitArgs, InviteArgs, LibcArg, RunArgs};
 pub use service::{GivenFlag, InstallArgs, ServiceAction, ServiceCheckArgs};
 
 /// Quire makes SQLite apps highly available: it replicates each committed transaction's pages by Raft.
@@ -115,6 +115,14 @@ impl Cli {
 pub enum CliCommand {
     /// Run a node.
     Node(Box<NodeArgs>),
+    /// Watch an app, and write the quire.toml that describes it.
+    #[command(
+        long_about = "Run an app as it is, on its ordinary files and without a node, and watch which databases, directories \
+        and ports it uses. When the app exits or you press Ctrl-C, write quire.toml in the current directory, for --file of \
+        `quire run` and `quire service install`. Each port gets one HTTP OPTIONS request, to find the one that serves HTTP.",
+        after_help = "Example:\n  quire init -- venv/bin/gunicorn shop.wsgi"
+    )]
+    Init(InitArgs),
     /// Run an app on replicated databases.
     #[command(
         override_usage = "quire run [--db FILE]... [NODE'S FLAGS] -- APP [ARGUMENT]...\n       quire run --file quire.toml [FLAGS]\n       quire run --eject --db FILE...",

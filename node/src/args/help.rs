@@ -5,7 +5,7 @@ use clap::error::{ContextKind, Error, ErrorKind};
 
 /// The commands by task.
 pub(super) const TASKS: [(&str, &[&str]); 7] = [
-    ("Run apps", &["run", "service", "app move", "app remove", "node", "extension", "demo"]),
+    ("Run apps", &["init", "run", "service", "app move", "app remove", "node", "extension", "demo"]),
     ("Work with data", &["shell", "console", "db list", "db create", "db import", "db drop", "changes"]),
     ("Fix a mistake", &["history", "undo", "db diff", "db revert", "app revert", "db fork", "db extract"]),
     ("Back up and restore", &["backup", "restore"]),
@@ -18,8 +18,9 @@ pub(super) const TASKS: [(&str, &[&str]); 7] = [
 ];
 
 const EXAMPLES: &str = "Examples:
-  quire run --db app.db -- python3 app.py       Run an app on a replicated database
-  quire shell 'SELECT count(*) FROM orders'     Query it
+  quire init -- python3 app.py                  Watch an app, and write its quire.toml
+  quire run --file quire.toml                   Run it on a replicated database
+  quire shell 'SELECT count(*) FROM orders'     Query that
   quire backup night.db                         Back it up
   quire history --kind delete --min-rows 100    Find a large deletion
   quire undo 4711                               Undo that commit
@@ -107,8 +108,12 @@ pub(super) fn with_tip(error: Error) -> Error {
         ErrorKind::InvalidSubcommand if TASKS.iter().any(|(_, paths)| paths.iter().any(is_db_command)) => {
             format!("there is no such command; use `quire db {command}`")
         }
-        ErrorKind::UnknownArgument if has_word("run") && !has_word("--") && !argument.starts_with('-') => {
-            format!("put `--` before the app: quire run [FLAGS] -- {argument} ...")
+        ErrorKind::UnknownArgument if !has_word("--") && !argument.starts_with('-') => {
+            let Some(command) = std::env::args_os().find(|word| word == "run" || word == "init") else {
+                return error;
+            };
+            let command = command.display();
+            format!("put `--` before the app: quire {command} [FLAGS] -- {argument} ...")
         }
         ErrorKind::MissingRequiredArgument if has_word("undo") && argument.contains("INDEX") => {
             "name the commit: `quire history` lists them, and `quire undo INDEX` reverses one".into()

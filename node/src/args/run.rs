@@ -1,4 +1,4 @@
-//! Flags of `quire run`, `quire invite` and `quire extension`.
+//! Flags of `quire init`, `quire run`, `quire invite` and `quire extension`.
 
 use super::{AppFile, ClientArgs};
 use clap::parser::ValueSource;
@@ -7,6 +7,17 @@ use quire_node_engine::config::args::NodeArgs;
 use quire_node_run::RunConfig;
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
+
+/// Flags of `quire init`.
+#[derive(Clone, Debug, Args)]
+pub struct InitArgs {
+    /// Overwrite an existing quire.toml.
+    #[arg(long)]
+    pub force: bool,
+    /// The app and its arguments.
+    #[arg(last = true, required = true, value_name = "APP")]
+    pub app: Vec<String>,
+}
 
 /// Flags of `quire run`.
 #[derive(Clone, Debug, Args)]

@@ -37,6 +37,8 @@ fn all_commands_share_one_grammar() {
             match (path, flag) {
                 // Exceptions: `run --db` takes the app's file, and these `--to` take a node.
                 ("run" | "service install", "db") | ("leader" | "app move", "to") => {}
+                // It asks nothing, as the terminal is the app's.
+                ("init", "force") => {}
                 (_, "db") => {
                     assert_eq!((value, arg.get_default_values().len()), ("NAME", 0), "{context}");
                     with_database.push(path.to_owned());

@@ -35,6 +35,7 @@ mod manual;
 pub(crate) mod members;
 pub(crate) mod node;
 pub(crate) mod passwd;
+mod process_1;
 mod progress;
 pub(crate) mod recover;
 pub(crate) mod restore;
@@ -107,7 +108,7 @@ fn resolve_changes(mut args: ChangesArgs) -> anyhow::Result<ChangesArgs> {
 
 /// Runs a command.
 pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
-    init::leave_process_1()?;
+    process_1::leave_process_1()?;
     let logging = || log::init(&cli.log, cli.log_json);
     // These commands may die of SIGPIPE. The others must stop their child processes first, or write to sockets that may
     // be closed.
@@ -149,6 +150,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
             logging()?;
             node::node(*args)
         }
+        CliCommand::Init(args) => init::run(&args),
         CliCommand::Run(args) => run::run(*args),
         CliCommand::ExecApp { app } => quire_node_run::exec_app(&app),
         CliCommand::Service(action) => handle_broken_pipe(service::run(&action)),

@@ -4,6 +4,7 @@
 //!
 //! | module | what it holds |
 //! |---|---|
+//! | `init` | `quire init`: watches an app without a node, and proposes its file |
 //! | `preflight` | the checks that precede everything else |
 //! | `process` | the app's process: its start, restarts and end |
 //! | `cluster` | its place in the cluster: the node, the claim, reports and the proxy |
@@ -29,6 +30,7 @@ mod databases;
 mod faults;
 mod files;
 mod ignore;
+pub mod init;
 pub mod preflight;
 mod process;
 pub mod system;

@@ -53,10 +53,10 @@ const MAX_DESCRIPTORS: usize = 1024;
 /// Maximum number of open files that are remembered, to check them after they were closed.
 const MAX_OPEN_FILES: usize = 256;
 /// Directories that hold code, not an app's data. A job unpacks the extension into the last one.
-const CODE_DIRECTORIES: [&str; 4] = [".git", "node_modules", "__pycache__", ".cache/quire"];
+pub(crate) const CODE_DIRECTORIES: [&str; 4] = [".git", "node_modules", "__pycache__", ".cache/quire"];
 
 /// Seconds and nanoseconds since 1970.
-type FileTime = (i64, i64);
+pub(crate) type FileTime = (i64, i64);
 
 /// Scans in the background, prints newly found paths, and adds them to the command's report.
 pub(crate) struct FileMonitor {
@@ -167,7 +167,7 @@ fn messages(before: &Unreplicated, now: &Unreplicated, cwd: &Path, is_quiet: boo
 }
 
 /// The coarse clock that the kernel uses for file timestamps. It lags the system's clock by up to a tick.
-fn file_clock() -> FileTime {
+pub(crate) fn file_clock() -> FileTime {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the pointer is to a `timespec` that outlives the call.
     unsafe { libc::clock_gettime(libc::CLOCK_REALTIME_COARSE, &raw mut now) };
@@ -335,14 +335,14 @@ impl Scanner {
 }
 
 /// Whether a directory is a node's data directory, its database directory, or an archive.
-fn is_quire_directory(directory: &Path) -> bool {
+pub(crate) fn is_quire_directory(directory: &Path) -> bool {
     [directory.join("db").join(MARKER), directory.join(MARKER), directory.join("quire.json")]
         .iter()
         .any(|marker| marker.is_file())
 }
 
 /// The files that these processes have open for writing.
-fn open_for_writing(processes: impl Iterator<Item = u32>) -> impl Iterator<Item = PathBuf> {
+pub(crate) fn open_for_writing(processes: impl Iterator<Item = u32>) -> impl Iterator<Item = PathBuf> {
     let descriptors =
         processes.flat_map(|pid| procfs::descriptors(pid).take(MAX_DESCRIPTORS)).take(STEP_ENTRIES);
     // The link's permissions are the descriptor's access mode.
@@ -352,7 +352,7 @@ fn open_for_writing(processes: impl Iterator<Item = u32>) -> impl Iterator<Item 
 }
 
 /// Whether a file was created or modified since a time. A copy may keep the modification time of its original.
-fn is_written_since(file: &Metadata, since: FileTime) -> bool {
+pub(crate) fn is_written_since(file: &Metadata, since: FileTime) -> bool {
     let created = file.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     let changed = (file.ctime(), file.ctime_nsec());
     let created = created.map_or(changed, |time| (time.as_secs().cast_signed(), time.subsec_nanos().into()));

@@ -201,7 +201,12 @@ pub(crate) fn has_unhooked_sqlite(program: &Path) -> bool {
     executable(program).is_some_and(|program| !is_runtime(&program) && has_sqlite(&program))
 }
 
-fn is_runtime(program: &Path) -> bool {
+/// Whether a program, or a script's interpreter, loads a hook, and so isn't supervised by default.
+pub(crate) fn loads_hook(program: &Path) -> bool {
+    executable(program).is_some_and(|program| is_runtime(&program))
+}
+
+pub(crate) fn is_runtime(program: &Path) -> bool {
     let has_runtime_name = |path: &Path| {
         let name = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
         RUNTIMES.iter().any(|runtime| name.starts_with(runtime)) || OTHER_RUNTIMES.contains(&name)

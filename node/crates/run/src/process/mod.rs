@@ -20,7 +20,7 @@ mod driver;
 mod group;
 pub(crate) mod hooks;
 pub(crate) mod launcher;
-mod orphans;
+pub(crate) mod orphans;
 mod pin;
 mod probe;
 mod role_hooks;

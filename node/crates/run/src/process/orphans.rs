@@ -29,7 +29,7 @@ fn is_running(child: u32) -> bool {
 }
 
 /// Sends a signal, unless the terminal has already sent it to the foreground group. The process may have just exited.
-pub(super) fn send_signal(process: u32, signal: Signal, is_from_terminal: bool) {
+pub(crate) fn send_signal(process: u32, signal: Signal, is_from_terminal: bool) {
     if !is_from_terminal || getpgid(Some(pid(process))) != Ok(getpgrp()) {
         let _ = kill(pid(process), signal);
     }

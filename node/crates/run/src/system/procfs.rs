@@ -106,7 +106,7 @@ pub(crate) fn with_descendants(of: &[u32]) -> Vec<u32> {
 }
 
 /// This process's descendants.
-fn descendants() -> Vec<u32> {
+pub(crate) fn descendants() -> Vec<u32> {
     with_descendants(&children(std::process::id()))
 }
 

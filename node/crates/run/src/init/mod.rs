@@ -1,0 +1,112 @@
+//! `quire init`: runs an app as it is, without a node, and proposes its file.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | `processes` | samples what the app's processes have open |
+//! | `tree` | finds what has changed below the working directory |
+//! | `proposal` | turns both into the file's text, without I/O |
+//!
+//! Samples miss what is brief, and a changed file may be another program's. So the result is a proposal for a person to
+//! read, and gives the evidence for each value.
+
+mod processes;
+mod proposal;
+mod tree;
+
+use crate::cluster::node_process::name_of;
+use crate::process::deployment::working_directory;
+use crate::process::hooks;
+use crate::process::orphans::{Orphans, send_signal};
+use crate::process::signals::{Signals, is_from_terminal};
+use crate::system::parent::PARENT_PID_VARIABLE;
+use crate::system::procfs;
+use anyhow::{Context as _, ensure};
+use nix::sys::signal::Signal;
+use nix::unistd::geteuid;
+use processes::ProcessSamples;
+pub use proposal::AppProposal;
+use proposal::WatchedApp;
+use std::ffi::OsStr;
+use std::path::Path;
+use std::process::{Command, ExitStatus};
+use std::time::{Duration, Instant};
+use tree::TreeWatch;
+
+/// Many apps have their database open only during a request.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
+/// How long the app may take to stop; the default of `--stop-timeout`.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Runs the app until it exits or this command is interrupted.
+pub fn observe(command: &[String]) -> anyhow::Result<AppProposal> {
+    let program = hooks::find(OsStr::new(command.first().context("no command to run was given")?))?;
+    let directory = working_directory().context("the working directory is gone")?;
+    ensure!(directory.parent().is_some(), "run this in the app's directory, not in /");
+    let tree = TreeWatch::begin()?;
+    let mut samples = ProcessSamples::default();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let failure = runtime.block_on(run(command, &mut samples))?;
+
+    let seen = WatchedApp {
+        name: app_name(&directory),
+        command: command.to_vec(),
+        user: name_of(geteuid()),
+        files: tree.finish(&samples),
+        ports: samples.ports(),
+        other_group: samples.other_group()?,
+        unhooked_driver: samples.unhooked_driver.filter(|_| hooks::loads_hook(&program)),
+        servers: samples.servers,
+        failure,
+    };
+    if let Some(status) = failure {
+        ensure!(
+            !seen.files.databases.is_empty(),
+            "the app has failed ({status}), so no file was written. Correct its command"
+        );
+    }
+    Ok(AppProposal::new(&seen))
+}
+
+/// Samples the app until all its processes have exited. Returns its status if it has failed by itself.
+async fn run(command: &[String], samples: &mut ProcessSamples) -> anyhow::Result<Option<ExitStatus>> {
+    let (mut signals, mut orphans) = (Signals::new()?, Orphans::new()?);
+    note!("watching the app. Use it as your users do, with a write and an upload; then press Ctrl-C");
+    let mut app = Command::new("/proc/self/exe");
+    app.args(["exec-app", "--"]).args(command).env(PARENT_PID_VARIABLE, std::process::id().to_string());
+    let mut app = app.spawn().context("can't start the app")?;
+    let (mut kill_at, mut failure) = (None, None);
+    loop {
+        let status = app.try_wait()?;
+        // Ctrl-C reaches both at once. So this wait tells whether it has caused an exit.
+        let signal = tokio::time::timeout(SAMPLE_INTERVAL, signals.next_stop()).await;
+        samples.take(&procfs::descendants());
+        if let Ok(signal) = signal {
+            kill_at.get_or_insert(Instant::now() + STOP_TIMEOUT);
+            if status.is_none() {
+                send_signal(app.id(), signal, is_from_terminal(signal));
+            }
+        }
+        orphans.update(&[Some(app.id())]);
+        if let Some(status) = status {
+            if kill_at.is_none() && !status.success() {
+                (kill_at, failure) = (Some(Instant::now() + STOP_TIMEOUT), Some(status));
+            }
+            if procfs::descendants().is_empty() {
+                return Ok(failure);
+            }
+            if kill_at.is_some() {
+                orphans.signal_new(Signal::SIGTERM, false);
+            }
+        }
+        if kill_at.is_some_and(|at| Instant::now() >= at) {
+            procfs::descendants().into_iter().for_each(|pid| send_signal(pid, Signal::SIGKILL, false));
+        }
+    }
+}
+
+/// The directory's name. A link such as `current` names a release, so then it is that of its parent.
+fn app_name(directory: &Path) -> String {
+    let named = directory.parent().filter(|_| directory.is_symlink()).unwrap_or(directory);
+    let name = crate::databases::paths::sanitize(&named.file_name().unwrap_or_default().to_string_lossy());
+    if quire_node_util::name::check(&name).is_ok() { name } else { "app".into() }
+}

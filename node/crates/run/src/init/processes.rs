@@ -1,0 +1,135 @@
+//! Samples the app's processes: their open files, their sockets and their users.
+
+use crate::files::unreplicated::open_for_writing;
+use crate::process::hooks::is_runtime;
+use crate::system::procfs;
+use crate::system::sockets::{self, SocketTable};
+use nix::unistd::{Gid, Group, geteuid};
+use quire_node_util::header::has_sqlite_header;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::path::PathBuf;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+/// Parts of the names of libraries that bring a SQLite which no hook reaches.
+const UNHOOKED_DRIVERS: [&str; 3] = ["libsql", "chromadb_rust_bindings", "sqlite_scanner"];
+/// Limits for an app that keeps opening new files or ports.
+const MAX_FILES: usize = 100_000;
+const MAX_PORTS: usize = 64;
+/// A server may listen long before it responds. Its exit ends the wait.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// A TCP port at which the app has listened.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct AppPort {
+    pub bound: SocketAddr,
+    pub is_http: bool,
+}
+
+#[derive(Default)]
+pub(super) struct ProcessSamples {
+    /// The files that were open for writing.
+    pub files: BTreeSet<PathBuf>,
+    /// The other servers on this machine that the app was connected to.
+    pub servers: BTreeSet<SocketAddr>,
+    /// What had a database open, and wouldn't load the extension.
+    pub unhooked_driver: Option<String>,
+    /// The group of each user that a process has run as.
+    pub users: BTreeMap<u32, u32>,
+    /// Each port's address, and the thread that finds out whether it serves HTTP.
+    listeners: BTreeMap<u16, (SocketAddr, JoinHandle<io::Result<bool>>)>,
+    /// The processes whose driver is known.
+    inspected: BTreeSet<u32>,
+    /// The sockets of the last sample, and for how many samples they have been the same.
+    sockets: (BTreeSet<u64>, u64),
+}
+
+impl ProcessSamples {
+    pub(super) fn take(&mut self, processes: &[u32]) {
+        for &pid in processes {
+            self.users.extend(user_and_group(pid));
+            for path in open_for_writing([pid].into_iter()) {
+                if !self.inspected.contains(&pid) && has_sqlite_header(&path) {
+                    self.inspected.insert(pid);
+                    self.unhooked_driver = self.unhooked_driver.take().or_else(|| unhooked_driver(pid));
+                }
+                if self.files.len() < MAX_FILES {
+                    self.files.insert(path);
+                }
+            }
+        }
+        self.take_sockets(processes);
+    }
+
+    fn take_sockets(&mut self, processes: &[u32]) {
+        let inodes = sockets::inodes(processes);
+        let age = if inodes == self.sockets.0 { self.sockets.1 + 1 } else { 1 };
+        self.sockets = (inodes, age);
+        // The table is slow to read, and an old socket rarely changes its state.
+        if !age.is_power_of_two() {
+            return;
+        }
+        let table = SocketTable::read();
+        self.servers.extend(table.local_servers(&self.sockets.0));
+        for bound in table.listeners(&self.sockets.0) {
+            if self.listeners.len() < MAX_PORTS {
+                let probe = move || serves_http(local_address(bound));
+                self.listeners.entry(bound.port()).or_insert_with(|| (bound, std::thread::spawn(probe)));
+            }
+        }
+        self.servers.retain(|server| !self.listeners.contains_key(&server.port()));
+    }
+
+    /// In ascending order. The app must have exited.
+    pub(super) fn ports(&mut self) -> Vec<AppPort> {
+        let listeners = std::mem::take(&mut self.listeners).into_values();
+        listeners
+            .map(|(bound, probe)| AppPort { bound, is_http: matches!(probe.join(), Ok(Ok(true))) })
+            .collect()
+    }
+
+    /// The group of a user that the app has switched to. Root needs none.
+    pub(super) fn other_group(&self) -> anyhow::Result<Option<String>> {
+        let other = self.users.iter().find(|(user, _)| ![0, geteuid().as_raw()].contains(user));
+        let Some((_, &group)) = other else { return Ok(None) };
+        Ok(Some(Group::from_gid(Gid::from_raw(group))?.map_or(group.to_string(), |group| group.name)))
+    }
+}
+
+/// Where this machine reaches a listener.
+pub(super) fn local_address(bound: SocketAddr) -> SocketAddr {
+    if bound.ip().is_unspecified() { (Ipv4Addr::LOCALHOST, bound.port()).into() } else { bound }
+}
+
+/// Sends a request that asks for nothing.
+fn serves_http(address: SocketAddr) -> io::Result<bool> {
+    let (mut stream, mut head) = (TcpStream::connect(address)?, [0; 5]);
+    stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
+    // Redis logs a Host header as an attack, and HTTP/1.0 needs none.
+    stream.write_all(b"OPTIONS / HTTP/1.0\r\nUser-Agent: quire-init\r\n\r\n")?;
+    stream.read_exact(&mut head)?;
+    let is_http = head == *b"HTTP/";
+    if is_http {
+        // Only spares the server an error about a closed connection.
+        let _ = io::copy(&mut stream, &mut io::sink());
+    }
+    Ok(is_http)
+}
+
+/// The effective ids.
+fn user_and_group(pid: u32) -> Option<(u32, u32)> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let id =
+        |key| status.lines().find_map(|line| line.strip_prefix(key))?.split_whitespace().nth(1)?.parse().ok();
+    Some((id("Uid:")?, id("Gid:")?))
+}
+
+fn unhooked_driver(pid: u32) -> Option<String> {
+    if !is_runtime(&std::fs::read_link(format!("/proc/{pid}/exe")).ok()?) {
+        return Some(procfs::process(pid).to_string());
+    }
+    let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).ok()?;
+    maps.split(['/', '.', '@']).find(|part| UNHOOKED_DRIVERS.contains(part)).map(String::from)
+}

@@ -1,0 +1,74 @@
+//! `quire init`.
+
+use super::*;
+use std::net::TcpListener;
+
+/// Says "up" once it has answered the probe of its port.
+const APP: &str = r#"
+import http.server, os, socket, socketserver, sqlite3, subprocess, sys, time
+sqlite3.connect("read.db").execute("SELECT * FROM t").connection.close()
+for name in "media/2027/a\nb = 1", "media/logs/today", "key", os.environ["TMPDIR"] + "/spool":
+    os.makedirs(os.path.dirname(name) or ".", exist_ok=True)
+    open(name, "w").write("x")
+os.makedirs("tenants", exist_ok=True)
+for name in "ab":
+    sqlite3.connect(f"tenants/{name}.db").execute("CREATE TABLE IF NOT EXISTS t(a)")
+shell = subprocess.Popen(["sqlite3", "tenants/a.db"], stdin=-1, stdout=-1, bufsize=0)
+shell.stdin.write(b"SELECT count(*) FROM t;\n")
+shell.stdout.readline()
+queue, private = socket.create_connection((sys.argv[1], 6379)), socket.create_server((sys.argv[1], 7000))
+socketserver.TCPServer((sys.argv[1], 8000), http.server.BaseHTTPRequestHandler).handle_request()
+print("up", flush=True)
+time.sleep(600)
+"#;
+
+#[test]
+fn it_proposes_what_the_app_uses_and_changes_nothing() {
+    let machine = Machine::new();
+    let (dir, ip) = (machine.app_dir("shop"), machine.ip.to_string());
+    for name in ["read.db", "backup.db"] {
+        rusqlite::Connection::open(dir.join(name)).unwrap().execute_batch("CREATE TABLE t(a)").unwrap();
+    }
+    let before = std::fs::read(dir.join("read.db")).unwrap();
+    let _queue = TcpListener::bind((machine.ip, 6379)).unwrap();
+    let mut init = machine.quire(&dir, &["init", "--", "/usr/bin/python3", "-c", APP, &ip]);
+    init.env("TMPDIR", machine.app_dir("tmp"));
+    let running = machine.watch(init);
+    running.signal(Signal::SIGINT);
+    let (code, errors) = running.end();
+    assert_eq!(code, Some(0), "{errors}");
+
+    let text = std::fs::read_to_string(dir.join("quire.toml")).unwrap();
+    let keys = Vec::from_iter(text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')));
+    let expected = [
+        r#"dir = "tenants""#,
+        r#"db = ["read.db"]"#,
+        r#"files = ["media"]"#,
+        r#"ignore = ["./media/logs"]"#,
+        &format!(r#"app_addr = "{ip}:8000""#),
+        r#"listen = "0.0.0.0:8080""#,
+        "supervise = true",
+    ];
+    assert_eq!((keys[0], &keys[3..]), (r#"app = "shop""#, &expected[..]), "{text}");
+    for warning in ["wrote key,", "tmp/spool", &format!("{ip}:6379")] {
+        assert!(errors.contains(warning) && text.contains(warning), "{warning}: {errors}");
+    }
+    assert!(std::fs::read(dir.join("read.db")).unwrap() == before && !machine.data().exists());
+    printed(
+        &machine.quire(&dir, &["service", "install", "--print", "--file", "quire.toml"]).output().unwrap(),
+    );
+}
+
+#[test]
+fn it_overwrites_a_file_only_with_force_and_a_working_app() {
+    let machine = Machine::new();
+    let dir = machine.app_dir("shop");
+    let init = |line: &str| machine.quire(&dir, &["init"]).args(line.split(' ')).output().unwrap();
+    let text = || std::fs::read_to_string(dir.join("quire.toml")).unwrap();
+    std::fs::write(dir.join("quire.toml"), "mine").unwrap();
+    assert!(refused(&init("-- touch ran")).contains("--force") && !dir.join("ran").exists());
+    assert!(refused(&init("--force -- false")).contains("the app has failed"));
+    assert_eq!(text(), "mine");
+    printed(&init("--force -- true"));
+    assert!(text().contains("no SQLite database was seen"));
+}

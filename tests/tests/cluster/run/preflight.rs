@@ -1,0 +1,75 @@
+//! A command that fails a local check has started and changed nothing.
+
+use super::*;
+use std::net::TcpListener;
+use std::os::unix::fs::symlink;
+
+fn run(machine: &Machine, dir: &Path, line: &str) -> Output {
+    machine.quire(dir, &["run"]).args(line.split(' ')).output().unwrap()
+}
+
+#[test]
+fn all_mistakes_are_reported_before_a_node_starts() {
+    let machine = Machine::new();
+    let (dir, site) = (machine.app_dir("app"), machine.site());
+    rusqlite::Connection::open(dir.join("good.db")).unwrap().execute_batch("CREATE TABLE t(a)").unwrap();
+    let open = rusqlite::Connection::open(dir.join("open.db")).unwrap();
+    open.execute_batch("CREATE TABLE t(a)").unwrap();
+    std::fs::write(dir.join("script"), "#!/no/such/python\n").unwrap();
+    std::fs::set_permissions(dir.join("script"), PermissionsExt::from_mode(0o755)).unwrap();
+    symlink("/no/such/volume", dir.join("media")).unwrap();
+    let _taken = [&site, &machine.http()].map(|address| TcpListener::bind(address).unwrap());
+
+    let line = format!(
+        "--single=shop --db good.db --db open.db --db script --db script/a.db --db new/good.db --files media --files new \
+         --files new/inner --listen {site} --app-addr {site} --socket-group no-such-group -- ./script"
+    );
+    let errors = refused(&run(&machine, &dir, &line));
+    for expected in [
+        "11 things to fix first",
+        "\"/no/such/python\" is missing",
+        "has it open",
+        "--db script: this is not a SQLite database",
+        "script is not a directory",
+        "name is already used",
+        "links to /no/such/volume, which is missing",
+        "overlap",
+        &format!("--listen {site}: Address already in use"),
+        "are the same address",
+        "no such group",
+        "--http-addr",
+    ] {
+        assert!(errors.contains(expected), "{expected}: {errors}");
+    }
+    assert!(!machine.data().exists() && !dir.join("new").exists() && !dir.join("good.db").is_symlink());
+}
+
+/// Regression: new machines joined, failed on this path, and left the cluster without a quorum.
+#[test]
+fn the_directory_of_a_database_is_created() {
+    let machine = Machine::new();
+    let dir = machine.app_dir("app");
+    printed(&run(&machine, &dir, "--db state/of/app.db -- true"));
+    assert!(dir.join("state/of/app.db").is_symlink());
+}
+
+/// Regression: root imported into a directory that the app's group couldn't enter.
+#[test]
+fn the_socket_group_must_reach_a_new_data_directory() {
+    if !nix::unistd::geteuid().is_root() {
+        return println!("only root can switch users");
+    }
+    let machine = Machine::new();
+    let (dir, home) = (machine.app_dir("app"), machine.app_dir("home"));
+    let line = format!("--socket-group daemon --data-dir {}/share/quire --db app.db -- true", home.display());
+    let set_mode = |mode| std::fs::set_permissions(&home, PermissionsExt::from_mode(mode)).unwrap();
+    set_mode(0o700);
+    assert!(refused(&run(&machine, &dir, &line)).contains("--data-dir /var/lib/quire"));
+    assert!(!dir.join("app.db").is_symlink());
+    set_mode(0o711);
+    printed(&run(&machine, &dir, &line));
+    assert_eq!(home.join("share").metadata().unwrap().mode() & 0o777, 0o755);
+    // A member keeps running.
+    set_mode(0o700);
+    printed(&run(&machine, &dir, &line));
+}
