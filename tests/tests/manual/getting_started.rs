@@ -25,6 +25,8 @@ use tempfile::TempDir;
 const A: u8 = 101;
 const B: u8 = 102;
 const C: u8 = 103;
+/// That of the app's own address, wherever it runs.
+const APP: u8 = 100;
 
 /// The reader's shell.
 struct Tutorial {
@@ -102,11 +104,11 @@ impl Tutorial {
         self.status(machine).1.lines().filter_map(member).collect()
     }
 
-    /// Waits until these machines are the voters of a healthy cluster, and their apps listen.
+    /// Waits until these machines are the voters of a healthy cluster, and serve the app.
     fn wait_serving(&self, machines: &[u8]) {
         for &machine in machines {
-            let app = format!("{}{machine}:8000", self.subnet);
-            wait("the app to listen", || TcpStream::connect(&app).is_ok()).unwrap();
+            self.wait_listening(APP, 8000);
+            self.wait_listening(machine, 8080);
             let is_healthy = || {
                 let members = self.members(machine);
                 members.len() == machines.len()
@@ -115,6 +117,11 @@ impl Tutorial {
             };
             wait("a healthy cluster", is_healthy).unwrap();
         }
+    }
+
+    fn wait_listening(&self, host: u8, port: u16) {
+        let address = format!("{}{host}:{port}", self.subnet);
+        wait(&address, || TcpStream::connect(&address).is_ok()).unwrap();
     }
 
     fn wait_printed(&self, line: &str, times: usize) {
@@ -143,12 +150,14 @@ fn the_tutorial_works_as_printed() {
     let mut tutorial = Tutorial::start();
     let work = tutorial.dir.path().join("work");
     tutorial.run("cat > app.py");
+    tutorial.run("quire init");
+    tutorial.wait_printed("OPTIONS /", 1);
+    tutorial.run("/milk");
 
     tutorial.run("--archive");
     tutorial.wait_printed("data: 1 node, with an archive", 1);
     tutorial.wait_serving(&[A]);
-    assert!(work.join("a/app.db").is_symlink() && work.join("a/app.db.before-quire").is_file());
-    tutorial.run("/milk");
+    assert!(work.join("a/shop/app.db").is_symlink() && work.join("a/shop/app.db.before-quire").is_file());
 
     tutorial.run("quire invite");
     tutorial.wait_printed("quire: data:", 3);
@@ -158,6 +167,7 @@ fn the_tutorial_works_as_printed() {
     tutorial.run("kill -9");
     let has_new_leader = || tutorial.members(B).iter().any(|[_, role, name]| role == "leader" && name != "a");
     wait("a failover", has_new_leader).unwrap();
+    tutorial.wait_listening(APP, 8000);
     tutorial.run("/rice");
     assert_eq!(tutorial.status(B).0, Some(1));
 

@@ -165,28 +165,37 @@ fn verify_archive(machine: &Machine) {
 fn the_readme_protects_an_app_as_printed() {
     let Some(site) = Site::new() else { return };
     let block = Page::read("README.md").blocks.remove(0).text.replace("10.0.0.", &site.subnet);
-    let [found, invite, join] = Vec::from_iter(block.lines())[..] else { panic!("{block}") };
+    let [init, found, invite, join] = Vec::from_iter(block.lines())[..] else { panic!("{block}") };
     let [first, others @ ..] = [1, 2, 3].map(|n| site.prepare(n));
-    let start = |machine: &Machine, command: &str| {
+    let start = |machine: &Machine, command: &str, port: u16| {
         machine.run(&format!(
-            "export QUIRE_HTTP_ADDR=localhost:4001 QUIRE_RAFT_ADDR=localhost:4002; mkdir uploads
+            "export QUIRE_HTTP_ADDR=localhost:4001 QUIRE_RAFT_ADDR=localhost:4002
             echo \"import os; os.execl('/srv/shop/shop', 'shop', 'serve', 'localhost')\" > app.py
-            {{ {command}
+            {{ exec {command}
             }} > ../quire.log 2>&1 &
-            until curl -fs localhost:8000; do kill -0 $!; sleep 0.1; done"
+            echo $! > ../pid
+            until curl -fs localhost:{port}; do kill -0 $!; sleep 0.1; done"
         ))
     };
-    start(&first, found);
-    first.run("curl -fsS -X POST localhost:8000/tea");
+    first.run("mkdir uploads");
+    start(&first, init, 8000);
+    first.run("until grep OPTIONS ../quire.log; do sleep 0.1; done; curl -fsS -X POST localhost:8000/tea");
+    let file = first.run("kill -INT $(<../pid); until cat quire.toml; do sleep 0.1; done");
+    // These machines share their ports.
+    let file = file.replace("0.0.0.0", "localhost").replace(&format!("{}1", site.subnet), "localhost");
+    for machine in others.iter().chain([&first]) {
+        machine.run(&format!("cat > quire.toml <<'END'\n{file}END"));
+    }
+    start(&first, found, 8080);
     let invitation = first.run(&format!("{invite}\ncat invitation"));
     for node in &others {
         node.run(&format!("umask 077; echo {} > invitation", invitation.trim()));
-        start(node, join);
-        wait("its vote", || status(node)["status"]["store"]["raft"]["voter"] == true).unwrap();
+        start(node, join, 8080);
     }
+    wait_healthy(&first, 3);
     drop(first);
-    others[0].run("curl -fsS -X POST localhost:8000/milk");
-    assert_eq!(sql(&others[1], "app", ITEMS), "tea milk");
+    wait("a failover", || others.iter().any(|node| node.try_run("curl -fs localhost:8000").is_ok())).unwrap();
+    assert_eq!(order(&others[0], "milk"), "v1 tea milk");
 }
 
 #[test]
