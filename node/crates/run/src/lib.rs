@@ -130,6 +130,9 @@ async fn run_with_node(
         (Some(WriteMode::Extension(_)), Some(program)) => !hooks::has_unhooked_sqlite(program),
         (write_mode, _) => write_mode.is_some(),
     };
+    if args.single.is_some() {
+        tokio::spawn(process::local_servers::watch(config.data_dir.clone(), args.quiet));
+    }
     let waiter = CatchUpWaiter::new(args, &config.data_dir);
     let prepared = tokio::select! {
         signal = signals.next_stop() => Ok(Err(128 + signal as u8)),

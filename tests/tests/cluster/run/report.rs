@@ -173,3 +173,22 @@ while True:
     let line = output_text.lines().find(|line| line.contains("budget.sqlite")).unwrap();
     assert!(line.contains("ATTENTION") && line.contains("--dir"), "{line}");
 }
+
+#[test]
+fn a_server_beside_a_single_app_is_named_but_not_its_own_or_the_node() {
+    let machine = Machine::new();
+    let ip = machine.ip;
+    let _queue = std::net::TcpListener::bind((ip, 6379)).unwrap();
+    let script = format!(
+        "exec /usr/bin/python3 -uc \"import signal, socket; own = socket.create_server(('{ip}', 9000)); \
+         all = [socket.create_connection(('{ip}', port)) for port in (9000, 4001, 6379)]; print('up'); signal.pause()\""
+    );
+    let (running, hint) =
+        (machine.start(&["--single=shop"], &script), format!("a server at {ip}:6379 on its machine"));
+    wait("the hint", || std::fs::read_to_string(&running.errors).unwrap().contains(&hint)).unwrap();
+    let is_healthy_with_hint = || {
+        let status = machine.quire(machine.dir.path(), &["status"]).output().unwrap();
+        status.status.success() && String::from_utf8_lossy(&status.stdout).contains(&hint)
+    };
+    wait("the status", is_healthy_with_hint).unwrap();
+}

@@ -10,6 +10,7 @@
 //! | `state`, `orphans` | why a run ends, and the processes that the app leaves behind |
 //! | `launcher`, `diagnosis` | start the app, and explain why it can't write |
 //! | `deployment`, `pin` | the working directory and the environment of each start |
+//! | `local_servers` | names a server beside the app, whose state a failover loses |
 //! | `hooks` | makes the app's runtime load the extension, or decides that the app needs a supervisor |
 
 pub(crate) mod app;
@@ -20,6 +21,7 @@ mod driver;
 mod group;
 pub(crate) mod hooks;
 pub(crate) mod launcher;
+pub(crate) mod local_servers;
 pub(crate) mod orphans;
 mod pin;
 mod probe;

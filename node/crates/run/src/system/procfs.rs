@@ -44,7 +44,7 @@ pub(crate) fn has_listener(address: SocketAddr) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FileUser {
     pub pid: u32,
-    name: String,
+    pub name: String,
 }
 
 impl fmt::Display for FileUser {
