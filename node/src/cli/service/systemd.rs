@@ -79,8 +79,11 @@ impl Starting {
     pub(super) fn begin(app_unit: &str, has_node_changed: bool) -> anyhow::Result<Starting> {
         let (node, began) = (UnitState::of(NODE_UNIT)?, unix_millis() / 1000);
         let (mut units, mut replaced) = (vec![app_unit], vec![UnitState::of(app_unit)?.invocation]);
-        if has_node_changed || !["start-pre", "start", "start-post", "running"].contains(&node.state.as_str())
-        {
+        if !["start-pre", "start", "start-post", "running"].contains(&node.state.as_str()) {
+            // systemctl submits one job after the other. The app's would start the node, and the next interrupt that.
+            units.insert(0, NODE_UNIT);
+            replaced.push(node.invocation);
+        } else if has_node_changed {
             units.push(NODE_UNIT);
             replaced.push(node.invocation);
         }
