@@ -40,6 +40,8 @@ use tokio::time::timeout;
 const CLAIMED_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the proxy gets to refuse the connections that still wait when the command exits.
 const REFUSE_TIMEOUT: Duration = Duration::from_millis(250);
+/// Requests wait at least this long for the app, which covers a failed start and a sound one.
+const MIN_HOLD_TIME: Duration = Duration::from_secs(30);
 
 pub(super) struct App<'a> {
     pub args: &'a RunConfig,
@@ -244,7 +246,7 @@ impl App<'_> {
 
     /// How long requests wait for the app: a drain, a stop that takes twice as long, and a start.
     fn hold_time(&self) -> Duration {
-        self.drain_timeout().saturating_mul(3).saturating_add(MOVE_TIMEOUT)
+        self.drain_timeout().saturating_mul(3).saturating_add(MOVE_TIMEOUT).max(MIN_HOLD_TIME)
     }
 
     /// Stops listening, and lets the proxy finish its connections.
