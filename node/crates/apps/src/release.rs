@@ -1,7 +1,7 @@
 //! Which release a machine starts.
 //!
 //! A start normally uses what is deployed. But a failed move returns to the release that it has left, as the deployed one may
-//! be why it has failed. The machine *pins* that release until its next deploy, or until the deployed one has passed elsewhere.
+//! be why it has failed. The machine *pins* that release until another one is deployed, or until the deployed one has passed elsewhere.
 
 use crate::PassedStart;
 use serde::{Deserialize, Serialize};
@@ -50,6 +50,14 @@ pub struct PinnedRelease<R> {
 }
 
 impl PinnedRelease<AppRelease> {
+    /// Whether the pin ends once this is deployed. Other variables end only a pin of variables.
+    pub fn is_superseded_by(&self, deployed: &AppRelease) -> bool {
+        if self.earlier.target == self.deployed.target {
+            return *deployed != self.deployed;
+        }
+        deployed.target != self.deployed.target
+    }
+
     /// Whether a start on another machine ends the pin. It doesn't if that machine still has the earlier release.
     pub fn is_ended_by(&self, passed: &PassedStart) -> bool {
         passed.release == self.deployed.name() || passed.release != self.earlier.name()
@@ -133,6 +141,18 @@ mod tests {
         assert!(!ends("2", "1"));
         assert!(ends("2", "2") && ends("2", "3"));
         assert!(ends("1", "1"), "only the variables were deployed");
+    }
+
+    /// Regression: a repeated deploy of the broken release ended the pin, and the status was healthy.
+    #[test]
+    fn a_pin_lasts_while_what_has_failed_is_deployed() {
+        let of_link = PinnedRelease { earlier: release("1", &[]), deployed: release("2", &[]) };
+        assert!(!of_link.is_superseded_by(&release("2", &[("A", "b")])));
+        assert!(of_link.is_superseded_by(&release("1", &[])) && of_link.is_superseded_by(&release("3", &[])));
+        let of_variables =
+            PinnedRelease { earlier: release("1", &[]), deployed: release("1", &[("A", "b")]) };
+        assert!(!of_variables.is_superseded_by(&release("1", &[("A", "b")])));
+        assert!(of_variables.is_superseded_by(&release("1", &[("A", "c")])));
     }
 
     #[test]

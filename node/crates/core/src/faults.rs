@@ -210,7 +210,7 @@ causes! {
     /// A start can use neither.
     StartImpossible: App, Degraded;
     /// A machine keeps an earlier release after a failed move, while a failover would start the deployed one.
-    ReleasePinned: App, Warning;
+    ReleasePinned: App, Degraded;
     /// A standby can't forward its clients to the active machine.
     ProxyUnreachable: App, Degraded;
     /// A proxy can't accept further connections.

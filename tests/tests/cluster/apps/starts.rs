@@ -88,17 +88,17 @@ fn a_failed_move_returns_to_its_release_and_variables() {
     site.wait_text(1, "worker", "v1 red");
     site.expect(
         "degraded",
-        "no standby left",
+        "it keeps release v1",
         json!({ "state": "running", "releases": { "1": "v1", "2": "v2" } }),
     );
 
-    // The pin outlasts its command, and the next deploy makes the standby ready again.
+    // The pin outlasts its command and a repeated deploy, which makes the standby ready again.
     site.end(1, Signal::SIGTERM);
     site.start_release(1);
-    site.expect("degraded", "no standby left", json!({ "state": "running", "node": "1" }));
-    site.switch(2, "v3", &[]);
-    site.expect("warning", "it keeps release v1 instead of v2", json!({ "ready": ["2"] }));
-    site.switch(1, "v3", &[]);
+    site.expect("degraded", "it keeps release v1", json!({ "state": "running", "node": "1" }));
+    [1, 2].into_iter().for_each(|node| site.switch(node, "v2", &[]));
+    site.expect("degraded", "it keeps release v1 instead of v2", json!({ "ready": ["2"] }));
+    [1, 2].into_iter().for_each(|node| site.switch(node, "v3", &[]));
     site.expect_hint("release v1 on node 1, v3 on node 2", true);
 }
 

@@ -6,7 +6,7 @@
 //! use the [pinned release](quire_node_apps::release) instead.
 
 use super::hooks;
-use super::pin::{DeployStamp, PinFile};
+use super::pin::PinFile;
 use crate::cluster::identity;
 use crate::config::RunConfig;
 use crate::databases::paths::{AppPath, follow};
@@ -57,11 +57,20 @@ fn release_link() -> Option<&'static Path> {
     PATH.as_ref()?.ancestors().find(|path| path.is_symlink())
 }
 
+/// What changes with each deploy, even one of the same release.
+#[derive(PartialEq)]
+struct DeployStamp {
+    target: Option<PathBuf>,
+    /// The modification times of the link and the environment files.
+    times: Vec<(i64, i64)>,
+}
+
 fn read_stamp() -> DeployStamp {
     let link = release_link();
     let files = env_file::paths().into_iter().map(|path| path.metadata());
     let found = link.map(Path::symlink_metadata).into_iter().chain(files).flatten();
-    (link.and_then(|link| link.canonicalize().ok()), found.map(|it| (it.mtime(), it.mtime_nsec())).collect())
+    let times = found.map(|it| (it.mtime(), it.mtime_nsec())).collect();
+    DeployStamp { target: link.and_then(|link| link.canonicalize().ok()), times }
 }
 
 /// Where a path would lead if the link had this target.
@@ -132,7 +141,7 @@ pub(super) struct Deployment {
     history: ReleaseHistory<AppRelease>,
     /// `None` without `--single`.
     pin_file: Option<PinFile>,
-    pin_warning: Option<RaisedFault>,
+    pin_fault: Option<RaisedFault>,
     /// For a worker or a job: the pin of its app.
     app_pin: Option<PinnedRelease<AppRelease>>,
     pub state: watch::Sender<DeploymentState>,
@@ -151,10 +160,10 @@ impl Deployment {
         let directories =
             directories.filter_map(|it| Some((it.to_owned(), it.canonicalize().ok()?))).collect();
         let pin_file = args.single.as_ref().map(|_| PinFile::new(&identity::describe(args).app, data_dir));
-        let (stamp, pinned) = pin_file.as_ref().and_then(PinFile::load).unzip();
+        let (stamp, pinned) = (read_stamp(), pin_file.as_ref().and_then(PinFile::load));
         let app_pin = args.with.as_ref().and_then(|app| PinFile::new(app, data_dir).load());
         // The link may have been switched since this command began.
-        let target = read_stamp().0.filter(|_| PATH.as_deref().is_some_and(is_current));
+        let target = stamp.target.clone().filter(|_| PATH.as_deref().is_some_and(is_current));
         let mut deployment = Deployment {
             command: args.app.clone(),
             databases: Vec::new(),
@@ -162,11 +171,11 @@ impl Deployment {
             directories,
             links: Vec::new(),
             release: AppRelease { target, variables: ENV_FILES.variables.clone() },
-            stamp: stamp.unwrap_or_else(read_stamp),
+            stamp,
             history: ReleaseHistory::new(pinned),
             pin_file,
-            pin_warning: None,
-            app_pin: app_pin.map(|(_, pinned)| pinned),
+            pin_fault: None,
+            app_pin,
             state: watch::Sender::default(),
             former: Vec::new(),
             entered: std::env::current_dir().ok(),
@@ -196,11 +205,18 @@ impl Deployment {
         self.former.clear();
         self.history.record_start(self.release.clone());
         let mut changes = ENV_FILES.changes_to(&self.release.variables);
-        let Some(earlier) = self.release.target.as_deref().filter(|_| self.release.target != self.stamp.0)
+        let Some(earlier) =
+            self.release.target.as_deref().filter(|_| self.release.target != self.stamp.target)
         else {
             return (self.command.clone(), changes);
         };
         note!("starting the earlier release {}, and not the one behind the link", earlier.display());
+        if let Some(deployed) = self.stamp.target.as_ref().filter(|_| self.app_pin.is_some()) {
+            note!(
+                "to run a job of the new release, such as its migration, first change to {}",
+                deployed.display()
+            );
+        }
         changes.insert("PWD".into(), self.entered.as_ref().and_then(|path| path.to_str()).map(str::to_owned));
         let command = self.command.iter().map(|word| through(Some(earlier), Path::new(word)).into());
         (command.collect(), changes)
@@ -212,7 +228,11 @@ impl Deployment {
         let pruned = self.former.iter().find(|top| deleted.iter().any(|path| path.starts_with(top)));
         self.pruned = pruned.map(|top| {
             let problem = format!("it runs in the deleted release {}", top.display());
-            faults::raise(FaultCause::LinkBroken, &problem, "Restart it")
+            faults::raise(
+                FaultCause::LinkBroken,
+                &problem,
+                "Move or restart it, once the deployed release is sound",
+            )
         });
     }
 
@@ -223,11 +243,10 @@ impl Deployment {
         if stamp != self.stamp {
             self.stamp = stamp;
             self.state.send_modify(|state| state.deploys += 1);
-            self.unpin();
         }
         let read = ENV_FILES.read_again();
         let variables = read.as_ref().unwrap_or(&self.release.variables).clone();
-        let wanted = self.choose(origin, AppRelease { target: self.stamp.0.clone(), variables });
+        let wanted = self.choose(origin, AppRelease { target: self.stamp.target.clone(), variables });
         self.release.variables = wanted.variables;
         let entered = self.enter_release(wanted.target);
         if let Err(why) = &entered
@@ -252,11 +271,14 @@ impl Deployment {
         if let Some(pinned) = &self.app_pin {
             return pinned.apply_to(&deployed);
         }
+        if self.history.pinned().is_some_and(|pinned| pinned.is_superseded_by(&deployed)) {
+            self.unpin();
+        }
         let was_pinned = self.history.pinned().is_some();
         self.history.prepare(origin, &deployed);
         let Some(pinned) = self.history.pinned() else { return deployed };
         if let Some(file) = self.pin_file.as_ref().filter(|_| !was_pinned) {
-            file.store(&self.stamp, Some(pinned));
+            file.store(Some(pinned));
         }
         pinned.earlier.clone()
     }
@@ -270,7 +292,7 @@ impl Deployment {
 
     fn unpin(&mut self) {
         if let Some(file) = self.pin_file.as_ref().filter(|_| self.history.pinned().is_some()) {
-            file.store(&self.stamp, None);
+            file.store(None);
         }
         self.history.unpin();
     }
@@ -286,14 +308,14 @@ impl Deployment {
     }
 
     fn publish(&mut self) {
-        self.pin_warning = self.history.pinned().map(warn_of_pin);
+        self.pin_fault = self.history.pinned().map(report_pin);
         // A link such as `/srv -> /data/srv` names no release.
         let link_name = release_link().and_then(Path::file_name);
         let release = self.release.name().filter(|name| link_name != Some(name.as_ref()));
         let names = BTreeSet::from_iter(self.release.variables.keys().cloned());
         let fits = names.iter().map(String::len).sum::<usize>() <= MAX_NAME_BYTES;
         let variables = (fits && ENV_FILES.are_known()).then_some(names);
-        let is_pinned = self.pin_warning.is_some();
+        let is_pinned = self.pin_fault.is_some();
         self.state.send_modify(|state| *state = DeploymentState { release, is_pinned, variables, ..*state });
     }
 
@@ -324,13 +346,14 @@ impl Deployment {
     }
 }
 
-fn warn_of_pin(PinnedRelease { earlier, deployed }: &PinnedRelease<AppRelease>) -> RaisedFault {
+fn report_pin(PinnedRelease { earlier, deployed }: &PinnedRelease<AppRelease>) -> RaisedFault {
     let kept = match (earlier.name(), deployed.name()) {
         _ if earlier.target == deployed.target => "its earlier variables".into(),
         (Some(earlier), Some(deployed)) => format!("release {earlier} instead of {deployed}"),
         _ => "its earlier release".into(),
     };
-    let remedy = "A failover would start what is deployed, so deploy something that works on all machines";
+    let remedy =
+        "A failover would start what is deployed. Switch back on all machines, or fix that and move again";
     faults::raise(FaultCause::ReleasePinned, &format!("it keeps {kept}, as a move has gone back"), remedy)
 }
 

@@ -1,7 +1,7 @@
 //! Stores a [pinned release](quire_node_apps::release), so that it outlasts a reboot, and so that workers and jobs find it.
 //!
-//! `DIR/db/.APP.pin` exists only while there is a pin. It is the JSON array `[1, STAMP, PIN]`, of the format's version, a
-//! [`DeployStamp`] and a [`PinnedRelease`]. Only the app's user can read it, as it has the app's variables.
+//! `DIR/db/.APP.pin` exists only while there is a pin. It is the JSON array `[1, PIN]`, of the format's version and a
+//! [`PinnedRelease`]. Only the app's user can read it, as it has the app's variables.
 
 use crate::databases::paths::sanitize;
 use anyhow::ensure;
@@ -17,10 +17,6 @@ use std::path::{Path, PathBuf};
 
 const VERSION: u32 = 1;
 
-/// The link's target, and the modification times of the link and the environment files. Each deploy changes it, even one of
-/// the same release.
-pub(super) type DeployStamp = (Option<PathBuf>, Vec<(i64, i64)>);
-
 pub(super) struct PinFile(PathBuf);
 
 impl PinFile {
@@ -28,28 +24,28 @@ impl PinFile {
         PinFile(data_dir.join("db").join(format!(".{:.200}.pin", sanitize(app))))
     }
 
-    /// The pin, and the deploy that it belongs to. A file that can't be used doesn't keep the app down.
-    pub(super) fn load(&self) -> Option<(DeployStamp, PinnedRelease<AppRelease>)> {
+    /// A file that can't be used doesn't keep the app down.
+    pub(super) fn load(&self) -> Option<PinnedRelease<AppRelease>> {
         self.read().unwrap_or_else(|why| {
             note!("warning: the deployed release is used, as {} can't be: {why:#}", self.0.display());
             None
         })
     }
 
-    fn read(&self) -> anyhow::Result<Option<(DeployStamp, PinnedRelease<AppRelease>)>> {
+    fn read(&self) -> anyhow::Result<Option<PinnedRelease<AppRelease>>> {
         let file = match File::options().read(true).custom_flags(O_NOFOLLOW | O_NONBLOCK).open(&self.0) {
             Err(error) if is_absent(&error) => return Ok(None),
             opened => opened?,
         };
         // The apps of other users can create files in this directory.
         ensure!(file.metadata()?.uid() == geteuid().as_raw(), "it belongs to another user");
-        let (version, stamp, pinned): (u32, _, _) = serde_json::from_reader(BufReader::new(file))?;
+        let (version, pinned): (u32, _) = serde_json::from_reader(BufReader::new(file))?;
         ensure!(version == VERSION, "it has version {version}, and this Quire reads {VERSION}");
-        Ok(Some((stamp, pinned)))
+        Ok(Some(pinned))
     }
 
-    pub(super) fn store(&self, stamp: &DeployStamp, pinned: Option<&PinnedRelease<AppRelease>>) {
-        if let Err(why) = self.write(stamp, pinned) {
+    pub(super) fn store(&self, pinned: Option<&PinnedRelease<AppRelease>>) {
+        if let Err(why) = self.write(pinned) {
             note!(
                 "warning: workers, jobs and the next command may use another release: {}: {why:#}",
                 self.0.display()
@@ -57,12 +53,12 @@ impl PinFile {
         }
     }
 
-    fn write(&self, stamp: &DeployStamp, pinned: Option<&PinnedRelease<AppRelease>>) -> anyhow::Result<()> {
+    fn write(&self, pinned: Option<&PinnedRelease<AppRelease>>) -> anyhow::Result<()> {
         match pinned {
             Some(pinned) => {
                 let partial = user_files::partial(&self.0);
                 let mut file = user_files::create_temporary(&partial)?;
-                file.write_all(&serde_json::to_vec(&(VERSION, stamp, pinned))?)?;
+                file.write_all(&serde_json::to_vec(&(VERSION, pinned))?)?;
                 file.sync_all()?;
                 user_files::rename(&partial, &self.0)?;
             }
@@ -78,14 +74,14 @@ mod tests {
 
     #[test]
     fn version_1_is_read_and_written_privately() {
-        let golden = r#"[1,["/2",[[7,8]]],{"earlier":{"target":"/1","variables":{"A":"b"}},"deployed":{"target":"/2","variables":{}}}]"#;
+        let golden = r#"[1,{"earlier":{"target":"/1","variables":{"A":"b"}},"deployed":{"target":"/2","variables":{}}}]"#;
         let dir = tempfile::tempdir().unwrap();
         let file = PinFile(dir.path().join("pin"));
         std::fs::write(&file.0, golden).unwrap();
-        let (stamp, pinned) = file.load().unwrap();
-        file.store(&stamp, None);
+        let pinned = file.load().unwrap();
+        file.store(None);
         assert!(file.read().unwrap().is_none());
-        file.store(&stamp, Some(&pinned));
+        file.store(Some(&pinned));
         assert_eq!(std::fs::read_to_string(&file.0).unwrap(), golden);
         assert_eq!(file.0.metadata().unwrap().mode() & 0o777, 0o600);
     }

@@ -169,6 +169,11 @@ pub(super) fn has_lost_standbys(app: &AppStatus) -> bool {
     app.single && has_losses && app.standby.iter().all(is_lost)
 }
 
+/// Whether a failover would start what a move has just gone back from.
+pub(super) fn is_pinned(app: &AppStatus) -> bool {
+    app.faults.iter().any(|fault| fault.item.cause == FaultCause::ReleasePinned)
+}
+
 /// Whether the app makes the verdict `degraded`.
 pub(crate) fn is_degraded(app: &AppStatus) -> bool {
     let mut findings = Vec::new();

@@ -220,6 +220,9 @@ fn verdict(view: &RaftView, members: &[Member], apps: &[AppStatus]) -> HealthVer
         (Some(_), _) if !is_leader_impaired && apps.iter().any(apps::has_lost_standbys) => {
             ("available", "writes work; the app can't fail over".into())
         }
+        (Some(_), _) if !is_leader_impaired && apps.iter().any(apps::is_pinned) => {
+            ("available", "writes work; a failover may fail".into())
+        }
         (Some(1), _) if !is_leader_impaired => ("available", "writes work; tolerates 1 failure".into()),
         (Some(n), _) if !is_leader_impaired => ("available", format!("writes work; tolerates {n} failures")),
         _ => (
