@@ -475,11 +475,7 @@ impl RunReport {
 
     /// The number of failures within `FAILURE_WINDOW` before `now`.
     pub fn recent_failures(&self, now: u64) -> usize {
-        self.recent_failed_exits(now).count()
-    }
-
-    pub(crate) fn recent_failed_exits(&self, now: u64) -> impl Iterator<Item = &ExitRecord> {
-        self.exits.iter().filter(move |exit| exit.failed && elapsed(exit.time, now) < FAILURE_WINDOW)
+        self.exits.iter().filter(|exit| exit.failed && elapsed(exit.time, now) < FAILURE_WINDOW).count()
     }
 }
 

@@ -6,7 +6,7 @@ use super::{
     CRASH_LOOP_FAILURES, Ending, ExitRecord, FilesReport, MAX_EXITS, NodeApps, RunReport, Unreplicated,
     elapsed,
 };
-use crate::{AppPhase, ExitCause, differences, released};
+use crate::{AppPhase, ExitCause, FAILURE_WINDOW, differences, released};
 use quire_node_core::faults::{FaultCause, Severity};
 use quire_node_util::name::CATALOG_SUFFIX;
 use serde::{Deserialize, Serialize};
@@ -434,6 +434,17 @@ fn instances(name: &str, runs: &[Run<'_>], is_expected: bool) -> Vec<AppStatus> 
     .collect()
 }
 
+/// The recent failures since the app last ran until Quire stopped it.
+fn failure_streak<'a>(runs: &[Run<'a>]) -> Vec<&'a ExitRecord> {
+    let mut exits = Vec::new();
+    for run in runs {
+        exits.extend(run.report.exits.iter().map(|exit| (elapsed(exit.time, run.node.time), exit)));
+    }
+    exits.sort_by_key(|(age, _)| *age);
+    let streak = exits.into_iter().take_while(|(age, exit)| exit.failed && *age < FAILURE_WINDOW);
+    streak.map(|(_, exit)| exit).collect()
+}
+
 /// Whether the failures of `runs` no longer say anything about the `active` one.
 fn has_recovered(active: &Run<'_>, runs: &[Run<'_>]) -> bool {
     if active.recent_failures() == 0 {
@@ -443,9 +454,9 @@ fn has_recovered(active: &Run<'_>, runs: &[Run<'_>]) -> bool {
         return true;
     }
     // A pass ends a series of failed starts, but not one of crashes that have each followed a pass.
-    let failures = runs.iter().flat_map(|run| run.report.recent_failed_exits(run.node.time));
-    let crashes = failures.filter(|exit| exit.cause != ExitCause::FailedStart).count();
-    active.report.phase == Some(AppPhase::Healthy) && crashes < CRASH_LOOP_FAILURES
+    let crashes =
+        failure_streak(runs).into_iter().filter(|exit| exit.cause != ExitCause::FailedStart).count();
+    active.report.phase.is_some_and(|phase| phase != AppPhase::Starting) && crashes < CRASH_LOOP_FAILURES
 }
 
 /// The status of one app. `holder` gives the app's node and start time if none of `runs` is running it.
@@ -459,7 +470,7 @@ fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> A
     let failures: usize = runs.iter().map(Run::recent_failures).sum();
     let has_recovered = active.map_or(holder.is_some(), |active| has_recovered(active, runs));
     let state = match active.map(|run| run.report) {
-        _ if failures >= CRASH_LOOP_FAILURES && !has_recovered => AppState::CrashLooping,
+        _ if failure_streak(runs).len() >= CRASH_LOOP_FAILURES && !has_recovered => AppState::CrashLooping,
         Some(run) if run.health_error.is_some() => AppState::Unhealthy,
         Some(run) if run.has_health && run.phase == Some(AppPhase::Starting) => AppState::Starting,
         _ if location.is_some() => AppState::Running,
@@ -550,6 +561,15 @@ mod tests {
         assert_eq!(state(AppPhase::Healthy, ExitCause::FailedStart), AppState::Running);
         assert_eq!(state(AppPhase::Starting, ExitCause::FailedStart), AppState::CrashLooping);
         assert_eq!(state(AppPhase::Healthy, ExitCause::Other), AppState::CrashLooping);
+    }
+
+    /// Regression: for five minutes after failed deploys, each move was a crash loop.
+    #[test]
+    fn a_move_does_not_revive_old_failures() {
+        let mut left = node(None, &[2]);
+        assert_eq!(app([left.clone(), node(Some(1), &[70, 80, 90])]).state, AppState::CrashLooping);
+        left.runs[0].exits[0].failed = false;
+        assert_eq!(app([left, node(Some(1), &[70, 80, 90])]).state, AppState::Running);
     }
 
     #[test]
