@@ -15,7 +15,7 @@ use quire_node_core::faults::FaultCause;
 use quire_node_core::witness::WitnessStatus;
 use quire_node_util::name::CATALOG_SUFFIX;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// This many failures within `FAILURE_WINDOW` count as a crash loop.
@@ -391,6 +391,8 @@ pub struct NodeSummary {
     pub placement: Option<Placement>,
     /// Whether no leader has responded to the request for that.
     pub lacks_leader: bool,
+    /// The members' names, by id. Nodes up to 0.5.0 send none.
+    pub names: BTreeMap<u64, String>,
     /// The node's `--single` commands.
     pub neighbors: Vec<NeighborApp>,
     /// The response to a [`NameCheck`]: why the command must not start.

@@ -17,6 +17,8 @@ use std::time::Duration;
 const MAX_NEIGHBOR_BYTES: usize = 4096;
 /// The same for the reason that the witness isn't ready, which may quote the store.
 const MAX_CAUSE_BYTES: usize = 500;
+/// The same for the number of members' names.
+const MAX_NAMES: usize = 50;
 /// How long the other voter may take to report. `quire service install` waits 4 s for a summary.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -151,6 +153,7 @@ fn summary(node: &Node) -> NodeSummary {
         archive: node.archive().url().is_some(),
         archive_fails: node.archive().fault().is_some(),
         forwarding_keys: node.forwarding_keys(),
+        names: status.peers.keys().take(MAX_NAMES).map(|id| (*id, node.label(*id))).collect(),
         neighbors: neighbors(node),
         ..NodeSummary::default()
     }

@@ -453,7 +453,10 @@ impl<'a> Driver<'a> {
             Ok(ClaimState::StandsBy { node, address }) => {
                 self.follow(address);
                 if let Some(node) = node.filter(|_| self.reported_holder != node) {
-                    note!("{} runs on node {node}; standing by", self.app.name);
+                    let name =
+                        self.app.summaries.borrow().as_ref().and_then(|it| it.names.get(&node).cloned());
+                    let name = name.unwrap_or_else(|| node.to_string());
+                    note!("{} runs on node {}; standing by", self.app.name, printable(&name));
                     self.reported_holder = Some(node);
                     notify_standby();
                 }
