@@ -198,6 +198,9 @@ async fn prepare(
             flags.join(", ")
         );
     }
+    // A conflict with the cluster's database shows only after the join, when the quorum may depend on this node.
+    let keeps_vote =
+        node.pid().is_some() && !config.join.is_empty() && (args.single.is_some() || args.restart);
     let mut last_error = None;
     loop {
         // What is imported or linked depends on what the cluster has.
@@ -220,7 +223,7 @@ async fn prepare(
         }
         match AppLinks::start(args, &config.data_dir, has_extension, may_import).await.map(Some) {
             // An exit would stop the node, which alone can repair a fenced database.
-            Err(error) if is_unavailable(&error) => {
+            Err(error) if is_unavailable(&error) || keeps_vote && error.is::<databases::ImportConflict>() => {
                 let text = format!("{error:#}");
                 if last_error.replace(text.clone()).as_ref() != Some(&text) {
                     note!("the app waits for its database: {}", quire_node_apps::printable(&text));

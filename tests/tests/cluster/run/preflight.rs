@@ -73,3 +73,33 @@ fn the_socket_group_must_reach_a_new_data_directory() {
     set_mode(0o700);
     printed(&run(&machine, &dir, &line));
 }
+
+/// Regression: machines that had a copy of the app's directory joined, exited, and took the quorum with them.
+#[test]
+fn a_new_member_keeps_its_node_while_its_database_conflicts() {
+    let [one, two] = [1, 2].map(Machine::numbered);
+    for (machine, sql) in [(&one, "CREATE TABLE new(a)"), (&two, "CREATE TABLE old(a)")] {
+        rusqlite::Connection::open(machine.app_dir("app").join("app.db"))
+            .unwrap()
+            .execute_batch(sql)
+            .unwrap();
+    }
+    let flags = ["--single=shop", "--db", "app.db"];
+    let _first = one.start(&flags, "echo up; exec sleep 600");
+    let invitation = printed(&one.quire(&one.app_dir("app"), &["invite", "--token"]).output().unwrap());
+    let dir = two.app_dir("app");
+    let mut command = two.quire(&dir, &["run", "--join", &invitation]);
+    command.args(flags).args(["--", "sleep", "600"]).stderr(File::create(two.log()).unwrap());
+    let mut second = KillOnDrop(command.spawn().unwrap());
+    let mut wait_for = |text: &str| {
+        let has_text = || {
+            let log = std::fs::read_to_string(two.log()).unwrap();
+            assert_eq!(second.0.try_wait().unwrap(), None, "{log}");
+            log.contains(text)
+        };
+        wait(text, has_text).unwrap();
+    };
+    wait_for("both have content");
+    std::fs::rename(dir.join("app.db"), two.app_dir("aside").join("app.db")).unwrap();
+    wait_for("standing by");
+}
