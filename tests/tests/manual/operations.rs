@@ -241,6 +241,8 @@ fn routine_tasks_work_as_printed() {
     assert_ne!(leader_last(&nodes)[2].name, was_leader.name);
     assert_eq!(order(any, "rice"), "v2 tea milk rice");
 
+    guides.leave_to("Deploy a release", "docs/guides/django.md");
+    guides.leave_to("Deploy a release", "docs/guides/django.md");
     guides.leave_to("Renew a certificate", "docs/guides/remote-api.md");
     guides.leave_to("Renew a certificate", "docs/guides/remote-api.md");
 
