@@ -165,6 +165,41 @@ fn an_app_that_always_begins_with_errors_serves_and_keeps_its_standbys() {
     site.expect("ok", "", json!({ "since": app["since"], "ready": ["2"] }));
 }
 
+/// Regression: a leftover server passed the health check while the app waited for its port, and took writes.
+#[test]
+fn another_instance_at_the_apps_address_passes_no_start() {
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::new(2);
+    site.start_web(1, &[]);
+    site.expect("ok", "", json!({ "state": "running" }));
+    let (address, dir) = (format!("{}:8002", site.ip), tempfile::tempdir().unwrap());
+    let mut leftover = Command::new("/usr/bin/python3");
+    leftover.arg(ProgramGroup("apps").source("python/web.py")).args(["2", &address]).current_dir(&dir);
+    let _leftover = quire_tests::KillOnDrop(leftover.spawn().unwrap());
+    site.wait("the leftover", || TcpStream::connect(&address).is_ok());
+    let flags = [
+        "--single=web",
+        "--db",
+        "app.db",
+        "--health",
+        "/",
+        "--listen",
+        &site.listen(2),
+        "--app-addr",
+        &address,
+    ];
+    site.start(2, &flags, &["/usr/bin/python3", "-c", "import time; time.sleep(5); exit(1)"]);
+    site.expect("ok", "", json!({ "ready": ["2"] }));
+    under_load(&mut site, |site| {
+        assert!(quire_fails(&site.app_command(&["move", "web"])).contains("sent back"))
+    });
+    let taken = stock(&dir.path().join("app.db"), "SELECT count(*) FROM requests").unwrap();
+    assert_eq!(taken.trim(), "0");
+    assert!(site.printed().contains("before the app started"), "{}", site.printed());
+}
+
 /// Regression: the app was down until the worker had finished its task.
 #[test]
 fn a_restart_in_place_does_not_wait_for_a_worker() {

@@ -24,7 +24,7 @@ use quire_node_apps::{
     AppPhase, CRASH_LOOP_FAILURES, Ending, ExitCause, ExitRecord, PassedStart, Placement, RunReport,
     Whereabouts, printable,
 };
-use quire_node_core::faults::FaultCause;
+use quire_node_core::faults::{FaultCause, Severity};
 use quire_node_engine::runtime::clock::unix_millis;
 use quire_vfs::gate::proto::ClaimState;
 use std::future::poll_fn;
@@ -75,6 +75,8 @@ struct Start<'a> {
     has_succeeded: bool,
     /// The hint that it hasn't.
     unproven: Option<RaisedFault>,
+    /// The warning that another instance had the app's address before this start.
+    other_instance: Option<RaisedFault>,
     cause: ExitCause,
     /// Why it ends, unless the app's status says so.
     reason: Option<String>,
@@ -210,6 +212,13 @@ impl<'a> Driver<'a> {
 
     /// Whether requests wait for the first passed probe.
     fn holds_requests(&self) -> bool {
+        // Whatever responds before the spawn isn't this app.
+        if self.start.process.is_none() {
+            return true;
+        }
+        if self.start.other_instance.is_some() && self.uptime() < probe::BIND_TIMEOUT {
+            return true;
+        }
         if self.app.args.health.is_none() || self.start.responds {
             return false;
         }
@@ -354,6 +363,7 @@ impl<'a> Driver<'a> {
         // The scan reads the clock when it is first polled.
         poll_fn(|context| Poll::Ready(_ = scan.as_mut().poll(context))).await;
         self.start.scan = Some((end, scan));
+        self.start.other_instance = self.report_other_instance().await;
         match RunningApp::spawn(app.args, &app.launcher, self.start.claim) {
             Ok(process) => {
                 self.start.process = Some(process);
@@ -361,13 +371,28 @@ impl<'a> Driver<'a> {
                 self.update_report(|report| {
                     (report.since, report.had_start_errors) = (Some(unix_millis()), false)
                 });
-                self.probe(Duration::ZERO);
+                self.probe(if self.start.other_instance.is_some() {
+                    probe::BIND_TIMEOUT
+                } else {
+                    Duration::ZERO
+                });
+                self.perform(Vec::new());
             }
             Err(error) => {
                 self.fail(error);
                 self.step(AppEvent::Exited(AppExit::Stopped(Ending::Failed)));
             }
         }
+    }
+
+    /// Such an instance would pass the probes, and take requests whose writes aren't replicated.
+    async fn report_other_instance(&self) -> Option<RaisedFault> {
+        let address = self.app.args.app_addr.as_ref().filter(|_| self.app.args.single.is_some())?;
+        let process = probe::find_other_instance(address, &self.app.launcher.program).await?;
+        let problem = printable(&format!("{process} was listening at {address} before the app started"));
+        let remedy = "If that is another instance of the app, stop and disable it";
+        note!("warning: {problem}. {remedy}");
+        Some(faults::raise_at(Severity::Warning, FaultCause::AppNotListening, &problem, remedy))
     }
 
     fn probe(&mut self, delay: Duration) {
@@ -676,7 +701,7 @@ impl<'a> Driver<'a> {
         self.on_kill();
         let Some(process) = self.start.process.take() else { return };
         (self.start.status, self.start.uptime) = (Some(status), process.began.elapsed());
-        self.start.unproven = None;
+        (self.start.unproven, self.start.other_instance) = (None, None);
         self.exits += 1;
         self.update_report(|report| {
             (report.since, report.health_error, report.start_error) = (None, None, None)

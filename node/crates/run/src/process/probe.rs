@@ -1,13 +1,16 @@
 //! Asks the app whether it works.
 
+use super::hooks;
 use crate::cluster::forward::{MOVE_TIMEOUT, proxy_header};
 use crate::config::{ClientAddress, HealthCheck, RunConfig};
 use crate::faults;
-use crate::system::procfs;
+use crate::system::procfs::{self, FileUser};
+use crate::system::sockets::{self, SocketTable, accepts};
 use quire_node_apps::health::{PROBE_INTERVAL, PROBE_TIMEOUT, START_TIMEOUT};
 use quire_node_core::faults::FaultCause;
 use std::io;
 use std::net::Ipv6Addr;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -17,6 +20,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// No start passes sooner. Another program may respond at the app's address, while the app is about to fail for that reason.
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(3);
+/// An app whose address is taken has exited after this long. Gunicorn retries for 5 s.
+pub(super) const BIND_TIMEOUT: Duration = Duration::from_secs(15);
 /// The delay between attempts while the app doesn't listen yet.
 pub(super) const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the sockets are listed while the app doesn't listen.
@@ -92,6 +97,26 @@ async fn read_status(response: impl AsyncBufRead + Unpin) -> Result<u16, HealthE
             status => return Ok(status),
         }
     }
+}
+
+/// Before a start: a process of the app's own program that listens at its address, such as its former service. Another
+/// program may be a web server in front of the app.
+pub(super) async fn find_other_instance(address: &str, program: &Path) -> Option<FileUser> {
+    let mut resolved = timeout(CONNECT_INTERVAL, lookup_host(address)).await.ok()?.ok()?;
+    let address = resolved.find(|address| procfs::has_listener(*address))?;
+    let own = hooks::executable(program)?.canonicalize().ok()?;
+    let table = SocketTable::read();
+    for pid in procfs::all() {
+        let Ok(executable) = std::fs::read_link(format!("/proc/{pid}/exe")) else { continue };
+        // Each release may have its own copy.
+        if executable.file_name() != own.file_name() {
+            continue;
+        }
+        if table.listeners(&sockets::inodes(&[pid])).into_iter().any(|bound| accepts(bound, address)) {
+            return Some(procfs::process(pid));
+        }
+    }
+    None
 }
 
 /// The addresses at which the app has to listen, apart from that of `--health`, each with its flag.
