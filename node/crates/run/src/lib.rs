@@ -82,6 +82,7 @@ const LINK_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Runs the app and its workers, or ejects its databases. `config` is that of its node. No thread may have started yet.
 pub fn run(args: &RunConfig, workers: &[WorkerCommand], config: &Config) -> anyhow::Result<ExitCode> {
     process::deployment::record_initial();
+    process::deployment::enter_pinned(args, &config.data_dir);
     preflight::check(args, workers, config)?;
     preflight::create_directories(args, config)?;
     let program = args.app.first().map(|program| hooks::find(program)).transpose()?;

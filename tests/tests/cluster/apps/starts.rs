@@ -94,6 +94,9 @@ fn a_failed_move_returns_to_its_release_and_variables() {
 
     // The pin outlasts its command and a repeated deploy, which makes the standby ready again.
     site.end(1, Signal::SIGTERM);
+    // With this, a command fails its checks in the deployed release.
+    fs::write(site.file(1, "text"), "no database").unwrap();
+    fs::rename(site.file(1, "text"), site.file(1, "v2/app.db")).unwrap();
     site.start_release(1);
     site.expect("degraded", "it keeps release v1", json!({ "state": "running", "node": "1" }));
     [1, 2].into_iter().for_each(|node| site.switch(node, "v2", &[]));

@@ -48,6 +48,24 @@ pub(crate) fn record_initial() {
     LazyLock::force(&ENV_FILES);
 }
 
+/// Changes to the app's pinned release, if it has one, as the deployed one may not even pass a command's first checks.
+pub(crate) fn enter_pinned(args: &RunConfig, data_dir: &Path) {
+    let (Some(named), Some(deployed)) = (PATH.as_ref(), read_stamp().target) else { return };
+    let app = match &args.with {
+        Some(app) => app.clone(),
+        None if args.single.is_some() => identity::describe(args).app,
+        None => return,
+    };
+    let Some(pinned) = PinFile::new(&app, data_dir).load() else { return };
+    if pinned.deployed.target != Some(deployed) {
+        return;
+    }
+    let top = through(pinned.earlier.target.as_deref(), named);
+    if let Err(error) = std::env::set_current_dir(&top) {
+        note!("warning: can't enter the earlier release {}: {error}", top.display());
+    }
+}
+
 fn is_current(path: &Path) -> bool {
     matches!((path.metadata(), Path::new(".").metadata()), (Ok(one), Ok(other)) if is_same(&one, &other))
 }
