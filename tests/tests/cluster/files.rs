@@ -371,7 +371,7 @@ fn the_first_import_belongs_to_the_machine_that_has_files() {
     let mut site = Site::new(2, &[]);
     site.put(1, "upload", "content");
     // This start gets no further than the import of its databases.
-    fs::write(site.data(1).with_file_name("app.db"), "not a database").unwrap();
+    fs::write(site.data(1).with_file_name("app.db"), format!("SQLite format 3\0{:4080}", "")).unwrap();
     site.start(1);
     assert!(!site.commands.remove(&1).unwrap().child.wait().unwrap().success());
     site.start(2);
@@ -512,9 +512,12 @@ fn skipped_files_are_reported_and_old_ones_can_be_extracted() {
         status.contains("pipe: a pipe or a device")
             && status.contains("own.db-shm: written through a memory mapping")
     });
-    assert!(site.status().contains("app counter has skipped the file"), "{}", site.status());
+    assert!(site.status().contains("app counter may lose the file"), "{}", site.status());
     site.run(1, "own.close(); os.remove('pipe')");
-    site.wait("a good verdict", || !site.status().contains("skipped"));
+    site.wait("a good verdict", || {
+        let status = site.status();
+        !status.contains("skipped") && !status.contains("at risk")
+    });
     let node = site.test.node(1);
     let at = node.database_status("counter.files")["index"].to_string();
     site.run(1, "put('d/f', 'new'); commit()");

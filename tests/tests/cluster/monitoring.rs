@@ -193,7 +193,8 @@ fn an_expiring_certificate_is_reported_and_an_expired_one_is_not_reloaded() {
     )
     .unwrap();
     std::fs::rename(cert.with_extension("new"), &cert).unwrap();
-    test.wait("a warning of the malformed issuer", || !get(&monitor, "/metrics").body.contains(is_repaired));
+    std::fs::write(&trusted, &renewed).unwrap();
+    test.wait("a hint at the malformed issuer", || status().contains("expiry can't be read"));
 
     // An issuer that expires first counts, unless it has expired already.
     std::fs::write(cert.with_extension("new"), renewed + &[now - 86_400, soon + 1].map(sign).concat())

@@ -198,7 +198,8 @@ fn a_revert_returns_rows_files_and_the_catalog_and_can_be_undone() {
     };
     let undo = site.quire(&["app", "revert", "counter", "--at", &at])["undo"].to_string();
     has_only(site.assert_state(1, "a='1', b='2'"), "old.db");
-    site.wait("the reason of the stop", || site.status().contains("a revert was requested"));
+    let details = || get(&site.test.node(1).http, "/nodes?ver=2&details").body;
+    site.wait("the reason of the stop", || details().contains("a revert was requested"));
     site.wait_revert_event(&undo);
     site.quire(&["app", "revert", "counter", "--at", &undo]);
     has_only(site.assert_state(2, "a='3', c='4'"), "new.db");
