@@ -2,7 +2,7 @@
 
 use super::deploys::under_load;
 use super::*;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{PermissionsExt, symlink};
 
 /// Has a command start behind the link `current`, with the variables of the file `env`.
 const IN_RELEASE: &str = r#"set -a; QUIRE_ENV_FILES=$PWD/env; . ./env; cd current; exec "$0" "$@""#;
@@ -171,6 +171,15 @@ fn an_app_that_always_begins_with_errors_serves_and_keeps_its_standbys() {
 /// Regression: a leftover server passed the health check while the app waited for its port, and took writes.
 #[test]
 fn another_instance_at_the_apps_address_passes_no_start() {
+    check_leftover(&["/usr/bin/python3", "-c", "import time; time.sleep(5); exit(1)"]);
+}
+
+#[test]
+fn another_instance_passes_no_start_of_a_script() {
+    check_leftover(&["./start"]);
+}
+
+fn check_leftover(app: &[&str]) {
     if !have_app() {
         return;
     }
@@ -193,7 +202,9 @@ fn another_instance_at_the_apps_address_passes_no_start() {
         "--app-addr",
         &address,
     ];
-    site.start(2, &flags, &["/usr/bin/python3", "-c", "import time; time.sleep(5); exit(1)"]);
+    fs::write(site.file(2, "start"), "#!/bin/sh\nsleep 5; exit 1\n").unwrap();
+    fs::set_permissions(site.file(2, "start"), PermissionsExt::from_mode(0o755)).unwrap();
+    site.start(2, &flags, app);
     site.expect("ok", "", json!({ "ready": ["2"] }));
     under_load(&mut site, |site| {
         assert!(quire_fails(&site.app_command(&["move", "web"])).contains("sent back"))

@@ -3,7 +3,7 @@
 
 use super::app::App;
 use super::child::{RunningApp, if_some};
-use super::probe::{self, HealthError};
+use super::probe::{self, HealthError, OtherInstance};
 use super::sidecar;
 use super::signals::{Signals, as_stop_signal};
 use super::state::exit_code;
@@ -388,11 +388,13 @@ impl<'a> Driver<'a> {
     /// Such an instance would pass the probes, and take requests whose writes aren't replicated.
     async fn report_other_instance(&self) -> Option<RaisedFault> {
         let address = self.app.args.app_addr.as_ref().filter(|_| self.app.args.single.is_some())?;
-        let process = probe::find_other_instance(address, &self.app.launcher.program).await?;
+        let OtherInstance { process, is_same_program } =
+            probe::find_other_instance(address, &self.app.launcher.program).await?;
         let problem = printable(&format!("{process} was listening at {address} before the app started"));
         let remedy = "If that is another instance of the app, stop and disable it";
         note!("warning: {problem}. {remedy}");
-        Some(faults::raise_at(Severity::Warning, FaultCause::AppNotListening, &problem, remedy))
+        let level = if is_same_program { Severity::Warning } else { Severity::Ok };
+        Some(faults::raise_at(level, FaultCause::AppNotListening, &problem, remedy))
     }
 
     fn probe(&mut self, delay: Duration) {

@@ -99,21 +99,31 @@ async fn read_status(response: impl AsyncBufRead + Unpin) -> Result<u16, HealthE
     }
 }
 
+/// A process that may be another instance of the app.
+pub(super) struct OtherInstance {
+    pub process: FileUser,
+    pub is_same_program: bool,
+}
+
 /// Before a start: a process of the app's own program that listens at its address, such as its former service. Another
-/// program may be a web server in front of the app.
-pub(super) async fn find_other_instance(address: &str, program: &Path) -> Option<FileUser> {
+/// program may be a web server in front of the app. But a script can start any program, so any listener counts for it.
+pub(super) async fn find_other_instance(address: &str, program: &Path) -> Option<OtherInstance> {
     let mut resolved = timeout(CONNECT_INTERVAL, lookup_host(address)).await.ok()?.ok()?;
     let address = resolved.find(|address| procfs::has_listener(*address))?;
-    let own = hooks::executable(program)?.canonicalize().ok()?;
+    let own = hooks::executable(program)?;
+    let is_script = own != program;
+    let own = own.canonicalize().ok()?;
     let table = SocketTable::read();
-    for pid in procfs::all() {
+    // With socket activation, these two have the app's own socket.
+    for pid in procfs::all().filter(|pid| ![1, std::process::id()].contains(pid)) {
         let Ok(executable) = std::fs::read_link(format!("/proc/{pid}/exe")) else { continue };
         // Each release may have its own copy.
-        if executable.file_name() != own.file_name() {
+        let is_same_program = executable.file_name() == own.file_name();
+        if !is_same_program && !is_script {
             continue;
         }
         if table.listeners(&sockets::inodes(&[pid])).into_iter().any(|bound| accepts(bound, address)) {
-            return Some(procfs::process(pid));
+            return Some(OtherInstance { process: procfs::process(pid), is_same_program });
         }
     }
     None
