@@ -4,7 +4,7 @@
 use super::catalog::TableNames;
 use super::foreign_keys::References;
 use super::virtual_tables::VirtualTable;
-use super::{MAIN, Policy, RevertError, triggers};
+use super::{FailedCheck, MAIN, Policy, RevertError, triggers};
 use rusqlite::Connection;
 use std::collections::BTreeMap;
 
@@ -54,14 +54,17 @@ impl<'p> Checks<'p> {
         for (object, error) in
             triggers::broken_objects(db)?.into_iter().filter(|(object, _)| !broken.contains_key(object))
         {
-            policy.check::<()>(Err(RevertError::Broken { object, error }), &mut notes)?;
+            policy.check::<()>(Err(RevertError::Check(FailedCheck::Broken { object, error })), &mut notes)?;
         }
         for (index, matched) in indexes {
             if !matched && maintained.contains(&index.name) || index.matches_content(db)? {
                 continue;
             }
             if !matched {
-                policy.check::<()>(Err(RevertError::PartialIndex(index.name.clone())), &mut notes)?;
+                policy.check::<()>(
+                    Err(RevertError::Check(FailedCheck::PartialIndex(index.name.clone()))),
+                    &mut notes,
+                )?;
             }
             notes.push(index.rebuild(db)?);
         }

@@ -14,7 +14,7 @@
 //!    ([`KeyHistory`]).
 
 use super::catalog::{self, Columns, TableNames, column_list, display_key, is_sql_error, values};
-use super::{EARLIER, MAIN, RevertError};
+use super::{EARLIER, FailedCheck, MAIN, RevertError};
 use crate::sql::keywords::identifier;
 use quire_node_rowdiff::{Change, Pair, Row, Table, Value};
 use rusqlite::{Connection, Result};
@@ -217,7 +217,7 @@ impl ForeignKey {
 
     fn error(&self, error: rusqlite::Error) -> RevertError {
         if is_sql_error(&error) {
-            RevertError::Unchecked { child: self.child.clone(), error }
+            RevertError::Check(FailedCheck::Unchecked { child: self.child.clone(), error })
         } else {
             error.into()
         }
@@ -225,7 +225,7 @@ impl ForeignKey {
 
     fn unknown_key_error(&self, key: String, why: &str) -> RevertError {
         let (child, parent) = (self.child.clone(), self.parent.table.clone());
-        RevertError::UnknownKey { child, parent, key, why: why.to_owned() }
+        RevertError::Check(FailedCheck::UnknownKey { child, parent, key, why: why.to_owned() })
     }
 }
 
@@ -316,7 +316,7 @@ impl References {
         let keys = ForeignKey::related(db, MAIN, &self.tables)?;
         match self.check_orphans(db, &keys) {
             // The earlier state is slower to read, and usually not needed.
-            Err(RevertError::Orphans { .. }) => {
+            Err(RevertError::Check(FailedCheck::Orphans { .. })) => {
                 self.accept_orphans(db, EARLIER, &ForeignKey::related(db, EARLIER, &self.tables)?)?;
                 self.check_orphans(db, &keys)
             }
@@ -345,11 +345,11 @@ impl References {
                     let (child, parent) = (foreign_key.child.clone(), foreign_key.parent.table.clone());
                     if mismatched.iter().any(|key| vacated.contains(key)) {
                         mismatched.retain(|key| vacated.contains(key));
-                        return Err(RevertError::ReusedKey {
+                        return Err(RevertError::Check(FailedCheck::ReusedKey {
                             child,
                             parent,
                             key: suspects.example_key(db, &mismatched)?,
-                        });
+                        }));
                     }
                     // A deletion and an insertion in one commit can't be distinguished from an update.
                     notes.push(format!(
@@ -370,11 +370,11 @@ impl References {
                 key.for_each_orphan(db, MAIN, |orphan| count += u64::from(!self.orphans.contains(&orphan)));
             found.map_err(|error| key.error(error))?;
             if count > 0 {
-                return Err(RevertError::Orphans {
+                return Err(RevertError::Check(FailedCheck::Orphans {
                     child: key.child.clone(),
                     parent: key.parent.table.clone(),
                     count,
-                });
+                }));
             }
         }
         Ok(())

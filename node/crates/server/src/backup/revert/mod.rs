@@ -58,9 +58,7 @@ impl Policy {
         notes: &mut Vec<String>,
     ) -> Result<Option<T>, RevertError> {
         match result {
-            Err(error) if self.force && error.can_force() => {
-                let text = error.to_string();
-                let problem = text.rsplit_once("; ").map_or(text.as_str(), |(problem, _advice)| problem);
+            Err(RevertError::Check(problem)) if self.force => {
                 notes.push(format!("Forced, although {problem}."));
                 Ok(None)
             }
@@ -121,50 +119,8 @@ pub(crate) enum RevertError {
         "the {kind} {name} can't be restored ({error}); resolve that first, or limit the undo to other tables"
     )]
     Object { kind: String, name: String, error: rusqlite::Error },
-    #[error(
-        "rows of {child} would violate a foreign key ({count}); include {child} and {parent}, or force the change"
-    )]
-    Orphans { child: String, parent: String, count: u64 },
-    #[error(
-        "rows of {child} would belong to another row of {parent}, as its key {key} has been reused; give the later row \
-         another key first, or force the change"
-    )]
-    ReusedKey { child: String, parent: String, key: String },
-    #[error(
-        "rows of {child} might belong to another row of {parent}, as its key {key} may have been reused ({why}); check \
-         that, and force the change"
-    )]
-    UnknownKey { child: String, parent: String, key: String, why: String },
-    #[error("the foreign keys of {child} can't be checked ({error}); force the change to skip the check")]
-    Unchecked { child: String, error: rusqlite::Error },
-    #[error(
-        "triggers maintain the virtual table {0}, which would no longer match; undo with a table filter so that they \
-         fire, revert the database, or force the change"
-    )]
-    Maintained(String),
-    #[error(
-        "the full-text index {0} is already out of sync with its content, and would stay so; undo with a table filter so \
-         that triggers fire, or force the change, which indexes every row"
-    )]
-    PartialIndex(String),
-    #[error("{object} would stop working ({error}); include the tables that it uses, or force the change")]
-    Broken { object: String, error: String },
-    #[error(
-        "the change of row {key} of {table} would stay, and may be one half of a move or of a change of its key, \
-         so the row might be lost or duplicated; change the key of the later row that has this key, undo the \
-         later change first, or force the change"
-    )]
-    HalfMove { table: String, key: String },
-    #[error(
-        "triggers of {writer} write {table}, so its changes would be undone twice; undo the entire commit or only \
-         {writer}, or force the change"
-    )]
-    UndoneTwice { writer: String, table: String },
-    #[error(
-        "{0} has no key, and a VACUUM since may have renumbered its rows; take the rows from a fork of the database, or \
-         force the change if there was no VACUUM"
-    )]
-    Renumbered(String),
+    #[error("{0}; {remedy}", remedy = .0.remedy())]
+    Check(FailedCheck),
     #[error("{0}; confirm that, or limit the undo to one row")]
     GroupCommit(String),
     #[error(transparent)]
@@ -173,19 +129,70 @@ pub(crate) enum RevertError {
     Sqlite(#[from] rusqlite::Error),
 }
 
+/// A problem that [`Policy::force`] overrides.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FailedCheck {
+    #[error("rows of {child} would violate a foreign key ({count})")]
+    Orphans { child: String, parent: String, count: u64 },
+    #[error("rows of {child} would belong to another row of {parent}, as its key {key} has been reused")]
+    ReusedKey { child: String, parent: String, key: String },
+    #[error(
+        "rows of {child} might belong to another row of {parent}, as its key {key} may have been reused ({why})"
+    )]
+    UnknownKey { child: String, parent: String, key: String, why: String },
+    #[error("the foreign keys of {child} can't be checked ({error})")]
+    Unchecked { child: String, error: rusqlite::Error },
+    #[error("triggers maintain the virtual table {0}, which would no longer match")]
+    Maintained(String),
+    #[error("the full-text index {0} is already out of sync with its content, and would stay so")]
+    PartialIndex(String),
+    #[error("{object} would stop working ({error})")]
+    Broken { object: String, error: String },
+    #[error(
+        "the change of row {key} of {table} would stay, and may be one half of a move or of a change of its key, \
+         so the row might be lost or duplicated"
+    )]
+    HalfMove { table: String, key: String },
+    #[error("triggers of {writer} write {table}, so its changes would be undone twice")]
+    UndoneTwice { writer: String, table: String },
+    #[error("{0} has no key, and a VACUUM since may have renumbered its rows")]
+    Renumbered(String),
+}
+
+impl FailedCheck {
+    fn remedy(&self) -> String {
+        match self {
+            Self::Orphans { child, parent, .. } => format!("include {child} and {parent}, or force the change"),
+            Self::ReusedKey { .. } => "give the later row another key first, or force the change".into(),
+            Self::UnknownKey { .. } => "check that, and force the change".into(),
+            Self::Unchecked { .. } => "force the change to skip the check".into(),
+            Self::Maintained(_) => {
+                "undo with a table filter so that they fire, revert the database, or force the change".into()
+            }
+            Self::PartialIndex(_) => {
+                "undo with a table filter so that triggers fire, or force the change, which indexes every row".into()
+            }
+            Self::Broken { .. } => "include the tables that it uses, or force the change".into(),
+            Self::HalfMove { .. } => {
+                "change the key of the later row that has this key, undo the later change first, or force the change".into()
+            }
+            Self::UndoneTwice { writer, .. } => format!("undo the entire commit or only {writer}, or force the change"),
+            Self::Renumbered(_) => {
+                "take the rows from a fork of the database, or force the change if there was no VACUUM".into()
+            }
+        }
+    }
+}
+
 impl RevertError {
     /// Whether [`Policy::force`] overrides this error.
     pub(crate) fn can_force(&self) -> bool {
-        self.is_foreign_key()
-            || matches!(self, Self::Maintained(_) | Self::PartialIndex(_) | Self::Broken { .. })
-            || matches!(self, Self::HalfMove { .. } | Self::UndoneTwice { .. } | Self::Renumbered(_))
+        matches!(self, Self::Check(_))
     }
 
     pub(crate) fn is_foreign_key(&self) -> bool {
-        matches!(
-            self,
-            Self::Orphans { .. } | Self::ReusedKey { .. } | Self::UnknownKey { .. } | Self::Unchecked { .. }
-        )
+        use FailedCheck::{Orphans, ReusedKey, Unchecked, UnknownKey};
+        matches!(self, Self::Check(Orphans { .. } | ReusedKey { .. } | UnknownKey { .. } | Unchecked { .. }))
     }
 
     /// The table that can be restored only by reverting it entirely, because its definition was altered.

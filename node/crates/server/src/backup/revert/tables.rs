@@ -5,7 +5,7 @@ use super::catalog::{self, Columns, SchemaObject, TableNames, column_list};
 use super::checks::Checks;
 use super::triggers::Usage;
 use super::virtual_tables::VirtualTable;
-use super::{EARLIER, MAIN, Policy, RevertError, RevertReport};
+use super::{EARLIER, FailedCheck, MAIN, Policy, RevertError, RevertReport};
 use crate::sql::keywords::identifier;
 use rusqlite::Connection;
 
@@ -33,7 +33,8 @@ pub(crate) fn revert_tables(
     let virtual_tables = VirtualTable::list(db, MAIN)?;
     let mut notes = checks.finish(db, &TableNames::default())?;
     for stale in virtual_tables.iter().filter(|table| usages.iter().any(|usage| table.is_written(usage))) {
-        policy.check::<()>(Err(RevertError::Maintained(stale.name.clone())), &mut notes)?;
+        policy
+            .check::<()>(Err(RevertError::Check(FailedCheck::Maintained(stale.name.clone()))), &mut notes)?;
     }
     let remaining = catalog::objects(db, MAIN)?;
     for SchemaObject { kind, name, .. } in

@@ -159,7 +159,10 @@ fn notes_go_to_no_other_user_whenever_the_key_was_reused() {
     for refusal in
         refusals.into_iter().chain([history.revert(0, "notes").err(), history.revert(0, "users").err()])
     {
-        assert!(matches!(&refusal, Some(RevertError::ReusedKey { key, .. }) if key == "1"), "{refusal:?}");
+        assert!(
+            matches!(&refusal, Some(RevertError::Check(FailedCheck::ReusedKey { key, .. })) if key == "1"),
+            "{refusal:?}"
+        );
     }
 }
 
@@ -179,7 +182,10 @@ fn an_old_orphan_does_not_hide_a_new_one() {
          INSERT INTO tagged VALUES (77)",
     );
     history.commit("DELETE FROM tagged; INSERT INTO tags VALUES (1); INSERT INTO tagged VALUES (1)");
-    assert!(matches!(history.revert(0, "tags"), Err(RevertError::Orphans { count: 1, .. })));
+    assert!(matches!(
+        history.revert(0, "tags"),
+        Err(RevertError::Check(FailedCheck::Orphans { count: 1, .. }))
+    ));
 }
 
 #[test]
@@ -264,7 +270,7 @@ fn an_index_of_some_rows_is_not_rebuilt_from_all() {
     history.undo(deleted, &[]).unwrap();
     let deleted = history.commit("DELETE FROM posts WHERE id = 1");
     history.commit("INSERT INTO posts VALUES (3, 'more tea', 1)");
-    assert!(matches!(history.undo(deleted, &[]), Err(RevertError::PartialIndex(_))));
+    assert!(matches!(history.undo(deleted, &[]), Err(RevertError::Check(FailedCheck::PartialIndex(_)))));
     history.undo(deleted, &["posts"]).unwrap();
     assert_eq!(history.text("SELECT rowid FROM search('tea') ORDER BY rowid"), "1 3");
 }
@@ -278,9 +284,11 @@ fn a_revert_breaks_no_view_and_no_virtual_table_behind_a_chain_of_triggers() {
     );
     history.commit("ALTER TABLE t ADD b; CREATE VIEW v AS SELECT b FROM t; INSERT INTO u VALUES (1)");
     assert!(
-        matches!(history.revert(0, "t"), Err(RevertError::Broken { object, .. }) if object == "the view v")
+        matches!(history.revert(0, "t"), Err(RevertError::Check(FailedCheck::Broken { object, .. })) if object == "the view v")
     );
-    assert!(matches!(history.revert(0, "u"), Err(RevertError::Maintained(name)) if name == "f"));
+    assert!(
+        matches!(history.revert(0, "u"), Err(RevertError::Check(FailedCheck::Maintained(name))) if name == "f")
+    );
 }
 
 #[test]
@@ -311,13 +319,16 @@ fn half_of_a_move_is_not_undone() {
         let mut history = History::new(SETUP);
         let moved = history.commit(commit);
         history.commit(later);
-        assert!(matches!(history.undo(moved, &[]), Err(RevertError::HalfMove { .. })), "{commit}; {later}");
+        assert!(
+            matches!(history.undo(moved, &[]), Err(RevertError::Check(FailedCheck::HalfMove { .. }))),
+            "{commit}; {later}"
+        );
     }
     let mut history = History::new(SETUP);
     history.commit("UPDATE inbox SET id = 2, job = 'b'");
     let new_key = Selection { tables: &[], rows: Some(&|_, change| change.after.is_some()) };
     assert!(
-        matches!(history.undo_range((0, 1), new_key, false), Err(RevertError::HalfMove { key, .. }) if key == "1")
+        matches!(history.undo_range((0, 1), new_key, false), Err(RevertError::Check(FailedCheck::HalfMove { key, .. })) if key == "1")
     );
 }
 
@@ -329,7 +340,7 @@ fn a_skipped_row_stays_in_its_contentless_index() {
     );
     let inserted = history.commit("INSERT INTO doc VALUES (1, 'tea', 0)");
     history.commit("UPDATE doc SET views = 1");
-    assert!(matches!(history.undo(inserted, &[]), Err(RevertError::Maintained(_))));
+    assert!(matches!(history.undo(inserted, &[]), Err(RevertError::Check(FailedCheck::Maintained(_)))));
 }
 
 #[test]
@@ -342,7 +353,10 @@ fn what_a_trigger_undoes_is_not_undone_again() {
          INSERT INTO a VALUES (0); INSERT INTO orders VALUES (10, NULL)",
     );
     let deleted = history.commit("DELETE FROM orders");
-    assert!(matches!(history.undo(deleted, &["orders", "a"]), Err(RevertError::UndoneTwice { .. })));
+    assert!(matches!(
+        history.undo(deleted, &["orders", "a"]),
+        Err(RevertError::Check(FailedCheck::UndoneTwice { .. }))
+    ));
     history.undo(deleted, &["orders"]).unwrap();
     assert_eq!(history.text("SELECT total FROM a"), "10");
 }
@@ -355,9 +369,9 @@ fn rowids_are_not_trusted_after_a_vacuum() {
     let updated = history.commit("UPDATE t SET v = 'x'");
     history.db.execute_batch("VACUUM").unwrap();
     let vacuumed = history.record();
-    assert!(matches!(history.undo(updated, &[]), Err(RevertError::Renumbered(_))));
+    assert!(matches!(history.undo(updated, &[]), Err(RevertError::Check(FailedCheck::Renumbered(_)))));
     history.commit("UPDATE t SET v = 'y' WHERE rowid = 1");
-    assert!(matches!(history.undo(vacuumed, &[]), Err(RevertError::Renumbered(_))));
+    assert!(matches!(history.undo(vacuumed, &[]), Err(RevertError::Check(FailedCheck::Renumbered(_)))));
 }
 
 #[test]
@@ -374,7 +388,7 @@ fn forcing_one_check_hides_no_other() {
     let mut history = History::new(&format!("{USERS}; CREATE TABLE audit(text)"));
     history.commit("DELETE FROM notes; DELETE FROM users; INSERT INTO audit VALUES ('deleted')");
     history.commit("INSERT INTO users(name) VALUES ('eve')");
-    assert!(matches!(history.undo(1, &[]), Err(RevertError::ReusedKey { .. })));
+    assert!(matches!(history.undo(1, &[]), Err(RevertError::Check(FailedCheck::ReusedKey { .. }))));
     let notes = history.undo_range((0, 1), Selection::default(), true).unwrap().notes;
     assert!(
         notes[0].starts_with("Forced, although rows of notes would belong to another row of users"),

@@ -12,7 +12,7 @@ use super::checks::Checks;
 use super::rows::{UndoStep, UndoTarget, Undone};
 use super::triggers::{TriggerLog, Usage};
 use super::virtual_tables::{Content, VirtualTable};
-use super::{EARLIER, MAIN, Policy, RevertError, RevertReport, UNTIL, tables};
+use super::{EARLIER, FailedCheck, MAIN, Policy, RevertError, RevertReport, UNTIL, tables};
 use crate::sql::keywords::identifier;
 use quire_node_rowdiff::{Change, Pair, RowsError, ScanControl, Table};
 use rusqlite::Connection;
@@ -72,7 +72,10 @@ pub(crate) fn undo(
     for table in VirtualTable::list(db, MAIN)?.into_iter().filter(|_| !fires_triggers) {
         let is_old = catalog::relation(&undo.earlier, &table.name).is_some();
         if !is_old && table.is_written(&usage) {
-            policy.check::<()>(Err(RevertError::Maintained(table.name.clone())), &mut notes)?;
+            policy.check::<()>(
+                Err(RevertError::Check(FailedCheck::Maintained(table.name.clone()))),
+                &mut notes,
+            )?;
         }
         if is_old && (names.iter().any(|name| table.owns(name)) || table.indexes(db, &names)?) {
             match table.is_unchanged(db)? {
@@ -131,7 +134,10 @@ pub(crate) fn undo(
     if !fires_triggers && !is_exact {
         // Some rows were skipped or relocated, so a virtual table that mirrors them through triggers no longer matches.
         for stale in unchanged.iter().chain(&diverged).filter(|table| table.is_written(&usage)) {
-            policy.check::<()>(Err(RevertError::Maintained(stale.name.clone())), &mut notes)?;
+            policy.check::<()>(
+                Err(RevertError::Check(FailedCheck::Maintained(stale.name.clone()))),
+                &mut notes,
+            )?;
         }
         let is_external = |name: &str| {
             unchanged
@@ -189,7 +195,10 @@ fn check_moved_rows(targets: &[&UndoTarget]) -> Result<(), RevertError> {
             .as_ref()
             .filter(|_| deletions.is_any_undone || restores_rows && insertions.is_any_changed))
         {
-            return Err(RevertError::HalfMove { table: undone.table.clone(), key: key.clone() });
+            return Err(RevertError::Check(FailedCheck::HalfMove {
+                table: undone.table.clone(),
+                key: key.clone(),
+            }));
         }
     }
     Ok(())
@@ -264,12 +273,15 @@ impl Undo<'_> {
     ) -> Result<(), RevertError> {
         for (name, target) in targets {
             if target.may_be_renumbered(db)? {
-                return Err(RevertError::Renumbered(name.clone()));
+                return Err(RevertError::Check(FailedCheck::Renumbered(name.clone())));
             }
             if self.selection.is_partial() {
                 let written = Usage::of_writing(db, &TableNames::from_iter([name]))?.written_by_triggers;
                 if let Some(table) = targets.keys().find(|table| *table != name && written.contains(table)) {
-                    return Err(RevertError::UndoneTwice { writer: name.clone(), table: table.clone() });
+                    return Err(RevertError::Check(FailedCheck::UndoneTwice {
+                        writer: name.clone(),
+                        table: table.clone(),
+                    }));
                 }
             }
         }
@@ -301,10 +313,10 @@ impl Undo<'_> {
                     && halves.contains(&(table.name.clone(), is_insertion.then_some(values)))
                 {
                     let key: Vec<_> = table.key.iter().map(|at| row.values[*at].clone()).collect();
-                    refusal = Some(RevertError::HalfMove {
+                    refusal = Some(RevertError::Check(FailedCheck::HalfMove {
                         table: table.name.clone(),
                         key: catalog::display_key(&key),
-                    });
+                    }));
                 }
                 ScanControl::Continue
             })?;

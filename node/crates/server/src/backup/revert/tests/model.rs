@@ -372,23 +372,25 @@ fn run(rng: &mut Rng, log: &mut Vec<String>) -> String {
             match &refusal {
                 // Rows that are updated in place can't swap unique values.
                 RevertError::Conflict { .. } | RevertError::Object { .. } => assert!(has_duplicates || fires),
-                RevertError::HalfMove { .. } => {
+                RevertError::Check(FailedCheck::HalfMove { .. }) => {
                     assert!(only.is_some() || expected.iter().any(|(_, skipped)| !skipped.is_empty()));
                 }
-                RevertError::UndoneTwice { table, .. } if table == "total" => assert!(only.is_some()),
-                RevertError::Prevented { .. } | RevertError::UndoneTwice { .. } => {
+                RevertError::Check(FailedCheck::UndoneTwice { table, .. }) if table == "total" => {
+                    assert!(only.is_some())
+                }
+                RevertError::Prevented { .. } | RevertError::Check(FailedCheck::UndoneTwice { .. }) => {
                     assert!(fires && case.schema.cascades)
                 }
-                RevertError::Renumbered(name) => {
+                RevertError::Check(FailedCheck::Renumbered(name)) => {
                     assert!((name == "total" || case.schema.keys[1] == Key::None) && later > 0);
                 }
                 RevertError::VirtualTableChanged(name) => assert!(name == "r" && later > 0),
-                RevertError::Orphans { .. } => {
+                RevertError::Check(FailedCheck::Orphans { .. }) => {
                     assert!(!is_entire_tail);
                     attempt(true).unwrap();
                     assert!(case.links().iter().any(|link| link[TAG] == Value::Null && !is_known(link)));
                 }
-                RevertError::ReusedKey { .. } => {
+                RevertError::Check(FailedCheck::ReusedKey { .. }) => {
                     let was_vacated = |id| case.states[from..].iter().any(|state| !state[0].contains_key(id));
                     assert!(!is_entire_tail && case.states[from][0].keys().any(was_vacated));
                 }
