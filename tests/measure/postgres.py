@@ -3,8 +3,8 @@
     /usr/bin/python3 tests/measure/postgres.py target/release/quire
 
 Starts a primary and two standbys, of which one must acknowledge each commit. `quire bench` takes turns with them.
-Prints the table of docs/reference/performance.md. Needs PostgreSQL's programs; as root, it runs them as the user
-postgres.
+Prints the table of docs/reference/performance.md. Needs root, for a network with an MTU of 1500, and PostgreSQL's programs,
+which it runs as the user postgres.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ import tempfile
 import time
 from collections.abc import Iterator
 
+import network
+
 PORT = 25432
 START_TIMEOUT_SECONDS = 60
 # Quire's commits per second, and the median of the turns' ratios to PostgreSQL's.
@@ -31,8 +33,7 @@ Cell = tuple[float, float]
 def postgres_program(name: str) -> list[str]:
     """Debian keeps the server's programs off the PATH."""
     found = max(pathlib.Path("/usr/lib/postgresql").glob(f"*/bin/{name}"), default=shutil.which(name) or name)
-    as_user = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
-    return [*(as_user if os.geteuid() == 0 else []), str(found)]
+    return ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups", str(found)]
 
 
 def wait_for(url: str, condition: str) -> None:
@@ -48,8 +49,7 @@ def wait_for(url: str, condition: str) -> None:
 def postgres(quire: str, root: pathlib.Path, delay: list[str]) -> Iterator[str]:
     """Starts the three servers, and yields the primary's URL. Clients use TCP, as they would across a network."""
     url = f"postgres://postgres@127.0.0.1:{PORT}/postgres"
-    if os.geteuid() == 0:
-        shutil.chown(root, "postgres")
+    shutil.chown(root, "postgres")
     with contextlib.ExitStack() as stack:
         for number in (1, 2, 3):
             data = root / f"s{number}"
@@ -75,10 +75,14 @@ def measure(quire: str, delay_ms: int, turns: int) -> dict[str, Cell]:
             flags = [*delay, "--seconds", "1", "--turns", str(turns), "--beside", url, "--json"]
             return subprocess.check_output([quire, "bench", *command, *flags], cwd=root)
 
-        one = json.loads(bench())
+        orm, one = json.loads(bench("--orm")), json.loads(bench())
         many = json.loads(bench("writers", "--workers", "16"))["cases"]["leader_many"]
         http = json.loads(bench("http", "--concurrency", "1,16,64"))["runs"]
-    cells = {"1 app writer": (statistics.median(rate for _, rate in one["turns"]), one["median_ratio_to_beside"])}
+    cells = {}
+    for name, report in [("1 app writer, as an ORM commits", orm), ("1 app writer", one)]:
+        cells[name] = statistics.median(rate for _, rate in report["turns"]), report["median_ratio_to_beside"]
+        sent = statistics.median(turn["sent_bytes_per_commit"] for turn in report["details"])
+        print(f"{name}, with {delay_ms} ms more per sync: the leader sends {sent:,.0f} bytes per commit")
     for name, mode in [("16 app writers", "off"), ("16 pipelined writers", "on")]:
         cells[name] = many[mode]["per_second"], many["to_beside"][mode]
     for run in http:
@@ -92,6 +96,7 @@ def main() -> None:
     parser.add_argument("quire", type=os.path.abspath)
     parser.add_argument("--turns", type=int, default=5)
     arguments = parser.parse_args()
+    network.isolate()
     disks = [measure(arguments.quire, delay_ms, arguments.turns) for delay_ms in (0, 1)]
     print("| commits per second (times PostgreSQL's) | this disk | 1 ms more per sync |\n|---|---|---|")
     for name in disks[0]:

@@ -30,6 +30,10 @@ pub struct BenchArgs {
     /// Seconds per measurement; plain SQLite and Quire take turns.
     #[arg(long, default_value_t = 2, value_name = "S")]
     pub seconds: u64,
+    /// Commit as an ORM does: a transaction that inserts a row into a table with three indexes. Otherwise a commit
+    /// changes only one page.
+    #[arg(long)]
+    pub orm: bool,
     /// Write on a follower.
     #[arg(long)]
     pub follower: bool,

@@ -104,3 +104,17 @@ fn a_simulated_disk_delays_the_syncs_of_nodes_and_baselines() {
     .unwrap();
     assert_eq!(bench("exec --sync-delay-ms 1 -- sh stop").status.code(), Some(7));
 }
+
+#[test]
+fn the_commit_of_an_orm_is_measured() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = Command::new(&programs().quire);
+    command.args(["bench", "--orm", "--turns", "1", "--seconds", "1", "--json"]);
+    let output = command.current_dir(dir.path()).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let turn = &serde_json::from_slice::<Value>(&output.stdout).unwrap()["details"][0];
+    assert!(
+        ["quire_per_second", "sent_bytes_per_commit"].iter().all(|key| turn[key].as_f64() > Some(0.0)),
+        "{turn}"
+    );
+}

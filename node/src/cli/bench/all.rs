@@ -13,11 +13,22 @@ pub(super) fn measure(args: &BenchAllArgs) -> anyhow::Result<Value> {
     let (app, json) = (|| args.app.clone(), args.app.json);
 
     print_line_unless!(json, "\nCommits through the VFS");
-    let (follower, trace, calls) = (false, false, false);
+    let (orm, follower, trace, calls) = (false, false, false, false);
     let beside = args.beside.clone().filter(|url| Postgres::is_postgres_url(url));
     let (what, sync_delay_ms) = (None, None);
-    let options =
-        BenchArgs { what, nodes, seconds, follower, trace, calls, turns, beside, sync_delay_ms, app: app() };
+    let options = BenchArgs {
+        what,
+        nodes,
+        seconds,
+        orm,
+        follower,
+        trace,
+        calls,
+        turns,
+        beside,
+        sync_delay_ms,
+        app: app(),
+    };
     let commits = commits::measure(&options)?;
     print_line_unless!(json, "\nWriters");
     let options = BenchWritersArgs {

@@ -5,10 +5,8 @@ use super::floor::Floor;
 use super::postgres::Postgres;
 use super::processor::ClusterUsage;
 use super::trace::{self, TracedStep};
-use super::{
-    CREATE, Round, Testbed, WARM_UP, calls, commit, commits, median_of, plain, print_line, print_line_unless,
-    sorted,
-};
+use super::workload::{ONE_PAGE, ORM, Workload};
+use super::{Round, Testbed, WARM_UP, calls, median_of, plain, print_line, print_line_unless, sorted};
 use crate::args::BenchArgs;
 use anyhow::Context as _;
 use quire_node_util::allocator::COUNT_VARIABLE;
@@ -71,7 +69,8 @@ impl Cost {
 }
 
 pub(super) fn measure(args: &BenchArgs) -> anyhow::Result<Value> {
-    let other = args.beside.as_deref().map(Postgres::connect).transpose()?;
+    let workload = workload_of(args);
+    let other = args.beside.as_deref().map(|url| Postgres::with_workload(url, workload)).transpose()?;
     let testbed = Testbed::start(
         args.app.extension.as_deref(),
         args.nodes,
@@ -79,18 +78,18 @@ pub(super) fn measure(args: &BenchArgs) -> anyhow::Result<Value> {
     )?;
     let node = if args.follower { testbed.follower() } else { Some(testbed.leader) };
     let quire = testbed.open(node.context("--follower needs more than one node")?, "bench")?;
-    prepare(&quire)?;
+    prepare(&quire, workload)?;
     let plain = plain(testbed.dir.path())?;
-    prepare(&plain)?;
+    prepare(&plain, workload)?;
     let mut floor = Floor::start(testbed.dir.path(), args.nodes)?;
     Round::measure(WARM_UP, || floor.commit())?;
     let length = Duration::from_secs(args.seconds);
     let mut rows = Vec::new();
     for _ in 0..args.turns {
-        let plain = commits(&plain, length)?.per_second;
+        let plain = Round::measure(length, || workload.commit(&plain))?.per_second;
         let floor = Round::measure(length, || floor.commit())?.per_second;
         let before = Cost::so_far(&testbed)?;
-        let turn = || commits(&quire, length);
+        let turn = || Round::measure(length, || workload.commit(&quire));
         let (quire, calls) = match args.calls {
             true => calls::during(&testbed, turn).map(|(turn, calls)| (turn, Some(calls)))?,
             false => (turn()?, None),
@@ -167,11 +166,12 @@ pub(super) fn trace(args: &BenchArgs) -> anyhow::Result<Value> {
     let testbed =
         Testbed::start(args.app.extension.as_deref(), args.nodes, &[("QUIRE_LOG", trace::LOG_FILTER)])?;
     let quire = testbed.open(testbed.leader, "bench")?;
-    prepare(&quire)?;
+    let workload = workload_of(args);
+    prepare(&quire, workload)?;
     let mut times = Vec::new();
     Round::measure(Duration::from_secs(args.seconds), || {
         let began = trace::now();
-        commit(&quire)?;
+        workload.commit(&quire)?;
         times.push((began, trace::now()));
         Ok(())
     })?;
@@ -186,8 +186,12 @@ pub(super) fn trace(args: &BenchArgs) -> anyhow::Result<Value> {
     Ok(json!({ "nodes": args.nodes, "steps": steps }))
 }
 
+fn workload_of(args: &BenchArgs) -> Workload {
+    if args.orm { ORM } else { ONE_PAGE }
+}
+
 /// Creates the table, and warms up.
-fn prepare(connection: &Connection) -> anyhow::Result<()> {
-    connection.execute_batch(CREATE)?;
-    commits(connection, WARM_UP).map(drop)
+fn prepare(connection: &Connection, workload: Workload) -> anyhow::Result<()> {
+    connection.execute_batch(workload.create)?;
+    Round::measure(WARM_UP, || workload.commit(connection)).map(drop)
 }

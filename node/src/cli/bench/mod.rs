@@ -16,6 +16,7 @@ mod relay;
 mod stream;
 mod trace;
 mod workers;
+mod workload;
 mod writers;
 
 use super::local::{LocalCluster, find_extension};
@@ -34,10 +35,10 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
+use workload::ONE_PAGE;
 
 /// The table that apps write and read.
 const CREATE: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, body TEXT)";
-const INSERT: &str = "INSERT INTO t(body) VALUES (hex(randomblob(50)))";
 
 const WARM_UP: Duration = Duration::from_millis(300);
 /// Timeout for a node to exit.
@@ -221,13 +222,9 @@ impl Round {
     }
 }
 
-fn commit(app: &Connection) -> anyhow::Result<()> {
-    Ok(app.prepare_cached(INSERT)?.execute([]).map(drop)?)
-}
-
 /// One-row commits of one app.
 fn commits(app: &Connection, length: Duration) -> anyhow::Result<Round> {
-    Round::measure(length, || commit(app))
+    Round::measure(length, || ONE_PAGE.commit(app))
 }
 
 /// One-row commits of several apps at the same time, each in its own thread. Returns a round for each.

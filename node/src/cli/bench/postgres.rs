@@ -1,14 +1,12 @@
 //! PostgreSQL as a baseline: one-row inserts and reads, measured by its own `pgbench`.
 #![expect(clippy::disallowed_methods, reason = "it writes only temporary files")]
 
+use super::workload::{ONE_PAGE, Workload};
 use anyhow::{Context as _, ensure};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 use tempfile::TempDir;
 
-const CREATE: &str = "CREATE TABLE IF NOT EXISTS quire_bench(id serial PRIMARY KEY, body text);";
-/// A row of 100 bytes, as `quire bench` inserts it elsewhere.
-const INSERT: &str = "INSERT INTO quire_bench(body) VALUES (repeat('0123456789', 10));";
 const READ: &str = "SELECT body FROM quire_bench WHERE id = 1;";
 const DROP: &str = "DROP TABLE quire_bench;";
 
@@ -16,6 +14,7 @@ const DROP: &str = "DROP TABLE quire_bench;";
 pub(super) struct Postgres {
     url: String,
     scripts: TempDir,
+    workload: Workload,
 }
 
 impl Postgres {
@@ -26,9 +25,13 @@ impl Postgres {
 
     /// Creates the table, with one row.
     pub(super) fn connect(url: &str) -> anyhow::Result<Postgres> {
-        let server = Postgres { url: url.to_owned(), scripts: tempfile::tempdir()? };
-        server.run(CREATE, &["--transactions=1"])?;
-        server.run(INSERT, &["--transactions=1"])?;
+        Postgres::with_workload(url, ONE_PAGE)
+    }
+
+    pub(super) fn with_workload(url: &str, workload: Workload) -> anyhow::Result<Postgres> {
+        let server = Postgres { url: url.to_owned(), scripts: tempfile::tempdir()?, workload };
+        server.run(workload.postgres_create, &["--transactions=1"])?;
+        server.run(workload.postgres_commit, &["--transactions=1"])?;
         Ok(server)
     }
 
@@ -36,7 +39,7 @@ impl Postgres {
     pub(super) fn measure(&self, reads: bool, clients: usize, length: Duration) -> anyhow::Result<f64> {
         let time = format!("--time={}", length.as_secs().max(1));
         let flags = [&time, &format!("--client={clients}"), "--protocol=prepared"];
-        let report = self.run(if reads { READ } else { INSERT }, &flags)?;
+        let report = self.run(if reads { READ } else { self.workload.postgres_commit }, &flags)?;
         per_second(&report).with_context(|| format!("pgbench reported no rate: {report}"))
     }
 

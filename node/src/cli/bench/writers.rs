@@ -8,9 +8,9 @@
 //!
 //! Figures are comparable only within one run. With `--workers`, [`super::workers`] runs instead.
 
+use super::workload::ONE_PAGE;
 use super::{
-    CREATE, Round, Testbed, WARM_UP, commit, commits, concurrent_commits, median_of, millis,
-    print_line_unless,
+    CREATE, Round, Testbed, WARM_UP, commits, concurrent_commits, median_of, millis, print_line_unless,
 };
 use crate::args::BenchWritersArgs;
 use anyhow::Context as _;
@@ -97,7 +97,7 @@ pub(super) fn measure(args: &BenchWritersArgs) -> anyhow::Result<Value> {
 
 fn alternating(one: &Connection, other: &Connection, length: Duration) -> anyhow::Result<Round> {
     let mut writers = [one, other].into_iter().cycle();
-    Round::measure(length, || writers.next().map_or(Ok(()), commit))
+    Round::measure(length, || writers.next().map_or(Ok(()), |app| ONE_PAGE.commit(app)))
 }
 
 /// The total commits per second of all writers.
