@@ -179,6 +179,11 @@ fn main() -> std::io::Result<()> {
     write("raft_wire", "packed", &[vec![10], framed(first), framed(second)].concat())?;
     let abridged = [&[2, 3, 0, 0, 0][..], &[0; 32], b"\x01\x03\0\0\0abc"].concat();
     write("raft_wire", "abridged", &[vec![10], framed(&abridged)].concat())?;
+    // A page of 512 bytes with one changed word, as in `raft/src/net/delta.rs`.
+    let delta = b"\0\0\0\0\x09\0\0\0\0\0\0\0\0\x02\0\0\x01\0\0\0\x04\0\0\0head\x05\0\0\0\x01\0\x01\0\x01\0one word";
+    write("page_delta", "two-deltas", &framed(delta).repeat(2))?;
+    let with_delta = [&[4, 4, 2, 0, 0, 2][..], &framed(delta)].concat();
+    write("raft_wire", "delta", &[vec![10], framed(&with_delta)].concat())?;
     let command = b"\x09\x07\0\0\0\0\0\0\0\0\0\0\0\x04\0\0\0head\x05\0\0\0\x02\0\0\0";
     write("peer_proto", "abridged", command)?;
     for name in ["acquire", "propose", "propose-ahead", "release", "settle"] {

@@ -158,6 +158,7 @@ mod witness;
 #[cfg(feature = "simulation")]
 pub mod simulation {
     pub use crate::log::simulated::{Disk, Draw, Log, membership, voters_of};
+    pub use crate::net::delta::{DeltaDecoder, DeltaEncoder, DeltaError};
 }
 
 use bytes::Bytes;
@@ -174,6 +175,7 @@ pub use crate::history::refuse_diverged;
 pub use crate::key::{ClusterKey, KeyPhase, KeySecret};
 pub use crate::message::Message;
 pub use crate::net::bulk::{BULK_FRAME_BYTES, Bulk};
+pub use crate::net::delta::PageLayout;
 pub use crate::participation::{Incarnation, Participation};
 pub use crate::position::{AppliedState, LogPosition, NodeId, Peer};
 pub use crate::raft::Raft;
@@ -248,6 +250,13 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Applies a batch of committed entries, in log order, each exactly once per process. It is called on a runtime
     /// thread and must be quick (queue the work). An error is fatal for the node.
     fn apply(&self, batch: Vec<Committed>) -> std::io::Result<()>;
+
+    /// Says which page images a command ends with, so that members get only what has changed in them. A wrong layout costs
+    /// bandwidth, but changes no command. Called on a runtime thread.
+    fn page_layout(&self, command: &Bytes) -> Option<PageLayout> {
+        let _ = command;
+        None
+    }
 
     /// Shortens a long command by omitting content that the receiving member already has. Returns `None` if the member
     /// needs the full command. Called on a runtime thread.

@@ -99,7 +99,7 @@ fn packed(stream: &Bytes) {
                 let full = abridged.restore(|command, max| (command.len() <= max).then(|| command.clone()));
                 assert!(full.is_none_or(|full| full.len() <= MAX));
             }
-            Err(_) => return,
+            Ok(Unpacked::WrongBase) | Err(_) => return,
         }
     }
 }

@@ -376,7 +376,7 @@ impl AppendStream {
         let body = response.map_err(network)?.ok_or_else(|| network("the peer ended the append stream"))?;
         if body == codec::MISSING_CONTENT {
             self.member.link.record_missing_content();
-            return Err(network("the peer can't restore an abridged entry; resending it in full"));
+            return Err(network("the peer can't restore a shortened entry; resending it in full"));
         }
         let result = codec::read_append_result(body).map_err(network)?.ok_or_else(stopped)?;
         tracing::trace!(target: "quire_commit", "response received");

@@ -36,8 +36,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 const TIMEOUTS_BEFORE_EPHEMERAL_PORT: u32 = 2;
 /// How long a member may be unreachable before a warning is logged.
 const OUTAGE_WARNING_DELAY: Duration = Duration::from_secs(10);
-/// How long a peer gets unabridged commands after it failed to restore an abridged command.
-const ABRIDGE_COOLDOWN: Duration = Duration::from_secs(10);
+/// How long a peer gets whole commands after it failed to restore a shortened one.
+const MISSING_CONTENT_COOLDOWN: Duration = Duration::from_secs(10);
 /// If a host name has several addresses, the delay between starting the connection attempts (RFC 8305).
 const CONNECT_STAGGER: Duration = Duration::from_millis(250);
 /// Once there are this many links, unused links (to members' former addresses) are evicted.
@@ -139,7 +139,7 @@ pub(crate) struct Link {
     deliveries: AtomicU64,
     /// When the peer last responded to a call or request.
     responded_at: Mutex<Option<Instant>>,
-    /// When the peer last failed to restore an abridged command.
+    /// When the peer last failed to restore a shortened command.
     missing_content_at: Mutex<Option<Instant>>,
 }
 
@@ -425,8 +425,7 @@ impl Link {
         Ok((send, FrameReader::new(recv)))
     }
 
-    /// Opens an append stream, with a packer if the peer supports packed appends. The state machine abridges commands,
-    /// unless the peer has recently failed to restore an abridged command.
+    /// Opens an append stream, with a packer if the peer supports packed appends.
     pub(crate) async fn open_appends(
         self: &Arc<Self>,
         machine: &Arc<dyn StateMachine>,
@@ -436,19 +435,27 @@ impl Link {
         let kind = if is_packed { StreamKind::Packed } else { StreamKind::Append };
         let (send, responses) = self.open_on(&connection, kind).await?;
         let delivery = Delivery::new(connection.clone());
-        let packer = is_packed.then(|| {
-            let (link, machine) = (self.clone(), machine.clone());
-            let abridge = move |command: &Bytes| {
-                let missing_content_at = *link.missing_content_at.lock().unwrap_or_else(|e| e.into_inner());
-                if missing_content_at.is_some_and(|at| at.elapsed() < ABRIDGE_COOLDOWN) {
-                    None
-                } else {
-                    machine.abridge(command)
-                }
-            };
-            Packer::new(move || connection.rtt(), Box::new(abridge))
-        });
+        let packer = is_packed.then(|| self.packer(connection, machine));
         Ok((send, responses, packer, delivery))
+    }
+
+    fn packer(self: &Arc<Self>, connection: Connection, machine: &Arc<dyn StateMachine>) -> Packer {
+        let abridge = {
+            let (link, machine) = (self.clone(), machine.clone());
+            move |command: &Bytes| if link.needs_whole_commands() { None } else { machine.abridge(command) }
+        };
+        let knows_deltas = tls::version(&connection) >= tls::DELTAS_SINCE;
+        let (link, machine) = (self.clone(), machine.clone());
+        let find_pages = move |command: &Bytes| {
+            if knows_deltas && !link.needs_whole_commands() { machine.page_layout(command) } else { None }
+        };
+        Packer::new(move || connection.rtt(), Box::new(abridge), Box::new(find_pages))
+    }
+
+    /// Whether the peer has recently failed to restore an abridged or delta-encoded command.
+    fn needs_whole_commands(&self) -> bool {
+        let missing_content_at = *self.missing_content_at.lock().unwrap_or_else(|e| e.into_inner());
+        missing_content_at.is_some_and(|at| at.elapsed() < MISSING_CONTENT_COOLDOWN)
     }
 
     /// Records that entries or a snapshot are getting through to the peer.
@@ -456,7 +463,7 @@ impl Link {
         self.deliveries.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Records that the peer could not restore an abridged command, which suspends abridging.
+    /// Records that the peer could not restore a shortened command, so that it gets whole ones for a while.
     pub(crate) fn record_missing_content(&self) {
         *self.missing_content_at.lock().unwrap_or_else(|e| e.into_inner()) = Some(Instant::now());
     }

@@ -5,6 +5,7 @@
 //! | `tls.rs` | issues the certificates |
 //! | `endpoint.rs` | the QUIC endpoint and its tuning |
 //! | `codec.rs`, `buffer.rs`, `pack.rs` | encodes frames; splits streams into them; compresses them |
+//! | `delta.rs` | sends pages as their differences from earlier ones |
 //! | `link.rs` | keeps the connections to peers |
 //! | `client.rs`, `appends.rs`, `eager.rs` | openraft's network; one stream of appends; eager commit notification |
 //! | `delivery.rs` | tells a slow connection from a stuck one |
@@ -24,6 +25,7 @@ pub(crate) mod bulk;
 pub(crate) mod client;
 pub(crate) mod codec;
 pub(crate) mod delivery;
+pub(crate) mod delta;
 pub(crate) mod distance;
 pub(crate) mod eager;
 pub(crate) mod endpoint;

@@ -1,18 +1,19 @@
 //! Shrinks append requests. Pure functions over bytes; `appends.rs` packs, `server.rs` unpacks.
 //!
-//! - **Compressed**, for a distant member. A page changes little between two commits, so most of an append repeats
-//!   earlier data. To exploit that, all appends of a stream share one zstd context. Over a short distance, compression
-//!   costs more time than it saves.
+//! - **Delta-encoded**, from protocol 8 on: the pages of a short command are sent as differences (`delta.rs`).
+//! - **Compressed**, for a distant member. Much of an append repeats earlier data, so all appends of a stream share one
+//!   zstd context. Over a short distance, compression costs more time than it saves.
 //! - **Abridged**, where a long command consists of bytes that the member already has: the state machine shortens it on
 //!   the leader, and restores it on the member ([`crate::StateMachine::abridge`]). A digest verifies the result.
 //!
 //! | part | present if |
 //! |---|---|
-//! | u8 form: 1 compressed, 2 abridged, 3 both, 0 neither | |
+//! | u8 form, the sum of: 1 compressed, 2 abridged, 4 delta-encoded | |
 //! | u32 length of the append | form isn't 0 |
 //! | SHA-256 of the append | abridged |
 //! | u32 length of the rest before it was compressed | compressed |
-//! | the append; or pieces, each u8 (0 a part of the append, 1 an abridged command), u32 length, bytes | |
+//! | the append | neither abridged nor delta-encoded |
+//! | pieces, each u8 (0 a part of the append, 1 an abridged command, 2 a delta), u32 length, bytes | otherwise |
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -21,6 +22,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use zstd::stream::raw::{CParameter, DParameter, Decoder, Encoder, InBuffer, Operation, OutBuffer};
 
+use super::delta::{self, DeltaDecoder, DeltaEncoder, DeltaError, PageLayout};
 use crate::encode::Malformed;
 
 /// Compression pays off at this round-trip time and above.
@@ -39,14 +41,23 @@ const MIN_ABRIDGED_BYTES: usize = 64 << 10;
 
 const COMPRESSED: u8 = 1;
 const ABRIDGED: u8 = 2;
+const DELTA_ENCODED: u8 = 4;
+
+const PLAIN_PIECE: u8 = 0;
+const ABRIDGED_PIECE: u8 = 1;
+const DELTA_PIECE: u8 = 2;
 
 /// Shortens a command, if the peer already has most of its content.
 pub(crate) type Abridge = Box<dyn Fn(&Bytes) -> Option<Bytes> + Send>;
+/// Finds the pages of a command, if the peer can decode deltas.
+pub(crate) type FindPages = Box<dyn Fn(&Bytes) -> Option<PageLayout> + Send>;
 
 /// Packs the appends of a stream.
 pub(crate) struct Packer {
     round_trip: Box<dyn Fn() -> Duration + Send>,
     abridge: Abridge,
+    find_pages: FindPages,
+    deltas: DeltaEncoder,
     /// Consecutive samples with a long round trip.
     slow_samples: u32,
     sampled_at: Option<Instant>,
@@ -65,10 +76,34 @@ fn digest(chunks: &[Bytes]) -> [u8; SHA256_OUTPUT_LEN] {
     out
 }
 
+/// Puts its kind and length before each piece.
+fn with_headers(pieces: Vec<(u8, Bytes)>) -> Vec<Bytes> {
+    let mut headers = BytesMut::with_capacity(5 * pieces.len());
+    let mut chunks = Vec::with_capacity(1 + 2 * pieces.len());
+    for (kind, bytes) in pieces {
+        headers.put_u8(kind);
+        headers.put_u32_le(bytes.len() as u32);
+        chunks.extend([headers.split().freeze(), bytes]);
+    }
+    chunks
+}
+
 impl Packer {
     /// Creates a packer. `round_trip` returns the current round-trip time to the peer.
-    pub(crate) fn new(round_trip: impl Fn() -> Duration + Send + 'static, abridge: Abridge) -> Self {
-        Packer { round_trip: Box::new(round_trip), abridge, slow_samples: 0, sampled_at: None, encoder: None }
+    pub(crate) fn new(
+        round_trip: impl Fn() -> Duration + Send + 'static,
+        abridge: Abridge,
+        find_pages: FindPages,
+    ) -> Self {
+        Packer {
+            round_trip: Box::new(round_trip),
+            abridge,
+            find_pages,
+            deltas: DeltaEncoder::default(),
+            slow_samples: 0,
+            sampled_at: None,
+            encoder: None,
+        }
     }
 
     /// Packs one append. Appends must be packed in the order in which they are sent.
@@ -78,48 +113,51 @@ impl Packer {
                 if (self.round_trip)() >= COMPRESSION_MIN_RTT { self.slow_samples + 1 } else { 0 };
             self.sampled_at = Some(Instant::now());
         }
-        let pieces = if append.iter().any(|chunk| chunk.len() >= MIN_ABRIDGED_BYTES) {
-            self.pieces(&append)
-        } else {
-            None
-        };
-        let content = pieces.as_ref().unwrap_or(&append);
-        let content_len = length(content);
-        let is_compressed = self.slow_samples >= MIN_SLOW_SAMPLES && content_len <= MAX_COMPRESSED_BYTES;
-        if pieces.is_none() && !is_compressed {
-            return Ok([Bytes::from_static(&[0])].into_iter().chain(append).collect());
+        let pieces = Vec::from_iter(append.iter().map(|chunk| self.piece(chunk)));
+        let has_piece = |wanted| pieces.iter().any(|(kind, _)| *kind == wanted);
+        let mut form = 0;
+        if has_piece(ABRIDGED_PIECE) {
+            form |= ABRIDGED;
         }
+        if has_piece(DELTA_PIECE) {
+            form |= DELTA_ENCODED;
+        }
+        let mut content = if form == 0 { append.clone() } else { with_headers(pieces) };
+        let content_len = length(&content);
+        if self.slow_samples >= MIN_SLOW_SAMPLES && content_len <= MAX_COMPRESSED_BYTES {
+            form |= COMPRESSED;
+        }
+
         let mut head = BytesMut::with_capacity(64);
-        head.put_u8(if is_compressed { COMPRESSED } else { 0 } | if pieces.is_some() { ABRIDGED } else { 0 });
-        head.put_u32_le(length(&append) as u32);
-        if pieces.is_some() {
+        head.put_u8(form);
+        if form != 0 {
+            head.put_u32_le(length(&append) as u32);
+        }
+        if form & ABRIDGED != 0 {
             head.put_slice(&digest(&append));
         }
-        if is_compressed {
+        if form & COMPRESSED != 0 {
             head.put_u32_le(content_len as u32);
-            let compressed = self.compress(content, content_len)?;
-            return Ok(vec![head.freeze(), compressed]);
+            content = vec![self.compress(&content, content_len)?];
         }
-        let mut packed = pieces.unwrap_or(append);
-        packed.insert(0, head.freeze());
-        Ok(packed)
+        content.insert(0, head.freeze());
+        Ok(content)
     }
 
-    /// Encodes the append as pieces. Returns `None` if none of its commands can be abridged.
-    fn pieces(&self, append: &[Bytes]) -> Option<Vec<Bytes>> {
-        let abridge =
-            |chunk: &Bytes| if chunk.len() >= MIN_ABRIDGED_BYTES { (self.abridge)(chunk) } else { None };
-        let abridged: Vec<Option<Bytes>> = append.iter().map(abridge).collect();
-        abridged.iter().any(Option::is_some).then(|| {
-            let piece = |(chunk, abridged): (&Bytes, Option<Bytes>)| {
-                let (kind, bytes) = abridged.map_or((0, chunk.clone()), |abridged| (1, abridged));
-                let mut head = BytesMut::with_capacity(5);
-                head.put_u8(kind);
-                head.put_u32_le(bytes.len() as u32);
-                [head.freeze(), bytes]
-            };
-            append.iter().zip(abridged).flat_map(piece).collect()
-        })
+    /// The shortest form of one chunk of an append, with its kind.
+    fn piece(&mut self, chunk: &Bytes) -> (u8, Bytes) {
+        if chunk.len() >= MIN_ABRIDGED_BYTES
+            && let Some(abridged) = (self.abridge)(chunk)
+        {
+            return (ABRIDGED_PIECE, abridged);
+        }
+        if delta::COMMAND_BYTES.contains(&chunk.len())
+            && let Some(layout) = (self.find_pages)(chunk)
+            && let Some(delta) = self.deltas.encode(chunk, &layout)
+        {
+            return (DELTA_PIECE, delta);
+        }
+        (PLAIN_PIECE, chunk.clone())
     }
 
     fn compress(&mut self, content: &[Bytes], len: usize) -> io::Result<Bytes> {
@@ -150,13 +188,18 @@ impl Packer {
 }
 
 /// Unpacks the appends that a [`Packer`] has packed.
-pub(crate) struct Unpacker(Decoder<'static>);
+pub(crate) struct Unpacker {
+    decoder: Decoder<'static>,
+    deltas: DeltaDecoder,
+}
 
 /// An unpacked append.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Unpacked {
     Complete(Bytes),
     Abridged(Abridged),
+    /// A delta has given another command than the sender's, so the stream must end.
+    WrongBase,
 }
 
 /// An append with commands that the state machine must restore.
@@ -197,11 +240,18 @@ fn take_length(packed: &mut Bytes, max: usize) -> Result<usize, Malformed> {
     if length > max { Err(Malformed("packed append: exceeds the size limit")) } else { Ok(length) }
 }
 
+fn complete(append: Bytes, len: usize) -> Result<Unpacked, Malformed> {
+    if append.len() != len {
+        return Err(Malformed("packed append: length mismatch"));
+    }
+    Ok(Unpacked::Complete(append))
+}
+
 impl Unpacker {
     pub(crate) fn new() -> io::Result<Self> {
         let mut decoder = Decoder::new()?;
         decoder.set_parameter(DParameter::WindowLogMax(ZSTD_WINDOW_LOG))?;
-        Ok(Unpacker(decoder))
+        Ok(Unpacker { decoder, deltas: DeltaDecoder::default() })
     }
 
     /// The unpacked size of a packed append. Fails if it exceeds `max`.
@@ -220,7 +270,7 @@ impl Unpacker {
         if form == 0 {
             return Ok(Unpacked::Complete(packed));
         }
-        if form & !(COMPRESSED | ABRIDGED) != 0 {
+        if form & !(COMPRESSED | ABRIDGED | DELTA_ENCODED) != 0 {
             return Err(Malformed("packed append: unknown form"));
         }
         let len = take_length(&mut packed, max)?;
@@ -229,23 +279,36 @@ impl Unpacker {
             let content = take_length(&mut packed, MAX_COMPRESSED_BYTES)?;
             packed = self.decompress(&packed, content)?;
         }
-        let Some(digest) = digest else {
-            let has_expected_len = packed.len() == len;
-            return if has_expected_len {
-                Ok(Unpacked::Complete(packed))
-            } else {
-                Err(Malformed("packed append: length mismatch"))
-            };
-        };
-        let mut pieces = Vec::new();
+        if form == COMPRESSED {
+            return complete(packed, len);
+        }
+        // The pieces since the last abridged one.
+        let mut decoded = BytesMut::with_capacity(if digest.is_some() { 0 } else { len });
+        let (mut pieces, mut remaining) = (Vec::new(), len);
         while !packed.is_empty() {
             let [kind] = take(&mut packed)?;
             let length = take_length(&mut packed, usize::MAX)?;
-            if kind > 1 || length > packed.len() {
-                return Err(Malformed("packed append: invalid piece"));
+            if length > packed.len() {
+                return Err(Malformed("packed append: truncated piece"));
             }
-            pieces.push((kind == 1, packed.split_to(length)));
+            let (piece, before) = (packed.split_to(length), decoded.len());
+            match kind {
+                PLAIN_PIECE if length <= remaining => decoded.put_slice(&piece),
+                ABRIDGED_PIECE if digest.is_some() => {
+                    pieces.extend([(false, decoded.split().freeze()), (true, piece)]);
+                    continue;
+                }
+                DELTA_PIECE => match self.deltas.decode(piece, remaining, &mut decoded) {
+                    Ok(()) => {}
+                    Err(DeltaError::WrongBase) => return Ok(Unpacked::WrongBase),
+                    Err(DeltaError::Malformed(what)) => return Err(Malformed(what)),
+                },
+                _ => return Err(Malformed("packed append: invalid piece")),
+            }
+            remaining -= decoded.len() - before;
         }
+        let Some(digest) = digest else { return complete(decoded.freeze(), len) };
+        pieces.push((false, decoded.freeze()));
         Ok(Unpacked::Abridged(Abridged { len, digest, pieces }))
     }
 
@@ -257,7 +320,7 @@ impl Unpacker {
         loop {
             let mut output = OutBuffer::around(&mut piece[..]);
             let before = input.pos();
-            self.0.run(&mut input, &mut output).map_err(corrupt)?;
+            self.decoder.run(&mut input, &mut output).map_err(corrupt)?;
             let decoded = output.as_slice();
             if decoded.len() > len - all.len() {
                 return Err(Malformed("packed append: longer than its declared length"));
@@ -279,7 +342,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// A packer that abridges a leading run of 7s to its length.
+    /// A packer that abridges a leading run of 7s to its length. A command that begins with `page` ends with one.
     fn packer(is_far: bool) -> Packer {
         let abridge = |command: &Bytes| {
             let sevens = command.iter().take_while(|byte| **byte == 7).count();
@@ -287,7 +350,11 @@ mod tests {
                 .then(|| [&(sevens as u32).to_le_bytes()[..], &command[sevens..]].concat().into())
         };
         let round_trip = if is_far { COMPRESSION_MIN_RTT } else { COMPRESSION_MIN_RTT / 2 };
-        Packer { slow_samples: MIN_SLOW_SAMPLES - 1, ..Packer::new(move || round_trip, Box::new(abridge)) }
+        let find_pages = |command: &Bytes| {
+            command.starts_with(b"page").then(|| PageLayout { file: 1, page_size: 512, pages: vec![1] })
+        };
+        let packer = Packer::new(move || round_trip, Box::new(abridge), Box::new(find_pages));
+        Packer { slow_samples: MIN_SLOW_SAMPLES - 1, ..packer }
     }
 
     fn complete(abridged: &Bytes, max: usize) -> Option<Bytes> {
@@ -301,6 +368,7 @@ mod tests {
         match unpacker.unpack(packed, max).unwrap() {
             Unpacked::Complete(append) => Some(append),
             Unpacked::Abridged(abridged) => abridged.restore(complete),
+            Unpacked::WrongBase => None,
         }
     }
 
@@ -352,6 +420,22 @@ mod tests {
     }
 
     #[test]
+    fn pages_are_sent_as_deltas_and_need_their_base() {
+        let append = vec![Bytes::from_static(b"head"), [&b"page"[..], &[8; 512]].concat().into()];
+        let (mut packer, mut unpacker) = (packer(false), Unpacker::new().unwrap());
+        let [first, second] = [(); 2].map(|()| Bytes::from(packer.pack(append.clone()).unwrap().concat()));
+        assert!(second.starts_with(b"\x04\x08\x02\0\0\0\x04\0\0\0head\x02\x22\0\0\0") && second.len() == 53);
+        assert_eq!(Unpacker::new().unwrap().unpack(second.clone(), 520), Ok(Unpacked::WrongBase));
+        for packed in [first, second.clone()] {
+            assert_eq!(unpack(&mut unpacker, packed, 520).unwrap(), append.concat());
+        }
+        for len in [519u32, 521] {
+            let wrong_length = [&[DELTA_ENCODED][..], &len.to_le_bytes(), &second[5..]].concat();
+            assert!(unpacker.unpack(wrong_length.into(), 1000).is_err(), "{len}");
+        }
+    }
+
+    #[test]
     fn wrong_or_excessive_lengths_are_refused() {
         let packed = packer(true).pack(vec![vec![8; 100_000].into()]).unwrap().concat();
         let unpack = |packed: Vec<u8>, max| Unpacker::new().unwrap().unpack(packed.into(), max);
@@ -366,7 +450,7 @@ mod tests {
                 assert!(unpack(wrong_length, usize::MAX).is_err(), "{size} at {at}");
             }
         }
-        for bytes in [&[][..], &[4], &[1], &[1, 0, 0, 0], &[2, 0, 0, 0, 0]] {
+        for bytes in [&[][..], &[8], &[4], &[1], &[1, 0, 0, 0], &[2, 0, 0, 0, 0]] {
             assert!(unpack(bytes.to_vec(), usize::MAX).is_err(), "{bytes:?}");
         }
     }
@@ -394,7 +478,7 @@ mod tests {
         fn appends_round_trip_in_any_chunking(
             appends in proptest::collection::vec(
                 proptest::collection::vec(
-                    (0usize..2, proptest::collection::vec(any::<u8>(), 0..3000)),
+                    (0usize..3, proptest::collection::vec(any::<u8>(), 0..3000)),
                     0..4,
                 ),
                 0..12,
@@ -403,8 +487,9 @@ mod tests {
         ) {
             let (mut packer, mut unpacker) = (packer(is_far), Unpacker::new().unwrap());
             for chunks in appends {
+                let prefixes = [Vec::new(), vec![7; MIN_ABRIDGED_BYTES], b"page".to_vec()];
                 let chunks: Vec<Bytes> =
-                    chunks.into_iter().map(|(sevens, rest)| [vec![7; sevens * MIN_ABRIDGED_BYTES], rest].concat().into()).collect();
+                    chunks.into_iter().map(|(prefix, rest)| [&prefixes[prefix][..], &rest].concat().into()).collect();
                 let original = chunks.concat();
                 let packed = packer.pack(chunks).unwrap().concat();
                 prop_assert_eq!(unpack(&mut unpacker, packed.into(), original.len()).unwrap(), original);

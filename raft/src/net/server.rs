@@ -484,6 +484,10 @@ impl Server {
         let abridged = match unpacked {
             Unpacked::Complete(append) => return Ok(append),
             Unpacked::Abridged(abridged) => abridged,
+            Unpacked::WrongBase => {
+                tracing::warn!("a page delta doesn't match its base; the leader resends the whole entry");
+                return Err(FrameError::MissingContent);
+            }
         };
         let machine = self.machine.clone();
         let restoring = tokio::task::spawn_blocking(move || {

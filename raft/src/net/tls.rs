@@ -35,9 +35,11 @@ use crate::{ClusterKey, NodeId};
 /// | 5 | the vote request of a leadership transfer names the leader that asked for it; streams name their incarnation |
 /// | 6 | new node requests only |
 /// | 7 | new node requests; a leader closes a membership with two voters before it changes them (`membership.rs`) |
+/// | 8 | delta-encoded pages (`delta.rs`), and a new node request |
 ///
 /// Each request declares the version that introduced it ([`crate::Message`]).
-pub(crate) const ALPN: [&[u8]; 7] = [
+pub(crate) const ALPN: [&[u8]; 8] = [
+    b"quire-raft/8",
     b"quire-raft/7",
     b"quire-raft/6",
     b"quire-raft/5",
@@ -54,6 +56,8 @@ pub(crate) const BOUNDARIES_SINCE: u8 = 4;
 pub(crate) const TRANSFER_FROM_SINCE: u8 = 5;
 /// The protocol version that added the opener's incarnation to each stream.
 pub(crate) const INCARNATION_SINCE: u8 = 5;
+/// The protocol version that introduced delta-encoded pages.
+pub(crate) const DELTAS_SINCE: u8 = 8;
 /// The name that every node's certificate has.
 pub(crate) const ANY_NODE: &str = "cluster.quire";
 /// DER of a PKCS#8 v1 Ed25519 private key, up to the 32 byte seed.
@@ -239,7 +243,7 @@ mod tests {
         let tls = Tls::new(&key, 42, 4).unwrap();
         let again = Tls::new(&key, 43, 4).unwrap();
         assert_eq!(tls.server.alpn_protocols, again.client.alpn_protocols);
-        assert_eq!(ALPN.map(version_of), [7, 6, 5, 4, 3, 2, 1]);
+        assert_eq!(ALPN.map(version_of), [8, 7, 6, 5, 4, 3, 2, 1]);
         assert_eq!(Tls::new(&key, 44, 1).unwrap().client.alpn_protocols, [b"quire-raft/1"]);
     }
 

@@ -106,6 +106,17 @@ fn commits_and_reads_take_few_round_trips() {
 }
 
 #[test]
+fn near_members_get_only_what_has_changed_in_a_page() {
+    if !have_app() {
+        return;
+    }
+    let fixture = Fixture::start(&[]);
+    let mut app = fixture.app(fixture.leader());
+    await_bytes_for_a_row(&fixture, fixture.leader(), &mut app, 1000.0);
+    app.quit();
+}
+
+#[test]
 fn default_flags_serve_nodes_that_are_far_apart() {
     if !have_app() {
         return;

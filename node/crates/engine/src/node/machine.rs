@@ -30,7 +30,9 @@ use quire_node_core::head_table::HeadTable;
 use quire_node_core::heads::Heads;
 use quire_node_core::settings::ClusterSettings;
 use quire_node_util::lock::lock;
-use quire_raft::{AppliedState, Commands, Committed, LogPosition, NodeId, Payload, StateMachine, members_of};
+use quire_raft::{
+    AppliedState, Commands, Committed, LogPosition, NodeId, PageLayout, Payload, StateMachine, members_of,
+};
 use quire_vfs::format::FormatError;
 use quire_vfs::format::checksum::DbChecksum;
 use quire_vfs::format::transaction::{Piece, Transaction};
@@ -405,6 +407,13 @@ impl StateMachine for Machine {
         }
         let manifest = Manifest::decode(&snapshot).map_err(io::Error::other)?;
         Ok(Manifest { heads: None, ..manifest }.encode().into())
+    }
+
+    fn page_layout(&self, command: &Bytes) -> Option<PageLayout> {
+        let Ok(Command::Transaction { head, body }) = Command::decode(command) else { return None };
+        let transaction = Transaction::decode(&body).ok()?;
+        let pages = transaction.pages().map(|(page, _)| page.0).collect();
+        Some(PageLayout { file: head.database.0, page_size: transaction.page_size().bytes(), pages })
     }
 
     fn abridge(&self, command: &Bytes) -> Option<Bytes> {

@@ -7,6 +7,7 @@
 //! | [`world`] | the nodes, and all that a run keeps track of |
 //! | [`lifecycle`] | how they start and how they crash |
 //! | [`net`] | what connects them |
+//! | [`deltas`] | the delta encoding of pages on their way |
 //! | [`raft`] | a small Raft, as adverse as Raft may be |
 //! | [`consensus`] | that Raft behind the product's interface |
 //! | [`app`] | what SQLite and the VFS do for an app, with faults |
@@ -54,6 +55,7 @@ mod archive;
 mod check;
 mod checker;
 mod consensus;
+mod deltas;
 mod disk;
 mod failover;
 mod feed;

@@ -70,15 +70,18 @@ impl World {
             if inner.cut.contains(&(from, to)) {
                 return;
             }
-            let message = match message {
+            let mut message = match message {
                 Message::Append { term, sent, .. } if inner.stalled_log == Some(to) => {
                     Message::Append { term, before: 0, before_term: 0, entries: Vec::new(), commit: 0, sent }
                 }
                 message => message,
             };
-            let Some(member) = inner.members.get_mut(&to).filter(|member| member.live.is_some()) else {
-                return;
-            };
+            let Inner { members, deltas, .. } = &mut *inner;
+            let Some(member) = members.get_mut(&to) else { return };
+            let Some(live) = &member.live else { return };
+            if let Message::Append { entries, .. } = &mut message {
+                deltas.entry((from, to)).or_default().transmit(entries, &*live.machine, live.incarnation);
+            }
             self.rng(|rng| member.replica.receive(from, message, clock::now(), rng))
         };
         self.perform(to, outputs);

@@ -86,6 +86,8 @@ pub(super) struct Member {
 #[derive(Default)]
 pub(super) struct Inner {
     pub(super) members: BTreeMap<u64, Member>,
+    /// By sender and receiver.
+    pub(super) deltas: BTreeMap<(u64, u64), super::deltas::DeltaStream>,
     /// Pairs (from, to) between which nothing gets through.
     pub(super) cut: BTreeSet<(u64, u64)>,
     /// Whether a firewall rejects those packets, so that their senders needn't wait for a timeout.
