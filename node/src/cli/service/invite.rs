@@ -48,9 +48,9 @@ fn attachment(app: &str) -> anyhow::Result<ServiceAttachment> {
     Ok(ServiceAttachment { sidecars, files })
 }
 
-/// The node's `--env-file`, which is the first of its flags, without the lines that identify this machine.
+/// The node's `--env-file`, without the lines that identify this machine.
 fn env_file(node_flags: &str) -> Option<AttachedFile> {
-    let path = PathBuf::from(shlex::Shlex::new(node_flags.strip_prefix(" --env-file ")?).next()?);
+    let path = PathBuf::from(syntax::env_file(node_flags)?);
     match portable_lines(&path) {
         Ok(lines) => Some(AttachedFile {
             path,

@@ -269,6 +269,17 @@ fn check_settings(plan: &ServicePlan, exported: &[String]) -> anyhow::Result<Vec
              line from {SETTINGS_FILE}"
         );
     }
+    // A file has no secrets, so its author may not think of the node's.
+    if let Some(env_file) = syntax::next_flags(&old).and_then(syntax::env_file)
+        && let Some(name) = lost.first()
+        && plan.is_from_file
+        && syntax::env_file(&plan.next_node_flags).is_none()
+    {
+        bail!(
+            "the file's settings replace the node's earlier ones, so it would lose {name} and all of {env_file}. Add the key \
+             env_file to the file, or delete those lines from {SETTINGS_FILE}"
+        );
+    }
     Ok(lost)
 }
 

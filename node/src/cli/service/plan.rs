@@ -49,6 +49,8 @@ pub(super) struct ServicePlan {
     pub app: String,
     pub app_unit: String,
     pub sidecars: Vec<SidecarPlan>,
+    /// Whether this command, or the one behind its invitation, has `--file`.
+    pub is_from_file: bool,
     /// Whether the command has settings for the node. If not, the node keeps those that it has.
     pub has_settings: bool,
     /// Whether the node keeps its Raft addresses unless they are given. Neither an invitation nor a file for all machines has them.
@@ -163,6 +165,7 @@ impl ServicePlan {
         let template = UnitTemplate { quire: &quire, user, directory: &directory };
         let mut app_unit = format!("{MARK}{NEXT_MACHINE}{next}\n");
         let mut sidecars = Vec::new();
+        let is_from_file = file.is_some() || attachment.sidecars.is_some();
         let specs = match file {
             Some(file) => Some(file.sidecars.clone()),
             None if attachment.sidecars.is_some() => attachment.sidecars,
@@ -192,6 +195,7 @@ impl ServicePlan {
             app,
             app_unit,
             sidecars,
+            is_from_file,
             has_settings: !keeps_settings,
             keeps_addresses: join.is_some() || file.is_some(),
             settings,

@@ -47,6 +47,16 @@ pub(super) fn next_flags(file: &str) -> Option<&str> {
     file.lines().find_map(|line| line.strip_prefix(NEXT_MACHINE))
 }
 
+/// The program and the arguments that a unit's `quire run` starts, as they are written there.
+pub(super) fn app_command(unit: &str) -> Option<&str> {
+    Some(unit.lines().find(|line| line.starts_with("ExecStart="))?.split_once(" -- ")?.1)
+}
+
+/// The path of `--env-file`, which is the first of a node's flags.
+pub(super) fn env_file(node_flags: &str) -> Option<String> {
+    shlex::Shlex::new(node_flags.strip_prefix(" --env-file ")?).next()
+}
+
 /// A variable's value in an environment file.
 pub(super) fn value(file: &str, name: &str) -> Option<String> {
     let raw = file.lines().rev().find_map(|line| line.strip_prefix(name)?.strip_prefix('='))?;
