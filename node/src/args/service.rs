@@ -58,6 +58,9 @@ pub struct ServiceCheckArgs {
     /// A process that the installation stops.
     #[arg(long)]
     pub replaced: Vec<u32>,
+    /// Whether an app's file defines the unit.
+    #[arg(long)]
+    pub from_file: bool,
     #[command(flatten)]
     pub config: RunConfig,
 }

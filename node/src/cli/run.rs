@@ -23,6 +23,7 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     let directory = quire_node_run::working_directory().unwrap_or_default();
     let config = RunConfig {
         definition: Some(definition::hash(&args.config, &directory, sidecars.as_deref())),
+        is_from_file: args.app_file.is_some(),
         archive: args.node.archive,
         node_flags: args.raw.flags,
         node_env: args.raw.env,

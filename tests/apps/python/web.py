@@ -1,7 +1,8 @@
 """A web app that counts POST requests in app.db, and responds with its node's number and its process id.
 
 While a file exists in its directory, it exits at its start (`broken`), doesn't listen yet (`slow`), or responds with
-status 500 (`sick`). With `cold`, it responds with 503 until a second after its first health check.
+status 500 (`sick`). With `cold`, it responds with 503 until a second after its first health check, and with
+`unavailable` for as long as that exists.
 """
 
 import http.server
@@ -34,7 +35,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         status = 500 if os.path.exists("sick") else 503 if os.path.exists("cold") else 200
         if status == 503 and self.headers["User-Agent"] == "quire":
             threading.Timer(1, Path("cold").unlink, [True]).start()
-        self.send_response(status)
+        self.send_response(503 if os.path.exists("unavailable") else status)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)

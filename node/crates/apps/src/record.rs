@@ -2,7 +2,7 @@
 //! Version 0.3.0 stores such a setting, and warns that it doesn't know it.
 //!
 //! A record changes when a command first appears on a node, changes or retires, during a move, and when the app starts on
-//! another node or with other paths. Other starts and failures are only in the nodes' reports.
+//! another node, with other paths or behind another server. Other starts and failures are only in the nodes' reports.
 
 use super::data::AppData;
 use super::revert::AppRevert;
@@ -37,6 +37,9 @@ pub struct AppRecord {
     /// What a `--single` app consists of, once it has started. A leader of 0.4.0 drops this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<AppData>,
+    /// [`RunReport::listens_itself`] of the last start that has passed. A leader up to 0.5.0 drops this key.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub listens_itself: bool,
 }
 
 /// The commands that one node has under an app's name. There may be several, as names derive from databases.
@@ -125,7 +128,7 @@ impl AppRecord {
             ..AppDeclaration::default()
         };
         let data = self.data.as_ref().map(|it| AppData { paths: it.paths.clone(), ..AppData::default() });
-        AppRecord { nodes: [(FORMER_NODES, former)].into(), revert: self.revert, last_move: None, data }
+        AppRecord { nodes: [(FORMER_NODES, former)].into(), last_move: None, data, ..*self }
     }
 
     /// The names of the app's databases of `--db`, and of its catalog of `--dir`.

@@ -207,7 +207,7 @@ causes! {
     DirectoryOutOfSync: App, Degraded;
     /// A start can't use the present working directory or environment file, and would use the earlier one.
     StartOutdated: App, Ok;
-    /// A start can use neither.
+    /// A start can use neither, or another program has the app's address.
     StartImpossible: App, Degraded;
     /// A machine keeps an earlier release after a failed move, while a failover would start the deployed one.
     ReleasePinned: App, Degraded;

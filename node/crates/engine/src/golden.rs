@@ -503,7 +503,7 @@ fn golden_requests_about_apps() {
         error: Some("why".into()),
     };
     let record =
-        AppRecord { nodes: [(2, declared)].into(), revert: None, last_move: Some(last_move), data: None };
+        AppRecord { nodes: [(2, declared)].into(), last_move: Some(last_move), ..AppRecord::default() };
     let kept = golden("app-record-1.json", &serde_json::to_vec(&record).unwrap());
     assert_eq!(serde_json::from_slice::<AppRecord>(&kept).unwrap(), record);
 }
@@ -533,8 +533,25 @@ fn golden_paths_of_an_app() {
 
     let declared = AppDeclaration { single: true, is_named: true, ..AppDeclaration::default() };
     let data = Some(AppData { paths: paths(), holder: Some(2), missing: ["app".into()].into() });
-    let record = AppRecord { nodes: [(2, declared)].into(), revert: None, last_move: None, data };
+    let record = AppRecord { nodes: [(2, declared)].into(), data, ..AppRecord::default() };
     let kept = golden("app-record-2.json", &serde_json::to_vec(&record).unwrap());
+    assert_eq!(serde_json::from_slice::<AppRecord>(&kept).unwrap(), record);
+}
+
+#[test]
+fn golden_app_that_listens_itself() {
+    use crate::cluster::AppRequest;
+    use quire_node_apps::record::AppRecord;
+    let request =
+        PeerRequest::App { node_id: 2, app: "shop".into(), request: AppRequest::ListensItself(true) };
+    let kept = golden("peers-8-listens.json", &serde_json::to_vec(&request).unwrap());
+    assert_eq!(
+        format!("{:?}", serde_json::from_slice::<PeerRequest>(&kept).unwrap()),
+        format!("{request:?}")
+    );
+
+    let record = AppRecord { listens_itself: true, ..AppRecord::default() };
+    let kept = golden("app-record-3.json", &serde_json::to_vec(&record).unwrap());
     assert_eq!(serde_json::from_slice::<AppRecord>(&kept).unwrap(), record);
 }
 

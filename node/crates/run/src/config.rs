@@ -110,6 +110,9 @@ pub struct RunConfig {
     /// A hash of the app's definition, without what properly differs between machines.
     #[arg(skip)]
     pub definition: Option<String>,
+    /// Whether an app's file defines it.
+    #[arg(skip)]
+    pub is_from_file: bool,
     /// The URL of the node's archive, if it was given.
     #[arg(skip)]
     pub archive: Option<String>,

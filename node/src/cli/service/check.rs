@@ -6,7 +6,9 @@
 use super::plan::ServicePlan;
 use super::systemd::{main_process, systemctl};
 use super::unit::variables_file;
-use super::{NODE_UNIT, NODE_USER, UNIT_DIR, app_units, check_not_foreign, mounts, syntax, unit_name};
+use super::{
+    NODE_UNIT, NODE_USER, UNIT_DIR, app_units, check_not_foreign, mounts, sidecars, syntax, unit_name,
+};
 use crate::args::ServiceCheckArgs;
 use crate::cli::configure::SERVICE_DIR;
 use crate::cli::display::quoted;
@@ -14,6 +16,7 @@ use crate::cli::print_line;
 use anyhow::{Context as _, ensure};
 use nix::unistd::{Group, User, getgrouplist, setgid, setgroups, setuid};
 use quire_node_engine::config::args::parse_listen_addr;
+use quire_node_run::RunConfig;
 use quire_node_run::preflight::{self, Mistakes, PortCheck};
 use quire_node_util::files::{exists, is_absent};
 use std::ffi::CString;
@@ -36,11 +39,42 @@ pub(super) fn find_mistakes(plan: &ServicePlan, mistakes: &mut Mistakes) -> anyh
     }
     check_node(plan, mistakes)?;
     check_unit(plan, &plan.app, &plan.run_flags, mistakes)?;
+    check_separate_workers(plan, mistakes)?;
     for sidecar in &plan.sidecars {
         check_unit(plan, &sidecar.name, &sidecar.run_flags, mistakes)?;
         mistakes.check(sidecar.check_schedule());
         for (name, _) in &sidecar.units {
             mistakes.check(check_not_foreign(name));
+        }
+    }
+    Ok(())
+}
+
+/// Finds a worker of the file that was already installed by flags, and so would run twice.
+fn check_separate_workers(plan: &ServicePlan, mistakes: &mut Mistakes) -> anyhow::Result<()> {
+    let listed = sidecars::installed(&plan.app)?.unwrap_or_default();
+    let workers = Vec::from_iter(plan.sidecars.iter().filter(|sidecar| sidecar.schedule.is_none()));
+    for unit in app_units()?.iter().filter(|unit| unit.primary() == Some(&plan.app)) {
+        let name = unit.app();
+        let is_managed = listed.iter().any(|spec| spec.full_name(&plan.app) == name)
+            || plan.sidecars.iter().any(|sidecar| sidecar.name == name);
+        if is_managed || workers.is_empty() {
+            continue;
+        }
+        let remedy = format!(
+            "run `quire service remove {name}`, and after the last machine `quire app remove {name}`"
+        );
+        match workers
+            .iter()
+            .find(|worker| syntax::app_command(&worker.units[0].1) == syntax::app_command(&unit.text))
+        {
+            Some(worker) => mistakes.add(format!(
+                "the worker {name} has the same command as {}, and would run beside it: {remedy}",
+                worker.name
+            )),
+            None => eprintln!(
+                "quire: warning: the worker {name} stays beside those of the file. If they replace it, {remedy}"
+            ),
         }
     }
     Ok(())
@@ -92,6 +126,7 @@ fn check_unit(
     for unit in app_units()?.iter().filter(|unit| unit.belongs_to(app)) {
         check.args(main_process(&unit.name)?.map(|pid| format!("--replaced={pid}")));
     }
+    check.args(plan.is_from_file.then_some("--from-file"));
     check.args(flags).current_dir("/").env_clear().envs(search_path(plan, app)?.map(|it| ("PATH", it)));
     let output = check.stderr(Stdio::inherit()).output().context("can't check the app")?;
     ensure!(output.status.success(), "can't check the app ({})", output.status);
@@ -131,14 +166,15 @@ fn search_path(plan: &ServicePlan, app: &str) -> anyhow::Result<Option<String>> 
 /// `quire service check`. Its caller reports a missing user or directory.
 pub(super) fn run(args: &ServiceCheckArgs) -> anyhow::Result<()> {
     let (mut mistakes, directory) = (Mistakes::default(), &args.chdir);
+    let config = RunConfig { is_from_file: args.from_file, ..args.config.clone() };
     let has_directory = std::env::set_current_dir(directory).is_ok();
     // Only root sees all processes.
-    preflight::check_unused(&args.config, &args.replaced, &mut mistakes);
+    preflight::check_unused(&config, &args.replaced, &mut mistakes);
     if let Some(user) = User::from_name(&args.run_as)? {
         switch_to(&user).with_context(|| format!("can't switch to the user {}", user.name))?;
     }
     match std::env::set_current_dir(directory) {
-        Ok(()) => preflight::check_access(&args.config, Path::new(SERVICE_DIR), &mut mistakes),
+        Ok(()) => preflight::check_access(&config, Path::new(SERVICE_DIR), &mut mistakes),
         Err(error) if has_directory => mistakes.add(format!(
             "--chdir {}: {error}. Let {} enter it, or move the app to a place such as /srv",
             directory.display(),

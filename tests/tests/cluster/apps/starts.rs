@@ -2,6 +2,7 @@
 
 use super::deploys::under_load;
 use super::*;
+use quire_tests::KillOnDrop;
 use std::os::unix::fs::{PermissionsExt, symlink};
 
 /// Has a command start behind the link `current`, with the variables of the file `env`.
@@ -168,50 +169,113 @@ fn an_app_that_always_begins_with_errors_serves_and_keeps_its_standbys() {
     site.expect("ok", "", json!({ "since": app["since"], "ready": ["2"] }));
 }
 
-/// Regression: a leftover server passed the health check while the app waited for its port, and took writes.
-#[test]
-fn another_instance_at_the_apps_address_passes_no_start() {
-    check_leftover(&["/usr/bin/python3", "-c", "import time; time.sleep(5); exit(1)"]);
+/// A site whose app runs on the first node, and a copy of that app at the second node's address, outside Quire.
+struct Leftover {
+    site: Site,
+    process: Option<KillOnDrop>,
+    dir: tempfile::TempDir,
 }
 
-#[test]
-fn another_instance_passes_no_start_of_a_script() {
-    check_leftover(&["./start"]);
+impl Leftover {
+    fn start() -> Leftover {
+        let mut site = Site::new(2);
+        site.start_web(1, &[]);
+        site.expect("ok", "", json!({ "state": "running" }));
+        let (address, dir) = (format!("{}:8002", site.ip), tempfile::tempdir().unwrap());
+        let mut command = Command::new("/usr/bin/python3");
+        command.arg(ProgramGroup("apps").source("python/web.py")).args(["2", &address]).current_dir(&dir);
+        let process = Some(KillOnDrop(command.spawn().unwrap()));
+        site.wait("the leftover", || TcpStream::connect(&address).is_ok());
+        Leftover { site, process, dir }
+    }
+
+    /// Starts a standby whose app neither listens nor exits.
+    fn start_standby(&mut self, flags: &str) {
+        let (listen, ip) = (self.site.listen(2), self.site.ip);
+        let flags = format!("--single=web --db app.db --listen {listen} --app-addr {ip}:8002 {flags}");
+        self.site.start(2, &Vec::from_iter(flags.split(' ')), &["sh", "-c", "sleep 600"]);
+    }
 }
 
-fn check_leftover(app: &[&str]) {
+/// Regression: it passed the health check while the app waited for its port, and took writes.
+#[test]
+fn a_leftover_server_passes_no_start_and_gets_no_request() {
     if !have_app() {
         return;
     }
-    let mut site = Site::new(2);
-    site.start_web(1, &[]);
-    site.expect("ok", "", json!({ "state": "running" }));
-    let (address, dir) = (format!("{}:8002", site.ip), tempfile::tempdir().unwrap());
-    let mut leftover = Command::new("/usr/bin/python3");
-    leftover.arg(ProgramGroup("apps").source("python/web.py")).args(["2", &address]).current_dir(&dir);
-    let _leftover = quire_tests::KillOnDrop(leftover.spawn().unwrap());
-    site.wait("the leftover", || TcpStream::connect(&address).is_ok());
-    let flags = [
-        "--single=web",
-        "--db",
-        "app.db",
-        "--health",
-        "/",
-        "--listen",
-        &site.listen(2),
-        "--app-addr",
-        &address,
-    ];
-    fs::write(site.file(2, "start"), "#!/bin/sh\nsleep 5; exit 1\n").unwrap();
-    fs::set_permissions(site.file(2, "start"), PermissionsExt::from_mode(0o755)).unwrap();
-    site.start(2, &flags, app);
-    site.expect("ok", "", json!({ "ready": ["2"] }));
-    under_load(&mut site, |site| {
-        assert!(quire_fails(&site.app_command(&["move", "web"])).contains("sent back"))
-    });
-    let taken = stock(&dir.path().join("app.db"), "SELECT count(*) FROM requests").unwrap();
+    let mut leftover = Leftover::start();
+    // With a hook, the standby stays ready.
+    for flags in ["--on-active true --health /", "--on-active true"] {
+        leftover.start_standby(flags);
+        leftover.site.expect("ok", "", json!({ "node": "1", "ready": ["2"] }));
+        under_load(&mut leftover.site, |site| {
+            let error = quire_fails(&site.app_command(&["move", "web"]));
+            assert!(error.contains("sent back") && error.contains("listens at the app's address"), "{error}");
+        });
+        leftover.site.end(2, Signal::SIGINT);
+    }
+    let taken = stock(&leftover.dir.path().join("app.db"), "SELECT count(*) FROM requests").unwrap();
     assert_eq!(taken.trim(), "0");
-    assert!(site.printed().contains("before the app started"), "{}", site.printed());
+}
+
+/// Regression: the standby was ready, and the status healthy.
+#[test]
+fn a_standby_with_a_leftover_server_is_not_ready_until_that_stops() {
+    if !have_app() {
+        return;
+    }
+    let mut leftover = Leftover::start();
+    leftover.site.start_web(2, &[]);
+    leftover.site.expect(
+        "degraded",
+        "listens at the app's address",
+        json!({ "standby": ["2"], "ready": [] }),
+    );
+    leftover.process = None;
+    leftover.site.expect("ok", "", json!({ "ready": ["2"] }));
+    quire_json(&leftover.site.app_command(&["move", "web"]));
+}
+
+#[test]
+fn an_app_that_has_listened_itself_can_get_a_web_server_in_front() {
+    if !have_app() {
+        return;
+    }
+    let mut leftover = Leftover::start();
+    // The copy stands for that server: it responds with 503 until the app has started.
+    let marker = leftover.dir.path().join("unavailable");
+    fs::write(&marker, "").unwrap();
+    let (listen, site) = (leftover.site.listen(2), &mut leftover.site);
+    let flags = format!("--single=web --db app.db --health / --listen {listen} --app-addr {}:8002", site.ip);
+    let app = ["sh", "-c", "rm -f \"$0\"; exec sleep 600", marker.to_str().unwrap()];
+    site.start(2, &Vec::from_iter(flags.split(' ')), &app);
+    site.expect("ok", "", json!({ "ready": ["2"] }));
+    quire_json(&site.app_command(&["move", "web"]));
+    assert!(site.responder().starts_with("2 "));
+    site.expect_hint("listens at the app's address", true);
+}
+
+/// Regression: a new command refused such a script, but a running standby was ready.
+#[test]
+fn a_move_into_a_release_whose_script_has_crlf_is_refused() {
+    let mut site = Site::new(2);
+    let deploy = |site: &Site, node, release: &str, newline: &str| {
+        let script = site.file(node, release).join("start");
+        fs::create_dir(site.file(node, release)).unwrap();
+        fs::write(&script, ["#!/bin/sh", "exec sleep 600", ""].join(newline)).unwrap();
+        fs::set_permissions(script, PermissionsExt::from_mode(0o755)).unwrap();
+        site.switch(node, release, &[]);
+    };
+    for node in [1, 2] {
+        deploy(&site, node, "v1", "\n");
+        fs::write(site.file(node, "env"), "").unwrap();
+        site.commands.insert(node, site.spawn_in_release(node, &["--single=web"], &["./start"]));
+        site.expect("ok", "", json!({ "node": "1" }));
+    }
+    site.expect("ok", "", json!({ "ready": ["2"] }));
+    deploy(&site, 2, "v2", "\r\n");
+    site.expect_hint("its interpreter", true);
+    assert!(quire_fails(&site.app_command(&["move", "web"])).contains("can't move"));
 }
 
 /// Regression: the app was down until the worker had finished its task.

@@ -1,6 +1,7 @@
 //! A command that fails a local check has started and changed nothing.
 
 use super::*;
+use quire_tests::crash::have_app;
 use std::net::TcpListener;
 use std::os::unix::fs::symlink;
 
@@ -102,4 +103,35 @@ fn a_new_member_keeps_its_node_while_its_database_conflicts() {
     wait_for("both have content");
     std::fs::rename(dir.join("app.db"), two.app_dir("aside").join("app.db")).unwrap();
     wait_for("standing by");
+}
+
+/// Regression: the database was imported from under a server that opens it for each request.
+#[test]
+fn a_server_at_the_apps_address_prevents_the_import_for_a_file() {
+    if !have_app() {
+        return;
+    }
+    let machine = Machine::new();
+    let (dir, other, site) = (machine.app_dir("app"), machine.app_dir("other"), machine.site());
+    rusqlite::Connection::open(dir.join("app.db")).unwrap().execute_batch("CREATE TABLE t(a)").unwrap();
+    let mut server = Command::new("/usr/bin/python3");
+    server.arg(ProgramGroup("apps").source("python/web.py")).args(["1", &site]).current_dir(&other);
+    let _server = KillOnDrop(server.spawn().unwrap());
+    wait("the server", || std::net::TcpStream::connect(&site).is_ok()).unwrap();
+    let file = format!(
+        "command = 'true'\ndb = 'app.db'\nhealth = '/'\napp_addr = '{site}'\nsingle = false\nrestart = false"
+    );
+    std::fs::write(dir.join("quire.toml"), file).unwrap();
+
+    assert!(refused(&run(&machine, &dir, "--file quire.toml")).contains("listens at the app's address"));
+    assert!(!machine.data().exists() && !dir.join("app.db").is_symlink());
+    let output = run(&machine, &dir, &format!("--db app.db --health / --app-addr {site} -- true"));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("warning: python3"));
+    assert!(dir.join("app.db").is_symlink());
+
+    // A web server that waits for the app is no rival.
+    printed(&run(&machine, &dir, "--eject --db app.db"));
+    std::fs::write(other.join("unavailable"), "").unwrap();
+    let output = run(&machine, &dir, "--file quire.toml");
+    assert!(dir.join("app.db").is_symlink(), "{output:?}");
 }

@@ -241,6 +241,8 @@ pub enum AppRequest {
     Declare(Option<AppDeclaration>),
     /// Records that the sender, which has the claim, runs the app with these paths; returns the index to wait for.
     Started(PathNames),
+    /// Records whether the app listens at its address itself, on the sender, which has the claim; returns the index to wait for.
+    ListensItself(bool),
     /// Returns [`PeerResponse::Placement`].
     Locate {
         /// A claim of the sender to release first.
@@ -439,6 +441,7 @@ impl PeerRequest {
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
+            PeerRequest::App { request: AppRequest::ListensItself(_), .. } => 8,
             PeerRequest::App { request: AppRequest::Revert(..), .. } => 7,
             PeerRequest::RepairArchive { .. } | PeerRequest::Witness { .. } => 7,
             // An earlier leader would store the setting without checking the members' versions.

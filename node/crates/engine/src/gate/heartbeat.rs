@@ -37,10 +37,14 @@ impl Session {
 
 async fn serve_requests(node: &Arc<Node>, heartbeat: &AppHeartbeat, response: &mut HeartbeatResponse) {
     let app = &heartbeat.app;
-    // This node has applied the log up to the claim, and so any move that has led to it.
-    if heartbeat.primary.as_ref().is_some_and(|primary| primary.phase == Some(AppPhase::Preparing)) {
-        let last_move = node.app_record(app).and_then(|record| record.last_move);
-        response.origin = Some(last_move.map_or(StartOrigin::Other, |last| last.origin_on(node.id())));
+    if let Some(primary) = &heartbeat.primary {
+        let record = node.app_record(app).unwrap_or_default();
+        response.listens_itself = record.listens_itself;
+        // This node has applied the log up to the claim, and so any move that has led to it.
+        if primary.phase == Some(AppPhase::Preparing) {
+            response.origin =
+                Some(record.last_move.map_or(StartOrigin::Other, |last| last.origin_on(node.id())));
+        }
     }
     if heartbeat.locates {
         let placement = apps::placement(node, app).await;

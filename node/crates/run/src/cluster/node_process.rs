@@ -9,12 +9,13 @@
 //! Only the directory's owner, such as a service's user, may start a node. For other users, this command waits for the
 //! owner's node.
 
+use crate::system::access::name_of;
 use crate::system::systemd::NOTIFY_SOCKET;
 use anyhow::{Context as _, anyhow, bail};
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::kill;
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
-use nix::unistd::{Gid, Group, Pid, Uid, User, geteuid};
+use nix::unistd::{Gid, Group, Pid, Uid, geteuid};
 use quire_node_engine::config::Config;
 use quire_node_engine::node::access::Access;
 use quire_node_engine::node::directory::{self, DataDirError};
@@ -58,10 +59,6 @@ enum Node {
     Shared,
     /// The node runs as a service, or another user has to start it.
     Foreign,
-}
-
-pub(crate) fn name_of(user: Uid) -> String {
-    User::from_uid(user).ok().flatten().map_or_else(|| user.to_string(), |user| user.name)
 }
 
 /// The owner of a data directory, if it is another user. A node that root started would leave files that the

@@ -13,11 +13,11 @@ mod processes;
 mod proposal;
 mod tree;
 
-use crate::cluster::node_process::name_of;
 use crate::process::deployment::working_directory;
 use crate::process::hooks;
 use crate::process::orphans::{Orphans, send_signal};
 use crate::process::signals::{Signals, is_from_terminal};
+use crate::system::access::name_of;
 use crate::system::parent::PARENT_PID_VARIABLE;
 use crate::system::procfs;
 use anyhow::{Context as _, ensure};

@@ -11,20 +11,15 @@ pub use ports::PortCheck;
 
 use crate::cluster::node_process::NodeProcess;
 use crate::config::RunConfig;
-use crate::process::hooks;
 use crate::process::workers::WorkerCommand;
+use crate::process::{hooks, program};
 use crate::system::procfs;
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, bail};
 use quire_node_engine::config::Config;
 use quire_node_util::files::may_exist;
-use rustix::fs::Access;
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::Read as _;
 use std::path::Path;
-
-/// How much of a script's first line the kernel reads.
-const SHEBANG_BYTES: u64 = 256;
 
 /// The failed checks of a command, each with its fix.
 #[derive(Debug, Default)]
@@ -132,28 +127,14 @@ fn check_flags(args: &RunConfig, mistakes: &mut Mistakes) {
 }
 
 fn check_program(args: &RunConfig, program: &OsStr) -> anyhow::Result<()> {
-    let path = match hooks::find(program) {
-        Ok(path) => path,
-        Err(why) => bail!("{why:#}. Install the program, or correct the command"),
-    };
-    let shown = path.display();
-    // The search of PATH continues after a file that can't be executed.
-    let is_denied = path == program && paths::is_denied(&path, Access::EXEC_OK);
-    ensure!(!is_denied, "{shown}: {} may not execute it. Change its mode or its owner", paths::user_name());
-    if let Some(interpreter) = interpreter(&path) {
-        let is_installed = may_exist(Path::new(&interpreter));
-        ensure!(
-            is_installed,
-            "{shown}: its interpreter {interpreter:?} is missing. Install that, or correct the first line"
-        );
-    }
-    hooks::choose_write_mode(args, &path).map(drop)
+    hooks::choose_write_mode(args, &program::check(program)?).map(drop)
 }
 
-/// The program that a script's first line names.
-fn interpreter(script: &Path) -> Option<String> {
-    let mut head = Vec::new();
-    File::open(script).ok()?.take(SHEBANG_BYTES).read_to_end(&mut head).ok()?;
-    let line = head.strip_prefix(b"#!")?.split(|byte| *byte == b'\n').next()?;
-    str::from_utf8(line).ok()?.split([' ', '\t']).find(|word| !word.is_empty()).map(String::from)
+/// Refuses an app's file with this mistake. Flags only get a warning, as they may have worked with it in earlier releases.
+fn refuse_or_warn(args: &RunConfig, mistake: String, mistakes: &mut Mistakes) {
+    if args.is_from_file {
+        mistakes.add(mistake);
+    } else {
+        note!("warning: {mistake}");
+    }
 }

@@ -1,11 +1,13 @@
 //! Checks the paths of `--db`, `--dir` and `--files`. Neither they nor the node's directory need exist yet.
 
-use super::Mistakes;
+use super::{Mistakes, refuse_or_warn};
 use crate::config::RunConfig;
 use crate::databases::directory::directory_name;
 use crate::databases::paths::{AppPath, MAX_LINKS, follow, is_own_file, name_of};
 use crate::databases::source::NOT_A_DATABASE;
 use crate::ignore::Ignored;
+use crate::process::address;
+use crate::system::access::{is_denied, user_name};
 use crate::system::procfs;
 use anyhow::{Context as _, bail, ensure};
 use nix::unistd::geteuid;
@@ -13,10 +15,11 @@ use quire_node_util::escape::quoted;
 use quire_node_util::files::{beside, exists, may_exist, stat};
 use quire_node_util::header::has_sqlite_header;
 use quire_node_util::name;
-use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags, ResolveFlags, accessat, openat2};
+use rustix::fs::{Access, Mode, OFlags, ResolveFlags, openat2};
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 pub(super) fn check(args: &RunConfig, data_dir: &Path, mistakes: &mut Mistakes) {
@@ -31,26 +34,47 @@ pub(super) fn check(args: &RunConfig, data_dir: &Path, mistakes: &mut Mistakes) 
     for (position, root) in args.files.iter().enumerate() {
         mistakes
             .check(check_directory(root, data_dir).with_context(|| format!("--files {}", root.display())));
+        // Its owner can change its mode.
+        if root.metadata().is_ok_and(|found| found.is_dir() && found.uid() != geteuid().as_raw())
+            && let Err(why) = check_permission(root, Access::WRITE_OK, "create files in")
+        {
+            refuse_or_warn(args, format!("--files {}: {why:#}", root.display()), mistakes);
+        }
         for earlier in &args.files[..position] {
             mistakes.check(check_separate(earlier, root));
         }
     }
 }
 
-/// Checks that no process outside `except` has a file open that is to be imported.
+/// Checks that no process outside `except` uses a file that is to be imported.
 pub(super) fn check_unused(args: &RunConfig, except: &[u32], mistakes: &mut Mistakes) {
+    let mut imports = false;
     let entries = entries_of_dir(args);
     // Once a directory has links, a further database in it may be an upload, which isn't imported.
     let is_imported = entries.iter().any(|entry| entry.is_symlink());
     for file in args.db.iter().chain(entries.iter().filter(|_| !is_imported)) {
         let Ok(AppPath::Ordinary(real)) = follow(file) else { continue };
-        if has_sqlite_header(&real)
-            && let Ok(found) = real.metadata()
+        if !has_sqlite_header(&real) {
+            continue;
+        }
+        imports = true;
+        if let Ok(found) = real.metadata()
             && let Some(user) = procfs::users(&found, None).iter().find(|user| !except.contains(&user.pid))
         {
             mistakes.add(format!("{}: {user} has it open; stop that first", file.display()));
         }
     }
+    // Many servers have their database open only during a request.
+    if imports && let Some(Some(rival)) = mistakes.check(find_rival(args)) {
+        let unless = "If it is a web server in front of the app, give --health a page that needs the app";
+        refuse_or_warn(args, format!("{rival}. {}. {unless}", address::REMEDY), mistakes);
+    }
+}
+
+fn find_rival(args: &RunConfig) -> anyhow::Result<Option<String>> {
+    // Dropping the runtime joins its threads.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    Ok(runtime.block_on(async { address::find_rival(args, &address::listeners(args).await).await }))
 }
 
 /// `names` has the databases that earlier paths will be linked to.
@@ -198,15 +222,6 @@ fn check_permission(path: &Path, needs: Access, verb: &str) -> anyhow::Result<()
         "{user} may not {verb} {shown}. Unless it is on a read-only mount, run the app as its owner, or: chown {user} {shown}"
     );
     Ok(())
-}
-
-/// Counts this process's capabilities. Another error may only mean that a sandbox forbids the call.
-pub(super) fn is_denied(path: &Path, needs: Access) -> bool {
-    matches!(accessat(CWD, path, needs, AtFlags::EACCESS), Err(Errno::ACCESS | Errno::ROFS))
-}
-
-pub(super) fn user_name() -> String {
-    crate::cluster::node_process::name_of(geteuid())
 }
 
 /// The absolute path with all links resolved, as far as it exists and can be read.

@@ -5,6 +5,7 @@ use super::driver::Driver;
 use super::launcher::Launcher;
 use super::role_hooks::RoleHooks;
 use super::signals::Signals;
+use super::{address, marker};
 use crate::cluster::banner::Banner;
 use crate::cluster::catch_up::CatchUpWaiter;
 use crate::cluster::claim::ClaimRequest;
@@ -17,24 +18,26 @@ use crate::cluster::node_process::NodeProcess;
 use crate::cluster::report::{Reporting, SummaryReceiver};
 use crate::cluster::{identity, strays};
 use crate::config::{ProxyRoute, RunConfig};
-use crate::databases::paths::sanitize;
 use crate::faults;
 use crate::files::unreplicated::FileMonitor;
 use crate::files::{self, Files, FlushServer};
 use anyhow::Context as _;
+use quire_node_apps::health::PROBE_INTERVAL;
 use quire_node_apps::heartbeat::AppHeartbeat;
 use quire_node_apps::release::StartOrigin;
 use quire_node_apps::{AppPhase, Ending, Placement, RunReport, Whereabouts};
+use quire_node_core::faults::FaultCause;
 use quire_node_util::files::may_exist;
 use quire_node_util::limits::raise_open_file_limit;
 use quire_node_util::user_files;
 use quire_vfs::shim::vfs::SOCKET;
+use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// How long a node may take to catch up while it has the claim. After that, a standby gets its chance.
 const CLAIMED_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -113,6 +116,7 @@ pub(crate) async fn run(
         tokio::select! {
             ended = driver => ended,
             never = if_some(searches) => match never {},
+            never = Box::pin(app.watch_address()) => match never {},
         }
     };
     let ended = Box::pin(ended).await;
@@ -128,7 +132,7 @@ pub(crate) async fn run(
 
 /// The file that exists once the app has passed a start on this machine.
 fn pass_marker(app: &str, data_dir: &Path) -> PathBuf {
-    data_dir.join("db").join(format!(".{:.200}.passed", sanitize(app)))
+    marker::path(data_dir, app, "passed")
 }
 
 impl App<'_> {
@@ -211,6 +215,36 @@ impl App<'_> {
             return caught_up.await;
         }
         timeout(CLAIMED_CATCH_UP_TIMEOUT, caught_up).await.ok().context("this node has not caught up yet")?
+    }
+
+    /// Whether the app's last start, on any machine, has listened at its address.
+    fn has_listened_itself(&self) -> bool {
+        let response = self.heartbeats.as_ref().and_then(|heartbeats| heartbeats.state().response);
+        response.is_some_and(|response| response.listens_itself)
+    }
+
+    /// Before a start: whether it gets requests only once it listens at its address.
+    pub(super) async fn must_listen_itself(&self) -> bool {
+        // The app may have got a web server in front of it since.
+        self.has_listened_itself()
+            && (address::listeners(self.args).await.is_empty() || !address::is_gateway(self.args).await)
+    }
+
+    /// Reports a standby on which another program has the app's address.
+    async fn watch_address(&self) -> Infallible {
+        let (mut known, mut _fault) = (Vec::new(), None);
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            let stands_by = self.report.borrow().phase.is_some_and(AppPhase::stands_by);
+            // The hook may stop that program.
+            let matters = stands_by && self.args.on_active.is_none() && self.has_listened_itself();
+            let listeners = if matters { address::listeners(self.args).await } else { Vec::new() };
+            if listeners != known {
+                let rival = address::find_rival(self.args, &listeners).await;
+                _fault = rival.map(|it| faults::raise(FaultCause::StartImpossible, &it, address::REMEDY));
+                known = listeners;
+            }
+        }
     }
 
     /// Catches up, and takes the files over.

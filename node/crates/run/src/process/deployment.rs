@@ -5,8 +5,8 @@
 //! this machine is then refused, but a failover isn't, as the earlier release is better than none. After a failed move, starts
 //! use the [pinned release](quire_node_apps::release) instead.
 
-use super::hooks;
 use super::pin::PinFile;
+use super::program;
 use crate::cluster::identity;
 use crate::config::RunConfig;
 use crate::databases::paths::{AppPath, follow};
@@ -378,10 +378,7 @@ fn report_pin(PinnedRelease { earlier, deployed }: &PinnedRelease<AppRelease>) -
 fn check_program(top: &Path, program: Option<&Path>) -> anyhow::Result<()> {
     // A mere name is searched in `PATH`.
     let Some(program) = program.filter(|program| program.components().count() > 1) else { return Ok(()) };
-    if let Err(why) = hooks::find(top.join(program).as_os_str()) {
-        bail!(Remediable { problem: format!("{why:#}"), remedy: "Complete that release".into() });
-    }
-    Ok(())
+    program::check(top.join(program).as_os_str()).map(drop)
 }
 
 fn check_directories(top: &Path, directories: &[(PathBuf, PathBuf)]) -> anyhow::Result<()> {

@@ -1,9 +1,10 @@
 //! Connects [`AppMachine`] to the world: turns signals, exits, the claim's states and the node's summaries into its
 //! events, and performs its effects. The machine decides; this module keeps the timers, the messages and the report.
 
+use super::address::{self, AddressOwner};
 use super::app::App;
 use super::child::{RunningApp, if_some};
-use super::probe::{self, HealthError, OtherInstance};
+use super::probe::{self, HealthError};
 use super::sidecar;
 use super::signals::{Signals, as_stop_signal};
 use super::state::exit_code;
@@ -52,9 +53,10 @@ type Task<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 enum TaskResult {
     Activated(Result<(), String>),
     Deactivated(Result<(), String>),
-    Prepared(anyhow::Result<Option<FlushServer>>),
-    /// The status is `None` without `--health`.
-    Probed(Result<Option<u16>, HealthError>),
+    /// With the result of [`App::must_listen_itself`].
+    Prepared(anyhow::Result<Option<FlushServer>>, bool),
+    /// The status is `None` without `--health`. During a start, this also says who has responded.
+    Probed(Result<Option<u16>, HealthError>, Option<AddressOwner>),
     Flushed(anyhow::Result<()>),
     Waited,
 }
@@ -75,8 +77,12 @@ struct Start<'a> {
     has_succeeded: bool,
     /// The hint that it hasn't.
     unproven: Option<RaisedFault>,
-    /// The warning that another instance had the app's address before this start.
-    other_instance: Option<RaisedFault>,
+    /// Whether it has yet to listen at its address, so that whatever responds there isn't the app.
+    must_listen: bool,
+    /// Whether it does, if anything listens there.
+    listens_itself: Option<bool>,
+    /// The hint that another program gets its requests.
+    other_listener: Option<RaisedFault>,
     cause: ExitCause,
     /// Why it ends, unless the app's status says so.
     reason: Option<String>,
@@ -213,10 +219,7 @@ impl<'a> Driver<'a> {
     /// Whether requests wait for the first passed probe.
     fn holds_requests(&self) -> bool {
         // Whatever responds before the spawn isn't this app.
-        if self.start.process.is_none() {
-            return true;
-        }
-        if self.start.other_instance.is_some() && self.uptime() < probe::BIND_TIMEOUT {
+        if self.start.process.is_none() || self.start.must_listen {
             return true;
         }
         if self.app.args.health.is_none() || self.start.responds {
@@ -268,14 +271,19 @@ impl<'a> Driver<'a> {
                 AppEffect::Prepare => {
                     let claim = self.start.claim;
                     self.start = Start { claim, ..Start::default() };
-                    self.set_task(async move { TaskResult::Prepared(app.prepare(claim).await) });
+                    self.set_task(async move {
+                        TaskResult::Prepared(app.prepare(claim).await, app.must_listen_itself().await)
+                    });
                 }
                 AppEffect::Resume => {
                     let Start { claim, flush_server, .. } = std::mem::take(&mut self.start);
                     self.start = Start { claim, flush_server, ..Start::default() };
-                    self.set_task(
-                        async move { TaskResult::Prepared(app.catch_up(claim).await.map(|()| None)) },
-                    );
+                    self.set_task(async move {
+                        TaskResult::Prepared(
+                            app.catch_up(claim).await.map(|()| None),
+                            app.must_listen_itself().await,
+                        )
+                    });
                 }
                 // The loop calls `spawn`, which has to await.
                 AppEffect::Spawn => {}
@@ -363,7 +371,6 @@ impl<'a> Driver<'a> {
         // The scan reads the clock when it is first polled.
         poll_fn(|context| Poll::Ready(_ = scan.as_mut().poll(context))).await;
         self.start.scan = Some((end, scan));
-        self.start.other_instance = self.report_other_instance().await;
         match RunningApp::spawn(app.args, &app.launcher, self.start.claim) {
             Ok(process) => {
                 self.start.process = Some(process);
@@ -371,11 +378,7 @@ impl<'a> Driver<'a> {
                 self.update_report(|report| {
                     (report.since, report.had_start_errors) = (Some(unix_millis()), false)
                 });
-                self.probe(if self.start.other_instance.is_some() {
-                    probe::BIND_TIMEOUT
-                } else {
-                    Duration::ZERO
-                });
+                self.probe(Duration::ZERO);
                 self.perform(Vec::new());
             }
             Err(error) => {
@@ -385,26 +388,18 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Such an instance would pass the probes, and take requests whose writes aren't replicated.
-    async fn report_other_instance(&self) -> Option<RaisedFault> {
-        let address = self.app.args.app_addr.as_ref().filter(|_| self.app.args.single.is_some())?;
-        let OtherInstance { process, is_same_program } =
-            probe::find_other_instance(address, &self.app.launcher.program).await?;
-        let problem = printable(&format!("{process} was listening at {address} before the app started"));
-        let remedy = "If that is another instance of the app, stop and disable it";
-        note!("warning: {problem}. {remedy}");
-        let level = if is_same_program { Severity::Warning } else { Severity::Ok };
-        Some(faults::raise_at(level, FaultCause::AppNotListening, &problem, remedy))
-    }
-
     fn probe(&mut self, delay: Duration) {
         let args = self.app.args;
+        let checks_owner = args.single.is_some() && self.machine.phase() == AppPhase::Starting;
         self.set_task(async move {
             sleep(delay).await;
-            TaskResult::Probed(match args.app_addr.as_ref().zip(args.health.as_ref()) {
+            let result = match args.app_addr.as_ref().zip(args.health.as_ref()) {
                 Some((address, check)) => probe::request(address, check, args.client_address).await.map(Some),
                 None => Ok(None),
-            })
+            };
+            let is_closed = matches!(result, Err(HealthError::Connect(_)));
+            let owner = if checks_owner && !is_closed { Some(address::owner(args).await) } else { None };
+            TaskResult::Probed(result, owner)
         });
     }
 
@@ -565,7 +560,7 @@ impl<'a> Driver<'a> {
     fn on_result(&mut self, result: TaskResult) {
         self.task = None;
         let is_ok = match result {
-            TaskResult::Probed(result) => return self.on_probe(result),
+            TaskResult::Probed(result, owner) => return self.on_probe(result, owner),
             TaskResult::Waited => true,
             TaskResult::Activated(result) => {
                 (self.start.reason, self.has_failed_to_deactivate) = (result.clone().err(), false);
@@ -579,11 +574,12 @@ impl<'a> Driver<'a> {
                 }
                 true
             }
-            TaskResult::Prepared(Ok(server)) => {
+            TaskResult::Prepared(Ok(server), must_listen) => {
+                self.start.must_listen = must_listen;
                 self.start.flush_server = server.or(self.start.flush_server.take());
                 true
             }
-            TaskResult::Prepared(Err(error)) => {
+            TaskResult::Prepared(Err(error), _) => {
                 self.start.reason = Some(format!("can't start: {}", files::describe(&error)));
                 false
             }
@@ -626,9 +622,40 @@ impl<'a> Driver<'a> {
         is_reading || summary.lacks_leader || summary.placement.as_ref().is_some_and(is_blocked)
     }
 
-    fn on_probe(&mut self, result: Result<Option<u16>, HealthError>) {
+    /// Fails if another program has taken the place of an app that listens itself.
+    fn check_owner(&mut self, owner: AddressOwner) -> Result<(), HealthError> {
+        let start = &mut self.start;
+        start.other_listener = None;
+        match owner {
+            AddressOwner::Other(what) if start.must_listen => {
+                return Err(HealthError::AddressTaken(format!("{what}. {}", address::REMEDY)));
+            }
+            AddressOwner::Other(what) => {
+                let remedy = "Unless that forwards requests to the app, stop and disable it";
+                start.other_listener =
+                    Some(faults::raise_at(Severity::Ok, FaultCause::AppNotListening, &what, remedy));
+                start.listens_itself = Some(false);
+            }
+            AddressOwner::App => (start.must_listen, start.listens_itself) = (false, Some(true)),
+            AddressOwner::Unknown => (start.must_listen, start.listens_itself) = (false, Some(false)),
+            // What accepts connections without a socket here is in another network namespace.
+            AddressOwner::Nobody => {
+                let accepts = self.app.args.health.is_some()
+                    || start.process.as_ref().is_some_and(RunningApp::has_listened);
+                start.must_listen &= !accepts;
+            }
+        }
+        Ok(())
+    }
+
+    fn on_probe(&mut self, result: Result<Option<u16>, HealthError>, owner: Option<AddressOwner>) {
         if self.start.process.is_none() {
             return;
+        }
+        if let Some(owner) = owner
+            && let Err(why) = self.check_owner(owner)
+        {
+            return self.on_failed_probe(why);
         }
         let has_problem = self.app.report.borrow().files.as_ref().is_some_and(|it| it.problem.is_some());
         let has_proxy = self.app.args.listen.is_some() || !self.app.args.forward.is_empty();
@@ -646,6 +673,9 @@ impl<'a> Driver<'a> {
         self.update_report(|report| (report.health_error, report.start_error) = (None, None));
         let uptime = self.uptime();
         let has_listened = self.start.process.as_ref().is_some_and(RunningApp::has_listened);
+        if self.start.must_listen {
+            return self.probe(probe::CONNECT_INTERVAL);
+        }
         if uptime < probe::SETTLE_TIME || !has_listened {
             self.start.probes = ProbeHistory::default();
             self.probe(probe::SETTLE_TIME.checked_sub(uptime).unwrap_or(PROBE_INTERVAL));
@@ -653,6 +683,7 @@ impl<'a> Driver<'a> {
         }
         self.start.probes.pass(uptime);
         self.app.record_first_pass();
+        self.update_report(|report| report.listens_itself = self.start.listens_itself);
         if status.is_some() {
             self.probe(PROBE_INTERVAL);
         }
@@ -664,7 +695,12 @@ impl<'a> Driver<'a> {
         if is_starting {
             self.start.responds = false;
         }
-        let status = if let HealthError::Status(status) = why { Some(status) } else { None };
+        let status = match why {
+            HealthError::Status(status) => Some(status),
+            // This counts like an error of the app.
+            HealthError::AddressTaken(_) => Some(500),
+            _ => None,
+        };
         let (uptime, is_excused) = (self.uptime(), self.is_excused());
         let verdict = self.start.probes.fail(uptime, status, is_excused);
         let problem = format!("it fails its health check: {why}");
@@ -703,10 +739,11 @@ impl<'a> Driver<'a> {
         self.on_kill();
         let Some(process) = self.start.process.take() else { return };
         (self.start.status, self.start.uptime) = (Some(status), process.began.elapsed());
-        (self.start.unproven, self.start.other_instance) = (None, None);
+        (self.start.unproven, self.start.other_listener) = (None, None);
         self.exits += 1;
         self.update_report(|report| {
-            (report.since, report.health_error, report.start_error) = (None, None, None)
+            (report.since, report.health_error, report.start_error) = (None, None, None);
+            report.listens_itself = None;
         });
         let is_looping = self.app.report.borrow().recent_failures(unix_millis()) + 1 >= CRASH_LOOP_FAILURES;
         let is_server = self.app.args.app_addr.is_some()

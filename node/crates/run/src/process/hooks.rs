@@ -133,7 +133,7 @@ pub(crate) fn find(program: &OsStr) -> anyhow::Result<PathBuf> {
 }
 
 /// The program itself, or its interpreter if it is a script. Nested interpreters are too rare to follow.
-pub(super) fn executable(program: &Path) -> Option<PathBuf> {
+fn executable(program: &Path) -> Option<PathBuf> {
     let mut file = BufReader::new(File::open(program).ok()?);
     if !file.fill_buf().is_ok_and(|head| head.starts_with(b"#!")) {
         return Some(program.to_owned());

@@ -35,7 +35,7 @@ const SUPERVISE_ADVICE: &str =
 
 pub(crate) struct Launcher<'a> {
     args: &'a RunConfig,
-    pub(super) program: PathBuf,
+    program: PathBuf,
     /// How the app's writes reach the node.
     write_mode: WriteMode,
     deployment: Arc<Mutex<Deployment>>,

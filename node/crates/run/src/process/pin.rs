@@ -3,7 +3,7 @@
 //! `DIR/db/.APP.pin` exists only while there is a pin. It is the JSON array `[1, PIN]`, of the format's version and a
 //! [`PinnedRelease`]. Only the app's user can read it, as it has the app's variables.
 
-use crate::databases::paths::sanitize;
+use super::marker;
 use anyhow::ensure;
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use nix::unistd::geteuid;
@@ -21,7 +21,7 @@ pub(super) struct PinFile(PathBuf);
 
 impl PinFile {
     pub(super) fn new(app: &str, data_dir: &Path) -> PinFile {
-        PinFile(data_dir.join("db").join(format!(".{:.200}.pin", sanitize(app))))
+        PinFile(marker::path(data_dir, app, "pin"))
     }
 
     /// A file that can't be used doesn't keep the app down.

@@ -1,16 +1,12 @@
 //! Asks the app whether it works.
 
-use super::hooks;
 use crate::cluster::forward::{MOVE_TIMEOUT, proxy_header};
 use crate::config::{ClientAddress, HealthCheck, RunConfig};
 use crate::faults;
-use crate::system::procfs::{self, FileUser};
-use crate::system::sockets::{self, SocketTable, accepts};
+use crate::system::sockets::SocketTable;
 use quire_node_apps::health::{PROBE_INTERVAL, PROBE_TIMEOUT, START_TIMEOUT};
 use quire_node_core::faults::FaultCause;
 use std::io;
-use std::net::Ipv6Addr;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -20,8 +16,6 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// No start passes sooner. Another program may respond at the app's address, while the app is about to fail for that reason.
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(3);
-/// An app whose address is taken has exited after this long. Gunicorn retries for 5 s.
-pub(super) const BIND_TIMEOUT: Duration = Duration::from_secs(15);
 /// The delay between attempts while the app doesn't listen yet.
 pub(super) const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the sockets are listed while the app doesn't listen.
@@ -44,6 +38,8 @@ pub(super) enum HealthError {
     Status(u16),
     #[error("--listen forwards no response while its files can't be stored")]
     Files,
+    #[error("{0}")]
+    AddressTaken(String),
 }
 
 /// Requests `--health`, and returns the status if that passes. For a mere path, any status below 500 does, as Django
@@ -99,36 +95,6 @@ async fn read_status(response: impl AsyncBufRead + Unpin) -> Result<u16, HealthE
     }
 }
 
-/// A process that may be another instance of the app.
-pub(super) struct OtherInstance {
-    pub process: FileUser,
-    pub is_same_program: bool,
-}
-
-/// Before a start: a process of the app's own program that listens at its address, such as its former service. Another
-/// program may be a web server in front of the app. But a script can start any program, so any listener counts for it.
-pub(super) async fn find_other_instance(address: &str, program: &Path) -> Option<OtherInstance> {
-    let mut resolved = timeout(CONNECT_INTERVAL, lookup_host(address)).await.ok()?.ok()?;
-    let address = resolved.find(|address| procfs::has_listener(*address))?;
-    let own = hooks::executable(program)?;
-    let is_script = own != program;
-    let own = own.canonicalize().ok()?;
-    let table = SocketTable::read();
-    // With socket activation, these two have the app's own socket.
-    for pid in procfs::all().filter(|pid| ![1, std::process::id()].contains(pid)) {
-        let Ok(executable) = std::fs::read_link(format!("/proc/{pid}/exe")) else { continue };
-        // Each release may have its own copy.
-        let is_same_program = executable.file_name() == own.file_name();
-        if !is_same_program && !is_script {
-            continue;
-        }
-        if table.listeners(&sockets::inodes(&[pid])).into_iter().any(|bound| accepts(bound, address)) {
-            return Some(OtherInstance { process: procfs::process(pid), is_same_program });
-        }
-    }
-    None
-}
-
 /// The addresses at which the app has to listen, apart from that of `--health`, each with its flag.
 pub(super) fn listeners(args: &RunConfig) -> Vec<(&'static str, String)> {
     let main = args.app_addr.clone().filter(|_| args.health.is_none()).map(|address| ("--app-addr", address));
@@ -159,10 +125,11 @@ pub(super) async fn watch_listener(flag: &'static str, address: String, has_list
 /// then be in a container. The list doesn't say whether a socket for IPv6 accepts IPv4, so that takes one connection.
 async fn is_listening(address: &str, is_dual_stack: &mut bool) -> bool {
     let resolved = Vec::from_iter(lookup_host(address).await.into_iter().flatten());
-    if resolved.iter().copied().any(procfs::has_listener) {
+    let table = SocketTable::read_listeners();
+    if resolved.iter().any(|address| !table.bound_to(*address).is_empty()) {
         return true;
     }
-    let has_ipv6 = resolved.iter().any(|it| procfs::has_listener((Ipv6Addr::UNSPECIFIED, it.port()).into()));
+    let has_ipv6 = resolved.iter().any(|address| !table.receivers(*address).is_empty());
     let listens = has_ipv6 && *is_dual_stack
         || matches!(timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)));
     *is_dual_stack = has_ipv6 && listens;
@@ -173,6 +140,7 @@ async fn is_listening(address: &str, is_dual_stack: &mut bool) -> bool {
 mod tests {
     use super::*;
     use nix::libc::{IPPROTO_IPV6, IPV6_V6ONLY, setsockopt};
+    use std::net::Ipv6Addr;
     use std::os::fd::AsRawFd as _;
     use tokio::net::TcpListener;
 

@@ -2,8 +2,8 @@
 //! succeeded. So a command that was killed in between runs `--on-standby` at its next start, once. The link's target is the
 //! boot's id: after a reboot there is usually nothing to undo, so a failure is only printed.
 
+use super::marker;
 use crate::config::RunConfig;
-use crate::databases::paths::sanitize;
 use crate::system::procfs::boot_id;
 use quire_node_util::user_files;
 use std::cell::Cell;
@@ -24,7 +24,7 @@ pub(super) struct RoleHooks<'a> {
 
 impl<'a> RoleHooks<'a> {
     pub(super) fn new(args: &'a RunConfig, app: &str, data_dir: &Path) -> RoleHooks<'a> {
-        let marker = data_dir.join("db").join(format!(".{:.200}.active", sanitize(app)));
+        let marker = marker::path(data_dir, app, "active");
         RoleHooks { args, app: app.to_owned(), marker, has_activated: Cell::new(false) }
     }
 

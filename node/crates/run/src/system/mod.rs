@@ -1,5 +1,6 @@
 //! What `quire run` and other commands need of the machine.
 
+pub(crate) mod access;
 pub mod env_file;
 pub mod extension;
 pub(crate) mod inode;

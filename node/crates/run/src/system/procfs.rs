@@ -5,9 +5,8 @@ use nix::libc;
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fmt;
-use std::fs::{File, Metadata};
-use std::io::{BufRead as _, BufReader};
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::fs::Metadata;
+use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -15,29 +14,6 @@ use std::path::{Path, PathBuf};
 /// Identifies the kernel's current boot.
 pub(crate) fn boot_id() -> anyhow::Result<String> {
     Ok(quire_node_util::process::boot_id().context("can't read the boot id")?.trim().to_owned())
-}
-
-/// Whether a TCP socket of this network namespace listens at an address, or on all addresses of its family with its port.
-pub(crate) fn has_listener(address: SocketAddr) -> bool {
-    // The kernel prints an address as 32-bit words in its own byte order.
-    let words = |bytes: &[u8]| -> String {
-        bytes.as_chunks::<4>().0.iter().map(|word| format!("{:08X}", u32::from_ne_bytes(*word))).collect()
-    };
-    let (own, tables) = match address.ip() {
-        IpAddr::V4(ip) => (words(&ip.octets()), &["/proc/net/tcp", "/proc/net/tcp6"][..]),
-        IpAddr::V6(ip) => (words(&ip.octets()), &["/proc/net/tcp6"][..]),
-    };
-    let port = format!(":{:04X}", address.port());
-    // Only this machine's addresses can be bound.
-    let is_wildcard = |ip: &str| ip == "0".repeat(own.len()) && UdpSocket::bind((address.ip(), 0)).is_ok();
-    let is_match =
-        |local: &str| local.strip_suffix(&port).is_some_and(|ip| ip.ends_with(&own) || is_wildcard(ip));
-    tables.iter().flat_map(File::open).any(|table| {
-        // Listening sockets have the state 0A, and precede all connections.
-        let lines = BufReader::new(table).lines().map_while(Result::ok).skip(1);
-        let mut listening = lines.take_while(|line| line.split_whitespace().nth(3) == Some("0A"));
-        listening.any(|line| line.split_whitespace().nth(1).is_some_and(is_match))
-    })
 }
 
 /// A process that has a file open.
@@ -62,6 +38,14 @@ pub(crate) fn process(pid: u32) -> FileUser {
 pub(crate) fn descriptors(pid: u32) -> impl Iterator<Item = PathBuf> {
     let entries = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten();
     entries.filter_map(|entry| Some(entry.ok()?.path()))
+}
+
+/// Whether a live process doesn't let this one see its descriptors.
+pub(crate) fn hides_descriptors(pid: u32) -> bool {
+    let is_denied = std::fs::read_link(format!("/proc/{pid}/exe"))
+        .is_err_and(|it| it.kind() == ErrorKind::PermissionDenied);
+    // Only a zombie has no command line.
+    is_denied && std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty())
 }
 
 /// Whether two paths are the same file.
@@ -154,10 +138,15 @@ pub(crate) fn databases(pid: u32, directory: &Path, mode: u32) -> BTreeSet<PathB
     files.filter(is_database).collect()
 }
 
+/// All processes of this program, and their descendants.
+pub(crate) fn managed() -> Vec<u32> {
+    let own = process(std::process::id()).name;
+    with_descendants(&all().filter(|&pid| process(pid).name == own).collect::<Vec<_>>())
+}
+
 /// Finds a process that has a database in `directory` open, and doesn't descend from any `quire run`.
 pub(crate) fn foreign_process(directory: &Path) -> Option<(FileUser, PathBuf)> {
-    let own = process(std::process::id()).name;
-    let managed = with_descendants(&all().filter(|&pid| process(pid).name == own).collect::<Vec<_>>());
+    let managed = managed();
     let mut others = all().filter(|pid| !managed.contains(pid));
     others.find_map(|pid| Some((process(pid), databases(pid, directory, 0).pop_first()?)))
 }
@@ -165,20 +154,8 @@ pub(crate) fn foreign_process(directory: &Path) -> Option<(FileUser, PathBuf)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs::File;
     use std::process::{Command, Stdio};
-
-    #[test]
-    fn a_listener_is_found_at_its_address_only() {
-        let listener = std::net::TcpListener::bind("127.0.0.77:0").unwrap();
-        let address = listener.local_addr().unwrap();
-        assert!(has_listener(address));
-        assert!(!has_listener(SocketAddr::new([127, 0, 0, 78].into(), address.port())));
-        let wildcard = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
-        let at =
-            |ip: [u8; 4]| has_listener(SocketAddr::new(ip.into(), wildcard.local_addr().unwrap().port()));
-        // The second address is reserved for documentation, so it isn't this machine's.
-        assert!(at([127, 0, 0, 78]) && !at([203, 0, 113, 7]));
-    }
 
     #[test]
     fn users_of_a_file_are_found() {

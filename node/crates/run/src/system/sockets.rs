@@ -2,17 +2,31 @@
 
 use super::procfs;
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::fs::File;
+use std::io::{BufRead as _, BufReader};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 /// The state of a listening socket in `/proc/net/tcp`.
 const LISTEN: &str = "0A";
 
-#[derive(Clone, Copy, Debug)]
-struct TcpSocket {
+/// A kernel without IPv6 lacks the second.
+const TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TcpSocket {
     local: SocketAddr,
     /// `None` for a listener.
     remote: Option<SocketAddr>,
-    inode: u64,
+    /// The user that has created it.
+    pub uid: u32,
+    pub inode: u64,
+}
+
+impl TcpSocket {
+    /// The visible processes that have it open.
+    pub(crate) fn processes(&self) -> Vec<u32> {
+        procfs::all().filter(|pid| inodes(&[*pid]).contains(&self.inode)).collect()
+    }
 }
 
 /// The sockets at one moment.
@@ -21,11 +35,44 @@ pub(crate) struct SocketTable(Vec<TcpSocket>);
 impl SocketTable {
     pub(crate) fn read() -> SocketTable {
         let mut sockets = Vec::new();
-        // A kernel without IPv6 has no second table.
-        for table in ["/proc/net/tcp", "/proc/net/tcp6"].iter().flat_map(std::fs::read_to_string) {
+        for table in TABLES.iter().flat_map(std::fs::read_to_string) {
             sockets.extend(table.lines().filter_map(parse_socket));
         }
         SocketTable(sockets)
+    }
+
+    /// Reads only the listeners, which precede the many connections of a busy machine.
+    pub(crate) fn read_listeners() -> SocketTable {
+        let mut sockets = Vec::new();
+        for table in TABLES.iter().flat_map(File::open) {
+            let lines = BufReader::new(table).lines().map_while(Result::ok);
+            sockets.extend(lines.filter_map(|line| parse_socket(&line)).take_while(|it| it.remote.is_none()));
+        }
+        SocketTable(sockets)
+    }
+
+    fn listening_at(&self, ip: impl Into<IpAddr>, port: u16) -> Vec<TcpSocket> {
+        let address = SocketAddr::new(ip.into(), port);
+        self.0.iter().filter(|socket| socket.remote.is_none() && socket.local == address).copied().collect()
+    }
+
+    /// The listeners at an address, or else those on all addresses of its family with its port.
+    pub(crate) fn bound_to(&self, address: SocketAddr) -> Vec<TcpSocket> {
+        let exact = self.listening_at(address.ip(), address.port());
+        match address {
+            _ if !exact.is_empty() || !is_local(address) => exact,
+            SocketAddr::V4(_) => self.listening_at(Ipv4Addr::UNSPECIFIED, address.port()),
+            SocketAddr::V6(_) => self.listening_at(Ipv6Addr::UNSPECIFIED, address.port()),
+        }
+    }
+
+    /// The same, or else the listeners on all IPv6 addresses. The table doesn't say whether those accept IPv4.
+    pub(crate) fn receivers(&self, address: SocketAddr) -> Vec<TcpSocket> {
+        let bound = self.bound_to(address);
+        if bound.is_empty() && is_local(address) {
+            return self.listening_at(Ipv6Addr::UNSPECIFIED, address.port());
+        }
+        bound
     }
 
     /// The addresses at which the sockets with these inodes listen.
@@ -50,6 +97,11 @@ impl SocketTable {
     }
 }
 
+/// Only this machine's addresses can be bound.
+fn is_local(address: SocketAddr) -> bool {
+    UdpSocket::bind((address.ip(), 0)).is_ok()
+}
+
 /// Whether a socket that is bound to `bound` gets the connections to an address of this machine.
 pub(crate) fn accepts(bound: SocketAddr, address: SocketAddr) -> bool {
     bound.port() == address.port() && (bound.ip() == address.ip() || bound.ip().is_unspecified())
@@ -65,12 +117,17 @@ pub(crate) fn inodes(processes: &[u32]) -> BTreeSet<u64> {
 }
 
 fn parse_socket(line: &str) -> Option<TcpSocket> {
-    let [_, local, remote, state, _, _, _, _, _, inode, ..] = Vec::from_iter(line.split_whitespace())[..]
+    let [_, local, remote, state, _, _, _, uid, _, inode, ..] = Vec::from_iter(line.split_whitespace())[..]
     else {
         return None;
     };
     let remote = if state == LISTEN { None } else { Some(parse_address(remote)?) };
-    Some(TcpSocket { local: parse_address(local)?, remote, inode: inode.parse().ok()? })
+    Some(TcpSocket {
+        local: parse_address(local)?,
+        remote,
+        uid: uid.parse().ok()?,
+        inode: inode.parse().ok()?,
+    })
 }
 
 /// The kernel prints an address as 32-bit words in its own byte order.
@@ -85,4 +142,26 @@ fn parse_address(text: &str) -> Option<SocketAddr> {
         Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
     };
     Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::TcpListener;
+
+    #[test]
+    fn a_listener_is_found_at_its_address_only() {
+        let bound_to = |ip: [u8; 4], listener: &TcpListener| {
+            SocketTable::read_listeners().bound_to((ip, listener.local_addr().unwrap().port()).into())
+        };
+        let listener = TcpListener::bind("127.0.0.77:0").unwrap();
+        let [found] = bound_to([127, 0, 0, 77], &listener)[..] else { panic!() };
+        assert!(found.processes().contains(&std::process::id()));
+        assert_eq!(found.uid, nix::unistd::geteuid().as_raw());
+        assert_eq!(bound_to([127, 0, 0, 78], &listener), []);
+        let wildcard = TcpListener::bind("0.0.0.0:0").unwrap();
+        assert_eq!(bound_to([127, 0, 0, 78], &wildcard).len(), 1);
+        // This address is reserved for documentation, so it isn't this machine's.
+        assert_eq!(bound_to([203, 0, 113, 7], &wildcard), []);
+    }
 }

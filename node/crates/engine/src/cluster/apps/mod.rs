@@ -63,14 +63,13 @@ pub(super) async fn handle(
             .await
         }
         AppRequest::Started(paths) => {
-            let term = node.leadership().leading()?;
-            update(node, app, |record| {
-                let holder = node.claims.table(term).holder(app, clock::now());
-                holder.filter(|(id, _)| *id == from).ok_or("the sender doesn't have the claim")?;
+            update_for_holder(node, from, app, |record| {
                 record.data = Some(record.data.take().unwrap_or_default().after_start(from, &paths));
-                Ok(())
             })
             .await
+        }
+        AppRequest::ListensItself(listens_itself) => {
+            update_for_holder(node, from, app, |record| record.listens_itself = listens_itself).await
         }
         AppRequest::Locate { ended_claim, data } => {
             let (term, now) = (node.leadership().leading()?, clock::now());
@@ -156,6 +155,23 @@ pub(super) async fn update(
     Ok(PeerResponse::Index(index))
 }
 
+/// Like [`update`], but only if the node `from` has the app's claim.
+async fn update_for_holder(
+    node: &Arc<Node>,
+    from: NodeId,
+    app: &str,
+    change: impl FnOnce(&mut AppRecord),
+) -> Result<PeerResponse, PeerResponse> {
+    let term = node.leadership().leading()?;
+    update(node, app, |record| {
+        let holder = node.claims.table(term).holder(app, clock::now());
+        holder.filter(|(id, _)| *id == from).ok_or("the sender doesn't have the claim")?;
+        change(record);
+        Ok(())
+    })
+    .await
+}
+
 /// Writes this node's departed commands to its disk. A stalled disk doesn't delay the caller for long.
 pub(crate) async fn store(node: &Arc<Node>) {
     let task_node = node.clone();
@@ -189,9 +205,17 @@ pub(crate) async fn declare(node: &Arc<Node>, app: &str) {
 /// Tells the leader that a command runs its app, if that changes the record. Makes one attempt.
 pub(crate) async fn record_start(node: &Arc<Node>, run: &RunReport) {
     let Some(paths) = run.paths.as_ref().filter(|_| run.since.is_some()) else { return };
-    if node.app_data(&run.app).is_none_or(|data| data.after_start(node.id(), paths) != data) {
+    let record = node.app_record(&run.app).unwrap_or_default();
+    let mut changes = Vec::new();
+    if record.data.is_none_or(|data| data.after_start(node.id(), paths) != data) {
+        changes.push(AppRequest::Started(paths.clone()));
+    }
+    if run.listens_itself == Some(!record.listens_itself) {
+        changes.push(AppRequest::ListensItself(!record.listens_itself));
+    }
+    for change in changes {
         let limit = request_timeout(node, node.raft_status().leader);
-        attempt(node, &request(node, &run.app, AppRequest::Started(paths.clone())), limit, limit).await;
+        attempt(node, &request(node, &run.app, change), limit, limit).await;
     }
 }
 

@@ -1,0 +1,47 @@
+//! Checks that an app's program can be executed.
+
+use super::hooks;
+use crate::faults::Remediable;
+use crate::system::access::{is_denied, user_name};
+use anyhow::bail;
+use quire_node_util::files::may_exist;
+use rustix::fs::Access;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+/// How much of a script's first line the kernel reads.
+const SHEBANG_BYTES: u64 = 256;
+
+/// Returns the program's file.
+pub(crate) fn check(program: &OsStr) -> anyhow::Result<PathBuf> {
+    let mistake = |problem: String, remedy: &str| Remediable { problem, remedy: remedy.into() };
+    let path = match hooks::find(program) {
+        Ok(path) => path,
+        Err(why) => bail!(mistake(format!("{why:#}"), "Install the program, or correct the command")),
+    };
+    let shown = path.display();
+    // The search of PATH continues after a file that can't be executed.
+    if path == program && is_denied(&path, Access::EXEC_OK) {
+        bail!(mistake(
+            format!("{shown}: {} may not execute it", user_name()),
+            "Change its mode or its owner"
+        ));
+    }
+    if let Some(interpreter) = interpreter(&path)
+        && !may_exist(Path::new(&interpreter))
+    {
+        let problem = format!("{shown}: its interpreter {interpreter:?} is missing");
+        bail!(mistake(problem, "Install that, or correct the first line"));
+    }
+    Ok(path)
+}
+
+/// The program that a script's first line names.
+fn interpreter(script: &Path) -> Option<String> {
+    let mut head = Vec::new();
+    File::open(script).ok()?.take(SHEBANG_BYTES).read_to_end(&mut head).ok()?;
+    let line = head.strip_prefix(b"#!")?.split(|byte| *byte == b'\n').next()?;
+    str::from_utf8(line).ok()?.split([' ', '\t']).find(|word| !word.is_empty()).map(String::from)
+}
