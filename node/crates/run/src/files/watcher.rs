@@ -1,6 +1,6 @@
 //! Turns the inotify events of a directory into the names that have to be stored.
 //!
-//! The kernel queues an event before the app's system call returns. So once the queue is empty, every earlier change is
+//! The kernel queues an event before the app's system call returns. So once the queue is read, every earlier change is
 //! known here, except for writes through a mapping. Those need a file that is [open for writing](super::open).
 //!
 //! The events don't tell which files that is: an open has no mode there, and equal events are merged. So each file that was
@@ -34,8 +34,8 @@ const WATCHED: Event = STRUCTURAL
     .union(Event::IN_ATTRIB)
     .union(Event::IN_CLOSE_WRITE)
     .union(Event::from_bits_retain(nix::libc::IN_EXCL_UNLINK));
-/// The most reads of the queue at once, of about 100 events each. More count as an overflow.
-const MAX_READS: usize = 10_000;
+/// A read of a full queue returns at least this much: its buffer has 4096 bytes, and the longest event 272.
+const MIN_READ_BYTES: u64 = 4096 - 272;
 
 /// What may have happened to a file's content, from the least to the most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -218,7 +218,7 @@ impl Watcher {
         })
     }
 
-    /// Empties the queue, without blocking.
+    /// Reads the events that are queued now, without blocking. A busy app could keep the queue from ever being empty.
     pub(super) fn read_events(&mut self, root: &Root) {
         let mut ready = [
             PollFd::new(self.inotify.as_fd(), PollFlags::POLLIN),
@@ -232,14 +232,14 @@ impl Watcher {
         {
             self.rescan();
         }
-        for _ in 0..MAX_READS {
+        let Ok(queued) = rustix::io::ioctl_fionread(&self.inotify) else { return self.rescan() };
+        for _ in 0..queued.div_ceil(MIN_READ_BYTES) {
             match self.inotify.read_events() {
                 Ok(events) => events.into_iter().for_each(|event| self.record(root, event)),
                 Err(Errno::EAGAIN) => return,
-                Err(_) => break,
+                Err(_) => return self.rescan(),
             }
         }
-        self.rescan();
     }
 
     fn record(&mut self, root: &Root, InotifyEvent { wd, mask, cookie, name }: InotifyEvent) {

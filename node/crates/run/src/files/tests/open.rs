@@ -373,7 +373,6 @@ fn a_file_that_keeps_being_touched_can_always_be_opened() {
         fs::write(&path, "content").unwrap();
         pair.flush();
         File::options().write(true).open(&path).unwrap();
-        // The number of opens is bounded, as a flush can take seconds while events come faster than it reads them.
         let toucher = std::thread::spawn(move || {
             for _ in 0..20_000 {
                 File::options().write(true).custom_flags(nix::libc::O_NONBLOCK).open(&path).unwrap();
@@ -385,6 +384,27 @@ fn a_file_that_keeps_being_touched_can_always_be_opened() {
         }
         toucher.join().unwrap();
     }
+}
+
+/// Regression: a flush read events until there were none, which took seconds.
+#[test]
+fn a_flush_ends_while_files_keep_being_read() {
+    let mut pair = Pair::new();
+    // Equal events in a row would be merged.
+    let paths = ["a", "b"].map(|name| pair.path(name));
+    paths.iter().for_each(|path| fs::write(path, "content").unwrap());
+    let (running, is_done) = std::sync::mpsc::channel::<()>();
+    let reader = std::thread::spawn(move || {
+        while is_done.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
+            paths.iter().for_each(|path| drop(File::open(path).unwrap()));
+        }
+    });
+    for round in 0..10 {
+        fs::write(pair.path("f"), [round; 100]).unwrap();
+        assert!(pair.commit_keeps("f"));
+    }
+    drop(running);
+    reader.join().unwrap();
 }
 
 #[test]
