@@ -4,6 +4,7 @@ use super::*;
 use quire_tests::crash::have_app;
 use std::net::TcpListener;
 use std::os::unix::fs::symlink;
+use std::os::unix::process::CommandExt as _;
 
 fn run(machine: &Machine, dir: &Path, line: &str) -> Output {
     machine.quire(dir, &["run"]).args(line.split(' ')).output().unwrap()
@@ -134,4 +135,26 @@ fn a_server_at_the_apps_address_prevents_the_import_for_a_file() {
     std::fs::write(other.join("unavailable"), "").unwrap();
     let output = run(&machine, &dir, "--file quire.toml");
     assert!(dir.join("app.db").is_symlink(), "{output:?}");
+}
+
+/// Regression: such a standby joined, and then couldn't restore a file.
+#[test]
+fn a_file_is_refused_if_its_user_cannot_write_the_files() {
+    if !nix::unistd::geteuid().is_root() {
+        return println!("only root can switch users");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::set_permissions(&dir, PermissionsExt::from_mode(0o755)).unwrap();
+    std::fs::create_dir(dir.path().join("media")).unwrap();
+    std::fs::write(dir.path().join("quire.toml"), "command = 'true'\nfiles = 'media'").unwrap();
+    // Root's own directories may be closed to others.
+    let quire = dir.path().join("quire");
+    assert!(Command::new("cp").arg(&programs().quire).arg(&quire).status().unwrap().success());
+    let mut command = Command::new(quire);
+    command
+        .args(["run", "--file", "quire.toml", "--data-dir", "data"])
+        .current_dir(&dir)
+        .uid(65534)
+        .gid(65534);
+    assert!(refused(&command.output().unwrap()).contains("may not create files in media"));
 }
