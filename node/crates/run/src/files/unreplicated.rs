@@ -1,8 +1,8 @@
 //! Reports the databases and other files that the app writes outside its replicated databases.
 //!
 //! The monitor polls, so it works regardless of how the app writes. Candidates are the files below the working directory
-//! and the directories of `--db` and `--dir`, and the databases that the app's processes have open for writing. A scan of
-//! a large tree is spread over many steps.
+//! and the directories of `--db` and `--dir`, the directories that a release links to, and the databases that the app's
+//! processes have open for writing. A scan of a large tree is spread over many steps.
 //!
 //! A file is reported if it was created or modified since the app's start. Linux doesn't tell an unprivileged process who
 //! did that, so the monitor rules out what it can: files that the app's user can't write, and files that another process
@@ -177,6 +177,8 @@ pub(crate) fn file_clock() -> FileTime {
 #[derive(Default)]
 struct Scanner {
     roots: BTreeSet<PathBuf>,
+    /// Those of them that links near the top of the working directory lead to.
+    linked: BTreeSet<PathBuf>,
     /// Files and directories that are never reported.
     skipped: Vec<PathBuf>,
     ignored: Ignored,
@@ -200,7 +202,8 @@ impl Scanner {
         let Some(new) = std::env::current_dir().ok().filter(|new| *new != self.cwd) else { return };
         let rebase =
             |path: &PathBuf| path.strip_prefix(&self.cwd).map_or(path.clone(), |name| new.join(name));
-        self.roots = self.roots.iter().map(|root| rebase(root).components().collect()).collect();
+        let linked = std::mem::take(&mut self.linked);
+        self.roots = self.roots.difference(&linked).map(|root| rebase(root).components().collect()).collect();
         self.skipped = self.skipped.iter().map(rebase).collect();
         self.ignored = Ignored::new(&self.patterns).unwrap_or_default();
         (self.cwd, self.pending) = (new, None);
@@ -212,17 +215,11 @@ impl Scanner {
         self.found.databases.retain(|path| !Path::new(path).is_symlink());
         self.check_open_files(since);
         let mut pending = self.pending.take().unwrap_or_else(|| {
-            let walk = |root: &PathBuf, depth| {
-                (
-                    root.clone(),
-                    WalkDir::new(root).min_depth(1).max_depth(depth).same_file_system(true).into_iter(),
-                )
-            };
             let roots =
                 self.roots.iter().filter(|root| !self.is_skipped(root, root) && !is_quire_directory(root));
             [usize::MAX, SHALLOW_DEPTH]
                 .iter()
-                .flat_map(|depth| roots.clone().map(|root| walk(root, *depth)))
+                .flat_map(|depth| roots.clone().map(|root| begin_walk(root, *depth)))
                 .collect()
         });
         for _ in 0..entries {
@@ -242,12 +239,30 @@ impl Scanner {
                     }
                 }
                 Some(Ok(entry)) if entry.file_type().is_file() => self.check(Some(root), entry.path(), since),
-                // Skip links, sockets, and entries that were removed or can't be read.
+                Some(Ok(entry)) if *root == self.cwd && entry.depth() <= SHALLOW_DEPTH => {
+                    if let Some(target) = self.new_root_behind(entry.path()) {
+                        pending.insert(0, begin_walk(&target, usize::MAX));
+                        self.roots.insert(target.clone());
+                        self.linked.insert(target);
+                    }
+                }
+                // Skip other links, sockets, and entries that were removed or can't be read.
                 Some(_) => {}
             }
         }
         self.pending = Some(pending);
         false
+    }
+
+    /// The directory that a link leads to, unless it is scanned already, or holds no data of the app's own.
+    fn new_root_behind(&self, link: &Path) -> Option<PathBuf> {
+        let target = link.canonicalize().ok().filter(|target| target.is_dir())?;
+        let is_excluded = CODE_DIRECTORIES.iter().any(|name| link.ends_with(name))
+            || self.roots.iter().any(|root| target.starts_with(root) || root.starts_with(&target))
+            || self.is_skipped(&self.cwd, link)
+            || self.is_skipped(&target, &target)
+            || is_quire_directory(&target);
+        (!is_excluded).then_some(target)
     }
 
     fn check_open_files(&mut self, since: FileTime) {
@@ -304,7 +319,9 @@ impl Scanner {
             _ if is_database => (&mut self.found.databases, shorten(file)),
             Some(root) => {
                 // Files below the same child of a root share an entry: the deepest directory that contains them all.
-                let child: PathBuf = file.iter().take(root.iter().count() + 1).collect();
+                // A linked root is such a child itself.
+                let depth = root.iter().count() + usize::from(!self.linked.contains(root));
+                let child: PathBuf = file.iter().take(depth).collect();
                 if let Some((index, listed)) = self.entries.get_mut(&child) {
                     let common = listed.ancestors().find(|above| file.starts_with(above)).unwrap_or(&child);
                     *listed = if common == file { file.to_owned() } else { common.join("") };
@@ -332,6 +349,10 @@ impl Scanner {
             || self.ignored.matches(root, path)
             || path.starts_with(&self.cwd) && self.ignored.matches(&self.cwd, path)
     }
+}
+
+fn begin_walk(root: &Path, depth: usize) -> (PathBuf, walkdir::IntoIter) {
+    (root.to_owned(), WalkDir::new(root).min_depth(1).max_depth(depth).same_file_system(true).into_iter())
 }
 
 /// Whether a directory is a node's data directory, its database directory, or an archive.
@@ -441,6 +462,24 @@ mod tests {
             ["uploads/a/b/index.db"],
             "it is a link now"
         );
+    }
+
+    /// Regression: uploads in a directory that each release links to were lost without a report.
+    #[test]
+    fn directories_behind_a_releases_links_are_scanned() {
+        let (_dir, mut scanner) =
+            tree(&["1/app.py", "media/a.png", "media/b.png", "logs/a", "files/a", "other"]);
+        let top = scanner.cwd.clone();
+        scanner.cwd.push("1");
+        (scanner.roots, scanner.skipped) = ([scanner.cwd.clone()].into(), vec![top.join("files")]);
+        scanner.ignored = Ignored::new(&["logs".into(), "*.py".into()]).unwrap();
+        for (link, target) in
+            [("media", "../media"), ("logs", "../logs"), ("files", "../files"), ("up", "..")]
+        {
+            std::os::unix::fs::symlink(target, scanner.cwd.join(link)).unwrap();
+        }
+        assert!(scanner.step((0, 0), STEP_ENTRIES));
+        assert_eq!(scanner.found.files, [top.join("media/").display().to_string()]);
     }
 
     /// Regression: a new mode or link made a file count as written, and so did another process's log.
