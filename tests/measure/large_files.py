@@ -134,7 +134,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("old", type=os.path.abspath)
     parser.add_argument("new", type=os.path.abspath)
-    parser.add_argument("--turns", type=int, default=3, help="only the new file is measured after the first")
+    parser.add_argument("--turns", type=int, default=3, help="the logs are measured only in the first")
     parser.add_argument("--upload-mib", type=int, default=12)
     parser.add_argument("--new-mb", type=int, default=300)
     arguments = parser.parse_args()
@@ -144,8 +144,8 @@ def main() -> None:
             with contextlib.ExitStack() as stack:
                 site = Site(stack, [arguments.old, arguments.new][build])
                 start(site)
-                others = [] if turn else [measure_append, measure_open_log, measure_uploads]
-                for case in [*others, measure_new_file]:
+                others = [] if turn else [measure_append, measure_open_log]
+                for case in [*others, measure_uploads, measure_new_file]:
                     os.sync()
                     for name, seconds in case(site, arguments):
                         samples[build][name].append(seconds)

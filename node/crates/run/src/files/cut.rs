@@ -71,7 +71,7 @@ pub(super) fn take(cuts: &mut [Cut<'_>], transaction: &mut FileTransaction<'_>) 
     let accounts = &mut Accounts::new();
     for _ in 0..MAX_ATTEMPTS {
         for round in 0.. {
-            cuts.iter_mut().for_each(|cut| cut.watcher.poll(cut.root));
+            cuts.iter_mut().for_each(|cut| cut.watcher.poll_again(cut.root));
             let changed: Option<usize> = cuts.iter().map(|cut| cut.watcher.changed_in_place()).sum();
             match changed {
                 // One file was seen at some instant, at which the others had their state too.
@@ -89,7 +89,7 @@ pub(super) fn take(cuts: &mut [Cut<'_>], transaction: &mut FileTransaction<'_>) 
         if !is_overwritten {
             break;
         }
-        cuts.iter_mut().for_each(|cut| cut.watcher.poll(cut.root));
+        cuts.iter_mut().for_each(|cut| cut.watcher.poll_again(cut.root));
         if cuts.iter().map(|cut| cut.watcher.changed_in_place()).sum::<Option<usize>>() == Some(1) {
             break;
         }
@@ -98,17 +98,21 @@ pub(super) fn take(cuts: &mut [Cut<'_>], transaction: &mut FileTransaction<'_>) 
     Ok(())
 }
 
-/// One read isn't atomic, so that of an open file is repeated until it gives the same bytes again.
-fn read_small(file: &LocalFile, is_open: bool) -> std::io::Result<Vec<u8>> {
+/// One read isn't atomic, so that of an open file is repeated until it gives the same bytes again. If it never does, the
+/// file is left to be read like a larger one.
+fn read_small(file: &LocalFile, is_open: bool) -> std::io::Result<Option<Vec<u8>>> {
     let mut bytes = file.block(0)?;
-    for _ in 0..if is_open { MAX_ATTEMPTS } else { 0 } {
+    if !is_open {
+        return Ok(Some(bytes));
+    }
+    for _ in 0..MAX_ATTEMPTS {
         let again = file.block(0)?;
         if again == bytes {
-            break;
+            return Ok(Some(bytes));
         }
         bytes = again;
     }
-    Ok(bytes)
+    Ok(None)
 }
 
 impl<'a> Cut<'a> {
@@ -239,7 +243,7 @@ impl<'a> Cut<'a> {
                     let file_system = self.watcher.open.file_system;
                     open.is_write_protected = file_system.write_protect(&file.handle, now, progress)?;
                 }
-                bytes = Some(read_small(&file, is_open)?);
+                bytes = read_small(&file, is_open)?;
             }
             self.unread.insert(name.to_owned(), Unread { file, change, bytes, base });
         }

@@ -20,8 +20,6 @@ use std::time::{Duration, Instant};
 /// How long the app may take to replace its directory, and how often that is checked.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(2);
 const REPLACE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// With more files to probe, a flush does that on a thread that may block.
-const MAX_QUICK_PROBES: usize = 64;
 /// A file is reported if storing its changes has taken this share of such a period.
 const COST_PERIOD: Duration = Duration::from_secs(20);
 const MIN_COST_PERCENT: u8 = 10;
@@ -64,7 +62,7 @@ impl ActiveStore {
         }
         for (root, watcher) in roots.iter().zip(&mut self.watchers) {
             watcher.read_events(root);
-            if watcher.unprobed() > MAX_QUICK_PROBES || watcher.open.untrusted().next().is_some() {
+            if watcher.has_many_unprobed() || watcher.open.untrusted().next().is_some() {
                 return false;
             }
         }
@@ -110,10 +108,12 @@ impl ActiveStore {
         self.recover(roots, table)?;
         loop {
             self.follow_replacements(roots)?;
+            if !is_barrier {
+                self.watchers.iter_mut().for_each(Watcher::probe_open_files);
+            }
             self.position.is_confirmed &= self.is_idle(roots);
             if !is_barrier {
                 self.mark_unsettled();
-                self.watchers.iter_mut().for_each(Watcher::probe_open_files);
             }
             self.watchers.iter_mut().for_each(Watcher::read_untrusted);
             let stored = self.store(roots, table, progress, is_barrier);

@@ -34,6 +34,8 @@ const WATCHED: Event = STRUCTURAL
     .union(Event::IN_ATTRIB)
     .union(Event::IN_CLOSE_WRITE)
     .union(Event::from_bits_retain(nix::libc::IN_EXCL_UNLINK));
+/// More files are probed only at the beginning of a flush, on a thread that may block.
+const MAX_QUICK_PROBES: usize = 64;
 /// A read of a full queue returns at least this much: its buffer has 4096 bytes, and the longest event 272.
 const MIN_READ_BYTES: u64 = 4096 - 272;
 
@@ -149,15 +151,30 @@ impl Watcher {
         self.opened.extend(self.open.names().cloned());
     }
 
-    /// The number of files that the next [`Watcher::poll`] has to probe.
-    pub(super) fn unprobed(&self) -> usize {
-        self.opened.len()
+    /// Whether the next [`Watcher::poll`] may take long.
+    pub(super) fn has_many_unprobed(&self) -> bool {
+        self.opened.len() > MAX_QUICK_PROBES
     }
 
     /// Finds all earlier changes, except in the open files whose fingerprints aren't trusted.
     pub(super) fn poll(&mut self, root: &Root) {
         self.read_events(root);
-        let (opened, changed) = (std::mem::take(&mut self.opened), self.open.poll(root));
+        let opened = std::mem::take(&mut self.opened);
+        self.find_mapped_writes(root, opened);
+    }
+
+    /// The same, later in a flush. If many files were opened meanwhile, they are left to the next one: no write through them
+    /// precedes this flush, and a reader of a whole tree would keep it from ending.
+    pub(super) fn poll_again(&mut self, root: &Root) {
+        self.read_events(root);
+        let opened =
+            if self.has_many_unprobed() { BTreeSet::new() } else { std::mem::take(&mut self.opened) };
+        self.find_mapped_writes(root, opened);
+    }
+
+    /// Probes these files, and marks those that have changed without an event.
+    fn find_mapped_writes(&mut self, root: &Root, opened: BTreeSet<PathBuf>) {
+        let changed = self.open.poll(root);
         let mut probed = self.open.recent.expired();
         let shows_new_mappings = self.open.file_system == FileSystem::WriteProtecting;
         for name in opened {

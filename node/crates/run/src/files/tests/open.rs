@@ -1,12 +1,14 @@
 //! Files that stay open or mapped across flushes.
 
 use super::{BLOCK, HeldFile, Pair, bytes, hold_open};
+use crate::files::attributes::Accounts;
 use crate::files::content::Consistency;
 use crate::files::file_system::FileSystem;
 use crate::files::open::LARGE_FILE_BYTES;
 use crate::files::torn;
 use crate::files::transaction::FileTransaction;
 use crate::files::truncation::TruncationDetector;
+use crate::files::watcher::Watcher;
 use memmap2::MmapMut;
 use quire_raft::rng::{Rng, seed};
 use std::fs::{self, File};
@@ -507,4 +509,50 @@ fn a_scan_does_not_overflow_the_queue_of_events() {
     pair.store.rescan();
     pair.store.flush(&mut pair.active, &pair.table, &pair.progress, true).unwrap();
     assert!(pair.store.is_flushed(&pair.active, Instant::now()));
+}
+
+/// Regression: the last of three different reads was stored, without a report.
+#[test]
+fn a_small_file_that_changes_during_each_read_is_stored_in_one_state_or_reported() {
+    const SIZE: usize = 32 << 10;
+    let mut pair = Pair::new();
+    fs::write(pair.path("f"), [0; SIZE]).unwrap();
+    let mut writer = Writer::open(&pair.path("f"), false);
+    let write_generation = |generation: u64| {
+        for offset in [0, SIZE - 8] {
+            writer.write_mapped(offset, &generation.to_le_bytes());
+        }
+    };
+    while_writing(write_generation, || {
+        for _ in 0..20 {
+            pair.commit_keeps("f");
+            let stored = fs::read(pair.standby.path.join("f")).unwrap();
+            let [first, last] =
+                [stored.first_chunk(), stored.last_chunk()].map(|it| u64::from_le_bytes(*it.unwrap()));
+            assert!(first == last || first == last + 1 || pair.is_unverified("f"), "{first} and {last}");
+        }
+    });
+    assert!(pair.commit_keeps("f"));
+}
+
+/// Regression: each round of a flush probed all files that had been read since the previous one.
+#[test]
+fn many_files_that_are_opened_during_a_flush_are_left_to_the_next() {
+    let mut pair = Pair::new();
+    let names = Vec::from_iter((0..100).map(|number| number.to_string()));
+    names.iter().for_each(|name| fs::write(pair.path(name), "content").unwrap());
+    pair.flush();
+    let (root, mut accounts) = (&pair.active[0], Accounts::new());
+    let mut watcher = Watcher::new(root).unwrap();
+    watcher.take(root, &mut accounts, &pair.progress).unwrap();
+    watcher.settle(true);
+
+    let mut writer = Writer::open(&pair.path("99"), false);
+    writer.write_mapped(0, b"new");
+    names.iter().for_each(|name| drop(File::open(pair.path(name)).unwrap()));
+    watcher.poll_again(root);
+    assert!(watcher.is_idle() && watcher.has_many_unprobed());
+    watcher.poll(root);
+    let due = watcher.take(root, &mut accounts, &pair.progress).unwrap();
+    assert!(due.iter().any(|(name, _)| name == Path::new("99")), "{due:?}");
 }
