@@ -68,6 +68,10 @@ fn it_overwrites_a_file_only_with_force_and_a_working_app() {
     std::fs::write(dir.join("quire.toml"), "mine").unwrap();
     assert!(refused(&init("-- touch ran")).contains("--force") && !dir.join("ran").exists());
     assert!(refused(&init("--force -- false")).contains("the app has failed"));
+    // Regression: an app that couldn't bind its port got a file, as its former service had written the database.
+    rusqlite::Connection::open(dir.join("source.db")).unwrap().execute_batch("CREATE TABLE t(a)").unwrap();
+    std::fs::write(dir.join("fail"), "cp source.db app.db; exit 1").unwrap();
+    assert!(refused(&init("--force -- sh fail")).contains("the app has failed"));
     assert_eq!(text(), "mine");
     printed(&init("--force -- true"));
     assert!(text().contains("no SQLite database was seen"));

@@ -20,7 +20,7 @@ use crate::process::signals::{Signals, is_from_terminal};
 use crate::system::access::name_of;
 use crate::system::parent::PARENT_PID_VARIABLE;
 use crate::system::procfs;
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 use processes::ProcessSamples;
@@ -45,7 +45,12 @@ pub fn observe(command: &[String]) -> anyhow::Result<AppProposal> {
     let tree = TreeWatch::begin()?;
     let mut samples = ProcessSamples::default();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let failure = runtime.block_on(run(command, &mut samples))?;
+    // The files that have changed meanwhile may be those of another instance, which has the app's port.
+    if let Some(status) = runtime.block_on(run(command, &mut samples))? {
+        bail!(
+            "the app has failed ({status}), so no file was written. Correct its command, or stop its former service"
+        );
+    }
 
     let seen = WatchedApp {
         name: app_name(&directory),
@@ -56,14 +61,7 @@ pub fn observe(command: &[String]) -> anyhow::Result<AppProposal> {
         other_group: samples.other_group()?,
         unhooked_driver: samples.unhooked_driver.filter(|_| hooks::loads_hook(&program)),
         servers: samples.servers,
-        failure,
     };
-    if let Some(status) = failure {
-        ensure!(
-            !seen.files.databases.is_empty(),
-            "the app has failed ({status}), so no file was written. Correct its command"
-        );
-    }
     Ok(AppProposal::new(&seen))
 }
 

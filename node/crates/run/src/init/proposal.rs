@@ -7,7 +7,6 @@ use quire_node_util::escape::line;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::ExitStatus;
 
 /// The names of directories, and the extensions of files, that belong to one machine.
 const LOCAL_DIRECTORIES: [&str; 4] = ["log", "logs", "cache", ".cache"];
@@ -29,7 +28,6 @@ pub(super) struct WatchedApp {
     pub other_group: Option<String>,
     pub unhooked_driver: Option<String>,
     pub servers: BTreeSet<SocketAddr>,
-    pub failure: Option<ExitStatus>,
 }
 
 /// The proposed file.
@@ -190,9 +188,6 @@ impl AppProposal {
         }
         if seen.files.is_truncated {
             warnings.push("this directory has too many files to search them all".into());
-        }
-        if let Some(status) = seen.failure {
-            warnings.push(format!("the app failed ({status})"));
         }
         for warning in &self.warnings {
             self.text += &format!("\n# Warning: {}.\n", line(warning));
