@@ -212,9 +212,8 @@ fn refusal(key: &str) -> Option<&'static str> {
         }
         "chdir" => "the app runs in the file's directory; move the file, or give --chdir",
         "with" => "add a table [workers.NAME] or [jobs.NAME] to the file of that app",
-        "file" | "print" | "eject" | "no_leader" | "archive_takeover" => {
-            "this is for one command; give it as a flag"
-        }
+        "file" => "a file can't name another one; the key for the app's directories is files",
+        "print" | "eject" | "no_leader" | "archive_takeover" => "this is for one command; give it as a flag",
         _ => return None,
     })
 }

@@ -61,9 +61,14 @@ fn check_separate_workers(plan: &ServicePlan, mistakes: &mut Mistakes) -> anyhow
         if is_managed || workers.is_empty() {
             continue;
         }
-        let remedy = format!(
+        let mut remedy = format!(
             "run `quire service remove {name}`, and after the last machine `quire app remove {name}`"
         );
+        let variables = variables_file(name);
+        if exists(Path::new(&variables))? {
+            remedy +=
+                &format!(". Also rename {variables} to {}", variables_file(&format!("{}.WORKER", plan.app)));
+        }
         match workers
             .iter()
             .find(|worker| syntax::app_command(&worker.units[0].1) == syntax::app_command(&unit.text))
