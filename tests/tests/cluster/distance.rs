@@ -41,16 +41,16 @@ fn read(fixture: &Fixture, node: u64, level: &str) -> f64 {
     began.elapsed().as_secs_f64()
 }
 
+fn sent_bytes(fixture: &Fixture, node: u64) -> f64 {
+    let vars = http::get(&fixture.test.node(node).http, "/debug/vars?key=quire_raft_sent_bytes_total").json();
+    vars["quire_raft_sent_bytes_total"].as_f64().unwrap()
+}
+
 /// Inserts rows of 100 bytes on the leader until it sends each follower at most `limit` bytes per row. Idle traffic is
 /// subtracted: a new connection probes the path MTU for several seconds.
 fn await_bytes_for_a_row(fixture: &Fixture, leader: u64, app: &mut App, limit: f64) {
     const COMMITS: u32 = 8;
-    let address = &fixture.test.node(leader).http;
-    let sent = || {
-        let response = http::request(address, "GET", "/debug/vars?key=quire_raft_sent_bytes_total", &[], b"");
-        let vars: Value = serde_json::from_str(&response.unwrap().body).unwrap();
-        vars["quire_raft_sent_bytes_total"].as_f64().unwrap()
-    };
+    let sent = || sent_bytes(fixture, leader);
     app.rows("CREATE TABLE wire(id INTEGER PRIMARY KEY, body)").unwrap();
     let measure = |work: &mut dyn FnMut()| {
         let (before, began) = (sent(), Instant::now());
@@ -111,8 +111,30 @@ fn near_members_get_only_what_has_changed_in_a_page() {
         return;
     }
     let fixture = Fixture::start(&[]);
-    let mut app = fixture.app(fixture.leader());
-    await_bytes_for_a_row(&fixture, fixture.leader(), &mut app, 1000.0);
+    let (leader, commits) = (fixture.leader(), 100);
+    let mut app = fixture.app(leader);
+    // 600 pages exceed the window of the compression, which a busy machine may turn on.
+    app.rows(
+        "CREATE TABLE wire AS WITH RECURSIVE i(n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM i WHERE n < 599) \
+         SELECT 1000 AS version, randomblob(3900) AS body FROM i",
+    )
+    .unwrap();
+    let mut change_all = || {
+        let before = sent_bytes(&fixture, leader);
+        for part in 0..commits {
+            app.rows(&format!("UPDATE wire SET version = version + 1 WHERE rowid % {commits} = {part}"))
+                .unwrap();
+        }
+        (sent_bytes(&fixture, leader) - before) / f64::from(2 * 600)
+    };
+    // The first round fills the caches. Other traffic, such as probes of the MTU, only adds bytes.
+    change_all();
+    retry(|| {
+        let per_page = change_all();
+        ensure!(per_page < 1000.0, "{per_page:.0} bytes to each follower for a page");
+        Ok(())
+    })
+    .unwrap();
     app.quit();
 }
 
