@@ -213,6 +213,11 @@ impl RunConfig {
         Ok(())
     }
 
+    /// The address at which another instance of the app would be noticed. It would have all others, too.
+    pub(crate) fn guarded_address(&self) -> Option<&str> {
+        self.app_addr.as_deref().or(self.forward.first().map(|route| route.app.as_str()))
+    }
+
     /// The app's name, if a flag gives it.
     pub fn given_name(&self) -> Option<&str> {
         self.app_name.as_deref().or(self.single.as_deref().filter(|name| !name.is_empty()))

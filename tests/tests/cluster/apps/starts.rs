@@ -218,6 +218,38 @@ fn a_leftover_server_passes_no_start_and_gets_no_request() {
     assert_eq!(taken.trim(), "0");
 }
 
+/// Regression: a server had closed its socket to finish a slow request, and its former service took the port and the writes.
+#[test]
+fn a_server_that_takes_the_port_of_a_running_app_gets_no_request() {
+    const APP: &str = "
+import os, socket, sys, time
+listener = socket.create_server((sys.argv[1], 8001))
+while not os.path.exists('close'): time.sleep(0.05)
+listener.close()
+time.sleep(600)
+";
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::new(1);
+    let (listen, ip) = (site.listen(1), site.ip.to_string());
+    let address = format!("{ip}:8001");
+    site.start(
+        1,
+        &["--single=web", "--listen", &listen, "--app-addr", &address],
+        &["/usr/bin/python3", "-c", APP, &ip],
+    );
+    site.wait("the first pass", || site.test.node(1).dir.join("db/.web.passed").exists());
+    fs::write(site.file(1, "close"), "").unwrap();
+    let rival = retry(|| Ok(std::net::TcpListener::bind(&address)?)).unwrap();
+    let mut client = http::connect(&listen, scaled_timeout()).unwrap();
+    http::send(&mut client, "POST", "/", &[], b"").unwrap();
+    let mut line = String::new();
+    BufReader::new(rival.accept().unwrap().0).read_line(&mut line).unwrap();
+    assert_eq!(line, "");
+    site.expect("degraded", "listens at the app's address", json!({}));
+}
+
 /// Regression: the standby was ready, and the status healthy.
 #[test]
 fn a_standby_with_a_leftover_server_is_not_ready_until_that_stops() {
@@ -262,7 +294,7 @@ fn a_move_into_a_release_whose_script_has_crlf_is_refused() {
     let deploy = |site: &Site, node, release: &str, newline: &str| {
         let script = site.file(node, release).join("start");
         fs::create_dir(site.file(node, release)).unwrap();
-        fs::write(&script, ["#!/bin/sh", "exec sleep 600", ""].join(newline)).unwrap();
+        fs::write(&script, ["#!/usr/bin/env sh", "exec sleep 600", ""].join(newline)).unwrap();
         fs::set_permissions(script, PermissionsExt::from_mode(0o755)).unwrap();
         site.switch(node, release, &[]);
     };
@@ -274,7 +306,7 @@ fn a_move_into_a_release_whose_script_has_crlf_is_refused() {
     }
     site.expect("ok", "", json!({ "ready": ["2"] }));
     deploy(&site, 2, "v2", "\r\n");
-    site.expect_hint("its interpreter", true);
+    site.expect_hint("with LF line endings", true);
     assert!(quire_fails(&site.app_command(&["move", "web"])).contains("can't move"));
 }
 

@@ -156,5 +156,8 @@ fn a_file_is_refused_if_its_user_cannot_write_the_files() {
         .current_dir(&dir)
         .uid(65534)
         .gid(65534);
-    assert!(refused(&command.output().unwrap()).contains("may not create files in media"));
+    assert!(
+        refused(&command.output().unwrap())
+            .contains("may not create files there. Run as root: chown -R nobody: /")
+    );
 }

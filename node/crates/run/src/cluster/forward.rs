@@ -16,6 +16,7 @@ mod relay;
 mod reply;
 mod socket;
 
+use super::listener::ListenerGuard;
 use super::report::SummaryReceiver;
 use crate::config::{ClientAddress, ProxyRoute};
 use crate::faults::{self, STALL_TIME};
@@ -73,6 +74,8 @@ pub(crate) struct ProxyConfig {
     pub hold_time: Duration,
     /// The limit on open files.
     pub descriptors: usize,
+    /// One of the app's addresses, and the check of each connection to it.
+    pub guard: Option<(String, Arc<ListenerGuard>)>,
 }
 
 /// Listens for connections to the app.
@@ -439,6 +442,16 @@ impl Target {
         self.wait_location(|now| now != last && *now != AppLocation::Nowhere).await
     }
 
+    async fn dial_app(&self, app: &str) -> io::Result<TcpStream> {
+        let stream = dial(app).await?;
+        if let Some((_, guard)) = self.config.guard.as_ref().filter(|(address, _)| address == app)
+            && !guard.admits(stream.peer_addr()?)
+        {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+        Ok(stream)
+    }
+
     /// Connects to the app, or to the active `quire run` once that has reached the app. Retries until it succeeds, or
     /// either proxy is at a limit.
     async fn connect(
@@ -454,7 +467,7 @@ impl Target {
                 match &location {
                     AppLocation::Here => {
                         let delivered = self.drain.delivered.subscribe();
-                        io::Result::Ok((dial(app).await?, NextHop::App(delivered)))
+                        io::Result::Ok((self.dial_app(app).await?, NextHop::App(delivered)))
                     }
                     AppLocation::There(address) if caller == Caller::Client => {
                         let _held = self.drain.held.subscribe();

@@ -9,6 +9,7 @@
 //! | `neighbors`, `strays` | the `--single` apps on the same machine, and files that are written on their standbys |
 //! | `claim`, `heartbeat` | the right to run a `--single` app, and when that ends |
 //! | `forward` | a proxy on every node that forwards to that app |
+//! | `listener` | keeps its connections from another program at the app's address |
 //! | `report`, `banner` | what this command and its node report to each other |
 
 pub(crate) mod banner;
@@ -18,6 +19,7 @@ pub(crate) mod forward;
 pub(crate) mod heartbeat;
 pub(crate) mod identity;
 pub(crate) mod links;
+pub(crate) mod listener;
 pub(crate) mod neighbors;
 pub(crate) mod node_process;
 pub(crate) mod report;

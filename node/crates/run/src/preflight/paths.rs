@@ -1,6 +1,7 @@
 //! Checks the paths of `--db`, `--dir` and `--files`. Neither they nor the node's directory need exist yet.
 
 use super::{Mistakes, refuse_or_warn};
+use crate::cluster::listener;
 use crate::config::RunConfig;
 use crate::databases::directory::directory_name;
 use crate::databases::paths::{AppPath, MAX_LINKS, follow, is_own_file, name_of};
@@ -36,9 +37,12 @@ pub(super) fn check(args: &RunConfig, data_dir: &Path, mistakes: &mut Mistakes) 
             .check(check_directory(root, data_dir).with_context(|| format!("--files {}", root.display())));
         // Its owner can change its mode.
         if root.metadata().is_ok_and(|found| found.is_dir() && found.uid() != geteuid().as_raw())
-            && let Err(why) = check_permission(root, Access::WRITE_OK, "create files in")
+            && is_denied(root, Access::WRITE_OK)
         {
-            refuse_or_warn(args, format!("--files {}: {why:#}", root.display()), mistakes);
+            // A standby can restore neither another owner nor another group.
+            let (real, user) = (quoted(&resolve(root).to_string_lossy()).to_string(), user_name());
+            let problem = format!("--files {}: {user} may not create files there", root.display());
+            refuse_or_warn(args, format!("{problem}. Run as root: chown -R {user}: {real}"), mistakes);
         }
         for earlier in &args.files[..position] {
             mistakes.check(check_separate(earlier, root));
@@ -67,7 +71,7 @@ pub(super) fn check_unused(args: &RunConfig, except: &[u32], mistakes: &mut Mist
     // Many servers have their database open only during a request.
     if imports && let Some(Some(rival)) = mistakes.check(find_rival(args)) {
         let unless = "If it is a web server in front of the app, give --health a page that needs the app";
-        refuse_or_warn(args, format!("{rival}. {}. {unless}", address::REMEDY), mistakes);
+        refuse_or_warn(args, format!("{rival}. {}. {unless}", listener::REMEDY), mistakes);
     }
 }
 

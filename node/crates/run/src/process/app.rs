@@ -13,6 +13,7 @@ use crate::cluster::forward::drain::ProxyDrain;
 use crate::cluster::forward::{AppLocation, Forwarder, MOVE_TIMEOUT, ProxyConfig};
 use crate::cluster::heartbeat::Heartbeats;
 use crate::cluster::links::AppLinks;
+use crate::cluster::listener::{self, ListenerGuard};
 use crate::cluster::neighbors::{self, NearbyStandbys};
 use crate::cluster::node_process::NodeProcess;
 use crate::cluster::report::{Reporting, SummaryReceiver};
@@ -60,6 +61,7 @@ pub(super) struct App<'a> {
     pub files: Option<Arc<Files>>,
     pub location: watch::Sender<AppLocation>,
     pub proxy: Arc<ProxyDrain>,
+    pub guard: Arc<ListenerGuard>,
     /// Where other nodes reach the app through this one.
     address: String,
     links: Arc<AppLinks>,
@@ -102,6 +104,7 @@ pub(crate) async fn run(
             files,
             location: watch::Sender::new(AppLocation::Nowhere),
             proxy: Arc::default(),
+            guard: Arc::default(),
             address: String::new(),
             links,
             waiter,
@@ -162,6 +165,7 @@ impl App<'_> {
             trusted: args.trusted_proxy.clone().into(),
             hold_time: self.hold_time(),
             descriptors: raise_open_file_limit() as usize,
+            guard: args.guarded_address().map(|address| (address.to_owned(), self.guard.clone())),
         };
         let forwarder =
             Forwarder::bind(config, self.location.subscribe(), self.summaries.clone(), self.files.clone())
@@ -223,7 +227,7 @@ impl App<'_> {
         response.is_some_and(|response| response.listens_itself)
     }
 
-    /// Before a start: whether it gets requests only once it listens at its address.
+    /// Before a start: whether only the app's own processes may get its requests.
     pub(super) async fn must_listen_itself(&self) -> bool {
         // The app may have got a web server in front of it since.
         self.has_listened_itself()
@@ -241,7 +245,7 @@ impl App<'_> {
             let listeners = if matters { address::listeners(self.args).await } else { Vec::new() };
             if listeners != known {
                 let rival = address::find_rival(self.args, &listeners).await;
-                _fault = rival.map(|it| faults::raise(FaultCause::StartImpossible, &it, address::REMEDY));
+                _fault = rival.map(|it| faults::raise(FaultCause::StartImpossible, &it, listener::REMEDY));
                 known = listeners;
             }
         }

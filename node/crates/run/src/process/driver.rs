@@ -1,7 +1,7 @@
 //! Connects [`AppMachine`] to the world: turns signals, exits, the claim's states and the node's summaries into its
 //! events, and performs its effects. The machine decides; this module keeps the timers, the messages and the report.
 
-use super::address::{self, AddressOwner};
+use super::address;
 use super::app::App;
 use super::child::{RunningApp, if_some};
 use super::probe::{self, HealthError};
@@ -10,6 +10,7 @@ use super::signals::{Signals, as_stop_signal};
 use super::state::exit_code;
 use crate::cluster::claim::ClaimRequest;
 use crate::cluster::forward::AppLocation;
+use crate::cluster::listener::{self, AddressOwner};
 use crate::cluster::neighbors;
 use crate::cluster::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF, NodeProcess};
 use crate::faults::{self, RaisedFault};
@@ -55,7 +56,7 @@ enum TaskResult {
     Deactivated(Result<(), String>),
     /// With the result of [`App::must_listen_itself`].
     Prepared(anyhow::Result<Option<FlushServer>>, bool),
-    /// The status is `None` without `--health`. During a start, this also says who has responded.
+    /// The status is `None` without `--health`. Then who listens, where that matters.
     Probed(Result<Option<u16>, HealthError>, Option<AddressOwner>),
     Flushed(anyhow::Result<()>),
     Waited,
@@ -77,9 +78,9 @@ struct Start<'a> {
     has_succeeded: bool,
     /// The hint that it hasn't.
     unproven: Option<RaisedFault>,
-    /// Whether it has yet to listen at its address, so that whatever responds there isn't the app.
+    /// Whether it has yet to listen at its address, whatever has responded there.
     must_listen: bool,
-    /// Whether it does, if anything listens there.
+    /// Whether it listens there itself, if that is known.
     listens_itself: Option<bool>,
     /// The hint that another program gets its requests.
     other_listener: Option<RaisedFault>,
@@ -219,7 +220,7 @@ impl<'a> Driver<'a> {
     /// Whether requests wait for the first passed probe.
     fn holds_requests(&self) -> bool {
         // Whatever responds before the spawn isn't this app.
-        if self.start.process.is_none() || self.start.must_listen {
+        if self.start.process.is_none() {
             return true;
         }
         if self.app.args.health.is_none() || self.start.responds {
@@ -389,8 +390,10 @@ impl<'a> Driver<'a> {
     }
 
     fn probe(&mut self, delay: Duration) {
-        let args = self.app.args;
-        let checks_owner = args.single.is_some() && self.machine.phase() == AppPhase::Starting;
+        let (args, guard) = (self.app.args, &self.app.guard);
+        let is_starting = self.machine.phase() == AppPhase::Starting;
+        let checks_owner =
+            args.single.is_some() && args.guarded_address().is_some() && (is_starting || guard.is_strict());
         self.set_task(async move {
             sleep(delay).await;
             let result = match args.app_addr.as_ref().zip(args.health.as_ref()) {
@@ -398,7 +401,8 @@ impl<'a> Driver<'a> {
                 None => Ok(None),
             };
             let is_closed = matches!(result, Err(HealthError::Connect(_)));
-            let owner = if checks_owner && !is_closed { Some(address::owner(args).await) } else { None };
+            let owner =
+                if checks_owner && !is_closed { Some(address::owner(args, guard).await) } else { None };
             TaskResult::Probed(result, owner)
         });
     }
@@ -575,7 +579,7 @@ impl<'a> Driver<'a> {
                 true
             }
             TaskResult::Prepared(Ok(server), must_listen) => {
-                self.start.must_listen = must_listen;
+                self.app.guard.reset(must_listen);
                 self.start.flush_server = server.or(self.start.flush_server.take());
                 true
             }
@@ -625,10 +629,10 @@ impl<'a> Driver<'a> {
     /// Fails if another program has taken the place of an app that listens itself.
     fn check_owner(&mut self, owner: AddressOwner) -> Result<(), HealthError> {
         let start = &mut self.start;
-        start.other_listener = None;
+        (start.other_listener, start.must_listen) = (None, false);
         match owner {
-            AddressOwner::Other(what) if start.must_listen => {
-                return Err(HealthError::AddressTaken(format!("{what}. {}", address::REMEDY)));
+            AddressOwner::Other(what) if self.app.guard.is_strict() => {
+                return Err(HealthError::AddressTaken(format!("{what}. {}", listener::REMEDY)));
             }
             AddressOwner::Other(what) => {
                 let remedy = "Unless that forwards requests to the app, stop and disable it";
@@ -636,14 +640,9 @@ impl<'a> Driver<'a> {
                     Some(faults::raise_at(Severity::Ok, FaultCause::AppNotListening, &what, remedy));
                 start.listens_itself = Some(false);
             }
-            AddressOwner::App => (start.must_listen, start.listens_itself) = (false, Some(true)),
-            AddressOwner::Unknown => (start.must_listen, start.listens_itself) = (false, Some(false)),
-            // What accepts connections without a socket here is in another network namespace.
-            AddressOwner::Nobody => {
-                let accepts = self.app.args.health.is_some()
-                    || start.process.as_ref().is_some_and(RunningApp::has_listened);
-                start.must_listen &= !accepts;
-            }
+            AddressOwner::App => start.listens_itself = Some(true),
+            AddressOwner::Nobody => start.must_listen = self.app.guard.is_strict(),
+            AddressOwner::Unknown => {}
         }
         Ok(())
     }
@@ -673,10 +672,7 @@ impl<'a> Driver<'a> {
         self.update_report(|report| (report.health_error, report.start_error) = (None, None));
         let uptime = self.uptime();
         let has_listened = self.start.process.as_ref().is_some_and(RunningApp::has_listened);
-        if self.start.must_listen {
-            return self.probe(probe::CONNECT_INTERVAL);
-        }
-        if uptime < probe::SETTLE_TIME || !has_listened {
+        if uptime < probe::SETTLE_TIME || !has_listened || self.start.must_listen {
             self.start.probes = ProbeHistory::default();
             self.probe(probe::SETTLE_TIME.checked_sub(uptime).unwrap_or(PROBE_INTERVAL));
             return self.perform(Vec::new());
@@ -740,6 +736,7 @@ impl<'a> Driver<'a> {
         let Some(process) = self.start.process.take() else { return };
         (self.start.status, self.start.uptime) = (Some(status), process.began.elapsed());
         (self.start.unproven, self.start.other_listener) = (None, None);
+        self.app.guard.reset(self.app.guard.is_strict());
         self.exits += 1;
         self.update_report(|report| {
             (report.since, report.health_error, report.start_error) = (None, None, None);

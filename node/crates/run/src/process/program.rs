@@ -29,19 +29,30 @@ pub(crate) fn check(program: &OsStr) -> anyhow::Result<PathBuf> {
             "Change its mode or its owner"
         ));
     }
-    if let Some(interpreter) = interpreter(&path)
-        && !may_exist(Path::new(&interpreter))
-    {
+    let line = shebang(&path).unwrap_or_default();
+    let words = Vec::from_iter(line.split([' ', '\t']).filter(|word| !word.is_empty()));
+    let missing = match words[..] {
+        [env, name] if env.ends_with("/env") && name.ends_with('\r') => Some(name),
+        [interpreter, ..] if !may_exist(Path::new(interpreter)) => Some(interpreter),
+        _ => None,
+    };
+    if let Some(interpreter) = missing {
         let problem = format!("{shown}: its interpreter {interpreter:?} is missing");
-        bail!(mistake(problem, "Install that, or correct the first line"));
+        let has_crlf = interpreter.ends_with('\r');
+        let remedy = if has_crlf {
+            "Save the script with LF line endings"
+        } else {
+            "Install that, or correct the first line"
+        };
+        bail!(mistake(problem, remedy));
     }
     Ok(path)
 }
 
-/// The program that a script's first line names.
-fn interpreter(script: &Path) -> Option<String> {
+/// What follows `#!` in a script's first line.
+fn shebang(script: &Path) -> Option<String> {
     let mut head = Vec::new();
     File::open(script).ok()?.take(SHEBANG_BYTES).read_to_end(&mut head).ok()?;
     let line = head.strip_prefix(b"#!")?.split(|byte| *byte == b'\n').next()?;
-    str::from_utf8(line).ok()?.split([' ', '\t']).find(|word| !word.is_empty()).map(String::from)
+    String::from_utf8(line.to_vec()).ok()
 }

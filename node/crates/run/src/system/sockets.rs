@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::Path;
 
 /// The state of a listening socket in `/proc/net/tcp`.
 const LISTEN: &str = "0A";
@@ -14,7 +15,7 @@ const TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TcpSocket {
-    local: SocketAddr,
+    pub local: SocketAddr,
     /// `None` for a listener.
     remote: Option<SocketAddr>,
     /// The user that has created it.
@@ -98,7 +99,7 @@ impl SocketTable {
 }
 
 /// Only this machine's addresses can be bound.
-fn is_local(address: SocketAddr) -> bool {
+pub(crate) fn is_local(address: SocketAddr) -> bool {
     UdpSocket::bind((address.ip(), 0)).is_ok()
 }
 
@@ -109,11 +110,14 @@ pub(crate) fn accepts(bound: SocketAddr, address: SocketAddr) -> bool {
 
 /// The inodes of the sockets that these processes have open.
 pub(crate) fn inodes(processes: &[u32]) -> BTreeSet<u64> {
-    let inode = |descriptor| {
-        let target = std::fs::read_link(descriptor).ok()?;
-        target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
-    };
-    processes.iter().flat_map(|pid| procfs::descriptors(*pid)).filter_map(inode).collect()
+    let descriptors = processes.iter().flat_map(|pid| procfs::descriptors(*pid));
+    descriptors.filter_map(|descriptor| inode_of(&descriptor)).collect()
+}
+
+/// The inode of the socket that a link in `/proc/PID/fd` stands for.
+pub(crate) fn inode_of(descriptor: &Path) -> Option<u64> {
+    let target = std::fs::read_link(descriptor).ok()?;
+    target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
 }
 
 fn parse_socket(line: &str) -> Option<TcpSocket> {
