@@ -180,7 +180,8 @@ fn main() -> std::io::Result<()> {
     let abridged = [&[2, 3, 0, 0, 0][..], &[0; 32], b"\x01\x03\0\0\0abc"].concat();
     write("raft_wire", "abridged", &[vec![10], framed(&abridged)].concat())?;
     // A page of 512 bytes with one changed word, as in `raft/src/net/delta.rs`.
-    let delta = b"\0\0\0\0\x09\0\0\0\0\0\0\0\0\x02\0\0\x01\0\0\0\x04\0\0\0head\x05\0\0\0\x01\0\x01\0\x01\0one word";
+    let delta =
+        b"\0\0\0\0\x09\0\0\0\0\0\0\0\0\x02\0\0\x01\0\0\0\x04\0\0\0head\x05\0\0\0\x01\0\x01\0\x01\0one word";
     write("page_delta", "two-deltas", &framed(delta).repeat(2))?;
     let with_delta = [&[4, 4, 2, 0, 0, 2][..], &framed(delta)].concat();
     write("raft_wire", "delta", &[vec![10], framed(&with_delta)].concat())?;
