@@ -11,7 +11,7 @@ MARKER = "QUIRE_MEASURE_NAMESPACE"
 
 
 def isolate() -> None:
-    """Starts the script again in a new namespace. Loopback gets Ethernet's MTU there, as its own hides the packets' cost."""
+    """Starts the script again in a new namespace. Loopback gets Ethernet's MTU there, as its own hides costs."""
     if MARKER not in os.environ:
         os.execvpe("unshare", ["unshare", "--net", sys.executable, *sys.argv], os.environ | {MARKER: "1"})
     subprocess.run(["ip", "link", "set", "lo", "up", "mtu", "1500"], check=True)

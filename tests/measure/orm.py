@@ -2,8 +2,8 @@
 
     /usr/bin/python3 tests/measure/orm.py OLD/quire NEW/quire
 
-Their clusters of three nodes take turns, on an MTU of 1500. Prints each case's rates, their ratio, and the bytes that the
-leader sends for a commit, to both followers together. Needs root, iproute2, gcc and libsqlite3-dev.
+Their clusters of three nodes take turns, on an MTU of 1500. Prints each case's rates, their ratio, and the bytes that
+the leader sends for a commit, to both followers together. Needs root, iproute2, gcc and libsqlite3-dev.
 """
 
 from __future__ import annotations
@@ -56,7 +56,9 @@ def main() -> None:
     network.isolate()
     with tempfile.TemporaryDirectory() as root, contextlib.ExitStack() as stack:
         program = str(supervised.build(pathlib.Path(root)))
-        builds = [compare.Build(stack, quire, f"127.83.9.{n}", program) for n, quire in enumerate(arguments.programs, 1)]
+        builds = [
+            compare.Build(stack, quire, f"127.83.9.{n}", program) for n, quire in enumerate(arguments.programs, 1)
+        ]
         for build in builds:
             build.apps(1, "off", "fill", arguments.megabytes * 1_000_000 // ROW_BYTES)()
         os.sync()

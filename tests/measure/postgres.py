@@ -3,8 +3,8 @@
     /usr/bin/python3 tests/measure/postgres.py target/release/quire
 
 Starts a primary and two standbys, of which one must acknowledge each commit. `quire bench` takes turns with them.
-Prints the table of docs/reference/performance.md. Needs root, for a network with an MTU of 1500, and PostgreSQL's programs,
-which it runs as the user postgres.
+Prints the table of docs/reference/performance.md. Needs root, for a network with an MTU of 1500, and PostgreSQL's
+programs, which it runs as the user postgres.
 """
 
 from __future__ import annotations
