@@ -174,8 +174,12 @@ pub(crate) fn config(id: NodeId, dir: &Path, addr: SocketAddr) -> RaftConfig {
     c
 }
 
+/// Each call has its own loopback address. Otherwise another test could be given the port of a node that is stopped.
 pub(crate) fn any_port() -> SocketAddr {
-    "127.0.0.1:0".parse().unwrap()
+    static CALLS: AtomicU64 = AtomicU64::new(0);
+    let call = CALLS.fetch_add(1, Ordering::Relaxed);
+    let process = 1 + std::process::id() % 250;
+    SocketAddr::from(([127, process as u8, (call / 250) as u8, 1 + (call % 250) as u8], 0))
 }
 
 pub(crate) async fn start_with(config: RaftConfig, machine: Arc<Machine>) -> Result<Node, StartError> {
