@@ -80,7 +80,7 @@ fn a_lone_node_reports_its_stalled_disk() {
     let (test, disk) = start(1, 1);
     disk.hang(true).unwrap();
     let write = || post(&test.node(1).http, "/db/execute?timeout=1s", INSERT).body;
-    test.wait("an error with the cause", || write().contains("the disk of node 1 is stalled"));
+    test.wait("an error with the cause", || write().contains("is stalled: a write to"));
     wait_recovered(&test, 1, &disk);
 }
 
