@@ -12,7 +12,7 @@ use super::blocks;
 use super::chunks::FileExtent;
 use super::file_system::FileSystem;
 use super::index::Indexed;
-use super::open::{LARGE_FILE_BYTES, OpenFileState};
+use super::open::{LARGE_FILE_BYTES, OpenFileState, SMALL_FILE_BYTES};
 use super::root::{LocalFile, Root};
 use super::transaction::FileTransaction;
 use super::truncation::TruncationDetector;
@@ -157,7 +157,9 @@ impl Unread {
         let may_have_changed = has_changed || open.as_ref().is_some_and(|open| !open.is_write_protected);
         // A new file has nothing to be compared with.
         let is_new = old.is_empty();
-        let may_be_mixed = first.is_truncated
+        // A small file is left to this function only if it has changed during each read.
+        let may_be_mixed = before.size <= SMALL_FILE_BYTES
+            || first.is_truncated
             || may_have_changed && (is_overwritten || is_new)
             || has_changed && after.size <= before.size;
         let is_repeated = self.bytes.is_none() && may_be_mixed;
