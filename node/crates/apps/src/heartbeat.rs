@@ -99,8 +99,8 @@ pub struct HeartbeatResponse {
     pub is_recorded: bool,
     /// For a primary that prepares a start: how that has come about. Nodes up to 0.5.0 don't say.
     pub origin: Option<StartOrigin>,
-    /// For the primary: see [`AppRecord::listens_itself`](crate::record::AppRecord::listens_itself).
-    pub listens_itself: bool,
+    /// For the primary: see [`AppRecord::listeners`](crate::record::AppRecord::listeners).
+    pub listeners: Option<crate::record::OwnListeners>,
     /// Why the flush has failed.
     pub flush_error: Option<String>,
 }

@@ -37,9 +37,18 @@ pub struct AppRecord {
     /// What a `--single` app consists of, once it has started. A leader of 0.4.0 drops this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data: Option<AppData>,
-    /// [`RunReport::listens_itself`] of the last start that has passed. A leader up to 0.5.0 drops this key.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub listens_itself: bool,
+    /// Those of the last start that has passed. A leader up to 0.5.0 drops this key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub listeners: Option<OwnListeners>,
+}
+
+/// Where the app's own processes listen, rather than a web server or a port forwarder in front of them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnListeners {
+    /// The command that does so: see [`RunReport::arguments`].
+    pub arguments: String,
+    /// For `--app-addr`, and then for each target of `--forward`. The addresses themselves may differ between machines.
+    pub is_own: Vec<bool>,
 }
 
 /// The commands that one node has under an app's name. There may be several, as names derive from databases.
@@ -128,7 +137,7 @@ impl AppRecord {
             ..AppDeclaration::default()
         };
         let data = self.data.as_ref().map(|it| AppData { paths: it.paths.clone(), ..AppData::default() });
-        AppRecord { nodes: [(FORMER_NODES, former)].into(), last_move: None, data, ..*self }
+        AppRecord { nodes: [(FORMER_NODES, former)].into(), last_move: None, data, ..self.clone() }
     }
 
     /// The names of the app's databases of `--db`, and of its catalog of `--dir`.

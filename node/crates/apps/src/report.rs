@@ -92,8 +92,8 @@ pub struct RunReport {
     pub variables: Option<BTreeSet<String>>,
     /// Whether no start of the app is known to have passed on this machine.
     pub is_untried: bool,
-    /// Once the running app has passed its start: whether one of its own processes listens at its address.
-    pub listens_itself: Option<bool>,
+    /// Once the running app has passed its start: where its own processes listen.
+    pub listeners: Option<crate::record::OwnListeners>,
     /// How many starts have failed under this command.
     pub failures: u64,
     /// The last claim whose app has ended. A node that was restarted can release it only by this number.

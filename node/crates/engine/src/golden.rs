@@ -541,16 +541,17 @@ fn golden_paths_of_an_app() {
 #[test]
 fn golden_app_that_listens_itself() {
     use crate::cluster::AppRequest;
-    use quire_node_apps::record::AppRecord;
+    use quire_node_apps::record::{AppRecord, OwnListeners};
+    let listeners = OwnListeners { arguments: "0123456789abcdef".into(), is_own: vec![true, false] };
     let request =
-        PeerRequest::App { node_id: 2, app: "shop".into(), request: AppRequest::ListensItself(true) };
+        PeerRequest::App { node_id: 2, app: "shop".into(), request: AppRequest::Listens(listeners.clone()) };
     let kept = golden("peers-8-listens.json", &serde_json::to_vec(&request).unwrap());
     assert_eq!(
         format!("{:?}", serde_json::from_slice::<PeerRequest>(&kept).unwrap()),
         format!("{request:?}")
     );
 
-    let record = AppRecord { listens_itself: true, ..AppRecord::default() };
+    let record = AppRecord { listeners: Some(listeners), ..AppRecord::default() };
     let kept = golden("app-record-3.json", &serde_json::to_vec(&record).unwrap());
     assert_eq!(serde_json::from_slice::<AppRecord>(&kept).unwrap(), record);
 }

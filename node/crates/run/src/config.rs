@@ -213,9 +213,10 @@ impl RunConfig {
         Ok(())
     }
 
-    /// The address at which another instance of the app would be noticed. It would have all others, too.
-    pub(crate) fn guarded_address(&self) -> Option<&str> {
-        self.app_addr.as_deref().or(self.forward.first().map(|route| route.app.as_str()))
+    /// Where the app gets its requests: `--app-addr`, and then the targets of `--forward`.
+    pub(crate) fn app_addresses(&self) -> Vec<&str> {
+        let targets = self.forward.iter().map(|route| route.app.as_str());
+        self.app_addr.as_deref().into_iter().chain(targets).collect()
     }
 
     /// The app's name, if a flag gives it.

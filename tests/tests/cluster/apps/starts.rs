@@ -174,26 +174,45 @@ struct Leftover {
     site: Site,
     process: Option<KillOnDrop>,
     dir: tempfile::TempDir,
+    /// The flags of each node, in which `{ip}` and `{node}` are replaced.
+    flags: &'static str,
 }
 
+const BEHIND_LISTEN: &str = "--listen {ip}:900{node} --app-addr {ip}:800{node}";
+/// An app that neither listens nor exits.
+const DEAF: &str = "exec sleep 600";
+
 impl Leftover {
-    fn start() -> Leftover {
-        let mut site = Site::new(2);
-        site.start_web(1, &[]);
-        site.expect("ok", "", json!({ "state": "running" }));
-        let (address, dir) = (format!("{}:8002", site.ip), tempfile::tempdir().unwrap());
+    fn start(flags: &'static str) -> Leftover {
+        let (site, dir) = (Site::new(2), tempfile::tempdir().unwrap());
+        let mut this = Leftover { site, process: None, dir, flags };
+        this.start_node(1, "", &this.web_app(1));
+        this.site.wait("the first pass", || this.site.test.node(1).dir.join("db/.web.passed").exists());
+        let address = format!("{}:8002", this.site.ip);
         let mut command = Command::new("/usr/bin/python3");
-        command.arg(ProgramGroup("apps").source("python/web.py")).args(["2", &address]).current_dir(&dir);
-        let process = Some(KillOnDrop(command.spawn().unwrap()));
-        site.wait("the leftover", || TcpStream::connect(&address).is_ok());
-        Leftover { site, process, dir }
+        command.arg(ProgramGroup("apps").source("python/web.py")).args(["2", &address]);
+        this.process = Some(KillOnDrop(command.current_dir(&this.dir).spawn().unwrap()));
+        this.site.wait("the leftover", || TcpStream::connect(&address).is_ok());
+        this
     }
 
-    /// Starts a standby whose app neither listens nor exits.
-    fn start_standby(&mut self, flags: &str) {
-        let (listen, ip) = (self.site.listen(2), self.site.ip);
-        let flags = format!("--single=web --db app.db --listen {listen} --app-addr {ip}:8002 {flags}");
-        self.site.start(2, &Vec::from_iter(flags.split(' ')), &["sh", "-c", "sleep 600"]);
+    /// A script that serves at the node's address, and at port 700N.
+    fn web_app(&self, node: u64) -> String {
+        let (script, ip) = (ProgramGroup("apps").source("python/web.py"), self.site.ip);
+        let start = format!("/usr/bin/python3 {} {node}", script.display());
+        format!("{start} {ip}:700{node} &\nexec {start} {ip}:800{node}")
+    }
+
+    /// Each node has the same command, which runs its own script.
+    fn start_node(&mut self, node: u64, flags: &str, script: &str) {
+        fs::write(self.site.file(node, "start"), script).unwrap();
+        self.start_command(node, flags, &["sh", "start"]);
+    }
+
+    fn start_command(&mut self, node: u64, flags: &str, command: &[&str]) {
+        let flags = format!("--single=web --db app.db {} {flags}", self.flags);
+        let flags = flags.replace("{ip}", &self.site.ip.to_string()).replace("{node}", &node.to_string());
+        self.site.start(node, &Vec::from_iter(flags.split_whitespace()), command);
     }
 }
 
@@ -203,10 +222,10 @@ fn a_leftover_server_passes_no_start_and_gets_no_request() {
     if !have_app() {
         return;
     }
-    let mut leftover = Leftover::start();
+    let mut leftover = Leftover::start(BEHIND_LISTEN);
     // With a hook, the standby stays ready.
     for flags in ["--on-active true --health /", "--on-active true"] {
-        leftover.start_standby(flags);
+        leftover.start_node(2, flags, DEAF);
         leftover.site.expect("ok", "", json!({ "node": "1", "ready": ["2"] }));
         under_load(&mut leftover.site, |site| {
             let error = quire_fails(&site.app_command(&["move", "web"]));
@@ -250,14 +269,40 @@ time.sleep(600)
     site.expect("degraded", "listens at the app's address", json!({}));
 }
 
-/// Regression: the standby was ready, and the status healthy.
+/// Regression: with `SO_REUSEPORT`, a former service that started later took half of the writes under a healthy status.
+#[test]
+fn a_server_that_shares_the_port_of_a_running_app_is_a_fault() {
+    const SERVER: &str = "
+import socket, sys
+listener = socket.create_server((sys.argv[1], 8001), reuse_port=True)
+while True:
+    client, _ = listener.accept()
+    if client.recv(1000): client.sendall(b'HTTP/1.0 200 OK\\r\\n\\r\\n')
+    client.close()
+";
+    if !have_app() {
+        return;
+    }
+    let mut site = Site::new(1);
+    let (listen, ip) = (site.listen(1), site.ip.to_string());
+    let flags = ["--single=web", "--health", "/", "--listen", &listen, "--app-addr", &format!("{ip}:8001")];
+    site.start(1, &flags, &["/usr/bin/python3", "-c", SERVER, &ip]);
+    site.expect("ok", "", json!({ "state": "running" }));
+    let rival = KillOnDrop(Command::new("/usr/bin/python3").args(["-c", SERVER, &ip]).spawn().unwrap());
+    site.expect("degraded", "listens at the app's address", json!({}));
+    drop(rival);
+    site.expect("ok", "", json!({ "state": "running" }));
+}
+
+/// Regression: the standby was ready, and the status healthy. Later that was still so for the app's second address.
 #[test]
 fn a_standby_with_a_leftover_server_is_not_ready_until_that_stops() {
     if !have_app() {
         return;
     }
-    let mut leftover = Leftover::start();
-    leftover.site.start_web(2, &[]);
+    let flags = "--listen {ip}:900{node} --app-addr {ip}:700{node} --forward {ip}:910{node}={ip}:800{node}";
+    let mut leftover = Leftover::start(flags);
+    leftover.start_node(2, "", &leftover.web_app(2));
     leftover.site.expect(
         "degraded",
         "listens at the app's address",
@@ -268,23 +313,36 @@ fn a_standby_with_a_leftover_server_is_not_ready_until_that_stops() {
     quire_json(&leftover.site.app_command(&["move", "web"]));
 }
 
+/// Regression: this failed behind `--forward`.
 #[test]
 fn an_app_that_has_listened_itself_can_get_a_web_server_in_front() {
     if !have_app() {
         return;
     }
-    let mut leftover = Leftover::start();
-    // The copy stands for that server: it responds with 503 until the app has started.
-    let marker = leftover.dir.path().join("unavailable");
-    fs::write(&marker, "").unwrap();
-    let (listen, site) = (leftover.site.listen(2), &mut leftover.site);
-    let flags = format!("--single=web --db app.db --health / --listen {listen} --app-addr {}:8002", site.ip);
-    let app = ["sh", "-c", "rm -f \"$0\"; exec sleep 600", marker.to_str().unwrap()];
-    site.start(2, &Vec::from_iter(flags.split(' ')), &app);
-    site.expect("ok", "", json!({ "ready": ["2"] }));
-    quire_json(&site.app_command(&["move", "web"]));
-    assert!(site.responder().starts_with("2 "));
-    site.expect_hint("listens at the app's address", true);
+    for flags in [BEHIND_LISTEN, "--forward {ip}:900{node}={ip}:800{node}"] {
+        let mut leftover = Leftover::start(flags);
+        // The copy stands for that server: it responds with 503 until the app has started.
+        let marker = leftover.dir.path().join("unavailable");
+        fs::write(&marker, "").unwrap();
+        leftover.start_node(2, "", &format!("rm -f {}; {DEAF}", marker.display()));
+        leftover.site.expect("ok", "", json!({ "ready": ["2"] }));
+        quire_json(&leftover.site.app_command(&["move", "web"]));
+        assert!(leftover.site.responder().starts_with("2 "));
+        leftover.site.expect_hint("listens at the app's address", true);
+    }
+}
+
+/// Regression: an app couldn't move into a container. The copy stands for its port forwarder.
+#[test]
+fn another_command_need_not_listen_itself() {
+    if !have_app() {
+        return;
+    }
+    let mut leftover = Leftover::start(BEHIND_LISTEN);
+    leftover.start_command(2, "", &["sleep", "600"]);
+    leftover.site.expect("ok", "", json!({ "ready": ["2"] }));
+    quire_json(&leftover.site.app_command(&["move", "web"]));
+    assert!(leftover.site.responder().starts_with("2 "));
 }
 
 /// Regression: a new command refused such a script, but a running standby was ready.

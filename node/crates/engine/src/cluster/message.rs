@@ -8,7 +8,7 @@ use crate::node::names::Profile;
 use crate::node::time_series::Counters;
 use bytes::Bytes;
 use quire_node_apps::data::PathNames;
-use quire_node_apps::record::AppDeclaration;
+use quire_node_apps::record::{AppDeclaration, OwnListeners};
 use quire_node_apps::revert::RevertStep;
 use quire_node_apps::{NodeApps, Placement};
 use quire_node_core::leadership::Fitness;
@@ -241,8 +241,8 @@ pub enum AppRequest {
     Declare(Option<AppDeclaration>),
     /// Records that the sender, which has the claim, runs the app with these paths; returns the index to wait for.
     Started(PathNames),
-    /// Records whether the app listens at its address itself, on the sender, which has the claim; returns the index to wait for.
-    ListensItself(bool),
+    /// Records where the app listens itself on the sender, which has the claim; returns the index to wait for.
+    Listens(OwnListeners),
     /// Returns [`PeerResponse::Placement`].
     Locate {
         /// A claim of the sender to release first.
@@ -441,7 +441,7 @@ impl PeerRequest {
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
-            PeerRequest::App { request: AppRequest::ListensItself(_), .. } => 8,
+            PeerRequest::App { request: AppRequest::Listens(_), .. } => 8,
             PeerRequest::App { request: AppRequest::Revert(..), .. } => 7,
             PeerRequest::RepairArchive { .. } | PeerRequest::Witness { .. } => 7,
             // An earlier leader would store the setting without checking the members' versions.

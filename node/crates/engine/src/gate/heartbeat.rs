@@ -39,7 +39,7 @@ async fn serve_requests(node: &Arc<Node>, heartbeat: &AppHeartbeat, response: &m
     let app = &heartbeat.app;
     if let Some(primary) = &heartbeat.primary {
         let record = node.app_record(app).unwrap_or_default();
-        response.listens_itself = record.listens_itself;
+        response.listeners.clone_from(&record.listeners);
         // This node has applied the log up to the claim, and so any move that has led to it.
         if primary.phase == Some(AppPhase::Preparing) {
             response.origin =

@@ -74,8 +74,8 @@ pub(crate) struct ProxyConfig {
     pub hold_time: Duration,
     /// The limit on open files.
     pub descriptors: usize,
-    /// One of the app's addresses, and the check of each connection to it.
-    pub guard: Option<(String, Arc<ListenerGuard>)>,
+    /// These check each connection to the app.
+    pub guards: Arc<[ListenerGuard]>,
 }
 
 /// Listens for connections to the app.
@@ -444,7 +444,7 @@ impl Target {
 
     async fn dial_app(&self, app: &str) -> io::Result<TcpStream> {
         let stream = dial(app).await?;
-        if let Some((_, guard)) = self.config.guard.as_ref().filter(|(address, _)| address == app)
+        if let Some(guard) = self.config.guards.iter().find(|guard| guard.address == app)
             && !guard.admits(stream.peer_addr()?)
         {
             return Err(io::ErrorKind::ConnectionRefused.into());

@@ -1,8 +1,9 @@
-//! Keeps connections from another program at the app's address.
+//! Keeps connections from another program at one of the app's addresses.
 //!
 //! A server may close its socket long before it exits, and the app's former service may be waiting to bind it. So each
 //! connection is checked after it is made, and before it gets any bytes. That takes one `readlink`: a socket that one of the
-//! app's processes has had open all along is the one that has accepted the connection.
+//! app's processes has had open all along is the one that has accepted the connection. Only `SO_REUSEPORT` allows a second
+//! socket beside it, which the next search finds.
 
 use crate::faults::{self, RaisedFault};
 use crate::system::procfs;
@@ -13,10 +14,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
+use tokio::net::lookup_host;
 
 /// What to do about another program at the app's address.
 pub(crate) const REMEDY: &str = "Stop and disable that, as it may be the app's former service";
-/// How long a search of `/proc` that hasn't found the app is valid. Many clients may be waiting.
+/// How long a search of `/proc` is valid. Many clients may be waiting.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Who gets the connections to an address.
@@ -25,83 +27,129 @@ pub(crate) enum AddressOwner {
     /// No socket listens there.
     Nobody,
     App,
-    /// The address is another machine's, or the socket may belong to a process of the app that can't be inspected.
+    /// The address is another machine's, or the socket may belong to a worker, or to a process of the app that can't be
+    /// inspected.
     Unknown,
     /// Another program, as described by this text.
     Other(String),
 }
 
-/// Shared by the proxy and the probes.
-#[derive(Default)]
-pub(crate) struct ListenerGuard(Mutex<GuardState>);
+/// Guards `--app-addr` or a target of `--forward`, for the proxy and the probes.
+pub(crate) struct ListenerGuard {
+    /// As the flag gives it.
+    pub address: String,
+    state: Mutex<GuardState>,
+}
 
 #[derive(Default)]
 struct GuardState {
     /// Whether only the app's own processes may get connections.
     is_strict: bool,
-    /// A descriptor of the app, with the address and the inode of its socket.
-    own: Option<(PathBuf, SocketAddr, u64)>,
-    /// The result of the last search, unless that has found the app.
-    other: Option<(AddressOwner, Instant)>,
+    /// The last search that has found a listener.
+    last: Option<Search>,
     _fault: Option<RaisedFault>,
 }
 
+struct Search {
+    address: SocketAddr,
+    listeners: Vec<TcpSocket>,
+    owner: AddressOwner,
+    /// If the owner is the app: one of its descriptors, and the inode of that socket.
+    descriptor: Option<(PathBuf, u64)>,
+    checked_at: Instant,
+}
+
 impl ListenerGuard {
+    pub(crate) fn new(address: &str) -> ListenerGuard {
+        ListenerGuard { address: address.to_owned(), state: Mutex::default() }
+    }
+
     /// Forgets the last run of the app. The guard also becomes strict as soon as it finds the app listening.
     pub(crate) fn reset(&self, is_strict: bool) {
-        *lock(&self.0) = GuardState { is_strict, ..GuardState::default() };
+        *lock(&self.state) = GuardState { is_strict, ..GuardState::default() };
     }
 
     pub(crate) fn is_strict(&self) -> bool {
-        lock(&self.0).is_strict
+        lock(&self.state).is_strict
     }
 
-    /// Whether a new connection to this address may be used.
-    pub(crate) fn admits(&self, address: SocketAddr) -> bool {
-        !self.is_strict() || matches!(self.owner(address), AddressOwner::App | AddressOwner::Unknown)
+    /// Whether a new connection may be used, whose peer has this address.
+    pub(crate) fn admits(&self, peer: SocketAddr) -> bool {
+        !self.is_strict() || matches!(self.owner_of(peer), AddressOwner::App | AddressOwner::Unknown)
     }
 
-    pub(crate) fn owner(&self, address: SocketAddr) -> AddressOwner {
-        let mut state = lock(&self.0);
-        if let Some((descriptor, bound, inode)) = &state.own
-            && *bound == address
-            && sockets::inode_of(descriptor) == Some(*inode)
-        {
-            return AddressOwner::App;
-        }
-        if let Some((owner, _)) = state.other.as_ref().filter(|(_, at)| at.elapsed() < SEARCH_INTERVAL) {
-            return owner.clone();
-        }
-        let owner = match search(address) {
-            Ok((descriptor, inode)) => {
-                let own = Some((descriptor, address, inode));
-                *state = GuardState { is_strict: true, own, ..GuardState::default() };
-                return AddressOwner::App;
+    pub(crate) async fn owner(&self) -> AddressOwner {
+        for address in lookup_host(&self.address).await.into_iter().flatten() {
+            let owner = self.owner_of(address);
+            if owner != AddressOwner::Nobody {
+                return owner;
             }
-            Err(owner) => owner,
-        };
-        state._fault = match &owner {
+        }
+        AddressOwner::Nobody
+    }
+
+    fn owner_of(&self, address: SocketAddr) -> AddressOwner {
+        let mut state = lock(&self.state);
+        if let Some(last) = state.last.as_mut().filter(|last| last.address == address) {
+            if last.renew() {
+                return last.owner.clone();
+            }
+            state.last = None;
+        }
+        let search = Search::run(address);
+        let owner = search.owner.clone();
+        match &owner {
+            AddressOwner::Nobody => {
+                // A name may have several addresses, and the last search may be of another one.
+                if state.last.is_none() {
+                    state._fault = None;
+                }
+                return owner;
+            }
+            AddressOwner::App => (state.is_strict, state._fault) = (true, None),
             AddressOwner::Other(what) if state.is_strict => {
-                Some(faults::raise(FaultCause::AppNotListening, what, REMEDY))
+                state._fault = Some(faults::raise(FaultCause::AppNotListening, what, REMEDY));
             }
-            _ => None,
-        };
-        // Without a listener, no connection gets here.
-        state.other = (owner != AddressOwner::Nobody).then(|| (owner.clone(), Instant::now()));
+            AddressOwner::Other(_) | AddressOwner::Unknown => state._fault = None,
+        }
+        state.last = Some(search);
         owner
     }
 }
 
-/// Finds the app's descriptor for an address, and the inode of its socket.
-fn search(address: SocketAddr) -> Result<(PathBuf, u64), AddressOwner> {
+impl Search {
+    fn run(address: SocketAddr) -> Search {
+        let listeners = SocketTable::read_listeners().receivers(address);
+        let (owner, descriptor) = match find_descriptor(address, &listeners) {
+            Ok(descriptor) => (AddressOwner::App, Some(descriptor)),
+            Err(owner) => (owner, None),
+        };
+        Search { address, listeners, owner, descriptor, checked_at: Instant::now() }
+    }
+
+    /// Returns false if the search has to be repeated.
+    fn renew(&mut self) -> bool {
+        let is_recent = self.checked_at.elapsed() < SEARCH_INTERVAL;
+        let Some((descriptor, inode)) = &self.descriptor else { return is_recent };
+        if sockets::inode_of(descriptor) != Some(*inode) {
+            return false;
+        }
+        if is_recent {
+            return true;
+        }
+        self.checked_at = Instant::now();
+        SocketTable::read_listeners().receivers(self.address) == self.listeners
+    }
+}
+
+/// If the app has all these listeners, finds its descriptor of one, and the inode of that socket.
+fn find_descriptor(address: SocketAddr, listeners: &[TcpSocket]) -> Result<(PathBuf, u64), AddressOwner> {
     if !sockets::is_local(address) {
         return Err(AddressOwner::Unknown);
     }
-    let listeners = SocketTable::read_listeners().receivers(address);
     // With socket activation, this command has the socket before the app.
     let processes = procfs::with_descendants(&[std::process::id()]);
     let mut found = Err(AddressOwner::Nobody);
-    // With SO_REUSEPORT there are several.
     for socket in listeners {
         let mut descriptors = processes.iter().flat_map(|pid| procfs::descriptors(*pid));
         if let Some(descriptor) = descriptors.find(|it| sockets::inode_of(it) == Some(socket.inode)) {
@@ -113,11 +161,14 @@ fn search(address: SocketAddr) -> Result<(PathBuf, u64), AddressOwner> {
             return Err(AddressOwner::Unknown);
         }
         // The app may have closed the socket meanwhile, or passed it to a new process.
-        let is_gone = !SocketTable::read_listeners().receivers(address).contains(&socket);
+        let is_gone = !SocketTable::read_listeners().receivers(address).contains(socket);
         if is_gone || procfs::descendants().iter().any(|pid| holders.contains(pid)) {
             return Err(AddressOwner::Nobody);
         }
-        return Err(AddressOwner::Other(describe(&socket, &holders)));
+        if procfs::managed().iter().any(|pid| holders.contains(pid)) {
+            return Err(AddressOwner::Unknown);
+        }
+        return Err(AddressOwner::Other(describe(socket, &holders)));
     }
     found
 }

@@ -25,6 +25,7 @@ use crate::files::{self, Files, FlushServer};
 use anyhow::Context as _;
 use quire_node_apps::health::PROBE_INTERVAL;
 use quire_node_apps::heartbeat::AppHeartbeat;
+use quire_node_apps::record::OwnListeners;
 use quire_node_apps::release::StartOrigin;
 use quire_node_apps::{AppPhase, Ending, Placement, RunReport, Whereabouts};
 use quire_node_core::faults::FaultCause;
@@ -61,7 +62,8 @@ pub(super) struct App<'a> {
     pub files: Option<Arc<Files>>,
     pub location: watch::Sender<AppLocation>,
     pub proxy: Arc<ProxyDrain>,
-    pub guard: Arc<ListenerGuard>,
+    /// One for each of [`RunConfig::app_addresses`].
+    pub guards: Arc<[ListenerGuard]>,
     /// Where other nodes reach the app through this one.
     address: String,
     links: Arc<AppLinks>,
@@ -104,7 +106,7 @@ pub(crate) async fn run(
             files,
             location: watch::Sender::new(AppLocation::Nowhere),
             proxy: Arc::default(),
-            guard: Arc::default(),
+            guards: args.app_addresses().into_iter().map(ListenerGuard::new).collect(),
             address: String::new(),
             links,
             waiter,
@@ -119,7 +121,7 @@ pub(crate) async fn run(
         tokio::select! {
             ended = driver => ended,
             never = if_some(searches) => match never {},
-            never = Box::pin(app.watch_address()) => match never {},
+            never = Box::pin(app.watch_addresses()) => match never {},
         }
     };
     let ended = Box::pin(ended).await;
@@ -165,7 +167,7 @@ impl App<'_> {
             trusted: args.trusted_proxy.clone().into(),
             hold_time: self.hold_time(),
             descriptors: raise_open_file_limit() as usize,
-            guard: args.guarded_address().map(|address| (address.to_owned(), self.guard.clone())),
+            guards: self.guards.clone(),
         };
         let forwarder =
             Forwarder::bind(config, self.location.subscribe(), self.summaries.clone(), self.files.clone())
@@ -221,30 +223,53 @@ impl App<'_> {
         timeout(CLAIMED_CATCH_UP_TIMEOUT, caught_up).await.ok().context("this node has not caught up yet")?
     }
 
-    /// Whether the app's last start, on any machine, has listened at its address.
-    fn has_listened_itself(&self) -> bool {
+    /// Where the app has listened itself, as far as the guards know.
+    pub(super) fn own_listeners(&self) -> OwnListeners {
+        let is_own = self.guards.iter().map(ListenerGuard::is_strict).collect();
+        OwnListeners { arguments: self.report.borrow().arguments.clone(), is_own }
+    }
+
+    /// The addresses at which the last start, on any machine, has listened itself. Another command may not, as when the app
+    /// has moved into a container.
+    fn recorded_addresses(&self) -> Vec<&str> {
         let response = self.heartbeats.as_ref().and_then(|heartbeats| heartbeats.state().response);
-        response.is_some_and(|response| response.listens_itself)
+        let Some(recorded) = response.and_then(|response| response.listeners) else { return Vec::new() };
+        if recorded.arguments != self.report.borrow().arguments || recorded.is_own.len() != self.guards.len()
+        {
+            return Vec::new();
+        }
+        let own = self.guards.iter().zip(recorded.is_own).filter(|(_, is_own)| *is_own);
+        own.map(|(guard, _)| guard.address.as_str()).collect()
     }
 
-    /// Before a start: whether only the app's own processes may get its requests.
-    pub(super) async fn must_listen_itself(&self) -> bool {
-        // The app may have got a web server in front of it since.
-        self.has_listened_itself()
-            && (address::listeners(self.args).await.is_empty() || !address::is_gateway(self.args).await)
+    /// Before a start: decides at which addresses only the app's own processes may get requests.
+    pub(super) async fn reset_guards(&self) {
+        let recorded = self.recorded_addresses();
+        for guard in self.guards.iter() {
+            let mut is_strict = recorded.contains(&guard.address.as_str());
+            if is_strict && !address::listeners(&guard.address).await.is_empty() {
+                // The app may have got a web server in front of it since.
+                is_strict = !address::is_gateway(self.args, &guard.address).await;
+            }
+            guard.reset(is_strict);
+        }
     }
 
-    /// Reports a standby on which another program has the app's address.
-    async fn watch_address(&self) -> Infallible {
+    /// Reports a standby on which another program has one of the app's addresses.
+    async fn watch_addresses(&self) -> Infallible {
         let (mut known, mut _fault) = (Vec::new(), None);
         loop {
             sleep(PROBE_INTERVAL).await;
             let stands_by = self.report.borrow().phase.is_some_and(AppPhase::stands_by);
             // The hook may stop that program.
-            let matters = stands_by && self.args.on_active.is_none() && self.has_listened_itself();
-            let listeners = if matters { address::listeners(self.args).await } else { Vec::new() };
+            let matters = stands_by && self.args.on_active.is_none();
+            let addresses = if matters { self.recorded_addresses() } else { Vec::new() };
+            let mut listeners = Vec::new();
+            for address in &addresses {
+                listeners.extend(address::listeners(address).await);
+            }
             if listeners != known {
-                let rival = address::find_rival(self.args, &listeners).await;
+                let rival = address::find_rival(self.args, &addresses).await;
                 _fault = rival.map(|it| faults::raise(FaultCause::StartImpossible, &it, listener::REMEDY));
                 known = listeners;
             }

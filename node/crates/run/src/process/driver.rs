@@ -1,7 +1,6 @@
 //! Connects [`AppMachine`] to the world: turns signals, exits, the claim's states and the node's summaries into its
 //! events, and performs its effects. The machine decides; this module keeps the timers, the messages and the report.
 
-use super::address;
 use super::app::App;
 use super::child::{RunningApp, if_some};
 use super::probe::{self, HealthError};
@@ -10,7 +9,7 @@ use super::signals::{Signals, as_stop_signal};
 use super::state::exit_code;
 use crate::cluster::claim::ClaimRequest;
 use crate::cluster::forward::AppLocation;
-use crate::cluster::listener::{self, AddressOwner};
+use crate::cluster::listener::{self, AddressOwner, ListenerGuard};
 use crate::cluster::neighbors;
 use crate::cluster::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF, NodeProcess};
 use crate::faults::{self, RaisedFault};
@@ -51,13 +50,12 @@ const MAX_ROUND: Duration = Duration::from_secs(86_400);
 type Task<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
 /// The result of a task.
-enum TaskResult {
+enum TaskResult<'a> {
     Activated(Result<(), String>),
     Deactivated(Result<(), String>),
-    /// With the result of [`App::must_listen_itself`].
-    Prepared(anyhow::Result<Option<FlushServer>>, bool),
-    /// The status is `None` without `--health`. Then who listens, where that matters.
-    Probed(Result<Option<u16>, HealthError>, Option<AddressOwner>),
+    Prepared(anyhow::Result<Option<FlushServer>>),
+    /// The status is `None` without `--health`. Then who listens at each address where that matters.
+    Probed(Result<Option<u16>, HealthError>, Vec<(&'a ListenerGuard, AddressOwner)>),
     Flushed(anyhow::Result<()>),
     Waited,
 }
@@ -78,10 +76,8 @@ struct Start<'a> {
     has_succeeded: bool,
     /// The hint that it hasn't.
     unproven: Option<RaisedFault>,
-    /// Whether it has yet to listen at its address, whatever has responded there.
+    /// Whether it has yet to listen at one of its addresses, whatever has responded there.
     must_listen: bool,
-    /// Whether it listens there itself, if that is known.
-    listens_itself: Option<bool>,
     /// The hint that another program gets its requests.
     other_listener: Option<RaisedFault>,
     cause: ExitCause,
@@ -95,7 +91,7 @@ pub(super) struct Driver<'a> {
     app: &'a App<'a>,
     machine: AppMachine,
     claim: Option<ClaimRequest>,
-    task: Option<Task<'a, TaskResult>>,
+    task: Option<Task<'a, TaskResult<'a>>>,
     start: Start<'a>,
     /// The last delay after a failure.
     backoff: Duration,
@@ -202,7 +198,7 @@ impl<'a> Driver<'a> {
         self.app.location.send_if_modified(|last| std::mem::replace(last, location.clone()) != location);
     }
 
-    fn set_task(&mut self, task: impl Future<Output = TaskResult> + 'a) {
+    fn set_task(&mut self, task: impl Future<Output = TaskResult<'a>> + 'a) {
         self.task = Some(Box::pin(task));
     }
 
@@ -273,17 +269,18 @@ impl<'a> Driver<'a> {
                     let claim = self.start.claim;
                     self.start = Start { claim, ..Start::default() };
                     self.set_task(async move {
-                        TaskResult::Prepared(app.prepare(claim).await, app.must_listen_itself().await)
+                        let prepared = app.prepare(claim).await;
+                        app.reset_guards().await;
+                        TaskResult::Prepared(prepared)
                     });
                 }
                 AppEffect::Resume => {
                     let Start { claim, flush_server, .. } = std::mem::take(&mut self.start);
                     self.start = Start { claim, flush_server, ..Start::default() };
                     self.set_task(async move {
-                        TaskResult::Prepared(
-                            app.catch_up(claim).await.map(|()| None),
-                            app.must_listen_itself().await,
-                        )
+                        let prepared = app.catch_up(claim).await.map(|()| None);
+                        app.reset_guards().await;
+                        TaskResult::Prepared(prepared)
                     });
                 }
                 // The loop calls `spawn`, which has to await.
@@ -390,10 +387,8 @@ impl<'a> Driver<'a> {
     }
 
     fn probe(&mut self, delay: Duration) {
-        let (args, guard) = (self.app.args, &self.app.guard);
+        let (args, guards) = (self.app.args, &self.app.guards);
         let is_starting = self.machine.phase() == AppPhase::Starting;
-        let checks_owner =
-            args.single.is_some() && args.guarded_address().is_some() && (is_starting || guard.is_strict());
         self.set_task(async move {
             sleep(delay).await;
             let result = match args.app_addr.as_ref().zip(args.health.as_ref()) {
@@ -401,9 +396,13 @@ impl<'a> Driver<'a> {
                 None => Ok(None),
             };
             let is_closed = matches!(result, Err(HealthError::Connect(_)));
-            let owner =
-                if checks_owner && !is_closed { Some(address::owner(args, guard).await) } else { None };
-            TaskResult::Probed(result, owner)
+            let mut owners = Vec::new();
+            if args.single.is_some() && !is_closed {
+                for guard in guards.iter().filter(|guard| is_starting || guard.is_strict()) {
+                    owners.push((guard, guard.owner().await));
+                }
+            }
+            TaskResult::Probed(result, owners)
         });
     }
 
@@ -561,10 +560,10 @@ impl<'a> Driver<'a> {
         self.step(AppEvent::RoundOver);
     }
 
-    fn on_result(&mut self, result: TaskResult) {
+    fn on_result(&mut self, result: TaskResult<'_>) {
         self.task = None;
         let is_ok = match result {
-            TaskResult::Probed(result, owner) => return self.on_probe(result, owner),
+            TaskResult::Probed(result, owners) => return self.on_probe(result, owners),
             TaskResult::Waited => true,
             TaskResult::Activated(result) => {
                 (self.start.reason, self.has_failed_to_deactivate) = (result.clone().err(), false);
@@ -578,12 +577,11 @@ impl<'a> Driver<'a> {
                 }
                 true
             }
-            TaskResult::Prepared(Ok(server), must_listen) => {
-                self.app.guard.reset(must_listen);
+            TaskResult::Prepared(Ok(server)) => {
                 self.start.flush_server = server.or(self.start.flush_server.take());
                 true
             }
-            TaskResult::Prepared(Err(error), _) => {
+            TaskResult::Prepared(Err(error)) => {
                 self.start.reason = Some(format!("can't start: {}", files::describe(&error)));
                 false
             }
@@ -627,33 +625,38 @@ impl<'a> Driver<'a> {
     }
 
     /// Fails if another program has taken the place of an app that listens itself.
-    fn check_owner(&mut self, owner: AddressOwner) -> Result<(), HealthError> {
-        let start = &mut self.start;
-        (start.other_listener, start.must_listen) = (None, false);
-        match owner {
-            AddressOwner::Other(what) if self.app.guard.is_strict() => {
-                return Err(HealthError::AddressTaken(format!("{what}. {}", listener::REMEDY)));
+    fn check_owners(&mut self, owners: Vec<(&ListenerGuard, AddressOwner)>) -> Result<(), HealthError> {
+        self.start.must_listen = false;
+        // Later probes don't look at such an address.
+        if self.machine.phase() == AppPhase::Starting {
+            self.start.other_listener = None;
+        }
+        for (guard, owner) in owners {
+            match owner {
+                AddressOwner::Other(what) if guard.is_strict() => {
+                    return Err(HealthError::AddressTaken(format!("{what}. {}", listener::REMEDY)));
+                }
+                AddressOwner::Other(what) => {
+                    let remedy = "Unless that forwards requests to the app, stop and disable it";
+                    self.start.other_listener =
+                        Some(faults::raise_at(Severity::Ok, FaultCause::AppNotListening, &what, remedy));
+                }
+                AddressOwner::Nobody => self.start.must_listen |= guard.is_strict(),
+                AddressOwner::App | AddressOwner::Unknown => {}
             }
-            AddressOwner::Other(what) => {
-                let remedy = "Unless that forwards requests to the app, stop and disable it";
-                start.other_listener =
-                    Some(faults::raise_at(Severity::Ok, FaultCause::AppNotListening, &what, remedy));
-                start.listens_itself = Some(false);
-            }
-            AddressOwner::App => start.listens_itself = Some(true),
-            AddressOwner::Nobody => start.must_listen = self.app.guard.is_strict(),
-            AddressOwner::Unknown => {}
         }
         Ok(())
     }
 
-    fn on_probe(&mut self, result: Result<Option<u16>, HealthError>, owner: Option<AddressOwner>) {
+    fn on_probe(
+        &mut self,
+        result: Result<Option<u16>, HealthError>,
+        owners: Vec<(&ListenerGuard, AddressOwner)>,
+    ) {
         if self.start.process.is_none() {
             return;
         }
-        if let Some(owner) = owner
-            && let Err(why) = self.check_owner(owner)
-        {
+        if let Err(why) = self.check_owners(owners) {
             return self.on_failed_probe(why);
         }
         let has_problem = self.app.report.borrow().files.as_ref().is_some_and(|it| it.problem.is_some());
@@ -679,7 +682,10 @@ impl<'a> Driver<'a> {
         }
         self.start.probes.pass(uptime);
         self.app.record_first_pass();
-        self.update_report(|report| report.listens_itself = self.start.listens_itself);
+        if self.app.args.single.is_some() && !self.app.guards.is_empty() {
+            let listeners = self.app.own_listeners();
+            self.update_report(|report| report.listeners = Some(listeners));
+        }
         if status.is_some() {
             self.probe(PROBE_INTERVAL);
         }
@@ -736,11 +742,11 @@ impl<'a> Driver<'a> {
         let Some(process) = self.start.process.take() else { return };
         (self.start.status, self.start.uptime) = (Some(status), process.began.elapsed());
         (self.start.unproven, self.start.other_listener) = (None, None);
-        self.app.guard.reset(self.app.guard.is_strict());
+        self.app.guards.iter().for_each(|guard| guard.reset(guard.is_strict()));
         self.exits += 1;
         self.update_report(|report| {
             (report.since, report.health_error, report.start_error) = (None, None, None);
-            report.listens_itself = None;
+            report.listeners = None;
         });
         let is_looping = self.app.report.borrow().recent_failures(unix_millis()) + 1 >= CRASH_LOOP_FAILURES;
         let is_server = self.app.args.app_addr.is_some()

@@ -68,8 +68,8 @@ pub(super) async fn handle(
             })
             .await
         }
-        AppRequest::ListensItself(listens_itself) => {
-            update_for_holder(node, from, app, |record| record.listens_itself = listens_itself).await
+        AppRequest::Listens(listeners) => {
+            update_for_holder(node, from, app, |record| record.listeners = Some(listeners)).await
         }
         AppRequest::Locate { ended_claim, data } => {
             let (term, now) = (node.leadership().leading()?, clock::now());
@@ -210,8 +210,10 @@ pub(crate) async fn record_start(node: &Arc<Node>, run: &RunReport) {
     if record.data.is_none_or(|data| data.after_start(node.id(), paths) != data) {
         changes.push(AppRequest::Started(paths.clone()));
     }
-    if run.listens_itself == Some(!record.listens_itself) {
-        changes.push(AppRequest::ListensItself(!record.listens_itself));
+    if let Some(listeners) = &run.listeners
+        && record.listeners.as_ref() != Some(listeners)
+    {
+        changes.push(AppRequest::Listens(listeners.clone()));
     }
     for change in changes {
         let limit = request_timeout(node, node.raft_status().leader);

@@ -71,7 +71,7 @@ fn config(app: String, mode: ClientAddress) -> ProxyConfig {
         trusted: Arc::default(),
         hold_time: MOVE_TIMEOUT,
         descriptors: 1024,
-        guard: None,
+        guards: Arc::new([]),
     }
 }
 
