@@ -66,6 +66,8 @@ pub struct RunReport {
     pub phase: Option<AppPhase>,
     /// Whether the command has `--health`.
     pub has_health: bool,
+    /// Whether the app passes that check. Its start may last some seconds longer.
+    pub responds: bool,
     /// Why the app fails that check.
     pub health_error: Option<String>,
     /// Set while an app that hasn't become healthy keeps responding with this error.

@@ -34,6 +34,9 @@ pub struct AppStatus {
     pub with: Option<String>,
     /// The app's health.
     pub state: AppState,
+    /// Whether it is starting, but already passes its health check.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_settling: bool,
     /// The node that runs the app.
     pub node: Option<String>,
     /// When the app was started, by its node's clock; `None` if it isn't running or the time is unknown.
@@ -79,7 +82,7 @@ pub struct AppStatus {
 pub enum AppState {
     /// The app runs on some node.
     Running,
-    /// It hasn't passed its health check yet.
+    /// It hasn't passed its health check yet, or has run for only a moment.
     Starting,
     /// It is between two nodes.
     Moving,
@@ -494,6 +497,7 @@ fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> A
         name: name.to_owned(),
         with: runs.iter().find_map(|run| run.report.with.clone()),
         state,
+        is_settling: state == AppState::Starting && active.is_some_and(|run| run.report.responds),
         node: location.map(|(id, _)| id.to_string()),
         since: location.and_then(|(_, since)| since),
         outdated: outdated.map(|run| run.id.to_string()).collect(),

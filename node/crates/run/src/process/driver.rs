@@ -240,6 +240,7 @@ impl<'a> Driver<'a> {
         }
         self.update_report(|report| {
             report.phase = Some(phase);
+            report.responds = self.start.responds && self.start.process.is_some();
             report.has_failed_to_start = self.machine.has_failed_to_start();
             // The report names the release that runs, even if another one is deployed meanwhile.
             if self.start.process.is_none() {

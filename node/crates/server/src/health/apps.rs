@@ -37,6 +37,7 @@ pub(super) fn check(app: &AppStatus, members: &[Member], findings: &mut Vec<Find
             let what = "has failed recently, and hasn't passed its health check since it restarted";
             findings.push(fault(AppFailing, what).advise(&see_output));
         }
+        AppState::Starting if app.is_settling => {}
         AppState::Starting => findings.push(fault(AppStarting, "hasn't passed its health check yet")),
         AppState::Failing => {
             findings.push(fault(AppFailing, "has failed repeatedly").warn_if(true).advise(&see_output))

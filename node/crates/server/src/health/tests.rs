@@ -279,6 +279,18 @@ fn an_app_that_is_down_is_a_fault_and_an_unreplicated_database_a_warning() {
     check(&members, Severity::Warning, "available", 1, "app shop writes databases that aren't replicated");
 }
 
+/// Regression: for its first seconds, the status said that it hadn't passed that check.
+#[test]
+fn an_app_that_passes_its_health_check_is_healthy_before_its_start_ends() {
+    let mut members = cluster(3);
+    let mut run = json!({ "app": "shop", "since": 1, "has_health": true, "phase": "starting" });
+    members[1]["details"]["apps"] = json!({ "runs": [run] });
+    check(&members, Severity::Warning, "available", 1, "hasn't passed its health check yet");
+    run["responds"] = json!(true);
+    members[1]["details"]["apps"] = json!({ "runs": [run] });
+    check(&members, Severity::Ok, "available", 1, "healthy");
+}
+
 /// Regression: a rolling restart went on to the last machine, as `quire status` exited 0.
 #[test]
 fn an_app_without_a_standby_or_that_restarts_after_a_failure_is_degraded() {
