@@ -411,30 +411,37 @@ fn single_status(
 /// The statuses of an app without `--single`. The first one also has the commands that have departed, and the
 /// workers that wait for their app.
 fn instances(name: &str, runs: &[Run<'_>], is_expected: bool) -> Vec<AppStatus> {
-    let is_waiting = |run: &Run<'_>| {
-        run.report.with.is_some() && run.report.phase == Some(AppPhase::Standby) && !run.has_departed()
-    };
-    // Skip a `quire run` that is about to start its app: that is not an outage.
-    let has_started = |run: &&Run<'_>| run.report.since.is_some() || !run.report.exits.is_empty();
-    let is_idle = |run: &Run<'_>| run.has_departed() || is_waiting(run);
-    let mut connected = runs.iter().filter(|run| !is_idle(run)).filter(has_started).copied();
-    let first = connected.next();
-    let with_departed: Vec<_> = first.into_iter().chain(runs.iter().copied().filter(is_idle)).collect();
-    let waiting = |needs_health: bool| {
-        let is_fit = |run: &&Run<'_>| !needs_health || run.faults().iter().all(|it| it.level == Severity::Ok);
-        let ids: BTreeSet<_> =
-            runs.iter().filter(|run| is_waiting(run)).filter(is_fit).map(|run| run.id).collect();
-        ids.iter().map(u64::to_string).collect()
-    };
-    let first = (first.is_some() || is_expected).then(|| status(name, &with_departed, None));
-    let all = first.into_iter().chain(connected.map(|run| status(name, &[run], None)));
-    all.map(|status| AppStatus {
-        service: is_expected,
-        standby: waiting(false),
-        ready: waiting(true),
-        ..status
-    })
-    .collect()
+    let (mut started, mut idle) = (Vec::new(), Vec::new());
+    let (mut standby, mut ready) = (BTreeSet::new(), BTreeSet::new());
+    for &run in runs {
+        if run.has_departed() {
+            idle.push(run);
+        } else if run.report.with.is_some() && run.report.phase == Some(AppPhase::Standby) {
+            idle.push(run);
+            standby.insert(run.id);
+            if run.faults().iter().all(|fault| fault.level == Severity::Ok) {
+                ready.insert(run.id);
+            }
+        } else if run.report.since.is_some() || !run.report.exits.is_empty() {
+            started.push(run);
+        }
+        // Any other command is about to start its app, which is no outage.
+    }
+
+    let mut statuses = Vec::new();
+    if is_expected || !started.is_empty() {
+        let first = Vec::from_iter(started.first().copied().into_iter().chain(idle));
+        statuses.push(status(name, &first, None));
+    }
+    for &run in started.iter().skip(1) {
+        statuses.push(status(name, &[run], None));
+    }
+    for status in &mut statuses {
+        status.service = is_expected;
+        status.standby = standby.iter().map(u64::to_string).collect();
+        status.ready = ready.iter().map(u64::to_string).collect();
+    }
+    statuses
 }
 
 /// The recent failures since the app last ran until Quire stopped it.
