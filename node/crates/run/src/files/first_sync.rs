@@ -26,7 +26,7 @@ impl FirstSync {
     /// Creates the record if it is missing. Versions up to 0.4.0 have left only an index.
     pub(super) fn begin(&self, has_index: bool) {
         if !self.0.is_symlink() {
-            let _ = user_files::link(Path::new(if has_index { "yes" } else { "no" }), &self.0);
+            self.write(!has_index);
         }
     }
 
@@ -36,7 +36,16 @@ impl FirstSync {
 
     pub(super) fn set_pending(&self, is_pending: bool) {
         if self.is_pending() != is_pending {
-            let _ = user_files::link(Path::new(if is_pending { "no" } else { "yes" }), &self.0);
+            self.write(is_pending);
+        }
+    }
+
+    fn write(&self, is_pending: bool) {
+        if let Err(error) = user_files::link(Path::new(if is_pending { "no" } else { "yes" }), &self.0) {
+            let marker = self.0.display();
+            note!(
+                "warning: can't write {marker}, so the status may misjudge files that are set aside: {error}"
+            );
         }
     }
 }

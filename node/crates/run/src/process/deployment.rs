@@ -9,7 +9,7 @@ use super::pin::PinFile;
 use super::program;
 use crate::cluster::identity;
 use crate::config::RunConfig;
-use crate::databases::paths::{AppPath, follow};
+use crate::databases::paths::{AppPath, follow, is_unreadable};
 use crate::faults::{self, RaisedFault, Remediable};
 use crate::system::env_file::{self, EnvFiles, VariableChanges};
 use crate::system::procfs::{self, is_same};
@@ -100,14 +100,13 @@ fn through(target: Option<&Path>, path: &Path) -> PathBuf {
     }
 }
 
-/// The links at these paths, and their databases.
-pub(super) fn linked<'a>(
-    files: impl IntoIterator<Item = &'a PathBuf>,
-) -> impl Iterator<Item = (PathBuf, PathBuf)> {
-    files.into_iter().filter_map(|file| match follow(file) {
-        Ok(AppPath::Replicated { link, database }) => Some((link?, database)),
-        _ => None,
-    })
+/// The link at this path, and its database. Fails if the path can't be inspected.
+fn linked(file: &Path) -> anyhow::Result<Option<(PathBuf, PathBuf)>> {
+    match follow(file) {
+        Ok(AppPath::Replicated { link: Some(link), database }) => Ok(Some((link, database))),
+        Err(error) if is_unreadable(&error) => Err(error),
+        _ => Ok(None),
+    }
 }
 
 /// Keeps the command out of old releases, which get deleted, and has it report a fault before the next start. A running
@@ -149,6 +148,8 @@ pub(super) struct Deployment {
     databases: Vec<(PathBuf, PathBuf)>,
     /// Those that have no link yet, as they are new to the app.
     unlinked: Vec<PathBuf>,
+    /// The fault that one of those can't be inspected.
+    _unreadable: Option<RaisedFault>,
     /// The paths of `--dir`, `--files` and `--data-dir` as they were given, and their canonical forms.
     directories: Vec<(PathBuf, PathBuf)>,
     /// The links to the app's databases.
@@ -186,6 +187,7 @@ impl Deployment {
             command: args.app.clone(),
             databases: Vec::new(),
             unlinked: args.db.clone(),
+            _unreadable: None,
             directories,
             links: Vec::new(),
             release: AppRelease { target, variables: ENV_FILES.variables.clone() },
@@ -205,16 +207,22 @@ impl Deployment {
     }
 
     fn find_new_links(&mut self) {
+        let mut unreadable = None;
         for given in std::mem::take(&mut self.unlinked) {
-            let found = linked([&given]).next();
-            match found {
-                Some((link, database)) => {
+            match linked(&given) {
+                Ok(Some((link, database))) => {
                     self.links.push(link);
                     self.databases.push((given, database));
                 }
-                None => self.unlinked.push(given),
+                Ok(None) => self.unlinked.push(given),
+                Err(error) => {
+                    let error = error.context(format!("a new release may lack the link {}", given.display()));
+                    unreadable = Some(faults::raise_error(FaultCause::StartOutdated, &error));
+                    self.unlinked.push(given);
+                }
             }
         }
+        self._unreadable = unreadable;
     }
 
     /// Returns the command line and the changes of the environment for a start.
@@ -359,7 +367,10 @@ impl Deployment {
 
         self.former.extend(self.entered.replace(top.clone()).filter(|last| *last != top));
         std::env::set_current_dir(top)?;
-        self.links = linked(self.databases.iter().map(|(given, _)| given)).map(|(link, _)| link).collect();
+        self.links.clear();
+        for (given, _) in &self.databases {
+            self.links.extend(linked(given)?.map(|(link, _)| link));
+        }
         Ok(())
     }
 }
