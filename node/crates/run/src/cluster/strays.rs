@@ -46,7 +46,7 @@ async fn search(files: &Files, job_began: Option<i64>) -> SearchResult {
     // A long copy must not count, or it would postpone the next search.
     files.wait_idle().await;
     let began = Instant::now();
-    (files.find_strays(job_began).await, began.elapsed())
+    (files.check_strays(job_began).await, began.elapsed())
 }
 
 /// As the app's command: lists a fault for as long as such files exist.

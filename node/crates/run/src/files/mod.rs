@@ -294,9 +294,9 @@ impl Files {
     }
 
     /// The first files that another program has written on this standby; for a job, since it began.
-    pub(crate) async fn find_strays(&self, job_began: Option<i64>) -> anyhow::Result<Vec<String>> {
+    pub(crate) async fn check_strays(&self, job_began: Option<i64>) -> anyhow::Result<Vec<String>> {
         let mut replica = self.replica.clone().lock_owned().await;
-        spawn_blocking(move || replica.find_strays(job_began)).await?
+        spawn_blocking(move || replica.check_strays(job_began)).await?
     }
 
     /// Prepares the directories for the app, and makes its commits wait for them.

@@ -46,6 +46,26 @@ pub(super) fn is_last_owner(root: &Root, owner: &Owner) -> bool {
     owner.machine == root.index.id() && (owner.boot == root.boot || !owner.is_complete)
 }
 
+/// The files whose content differs from the index.
+fn find_strays(root: &Root, progress: &WorkProgress) -> anyhow::Result<Vec<(PathBuf, Fingerprint)>> {
+    let mut strays = Vec::new();
+    let mut visit = |name: PathBuf, found: Option<ScannedFile<'_>>| {
+        let Some((_, found)) = found.filter(|(_, found)| found.is_file()) else { return Ok(()) };
+        let indexed = root.index.get(&name);
+        if indexed.as_ref().is_some_and(|it| it.fingerprint == Fingerprint::of(found)) {
+            return Ok(());
+        }
+        if let Found::Present(local) = root.inspect(&name)?
+            && local.matches([indexed.map(|it| it.file.content)], progress)? == [false]
+        {
+            strays.push((root.path.join(name), Fingerprint::of(&local.metadata)));
+        }
+        Ok(())
+    };
+    root.scan(Path::new(""), &mut |_, _| Ok(()), &mut visit)?;
+    Ok(strays)
+}
+
 /// Makes a directory's index refer to the database's present state. Returns whether its files are still known.
 fn advance_index(root: &Root, table: &FileTable, is_new: bool) -> anyhow::Result<bool> {
     let (token, seq) = root.index.position();
@@ -211,37 +231,23 @@ impl Replica {
         })
     }
 
-    /// The first files of a standby whose content it hasn't written itself. A takeover would set them aside. Rows may
-    /// refer to those of a job, so they remain a fault after that. With `job_began`, older files are left out.
-    pub(super) fn find_strays(&mut self, job_began: Option<i64>) -> anyhow::Result<Vec<String>> {
-        let (Role::Standby(Some((owners, _))), mut strays) = (&self.role, Vec::new()) else {
-            return Ok(Vec::new());
-        };
-        let is_copy = |root: &&Root| owners.get(&root.label).is_some_and(|owner| !is_last_owner(root, owner));
-        for root in self.roots.iter().filter(is_copy) {
-            let (before, mut has_older) = (strays.len(), false);
-            let mut visit = |name: PathBuf, found: Option<ScannedFile<'_>>| {
-                let indexed = root.index.get(&name);
-                let is_known =
-                    |found| indexed.as_ref().is_some_and(|it| it.fingerprint == Fingerprint::of(found));
-                if found.is_some_and(|(_, found)| found.is_file() && !is_known(found))
-                    && let Found::Present(local) = root.inspect(&name)?
-                    && local.matches([indexed.map(|it| it.file.content)], &self.progress)? == [false]
-                {
-                    if Fingerprint::of(&local.metadata).changed < job_began {
-                        has_older = true;
-                    } else {
-                        strays.push(root.path.join(name));
-                    }
-                }
-                Ok(())
-            };
-            root.scan(Path::new(""), &mut |_, _| Ok(()), &mut visit)?;
-            let has_newer = strays.len() > before;
-            // An older file may be that of a job before this command's start.
-            if job_began.is_some() && (has_newer || !has_older) {
-                root.first_sync.set_pending(has_newer);
+    /// Returns the first files of a standby whose content it hasn't written itself. A takeover would set them aside. With
+    /// `job_began`, older files are left out. Rows may refer to those of a job, so their directory is marked, and they remain
+    /// a fault after the takeover.
+    pub(super) fn check_strays(&mut self, job_began: Option<i64>) -> anyhow::Result<Vec<String>> {
+        let Role::Standby(Some((owners, _))) = &self.role else { return Ok(Vec::new()) };
+        let mut strays = Vec::new();
+        for root in &self.roots {
+            if owners.get(&root.label).is_none_or(|owner| is_last_owner(root, owner)) {
+                continue;
             }
+            let (older, newer): (Vec<_>, Vec<_>) =
+                find_strays(root, &self.progress)?.into_iter().partition(|(_, it)| it.changed < job_began);
+            // An older file may be that of a job before this command's start, so it leaves the mark as it is.
+            if job_began.is_some() && (!newer.is_empty() || older.is_empty()) {
+                root.first_sync.set_pending(!newer.is_empty());
+            }
+            strays.extend(newer.into_iter().map(|(path, _)| path));
         }
         Ok(abridge(strays.into_iter()))
     }

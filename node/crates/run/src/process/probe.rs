@@ -107,10 +107,10 @@ pub(super) fn listeners(args: &RunConfig) -> Vec<(&'static str, String)> {
 pub(super) async fn watch_listener(flag: &'static str, address: String, has_listened: Arc<AtomicBool>) {
     let problem = format!("nothing listens at {flag} {address}");
     let remedy = "Check the app's output, and the address that it uses";
-    let (mut is_dual_stack, mut limit) = (false, START_TIMEOUT);
+    let (mut port, mut limit) = (PortProbe::new(address), START_TIMEOUT);
     loop {
         let listens = async {
-            while !is_listening(&address, &mut is_dual_stack).await {
+            while !port.poll().await {
                 sleep(LISTENER_POLL_INTERVAL).await;
             }
         };
@@ -121,19 +121,34 @@ pub(super) async fn watch_listener(flag: &'static str, address: String, has_list
     }
 }
 
-/// Apps may log a connection without a request, so this connects only if the kernel lists no such socket. The app may
-/// then be in a container. The list doesn't say whether a socket for IPv6 accepts IPv4, so that takes one connection.
-async fn is_listening(address: &str, is_dual_stack: &mut bool) -> bool {
-    let resolved = Vec::from_iter(lookup_host(address).await.into_iter().flatten());
-    let table = SocketTable::read_listeners();
-    if resolved.iter().any(|address| !table.bound_to(*address).is_empty()) {
-        return true;
+/// Finds out whether anything listens at an address.
+struct PortProbe {
+    address: String,
+    /// Whether the socket for IPv6 that was there at the last poll accepts IPv4. The kernel's list doesn't say.
+    is_dual_stack: bool,
+}
+
+impl PortProbe {
+    fn new(address: String) -> PortProbe {
+        PortProbe { address, is_dual_stack: false }
     }
-    let has_ipv6 = resolved.iter().any(|address| !table.receivers(*address).is_empty());
-    let listens = has_ipv6 && *is_dual_stack
-        || matches!(timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)));
-    *is_dual_stack = has_ipv6 && listens;
-    listens
+
+    /// Apps may log a connection without a request, so this connects only if the kernel's list gives no answer, as for an
+    /// app in a container.
+    async fn poll(&mut self) -> bool {
+        let resolved = Vec::from_iter(lookup_host(&self.address).await.into_iter().flatten());
+        let table = SocketTable::read_listeners();
+        if resolved.iter().any(|address| !table.bound_to(*address).is_empty()) {
+            return true;
+        }
+        let has_ipv6 = resolved.iter().any(|address| !table.receivers(*address).is_empty());
+        if has_ipv6 && self.is_dual_stack {
+            return true;
+        }
+        let listens = matches!(timeout(PROBE_TIMEOUT, TcpStream::connect(&self.address)).await, Ok(Ok(_)));
+        self.is_dual_stack = has_ipv6 && listens;
+        listens
+    }
 }
 
 #[cfg(test)]
@@ -157,12 +172,12 @@ mod tests {
         reserved.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = reserved.local_addr().unwrap();
         socket.bind((Ipv6Addr::UNSPECIFIED, address.port()).into()).unwrap();
-        let (_other, mut is_dual_stack) = (socket.listen(1).unwrap(), false);
-        assert!(!is_listening(&address.to_string(), &mut is_dual_stack).await);
+        let (_other, mut port) = (socket.listen(1).unwrap(), PortProbe::new(address.to_string()));
+        assert!(!port.poll().await);
         let listener = reserved.listen(1).unwrap();
-        assert!(is_listening(&address.to_string(), &mut is_dual_stack).await);
+        assert!(port.poll().await);
         drop(listener);
-        assert!(!is_listening(&address.to_string(), &mut is_dual_stack).await);
+        assert!(!port.poll().await);
     }
 
     /// The result of a probe that gets this response, and what the app has received.
