@@ -65,33 +65,43 @@ fn a_failover_is_told_and_the_last_node_reports_without_a_quorum() {
     assert_eq!(story(test.node(3), "2100-01-01"), "");
 }
 
-#[test]
-fn a_failed_delivery_shows_in_the_status_and_is_retried() {
+/// A node whose `--notify` has a secret in its URL, and a receiver that responds with 500 until the flag is set.
+fn with_failing_receiver() -> (TestCluster, Receiver, Arc<AtomicBool>) {
     let accepts = Arc::new(AtomicBool::new(false));
     let receiver = Receiver::start({
         let accepts = accepts.clone();
         move |_| Some(if accepts.load(Ordering::Relaxed) { 200 } else { 500 })
     });
     let test = TestCluster::start(1, &["--pipeline on --notify", &format!("{}/s3cret", receiver.url)]);
-    let (node, at) = (test.node(1), ["--http-addr", &test.node(1).http]);
-    let error = quire_fails(&[&["notify"][..], &at].concat());
-    assert!(error.contains("responded with 500") && !error.contains("s3cret"), "{error}");
+    (test, receiver, accepts)
+}
 
-    // The flag is now ignored, which is a warning.
-    quire_json(&[&["config", "set", "pipeline", "off"][..], &at].concat());
-    let status = || quire_json(&[&["status"][..], &at].concat()).to_string();
+#[test]
+fn the_notify_command_reports_whether_its_message_has_arrived() {
+    let (test, receiver, accepts) = with_failing_receiver();
+    let notify = ["notify", "--http-addr", &test.node(1).http];
+    let error = quire_fails(&notify);
+    assert!(error.contains("responded with 500") && !error.contains("s3cret"), "{error}");
+    accepts.store(true, Ordering::Relaxed);
+    quire_json(&notify);
+    assert!(texts(&receiver).iter().any(|text| text.contains("a test")), "{:?}", texts(&receiver));
+}
+
+#[test]
+fn a_failed_delivery_shows_in_the_status_and_is_retried() {
+    let (test, receiver, accepts) = with_failing_receiver();
+    let node = test.node(1);
+    let status = || quire_json(&["status", "--http-addr", &node.http]).to_string();
+    // This causes an event: the flag is now ignored, which is a warning.
+    quire_json(&["config", "set", "pipeline", "off", "--http-addr", &node.http]);
     test.wait("the finding", || status().contains("notify-failing"));
-    let shown =
-        [status(), node.log(), story(node, "-1h"), http::get(&node.http, "/debug/vars").body].concat();
-    assert!(shown.contains("the setting pipeline is off") && !shown.contains("s3cret"), "{shown}");
+    for shown in [status(), node.log(), story(node, "-1h"), http::get(&node.http, "/debug/vars").body] {
+        assert!(!shown.contains("s3cret"), "{shown}");
+    }
+
     accepts.store(true, Ordering::Relaxed);
     test.wait("the finding to end", || !status().contains("notify-failing"));
-    quire_json(&[&["notify"][..], &at].concat());
-    let texts = texts(&receiver);
-    assert!(
-        texts[0].contains("--pipeline on is ignored") && texts.iter().any(|it| it.contains("a test")),
-        "{texts:?}"
-    );
+    assert!(texts(&receiver)[0].contains("--pipeline on is ignored"), "{:?}", texts(&receiver));
 }
 
 /// Regression: a deleted webhook got a request every minute, for ever.

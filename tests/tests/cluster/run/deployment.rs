@@ -96,8 +96,10 @@ fn a_job_in_a_staged_release_gets_the_apps_database_or_fails() {
         mkdir -p 1/web 2/web 3/web; : >1/web/start
         sqlite3 1/web/app.db 'CREATE TABLE t(x)'; sqlite3 3/web/app.db 'CREATE TABLE own(x)'
         ln -s 1 current; cd current/web; start --db "$top/current/web/app.db"
-        for n in 2 3; do cd "$top/$n/web"; "$quire" run --with shop -- sqlite3 app.db .tables || echo refused; done"#;
-    check(script, "t\nrefused\n");
+        cd "$top/2/web"; "$quire" run --with shop -- sqlite3 app.db .tables
+        cd "$top/3/web"; "$quire" run --with shop -- sqlite3 app.db .tables 2>"$top/error" ||
+            grep -o "isn't the replicated database" "$top/error""#;
+    check(script, "t\nisn't the replicated database\n");
 }
 
 #[test]
