@@ -1,5 +1,9 @@
 //! S3's server-side encryption. `object_store` reads its settings from the environment, and sends most of its headers.
 //! This module checks those settings, supplies the missing headers, and explains the store's refusals.
+//!
+//! With SSE-C, all files of an archive must have the same key, and new buckets on AWS block it until their settings
+//! allow it. With SSE-KMS, a new key applies only to new files, and without a bucket key each read and write is also a
+//! paid request to KMS.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;

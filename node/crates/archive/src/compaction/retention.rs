@@ -1,5 +1,9 @@
 //! Removes files that are past the retention period. A file expires only once a later snapshot is old enough too,
 //! so this module also decides when a database needs a new snapshot.
+//!
+//! A database that changes gets a snapshot about every quarter of the period, but at most daily, so deletion lags by
+//! as much. Callers pass the earlier of the cluster's time and the store's, so that one clock that runs ahead deletes
+//! nothing early. A local directory has no clock of its own.
 
 use super::validate_or_remove;
 use crate::ArchiveError;

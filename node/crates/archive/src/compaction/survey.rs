@@ -1,5 +1,8 @@
 //! Surveys an archive: its size, its oldest state, whether all uploaded files still exist, and which files to merge or
 //! remove.
+//!
+//! Of the files' content, a survey reads only the headers of snapshots, in rotation. The leader replaces a snapshot
+//! that is corrupt or in cold storage, and reports any other error as a fault.
 
 use super::retention::{Retention, needs_snapshot};
 use crate::format::chain::{ArchiveFiles, File, SNAPSHOT, header};

@@ -2,6 +2,10 @@
 //! the search fails, and the error names the nearest complete states.
 //!
 //! The manifest records the entry and the time up to which the archive is complete.
+//!
+//! That time never passes a quorum's last confirmation, so after all nodes have stopped, a time in their last 30 s may
+//! be refused. A time that occurred twice, as a clock was set back, is refused too. That can't be detected if the
+//! leader stopped before it recorded the clock's change in the manifest.
 
 use super::point_in_time::{PointInTime, rfc3339};
 use crate::ArchiveError;

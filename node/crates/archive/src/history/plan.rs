@@ -2,6 +2,9 @@
 //!
 //! Databases are uploaded independently, so their newest states may have a row without its file. An app that has files is
 //! therefore restored as of the manifest's index, up to which everything is archived. Other databases get their newest state.
+//!
+//! If that would leave out too much, as when one database's uploads kept failing, or if a state at that index is
+//! missing, all databases get their newest state, with a warning.
 
 use super::last::is_before_creation;
 use super::locate::{History, next_state, retry_if_compacted};

@@ -3,6 +3,8 @@
 //!
 //! The file is built in `FILE.quire-partial`, with its progress beside that. So an interrupted restore resumes,
 //! even if the archive was compacted meanwhile.
+//!
+//! An existing file is replaced only once the new one is complete, and keeps its mode and owner.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 use super::locate::History;

@@ -3,6 +3,8 @@
 //! It is the only file that is overwritten, and stores needn't support conditional writes, so a late write can replace
 //! it. It is *stale* if it predates the record of the archive's owner ([`super::takeover`]). Readers then get the
 //! record instead, only the owner may replace it, and the owner's lease runs from the late write.
+//!
+//! A busy cluster overwrites it every two seconds, so a versioned bucket needs a rule that expires old versions.
 
 use super::takeover::Takeover;
 use super::{Archive, Backend, with_timeout};
