@@ -2,6 +2,8 @@
 //!
 //! A start normally uses what is deployed. But a failed move returns to the release that it has left, as the deployed one may
 //! be why it has failed. The machine *pins* that release until another one is deployed, or until the deployed one has passed elsewhere.
+//!
+//! If the origin's command is restarted during a move, the app returns to the deployed release.
 
 use crate::PassedStart;
 use serde::{Deserialize, Serialize};

@@ -5,6 +5,8 @@
 //! While the app runs nowhere, new connections wait. None of their bytes is read until the app has been reached, so they
 //! can follow it anywhere. The proxy sees requests ([`http`]), and closes a connection between two of them when its app is
 //! about to stop, or this command is ([`drain`]).
+//!
+//! A standby learns of a move from its node. While that is down, it keeps forwarding to the app's previous machine.
 
 mod budget;
 mod capacity;

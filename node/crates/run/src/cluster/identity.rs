@@ -1,6 +1,10 @@
 //! An app's name in the cluster, and the checks that it neither changes by accident nor is another app's. Without a
 //! flag, the name derives from the command line as in all earlier versions, so that old and new commands contend for the
 //! same claim.
+//!
+//! A new name is refused if the command has the command line or a `--files` path of a known app; giving the name to
+//! both `--single` and `--app` overrides that. A shared database doesn't make two commands one app. So an app whose
+//! name, command line and directory change at once becomes a second app.
 
 use super::report;
 use crate::config::RunConfig;

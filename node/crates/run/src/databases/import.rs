@@ -21,6 +21,10 @@
 //! doesn't exist yet, the link dangles, or its target is empty, until the app first uses it. Until then, a guard
 //! ([`creation::guard`]) keeps a SQLite without the extension from using an ordinary file there. If a program copies a
 //! database file there, the next start imports that file.
+//!
+//! A new database still differs from an ordinary file. `O_EXCL` fails on the link unless the app is supervised. The
+//! size is 0 only until the first statement, even a read. A supervised app that opens the empty file read-only gets
+//! I/O errors until another connection has run a statement.
 
 use super::paths::{AppPath, IMPORT_SUFFIX, LinkTarget, follow, name_of};
 use super::source::{ImportSource, are_same, check_unused, has_content, page_size, set_journal};

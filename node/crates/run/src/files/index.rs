@@ -3,6 +3,8 @@
 //! It saves hashing unchanged files, and it proves that a local file may be replaced: its content was replicated. It is
 //! kept in memory, and saved when that is possible. A full disk must not keep the app from running, and with an outdated
 //! index nothing is lost: more is hashed and set aside.
+//!
+//! After a reboot, a machine reads all files once, and can't take over until it has finished.
 
 use super::version::{FileAttributes, FileContent, FileOwner, Fingerprint, StoredFile};
 use crate::system::inode::identity;

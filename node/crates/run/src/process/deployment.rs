@@ -4,6 +4,9 @@
 //! then changes to it, provided that the app finds the same data there. Otherwise it stays, and raises a fault. A move to
 //! this machine is then refused, but a failover isn't, as the earlier release is better than none. After a failed move, starts
 //! use the [pinned release](quire_node_apps::release) instead.
+//!
+//! The path is polled, so a move within a second of the switch may not be refused in time; the app then stops and
+//! returns. The hooks `--on-active` and `--on-standby` keep the environment with which this command began.
 
 use super::pin::PinFile;
 use super::program;

@@ -3,6 +3,8 @@
 //! Apache and many start scripts signal their whole group when they stop, which must not reach this command. And if this
 //! command is killed, the app's workers must not run on beside the next instance. The kernel sees to that: when one end
 //! of a pipe is closed, it signals the owner of the other end (`F_SETOWN` and `F_SETSIG` in fcntl(2)).
+//!
+//! At a terminal, the app stays in the shell's job instead. So stopping Apache there ends this command too.
 
 use nix::errno::Errno;
 use nix::libc;

@@ -1,4 +1,8 @@
 //! Starts the app's process, with the extension's hooks or a supervisor.
+//!
+//! A process with two copies of SQLite can't write a database with both: if it opens the database through the
+//! extension first, its other SQLite can only read. In a supervised process, a waiting writer delays new reads, as
+//! SQLite holds a mutex meanwhile: for up to 0.1 s behind another writer, and up to 2 s without a quorum.
 
 use super::deployment::{self, Deployment, DeploymentState};
 use super::diagnosis::{Diagnosis, ExpectedSetup};

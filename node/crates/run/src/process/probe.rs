@@ -1,4 +1,7 @@
 //! Asks the app whether it works.
+//!
+//! A slow upload can keep an app that serves one request at a time from responding. That is excused, but only
+//! uploads in plain HTTP/1 through `--listen` are recognized.
 
 use crate::cluster::forward::{MOVE_TIMEOUT, proxy_header};
 use crate::config::{ClientAddress, HealthCheck, RunConfig};

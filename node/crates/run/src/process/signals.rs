@@ -1,4 +1,8 @@
 //! Signals that a service manager, a terminal or another process sends to `quire run`.
+//!
+//! While no app runs, as on a standby, a signal to stop ends this command. A service of systemd 248 or later
+//! ignores SIGHUP then, so that a reload doesn't end a standby. Signals of job control are forwarded unless this
+//! command is a job of an interactive shell.
 
 use crate::system::systemd;
 use nix::libc;

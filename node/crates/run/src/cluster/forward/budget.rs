@@ -1,4 +1,7 @@
 //! Bounds the memory that a proxy's unfinished request heads take together.
+//!
+//! With `--client-address headers`, a request that finds the budget used up gets a 503. In the other modes it
+//! passes, and a drain treats its connection like TLS.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};

@@ -1,5 +1,8 @@
 //! `--client-address headers`: replaces whatever a client claims about its address, unless it is a `--trusted-proxy`.
 //! A standby and the active machine both do that, and the second pass changes nothing.
+//!
+//! Behind a trusted proxy, the client is the last address in `X-Forwarded-For` that isn't trusted, and the scheme
+//! is the last value of `X-Forwarded-Proto`. If one of these is missing, `Forwarded` is read instead.
 
 use httparse::Header;
 use ipnet::IpNet;

@@ -1,4 +1,7 @@
 //! The app's own changes: it creates, renames and deletes databases.
+//!
+//! A process that keeps a new database open without ever reading it, and renames or deletes it, can't open another
+//! database at that path.
 
 use super::catalog::{Catalog, Layout};
 use super::{AppDirectory, Links};
