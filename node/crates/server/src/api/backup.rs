@@ -10,6 +10,10 @@
 //!
 //! An app's files are [converted](crate::backup::convert) in a copy on the node's disk. If that fails, the database is
 //! sent as it is, with `x-quire-warning`: a disk that is nearly full must not prevent a backup.
+//!
+//! `x-quire-checksum` is always that of the unconverted database. With `checkdefault`, the response has
+//! `x-quire-default: true` if `quire backup` would choose this database without `--db`; that command needs it behind a
+//! proxy that refuses `/db/list`.
 
 use super::Params;
 use super::backup_set::BackupSet;

@@ -4,6 +4,9 @@
 //! Names and contents come from the app's users. A name may be any bytes, so paths are percent-encoded in responses too. A
 //! download's headers keep a browser from showing it as a page of this node, whatever it contains. Its last bytes are sent
 //! only once all have matched the file's hash, so a damaged file never looks complete.
+//!
+//! Links aren't followed. `search` lists only the names that contain a text, ignoring ASCII case, and `noleader` reads
+//! the local replica even without a leader.
 
 use super::common::{self, Api, ApiState};
 use super::refused::{HttpResult, Refused};

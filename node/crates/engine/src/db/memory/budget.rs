@@ -5,6 +5,8 @@
 //!
 //! Memory that nobody reserves, such as Raft's cache and pages on their way to the log, normally fits into the last
 //! quarter. It is measured while requests grow, and the budget shrinks if there is more of it.
+//!
+//! Replication, repairs, backups, `/status` and `/readyz` are never refused memory.
 
 use quire_node_util::lock::lock;
 use quire_node_util::{allocator, limits};
