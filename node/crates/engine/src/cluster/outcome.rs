@@ -1,5 +1,8 @@
 //! Finds the outcome of a transaction by its id in the log. Before reporting a transaction as absent, the node waits
 //! for everything that was proposed before the request.
+//!
+//! A node remembers the last 4096 transactions of each database since its start, and only 64 once it has closed an idle
+//! database.
 
 use crate::cluster::leases::{self, SettleError};
 use crate::node::Node;

@@ -12,6 +12,11 @@
 //! Until the change is resolved, the database can't be read, and no checkpoint changes its file. The evidence is
 //! recorded before the node modifies the files ([`FileMark::Changed`]), so a restart reaches the same decision. A file
 //! without any evidence is verified after the replay (`unproven`).
+//!
+//! A change isn't committed if a program still has the database open, if the `-wal` file was removed, if the file was
+//! replaced instead of changed in place, or if it was changed in a copy of the data directory before a node first ran
+//! there. It must also fit `max-transaction-mib`, and pass `integrity_check`, which needs the space of a copy. If the
+//! schema uses the app's own collations or functions, only `quick_check` can run.
 
 mod frames;
 pub(crate) mod inspection;
