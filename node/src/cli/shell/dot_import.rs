@@ -1,4 +1,7 @@
 //! `.import`: loads the rows of a text file into a table, in one transaction.
+//!
+//! The separator is that of the mode `csv`, `tabs` or `list`. It is detected in other modes, and for `.csv` and `.tsv`
+//! files in `list` mode unless `.separator` was set. The command's options override all of these.
 
 use super::dot::usage_error;
 use super::error::ShellError;

@@ -6,6 +6,10 @@
 //! ROLLBACK. Otherwise the rest of the transaction would be committed alone.
 //!
 //! So the session has many connections, where `sqlite3` has one. It repeats on each the settings that change results.
+//!
+//! Of these, `legacy_alter_table` and `reverse_unordered_selects` apply only to writes and transactions, and
+//! `case_sensitive_like`, `ignore_check_constraints` and `recursive_triggers` can be turned on only inside a
+//! transaction.
 
 use super::cell::Cell;
 use super::error::ShellError;

@@ -11,6 +11,9 @@
 //!    before the commit changes nothing.
 //!
 //! A [`Stop`] can cancel steps 2 and 3 until the commit.
+//!
+//! A load holds the database's lease, so with `lease-timeout-ms` a slow one can lose its turn to waiting writers and
+//! fail.
 
 use crate::backup::input::Input;
 use crate::backup::script::{self, ScriptError};

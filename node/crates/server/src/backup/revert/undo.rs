@@ -5,7 +5,8 @@
 //!
 //! **The schema.** Dropped tables are restored with their rows, and dropped or changed indexes, views and triggers with
 //! their definitions. Newly created objects stay. An altered table can only be reverted.
-//! `user_version` and `application_id` are restored together with the schema that they describe.
+//! `user_version` and `application_id` are restored together with the schema that they describe. So they keep their
+//! values if tables are selected, rows are skipped or created objects stay, or if they have changed again since.
 
 use super::catalog::{self, SchemaObject, TableNames};
 use super::checks::Checks;
