@@ -1,4 +1,4 @@
-//! `docs/reference/guarantees.md` cites a test for each claim, and the merge check runs one of them.
+//! `docs/internals/testing.md` cites a test for each claim, and the merge check runs one of them.
 
 use crate::markdown::Page;
 use quire_tests::package_file;
@@ -24,17 +24,17 @@ fn is_test_name(span: &str) -> bool {
 #[test]
 fn every_cited_test_exists() {
     let tests = tests_in(&package_file("tests"));
-    let mut cited = Page::read("docs/reference/guarantees.md").spans;
+    let mut cited = Page::read("docs/internals/testing.md").spans;
     cited.retain(|span| is_test_name(span));
     assert!(cited.len() > 20, "too few citations were found: {cited:?}");
     cited.retain(|name| !tests.contains(name));
-    assert!(cited.is_empty(), "docs/reference/guarantees.md cites tests that don't exist: {cited:#?}");
+    assert!(cited.is_empty(), "docs/internals/testing.md cites tests that don't exist: {cited:#?}");
 }
 
 #[test]
 fn the_merge_check_has_a_test_of_each_claim() {
     let read = |name| std::fs::read_to_string(package_file(name)).unwrap();
-    let (slow, page) = (read("slow.txt"), read("../docs/reference/guarantees.md"));
+    let (slow, page) = (read("slow.txt"), read("../docs/internals/testing.md"));
     let slow = slow.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let slow = Vec::from_iter(slow.filter_map(|path| path.rsplit("::").next()));
     // A claim is an item of a list, or a row of a table.
