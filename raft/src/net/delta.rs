@@ -13,6 +13,7 @@
 //! | u32, bytes | what precedes the pages in the command, with its length |
 //! | for each page: u32, u16, runs | its number, and how many runs of changed words it has |
 //! | for each run: u16, u16, bytes | its offset and length, in words of 8 bytes, and its content |
+#![cfg_attr(not(feature = "simulation"), allow(unreachable_pub, reason = "only the simulation exports all"))]
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
