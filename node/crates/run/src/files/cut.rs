@@ -132,7 +132,7 @@ impl<'a> Cut<'a> {
             transaction.progress.advance()?;
             self.unread.remove(&name);
             let found = self.root.inspect(&name).with_context(|| self.shown(&name))?;
-            let is_open = self.watcher.probe(self.root, &name, &found, change);
+            let is_open = self.watcher.probe_for_cut(self.root, &name, &found, change);
             let others = self.outdated_links(&name, &found, accounts)?;
             due.extend(others.into_iter().map(|name| (name, ContentChange::Metadata)));
             let entry = match found {

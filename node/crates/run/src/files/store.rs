@@ -74,13 +74,18 @@ impl ActiveStore {
         self.watchers.iter().all(Watcher::is_idle)
     }
 
-    /// The first files whose changes may be stored late.
+    /// The first files whose changes may be stored late. A last entry counts the others.
     pub(super) fn unverified(&self, roots: &[Root]) -> Vec<UnverifiedFile> {
-        let all = roots
-            .iter()
-            .zip(&self.watchers)
-            .flat_map(|(root, watcher)| watcher.open.unverified(root, &self.torn));
-        all.take(MAX_LISTED).collect()
+        let mut files = Vec::new();
+        for (root, watcher) in roots.iter().zip(&self.watchers) {
+            files.extend(watcher.open.unverified(root, &self.torn));
+        }
+        let others = files.len().saturating_sub(MAX_LISTED);
+        if others > 1 {
+            files.truncate(MAX_LISTED + 1);
+            files[MAX_LISTED].reason = format!("it is the first of {others} more");
+        }
+        files
     }
 
     /// Has the next flush compare all files, to find changes that cause no event.

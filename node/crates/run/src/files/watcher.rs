@@ -61,7 +61,10 @@ pub(super) struct Watcher {
     taken: BTreeMap<PathBuf, ContentChange>,
     /// Names to probe.
     opened: BTreeSet<PathBuf>,
+    /// As of the last commit.
     pub open: OpenFiles,
+    /// Whether the running cut has found these names open. Its commit will record that.
+    open_in_cut: BTreeMap<PathBuf, bool>,
     /// Whether the next [`Watcher::take`] returns the open files whose fingerprints aren't trusted, even if nothing is due.
     reads_untrusted: bool,
     /// Directories to scan.
@@ -112,6 +115,7 @@ impl Watcher {
             taken,
             opened: BTreeSet::new(),
             open: OpenFiles::new(root)?,
+            open_in_cut: BTreeMap::new(),
             reads_untrusted: false,
             unscanned,
             is_restructured,
@@ -178,8 +182,7 @@ impl Watcher {
         let mut probed = self.open.recent.expired();
         let shows_new_mappings = self.open.file_system == FileSystem::WriteProtecting;
         for name in opened {
-            let may_wait =
-                shows_new_mappings && self.open.get(&name).is_none() && !self.due.contains_key(&name);
+            let may_wait = shows_new_mappings && !self.counts_as_open(&name) && !self.due.contains_key(&name);
             if may_wait && self.open.recent.add_unchanged(root, &name) {
                 continue;
             }
@@ -207,13 +210,31 @@ impl Watcher {
             return;
         }
         let Ok(found) = root.inspect(&name) else { return self.mark(name, ContentChange::Metadata) };
-        if self.probe(root, &name, &found, ContentChange::Metadata) != self.open.get(&name).is_some() {
+        if self.probe(root, &name, &found, ContentChange::Metadata) != self.counts_as_open(&name) {
             self.mark(name, ContentChange::Written);
         }
     }
 
+    /// Whether a name will be recorded as open, unless it becomes due again.
+    fn counts_as_open(&self, name: &Path) -> bool {
+        self.open_in_cut.get(name).copied().unwrap_or_else(|| self.open.get(name).is_some())
+    }
+
+    /// Probes a file for a cut, which will commit the result.
+    pub(super) fn probe_for_cut(
+        &mut self,
+        root: &Root,
+        name: &Path,
+        found: &Found,
+        change: ContentChange,
+    ) -> bool {
+        let is_open = self.probe(root, name, found, change);
+        self.open_in_cut.insert(name.to_owned(), is_open);
+        is_open
+    }
+
     /// Whether any process may have a file open for writing. The caller has just inspected it, after this `change`.
-    pub(super) fn probe(&mut self, root: &Root, name: &Path, found: &Found, change: ContentChange) -> bool {
+    fn probe(&mut self, root: &Root, name: &Path, found: &Found, change: ContentChange) -> bool {
         // That has caused an event, too. The answer covers all opens up to here.
         self.read_events(root);
         self.opened.remove(name);
@@ -229,7 +250,7 @@ impl Watcher {
         };
         self.open.set_without_lease(name, has_writer.is_none());
         has_writer.unwrap_or(match change {
-            ContentChange::Metadata | ContentChange::Scanned => self.open.get(name).is_some(),
+            ContentChange::Metadata | ContentChange::Scanned => self.counts_as_open(name),
             ContentChange::Written => true,
             ContentChange::Replaced => false,
         })
@@ -412,6 +433,7 @@ impl Watcher {
 
     /// Forgets the taken names if they are committed. Otherwise they are due again.
     pub(super) fn settle(&mut self, is_committed: bool) {
+        self.open_in_cut.clear();
         let taken = std::mem::take(&mut self.taken).into_iter().filter(|_| !is_committed);
         taken.for_each(|(name, change)| self.mark(name, change));
     }

@@ -556,3 +556,45 @@ fn many_files_that_are_opened_during_a_flush_are_left_to_the_next() {
     let due = watcher.take(root, &mut accounts, &pair.progress).unwrap();
     assert!(due.iter().any(|(name, _)| name == Path::new("99")), "{due:?}");
 }
+
+/// Regression: a flush that had seen the file closed compared a later probe with the state before that flush. It then
+/// committed "closed", and all further writes through the mapping were lost.
+#[test]
+fn a_file_that_is_reopened_at_any_moment_of_a_flush_keeps_its_mapped_writes() {
+    let (mut pair, mut rng) = (Pair::new(), Rng::new(seed()));
+    let (path, mut duration) = (pair.path("a"), Duration::ZERO);
+    // A smaller file counts as open for some time after its close.
+    fs::write(&path, bytes(&mut rng, THRESHOLDS[2] + 1)).unwrap();
+    for round in 0..40_u64 {
+        (0..50).for_each(|n| fs::write(pair.path(&format!("other{n}")), round.to_string()).unwrap());
+        // The flush inspects the names before it reads the large file.
+        let delay = duration.mul_f64((rng.below(100) as f64 / 100.0).powi(2));
+        let mut writer = std::thread::scope(|scope| {
+            let reopened = scope.spawn(|| {
+                std::thread::sleep(delay);
+                Writer::open(&path, false)
+            });
+            let began = Instant::now();
+            pair.store.flush(&mut pair.active, &pair.table, &pair.progress, true).unwrap();
+            duration = began.elapsed();
+            reopened.join().unwrap()
+        });
+        writer.write_mapped(0, &round.to_le_bytes());
+        writer.sync();
+        assert!(pair.commit_keeps("a") || pair.is_unverified("a"), "round {round}, after {delay:?}");
+    }
+}
+
+/// Regression: the list ended without saying so.
+#[test]
+fn unverified_files_beyond_the_listed_ones_are_counted() {
+    let mut pair = Pair::on_tmpfs();
+    let mut writers = Vec::new();
+    for name in (0..12).map(|n| n.to_string()) {
+        File::create(pair.path(&name)).unwrap().set_len(THRESHOLDS[2] as u64 + 1).unwrap();
+        writers.push(Writer::open(&pair.path(&name), false));
+    }
+    pair.flush();
+    let listed = pair.store.unverified(&pair.active);
+    assert_eq!((listed.len(), &*listed[10].reason), (11, "it is the first of 2 more"));
+}
