@@ -143,7 +143,7 @@ impl AppProposal {
                 &string(next_address()),
             );
             self.key(
-                "Name a URL that responds with a 2xx, so that a hung app is restarted.",
+                "Name a URL that responds with a 2xx, so that a hung app is restarted and a broken release is left.",
                 "# health",
                 &string("https://example.com/up"),
             );
