@@ -270,6 +270,7 @@ time.sleep(600)
 }
 
 /// Regression: with `SO_REUSEPORT`, a former service that started later took half of the writes under a healthy status.
+/// Later, an app without `--health` wasn't probed, so it stayed where no request could reach it.
 #[test]
 fn a_server_that_shares_the_port_of_a_running_app_is_a_fault() {
     const SERVER: &str = "
@@ -285,11 +286,11 @@ while True:
     }
     let mut site = Site::new(1);
     let (listen, ip) = (site.listen(1), site.ip.to_string());
-    let flags = ["--single=web", "--health", "/", "--listen", &listen, "--app-addr", &format!("{ip}:8001")];
+    let flags = ["--single=web", "--listen", &listen, "--app-addr", &format!("{ip}:8001")];
     site.start(1, &flags, &["/usr/bin/python3", "-c", SERVER, &ip]);
-    site.expect("ok", "", json!({ "state": "running" }));
+    site.wait("the first pass", || site.test.node(1).dir.join("db/.web.passed").exists());
     let rival = KillOnDrop(Command::new("/usr/bin/python3").args(["-c", SERVER, &ip]).spawn().unwrap());
-    site.expect("degraded", "listens at the app's address", json!({}));
+    site.expect("degraded", "former service", json!({ "state": "unhealthy" }));
     drop(rival);
     site.expect("ok", "", json!({ "state": "running" }));
 }

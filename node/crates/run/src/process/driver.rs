@@ -676,7 +676,8 @@ impl<'a> Driver<'a> {
         self.update_report(|report| (report.health_error, report.start_error) = (None, None));
         let uptime = self.uptime();
         let has_listened = self.start.process.as_ref().is_some_and(RunningApp::has_listened);
-        if uptime < probe::SETTLE_TIME || !has_listened || self.start.must_listen {
+        let is_unsettled = uptime < probe::SETTLE_TIME || !has_listened || self.start.must_listen;
+        if is_unsettled && self.machine.phase() == AppPhase::Starting {
             self.start.probes = ProbeHistory::default();
             self.probe(probe::SETTLE_TIME.checked_sub(uptime).unwrap_or(PROBE_INTERVAL));
             return self.perform(Vec::new());
@@ -687,7 +688,9 @@ impl<'a> Driver<'a> {
             let listeners = self.app.own_listeners();
             self.update_report(|report| report.listeners = Some(listeners));
         }
-        if status.is_some() {
+        // Without `--health`, a probe still finds another program at the app's address.
+        let is_guarded = self.app.guards.iter().any(ListenerGuard::is_strict);
+        if status.is_some() || is_guarded {
             self.probe(PROBE_INTERVAL);
         }
         self.step(AppEvent::Finished { is_ok: true });
