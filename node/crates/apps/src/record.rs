@@ -47,8 +47,10 @@ pub struct AppRecord {
 pub struct OwnListeners {
     /// The command that does so: see [`RunReport::arguments`].
     pub arguments: String,
-    /// For `--app-addr`, and then for each target of `--forward`. The addresses themselves may differ between machines.
-    pub is_own: Vec<bool>,
+    /// Whether they listen at `--app-addr`. The address itself may differ between machines.
+    pub app_addr: bool,
+    /// The same for each target of `--forward`.
+    pub forwards: Vec<bool>,
 }
 
 /// The commands that one node has under an app's name. There may be several, as names derive from databases.

@@ -542,7 +542,8 @@ fn golden_paths_of_an_app() {
 fn golden_app_that_listens_itself() {
     use crate::cluster::AppRequest;
     use quire_node_apps::record::{AppRecord, OwnListeners};
-    let listeners = OwnListeners { arguments: "0123456789abcdef".into(), is_own: vec![true, false] };
+    let listeners =
+        OwnListeners { arguments: "0123456789abcdef".into(), app_addr: true, forwards: vec![false] };
     let request =
         PeerRequest::App { node_id: 2, app: "shop".into(), request: AppRequest::Listens(listeners.clone()) };
     let kept = golden("peers-8-listens.json", &serde_json::to_vec(&request).unwrap());

@@ -333,17 +333,74 @@ fn an_app_that_has_listened_itself_can_get_a_web_server_in_front() {
     }
 }
 
-/// Regression: an app couldn't move into a container. The copy stands for its port forwarder.
+/// Regression: after an edit of the command, or if it names each machine's address, the copy took the writes.
 #[test]
-fn another_command_need_not_listen_itself() {
+fn a_leftover_server_gets_no_request_of_another_command() {
     if !have_app() {
         return;
     }
     let mut leftover = Leftover::start(BEHIND_LISTEN);
-    leftover.start_command(2, "", &["sleep", "600"]);
-    leftover.site.expect("ok", "", json!({ "ready": ["2"] }));
-    quire_json(&leftover.site.app_command(&["move", "web"]));
-    assert!(leftover.site.responder().starts_with("2 "));
+    leftover.start_command(2, "--forward {ip}:910{node}={ip}:700{node}", &["sleep", "600"]);
+    leftover.site.expect(
+        "degraded",
+        "listens at the app's address",
+        json!({ "standby": ["2"], "ready": [] }),
+    );
+    leftover.site.end(2, Signal::SIGINT);
+    // With a hook, the standby stays ready.
+    leftover.start_command(2, "--on-active true --health /", &["sleep", "600"]);
+    leftover.site.expect("ok", "", json!({ "node": "1", "ready": ["2"] }));
+    under_load(&mut leftover.site, |site| {
+        let error = quire_fails(&site.app_command(&["move", "web"]));
+        assert!(error.contains("sent back") && error.contains("listens at the app's address"), "{error}");
+    });
+    let taken = stock(&leftover.dir.path().join("app.db"), "SELECT count(*) FROM requests").unwrap();
+    assert_eq!(taken.trim(), "0");
+}
+
+/// Regression: an app couldn't move into a container, whose port forwarder starts with it, or behind one that always runs.
+#[test]
+fn another_command_need_not_listen_itself() {
+    const FORWARDER: &str = "
+import socket, sys, threading
+def copy(source, target):
+    try:
+        while data := source.recv(65536): target.sendall(data)
+        target.shutdown(socket.SHUT_WR)
+    except OSError: pass
+listener = socket.create_server((sys.argv[1], 8002))
+while True:
+    client, _ = listener.accept()
+    try: app = socket.create_connection((sys.argv[1], 7002))
+    except OSError:
+        client.close()
+        continue
+    for pair in (client, app), (app, client): threading.Thread(target=copy, args=pair).start()
+";
+    if !have_app() {
+        return;
+    }
+    for starts_with_app in [true, false] {
+        let mut leftover = Leftover::start(BEHIND_LISTEN);
+        let (ip, script) = (leftover.site.ip.to_string(), ProgramGroup("apps").source("python/web.py"));
+        let forward =
+            || KillOnDrop(Command::new("/usr/bin/python3").args(["-c", FORWARDER, &ip]).spawn().unwrap());
+        leftover.process = None;
+        if !starts_with_app {
+            leftover.process = Some(forward());
+            leftover.site.wait("the forwarder", || TcpStream::connect(format!("{ip}:8002")).is_ok());
+        }
+        let inner = format!("{ip}:7002");
+        leftover.start_command(2, "--health /", &["/usr/bin/python3", script.to_str().unwrap(), "2", &inner]);
+        let site = &leftover.site;
+        site.expect("ok", "", json!({ "ready": ["2"] }));
+        let mut command = Command::new(&programs().quire);
+        let mut moving = KillOnDrop(command.args(site.app_command(&["move", "web"])).spawn().unwrap());
+        site.wait("the app", || TcpStream::connect(&inner).is_ok());
+        let _forwarder = starts_with_app.then(forward);
+        assert!(moving.0.wait().unwrap().success());
+        assert!(site.responder().starts_with("2 "));
+    }
 }
 
 /// Regression: a new command refused such a script, but a running standby was ready.

@@ -78,7 +78,7 @@ pub(super) fn check_unused(args: &RunConfig, except: &[u32], mistakes: &mut Mist
 fn find_rival(args: &RunConfig) -> anyhow::Result<Option<String>> {
     // Dropping the runtime joins its threads.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    Ok(runtime.block_on(address::find_rival(args, &args.app_addresses())))
+    Ok(runtime.block_on(address::find_rival(args, &args.app_addresses(), false)))
 }
 
 /// `names` has the databases that earlier paths will be linked to.

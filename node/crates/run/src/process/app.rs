@@ -1,11 +1,12 @@
 //! The parts of a command that last across the starts of its app, and the tasks that [`super::driver`] runs on them.
 
+use super::address::{self, IdleResponse};
 use super::child::if_some;
 use super::driver::Driver;
 use super::launcher::Launcher;
+use super::marker;
 use super::role_hooks::RoleHooks;
 use super::signals::Signals;
-use super::{address, marker};
 use crate::cluster::banner::Banner;
 use crate::cluster::catch_up::CatchUpWaiter;
 use crate::cluster::claim::ClaimRequest;
@@ -225,53 +226,74 @@ impl App<'_> {
 
     /// Where the app has listened itself, as far as the guards know.
     pub(super) fn own_listeners(&self) -> OwnListeners {
-        let is_own = self.guards.iter().map(ListenerGuard::is_strict).collect();
-        OwnListeners { arguments: self.report.borrow().arguments.clone(), is_own }
+        let (main, forwards) = self.split_guards();
+        OwnListeners {
+            arguments: self.report.borrow().arguments.clone(),
+            app_addr: main.iter().any(ListenerGuard::is_strict),
+            forwards: forwards.iter().map(ListenerGuard::is_strict).collect(),
+        }
     }
 
-    /// The addresses at which the last start, on any machine, has listened itself. Another command may not, as when the app
-    /// has moved into a container.
-    fn recorded_addresses(&self) -> Vec<&str> {
+    /// The guard of `--app-addr`, if any, and those of `--forward`.
+    fn split_guards(&self) -> (&[ListenerGuard], &[ListenerGuard]) {
+        self.guards.split_at(usize::from(self.args.app_addr.is_some()))
+    }
+
+    /// The addresses at which the last start, on any machine, has listened itself, and whether it had another command.
+    fn recorded_addresses(&self) -> (Vec<&str>, bool) {
         let response = self.heartbeats.as_ref().and_then(|heartbeats| heartbeats.state().response);
-        let Some(recorded) = response.and_then(|response| response.listeners) else { return Vec::new() };
-        if recorded.arguments != self.report.borrow().arguments || recorded.is_own.len() != self.guards.len()
-        {
-            return Vec::new();
+        let Some(recorded) = response.and_then(|response| response.listeners) else {
+            return (Vec::new(), false);
+        };
+        let (main, forwards) = self.split_guards();
+        let mut own = Vec::from_iter(main.iter().filter(|_| recorded.app_addr));
+        // Only their order identifies the targets.
+        if recorded.forwards.len() == forwards.len() {
+            own.extend(
+                forwards.iter().zip(recorded.forwards).filter(|(_, is_own)| *is_own).map(|(guard, _)| guard),
+            );
         }
-        let own = self.guards.iter().zip(recorded.is_own).filter(|(_, is_own)| *is_own);
-        own.map(|(guard, _)| guard.address.as_str()).collect()
+        let addresses = own.into_iter().map(|guard| guard.address.as_str()).collect();
+        (addresses, recorded.arguments != self.report.borrow().arguments)
     }
 
     /// Before a start: decides at which addresses only the app's own processes may get requests.
     pub(super) async fn reset_guards(&self) {
-        let recorded = self.recorded_addresses();
+        let (recorded, is_other_command) = self.recorded_addresses();
         for guard in self.guards.iter() {
-            let mut is_strict = recorded.contains(&guard.address.as_str());
-            if is_strict && !address::listeners(&guard.address).await.is_empty() {
+            let own = guard.address.as_str();
+            let is_strict = if !recorded.contains(&own) {
+                false
+            } else if is_other_command {
+                address::find_rival(self.args, &[own], true).await.is_some()
+            } else {
                 // The app may have got a web server in front of it since.
-                is_strict = !address::is_gateway(self.args, &guard.address).await;
-            }
+                address::listeners(own).await.is_empty()
+                    || address::idle_response(self.args, own).await != IdleResponse::Gateway
+            };
             guard.reset(is_strict);
         }
     }
 
     /// Reports a standby on which another program has one of the app's addresses.
     async fn watch_addresses(&self) -> Infallible {
-        let (mut known, mut _fault) = (Vec::new(), None);
+        let (mut known, mut _fault) = ((Vec::new(), false), None);
         loop {
             sleep(PROBE_INTERVAL).await;
             let stands_by = self.report.borrow().phase.is_some_and(AppPhase::stands_by);
             // The hook may stop that program.
             let matters = stands_by && self.args.on_active.is_none();
-            let addresses = if matters { self.recorded_addresses() } else { Vec::new() };
+            let (addresses, is_other_command) =
+                if matters { self.recorded_addresses() } else { (Vec::new(), false) };
             let mut listeners = Vec::new();
             for address in &addresses {
                 listeners.extend(address::listeners(address).await);
             }
-            if listeners != known {
-                let rival = address::find_rival(self.args, &addresses).await;
+            let found = (listeners, is_other_command);
+            if found != known {
+                let rival = address::find_rival(self.args, &addresses, is_other_command).await;
                 _fault = rival.map(|it| faults::raise(FaultCause::StartImpossible, &it, listener::REMEDY));
-                known = listeners;
+                known = found;
             }
         }
     }

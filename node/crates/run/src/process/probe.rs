@@ -36,7 +36,10 @@ pub(super) enum HealthError {
     #[error("no response within {PROBE_TIMEOUT:?}")]
     TimedOut,
     #[error("the response isn't HTTP; the app must serve plain HTTP at --app-addr, without TLS")]
-    Malformed,
+    Malformed {
+        /// Whether the peer has closed the connection without a byte.
+        is_empty: bool,
+    },
     #[error("status {0}")]
     Status(u16),
     #[error("--listen forwards no response while its files can't be stored")]
@@ -85,11 +88,11 @@ pub(super) async fn request(
 async fn read_status(response: impl AsyncBufRead + Unpin) -> Result<u16, HealthError> {
     let mut lines = response.split(b'\n');
     loop {
-        let line = lines.next_segment().await?.unwrap_or_default();
+        let line = lines.next_segment().await?.ok_or(HealthError::Malformed { is_empty: true })?;
         let line = String::from_utf8_lossy(&line);
         let status =
             line.strip_prefix("HTTP/").and_then(|rest| rest.split_ascii_whitespace().nth(1)?.parse().ok());
-        match status.ok_or(HealthError::Malformed)? {
+        match status.ok_or(HealthError::Malformed { is_empty: false })? {
             100 | 102..200 => {
                 while lines.next_segment().await?.is_some_and(|line| !line.trim_ascii().is_empty()) {}
             }
@@ -234,7 +237,10 @@ mod tests {
         assert_eq!(result, Err("status 500".into()));
         assert!(head.starts_with("PROXY TCP4 127.0.0.1 127.0.0.1 "), "{head}");
         for response in ["", "SSH-2.0 200\r\n"] {
-            assert_eq!(probe(ClientAddress::None, response).await.0, Err(HealthError::Malformed.to_string()));
+            assert_eq!(
+                probe(ClientAddress::None, response).await.0,
+                Err(HealthError::Malformed { is_empty: false }.to_string())
+            );
         }
     }
 }
