@@ -80,7 +80,9 @@ fn a_lone_node_reports_its_stalled_disk() {
     let (test, disk) = start(1, 1);
     disk.hang(true).unwrap();
     let write = || post(&test.node(1).http, "/db/execute?timeout=1s", INSERT).body;
-    test.wait("an error with the cause", || write().contains("is stalled: a write to"));
+    let name = test.node(1).store()["node_name"].take();
+    let cause = format!("the disk of node {} is stalled: a write to", name.as_str().unwrap());
+    test.wait("an error with the cause", || write().contains(&cause));
     wait_recovered(&test, 1, &disk);
 }
 
