@@ -4,6 +4,8 @@
 exec </dev/null
 # These select single cases of a test.
 unset SEED SIM_FROM CASES
+# This one has the tests encrypt their archives.
+unset QUIRE_ARCHIVE_KEY
 # On a developer's machine, the checks share the incremental build.
 if [[ -n ${CI-} ]]; then export CARGO_INCREMENTAL=0; else export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-1}; fi
 export CI=true CARGO_TERM_COLOR=never RUST_BACKTRACE=1
@@ -13,9 +15,10 @@ languages='test(/^(client_matrix|host_matrix|object_stores|run::hooks)::/) | tes
 languages+=' | test(programs_with_a_sqlite_of_their_own) | test(nothing_is_lost_when_supervisors)'
 languages+=' | test(a_failed_upload_is_retried) | test(spatialite)'
 real_stores='test(object_stores::real_store_)'
+reference_age='test(the_reference_age)'
 browser='test(/^console::/)'
 sqlite_suites='test(/^(conformance|testfixture|versions)::/)'
-plain_tests="not ($languages | $browser | $sqlite_suites)"
+plain_tests="not ($languages | $reference_age | $browser | $sqlite_suites)"
 # Each released commit takes minutes to build.
 newest_release=7c38fc1
 upgrades='test(/from_[0-9a-f]{7}::/)'

@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        group: [workflows, docs, dependencies, fuzz, targets, packages, production, kubernetes, languages, stores, browser, sqlite, slow, upgrades, previous, seeds]
+        group: [workflows, docs, dependencies, fuzz, targets, packages, production, kubernetes, languages, stores, encryption, browser, sqlite, slow, upgrades, previous, seeds]
     # As in ci.yml.
     container:
       image: rust:1.95-bookworm

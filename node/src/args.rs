@@ -259,6 +259,13 @@ pub enum CliCommand {
     Recover(RecoverArgs),
     /// Read a password from standard input, and print its hash for the --auth file.
     Passwd,
+    /// Generate the key of an encrypted archive.
+    #[command(
+        long_about = "Generate the key of an encrypted archive, and print it as a line for an environment file: \
+        QUIRE_ARCHIVE_KEY=… Give every node that variable, and put age+ before the archive's URL. Keep a copy of the \
+        key elsewhere: without it, nobody can restore the archive."
+    )]
+    ArchiveKey,
     /// Look up the outcome of a transaction.
     #[command(
         long_about = "Look up the outcome of a transaction whose result the app didn't get: an error in COMMIT \

@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "test support")]
 
 pub mod admin;
+pub mod archive;
 pub mod breakpoint;
 pub mod chaos;
 pub mod cluster;

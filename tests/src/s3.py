@@ -376,7 +376,7 @@ class Handler(BaseHTTPRequestHandler):
             return 400, "Content-MD5 OR x-amz-checksum- HTTP header is required with Object Lock parameters"
         if has_rate_limit.is_set() and time.time() - modified.get(key, 0) < 1:
             return 429, "SlowDown"
-        if "pages" in faults and key.endswith(".ltx"):
+        if "pages" in faults and key.endswith((".ltx", ".ltx.age")):
             return 503, "SlowDown"
         if "plain" in faults and condition:
             return 501, "NotImplemented"

@@ -8,7 +8,7 @@ pub(super) const TASKS: [(&str, &[&str]); 7] = [
     ("Run apps", &["init", "run", "service", "app move", "app remove", "node", "extension", "demo"]),
     ("Work with data", &["shell", "console", "db list", "db create", "db import", "db drop", "changes"]),
     ("Fix a mistake", &["history", "undo", "db diff", "db revert", "app revert", "db fork", "db extract"]),
-    ("Back up and restore", &["backup", "restore"]),
+    ("Back up and restore", &["backup", "restore", "archive-key"]),
     (
         "Manage the cluster",
         &["status", "invite", "remove", "leader", "config", "notify", "rotate-key", "passwd"],

@@ -16,7 +16,7 @@ use quire_node_archive::history::restore::{RestoreProgress, Restored, restore as
 use quire_node_archive::history::summary::{existed, summary, wait_timeout};
 use quire_node_archive::history::view::HistoricalView;
 use quire_node_archive::store::Archive;
-use quire_node_archive::url::archive_url;
+use quire_node_archive::url::{archive_url, directory_of};
 use quire_node_run::paths::replicated;
 use quire_node_run::sqlar;
 use quire_node_server::backup::convert::NOT_CONVERTED;
@@ -28,7 +28,6 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::spawn_blocking;
-use url::Url;
 
 /// The maximum lag of an archive while a node is running, in milliseconds.
 const MAX_ARCHIVE_LAG_MS: u64 = 3_700_000;
@@ -231,8 +230,7 @@ pub(super) struct ArchiveFaults {
 
 /// Refuses to overwrite a file of the archive that is being read.
 fn check_outside(file: &Path, url: &str) -> anyhow::Result<()> {
-    let root = Url::parse(url).ok().filter(|url| url.scheme() == "file");
-    let root = root.and_then(|url| url.to_file_path().ok()?.canonicalize().ok());
+    let root = directory_of(url).and_then(|root| root.canonicalize().ok());
     let is_inside = root.zip(file.canonicalize().ok()).is_some_and(|(root, file)| {
         // A database that an earlier restore wrote to the archive's directory is not part of the archive.
         file.starts_with(root) && file.extension().is_none_or(|extension| extension != "db")

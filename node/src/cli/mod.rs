@@ -3,6 +3,7 @@
 pub(crate) mod app;
 mod apps;
 mod archive;
+mod archive_key;
 pub(crate) mod backup;
 pub(crate) mod bench;
 mod changes;
@@ -181,6 +182,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         CliCommand::Tx(args) => tx::run(&args),
         CliCommand::Recover(args) => recover::run(&args),
         CliCommand::Passwd => passwd::run(),
+        CliCommand::ArchiveKey => Ok(archive_key::run()),
         CliCommand::Host(args) => host::run(&args),
     }
 }

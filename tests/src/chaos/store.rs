@@ -56,8 +56,10 @@ impl Store {
     /// Its URL.
     pub fn url(&self) -> String {
         match self {
-            Store::Directory(directory) => format!("file://{}", directory.display()),
-            Store::Server(..) => "s3://bucket/archive".into(),
+            Store::Directory(directory) => {
+                crate::archive::location(format!("file://{}", directory.display()))
+            }
+            Store::Server(..) => crate::archive::location("s3://bucket/archive"),
         }
     }
 

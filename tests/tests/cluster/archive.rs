@@ -5,6 +5,7 @@ use anyhow::ensure;
 use quire_node::cli::verify::verify;
 use quire_node::{now, rfc3339};
 use quire_tests::admin::{quire, quire_fails, quire_json};
+use quire_tests::archive::{is_encrypted, location, suffix};
 use quire_tests::chaos::disk::{self, Disk};
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::Fixture;
@@ -19,6 +20,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+fn directory_of(url: &str) -> &str {
+    url.split_once("file://").unwrap().1
+}
+
 /// Three nodes that share an archive in a directory.
 struct Archived {
     fixture: Fixture,
@@ -30,7 +35,7 @@ struct Archived {
 impl Archived {
     fn start(flags: &[&str]) -> Archived {
         let dir = tempfile::Builder::new().prefix("quire-archive-").tempdir().unwrap();
-        let url = format!("file://{}/archive", dir.path().display());
+        let url = location(format!("file://{}/archive", dir.path().display()));
         let fixture = Fixture::start(&[&["--archive", &url], flags].concat());
         Archived { fixture, out: dir.path().join("restored.db"), _dir: dir, url }
     }
@@ -336,7 +341,7 @@ fn unchanged_pages_of_a_historical_view_are_read_from_the_replica() {
     archived.fixture.test.wait_applied("main");
     let node = archived.fixture.followers()[0];
     assert_eq!(archived.query(node, &at, "SELECT 1"), 1);
-    let folder = Path::new(archived.url.strip_prefix("file://").unwrap());
+    let folder = Path::new(directory_of(&archived.url));
     let away = folder.with_extension("away");
     std::fs::rename(folder, &away).unwrap();
     assert_eq!(archived.query(node, &at, "SELECT sum(length(body)) FROM t WHERE rowid < 290"), 289 * 3000);
@@ -385,7 +390,7 @@ fn an_archive_catches_up_after_an_outage() {
     let first = archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY, body)");
     archived.await_entry(first);
     let url = archived.url.clone();
-    let folder = Path::new(url.strip_prefix("file://").unwrap());
+    let folder = Path::new(directory_of(&url));
     let away = folder.with_extension("away");
     let insert = "INSERT INTO t(body) VALUES (randomblob(100000))";
     for (rows, gaps) in [(20, 0), (200, 1)] {
@@ -425,7 +430,7 @@ fn an_archive_catches_up_after_an_outage() {
 fn files_missing_from_an_archive_are_detected_and_archived_again() {
     // The log is purged by whole segments.
     let archived = Archived::start(&["--log-retain-mib 1 --log-segment-mib 4"]);
-    let folder = PathBuf::from(archived.url.strip_prefix("file://").unwrap());
+    let folder = PathBuf::from(directory_of(&archived.url));
     let first = archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY)");
     let write = |archived: &Archived| {
         let entry = archived.write("INSERT INTO t DEFAULT VALUES");
@@ -482,7 +487,7 @@ fn files_missing_from_an_archive_are_detected_and_archived_again() {
 fn a_corrupt_database_does_not_block_archiving_of_others() {
     let dir = tempfile::tempdir().unwrap();
     let folder = dir.path().join("archive");
-    let url = format!("file://{}", folder.display());
+    let url = location(format!("file://{}", folder.display()));
     let test = TestCluster::start(1, &["--archive", &url]);
     let address = &test.node(1).http;
     let write = |database: &str, sql: &str| {
@@ -522,7 +527,7 @@ fn a_corrupt_database_does_not_block_archiving_of_others() {
 fn transactions_keep_their_times_over_restarts() {
     let mut archived = Archived::start(&[QUICK_ELECTIONS]);
     archived.await_entry(archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY)"));
-    let folder = PathBuf::from(archived.url.strip_prefix("file://").unwrap());
+    let folder = PathBuf::from(directory_of(&archived.url));
     let away = folder.with_extension("away");
     std::fs::rename(&folder, &away).unwrap();
     std::fs::write(&folder, "").unwrap();
@@ -581,7 +586,7 @@ fn commit_time_advances_with_one_clock_behind_and_one_node_down() {
 #[test]
 fn a_file_lost_in_a_power_cut_is_archived_again() {
     let mut archived = Archived::start(&[QUICK_ELECTIONS]);
-    let folder = PathBuf::from(archived.url.strip_prefix("file://").unwrap());
+    let folder = PathBuf::from(directory_of(&archived.url));
     let record = folder.join("quire.json");
     let first = archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY)");
     let is_recorded = || {
@@ -626,7 +631,7 @@ fn a_database_that_was_empty_when_the_leader_died_is_archived_from_its_first_tra
     let mut archived = Archived::start(&[QUICK_ELECTIONS]);
     let leader = archived.fixture.leader();
     ok(archived.address(leader), "/db/create?db=late", "");
-    let record = Path::new(archived.url.strip_prefix("file://").unwrap()).join("quire.json");
+    let record = Path::new(directory_of(&archived.url)).join("quire.json");
     let is_known = || std::fs::read_to_string(&record).is_ok_and(|text| text.contains("late"));
     archived.fixture.test.wait("the archive's record to list the database", is_known);
     archived.fixture.test.kill(leader);
@@ -642,12 +647,12 @@ fn a_database_that_was_empty_when_the_leader_died_is_archived_from_its_first_tra
 fn a_failed_upload_is_retried() {
     let archived = Archived::start(&[]);
     archived.await_entry(archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY)"));
-    let folder = PathBuf::from(archived.url.strip_prefix("file://").unwrap()).join("main");
+    let folder = PathBuf::from(directory_of(&archived.url)).join("main");
     let (pages, away) = (folder.join("ltx"), folder.join("away"));
     std::fs::rename(&pages, &away).unwrap();
     std::fs::write(&pages, "").unwrap();
     let failed = archived.write("INSERT INTO t DEFAULT VALUES");
-    let journal = format!("-{failed:016x}.zst");
+    let journal = format!("-{failed:016x}.zst{}", suffix());
     let has_journal = || {
         let mut files = std::fs::read_dir(folder.join("journal")).unwrap();
         files.any(|file| file.unwrap().file_name().to_str().unwrap().ends_with(&journal))
@@ -660,6 +665,10 @@ fn a_failed_upload_is_retried() {
     archived.await_entry(archived.write("INSERT INTO t DEFAULT VALUES"));
     archived.restore(&["--at", &failed.to_string()]);
     assert_eq!(archived.count("t"), 1);
+    // Litestream reads only plain archives.
+    if is_encrypted() {
+        return;
+    }
     match litestream() {
         Ok(litestream) => {
             std::fs::remove_file(&archived.out).unwrap();

@@ -5,6 +5,7 @@ use nix::sys::signal::Signal;
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 use quire_tests::admin::{quire, quire_json};
+use quire_tests::archive::location;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::stock;
 use quire_tests::http::{get, ok, post};
@@ -20,7 +21,7 @@ struct Archived {
 impl Archived {
     fn start(nodes: u64, flags: &[&str]) -> Archived {
         let dir = tempfile::Builder::new().prefix("quire-archive-").tempdir().unwrap();
-        let url = format!("file://{}/archive", dir.path().display());
+        let url = location(format!("file://{}/archive", dir.path().display()));
         let test = TestCluster::start(nodes, &[&["--archive", &url], flags].concat());
         Archived { test, dir }
     }
@@ -42,7 +43,8 @@ impl Archived {
 
     /// The row count of the latest archived state.
     fn restored(&self) -> u64 {
-        let (url, out) = (format!("file://{}", self.folder().display()), self.dir.path().join("out.db"));
+        let (url, out) =
+            (location(format!("file://{}", self.folder().display())), self.dir.path().join("out.db"));
         quire_json(&["restore", "--from", &url, "--force", out.to_str().unwrap()]);
         stock(&out, "SELECT count(*) FROM t").unwrap().parse().unwrap()
     }

@@ -4,6 +4,7 @@
 use nix::sys::signal::Signal;
 use quire_node::{now, rfc3339};
 use quire_tests::admin::{quire, quire_fails, quire_json};
+use quire_tests::archive::{is_encrypted, location, suffix};
 use quire_tests::chaos::disk::{self, Disk};
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::{Host, Program, stock};
@@ -30,6 +31,10 @@ impl Site {
         self.0.path().join("archive").display().to_string()
     }
 
+    fn url(&self) -> String {
+        location(format!("file://{}", self.path()))
+    }
+
     fn record_path(&self) -> PathBuf {
         Path::new(&self.path()).join("quire.json")
     }
@@ -40,7 +45,7 @@ impl Site {
 
     /// A lone node with this archive, whose record has the rows 1 and 2.
     fn start(&self, flags: &[&str]) -> TestCluster {
-        let test = TestCluster::start(1, &[&["--archive", &self.path()], flags].concat());
+        let test = TestCluster::start(1, &[&["--archive", &self.url()], flags].concat());
         write(&test, "main", 1);
         self.wait_recorded(&test, write(&test, "main", 2));
         test
@@ -49,7 +54,9 @@ impl Site {
     pub(crate) fn wait_recorded(&self, test: &TestCluster, entry: u64) {
         test.wait("the archive's record to have the entry", || {
             let record = self.record();
-            record["index"].as_u64() >= Some(entry) && record["version"] == 2 && record["open"] == json!({})
+            record["index"].as_u64() >= Some(entry)
+                && record["version"] == if is_encrypted() { 3 } else { 2 }
+                && record["open"] == json!({})
         });
     }
 
@@ -69,7 +76,7 @@ impl Site {
     /// The rows of a restored state.
     pub(crate) fn rows(&self, flags: &[&str]) -> String {
         let out = self.0.path().join("out.db");
-        quire_json(&[&["restore", "--from", &self.path(), "--force", out.to_str().unwrap()], flags].concat());
+        quire_json(&[&["restore", "--from", &self.url(), "--force", out.to_str().unwrap()], flags].concat());
         stock(&out, ROWS).unwrap()
     }
 
@@ -124,7 +131,7 @@ fn wait_status(test: &TestCluster, node: u64, pointer: &str, words: &str) {
 #[test]
 fn a_bad_file_that_a_verification_finds_is_followed_by_a_snapshot() {
     let site = Site::new();
-    let test = TestCluster::start(2, &["--archive", &site.path()]);
+    let test = TestCluster::start(2, &["--archive", &site.url()]);
     test.make_leader(1);
     // A snapshot is otherwise due only when the later files are as large.
     let ballast = r#"["CREATE TABLE ballast AS SELECT randomblob(2000000)"]"#;
@@ -132,7 +139,8 @@ fn a_bad_file_that_a_verification_finds_is_followed_by_a_snapshot() {
     (1..=3).for_each(|row| site.wait_recorded(&test, write(&test, "main", row)));
     let files =
         Path::new(&site.path()).join("main/ltx/0").read_dir().unwrap().map(|file| file.unwrap().path());
-    let mut files = Vec::from_iter(files.filter(|file| file.extension().is_some_and(|it| it == "ltx")));
+    let mut files =
+        Vec::from_iter(files.filter(|file| file.to_str().unwrap().ends_with(&format!(".ltx{}", suffix()))));
     files.sort();
     std::fs::File::options().write(true).open(&files[files.len() - 2]).unwrap().set_len(150).unwrap();
 
@@ -175,7 +183,7 @@ fn a_new_disk_restores_the_archive_and_continues_it() {
     let last = write(&test, "main", 3);
     site.wait_recorded(&test, last);
     let before =
-        quire_json(&["restore", "--from", &site.path(), "--list"])["archive"][1]["newest"]["time"].take();
+        quire_json(&["restore", "--from", &site.url(), "--list"])["archive"][1]["newest"]["time"].take();
     lose_disk(&mut test, 1);
 
     test.start_node(1);
@@ -190,7 +198,7 @@ fn a_new_disk_restores_the_archive_and_continues_it() {
     assert_eq!(site.rows(&[]), "1,2,3,4");
     assert_eq!(site.rows(&["--at", &early.to_string()]), "1,2");
     assert_eq!(site.rows(&["--at", before.as_str().unwrap()]), "1,2,3");
-    let list = quire_json(&["restore", "--from", &site.path(), "--list"]);
+    let list = quire_json(&["restore", "--from", &site.url(), "--list"]);
     assert!(
         list["archive"].as_array().unwrap().iter().all(|database| database["gaps"] == json!([])),
         "{list}"
@@ -225,7 +233,7 @@ fn a_new_disk_restores_the_archive_and_continues_it() {
 #[test]
 fn points_in_time_that_a_restore_may_have_lost_are_refused() {
     let site = Site::new();
-    let mut test = TestCluster::start(1, &["--archive", &site.path(), TAKEOVER]);
+    let mut test = TestCluster::start(1, &["--archive", &site.url(), TAKEOVER]);
     write(&test, "main", 1);
     let last = write(&test, "main", 2);
     site.wait_recorded(&test, last);
@@ -252,7 +260,7 @@ fn points_in_time_that_a_restore_may_have_lost_are_refused() {
 #[test]
 fn a_time_made_ambiguous_by_a_clock_step_is_refused() {
     let site = Site::new();
-    let mut test = TestCluster::prepare(1, &["--archive", &site.path()]);
+    let mut test = TestCluster::prepare(1, &["--archive", &site.url()]);
     let clock = Disk::create(site.0.path().join("control")).unwrap();
     test.node_mut(1).env = clock.environment(&disk::build(site.0.path()).unwrap(), &test.node(1).dir);
     // Both passes are in the past.
@@ -278,7 +286,7 @@ fn a_time_made_ambiguous_by_a_clock_step_is_refused() {
 
     let (at, out) = (rfc3339(ambiguous), site.0.path().join("twice.db"));
     let printed =
-        quire_fails(&["restore", "--from", &site.path(), "--db", "main", "--at", &at, out.to_str().unwrap()]);
+        quire_fails(&["restore", "--from", &site.url(), "--db", "main", "--at", &at, out.to_str().unwrap()]);
     assert!([first, second].iter().all(|entry| printed.contains(&format!("at entry {entry} "))), "{printed}");
     // The clock has skipped these times, or passed them once.
     for (ago, rows) in [(5_400_000, "1"), (1_800_000, "1,2")] {
@@ -489,7 +497,7 @@ fn a_cluster_of_empty_nodes_restores_its_archive() {
     for id in 1..=3 {
         let others = if id == 1 { all.join(",") } else { all[1..].join(",") };
         // Not the node that starts the cluster.
-        let archive = if id == 2 { format!("--archive {}", site.path()) } else { String::new() };
+        let archive = if id == 2 { format!("--archive {}", site.url()) } else { String::new() };
         test.node_mut(id).set_flags(&[format!("{archive} --bootstrap-expect 3 --join {others}").trim()]);
         test.start_node(id);
     }
@@ -542,13 +550,13 @@ fn a_restorers_wrong_clock_is_outvoted_by_the_other_founders() {
     let all: Vec<_> = test.cluster.nodes.iter().map(|node| node.raft.clone()).collect();
     set_clock_ahead(&site, &mut test, 1);
     for id in 1..=3 {
-        let flags = ["--archive", &site.path(), TAKEOVER, "--bootstrap-expect 3 --join", &all.join(",")];
+        let flags = ["--archive", &site.url(), TAKEOVER, "--bootstrap-expect 3 --join", &all.join(",")];
         test.node_mut(id).set_flags(&flags);
         test.start_node(id);
     }
     assert_eq!(read(&test, 2, "main"), "1,2");
     site.wait_recorded(&test, write(&test, "main", 3));
-    let list = quire_json(&["restore", "--from", &site.path(), "--list"]);
+    let list = quire_json(&["restore", "--from", &site.url(), "--list"]);
     let (newest, tomorrow) = (list["archive"][0]["newest"]["time"].as_str().unwrap(), now() + 86_400_000);
     assert!(newest < rfc3339(tomorrow).as_str(), "{list}");
     assert!(site.record()["uncertain"][0]["to"].as_u64().unwrap() < tomorrow, "{}", site.record());
@@ -558,7 +566,7 @@ fn a_restorers_wrong_clock_is_outvoted_by_the_other_founders() {
 fn a_takeover_stops_the_previous_writer() {
     let site = Site::new();
     let old = site.start(&[]);
-    let new = TestCluster::start(1, &["--archive", &site.path(), TAKEOVER]);
+    let new = TestCluster::start(1, &["--archive", &site.url(), TAKEOVER]);
     assert_eq!(read(&new, 1, "main"), "1,2");
     write(&old, "main", 8);
     wait_status(&old, 1, "/archive/error", "has taken it over");
@@ -572,7 +580,7 @@ fn a_staging_copy_never_writes_to_the_archive() {
     let site = Site::new();
     site.start(&[]).stop(1);
     let before = site.files();
-    let mut staging = TestCluster::start(1, &["--restore-from", &site.path()]);
+    let mut staging = TestCluster::start(1, &["--restore-from", &site.url()]);
     write(&staging, "main", 9);
     let is_warned = |staging: &TestCluster| staging.node(1).log().contains("--restore-from is ignored");
     assert!(!is_warned(&staging));
@@ -582,7 +590,7 @@ fn a_staging_copy_never_writes_to_the_archive() {
     staging.wait("the warning", || is_warned(&staging));
     staging.stop(1);
     assert_eq!(site.files(), before);
-    let both = ["node", "--data-dir", "/nowhere", "--archive", &site.path(), "--restore-from", &site.path()];
+    let both = ["node", "--data-dir", "/nowhere", "--archive", &site.url(), "--restore-from", &site.url()];
     assert!(quire_fails(&both).contains("a copy must not write to it"));
 }
 
@@ -594,7 +602,7 @@ fn any_founders_restore_from_counts_and_different_ones_are_refused() {
     let mut test = TestCluster::prepare(2, &[]);
     let founding = format!("--bootstrap-expect 2 --join {},{}", test.node(1).raft, test.node(2).raft);
     for (id, site) in [(1, &other), (2, &site)] {
-        test.node_mut(id).set_flags(&[&founding, "--restore-from", &site.path()]);
+        test.node_mut(id).set_flags(&[&founding, "--restore-from", &site.url()]);
         test.start_node(id);
     }
     assert!(!test.wait_exit(1).success());
@@ -640,13 +648,8 @@ fn databases_missing_from_the_record_are_restored() {
     site.wait_recorded(&test, write(&test, "late", 7));
     lose_disk(&mut test, 1);
     std::fs::write(site.record_path(), record.to_string()).unwrap();
-    let all = quire_json(&[
-        "restore",
-        "--from",
-        &site.path(),
-        "--all",
-        site.0.path().join("all").to_str().unwrap(),
-    ]);
+    let all =
+        quire_json(&["restore", "--from", &site.url(), "--all", site.0.path().join("all").to_str().unwrap()]);
     let names: Vec<_> = all["restored"].as_array().unwrap().iter().map(|one| &one["database"]).collect();
     assert_eq!(names, ["late", "main"]);
     test.start_node(1);
@@ -660,7 +663,7 @@ fn databases_missing_from_the_record_are_restored() {
 #[test]
 fn a_recovery_that_loses_archived_commits_is_reported() {
     let site = Site::new();
-    let mut test = TestCluster::start(3, &["--archive", &site.path()]);
+    let mut test = TestCluster::start(3, &["--archive", &site.url()]);
     site.wait_recorded(&test, write(&test, "main", 1));
     test.wait_applied("main");
     let (record, survivor) = (site.record(), test.followers()[0]);
@@ -681,7 +684,7 @@ fn a_recovery_that_loses_archived_commits_is_reported() {
     assert!(printed.contains("another history"), "{printed}");
 
     let new = Site::new();
-    quire_json(&["config", "set", "archive", &new.path(), "--http-addr", address]);
+    quire_json(&["config", "set", "archive", &new.url(), "--http-addr", address]);
     new.wait_recorded(&test, write(&test, "main", 5));
     assert_eq!((new.rows(&[]), site.rows(&[])), ("1,2,3,4,5".to_owned(), "1,8".to_owned()));
     assert_eq!(new.record()["epochs"].as_array().unwrap().len(), 2);
@@ -718,7 +721,7 @@ fn a_lone_node_on_an_older_disk_does_not_continue_the_archive() {
 fn a_clone_of_a_lone_node_leaves_the_archive_to_the_original() {
     let site = Site::new();
     let original = site.start(&[]);
-    let mut clone = TestCluster::prepare(1, &["--archive", &site.path()]);
+    let mut clone = TestCluster::prepare(1, &["--archive", &site.url()]);
     original.node(1).signal(Signal::SIGSTOP).unwrap();
     copy(&original.node(1).dir, &clone.node(1).dir);
     copy(&original.dir.path().join("cluster.key"), &clone.dir.path().join("cluster.key"));
@@ -754,7 +757,7 @@ fn a_recovered_copy_waits_for_a_manifest_that_names_no_writer() {
 
 fn rehearse_recovery(change_manifest: fn(&mut Value)) {
     let site = Site::new();
-    let mut original = TestCluster::start(2, &["--archive", &site.path()]);
+    let mut original = TestCluster::start(2, &["--archive", &site.url()]);
     site.wait_recorded(&original, write(&original, "main", 1));
     original.wait_applied("main");
     (1..=2).for_each(|id| original.kill(id));
@@ -794,7 +797,7 @@ fn a_corrupt_newest_file_is_replaced_by_a_snapshot() {
     site.wait_recorded(&test, write(&test, "shop", 7));
     test.stop(1);
     let damage =
-        "find shop -name '*.ltx' -exec dd if=/dev/zero of={} bs=8 count=1 conv=notrunc status=none ';'";
+        "find shop -name '*.ltx*' -exec dd if=/dev/zero of={} bs=8 count=1 conv=notrunc status=none ';'";
     assert!(Command::new("sh").args(["-c", damage]).current_dir(site.path()).status().unwrap().success());
     test.start_node(1);
     // Regression: the status was green while the database was idle.
@@ -820,7 +823,7 @@ fn a_corrupt_oldest_file_is_counted_as_a_gap_and_followed_by_a_snapshot() {
 #[test]
 fn the_archive_is_verified_while_a_member_is_down() {
     let site = Site::new();
-    let mut test = TestCluster::start(3, &["--archive", &site.path()]);
+    let mut test = TestCluster::start(3, &["--archive", &site.url()]);
     site.wait_recorded(&test, write(&test, "main", 1));
     let (leader, followers) = test.roles();
     test.stop(followers[0]);
@@ -847,7 +850,7 @@ fn reboot(test: &mut TestCluster, node: u64) {
 #[test]
 fn a_copy_of_a_whole_cluster_takes_the_archive_only_once_its_writer_is_silent() {
     let site = Site::new();
-    let mut test = TestCluster::start(3, &["--archive", &site.path()]);
+    let mut test = TestCluster::start(3, &["--archive", &site.url()]);
     site.wait_recorded(&test, write(&test, "main", 1));
     (1..=3).for_each(|id| test.node(id).signal(Signal::SIGSTOP).unwrap());
     site.extend_lease();
@@ -877,10 +880,10 @@ fn a_copy_of_a_whole_cluster_takes_the_archive_only_once_its_writer_is_silent() 
 #[test]
 fn a_rebooted_leader_asks_the_other_members_for_the_writer() {
     let site = Site::new();
-    let mut test = TestCluster::start(2, &["--archive", &site.path(), "--leader manual"]);
+    let mut test = TestCluster::start(2, &["--archive", &site.url(), "--leader manual"]);
     // The other node never stands for election.
     test.stop(2);
-    test.node_mut(2).set_flags(&["--archive", &site.path(), "--election-timeout-ms 600000"]);
+    test.node_mut(2).set_flags(&["--archive", &site.url(), "--election-timeout-ms 600000"]);
     test.start_node(2);
     test.wait_voters(&[1, 2]);
     site.wait_recorded(&test, write(&test, "main", 1));
@@ -897,7 +900,7 @@ fn a_rebooted_leader_asks_the_other_members_for_the_writer() {
 #[test]
 fn a_cluster_continues_its_archive_at_once_after_a_reboot_of_its_leader_or_a_clean_stop() {
     let site = Site::new();
-    let mut test = TestCluster::start(3, &["--archive", &site.path(), "--archive-interval 600"]);
+    let mut test = TestCluster::start(3, &["--archive", &site.url(), "--archive-interval 600"]);
     let archive = |test: &TestCluster, row| {
         let entry = write(test, "main", row);
         let address = &test.node(test.leader()).http;
@@ -929,7 +932,7 @@ fn a_clone_that_switches_archives_marks_the_former_only_once_its_writer_is_silen
     copy(&{ disks }.find(|disk| disk.exists()).unwrap(), &test.node(1).dir);
     test.start_node(1);
     write(&test, "main", 8);
-    quire_json(&["config", "set", "archive", &own.path(), "--http-addr", &test.node(1).http]);
+    quire_json(&["config", "set", "archive", &own.url(), "--http-addr", &test.node(1).http]);
     own.wait_recorded(&test, write(&test, "main", 9));
     assert_eq!(site.record()["successor"], Value::Null);
     site.expire_lease();
@@ -940,7 +943,7 @@ fn a_clone_that_switches_archives_marks_the_former_only_once_its_writer_is_silen
 #[test]
 fn one_of_three_voters_does_not_restore_alone() {
     let site = Site::new();
-    let mut test = TestCluster::start(3, &["--archive", &site.path()]);
+    let mut test = TestCluster::start(3, &["--archive", &site.url()]);
     site.wait_recorded(&test, write(&test, "main", 1));
     (2..=3).for_each(|id| test.kill(id));
     lose_disk(&mut test, 1);
@@ -957,18 +960,18 @@ fn one_of_three_voters_does_not_restore_alone() {
 fn a_superseded_archive_is_not_restored() {
     let (site, next) = (Site::new(), Site::new());
     let mut test = site.start(&[TAKEOVER]);
-    quire_json(&["config", "set", "archive", &next.path(), "--http-addr", &test.node(1).http]);
+    quire_json(&["config", "set", "archive", &next.url(), "--http-addr", &test.node(1).http]);
     next.wait_recorded(&test, write(&test, "main", 3));
     test.wait("the former archive to be marked", || site.record()["successor"].is_string());
     lose_disk(&mut test, 1);
     test.start_node(1);
     assert!(!test.wait_exit(1).success());
-    let printed = format!("now archives to file://{}", next.path());
+    let printed = format!("now archives to {}", next.url());
     assert!(test.node(1).log().contains(&printed), "{}", test.node(1).log());
 
     // Regression: `quire restore` didn't mention it.
     let other = TestCluster::start(1, &[]);
-    let restore = ["restore", "--from", &site.path(), "--all", "--into", "--http-addr", &other.node(1).http];
+    let restore = ["restore", "--from", &site.url(), "--all", "--into", "--http-addr", &other.node(1).http];
     let why = quire_fails(&restore);
     assert!(why.contains(&printed), "{why}");
     let forced = quire(&[&restore[..], &["--force"]].concat());
@@ -1005,7 +1008,7 @@ fn files_of_another_cluster_are_not_continued_without_their_record() {
     let before = site.files();
     let other = TestCluster::start(1, &[]);
     (100..120).for_each(|row| _ = write(&other, "main", row));
-    quire_json(&["config", "set", "archive", &site.path(), "--http-addr", &other.node(1).http]);
+    quire_json(&["config", "set", "archive", &site.url(), "--http-addr", &other.node(1).http]);
     wait_status(&other, 1, "/archive/error", "that this cluster has lost");
     assert_eq!(site.files(), before);
 }
@@ -1015,7 +1018,7 @@ fn the_original_reclaims_its_archive_after_a_crashed_takeover() {
     let site = Site::new();
     let mut original = site.start(&[]);
     original.stop(1);
-    let mut other = TestCluster::prepare(1, &["--archive", &site.path(), TAKEOVER]);
+    let mut other = TestCluster::prepare(1, &["--archive", &site.url(), TAKEOVER]);
     other.start_with_fault(1, Some("restore.claimed"));
     other.wait_killed(1);
     site.expire_lease();
@@ -1028,7 +1031,7 @@ for_each_release!(but the first: archives_of_released_versions_are_restored_and_
 
 fn archives_of_released_versions_are_restored_and_continued(old: &Programs) {
     let site = Site::new();
-    let mut test = TestCluster::prepare(1, &["--archive", &format!("file://{}", site.path())]);
+    let mut test = TestCluster::prepare(1, &["--archive", &site.url()]);
     let new = std::mem::replace(&mut test.node_mut(1).program, old.quire.clone());
     test.cluster.start().unwrap();
     let entry = write(&test, "main", 1);
@@ -1057,7 +1060,7 @@ fn a_late_manifest_does_not_undo_a_takeover() {
         let file = site.0.path().join("late");
         std::fs::write(&file, &late).and_then(|()| std::fs::rename(&file, site.record_path())).unwrap();
     };
-    let mut new = TestCluster::start(1, &["--archive", &site.path(), TAKEOVER]);
+    let mut new = TestCluster::start(1, &["--archive", &site.url(), TAKEOVER]);
     site.wait_recorded(&new, write(&new, "main", 3));
     write_late();
     site.wait_recorded(&new, write(&new, "main", 4));
@@ -1070,7 +1073,7 @@ fn a_late_manifest_does_not_undo_a_takeover() {
     old.start_node(1);
     wait_status(&old, 1, "/archive/error", "has taken it over");
     // The late write has erased the owner's lease.
-    let mut empty = TestCluster::prepare(1, &["--archive", &site.path()]);
+    let mut empty = TestCluster::prepare(1, &["--archive", &site.url()]);
     empty.start_node(1);
     wait_status(&empty, 1, "/restoring", "may still be writing it");
     empty.kill(1);
@@ -1083,7 +1086,7 @@ fn a_late_manifest_does_not_undo_a_takeover() {
 #[test]
 fn a_leader_without_a_quorum_does_not_call_the_archive_complete() {
     let site = Site::new();
-    let mut test = TestCluster::start(3, &["--archive", &site.path()]);
+    let mut test = TestCluster::start(3, &["--archive", &site.url()]);
     site.wait_recorded(&test, write(&test, "main", 1));
     test.followers().into_iter().for_each(|id| test.kill(id));
     let cut_off = now() + 5000;
@@ -1095,7 +1098,7 @@ fn a_leader_without_a_quorum_does_not_call_the_archive_complete() {
 #[test]
 fn only_a_leader_with_a_quorum_removes_the_successor() {
     let site = Site::new();
-    let mut test = TestCluster::start(3, &["--archive", &site.path()]);
+    let mut test = TestCluster::start(3, &["--archive", &site.url()]);
     site.wait_recorded(&test, write(&test, "main", 1));
     let (leader, followers) = (test.leader(), test.followers());
     followers.iter().for_each(|id| test.kill(*id));
@@ -1126,7 +1129,7 @@ fn a_new_archive_lists_its_databases_from_the_start() {
         }
         let obstacle = Path::new(&site.path()).join("main");
         std::fs::create_dir(site.path()).and_then(|()| std::fs::write(&obstacle, "")).unwrap();
-        quire_json(&["config", "set", "archive", &site.path(), "--http-addr", address]);
+        quire_json(&["config", "set", "archive", &site.url(), "--http-addr", address]);
         test.wait("the first manifest", || !site.record().is_null());
         assert!(site.record()["open"].to_string().contains("main"), "{}", site.record());
         std::fs::remove_file(&obstacle).unwrap();
@@ -1139,7 +1142,7 @@ fn a_new_archive_lists_its_databases_from_the_start() {
 #[test]
 fn a_lent_vote_counts_until_its_member_is_removed() {
     let site = Site::new();
-    let mut test = TestCluster::start(2, &["--archive", &site.path()]);
+    let mut test = TestCluster::start(2, &["--archive", &site.url()]);
     site.wait_recorded(&test, write(&test, "main", 1));
     test.stop(1);
     test.wait_voters(&[2]);
@@ -1159,19 +1162,19 @@ fn a_new_member_does_not_mark_the_current_archive_as_superseded() {
     // Enough entries that the new member applies the two settings separately.
     let fill = json!(["CREATE TABLE IF NOT EXISTS b(x)", "INSERT INTO b VALUES (randomblob(500000))"]);
     (0..40).for_each(|_| assert!(post(&address, "/db/execute", &fill.to_string()).is_done()));
-    quire_json(&["config", "set", "archive", &current.path(), "--http-addr", &address]);
+    quire_json(&["config", "set", "archive", &current.url(), "--http-addr", &address]);
     current.wait_recorded(&test, write(&test, "main", 3));
     // The leader would remove a wrong mark at its next check.
     quire_json(&["config", "set", "archive-interval", "3600", "--http-addr", &address]);
     let new = test.cluster.add().unwrap();
-    test.node_mut(new).set_flags(&["--non-voter --archive", &current.path()]);
+    test.node_mut(new).set_flags(&["--non-voter --archive", &current.url()]);
     test.start_node(new);
     assert_eq!(read(&test, new, "main"), "1,2,3");
     test.wait("the member to read the manifest", || {
         test.node(new).store()["archive"]["complete_until"].is_u64()
     });
     assert_eq!(current.record()["successor"], Value::Null);
-    assert_eq!(former.record()["successor"], format!("file://{}", current.path()));
+    assert_eq!(former.record()["successor"], current.url());
 }
 
 /// Regression: only the founders counted, so they waited for voters that were empty, too.
@@ -1179,7 +1182,7 @@ fn a_new_member_does_not_mark_the_current_archive_as_superseded() {
 fn empty_nodes_that_only_join_count_for_a_restore() {
     let site = Site::new();
     let mut test = TestCluster::prepare(5, &[]);
-    let join = format!("--archive {} --join {},{}", site.path(), test.node(1).raft, test.node(2).raft);
+    let join = format!("--archive {} --join {},{}", site.url(), test.node(1).raft, test.node(2).raft);
     (1..=3).for_each(|id| test.node_mut(id).set_flags(&[&join, "--bootstrap-expect 2"]));
     test.node_mut(4).set_flags(&[&join]);
     test.node_mut(5).set_flags(&[&join, "--non-voter"]);

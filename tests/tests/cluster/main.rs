@@ -25,6 +25,7 @@ mod distance;
 mod django;
 mod empty_writes;
 mod encodings;
+mod encryption;
 mod events;
 mod failover;
 mod false_alarms;

@@ -3,6 +3,7 @@
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use quire_tests::archive::{is_encrypted, location};
 use quire_tests::chaos::verdict::require_tolerance;
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster, unique_loopback_address};
 use quire_tests::hosts::{skip, stock};
@@ -14,8 +15,9 @@ use std::io::Read as _;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::LazyLock;
 
-const URL: &str = "s3://bucket/site/one";
+static URL: LazyLock<String> = LazyLock::new(|| location("s3://bucket/site/one"));
 
 /// A server that speaks S3 (`tests/src/s3.py`), a node that archives to it, and programs that know its credentials.
 struct S3 {
@@ -44,7 +46,7 @@ impl S3 {
     }
 
     fn with_server(_server: KillOnDrop, ip: IpAddr, dir: tempfile::TempDir) -> S3 {
-        S3 { _server, ip, address: format!("{ip}:9000"), dir, node: None, variables: Vec::new(), url: URL }
+        S3 { _server, ip, address: format!("{ip}:9000"), dir, node: None, variables: Vec::new(), url: &URL }
     }
 
     /// Starts a real store, which must listen on port 9000 of the address that replaces `IP`. `None` if it is missing.
@@ -208,16 +210,19 @@ impl S3 {
         wait("all to be archived", || self.status("store.archive.index").as_u64() >= Some(index)).unwrap();
     }
 
-    /// The newest state, restored by Quire and, if it is there, by Litestream.
+    /// The newest state, restored by Quire and, if the archive is plain, by Litestream.
     fn restore(&self) -> Vec<PathBuf> {
-        let (done, printed) = self.quire(&["restore", "--from", URL, "--force", "ours.db"]);
+        let (done, printed) = self.quire(&["restore", "--from", &URL, "--force", "ours.db"]);
         assert!(done && printed.contains("checksum verified"), "{printed}");
         let mut files = vec![self.dir.path().join("ours.db")];
         // Litestream doesn't retry broken connections.
         self.control("/faults", &json!({}));
+        if is_encrypted() {
+            return files;
+        }
         match litestream() {
             Ok(litestream) => {
-                files.push(self.restore_by(&litestream, &format!("{URL}/main?region=us-east-1")))
+                files.push(self.restore_by(&litestream, &format!("{}/main?region=us-east-1", *URL)))
             }
             Err(why) => skip(&format!("Litestream: {why}")),
         }
@@ -267,7 +272,7 @@ fn an_archive_in_s3_is_written_and_restored() {
     store.await_archive();
     assert_rows(&store.restore(), 302);
     let mut list = store.with_key(&programs().quire, "wrong");
-    let (done, printed) = run(list.args(["restore", "--from", URL, "--list"]));
+    let (done, printed) = run(list.args(["restore", "--from", &URL, "--list"]));
     assert!(!done && printed.contains("SignatureDoesNotMatch"), "{printed}");
 }
 
@@ -299,7 +304,7 @@ fn only_https_needs_ca_certificates() {
     let list = |endpoint: String| {
         let mut list = store.with_key(&programs().quire, "secret");
         list.env("SSL_CERT_FILE", path("none")).env("SSL_CERT_DIR", path("none"));
-        run(list.env("AWS_ENDPOINT_URL", endpoint).args(["restore", "--from", URL, "--list"]))
+        run(list.env("AWS_ENDPOINT_URL", endpoint).args(["restore", "--from", &URL, "--list"]))
     };
     let (done, printed) = list(format!("http://{}", store.address));
     assert!(done, "{printed}");
@@ -384,7 +389,7 @@ fn a_crash_between_two_uploads_leaves_no_gap() {
     store.await_archive();
     wait("no error", || store.status("store.archive.error").is_null()).unwrap();
     assert_rows(&store.restore(), 3);
-    let (_, printed) = store.quire(&["restore", "--from", URL, "--list", "--json"]);
+    let (_, printed) = store.quire(&["restore", "--from", &URL, "--list", "--json"]);
     let list: Value = serde_json::from_str(&printed).unwrap();
     assert_eq!(list["archive"][0]["gaps"], json!([]), "{list}");
 }
@@ -452,7 +457,7 @@ fn a_snapshot_in_cold_storage_is_followed_by_a_new_one() {
     // Enough for a merge.
     let mut store = after_uploads(62);
     store.control("/faults", &json!({ "aged": 1 }));
-    assert!(!store.quire(&["restore", "--from", URL, "--db", "main", "cold.db"]).0);
+    assert!(!store.quire(&["restore", "--from", &URL, "--db", "main", "cold.db"]).0);
     // A new leader surveys the archive at once.
     store.start_node();
     wait("the gap", || store.status("store.archive.gaps") == 1).unwrap();
@@ -494,7 +499,7 @@ fn large_commits_share_an_upload() {
     assert!(journals <= 6, "{journals}");
     let content = |file: &Path| stock(file, CONTENT).unwrap();
     for (index, expected) in &states {
-        let (done, printed) = store.quire(&["restore", "--from", URL, "--at", index, "--force", "at.db"]);
+        let (done, printed) = store.quire(&["restore", "--from", &URL, "--at", index, "--force", "at.db"]);
         assert!(done && printed.contains("checksum verified"), "{printed}");
         assert_eq!(content(&store.dir.path().join("at.db")), expected.trim());
     }
@@ -572,7 +577,7 @@ fn a_database_whose_uploads_fail_does_not_stop_the_others() {
         assert!(response.is_done(), "{response:?}");
     };
     let restored_rows = |name: &str| {
-        let (done, _) = store.quire(&["restore", "--from", URL, "--db", name, "--force", "ours.db"]);
+        let (done, _) = store.quire(&["restore", "--from", &URL, "--db", name, "--force", "ours.db"]);
         done.then(|| stock(&store.dir.path().join("ours.db"), "SELECT count(*) FROM t").unwrap())
     };
     send("create", "");
@@ -604,7 +609,7 @@ fn a_database_whose_reads_fail_does_not_stop_the_others() {
         assert!(response.is_done(), "{response:?}");
     };
     let restored_rows = |store: &S3, name: &str| {
-        let (done, _) = store.quire(&["restore", "--from", URL, "--db", name, "--force", "ours.db"]);
+        let (done, _) = store.quire(&["restore", "--from", &URL, "--db", name, "--force", "ours.db"]);
         done.then(|| stock(&store.dir.path().join("ours.db"), "SELECT count(*) FROM t").unwrap())
     };
     send(&store, "create", "");
@@ -679,7 +684,7 @@ fn encrypted_archive(variables: &[(&'static str, &str)], key: &str) -> S3 {
     store.wait_writable();
     store.write(&rows(1));
     store.await_archive();
-    let (done, printed) = store.quire(&["restore", "--from", URL, "ours.db"]);
+    let (done, printed) = store.quire(&["restore", "--from", &URL, "ours.db"]);
     assert!(done, "{printed}");
     assert_rows(&[store.dir.path().join("ours.db")], 201);
     let all =
@@ -701,7 +706,7 @@ fn an_archive_is_encrypted_with_a_key_of_kms() {
     let error = || store.status("store.archive.error").to_string();
     wait("the remedy", || error().contains("check AWS_SSE_KMS_KEY_ID")).unwrap();
     store.variables.extend([(ENCRYPTION, "sse-c".into()), (CUSTOMER_KEY, "A".repeat(43) + "=")]);
-    let (done, printed) = store.quire(&["restore", "--from", URL, "--list"]);
+    let (done, printed) = store.quire(&["restore", "--from", &URL, "--list"]);
     assert!(!done && printed.contains("written without a customer's key"), "{printed}");
 }
 
@@ -722,7 +727,7 @@ fn an_archive_is_encrypted_with_a_customers_key() {
     ] {
         let mut restore = store.with_key(&programs().quire, "secret");
         restore.env_remove(variable).envs(value.map(|value| (variable, value)));
-        let (done, printed) = run(restore.args(["restore", "--from", URL, "other.db"]));
+        let (done, printed) = run(restore.args(["restore", "--from", &URL, "other.db"]));
         assert!(!done && printed.contains(remedy) && !printed.contains(&key), "{printed}");
     }
     // A node with another key neither starts empty, nor writes.
@@ -893,7 +898,7 @@ fn aws_variables_are_honored_and_missing_ones_reported() {
     let store = S3::start(&json!({}));
     let list = |variables: &[(&str, &str)]| {
         let mut quire = store.command(&programs().quire);
-        run(quire.args(["restore", "--from", URL, "--list"]).envs(variables.iter().copied()))
+        run(quire.args(["restore", "--from", &URL, "--list"]).envs(variables.iter().copied()))
     };
     let (done, printed) = list(&[("AWS_PROFILE", "backup")]);
     assert!(!done && printed.contains("AWS_ACCESS_KEY_ID") && printed.contains("AWS_PROFILE"), "{printed}");
@@ -908,7 +913,7 @@ fn aws_variables_are_honored_and_missing_ones_reported() {
 #[test]
 fn an_idle_cluster_downloads_nothing() {
     let store = S3::start(&json!({}));
-    let test = store.start_cluster(3, &["--archive", URL]);
+    let test = store.start_cluster(3, &["--archive", &URL]);
     // Each renewal of the lease advances the time that all nodes report.
     let traffic_at_next_renewal = || {
         let since = quire_node::now();

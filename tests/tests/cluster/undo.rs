@@ -3,6 +3,7 @@
 
 use quire_raft::rng::{Rng, seed};
 use quire_tests::admin::{quire, quire_fails, quire_json};
+use quire_tests::archive::location;
 use quire_tests::cluster::TestCluster;
 use quire_tests::http::{get, post};
 use serde_json::{Value, json};
@@ -16,7 +17,7 @@ struct Undoing {
 impl Undoing {
     fn start() -> Undoing {
         let archive = tempfile::tempdir().unwrap();
-        let test = TestCluster::start(1, &[&format!("--archive file://{}", archive.path().display())]);
+        let test = TestCluster::start(1, &["--archive", &location(archive.path().display())]);
         Undoing { test, archive }
     }
 

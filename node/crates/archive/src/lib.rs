@@ -10,13 +10,15 @@
 //!
 //! The LTX files are compatible with Litestream, so its `restore` can read the archive; transaction ids are log
 //! indexes. The journals add what LTX lacks: the state after each transaction, with its time and the database
-//! checksum. docs/formats/archive.md specifies the format.
+//! checksum. In an encrypted archive, each of them is an age file, with the suffix `.age`. docs/formats/archive.md
+//! specifies the format.
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `format` | LTX files, journals, and how they chain |
+//! | `format` | LTX files, journals, how they chain, and their encryption |
 //! | `store` | the object store or directory, the manifest, and file names |
-//! | `encryption` | S3's server-side encryption |
+//! | `key` | the keys of encrypted archives |
+//! | `sse` | S3's server-side encryption |
 //! | `compaction` | merges files, and removes expired ones |
 //! | `history` | restore, historical views, diffs and row changes |
 //! | `url` | how users name an archive |
@@ -24,12 +26,13 @@
 //! Nothing in this crate needs a running node; the uploader is in `quire-node-engine`.
 
 pub mod compaction;
-mod encryption;
 pub mod format;
 #[cfg(fuzzing)]
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod history;
+pub mod key;
+mod sse;
 pub mod store;
 #[cfg(test)]
 mod tests;
@@ -65,6 +68,9 @@ pub enum ArchiveError {
         /// What is wrong with it.
         reason: String,
     },
+    /// The key is missing or wrong. Unlike `Corrupt`, this never leads to the removal of a file.
+    #[error(transparent)]
+    Key(#[from] key::KeyError),
     /// The archive doesn't have the requested state.
     #[error("{0}")]
     Missing(String),
@@ -123,7 +129,7 @@ fn with_causes(error: &object_store::Error) -> String {
     }
     // With a wrong signature, S3 echoes the request's headers, which may hold a key or a session token.
     text.truncate(text.find("<CanonicalRequest").unwrap_or(text.len()));
-    if let Some(advice) = encryption::advice(&text) {
+    if let Some(advice) = sse::advice(&text) {
         text = format!("{text}; {advice}");
     }
     if text.contains(INVALID_CERTIFICATE) {

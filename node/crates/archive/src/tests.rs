@@ -4,6 +4,7 @@ use super::format::chain::{File, JOURNAL, SNAPSHOT};
 use super::format::{journal, ltx};
 use super::history::point_in_time::PointInTime;
 use super::history::restore::{RestoreProgress, restore};
+use super::key::{ArchiveKeys, KeyError};
 use super::store::{Archive, ArchiveManifest, Archived, VERSION};
 use quire_node_util::user_files::Privacy;
 use quire_vfs::format::checksum::{DbChecksum, PageHashes};
@@ -22,6 +23,16 @@ pub(super) struct Fixture {
     hashes: PageHashes,
     pages: Vec<u8>,
     last: u64,
+}
+
+impl Archive {
+    /// Encrypts a test's archive if the environment has a key. `.ci/run` runs this crate's tests in both modes.
+    pub(crate) fn encrypted_if_requested(self) -> Archive {
+        match ArchiveKeys::from_env() {
+            Err(KeyError::Missing) => self,
+            keys => self.with_keys(keys),
+        }
+    }
 }
 
 struct NoProgress;
@@ -48,6 +59,10 @@ impl Fixture {
     /// A fixture in a directory, where a file's modification time is that of its last transaction.
     pub(super) async fn in_directory(directory: &Path) -> Fixture {
         let archive = Archive::open(&format!("file://{}", directory.display()), true).unwrap();
+        Fixture::with_manifest(archive.encrypted_if_requested()).await
+    }
+
+    pub(super) async fn with_manifest(archive: Archive) -> Fixture {
         archive
             .create_manifest(&ArchiveManifest { version: VERSION, ..ArchiveManifest::default() })
             .await

@@ -1,16 +1,38 @@
 //! The URLs by which users name an archive.
 
+use std::path::PathBuf;
 use url::Url;
 
 /// Help text that lists the accepted forms of an archive's URL.
-pub const URL_HELP: &str =
-    "give /DIR, file:///DIR, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX";
+pub const URL_HELP: &str = "give /DIR, file:///DIR, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX, after age+ to encrypt";
 
-/// Normalizes an archive's location to a URL. The location is a URL, or a path that begins with `/` or `.`.
-pub fn archive_url(text: &str) -> String {
+/// The prefix of an encrypted archive's URL. The URL demands encryption, so that a missing key can't cause plain uploads.
+const ENCRYPTED_PREFIX: &str = "age+";
+
+/// Whether this is the URL of an encrypted archive.
+pub fn is_encrypted(url: &str) -> bool {
+    url.starts_with(ENCRYPTED_PREFIX)
+}
+
+/// The URL of the store or directory that holds an archive.
+pub fn store_url(url: &str) -> &str {
+    url.strip_prefix(ENCRYPTED_PREFIX).unwrap_or(url)
+}
+
+/// The directory that holds an archive; `None` for an object store.
+pub fn directory_of(location: &str) -> Option<PathBuf> {
+    let url = Url::parse(store_url(&archive_url(location))).ok()?;
+    (url.scheme() == "file").then(|| url.to_file_path().ok())?
+}
+
+/// Normalizes an archive's location to a URL. The location is a URL, or a path that begins with `/` or `.`. Either may
+/// follow `age+`.
+pub fn archive_url(location: &str) -> String {
+    let text = store_url(location);
     let path = text.starts_with(['/', '.']).then(|| std::path::absolute(text).ok()).flatten();
-    path.and_then(|path| Url::from_file_path(path).ok())
-        .map_or_else(|| without_credentials(text), String::from)
+    let url = path.and_then(|path| Url::from_file_path(path).ok());
+    let prefix = if is_encrypted(location) { ENCRYPTED_PREFIX } else { "" };
+    format!("{prefix}{}", url.map_or_else(|| without_credentials(text), String::from))
 }
 
 /// Removes the password and the query from a URL. No store reads them, and the URL is shown in status and logs.
@@ -49,5 +71,18 @@ mod tests {
         for unchanged in ["s3://bucket/prefix", "bucket/prefix"] {
             assert_eq!(archive_url(unchanged), unchanged);
         }
+    }
+
+    #[test]
+    fn the_prefix_for_encryption_works_with_every_location() {
+        for location in ["/var/my archive", "./a", "file:///a", "s3://key:secret@bucket/a", "az://container"]
+        {
+            let url = archive_url(&format!("age+{location}"));
+            assert!(is_encrypted(&url) && !is_encrypted(&archive_url(location)));
+            assert_eq!(store_url(&url), archive_url(location));
+            assert_eq!(directory_of(&url), directory_of(location));
+        }
+        assert_eq!(directory_of("age+/var/my archive"), Some("/var/my archive".into()));
+        assert_eq!(directory_of("age+s3://bucket/a"), None);
     }
 }

@@ -259,6 +259,8 @@ causes! {
     LessProtected: Protection, Warning;
     /// The cluster has an app, and an HTTP API that needs no credentials. Scripts wait for the level `ok` of such clusters.
     OpenApi: Protection, Ok;
+    /// A node has a key, and a plain archive. The rolling restart that turns encryption on must not stall on this.
+    ArchiveKeyUnused: Protection, Ok;
 
     /// The members run different versions, or one is too old to report its state.
     MixedVersions: Version, Warning;

@@ -92,6 +92,16 @@ impl SettingChange {
             _ => None,
         }
     }
+
+    /// The URL that this change gives the setting `archive`, if any.
+    pub fn archive(&self) -> Option<&str> {
+        match self {
+            SettingChange::Set { key, value: Some(url) } | SettingChange::Default { key, value: url } => {
+                (key == "archive").then_some(url)
+            }
+            _ => None,
+        }
+    }
 }
 
 impl ClusterSettings {

@@ -558,6 +558,15 @@ fn golden_app_that_listens_itself() {
 }
 
 #[test]
+fn golden_request_for_the_archives_key() {
+    let responses = [Ok("0123".to_owned()), Err("why".to_owned())].map(PeerResponse::ArchiveKey);
+    let exchange = (PeerRequest::ArchiveKey, responses);
+    let kept = golden("peers-8-archive-key.json", &serde_json::to_vec(&exchange).unwrap());
+    let read: (PeerRequest, [PeerResponse; 2]) = serde_json::from_slice(&kept).unwrap();
+    assert_eq!(format!("{read:?}"), format!("{exchange:?}"));
+}
+
+#[test]
 fn golden_request_for_counters() {
     let counters = crate::node::time_series::Counters {
         incarnation: 7,

@@ -7,7 +7,8 @@ use super::plan::ServicePlan;
 use super::systemd::{main_process, systemctl};
 use super::unit::variables_file;
 use super::{
-    NODE_UNIT, NODE_USER, UNIT_DIR, app_units, check_not_foreign, mounts, sidecars, syntax, unit_name,
+    NODE_UNIT, NODE_USER, UNIT_DIR, app_units, check_not_foreign, mounts, new_settings, sidecars, syntax,
+    unit_name,
 };
 use crate::args::ServiceCheckArgs;
 use crate::cli::configure::SERVICE_DIR;
@@ -15,6 +16,8 @@ use crate::cli::display::quoted;
 use crate::cli::print_line;
 use anyhow::{Context as _, ensure};
 use nix::unistd::{Group, User, getgrouplist, setgid, setgroups, setuid};
+use quire_node_archive::key::{ArchiveKeys, KEY_VARIABLE};
+use quire_node_archive::url::is_encrypted;
 use quire_node_engine::config::args::parse_listen_addr;
 use quire_node_run::RunConfig;
 use quire_node_run::preflight::{self, Mistakes, PortCheck};

@@ -5,6 +5,7 @@ use super::plan::{SETTINGS_FILE, is_local_variable};
 use super::unit::variables_file;
 use super::{UNIT_DIR, app_units, read, sidecars, syntax};
 use anyhow::ensure;
+use quire_node_archive::key::KEY_VARIABLE;
 use quire_node_util::files::exists;
 use quire_node_util::text;
 use std::collections::BTreeSet;
@@ -73,11 +74,29 @@ fn portable_lines(path: &Path) -> anyhow::Result<String> {
     // It may have been standard input.
     ensure!(path.metadata()?.is_file(), "it is not a regular file");
     let (text, mut portable) = (text::read(path)?, String::new());
-    syntax::parse_variables(&text)?;
+    // Unlike the other secrets, this one can't be revoked if an invitation leaks.
+    let has_key = syntax::parse_variables(&text)?.iter().any(|variable| variable.name == KEY_VARIABLE);
+    ensure!(!has_key, "no invitation carries its {KEY_VARIABLE}");
     for line in text.split_inclusive('\n') {
         if !syntax::parse_variables(line)?.iter().any(|variable| is_local_variable(&variable.name)) {
             portable += line;
         }
     }
     Ok(portable)
+}
+
+#[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "the test's own file")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_with_the_archives_key_is_not_attached() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let flags = format!(" --env-file {}", file.path().display());
+        std::fs::write(&file, "AWS_REGION=here\n").unwrap();
+        assert!(env_file(&flags).is_some());
+        std::fs::write(&file, "AWS_REGION=here\nQUIRE_ARCHIVE_KEY=secret\n").unwrap();
+        assert!(env_file(&flags).is_none());
+    }
 }

@@ -58,9 +58,10 @@ const START_DROP_IN: &str = "quire.service.d/start.conf";
 /// The node's user, and the group of its apps.
 const NODE_USER: &str = "quire";
 /// Without one of these, a node would be unprotected, or cut off from its cluster.
-const ESSENTIAL_SETTINGS: [&str; 7] = [
+const ESSENTIAL_SETTINGS: [&str; 8] = [
     "QUIRE_CONFIG",
     "QUIRE_ARCHIVE",
+    "QUIRE_ARCHIVE_KEY",
     "QUIRE_AUTH",
     "QUIRE_HTTP_CERT",
     "QUIRE_CLUSTER_KEY",

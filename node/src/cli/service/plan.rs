@@ -11,7 +11,7 @@ use crate::cli::configure::{SERVICE_DIR, configure};
 use crate::cli::definition;
 use crate::cli::display::quoted;
 use anyhow::{Context as _, anyhow, bail, ensure};
-use quire_node_archive::url::{archive_url, without_credentials};
+use quire_node_archive::url::{archive_url, directory_of, is_encrypted, without_credentials};
 use quire_node_engine::config::Config;
 use quire_node_engine::config::args::parse_listen_addr;
 use quire_node_util::files::may_exist;
@@ -254,8 +254,7 @@ impl ServicePlan {
 
     /// What the node's unit needs for this archive, if that is a directory. A later mount there is writable as it is.
     pub(super) fn archive_drop_in(&self, archive: &str) -> Option<String> {
-        let url = url::Url::parse(&archive_url(archive)).ok().filter(|url| url.scheme() == "file")?;
-        let directory = url.to_file_path().ok()?;
+        let directory = directory_of(archive)?;
         let writable = path_word(&format!("-{}", directory.to_str()?));
         let mounts = mounts::unit_lines(&self.quire, "--for-empty-node ", &[directory]);
         Some(format!("{MARK}[Unit]\n{mounts}ReadWritePaths={writable}\n"))
@@ -310,6 +309,7 @@ fn value_of(flag: &GivenFlag) -> anyhow::Result<Option<String>> {
     ensure!(!has_control, "--{name}: its value has a control character");
     Ok(match name {
         "single" if text.is_empty() => None,
+        "archive" | "restore-from" if is_encrypted(&text) => Some(archive_url(&text)),
         "archive" | "restore-from" if !text.starts_with('.') => Some(without_credentials(&text)),
         "archive" | "restore-from" => Some(absolute_text(Path::new(value))?),
         _ if FILES.contains(&name) => Some(absolute_text(Path::new(value))?),

@@ -3,6 +3,7 @@
 use super::{of_file, text};
 use quire_node::beside;
 use quire_tests::admin::{quire, quire_fails, quire_json};
+use quire_tests::archive::location;
 use quire_tests::cluster::TestCluster;
 use quire_tests::http::{get, ok, post};
 use quire_tests::{programs, step};
@@ -51,7 +52,7 @@ fn shell(address: &str, at: &str, input: &str) -> (String, String) {
 #[test]
 fn historical_states_are_backed_up_and_restored() {
     let dir = tempfile::tempdir().unwrap();
-    let url = format!("file://{}/archive", dir.path().display());
+    let url = location(format!("file://{}/archive", dir.path().display()));
     let test = TestCluster::start(3, &["--archive", &url]);
     let address = test.node(test.leader()).http.clone();
     ok(&address, "/db/create?db=shop", "");

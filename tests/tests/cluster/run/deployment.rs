@@ -49,6 +49,16 @@ fn a_start_follows_the_link_to_the_current_release() {
     check(script, "1\n1,2\n1,2,2\n1,2,2,3\n");
 }
 
+#[test]
+fn only_the_node_gets_the_archives_key() {
+    let script = r#"
+        export "$("$quire" archive-key)"
+        echo 'echo "app: $QUIRE_ARCHIVE_KEY"' >start
+        start --db app.db --archive age+./archive --on-active 'echo "hook: $QUIRE_ARCHIVE_KEY"'
+        await grep -qs '"key"' archive/quire.json"#;
+    check(script, "hook: \napp: \n");
+}
+
 /// Regression: a job created a private database there, and a restarted command was refused as a second app.
 #[test]
 fn jobs_and_restarts_find_the_database_in_a_new_release() {

@@ -7,6 +7,7 @@
 
 use super::{journal, ltx};
 use crate::store::Folder;
+use crate::store::content::RangeReader;
 use crate::store::reader::Journal;
 use crate::{ArchiveError, corrupt};
 use std::collections::HashSet;
@@ -31,6 +32,8 @@ pub struct File {
     pub size: u64,
     /// Whether the file is in a folder named by another kind of store's convention, as after copying an archive.
     pub is_foreign_layout: bool,
+    /// Whether it is an age file. `size` is then that of the ciphertext.
+    pub is_encrypted: bool,
     /// The modification time, in milliseconds since 1970: in a directory, the time of the file's last transaction; in
     /// an object store, the upload time.
     pub changed: u64,
@@ -42,7 +45,7 @@ const MAX_TOMBSTONE_SIZE: u64 = 32;
 impl File {
     /// Describes a file that isn't written yet.
     pub fn new(level: u8, min: u64, max: u64) -> File {
-        File { level, min, max, size: 0, is_foreign_layout: false, changed: 0 }
+        File { level, min, max, size: 0, is_foreign_layout: false, is_encrypted: false, changed: 0 }
     }
 
     /// Whether the file needs no earlier file, because it is a snapshot or the first journal of an incarnation.
@@ -52,7 +55,13 @@ impl File {
 
     /// Whether the file is a tombstone: an empty journal that ends with the entry that dropped the database.
     pub(crate) fn is_tombstone(&self) -> bool {
-        self.level == JOURNAL && (1..MAX_TOMBSTONE_SIZE).contains(&self.size)
+        self.may_be_tombstone() && self.size > 0
+    }
+
+    /// Whether the file is a tombstone, or one that a power loss has emptied. Tombstones hold no data, and are
+    /// recognized by their size, so they stay plain in an encrypted archive.
+    pub(crate) fn may_be_tombstone(&self) -> bool {
+        self.level == JOURNAL && !self.is_encrypted && self.size < MAX_TOMBSTONE_SIZE
     }
 }
 
@@ -209,11 +218,15 @@ impl Chain {
 
 /// Reads the header of an LTX file.
 pub async fn header(folder: &Folder, file: &File) -> Result<ltx::Header, ArchiveError> {
-    if file.size < ltx::HEADER_SIZE as u64 {
-        return Err(corrupt(&folder.name(file), format!("it has only {} bytes", file.size)));
+    read_header(&RangeReader::open(folder, file).await?).await
+}
+
+pub(crate) async fn read_header(reader: &RangeReader) -> Result<ltx::Header, ArchiveError> {
+    if reader.size() < ltx::HEADER_SIZE as u64 {
+        return Err(corrupt(&reader.name(), format!("it has only {} bytes", reader.size())));
     }
-    let bytes = folder.range(file, 0..ltx::HEADER_SIZE as u64).await?;
-    ltx::Header::decode(&bytes).map_err(|why| corrupt(&folder.name(file), why))
+    let bytes = reader.read(0..ltx::HEADER_SIZE as u64).await?;
+    ltx::Header::decode(&bytes).map_err(|why| corrupt(&reader.name(), why))
 }
 
 /// Reads the records of all transactions in a journal.

@@ -3,9 +3,10 @@
 
 use super::locate::{History, retry_if_compacted};
 use super::point_in_time::PointInTime;
-use crate::format::chain::{File, cover, header};
+use crate::format::chain::{File, cover, read_header};
 use crate::format::{journal, ltx};
 use crate::store::Folder;
+use crate::store::content::RangeReader;
 use crate::store::reader::Journal;
 use crate::{ArchiveError, corrupt};
 use bytes::{Bytes, BytesMut};
@@ -79,6 +80,8 @@ pub struct HistoricalView {
     pub checksum: Option<DbChecksum>,
     page_size: PageSize,
     files: Vec<File>,
+    /// A reader for each of `files`.
+    readers: Vec<RangeReader>,
     addresses: Vec<PageAddress>,
     /// Pages written after the view's last LTX file.
     replayed_pages: BTreeMap<PageNo, Bytes>,
@@ -107,9 +110,10 @@ impl HistoricalView {
         let mut newest = None;
         let indexes = stream::iter(chain.files.clone()).map(|file| index(folder, file));
         let mut indexes = indexes.buffered(MAX_CONCURRENT_INDEXES);
-        let mut at = 0;
-        while let Some((header, found)) = indexes.try_next().await? {
-            at += 1;
+        let mut readers = Vec::new();
+        while let Some(FileIndex { reader, header, pages: found }) = indexes.try_next().await? {
+            readers.push(reader);
+            let at = readers.len() as u32;
             addresses.resize(header.pages as usize, PageAddress::default());
             for ltx::PageLocation { page, offset, length } in found {
                 if let Some(address) = addresses.get_mut(page.0 as usize - 1) {
@@ -130,6 +134,7 @@ impl HistoricalView {
             checksum: Some(checksum),
             page_size,
             files: chain.files,
+            readers,
             addresses,
             replayed_pages: BTreeMap::new(),
             replayed_id: None,
@@ -270,7 +275,7 @@ impl HistoricalView {
         }
         let mut written: HashSet<u32> = self.replayed_pages.keys().map(|page| page.0).collect();
         for file in between {
-            written.extend(index(&self.folder, file).await?.1.iter().map(|address| address.page.0));
+            written.extend(index(&self.folder, file).await?.pages.iter().map(|address| address.page.0));
         }
         let min_pages = self.pages().min(earlier.pages());
         changed.retain(|page| *page > min_pages || written.contains(page));
@@ -281,9 +286,8 @@ impl HistoricalView {
         if let Some((_, block)) = lock(&self.blocks).iter().find(|(key, _)| *key == (file, number)) {
             return Ok(block.clone());
         }
-        let ltx_file = &self.files[file as usize - 1];
-        let range = number * BLOCK_BYTES..((number + 1) * BLOCK_BYTES).min(ltx_file.size);
-        let block = self.runtime.block_on(self.folder.range(ltx_file, range))?;
+        let range = number * BLOCK_BYTES..(number + 1).saturating_mul(BLOCK_BYTES);
+        let block = self.runtime.block_on(self.readers[file as usize - 1].read(range))?;
         let mut blocks = lock(&self.blocks);
         if blocks.len() >= MAX_CACHED_BLOCKS {
             blocks.pop_front();
@@ -382,26 +386,37 @@ impl HistoricalView {
 }
 
 /// An LTX file's header and page index.
-async fn index(folder: &Folder, file: File) -> Result<(ltx::Header, Vec<ltx::PageLocation>), ArchiveError> {
+struct FileIndex {
+    reader: RangeReader,
+    header: ltx::Header,
+    pages: Vec<ltx::PageLocation>,
+}
+
+async fn index(folder: &Folder, file: File) -> Result<FileIndex, ArchiveError> {
+    let reader = RangeReader::open(folder, &file).await?;
     let invalid = |why: ltx::LtxError| corrupt(&folder.name(&file), why);
     // One request fetches all of a small file.
-    let begin = file.size.saturating_sub(BLOCK_BYTES);
-    let end = folder.range(&file, begin..file.size).await?;
-    let found = match begin {
+    let begin = reader.size().saturating_sub(BLOCK_BYTES);
+    let end = reader.read(begin..reader.size()).await?;
+    let header = match begin {
         0 => ltx::Header::decode(&end).map_err(invalid)?,
-        _ => header(folder, &file).await?,
+        _ => read_header(&reader).await?,
     };
     let tail = end.len().checked_sub(ltx::TAIL_SIZE).ok_or_else(|| invalid(ltx::LtxError::Truncated))?;
     let length = ltx::index_size(&end[tail..]).map_err(invalid)?;
     let index = match usize::try_from(length).ok().and_then(|length| tail.checked_sub(length)) {
         Some(from) => end.slice(from..tail),
         None => {
-            let to = file.size - ltx::TAIL_SIZE as u64;
+            let to = reader.size() - ltx::TAIL_SIZE as u64;
             let from = to.checked_sub(length).ok_or_else(|| invalid(ltx::LtxError::Index))?;
-            folder.range(&file, from..to).await?
+            reader.read(from..to).await?
         }
     };
-    Ok((found, ltx::read_index(&index).map_err(invalid)?))
+    Ok(FileIndex {
+        reader: reader.without_prefix(),
+        header,
+        pages: ltx::read_index(&index).map_err(invalid)?,
+    })
 }
 
 #[cfg(test)]

@@ -75,7 +75,7 @@ impl StoreClient {
                         builder.clone().with_client_options(options).with_credentials(credentials).build()
                     })
                 };
-                let key = crate::encryption::customer_key_headers()?;
+                let key = crate::sse::customer_key_headers()?;
                 let mut client = connect(HeaderMap::new())?;
                 if let Some(headers) = key {
                     client.completions = connect(headers)?.uploads;

@@ -98,7 +98,7 @@ impl Directory {
 }
 
 /// A file that is being written to a directory.
-pub struct DirectoryUpload {
+pub(super) struct DirectoryUpload {
     writer: BufWriter,
     directory: Arc<Directory>,
     file: PathBuf,

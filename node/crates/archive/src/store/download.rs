@@ -20,7 +20,7 @@ pub(super) type ByteStream = BoxStream<'static, object_store::Result<Bytes>>;
 pub(super) type RangeRequest =
     Box<dyn Fn(u64) -> BoxFuture<'static, Result<ByteStream, ArchiveError>> + Send>;
 
-pub(crate) struct Download {
+pub(super) struct Download {
     name: String,
     size: u64,
     received: u64,
@@ -38,16 +38,16 @@ impl Download {
     }
 
     /// Bytes received since the last call.
-    pub(crate) fn take_progress(&mut self) -> u64 {
+    pub(super) fn take_progress(&mut self) -> u64 {
         self.received - std::mem::replace(&mut self.reported, self.received)
     }
 
-    /// The next chunk. The future is boxed, as the futures that await it are already large.
-    pub(super) fn next(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, ArchiveError>> {
-        Box::pin(self.fetch())
+    pub(super) fn size(&self) -> u64 {
+        self.size
     }
 
-    async fn fetch(&mut self) -> Result<Option<Bytes>, ArchiveError> {
+    /// The next bytes.
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, ArchiveError> {
         while self.received < self.size {
             let failure = match tokio::time::timeout(READ_TIMEOUT, self.bytes.try_next()).await {
                 Ok(Ok(Some(bytes))) => {

@@ -108,7 +108,7 @@ impl Archive {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::ArchiveWriter;
+    use crate::store::{ArchiveWriter, VERSION};
     use std::time::SystemTime;
 
     const MINUTE: Duration = Duration::from_secs(60);
@@ -116,7 +116,7 @@ mod tests {
     /// A manifest whose writer's clock showed this time.
     fn written_at(time: u64) -> ArchiveManifest {
         let writer = Some(ArchiveWriter { time, ..ArchiveWriter::default() });
-        ArchiveManifest { version: 2, writer, ..ArchiveManifest::default() }
+        ArchiveManifest { version: VERSION, writer, ..ArchiveManifest::default() }
     }
 
     #[tokio::test]

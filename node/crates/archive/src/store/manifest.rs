@@ -24,9 +24,10 @@ use tokio::time::Instant;
 /// The size of a probe's file. An empty one would fit on a full disk.
 const PROBE_BYTES: usize = 8 << 10;
 
-/// The manifest's format versions: without epochs, and with epochs.
+/// The manifest's format versions: without epochs, with epochs, and of an encrypted archive.
 pub(crate) const VERSION: u32 = 1;
 const VERSION_WITH_EPOCHS: u32 = 2;
+const VERSION_ENCRYPTED: u32 = 3;
 /// The manifest is rewritten this often even without commits, to advance the time up to which the archive is
 /// complete, and to renew its writer's lease.
 pub const MANIFEST_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
@@ -34,7 +35,7 @@ pub const MANIFEST_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// The content of `quire.json`. Its field names are part of the format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveManifest {
-    /// The format version: 2 if the manifest has epochs, otherwise 1.
+    /// The format version: 2 if the manifest has epochs, otherwise 1. An encrypted archive stores 3 instead.
     pub version: u32,
     /// Identifies the cluster that owns the archive.
     pub cluster: String,
@@ -116,18 +117,54 @@ pub struct Archived {
     pub last: u64,
 }
 
-impl ArchiveManifest {
-    pub(super) fn parse(path: &Path, bytes: &[u8]) -> Result<ArchiveManifest, ArchiveError> {
-        let manifest: ArchiveManifest =
-            serde_json::from_slice(bytes).map_err(|error| corrupt(path, error))?;
-        if ![VERSION, VERSION_WITH_EPOCHS].contains(&manifest.version) {
-            let reason =
-                format!("it has version {}, and this build reads {VERSION_WITH_EPOCHS}", manifest.version);
-            return Err(corrupt(path, reason));
-        }
-        Ok(manifest)
-    }
+/// A manifest or a takeover record, with the fingerprint of an encrypted archive's key. Only the stored text has version
+/// 3, so that the uploader is the same for both kinds of archive.
+#[derive(Clone, Debug)]
+pub(super) struct StoredManifest {
+    pub(super) manifest: ArchiveManifest,
+    pub(super) key: Option<String>,
+}
 
+/// The field that version 3 adds.
+#[derive(Deserialize)]
+struct KeyField {
+    key: String,
+}
+
+impl StoredManifest {
+    pub(super) fn parse(path: &Path, bytes: &[u8]) -> Result<StoredManifest, ArchiveError> {
+        let invalid = |error: serde_json::Error| corrupt(path, error);
+        let manifest: ArchiveManifest = serde_json::from_slice(bytes).map_err(invalid)?;
+        match manifest.version {
+            VERSION | VERSION_WITH_EPOCHS => Ok(StoredManifest { manifest, key: None }),
+            VERSION_ENCRYPTED => {
+                let KeyField { key } = serde_json::from_slice(bytes).map_err(invalid)?;
+                let version = if manifest.epochs.is_empty() { VERSION } else { VERSION_WITH_EPOCHS };
+                Ok(StoredManifest { manifest: ArchiveManifest { version, ..manifest }, key: Some(key) })
+            }
+            other => Err(corrupt(
+                path,
+                format!("it has version {other}, and this build reads {VERSION_ENCRYPTED}"),
+            )),
+        }
+    }
+}
+
+impl Serialize for StoredManifest {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        #[derive(Serialize)]
+        struct Encrypted {
+            #[serde(flatten)]
+            manifest: ArchiveManifest,
+            key: String,
+        }
+        let Some(key) = self.key.clone() else { return self.manifest.serialize(serializer) };
+        let manifest = ArchiveManifest { version: VERSION_ENCRYPTED, ..self.manifest.clone() };
+        Encrypted { manifest, key }.serialize(serializer)
+    }
+}
+
+impl ArchiveManifest {
     /// Sets the epochs and the writer. Without epochs, the manifest stays at version 1 and names no writer, as some
     /// members may read only that version.
     pub fn claim(&mut self, epochs: Vec<Epoch>, writer: ArchiveWriter) {
@@ -187,7 +224,7 @@ pub(super) struct ManifestCache {
 /// `quire.json`, as it was last read or written.
 #[derive(Clone, Debug)]
 struct ManifestFile {
-    manifest: ArchiveManifest,
+    stored: StoredManifest,
     e_tag: Option<String>,
     /// In milliseconds since 1970.
     modified: u64,
@@ -206,9 +243,15 @@ impl Archive {
         self.root.clone().join(MANIFEST)
     }
 
-    /// Reads the manifest; `None` for a new archive. If `quire.json` is stale, returns the owner's takeover record.
+    /// Reads the manifest; `None` for a new archive. If `quire.json` is stale, returns the owner's takeover record. Fails
+    /// unless this handle has the archive's key.
     pub async fn manifest(&self) -> Result<Option<ArchiveManifest>, ArchiveError> {
         self.retry(|| self.read_manifest()).await
+    }
+
+    /// Like [`Self::manifest`], but only to learn who owns the archive, which needs no key.
+    pub async fn manifest_without_key(&self) -> Result<Option<ArchiveManifest>, ArchiveError> {
+        Ok(self.retry(|| self.read_stored_manifest()).await?.map(|stored| stored.manifest))
     }
 
     /// Sends the kinds of reads that only a restart or a restore needs, so that a store which lacks one fails early.
@@ -239,13 +282,23 @@ impl Archive {
     }
 
     async fn read_manifest(&self) -> Result<Option<ArchiveManifest>, ArchiveError> {
-        let Some(ManifestFile { manifest, modified, .. }) = self.read_file().await? else { return Ok(None) };
-        Ok(Some(match self.owner(&manifest.epochs).await?.filter(|owner| !owner.precedes(&manifest)) {
-            Some(owner) => {
-                ArchiveManifest { overwritten_at: Some(modified), ..self.read_record(&owner).await? }
-            }
-            None => manifest,
-        }))
+        self.check_has_keys()?;
+        let Some(StoredManifest { manifest, key }) = self.read_stored_manifest().await? else {
+            return Ok(None);
+        };
+        self.choose_key(key.as_deref())?;
+        Ok(Some(manifest))
+    }
+
+    async fn read_stored_manifest(&self) -> Result<Option<StoredManifest>, ArchiveError> {
+        let Some(ManifestFile { stored, modified, .. }) = self.read_file().await? else { return Ok(None) };
+        let owner = self.owner(&stored.manifest.epochs).await?;
+        let Some(owner) = owner.filter(|owner| !owner.precedes(&stored.manifest)) else {
+            return Ok(Some(stored));
+        };
+        let mut record = self.read_record(&owner).await?;
+        record.manifest.overwritten_at = Some(modified);
+        Ok(Some(record))
     }
 
     async fn read_file(&self) -> Result<Option<ManifestFile>, ArchiveError> {
@@ -259,8 +312,8 @@ impl Archive {
                 found => found?,
             };
         let (e_tag, modified) = (found.meta.e_tag.clone(), found.meta.last_modified.timestamp_millis());
-        let manifest = ArchiveManifest::parse(&path, &found.bytes().await?)?;
-        let file = ManifestFile { manifest, e_tag, modified: modified.max(0) as u64 };
+        let stored = StoredManifest::parse(&path, &found.bytes().await?)?;
+        let file = ManifestFile { stored, e_tag, modified: modified.max(0) as u64 };
         lock(&self.cache).file = Some(file.clone());
         Ok(Some(file))
     }
@@ -304,8 +357,9 @@ impl Archive {
                  `quire config set archive URL`"
             )));
         }
-        let path = self.manifest_path();
-        match with_timeout(async { Ok(self.put_json(&path, manifest, PutMode::Create).await) }).await? {
+        Box::pin(self.choose_key_as_owner()).await?;
+        let (path, stored) = (self.manifest_path(), self.to_stored(manifest)?);
+        match with_timeout(async { Ok(self.put_json(&path, &stored, PutMode::Create).await) }).await? {
             Err(ArchiveError::Store(
                 Error::Generic { .. } | Error::NotImplemented { .. } | Error::AlreadyExists { .. },
             )) => {}
@@ -340,12 +394,18 @@ impl Archive {
         if !may_write {
             return Err(ArchiveError::ManifestChanged);
         }
+        let stored = self.to_stored(&manifest)?;
         // A write that fails may still arrive, and hide a takeover. So the next read must list the records.
         let owner = lock(&self.cache).owner.take();
-        let e_tag = self.put_json(&self.manifest_path(), &manifest, PutMode::Overwrite).await?;
-        let file = Some(ManifestFile { manifest, e_tag, modified: now() });
+        let e_tag = self.put_json(&self.manifest_path(), &stored, PutMode::Overwrite).await?;
+        let file = Some(ManifestFile { stored, e_tag, modified: now() });
         *lock(&self.cache) = ManifestCache { file, owner };
         Ok(())
+    }
+
+    pub(super) fn to_stored(&self, manifest: &ArchiveManifest) -> Result<StoredManifest, ArchiveError> {
+        let key = self.keyring.as_ref().map(|keyring| keyring.write_key()).transpose()?;
+        Ok(StoredManifest { manifest: manifest.clone(), key: key.map(|key| key.fingerprint().to_owned()) })
     }
 
     /// Writes a file durably, without retries, and returns its ETag.
@@ -387,14 +447,24 @@ mod tests {
     #[test]
     fn a_manifest_with_settings_keeps_its_version() {
         let text = r#"{"version":2,"cluster":"c","index":7,"term":1,"databases":{},"time":5,"open":{},"size":9,"oldest":null,"interval":500,"settings":{"app/shop":"{}","local-auth":"on"}}"#;
-        let manifest = ArchiveManifest::parse(&Path::default(), text.as_bytes()).unwrap();
+        let manifest = StoredManifest::parse(&Path::default(), text.as_bytes()).unwrap();
         assert_eq!(serde_json::to_string(&manifest).unwrap(), text);
+    }
+
+    #[test]
+    fn an_encrypted_archive_has_version_3_and_names_its_key() {
+        let text = r#"{"version":3,"cluster":"c","index":7,"term":1,"databases":{"3":{"name":"app","last":7}},"time":5,"open":{},"size":9,"oldest":null,"interval":500,"key":"ab"}"#;
+        let stored = StoredManifest::parse(&Path::default(), text.as_bytes()).unwrap();
+        assert_eq!((stored.manifest.version, stored.key.as_deref()), (VERSION, Some("ab")));
+        assert_eq!(serde_json::to_string(&stored).unwrap(), text);
+        let without_key = text.replace(r#","key":"ab""#, "");
+        assert!(StoredManifest::parse(&Path::default(), without_key.as_bytes()).is_err());
     }
 
     #[test]
     fn a_manifest_without_voter_ids_is_read_and_written_unchanged() {
         let text = r#"{"version":2,"cluster":"c","index":7,"term":1,"databases":{"3":{"name":"app","last":7}},"time":5,"open":{},"size":9,"oldest":null,"interval":500,"epochs":[{"id":"a","branch":1,"first":2}],"writer":{"node":1,"host":"h","instance":"i","voters":3,"time":6,"stopped":false}}"#;
-        let manifest = ArchiveManifest::parse(&Path::default(), text.as_bytes()).unwrap();
+        let manifest = StoredManifest::parse(&Path::default(), text.as_bytes()).unwrap();
         assert_eq!(serde_json::to_string(&manifest).unwrap(), text);
     }
 }

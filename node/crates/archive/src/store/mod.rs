@@ -8,10 +8,13 @@
 //! | `multipart`, `open_uploads`, `retry` | uploads to an object store, their cleanup, and retries |
 //! | `directory` | durable writes to a directory |
 //! | `download`, `reader` | resumable downloads, and decoding them as they arrive |
+//! | `content`, `keyring` | encrypts and decrypts the files of an encrypted archive, and chooses its key |
 
 mod client;
+pub(super) mod content;
 mod directory;
-pub(super) mod download;
+mod download;
+mod keyring;
 mod lease;
 mod listing;
 mod manifest;
@@ -23,6 +26,7 @@ mod retry;
 mod takeover;
 pub mod witness;
 
+pub use content::Upload;
 pub use lease::LeaseWatch;
 #[cfg(test)]
 pub(crate) use manifest::VERSION;
@@ -33,16 +37,19 @@ use super::ArchiveError;
 use super::format::chain::{ArchiveFiles, File, JOURNAL};
 use super::format::journal::JournalEncoder;
 use super::history::point_in_time::rfc3339;
-use crate::url::{URL_HELP, archive_url, url_problem};
+use crate::key::{ArchiveKeys, KeyError};
+use crate::url::{URL_HELP, archive_url, is_encrypted, store_url, url_problem};
 use bytes::Bytes;
 use chrono::DateTime;
 use client::{Dialect, StoreClient};
+use content::UploadTarget;
 use directory::{Directory, DirectoryUpload};
 use download::{Download, MAX_ATTEMPTS, RETRY_BACKOFF, RangeRequest};
 use futures_util::FutureExt as _;
-use listing::{Listing, is_transient};
+use keyring::Keyring;
+use listing::{FileListing, is_transient};
 use manifest::ManifestCache;
-use multipart::{StoreUpload, UploadClient};
+use multipart::UploadClient;
 use object_store::local::LocalFileSystem;
 use object_store::multipart::MultipartStore;
 use object_store::path::Path;
@@ -55,7 +62,6 @@ use std::io::ErrorKind;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use takeover::AbandonedFiles;
 use tokio::time::sleep;
 use url::Url;
 
@@ -63,6 +69,7 @@ use url::Url;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(100);
 /// The directory of markers for running multipart uploads, in a node's data directory.
 const OPEN_UPLOADS_DIR: &str = "uploads";
+const ENCRYPTED_SUFFIX: &str = ".age";
 
 /// A handle to an archive in an object store or a directory. Clones share the client.
 #[derive(Clone, Debug)]
@@ -73,6 +80,8 @@ pub struct Archive {
     dialect: Dialect,
     cache: Arc<Mutex<ManifestCache>>,
     manifest_pacer: Arc<WritePacer>,
+    /// `None` unless the URL demands encryption.
+    keyring: Option<Arc<Keyring>>,
 }
 
 /// Where an archive's files are written.
@@ -84,11 +93,22 @@ enum Backend {
 }
 
 impl Archive {
-    /// Opens the archive at a URL: `/DIR`, `file:///DIR`, `s3://BUCKET/PREFIX`, `gs://…`, `az://…`. With
-    /// `may_create`, a missing directory is created.
-    pub fn open(text: &str, may_create: bool) -> Result<Archive, ArchiveError> {
-        let text = &archive_url(text);
-        let invalid = |reason: String| ArchiveError::Url { url: text.to_owned(), reason };
+    /// Opens the archive at a URL: `/DIR`, `file:///DIR`, `s3://BUCKET/PREFIX`, `gs://…`, `az://…`. After `age+`, it is
+    /// encrypted with a key from the environment. With `may_create`, a missing directory is created.
+    pub fn open(location: &str, may_create: bool) -> Result<Archive, ArchiveError> {
+        let url = archive_url(location);
+        let archive = Archive::open_store(&url, may_create)?;
+        Ok(if is_encrypted(&url) { archive.with_keys(ArchiveKeys::from_env()) } else { archive })
+    }
+
+    /// Makes this a handle to an encrypted archive.
+    pub fn with_keys(self, keys: Result<ArchiveKeys, KeyError>) -> Archive {
+        Archive { keyring: Some(Arc::new(Keyring::new(keys))), ..self }
+    }
+
+    fn open_store(archive_url: &str, may_create: bool) -> Result<Archive, ArchiveError> {
+        let text = store_url(archive_url);
+        let invalid = |reason: String| ArchiveError::Url { url: archive_url.to_owned(), reason };
         let url = Url::parse(text).map_err(|error| invalid(url_problem(error)))?;
         // The object store client uses the process's default crypto provider, which may already be installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
@@ -110,6 +130,7 @@ impl Archive {
                 dialect: Dialect::File,
                 cache: Arc::default(),
                 manifest_pacer: Arc::default(),
+                keyring: None,
             });
         }
         let client = StoreClient::open(&scheme, text).map_err(failed)?;
@@ -125,6 +146,7 @@ impl Archive {
             dialect: client.dialect,
             cache: Arc::default(),
             manifest_pacer: Arc::default(),
+            keyring: None,
         }
     }
 
@@ -135,7 +157,7 @@ impl Archive {
 
     #[cfg(test)]
     pub(crate) fn in_memory() -> Archive {
-        Archive::new("", StoreClient::in_memory(), Path::from("a/b"))
+        Archive::new("", StoreClient::in_memory(), Path::from("a/b")).encrypted_if_requested()
     }
 
     /// Configures the archive for an uploading node, which retries for longer and tracks its multipart uploads.
@@ -172,7 +194,8 @@ impl Archive {
     fn path(&self, database: &str, file: &File) -> Path {
         let extension = if file.level == JOURNAL { "zst" } else { "ltx" };
         let folder = self.folder(database, file.level, file.is_foreign_layout);
-        folder.join(format!("{:016x}-{:016x}.{extension}", file.min, file.max))
+        let suffix = if file.is_encrypted { ENCRYPTED_SUFFIX } else { "" };
+        folder.join(format!("{:016x}-{:016x}.{extension}{suffix}", file.min, file.max))
     }
 
     /// Parses an object's path into a database name and a file; `None` if the object isn't an archive file.
@@ -194,6 +217,7 @@ impl Archive {
         let changed = object.last_modified.timestamp_millis().max(0) as u64;
         let file = File {
             is_foreign_layout,
+            is_encrypted: name.ends_with(ENCRYPTED_SUFFIX),
             changed,
             size: object.size,
             ..File::new(level, number(min)?, number(max)?)
@@ -283,15 +307,9 @@ impl Archive {
 
     /// Passes each database's files to `take`, and returns the size of all files.
     pub async fn list_all(&self, mut take: impl FnMut(String, ArchiveFiles)) -> Result<u64, ArchiveError> {
-        let (mut size, mut current) = (0, None::<(String, ArchiveFiles)>);
-        let mut found = Listing::new(self.store.clone(), self.prefix().cloned());
-        let mut abandoned = AbandonedFiles::new(self);
-        while let Some(object) = found.next().await? {
-            size += object.size;
-            let Some((database, file)) = self.file_of(&object) else { continue };
-            if abandoned.contains(&file).await? {
-                continue;
-            }
+        let mut current = None::<(String, ArchiveFiles)>;
+        let mut listing = FileListing::new(self, self.prefix().cloned());
+        while let Some((database, file)) = listing.next().await? {
             if current.as_ref().is_none_or(|(name, _)| *name != database)
                 && let Some((name, files)) = current.replace((database, ArchiveFiles::default()))
             {
@@ -302,7 +320,7 @@ impl Archive {
         if let Some((name, files)) = current {
             take(name, files.sorted());
         }
-        Ok(size)
+        Ok(listing.bytes)
     }
 
     /// The prefix of all file names.
@@ -337,20 +355,15 @@ impl Folder {
     /// Lists the database's LTX files and journals.
     pub async fn list(&self) -> Result<ArchiveFiles, ArchiveError> {
         let (archive, mut files) = (&self.archive, ArchiveFiles::default());
-        let mut found =
-            Listing::new(archive.store.clone(), Some(archive.root.clone().join(self.database.as_str())));
-        let mut abandoned = AbandonedFiles::new(archive);
-        while let Some(object) = found.next().await? {
-            let Some((_, file)) = archive.file_of(&object) else { continue };
-            if !abandoned.contains(&file).await? {
-                files.extend([file]);
-            }
+        let mut listing = FileListing::new(archive, Some(archive.root.clone().join(self.database.as_str())));
+        while let Some((_, file)) = listing.next().await? {
+            files.extend([file]);
         }
         Ok(files.sorted())
     }
 
     /// Starts a resumable download of a file.
-    pub(super) async fn download(&self, file: &File) -> Result<Download, ArchiveError> {
+    async fn download(&self, file: &File) -> Result<Download, ArchiveError> {
         let (store, path) = (self.archive.store.clone(), self.path(file));
         let response = with_timeout(store.get(&path)).await?;
         let (name, size) = (path.to_string(), response.meta.size);
@@ -364,9 +377,22 @@ impl Folder {
         Ok(Download::new(name, size, response.into_stream(), request_range))
     }
 
-    pub(crate) async fn range(&self, file: &File, range: Range<u64>) -> Result<Bytes, ArchiveError> {
+    /// Reads a part of a file as it is stored.
+    async fn range(&self, file: &File, range: Range<u64>) -> Result<Bytes, ArchiveError> {
         let path = self.path(file);
         self.archive.request(|| self.archive.store.get_range(&path, range.clone())).await
+    }
+
+    /// Reads up to `length` bytes from the beginning of a file as it is stored, and returns them with its size.
+    async fn prefix(&self, file: &File, length: u64) -> Result<(Bytes, u64), ArchiveError> {
+        let path = self.path(file);
+        let read = || async {
+            let options = GetOptions { range: Some((0..length).into()), ..GetOptions::default() };
+            let response = self.archive.store.get_opts(&path, options).await?;
+            let size = response.meta.size;
+            Ok((response.bytes().await?, size))
+        };
+        self.archive.request(read).await
     }
 
     /// A file's name, for error messages.
@@ -376,9 +402,13 @@ impl Folder {
 
     /// Starts a file, which becomes visible once it is finished. `file.size` is its expected size.
     pub fn create(&self, file: File, time: u64) -> Upload {
+        self.begin_upload(File { is_encrypted: self.archive.keyring.is_some(), ..file }, time)
+    }
+
+    fn begin_upload(&self, file: File, time: u64) -> Upload {
         let path = self.path(&file);
-        match &self.archive.backend {
-            Backend::Directory(directory) => Upload::Directory(DirectoryUpload::new(
+        let target = match &self.archive.backend {
+            Backend::Directory(directory) => UploadTarget::Directory(DirectoryUpload::new(
                 self.archive.store.clone(),
                 directory.clone(),
                 path,
@@ -387,9 +417,10 @@ impl Folder {
             Backend::Store(uploads) => {
                 let time = AttributeValue::from(rfc3339(time));
                 let attributes = Attributes::from_iter([(self.archive.dialect.timestamp_attribute(), time)]);
-                Upload::Store(uploads.begin_upload(path, attributes, file.size))
+                UploadTarget::Store(uploads.begin_upload(path, attributes, file.size))
             }
-        }
+        };
+        Upload::new(self, &file, target)
     }
 
     /// Records that a database was dropped, by an empty journal that ends with the dropping entry. Otherwise
@@ -397,7 +428,7 @@ impl Folder {
     pub async fn upload_tombstone(&self, (min, max): (u64, u64), time: u64) -> Result<(), ArchiveError> {
         let journal = JournalEncoder::new().and_then(JournalEncoder::finish);
         let journal = journal.map_err(|error| ArchiveError::Node(error.to_string()))?;
-        self.create(File::new(JOURNAL, min, max), time).finish(journal).await
+        self.begin_upload(File::new(JOURNAL, min, max), time).finish(journal).await
     }
 
     /// A file's timestamp, or its upload time if that is later, in milliseconds since 1970.
@@ -439,33 +470,5 @@ pub(super) async fn with_timeout<T>(
     match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
         Ok(done) => Ok(done?),
         Err(_) => Err(ArchiveError::Node(format!("the store has not responded within {REQUEST_TIMEOUT:?}"))),
-    }
-}
-
-/// A file that is being written to the archive.
-pub enum Upload {
-    /// An upload to an object store.
-    Store(StoreUpload),
-    /// An upload to a directory.
-    Directory(DirectoryUpload),
-}
-
-impl Upload {
-    /// Appends bytes to the file.
-    pub async fn put(&mut self, bytes: Vec<u8>) -> Result<(), ArchiveError> {
-        match self {
-            _ if bytes.is_empty() => Ok(()),
-            Upload::Store(upload) => upload.put(&bytes).await,
-            Upload::Directory(upload) => upload.put(bytes).await,
-        }
-    }
-
-    /// Appends the last bytes and completes the file, which makes it visible in the archive.
-    pub async fn finish(mut self, last: Vec<u8>) -> Result<(), ArchiveError> {
-        self.put(last).await?;
-        match self {
-            Upload::Store(upload) => upload.finish().await,
-            Upload::Directory(upload) => upload.finish().await,
-        }
     }
 }

@@ -76,7 +76,7 @@ impl UploadClient {
 
 /// A file that is being uploaded to a store.
 #[derive(Debug)]
-pub struct StoreUpload {
+pub(super) struct StoreUpload {
     uploads: UploadClient,
     path: Path,
     attributes: Attributes,

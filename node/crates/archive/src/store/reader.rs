@@ -1,7 +1,7 @@
 //! Streams journals and LTX files from the store.
 
 use super::Folder;
-use super::download::Download;
+use super::content::ContentStream;
 use crate::format::chain::File;
 use crate::format::{journal, ltx};
 use crate::{ArchiveError, corrupt};
@@ -10,14 +10,17 @@ use quire_vfs::format::PageNo;
 pub(crate) struct Journal {
     name: String,
     decoder: journal::JournalDecoder,
-    pub(crate) bytes: Download,
+    /// Whether this is a plain file of an encrypted archive. Nothing authenticates it, so it must have no content.
+    must_be_empty: bool,
+    pub(crate) bytes: ContentStream,
 }
 
 impl Journal {
     pub(crate) async fn open(folder: &Folder, file: &File) -> Result<Journal, ArchiveError> {
         let name = folder.name(file);
         let decoder = journal::JournalDecoder::new().map_err(|error| corrupt(&name, error))?;
-        Ok(Journal { name, decoder, bytes: folder.download(file).await? })
+        let must_be_empty = folder.archive.keyring.is_some() && !file.is_encrypted;
+        Ok(Journal { name, decoder, must_be_empty, bytes: ContentStream::open(folder, file).await? })
     }
 
     /// The next item; `None` at the end of a complete journal.
@@ -31,7 +34,10 @@ impl Journal {
             };
             self.decoder.push(&bytes);
         }
-        self.decoder.read().map_err(invalid)
+        match self.decoder.read().map_err(invalid)? {
+            Some(_) if self.must_be_empty => Err(corrupt(name, "it has transactions, but is not encrypted")),
+            item => Ok(item),
+        }
     }
 }
 
@@ -50,7 +56,7 @@ pub(crate) async fn first_record(
 pub(crate) struct LtxPages {
     name: String,
     decoder: ltx::LtxDecoder,
-    pub(crate) bytes: Download,
+    pub(crate) bytes: ContentStream,
     pub(crate) header: ltx::Header,
     /// The next page; `None` at the end of a complete file.
     pub(crate) next: Option<(PageNo, Vec<u8>)>,
@@ -58,7 +64,7 @@ pub(crate) struct LtxPages {
 
 impl LtxPages {
     pub(crate) async fn open(folder: &Folder, file: &File) -> Result<LtxPages, ArchiveError> {
-        let mut bytes = folder.download(file).await?;
+        let mut bytes = ContentStream::open(folder, file).await?;
         let (name, mut decoder) = (folder.name(file), ltx::LtxDecoder::default());
         let header = loop {
             if let Some(header) = decoder.header().map_err(|why| corrupt(&name, why))? {

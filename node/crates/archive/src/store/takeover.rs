@@ -16,6 +16,7 @@
 //! A takeover is *abandoned* if the manifest lacks its epoch: the owner has resumed, or another restorer has started
 //! over. The files that it appended may still arrive, and would hide later commits, so listings skip them.
 
+use super::manifest::StoredManifest;
 use super::{Archive, ArchiveManifest, ArchiveWriter};
 use crate::format::chain::File;
 use crate::{ArchiveError, TAKEOVERS};
@@ -138,12 +139,14 @@ impl Archive {
 
     /// Reads the manifest in a takeover's record.
     pub async fn takeover_record(&self, takeover: &Takeover) -> Result<ArchiveManifest, ArchiveError> {
-        self.retry(|| self.read_record(takeover)).await
+        let StoredManifest { manifest, key } = self.retry(|| self.read_record(takeover)).await?;
+        self.choose_key(key.as_deref())?;
+        Ok(manifest)
     }
 
-    pub(super) async fn read_record(&self, takeover: &Takeover) -> Result<ArchiveManifest, ArchiveError> {
+    pub(super) async fn read_record(&self, takeover: &Takeover) -> Result<StoredManifest, ArchiveError> {
         let path = self.takeover_path(takeover, RECORD);
-        ArchiveManifest::parse(&path, &self.store.get(&path).await?.bytes().await?)
+        StoredManifest::parse(&path, &self.store.get(&path).await?.bytes().await?)
     }
 
     /// Claims an archive whose last entry is `last`, for an epoch that is normally named `id`. `before` must have been
@@ -157,6 +160,7 @@ impl Archive {
         writer: &ArchiveWriter,
         appended_at: u64,
     ) -> Result<Takeover, ArchiveError> {
+        Box::pin(self.choose_key_as_owner()).await?;
         let takeover = match self.unused_claim(before, last, writer, appended_at).await? {
             Some(takeover) => takeover,
             None => {
@@ -212,8 +216,8 @@ impl Archive {
         takeover: &Takeover,
         manifest: &ArchiveManifest,
     ) -> Result<(), ArchiveError> {
-        let path = self.takeover_path(takeover, RECORD);
-        self.retry(|| self.put_json(&path, manifest, PutMode::Overwrite)).await?;
+        let (path, record) = (self.takeover_path(takeover, RECORD), self.to_stored(manifest)?);
+        self.retry(|| self.put_json(&path, &record, PutMode::Overwrite)).await?;
         self.forget_owner();
         // The record has made the stored manifest stale, and a stale one is replaced whatever it contains.
         self.replace_manifest(manifest, manifest).await?;

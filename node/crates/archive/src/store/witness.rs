@@ -79,7 +79,11 @@ impl WitnessStore {
 
     /// Refuses a directory, which network file systems may cache, and which may fail with one of the machines.
     pub fn check_url(url: &str) -> Result<(), WitnessError> {
-        if url.starts_with("file:") { Err(WitnessError::Unfit("it is a directory")) } else { Ok(()) }
+        if crate::url::store_url(url).starts_with("file:") {
+            Err(WitnessError::Unfit("it is a directory"))
+        } else {
+            Ok(())
+        }
     }
 
     /// The archive that holds the objects.

@@ -92,6 +92,7 @@ impl Attempts {
             | PeerResponse::Apps(_)
             | PeerResponse::Placement(_)
             | PeerResponse::Silence(_)
+            | PeerResponse::ArchiveKey(_)
             | PeerResponse::Claim { .. } => Some("malformed response from the leader".into()),
         };
         None

@@ -11,6 +11,7 @@ use quire_node_apps::data::PathNames;
 use quire_node_apps::record::{AppDeclaration, OwnListeners};
 use quire_node_apps::revert::RevertStep;
 use quire_node_apps::{NodeApps, Placement};
+use quire_node_archive::url::is_encrypted;
 use quire_node_core::leadership::Fitness;
 use quire_node_core::lease::SessionId;
 use quire_node_core::settings::SettingChange;
@@ -182,6 +183,8 @@ pub enum PeerRequest {
         /// The sender's id.
         node_id: NodeId,
     },
+    /// Requests a node's first key for archives. For any node; returns [`PeerResponse::ArchiveKey`].
+    ArchiveKey,
     /// Requests the latest generation of the cluster key that a node trusts. For any node; returns it as an index.
     KeyGeneration,
     /// A phase of the key's rotation. For any node; returns a dummy index.
@@ -363,6 +366,8 @@ pub enum PeerResponse {
     Apps(Box<NodeApps>),
     /// The response to [`AppRequest::Locate`].
     Placement(Placement),
+    /// The response to [`PeerRequest::ArchiveKey`]: the key's fingerprint, or why there is no key.
+    ArchiveKey(Result<String, String>),
     /// The response to [`PeerRequest::Silence`].
     Silence(std::time::Duration),
     /// The response to [`PeerRequest::Claim`].
@@ -441,7 +446,9 @@ impl PeerRequest {
     /// The encoded message.
     pub(super) fn message(&self) -> Message {
         let since = match self {
-            PeerRequest::App { request: AppRequest::Listens(_), .. } => 8,
+            PeerRequest::App { request: AppRequest::Listens(_), .. } | PeerRequest::ArchiveKey => 8,
+            // An earlier leader would store the setting without checking the members' keys.
+            PeerRequest::Configure(change) if change.archive().is_some_and(is_encrypted) => 8,
             PeerRequest::App { request: AppRequest::Revert(..), .. } => 7,
             PeerRequest::RepairArchive { .. } | PeerRequest::Witness { .. } => 7,
             // An earlier leader would store the setting without checking the members' versions.

@@ -16,6 +16,7 @@
 //! | `discovery` | finds the nodes that `--join` names |
 //! | `rotation` | all members get a new cluster key |
 //! | `settings` | the settings that all nodes share |
+//! | `archive_key` | on the leader: checks the members' keys for an encrypted archive |
 //! | `pair` | on the leader: what the setting `witness` adds to changes of the membership |
 //! | [`voters`] | the intended number of voters |
 //! | [`catalog`] | the cluster's databases: created, opened, dropped, verified |
@@ -34,6 +35,7 @@
 
 pub(crate) mod announce;
 pub mod apps;
+mod archive_key;
 pub mod catalog;
 pub mod catch_up;
 mod client;

@@ -117,6 +117,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             return Ok(PeerResponse::NotMember);
         }
         PeerRequest::KnowsSettings | PeerRequest::Witness { .. } => return Ok(PeerResponse::Index(0)),
+        PeerRequest::ArchiveKey => return Ok(super::archive_key::serve()),
         PeerRequest::KeyGeneration => return Ok(PeerResponse::Index(node.latest_key_generation())),
         PeerRequest::RotateKey(step) => return Ok(rotation::serve(node, step).await),
         PeerRequest::ExpectTransfer => {

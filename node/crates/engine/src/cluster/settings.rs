@@ -3,16 +3,17 @@
 //! A node of an earlier version shuts down when it reads a settings entry. So the first such entry is proposed only
 //! when every member has confirmed that it can read them, and from then on no earlier version may join. Until then,
 //! each node uses its own flags, and the leader writes no chained entries, which an earlier version can't read either.
-//! The setting `witness` needs a later version still, and is checked in the same way.
+//! The setting `witness` and an encrypted archive need later versions still, and are checked in the same way.
 
 use super::client::{ATTEMPT_TIMEOUT, LeaderError, call, call_address, call_leader, read_index};
 use super::message::{PeerRequest, PeerResponse};
-use super::{pair, voters};
+use super::{archive_key, pair, voters};
 use crate::config::ConfigError;
 use crate::config::shared::{SharedSettings, check_key};
 use crate::node::Node;
 use crate::node::confirmed;
 use futures_util::future::join_all;
+use quire_node_archive::url::is_encrypted;
 use quire_node_core::command::Command;
 use quire_node_core::settings::SettingChange;
 use quire_node_core::voters::VOTERS;
@@ -79,10 +80,18 @@ pub(super) async fn serve(node: &Arc<Node>, change: SettingChange) -> Result<Pee
         (Some(true), false) => Some((PeerRequest::Witness { node_id: node.id() }, "the witness")),
         _ => is_first.then_some((PeerRequest::KnowsSettings, "the first cluster setting")),
     };
+    let current_archive = node.settings().cluster().borrow().values.get("archive").cloned().flatten();
+    let is_new_archive = |url: &&str| current_archive.as_deref() != Some(*url);
+    let begins_encryption = change.archive().filter(is_new_archive).is_some_and(is_encrypted);
     let mut join_guard = None;
-    if let Some((request, what)) = check {
+    if check.is_some() || begins_encryption {
         join_guard = Some(node.settings().first_entry.write().await);
+    }
+    if let Some((request, what)) = check {
         check_members(node, &request, what).await?;
+    }
+    if begins_encryption {
+        archive_key::check_members(node).await?;
     }
     let proposed = node.raft().propose(Command::Configure(change).encode()).await;
     let index = proposed.map_err(|error| PeerResponse::Unavailable(error.to_string()))?.index;
@@ -111,10 +120,14 @@ async fn check_members(node: &Arc<Node>, request: &PeerRequest, what: &str) -> R
 
 /// Fails unless a joining node can read this cluster's log.
 pub(super) async fn check_joining(node: &Arc<Node>, peer: &Peer) -> Result<(), RaftError> {
-    if node.settings().cluster().borrow().index == 0 || fault::emulates_old_protocol() {
+    let is_encrypted = archive_key::is_needed(node);
+    if node.settings().cluster().borrow().index == 0 && !is_encrypted || fault::emulates_old_protocol() {
         return Ok(());
     }
     let (request, what) = match pair::has_witness(node) {
+        _ if is_encrypted => {
+            (PeerRequest::ArchiveKey, "has an encrypted archive, which earlier versions of Quire can't write")
+        }
         true => (
             PeerRequest::Witness { node_id: node.id() },
             "has a witness, which earlier versions of Quire ignore",

@@ -175,6 +175,7 @@ pub struct NodeArgs {
     #[arg(long, env = "QUIRE_FOREIGN_KEYS")]
     pub foreign_keys: bool,
     /// Keep every transaction in this archive: /DIR, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
+    /// With age+ before it, the archive is encrypted with QUIRE_ARCHIVE_KEY.
     /// A new cluster first restores what the archive has. A versioned bucket needs a rule that expires old versions.
     #[arg(long, env = "QUIRE_ARCHIVE", value_name = "URL")]
     pub archive: Option<String>,

@@ -5,7 +5,7 @@ use super::args::NodeArgs;
 use super::leader::LeaderPolicy;
 use super::{ConfigError, bad, within};
 use object_store::ObjectStoreScheme;
-use quire_node_archive::url::{URL_HELP, archive_url, url_problem};
+use quire_node_archive::url::{URL_HELP, archive_url, store_url, url_problem};
 use quire_node_core::voters::VOTERS;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -264,7 +264,7 @@ pub(super) fn flags(args: &NodeArgs) -> SettingValues {
 
 pub(super) fn check_url<'a>(flag: &'static str, text: &'a str) -> Result<&'a str, ConfigError> {
     let refuse = |reason| ConfigError::Url { flag, url: text.to_owned(), reason };
-    let url = Url::parse(text).map_err(|error| refuse(url_problem(error)))?;
+    let url = Url::parse(store_url(text)).map_err(|error| refuse(url_problem(error)))?;
     match ObjectStoreScheme::parse(&url) {
         Ok((ObjectStoreScheme::Http | ObjectStoreScheme::Memory, _)) | Err(_) => {
             Err(refuse(URL_HELP.to_owned()))

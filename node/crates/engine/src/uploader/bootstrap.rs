@@ -30,9 +30,11 @@ use quire_node_archive::history::plan::RestorePlan;
 use quire_node_archive::history::point_in_time::{PointInTime, now};
 use quire_node_archive::history::restore::{RestoreProgress, restore};
 use quire_node_archive::history::view::HistoricalView;
+use quire_node_archive::key::KeyError;
 use quire_node_archive::store::{
     Archive, ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL, Takeover,
 };
+use quire_node_archive::url::store_url;
 use quire_node_archive::{ArchiveError, TAKEOVERS};
 use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_core::settings::{ClusterSettings, EPOCH_SPAN, Epoch};
@@ -78,6 +80,8 @@ enum BootstrapError {
          and load what is intact with `quire restore --archive {url} --all --into`, or an earlier state with --at"
     )]
     Unrestorable { url: String, error: Box<ArchiveError> },
+    #[error("the archive {url}: {error}")]
+    Key { url: String, error: KeyError },
     /// The restored databases could not be installed as a Raft snapshot.
     #[error(transparent)]
     Install(Box<dyn std::error::Error + Send + Sync>),
@@ -137,6 +141,7 @@ async fn stage(
             Ok(None) if takes_over => {}
             Ok(None) => return Err(BootstrapError::EmptySource(url)),
             Err(ArchiveError::Diverged(why)) => return Err(BootstrapError::Diverged(why)),
+            Err(ArchiveError::Key(error)) => return Err(BootstrapError::Key { url, error }),
             Err(
                 why @ (ArchiveError::Url { .. }
                 | ArchiveError::Corrupt { .. }
@@ -225,7 +230,7 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
             return Err(ArchiveError::Diverged(format!(
                 "the archive {url} is empty, but its folder {TAKEOVERS} shows that it belongs to another cluster. If \
                  that cluster is gone for good, remove {}/{TAKEOVERS}; otherwise pass a new --archive",
-                url.trim_end_matches('/')
+                store_url(url).trim_end_matches('/')
             )));
         }
         return Ok(None);

@@ -86,7 +86,7 @@ impl<'a> StoreChecks<'a> {
     /// Why the archive forbids a takeover by this node, if it does.
     pub(super) async fn archive_mismatch(&mut self) -> Result<Option<String>, ArchiveError> {
         let (node, archive) = (self.node, self.store.archive());
-        let manifest = with_attempts(|| archive.manifest()).await?;
+        let manifest = with_attempts(|| archive.manifest_without_key()).await?;
         let Some((manifest, writer)) = manifest.as_ref().and_then(|it| Some((it, it.writer.as_ref()?)))
         else {
             return Ok(Some("the leader hasn't written the archive yet".into()));

@@ -35,7 +35,7 @@ pub(super) async fn find_archive(node: &Node, location: &Location) {
 
 async fn read_manifest(node: &Node, location: &Location) -> Result<(), WitnessError> {
     let store = location.open(node).await?;
-    let manifest = with_attempts(|| store.archive().manifest()).await?;
+    let manifest = with_attempts(|| store.archive().manifest_without_key()).await?;
     if manifest.is_some_and(|it| it.epochs.last() == node.settings().cluster().borrow().epochs.last()) {
         return Ok(());
     }

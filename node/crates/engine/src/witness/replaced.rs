@@ -76,7 +76,7 @@ async fn ask_archive(
         return None;
     }
     let archive = store.archive();
-    let manifest = with_attempts(|| archive.manifest()).await.ok()??;
+    let manifest = with_attempts(|| archive.manifest_without_key()).await.ok()??;
     let cluster = node.settings().cluster().borrow().clone();
     // A recovery gives up commits on purpose, and begins its epoch only a moment later.
     if cluster.needs_epoch(node.raft().recovered_at()) {

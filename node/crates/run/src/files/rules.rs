@@ -6,6 +6,7 @@ use crate::config::RunConfig;
 use crate::databases::paths::{AppPath, database_of_own_file, follow};
 use crate::ignore::Ignored;
 use quire_node_apps::{SPECIAL_FILE, SkippedFile, printable};
+use quire_node_archive::url::directory_of;
 use quire_node_util::lock::lock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -133,9 +134,10 @@ impl Rules {
     ) -> anyhow::Result<Rules> {
         let (data_dir, databases) = (data_dir.canonicalize()?, data_dir.join("db").canonicalize()?);
         let last_archive = std::fs::read_to_string(data_dir.join("archive")).ok();
-        let archives = archive.into_iter().chain(&last_archive).filter_map(|url| {
-            resolve(Path::new(url.trim_end().strip_prefix("file://").unwrap_or(url.trim_end())))
-        });
+        let archives = archive
+            .into_iter()
+            .chain(&last_archive)
+            .filter_map(|url| resolve(&directory_of(url.trim_end())?));
         let roots = files.iter().filter_map(|directory| directory.canonicalize().ok());
         let separate = archives.chain(roots).chain([data_dir.clone()]).collect();
         let included =

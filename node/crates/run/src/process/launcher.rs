@@ -185,6 +185,7 @@ impl<'a> Launcher<'a> {
         command
             .env_remove("QUIRE_JOIN")
             .env_remove("QUIRE_NOTIFY")
+            .env_remove(quire_node_archive::key::KEY_VARIABLE)
             .env(PARENT_PID_VARIABLE, std::process::id().to_string());
         // The claim of an outer `quire run` isn't this app's.
         command.env_remove(CLAIM_VARIABLE).envs(claim.map(|claim| (CLAIM_VARIABLE, claim.to_string())));

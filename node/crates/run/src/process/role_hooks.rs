@@ -64,6 +64,7 @@ impl<'a> RoleHooks<'a> {
         let limit = Duration::from_secs(self.args.stop_timeout);
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", command]).env("QUIRE_APP", &self.app).stdin(Stdio::null()).kill_on_drop(true);
+        shell.env_remove(quire_node_archive::key::KEY_VARIABLE);
         quire_node_util::limits::restore_open_file_limit(shell.as_std_mut());
         let why = match timeout(limit, shell.status()).await {
             Ok(Ok(status)) if status.success() => return Ok(()),

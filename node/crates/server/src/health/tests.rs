@@ -524,8 +524,14 @@ fn assert_hint(verdict: super::HealthVerdict, cause: &str) {
 /// Regression: each of these replaced the first line, so the loop after a reboot never ended.
 #[test]
 fn advice_follows_below_a_healthy_first_line() {
-    for cause in ["notify-failing", "disk-unmeasured", "certificate-unreadable", "reload-failed", "long-read"]
-    {
+    for cause in [
+        "notify-failing",
+        "disk-unmeasured",
+        "certificate-unreadable",
+        "reload-failed",
+        "long-read",
+        "archive-key-unused",
+    ] {
         assert_hint(with_node_fault(cause), cause);
     }
     // These are the levels that commands of 0.5.0 report.

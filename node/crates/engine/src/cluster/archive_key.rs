@@ -1,0 +1,52 @@
+//! Checks that every member could write an encrypted archive, before the cluster begins one. A leader with another key
+//! would start it with a key that the others lack, and an earlier version would ignore the setting and stop archiving.
+
+use super::client::call;
+use super::message::{PeerRequest, PeerResponse};
+use crate::node::Node;
+use futures_util::future::join_all;
+use quire_node_archive::key::{ArchiveKeys, KEY_VARIABLE};
+use quire_node_archive::url::is_encrypted;
+use std::sync::Arc;
+use std::time::Duration;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The response to [`PeerRequest::ArchiveKey`].
+pub(super) fn serve() -> PeerResponse {
+    let keys = ArchiveKeys::from_env().map_err(|why| why.to_string());
+    PeerResponse::ArchiveKey(keys.map(|keys| keys.first().fingerprint().to_owned()))
+}
+
+/// Whether the archive in the log, or the one in effect on this node, is encrypted.
+pub(super) fn is_needed(node: &Node) -> bool {
+    let logged = node.settings().cluster().borrow().values.get("archive").cloned().flatten();
+    logged.into_iter().chain(node.archive().url()).any(|url| is_encrypted(&url))
+}
+
+/// Fails unless all members have the same first key.
+pub(super) async fn check_members(node: &Arc<Node>) -> Result<(), PeerResponse> {
+    let refused = |id, why: &str| {
+        let member = node.label(id);
+        PeerResponse::Refused(format!(
+            "an encrypted archive needs its key on all members, and node {member} {why}"
+        ))
+    };
+    let own = ArchiveKeys::from_env().map_err(|why| refused(node.id(), &format!("has none: {why}")))?;
+    let others = node.raft_status().peers.into_keys().filter(|id| *id != node.id());
+    let probes = others.map(async |id| (id, call(node, id, &PeerRequest::ArchiveKey, REQUEST_TIMEOUT).await));
+    for (id, response) in join_all(probes).await {
+        let why = match response {
+            PeerResponse::ArchiveKey(Ok(first)) if first == own.first().fingerprint() => continue,
+            PeerResponse::ArchiveKey(Ok(_)) => format!(
+                "has another first key than node {}: give both the same {KEY_VARIABLE}, and restart them",
+                node.label(node.id())
+            ),
+            PeerResponse::ArchiveKey(Err(why)) => format!("has none: {why}"),
+            PeerResponse::Refused(_) => "runs an earlier version of Quire: upgrade it".to_owned(),
+            _ => "doesn't respond: start it, or remove it".to_owned(),
+        };
+        return Err(refused(id, &why));
+    }
+    Ok(())
+}
