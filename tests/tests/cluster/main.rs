@@ -27,6 +27,7 @@ mod empty_writes;
 mod encodings;
 mod encryption;
 mod events;
+mod extensions;
 mod failover;
 mod false_alarms;
 mod files;

@@ -264,6 +264,8 @@ causes! {
 
     /// The members run different versions, or one is too old to report its state.
     MixedVersions: Version, Warning;
+    /// A member lacks a SQLite extension that others load.
+    ExtensionMissing: Node, Ok;
     /// Nothing is wrong.
     Hint: Hint, Ok;
     /// A cause that this version doesn't know, or that an earlier version doesn't name.

@@ -65,6 +65,7 @@ pub(crate) fn open_with(
     context: Context,
     requests: MaintenanceRequests,
 ) -> Result<Opened, StartupError> {
+    sql::register_with_extensions(&config.extensions)?;
     let dir = &config.data_dir;
     let descriptors = quire_node_util::limits::raise_open_file_limit();
     let access = Access::new(config.socket_group.as_deref())?;
@@ -78,7 +79,6 @@ pub(crate) fn open_with(
     let lifecycle = Lifecycle::new(plan(&config), state::load(&config)?);
     let key = directory::identify(&config)?.into();
     quire_raft::refuse_diverged(&dir.join("raft"))?;
-    sql::register()?;
 
     let context = Arc::new(context);
     let open_limits = config.open_limits.within(descriptors);

@@ -2,6 +2,7 @@
 
 pub mod allocator;
 pub mod escape;
+pub mod extensions;
 pub mod files;
 pub mod header;
 pub mod journal_mode;

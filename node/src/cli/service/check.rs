@@ -119,6 +119,19 @@ fn check_node(plan: &ServicePlan, mistakes: &mut Mistakes) -> anyhow::Result<()>
             mistakes.add(format!("{path}: the node's settings name this file, but it is missing. Create it"));
         }
     }
+    // Root doesn't run the libraries. SQLite adds a missing suffix, and searches for a bare name.
+    for path in
+        setting("QUIRE_LOAD_EXTENSION").unwrap_or_default().split(',').filter(|it| it.starts_with('/'))
+    {
+        if !exists(Path::new(path))? && !exists(Path::new(&format!("{path}.so")))? {
+            mistakes.add(format!("--load-extension {path}: this file is missing. Install it"));
+        }
+    }
+    if ["QUIRE_ARCHIVE", "QUIRE_RESTORE_FROM"].into_iter().filter_map(setting).any(is_encrypted) {
+        // It may be in a line that somebody has added to the node's settings.
+        let keys = syntax::value(&new_settings(plan)?, KEY_VARIABLE).unwrap_or_default();
+        mistakes.check(ArchiveKeys::parse(&keys).context("--env-file"));
+    }
     Ok(())
 }
 

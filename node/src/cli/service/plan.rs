@@ -14,6 +14,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use quire_node_archive::url::{archive_url, directory_of, is_encrypted, without_credentials};
 use quire_node_engine::config::Config;
 use quire_node_engine::config::args::parse_listen_addr;
+use quire_node_util::extensions;
 use quire_node_util::files::may_exist;
 use quire_node_util::text;
 use std::ffi::OsStr;
@@ -312,6 +313,7 @@ fn value_of(flag: &GivenFlag) -> anyhow::Result<Option<String>> {
         "archive" | "restore-from" if is_encrypted(&text) => Some(archive_url(&text)),
         "archive" | "restore-from" if !text.starts_with('.') => Some(without_credentials(&text)),
         "archive" | "restore-from" => Some(absolute_text(Path::new(value))?),
+        "load-extension" => Some(utf8(extensions::resolve(Path::new(value)).as_os_str())?),
         _ if FILES.contains(&name) => Some(absolute_text(Path::new(value))?),
         _ => Some(text),
     })

@@ -1,5 +1,6 @@
 //! Shows the position of an error in a statement: the line, with a caret below the error.
 
+use quire_node_util::extensions::with_hint;
 use rusqlite::Connection;
 use unicode_width::UnicodeWidthStr;
 
@@ -29,7 +30,11 @@ fn mark(sql: &str, error: &str) -> Option<String> {
 /// The offset of a syntax error. A local SQLite reproduces the node's error, as parsing needs no database.
 fn syntax_error_offset(sql: &str, error: &str) -> Option<usize> {
     match Connection::open_in_memory().ok()?.prepare(sql) {
-        Err(rusqlite::Error::SqlInputError { msg, offset, .. }) if msg == error => offset.try_into().ok(),
+        Err(rusqlite::Error::SqlInputError { msg, offset, .. })
+            if with_hint(&msg) == error || msg == error =>
+        {
+            offset.try_into().ok()
+        }
         _ => None,
     }
 }

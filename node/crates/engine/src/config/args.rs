@@ -174,6 +174,9 @@ pub struct NodeArgs {
     /// Enforce foreign keys for SQL over HTTP.
     #[arg(long, env = "QUIRE_FOREIGN_KEYS")]
     pub foreign_keys: bool,
+    /// Load this SQLite extension for SQL over HTTP, undo, dumps, loads and imports. Repeat it for each extension.
+    #[arg(long, env = "QUIRE_LOAD_EXTENSION", value_name = "PATH", value_delimiter = ',')]
+    pub load_extension: Vec<PathBuf>,
     /// Keep every transaction in this archive: /DIR, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
     /// With age+ before it, the archive is encrypted with QUIRE_ARCHIVE_KEY.
     /// A new cluster first restores what the archive has. A versioned bucket needs a rule that expires old versions.
@@ -219,7 +222,9 @@ pub struct NodeArgs {
 impl NodeArgs {
     /// Falls back to `file` for settings that neither the flags nor the environment provide.
     pub fn or(self, file: NodeArgs) -> NodeArgs {
-        let either = |given: Vec<String>, other| if given.is_empty() { other } else { given };
+        fn either<T>(given: Vec<T>, other: Vec<T>) -> Vec<T> {
+            if given.is_empty() { other } else { given }
+        }
         macro_rules! with_options {
             ($($flag:ident)*) => {
                 NodeArgs {
@@ -229,6 +234,7 @@ impl NodeArgs {
                     http_allow_origin: either(self.http_allow_origin, file.http_allow_origin),
                     local_auth: self.local_auth || file.local_auth,
                     foreign_keys: self.foreign_keys || file.foreign_keys,
+                    load_extension: either(self.load_extension, file.load_extension),
                     archive_takeover: self.archive_takeover || file.archive_takeover,
                     witness: self.witness || file.witness,
                     changes: either(self.changes, file.changes),

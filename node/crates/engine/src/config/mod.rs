@@ -92,6 +92,8 @@ pub struct Config {
     pub http_allow_origin: Vec<String>,
     /// Whether SQL over HTTP enforces foreign keys.
     pub foreign_keys: bool,
+    /// The SQLite extensions for users' SQL.
+    pub extensions: Vec<PathBuf>,
     /// The flags for cluster-wide settings.
     pub shared: SettingValues,
     /// The URL of an archive that a new cluster is restored from, and never writes to.
@@ -259,6 +261,7 @@ impl Config {
         let mib = |flag, range, given: Option<u64>, default| {
             within(range, flag, given.unwrap_or(default)).map(|mib| mib << 20)
         };
+        let extension_paths = args.load_extension.iter().filter(|path| !path.as_os_str().is_empty());
         Ok(Config {
             data_dir,
             node_id,
@@ -305,6 +308,7 @@ impl Config {
             https: args.http_cert.zip(args.http_key),
             http_allow_origin,
             foreign_keys: args.foreign_keys,
+            extensions: extension_paths.map(|path| quire_node_util::extensions::resolve(path)).collect(),
             shared,
             restore_from,
             archive_takeover: args.archive_takeover,

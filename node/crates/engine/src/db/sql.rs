@@ -3,6 +3,7 @@
 
 use super::DbError;
 use super::own_writer::{GateLog, WatchedGate};
+use quire_node_util::extensions::{self, ExtensionError};
 use quire_vfs::format::PageSize;
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::{Outcome, Refusal, RefusalCode, WalTarget};
@@ -11,7 +12,7 @@ use quire_vfs::shim::ffi::Api;
 use quire_vfs::shim::vfs::{self, RegisterError};
 use rusqlite::{Connection, OpenFlags, ffi};
 use std::cell::RefCell;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The first SQLite version without the race between a checkpoint and a WAL restart.
@@ -53,6 +54,15 @@ pub enum SqlError {
     /// Registering the VFS failed.
     #[error(transparent)]
     Register(#[from] RegisterError),
+    /// An extension of `--load-extension` doesn't load.
+    #[error(transparent)]
+    Extension(#[from] ExtensionError),
+}
+
+/// Like [`register`], and sets the process's extensions. They come second, as SQLite's allocator must be set first.
+pub fn register_with_extensions(paths: &[PathBuf]) -> Result<(), SqlError> {
+    register()?;
+    Ok(extensions::init(paths)?)
 }
 
 /// Registers the quire VFS in this process.

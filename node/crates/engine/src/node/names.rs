@@ -5,6 +5,7 @@
 
 use super::Node;
 use crate::config::check_node_name;
+use quire_node_util::extensions;
 use quire_node_util::files::replace_file;
 use quire_node_util::lock::lock;
 use quire_raft::NodeId;
@@ -31,6 +32,9 @@ pub struct Profile {
     pub notifies: bool,
     /// Whether it asks for a vote when it has none, unlike a read replica.
     pub wants_vote: bool,
+    /// The names of its SQLite extensions.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub extensions: BTreeSet<String>,
 }
 
 impl Profile {
@@ -57,6 +61,7 @@ impl Node {
             https: self.config().https.is_some(),
             notifies: self.config().notify.is_some(),
             wants_vote: self.lifecycle().wants_vote(),
+            extensions: self.config().extensions.iter().map(|path| extensions::name_of(path)).collect(),
         }
     }
 

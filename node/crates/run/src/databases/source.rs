@@ -120,7 +120,9 @@ impl ImportSource {
             // Checkpoints and removes a WAL. This fails while other processes have the file open.
             lock.pragma_update(None, "journal_mode", "DELETE")?;
             lock.execute_batch("BEGIN IMMEDIATE")?;
-            Ok((Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?, lock, journal))
+            let reader = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
+            quire_node_util::extensions::load(&reader)?;
+            Ok((reader, lock, journal))
         };
         let (reader, lock, journal) = held().map_err(|error| match error.sqlite_error_code() {
             Some(ErrorCode::DatabaseBusy) => {

@@ -16,6 +16,7 @@ use crate::process::{hooks, program};
 use crate::system::procfs;
 use anyhow::{Context as _, bail};
 use quire_node_engine::config::Config;
+use quire_node_engine::db::sql;
 use quire_node_util::files::may_exist;
 use std::ffi::OsStr;
 use std::fs::File;
@@ -57,6 +58,7 @@ pub(crate) fn check(args: &RunConfig, workers: &[WorkerCommand], config: &Config
     if args.eject || args.with.is_some() {
         return mistakes.into_result();
     }
+    mistakes.check(sql::register_with_extensions(&config.extensions).map_err(Into::into));
     let is_member = may_exist(&config.data_dir.join("identity"));
     // A standby imports a new path only once the app has left it.
     if !is_member || args.single.is_none() {

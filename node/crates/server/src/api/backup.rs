@@ -38,6 +38,7 @@ use quire_node_engine::db::database::Database;
 use quire_node_engine::db::database::view::{ExportError, View};
 use quire_node_engine::db::sql;
 use quire_node_engine::node::leader;
+use quire_node_util::extensions::{self, with_hint};
 use quire_node_util::journal_mode::{JournalMode, set_journal};
 use quire_node_util::limits;
 use quire_node_util::name::{FILES_SUFFIX, default_database};
@@ -67,7 +68,7 @@ enum BackupError {
          up space, or back up without vacuum"
     )]
     NoSpace { need: u64, free: u64 },
-    #[error("vacuum failed: {0}")]
+    #[error("vacuum failed: {}", with_hint(.0))]
     Vacuum(rusqlite::Error),
     #[error("{0} is replaying its log after a restart; try again")]
     Replaying(String),
@@ -180,14 +181,16 @@ impl RequestedState {
     }
 
     fn connect(&self) -> Result<Connection, BackupError> {
-        match self {
+        let connection = match self {
             RequestedState::Current(database) => {
                 let connection = sql::checkpointer(database.path())?;
                 database.storage.ensure_present()?;
-                Ok(connection)
+                connection
             }
-            RequestedState::Historical(view) => Ok(view.connect().map_err(dump::DumpError::from)?),
-        }
+            RequestedState::Historical(view) => view.connect().map_err(dump::DumpError::from)?,
+        };
+        extensions::load(&connection).map_err(dump::DumpError::from)?;
+        Ok(connection)
     }
 }
 
@@ -333,6 +336,7 @@ fn open(
         view.inspect_err(|why| put("x-quire-warning", &format!("{MAY_MISMATCH}: {why}"))).unwrap_or(None);
     let mut source = match (&options.format, view) {
         (Format::Sql(tables), Some(view)) => {
+            extensions::load(view.connection()).map_err(dump::DumpError::from)?;
             check_tables(view.connection(), tables)?;
             Source::ViewAsSql(Box::new(view), tables.clone())
         }
@@ -351,7 +355,9 @@ fn open(
                 (RequestedState::Current(database), Some(view)) => {
                     let copy = dir.path().join("copy");
                     view.write_file(database, JournalMode::Delete, &mut File::create_new(&copy)?)?;
-                    Connection::open(copy).map_err(BackupError::Vacuum)?
+                    let connection = Connection::open(copy).map_err(BackupError::Vacuum)?;
+                    extensions::load(&connection).map_err(BackupError::Vacuum)?;
+                    connection
                 }
                 _ => origin.connect()?,
             };

@@ -5,6 +5,7 @@
 //! bytes are preserved, and it keeps `user_version` and `application_id`. Like `.dump`, it keeps rowids only if a
 //! column is their alias.
 
+use super::revert::shadow_tables;
 use crate::sql::keywords::identifier;
 use crate::sql::splitter::Splitter;
 use quire_node_util::text::hex;
@@ -107,29 +108,6 @@ pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) ->
         out.write_all(b"PRAGMA writable_schema=OFF;\n")?;
     }
     Ok(out.write_all(b"COMMIT;\n")?)
-}
-
-/// The shadow tables of the virtual tables among `tables`, such as the five of a full-text index.
-fn shadow_tables(connection: &Connection, tables: &[String]) -> rusqlite::Result<Vec<String>> {
-    let all =
-        "SELECT name, type FROM pragma_table_list WHERE schema = 'main' AND type IN ('virtual', 'shadow')";
-    let mut all = connection.prepare(all)?;
-    let all = all.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
-    let all: Vec<(String, String)> = all.collect::<Result<_, _>>()?;
-    let (shadows, virtuals): (Vec<_>, Vec<_>) = all.into_iter().partition(|(_, kind)| kind == "shadow");
-    let belongs = |shadow: &str, name: &str| {
-        let (start, suffix) = shadow.split_at_checked(name.len()).unwrap_or_default();
-        start.eq_ignore_ascii_case(name) && suffix.starts_with('_')
-    };
-    // With virtual tables `a` and `a_b`, `a_b_data` belongs to `a_b`.
-    let owner = |shadow: &str| {
-        let owners = virtuals.iter().map(|(name, _)| name).filter(|name| belongs(shadow, name));
-        owners.max_by_key(|name| name.len())
-    };
-    let is_wanted = |shadow: &str| {
-        owner(shadow).is_some_and(|owner| tables.iter().any(|table| table.eq_ignore_ascii_case(owner)))
-    };
-    Ok(shadows.into_iter().map(|(name, _)| name).filter(|name| is_wanted(name)).collect())
 }
 
 /// Reads a name and a statement from each row. The statement may have text in any encoding.

@@ -23,6 +23,7 @@ use flate2::read::MultiGzDecoder;
 use quire_node_engine::db::DbError;
 use quire_node_engine::db::own_writer::{GateLog, GateResponses};
 use quire_node_engine::gate::own::WriteTarget;
+use quire_node_util::extensions::{self, with_hint};
 use quire_node_util::journal_mode::{JournalMode, VERSIONS, set_journal};
 use quire_node_util::limits::free_disk_bytes;
 use quire_node_util::text;
@@ -103,7 +104,7 @@ pub enum LoadError {
     #[error("staging the file: {0}")]
     Io(#[from] io::Error),
     /// A call to SQLite failed.
-    #[error("{what}: {error}")]
+    #[error("{what}: {}", with_hint(.error))]
     Sqlite {
         /// What was attempted.
         what: &'static str,
@@ -339,8 +340,11 @@ fn open_staged(path: &Path) -> Result<Connection, LoadError> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE;
     let connection = Connection::open_with_flags(path, flags | OpenFlags::SQLITE_OPEN_NO_MUTEX);
     let connection = connection.map_err(sqlite("opening the file"))?;
-    // The file's schema is untrusted, and must not call functions with side effects.
-    connection.pragma_update(None, "trusted_schema", false).map_err(sqlite("opening the file"))?;
+    extensions::load(&connection).map_err(sqlite("loading the extensions"))?;
+    // The file's schema is untrusted, and must not call functions with side effects. But few extensions mark their
+    // functions as harmless, so a schema that uses them would count as corrupt.
+    let is_trusted = extensions::are_in_use();
+    connection.pragma_update(None, "trusted_schema", is_trusted).map_err(sqlite("opening the file"))?;
     Ok(connection)
 }
 
@@ -492,6 +496,7 @@ pub fn copy(
 /// Opens a connection that changes rows or tables, unless the database is [one of Quire's own](protected).
 pub(super) fn connect_to_edit(at: &WriteTarget) -> Result<(Connection, GateLog), LoadError> {
     let (to, gate_log) = at.connect()?;
+    extensions::load(&to).map_err(sqlite("loading the extensions"))?;
     if protected::has_own_name(at.name()) {
         // A replica that lags may still be empty.
         to.busy_timeout(WRITE_LOCK_TIMEOUT).map_err(sqlite("beginning to write"))?;

@@ -15,6 +15,7 @@ use crate::sql::guard;
 use crate::sql::nesting::{self, Nesting, TxnEffect};
 use crate::sql::splitter::Splitter;
 use quire_node_engine::db::memory::{self, StatementScope};
+use quire_node_util::extensions::with_hint;
 use quire_node_util::lock::lock;
 use quire_node_util::text::Utf8;
 use rusqlite::config::DbConfig;
@@ -242,7 +243,7 @@ impl Runner<'_> {
             }
             let refused = lock(self.log).refused.take();
             let refused = refused.or_else(|| memory::check_refused().err().map(|why| why.to_string()));
-            return Err(self.error(offset, refused.unwrap_or_else(|| error.to_string())));
+            return Err(self.error(offset, refused.unwrap_or_else(|| with_hint(error))));
         }
         let (line, _) = self.position(None);
         let steps = std::mem::take(&mut lock(self.log).steps);

@@ -482,6 +482,16 @@ fn check_profiles(members: &[Member], findings: &mut Vec<Finding>) {
             let finding = Finding::on(member, FaultCause::LessProtected, &what);
             findings.push(finding.advise(&format!("Restart it with {flags}")));
         }
+        let missing: BTreeSet<_> =
+            profiles().flat_map(|(_, other)| &other.extensions - &profile.extensions).collect();
+        if !missing.is_empty() {
+            let what = format!(
+                "lacks SQLite extensions that other members load ({})",
+                Vec::from_iter(missing).join(", ")
+            );
+            let advice = "SQL that needs them fails there: restart it with --load-extension";
+            findings.push(Finding::on(member, FaultCause::ExtensionMissing, &what).advise(advice));
+        }
     }
     let versions: BTreeSet<_> = profiles().map(|(_, profile)| profile.version.as_str()).collect();
     let earlier = labels(members.iter().filter(|member| member.reachable && member.profile.is_none()));

@@ -27,6 +27,7 @@ pub(crate) fn open_writer(
     let node = node.upgrade().ok_or(ConnectError::Stopping)?;
     let connected = WriteTarget::new(node, database.clone()).connect()?;
     database.storage.ensure_present()?;
+    quire_node_util::extensions::load(&connected.0)?;
     Ok(connected)
 }
 

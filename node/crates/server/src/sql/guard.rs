@@ -338,7 +338,7 @@ enum Denial {
         "databases can't be attached over HTTP; name one with the parameter db. In the shell, .db NAME switches to another one"
     )]
     Attach,
-    #[error("extensions can't be loaded over HTTP")]
+    #[error("extensions can't be loaded over HTTP; start the nodes with --load-extension")]
     LoadExtension,
     #[error("the function fts3_tokenizer can't be used over HTTP")]
     Fts3Tokenizer,

@@ -22,6 +22,7 @@ use bytes::Bytes;
 use quire_node_archive::history::view::HistoricalView;
 use quire_node_engine::db::database::Database;
 use quire_node_engine::db::memory;
+use quire_node_util::extensions;
 use quire_node_util::lock::lock;
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, OpenFlags};
@@ -318,6 +319,7 @@ impl Readers {
             Source::Historical(view, Some(other)) => view.connect_with(other)?,
             Source::Empty => Connection::open_in_memory_with_flags(OpenFlags::SQLITE_OPEN_READ_ONLY)?,
         };
+        extensions::load(&connection)?;
         let guard = Guard::install(&mut connection, self.foreign_keys)?;
         connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 0)?;
         Ok(PooledConnection {

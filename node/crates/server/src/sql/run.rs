@@ -16,6 +16,7 @@ use super::{MAX_RESULT_BYTES, SQL_ERROR_CODE};
 use crate::sql::splitter;
 use quire_node_engine::db::memory::budget::Exhausted;
 use quire_node_engine::db::memory::{self, StatementScope};
+use quire_node_util::extensions::with_hint;
 use rusqlite::config::DbConfig;
 use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::types::ValueRef;
@@ -486,8 +487,8 @@ impl Runner<'_> {
                 return self.timeout_failure();
             }
             (_, Some(ErrorCode::OutOfMemory), _) => Exhausted.to_string(),
-            (_, _, Error::SqliteFailure(_, Some(message))) => message,
-            (_, _, Error::SqlInputError { msg, .. }) => msg,
+            (_, _, Error::SqliteFailure(_, Some(message))) => with_hint(message),
+            (_, _, Error::SqlInputError { msg, .. }) => with_hint(msg),
             (_, _, error) => error.to_string(),
         };
         Failure { code, is_in_sql, ..Failure::new(message) }

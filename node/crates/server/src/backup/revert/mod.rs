@@ -32,8 +32,10 @@ pub(crate) use foreign_keys::{KeyHistory, ParentKey};
 pub(crate) use rows::Undone;
 pub(crate) use tables::{Reverted, revert_tables};
 pub(crate) use undo::{Selection, undo};
+pub(crate) use virtual_tables::shadow_tables;
 
 use quire_node_rowdiff::RowsError;
+use quire_node_util::extensions::with_hint;
 
 /// The schema name of the state that is restored.
 pub(crate) const EARLIER: &str = "was";
@@ -116,7 +118,8 @@ pub(crate) enum RevertError {
     )]
     Prevented { table: String, key: String },
     #[error(
-        "the {kind} {name} can't be restored ({error}); resolve that first, or limit the undo to other tables"
+        "the {kind} {name} can't be restored ({}); resolve that first, or limit the undo to other tables",
+        with_hint(.error)
     )]
     Object { kind: String, name: String, error: rusqlite::Error },
     #[error("{0}; {remedy}", remedy = .0.remedy())]
@@ -125,7 +128,7 @@ pub(crate) enum RevertError {
     GroupCommit(String),
     #[error(transparent)]
     Rows(#[from] RowsError),
-    #[error("{0}; revert or fork the database instead")]
+    #[error("{}; revert or fork the database instead", with_hint(.0))]
     Sqlite(#[from] rusqlite::Error),
 }
 

@@ -149,6 +149,14 @@ impl VirtualTable {
     }
 }
 
+/// The shadow tables of the virtual tables among `tables`, such as the five of a full-text index. SQLite's own list is
+/// incomplete: it lacks those of a module that isn't loaded, and sqlite-vec doesn't declare the one with its vectors.
+pub(crate) fn shadow_tables(db: &Connection, tables: &[String]) -> Result<Vec<String>> {
+    let selected = TableNames::from_iter(tables);
+    let owners = VirtualTable::list(db, MAIN)?.into_iter().filter(|table| selected.contains(&table.name));
+    Ok(owners.flat_map(|table| Vec::from_iter(table.shadows.iter().map(str::to_owned))).collect())
+}
+
 /// The module and the content of a `CREATE VIRTUAL TABLE`. SQLite has no pragma for them.
 fn parse(sql: &str) -> (String, Content) {
     let mut rest = words(sql).skip_while(|word| !word.is("using")).skip(1);
