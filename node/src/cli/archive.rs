@@ -173,6 +173,9 @@ pub(super) fn verify(
         point: PointInTime::Newest,
         plan: RestorePlan::default(),
     };
+    if let Err(ArchiveError::Key(why)) = source.runtime.block_on(source.archive.manifest()) {
+        return Err(anyhow!("--archive: this command reads {url} itself, but {why}"));
+    }
     match source.runtime.block_on(source.archive.check_reads()) {
         // The leader may be about to create the manifest.
         Ok(()) | Err(ArchiveError::ManifestMissing) => {}

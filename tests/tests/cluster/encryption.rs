@@ -109,7 +109,9 @@ fn a_cluster_that_lost_all_disks_returns_only_with_the_key() {
     assert_eq!(past.json()["results"][0]["values"], json!([["1"]]), "{past:?}");
     // The commands that ask a node need no key.
     with_keys("", &["undo", &mistake.to_string(), "--yes", "--http-addr", &address]).unwrap();
-    with_keys(&key, &["verify", "--archive", "--http-addr", &address]).unwrap();
+    let verify = ["verify", "--archive", "--http-addr", &address];
+    assert!(with_keys("", &verify).unwrap_err().contains("itself, but QUIRE_ARCHIVE_KEY is not set"));
+    with_keys(&key, &verify).unwrap();
     site.wait_recorded(&test, write(&test, "main", 4));
     for node in &test.cluster.nodes {
         let paths = ["/status", "/config", "/debug/vars", "/nodes?details"];
@@ -195,6 +197,7 @@ fn encryption_is_turned_on_and_rotated_once_all_members_have_the_key() {
     assert!(switch_to(&first).unwrap_err().contains("has another first key"));
     assert!(!first.path().exists());
     restart(&mut test, 3, &old);
+    assert!(switch_to(&plain).unwrap_err().contains("give the new one another path"));
     switch_to(&first).unwrap();
     first.wait_recorded(&test, write(&test, "main", 2));
     test.wait("the warning to end", || !verdict(&test).to_string().contains("archive-key-unused"));

@@ -6,7 +6,7 @@ use super::message::{PeerRequest, PeerResponse};
 use crate::node::Node;
 use futures_util::future::join_all;
 use quire_node_archive::key::{ArchiveKeys, KEY_VARIABLE};
-use quire_node_archive::url::is_encrypted;
+use quire_node_archive::url::{is_encrypted, store_url};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,10 +18,29 @@ pub(super) fn serve() -> PeerResponse {
     PeerResponse::ArchiveKey(keys.map(|keys| keys.first().fingerprint().to_owned()))
 }
 
+fn logged_url(node: &Node) -> Option<String> {
+    node.settings().cluster().borrow().values.get("archive").cloned().flatten()
+}
+
 /// Whether the archive in the log, or the one in effect on this node, is encrypted.
 pub(super) fn is_needed(node: &Node) -> bool {
-    let logged = node.settings().cluster().borrow().values.get("archive").cloned().flatten();
-    logged.into_iter().chain(node.archive().url()).any(|url| is_encrypted(&url))
+    logged_url(node).into_iter().chain(node.archive().url()).any(|url| is_encrypted(&url))
+}
+
+/// Whether a switch to this URL begins an encrypted archive. Fails if it only adds or removes the prefix: all uploads
+/// would then fail, and the archive would be marked as out of date.
+pub(super) fn begins_encryption(node: &Node, url: &str) -> Result<bool, PeerResponse> {
+    let location = |url: &str| store_url(url).trim_end_matches('/').to_owned();
+    match logged_url(node) {
+        Some(current) if current == url => Ok(false),
+        Some(current)
+            if location(&current) == location(url) && is_encrypted(&current) != is_encrypted(url) =>
+        {
+            let why = "an archive stays as plain or as encrypted as it began: give the new one another path";
+            Err(PeerResponse::Refused(why.into()))
+        }
+        _ => Ok(is_encrypted(url)),
+    }
 }
 
 /// Fails unless all members have the same first key.

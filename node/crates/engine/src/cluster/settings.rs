@@ -13,7 +13,6 @@ use crate::config::shared::{SharedSettings, check_key};
 use crate::node::Node;
 use crate::node::confirmed;
 use futures_util::future::join_all;
-use quire_node_archive::url::is_encrypted;
 use quire_node_core::command::Command;
 use quire_node_core::settings::SettingChange;
 use quire_node_core::voters::VOTERS;
@@ -80,9 +79,10 @@ pub(super) async fn serve(node: &Arc<Node>, change: SettingChange) -> Result<Pee
         (Some(true), false) => Some((PeerRequest::Witness { node_id: node.id() }, "the witness")),
         _ => is_first.then_some((PeerRequest::KnowsSettings, "the first cluster setting")),
     };
-    let current_archive = node.settings().cluster().borrow().values.get("archive").cloned().flatten();
-    let is_new_archive = |url: &&str| current_archive.as_deref() != Some(*url);
-    let begins_encryption = change.archive().filter(is_new_archive).is_some_and(is_encrypted);
+    let begins_encryption = match change.archive() {
+        Some(url) => archive_key::begins_encryption(node, url)?,
+        None => false,
+    };
     let mut join_guard = None;
     if check.is_some() || begins_encryption {
         join_guard = Some(node.settings().first_entry.write().await);
@@ -184,6 +184,7 @@ pub async fn follow(node: Arc<Node>) {
 pub async fn propose_flags(node: Arc<Node>) {
     let (mut cluster, mut wanted) =
         (node.settings().cluster(), node.settings().wants_chained_entries.subscribe());
+    let mut last_refusal = String::new();
     loop {
         cluster.mark_unchanged();
         let task_node = node.clone();
@@ -196,7 +197,13 @@ pub async fn propose_flags(node: Arc<Node>) {
                 _ = wanted.changed() => {}
             }
         } else if let Err(why) = propose_next(&node).await {
-            debug!("can't store this node's flags as cluster settings yet: {why}");
+            let message = format!("can't store this node's flags as cluster settings yet: {why}");
+            if matches!(why, LeaderError::Refused(_)) && message != last_refusal {
+                warn!("{message}");
+                last_refusal = message;
+            } else {
+                debug!("{message}");
+            }
             sleep(RETRY_BACKOFF).await;
         }
     }
