@@ -5,7 +5,7 @@
 //! another node, with other paths or behind another server. Other starts and failures are only in the nodes' reports.
 
 use super::data::AppData;
-use super::revert::AppRevert;
+use super::revert::{AppRevert, FinishedRevert};
 use super::{NameCheck, RunReport};
 use crate::AppPhase;
 use crate::release::StartOrigin;
@@ -32,6 +32,9 @@ pub struct AppRecord {
     /// The unfinished revert. Version 0.4.0 ignores this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revert: Option<AppRevert>,
+    /// The latest finished ones, oldest first. A leader up to 0.5.0 drops this key.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub finished_reverts: Vec<FinishedRevert>,
     /// The current move, or else the last one.
     pub last_move: Option<AppMove>,
     /// What a `--single` app consists of, once it has started. A leader of 0.4.0 drops this key.

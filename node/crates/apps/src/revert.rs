@@ -5,6 +5,8 @@ use serde::{Deserialize, Serialize};
 
 /// No member has this id.
 const NO_NODE: u64 = 0;
+/// How many finished reverts a record keeps.
+const MAX_FINISHED_REVERTS: usize = 32;
 /// The reason that an app's exit has if a revert has stopped it. Nodes of 0.5.0 compare this text.
 pub const REVERT_REQUESTED: &str = "a revert was requested";
 
@@ -17,6 +19,17 @@ pub struct AppRevert {
     pub to: u64,
     /// An entry with the app's state before the revert. Until this is set, no database has changed.
     pub undo: Option<u64>,
+}
+
+/// A revert commits to one database after another, so the app's data is only partly reverted between `undo` and `end`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FinishedRevert {
+    /// An entry before all its commits.
+    pub undo: u64,
+    /// An entry after all its commits, and before the app's next one.
+    pub end: u64,
+    /// The time of `end`, in milliseconds since 1970.
+    pub end_time: u64,
 }
 
 /// The requests of a revert, in their order. All but the first are for the leader, and return the index to wait for.
@@ -36,6 +49,20 @@ impl AppRecord {
     /// The only node that may get the claim, during a move. During a revert, that is none of the members.
     pub fn claimant(&self) -> Option<u64> {
         self.revert.map(|_| NO_NODE).or(self.target())
+    }
+
+    /// Lets the app start, and remembers where the revert's commits are.
+    pub fn finish_revert(&mut self, end: u64, end_time: u64) {
+        let undo = self.revert.take().and_then(|revert| revert.undo);
+        self.finished_reverts.extend(undo.map(|undo| FinishedRevert { undo, end, end_time }));
+        if self.finished_reverts.len() > MAX_FINISHED_REVERTS {
+            self.finished_reverts.remove(0);
+        }
+    }
+
+    /// The finished revert that this commit belongs to.
+    pub fn revert_of(&self, commit: u64) -> Option<FinishedRevert> {
+        self.finished_reverts.iter().copied().find(|revert| revert.undo < commit && commit < revert.end)
     }
 }
 
@@ -59,5 +86,18 @@ mod tests {
         record.declare(1, None, |id| id == 1);
         assert!(record.nodes.values().any(|declared| declared.single) && record.databases().contains("app"));
         assert_eq!(record.without_nodes().revert, Some(AppRevert { id: 9, to: 5, undo: Some(7) }));
+    }
+
+    #[test]
+    fn the_latest_finished_reverts_are_kept() {
+        let mut record = AppRecord::default();
+        for undo in (10..).step_by(10).take(MAX_FINISHED_REVERTS + 1) {
+            record.revert = Some(AppRevert { id: 1, to: 0, undo: Some(undo) });
+            record.finish_revert(undo + 5, 0);
+        }
+        // A repeated request finds no revert.
+        record.finish_revert(1000, 0);
+        let ends = [11, 20, 21, 24, 26].map(|commit| Some(record.without_nodes().revert_of(commit)?.end));
+        assert_eq!(ends, [None, None, Some(25), Some(25), None]);
     }
 }

@@ -542,6 +542,7 @@ fn golden_paths_of_an_app() {
 fn golden_app_that_listens_itself() {
     use crate::cluster::AppRequest;
     use quire_node_apps::record::{AppRecord, OwnListeners};
+    use quire_node_apps::revert::FinishedRevert;
     let listeners =
         OwnListeners { arguments: "0123456789abcdef".into(), app_addr: true, forwards: vec![false] };
     let request =
@@ -552,7 +553,8 @@ fn golden_app_that_listens_itself() {
         format!("{request:?}")
     );
 
-    let record = AppRecord { listeners: Some(listeners), ..AppRecord::default() };
+    let finished_reverts = vec![FinishedRevert { undo: 7, end: 12, end_time: 1_700_000_000_000 }];
+    let record = AppRecord { listeners: Some(listeners), finished_reverts, ..AppRecord::default() };
     let kept = golden("app-record-3.json", &serde_json::to_vec(&record).unwrap());
     assert_eq!(serde_json::from_slice::<AppRecord>(&kept).unwrap(), record);
 }

@@ -208,6 +208,23 @@ fn a_revert_returns_rows_files_and_the_catalog_and_can_be_undone() {
     });
 }
 
+/// Regression: the history lists a revert's commit to the database, at which the files aren't reverted yet.
+#[test]
+fn a_commit_of_an_earlier_revert_stands_for_all_of_it() {
+    let (_archive, mut site) = Site::archived(1);
+    site.start_active(1);
+    site.run(1, "put('a', '1'); commit()");
+    let at = site.index().to_string();
+    site.run(1, "os.remove('a'); commit()");
+    site.quire(&["app", "revert", "counter", "--at", &at]);
+    site.assert_state(1, "a='1'");
+    let list = get(&site.test.node(1).http, "/db/list").json();
+    let database = list["databases"].as_array().unwrap().iter().find(|it| it["name"] == "app").unwrap();
+    site.run(1, "put('b', '2'); commit()");
+    site.quire(&["app", "revert", "counter", "--at", &database["index"].to_string()]);
+    site.assert_state(1, "a='1'");
+}
+
 #[test]
 fn a_revert_of_an_app_without_databases_is_an_event() {
     let (_archive, site) = Site::archived(1);

@@ -1,6 +1,7 @@
 //! `POST /apps/revert?app=NAME&at=TIME`: returns an app's databases, catalog and files to one log index.
 //!
-//! 1. Find each database's state in the archive. With `preview`, that is all.
+//! 1. Find each database's state in the archive. A point within an earlier revert stands for that revert's end. With
+//!    `preview`, that is all.
 //! 2. Stop the app, and wait until its last state is archived, so that the revert can be undone.
 //! 3. Commit each state. After an interruption the app stays stopped, and the next request writes all of them again.
 //! 4. Let the app start.
@@ -40,7 +41,10 @@ pub(super) async fn revert(State(api): ApiState, params: Params) -> HttpResult {
     let (at, timeout) = (common::point_in_time(&params, "at")?, common::operation_timeout(&params)?);
     let ((app, record), permit) = (apps::find(&api, &params).await?, api.load_permit()?);
     let at = at.resolve(settled_time(&api.node).await).unwrap_or(at);
-    let states = Box::pin(find_states(&api, app, &record, at)).await?;
+    let mut states = Box::pin(find_states(&api, app, &record, at)).await?;
+    if let Some(end) = end_of_partial_revert(&record, &states, at) {
+        states = Box::pin(find_states(&api, app, &record, PointInTime::Entry(end))).await?;
+    }
     let (index, time) = states.values().max().copied().ok_or(format!("{app} has no data"))?;
     let names = Vec::from_iter(states.keys());
     let mut response =
@@ -65,6 +69,17 @@ pub(super) async fn revert(State(api): ApiState, params: Params) -> HttpResult {
         }
     }
     Ok(body(&response, params.flag("pretty")))
+}
+
+/// The end of the revert that these states may have only a part of. A later point is kept, as that end may have expired.
+fn end_of_partial_revert(record: &AppRecord, states: &States, at: PointInTime) -> Option<u64> {
+    let revert = record.revert_of(states.values().max()?.0)?;
+    let is_before_end = match at {
+        PointInTime::Entry(index) => index < revert.end,
+        PointInTime::Time(time) => time < revert.end_time,
+        PointInTime::Newest | PointInTime::Ago(_) => false,
+    };
+    is_before_end.then_some(revert.end)
 }
 
 async fn find_states(api: &Api, app: &str, record: &AppRecord, at: PointInTime) -> Result<States, Refused> {

@@ -8,6 +8,7 @@ use crate::cluster::message::{AppRequest, PeerResponse, nonce};
 use crate::node::Node;
 use crate::runtime::clock;
 use quire_node_apps::claim::ClaimResponse;
+use quire_node_apps::record::AppRecord;
 use quire_node_apps::revert::{AppRevert, RevertStep};
 use quire_node_core::command::Command;
 use quire_node_core::lease::{SessionId, Who};
@@ -25,29 +26,42 @@ pub(super) async fn serve(
     id: u64,
     step: RevertStep,
 ) -> Result<PeerResponse, PeerResponse> {
-    let undo = match step {
-        RevertStep::Check => return Ok(PeerResponse::Index(0)),
-        RevertStep::Fence => Some(fence(node, app).await?),
-        RevertStep::Begin(_) | RevertStep::End => None,
-    };
-    update(node, app, |record| {
-        record.revert = match (step, record.revert) {
-            (RevertStep::Begin(_), _) if record.target().is_some() => {
-                return Err(format!("{app} is moving; wait until that has ended"));
-            }
-            (RevertStep::Begin(to), Some(AppRevert { undo: Some(undo), .. })) if to > undo => {
-                return Err(format!("at entry {to}, {app} was only partly reverted"));
-            }
-            (RevertStep::Begin(to), old) => Some(AppRevert { id, to, undo: old.and_then(|old| old.undo) }),
-            (RevertStep::Fence, Some(own)) if own.id == id => {
-                Some(AppRevert { undo: own.undo.or(undo), ..own })
-            }
-            (RevertStep::End, own) if own.is_none_or(|own| own.id == id) => None,
-            _ => return Err(SUPERSEDED.into()),
-        };
-        Ok(())
-    })
-    .await
+    match step {
+        RevertStep::Check => Ok(PeerResponse::Index(0)),
+        RevertStep::Begin(to) => update(node, app, |record| begin(record, app, id, to)).await,
+        RevertStep::Fence => {
+            let undo = fence(node, app).await?;
+            update(node, app, |record| {
+                let own = record.revert.as_mut().filter(|revert| revert.id == id).ok_or(SUPERSEDED)?;
+                own.undo.get_or_insert(undo);
+                Ok(())
+            })
+            .await
+        }
+        RevertStep::End => {
+            let end = barrier(node, node.leadership().leading()?).await?;
+            update(node, app, |record| {
+                if record.revert.is_some_and(|revert| revert.id != id) {
+                    return Err(SUPERSEDED.into());
+                }
+                record.finish_revert(end, node.machine().commit_clock().now());
+                Ok(())
+            })
+            .await
+        }
+    }
+}
+
+fn begin(record: &mut AppRecord, app: &str, id: u64, to: u64) -> Result<(), String> {
+    if record.target().is_some() {
+        return Err(format!("{app} is moving; wait until that has ended"));
+    }
+    let undo = record.revert.and_then(|unfinished| unfinished.undo);
+    if undo.is_some_and(|undo| to > undo) {
+        return Err(format!("at entry {to}, {app} was only partly reverted"));
+    }
+    record.revert = Some(AppRevert { id, to, undo });
+    Ok(())
 }
 
 /// Invalidates the app's last claim, once that is released or has expired. Returns an entry after all its commits.
@@ -61,6 +75,11 @@ async fn fence(node: &Arc<Node>, app: &str) -> Result<u64, PeerResponse> {
     if let Some(before) = before {
         end_leases(node, before).await;
     }
+    barrier(node, term).await
+}
+
+/// Commits an entry that changes nothing, and returns its index.
+async fn barrier(node: &Node, term: u64) -> Result<u64, PeerResponse> {
     let proposed = node.raft().propose_in_term(Command::Barrier { nonce: nonce() }.encode(), term).await;
     Ok(proposed.map_err(|error| PeerResponse::Unavailable(error.to_string()))?.index)
 }
