@@ -85,6 +85,18 @@ fn a_running_app_finds_its_database_in_a_new_release() {
     check(script, "t\n");
 }
 
+/// Regression: after each deploy, the status listed the release's code as files that the app had written.
+#[test]
+fn a_new_release_is_not_taken_for_the_apps_files() {
+    let script = r#"
+        mkdir 1 2; sqlite3 1/app.db 'CREATE TABLE t(x)'; : >1/start
+        ln -s 1 current; cd current; start --db app.db; cd "$top"
+        echo code >2/code; ln -sfn 2 current; await test -L 2/app.db
+        is_listed() { echo data >2/data; status_has 2/data; }
+        await is_listed; status_has 2/code || echo only data"#;
+    check(script, "only data\n");
+}
+
 /// Regression: the app was stopped, and later jobs wrote to a private database.
 #[test]
 fn a_deleted_release_is_reported_and_keeps_no_job_from_its_data() {

@@ -6,7 +6,7 @@
 //!
 //! A file is reported if it was created or modified since the app's start. Linux doesn't tell an unprivileged process who
 //! did that, so the monitor rules out what it can: files that the app's user can't write, and files that another process
-//! has open for writing while the app hasn't.
+//! has open for writing while the app hasn't. In a release that was deployed since that start, only later changes count.
 
 use crate::config::RunConfig;
 use crate::databases::paths::is_own_file;
@@ -98,13 +98,20 @@ impl FileMonitor {
         report: &watch::Sender<RunReport>,
         run: impl Future<Output = T>,
     ) -> T {
-        let since = file_clock();
+        let (since, start_directory) = (file_clock(), std::env::current_dir().ok());
+        let scan = |entries| {
+            let start_directory = start_directory.clone();
+            move |scanner: &mut Scanner| {
+                scanner.follow_working_directory(start_directory.as_deref());
+                scanner.step(since, entries)
+            }
+        };
         let mut run = Box::pin(run);
         let (mut interval, mut delay) = (STEP_INTERVAL, STEP_INTERVAL);
         let outcome = loop {
             let step = async {
                 sleep(delay).await;
-                self.step(report, move |scanner| scanner.step(since, STEP_ENTRIES)).await
+                self.step(report, scan(STEP_ENTRIES)).await
             };
             tokio::select! {
                 outcome = &mut run => break outcome,
@@ -114,9 +121,10 @@ impl FileMonitor {
                 }
             }
         };
+        let final_scan = scan(FINAL_SCAN_ENTRIES);
         let last = self.step(report, move |scanner| {
             scanner.pending = None;
-            scanner.step(since, FINAL_SCAN_ENTRIES)
+            final_scan(scanner)
         });
         let _ = timeout(FINAL_SCAN_TIMEOUT, last).await;
         outcome
@@ -130,7 +138,6 @@ impl FileMonitor {
         let scanner = self.scanner.clone();
         let stepped = spawn_blocking(move || {
             let mut scanner = lock(&scanner);
-            scanner.follow_working_directory();
             (step(&mut scanner), scanner.found.clone(), scanner.cwd.clone())
         });
         let Ok((is_complete, found, cwd)) = stepped.await else { return true };
@@ -184,6 +191,8 @@ struct Scanner {
     ignored: Ignored,
     patterns: Vec<String>,
     cwd: PathBuf,
+    /// When the scanner last followed a deploy while the app was running.
+    deployed: FileTime,
     /// The process whose descendants are the app.
     parent: Option<u32>,
     /// The remaining directory walks of the current scan, as a stack.
@@ -198,7 +207,7 @@ struct Scanner {
 
 impl Scanner {
     /// Moves on to the directory of a new release.
-    fn follow_working_directory(&mut self) {
+    fn follow_working_directory(&mut self, start_directory: Option<&Path>) {
         let Some(new) = std::env::current_dir().ok().filter(|new| *new != self.cwd) else { return };
         let rebase =
             |path: &PathBuf| path.strip_prefix(&self.cwd).map_or(path.clone(), |name| new.join(name));
@@ -206,6 +215,9 @@ impl Scanner {
         self.roots = self.roots.difference(&linked).map(|root| rebase(root).components().collect()).collect();
         self.skipped = self.skipped.iter().map(rebase).collect();
         self.ignored = Ignored::new(&self.patterns).unwrap_or_default();
+        if start_directory != Some(&new) {
+            self.deployed = file_clock();
+        }
         (self.cwd, self.pending) = (new, None);
     }
 
@@ -296,6 +308,8 @@ impl Scanner {
 
     /// Adds a file to `found` if it has changed. If `root` is `None`, only databases are added.
     fn check(&mut self, root: Option<&Path>, path: &Path, since: FileTime) {
+        // The files of a new release are younger than the app's start, too.
+        let since = if path.starts_with(&self.cwd) { since.max(self.deployed) } else { since };
         // An empty file is a lock, or a database that can't be recognized yet.
         let is_written =
             |found: Metadata| found.len() > 0 && is_written_since(&found, since) && may_write(path, &found);
