@@ -221,8 +221,15 @@ fn sqlite_vec_gives_the_same_results_as_in_sqlite3() {
     );
     twins.write(&["INSERT INTO v(rowid, embedding, kind) VALUES (99, '[3, 4]', 'later')"]);
     twins.assert_same("", nearest);
-    // Regression: the dump of one table lacked its vectors.
-    std::fs::write(twins.path("v.sql"), get(twins.address(), "/db/backup?fmt=sql&tables=v").body).unwrap();
+    // Regression: the dump of one table lacked its vectors. Then tables were taken for its own by their names.
+    twins.write(&["CREATE TABLE v_owner(n)", "CREATE VIRTUAL TABLE v_next USING vec0(a float[2])"]);
+    let inserted = twins.write_on_node(&["INSERT INTO v_owner VALUES (1)"]);
+    twins.write(&["INSERT INTO v_owner VALUES (2)"]);
+    succeed(&["undo", &inserted.to_string(), "--yes", "--http-addr", twins.address()]);
+    twins.assert_same("", "SELECT group_concat(n) || '' FROM v_owner");
+    let dump = get(twins.address(), "/db/backup?fmt=sql&tables=v").body;
+    assert!(!dump.contains("v_owner") && !dump.contains("v_next"), "{dump}");
+    std::fs::write(twins.path("v.sql"), dump).unwrap();
     twins.sqlite3("v.db", &format!(".read {}", twins.path("v.sql")));
     assert_eq!(twins.sqlite3("v.db", nearest), twins.sqlite3("twin.db", nearest));
 }

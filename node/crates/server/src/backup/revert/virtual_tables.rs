@@ -9,6 +9,7 @@ use super::triggers::Usage;
 use super::{MAIN, UNTIL};
 use crate::sql::keywords::identifier;
 use crate::sql::words::{Word, words};
+use quire_node_util::extensions;
 use rusqlite::{Connection, ErrorCode, Result};
 
 /// Where a full-text index gets its text.
@@ -36,25 +37,7 @@ impl VirtualTable {
         let mut all = Vec::new();
         for object in objects.iter().filter(|object| object.is_virtual) {
             let (module, content) = parse(&String::from_utf8_lossy(&object.sql));
-            let suffixes: Option<&[&str]> = match module.as_str() {
-                "fts5" => Some(&["data", "idx", "content", "docsize", "config"]),
-                "fts3" | "fts4" => Some(&["segments", "segdir", "content", "docsize", "stat"]),
-                "rtree" | "rtree_i32" | "geopoly" => Some(&["node", "rowid", "parent"]),
-                "fts5vocab" | "fts4aux" | "fts3tokenize" | "dbstat" => Some(&[]),
-                // Only the app knows this module, so any table with the name prefix may be one of its shadow tables.
-                _ => None,
-            };
-            let prefix = format!("{}_", object.name.to_ascii_lowercase());
-            let is_shadow = |table: &&SchemaObject| {
-                let name = table.name.to_ascii_lowercase();
-                let Some(suffix) = name.strip_prefix(&prefix) else { return false };
-                let is_external = suffix == "content" && matches!(content, Content::External(_));
-                table.kind == "table"
-                    && !table.is_virtual
-                    && !is_external
-                    && suffixes.is_none_or(|all| all.contains(&suffix))
-            };
-            let shadows = objects.iter().filter(is_shadow).map(|table| table.name.as_str()).collect();
+            let shadows = find_shadows(db, schema, &objects, object, &module, &content)?;
             all.push(VirtualTable { name: object.name.clone(), content, is_fts5: module == "fts5", shadows });
         }
         Ok(all)
@@ -147,6 +130,61 @@ impl VirtualTable {
         db.execute_batch(&format!("INSERT INTO {MAIN}.{name}({name}) VALUES ('rebuild')"))?;
         Ok(format!("The full-text index {} is rebuilt.", self.name))
     }
+}
+
+/// The shadow tables of `owner`, among a schema's objects.
+fn find_shadows(
+    db: &Connection,
+    schema: &str,
+    objects: &[SchemaObject],
+    owner: &SchemaObject,
+    module: &str,
+    content: &Content,
+) -> Result<TableNames> {
+    let prefix = format!("{}_", owner.name.to_ascii_lowercase());
+    let suffix = |name: &str| name.to_ascii_lowercase().strip_prefix(&prefix).map(str::to_owned);
+    let tables = objects.iter().filter(|object| object.kind == "table" && !object.is_virtual);
+    let mut found = Vec::from_iter(tables.filter_map(|it| Some((it.name.as_str(), suffix(&it.name)?))));
+    if let Some(known) = builtin_suffixes(module) {
+        let is_external = |suffix: &str| suffix == "content" && matches!(content, Content::External(_));
+        found.retain(|(_, suffix)| known.contains(&suffix.as_str()) && !is_external(suffix));
+    } else if !found.is_empty()
+        // Otherwise only the app has this module, and any table with the prefix may be one of its shadow tables.
+        && let Ok(created) = created_tables(owner)
+    {
+        let declared = declared_shadows(db, schema)?;
+        // SQLite takes the part before the last underscore for the owner's name.
+        let is_declared = |name, suffix: &str| declared.contains(name) && !suffix.contains('_');
+        found.retain(|(name, suffix)| created.contains(name) || is_declared(name, suffix));
+    }
+    Ok(found.into_iter().map(|(name, _)| name).collect())
+}
+
+/// What follows `NAME_` in the names of shadow tables, for SQLite's own modules.
+fn builtin_suffixes(module: &str) -> Option<&'static [&'static str]> {
+    match module {
+        "fts5" => Some(&["data", "idx", "content", "docsize", "config"]),
+        "fts3" | "fts4" => Some(&["segments", "segdir", "content", "docsize", "stat"]),
+        "rtree" | "rtree_i32" | "geopoly" => Some(&["node", "rowid", "parent"]),
+        "fts5vocab" | "fts4aux" | "fts3tokenize" | "dbstat" => Some(&[]),
+        _ => None,
+    }
+}
+
+/// The tables that an extension creates for this virtual table in an empty database.
+fn created_tables(table: &SchemaObject) -> Result<TableNames> {
+    let empty = Connection::open_in_memory()?;
+    extensions::load(&empty)?;
+    // This runs only one statement, whatever else the schema's text holds.
+    empty.execute(&String::from_utf8_lossy(&table.sql), [])?;
+    Ok(catalog::objects(&empty, MAIN)?.into_iter().map(|object| object.name).collect())
+}
+
+/// The tables that modules declare as their own, which includes those that they create only on demand.
+fn declared_shadows(db: &Connection, schema: &str) -> Result<TableNames> {
+    let mut select =
+        db.prepare("SELECT name FROM pragma_table_list WHERE schema = ?1 AND type = 'shadow'")?;
+    select.query_map([schema], |row| row.get::<_, String>(0))?.collect()
 }
 
 /// The shadow tables of the virtual tables among `tables`, such as the five of a full-text index. SQLite's own list is
