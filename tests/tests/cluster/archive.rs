@@ -161,6 +161,8 @@ fn a_database_is_diffed_forked_and_reverted() {
     assert_eq!(printed, "it's two\n");
     let (code, printed) = run(&["shell", "--at", &at, archived.address(node), "DELETE FROM t"]);
     assert!(code == Some(1) && printed.contains("a historical state can't be changed"), "{printed}");
+    let (code, printed) = run(&["shell", "--at", &at, archived.address(node), "SELECT * FROM typo"]);
+    assert!(code == Some(1) && printed.contains("no such table: typo"), "{printed}");
 
     // Each node already has the pages in the source database, so they aren't sent.
     let counter = || {

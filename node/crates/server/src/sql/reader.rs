@@ -455,10 +455,11 @@ fn is_write(pooled: &PooledConnection, request: &Request, source: &Source, deadl
             writes
         }
         Err(rusqlite::Error::Empty) => false,
-        // The database doesn't exist yet. Treated as a write, the request would make the leader create the database,
-        // only to report the same error.
+        // As a write, the request would make the leader create a missing database, only to report the same error. For a
+        // historical state, the refusal of a write would hide the error.
         Err(rusqlite::Error::SqlInputError { error, .. } | rusqlite::Error::SqliteFailure(error, _))
-            if matches!(source, Source::Empty) && error.code == rusqlite::ErrorCode::Unknown =>
+            if matches!(source, Source::Empty | Source::Historical(..))
+                && error.code == rusqlite::ErrorCode::Unknown =>
         {
             false
         }
