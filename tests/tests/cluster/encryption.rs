@@ -209,6 +209,15 @@ fn encryption_is_turned_on_and_rotated_once_all_members_have_the_key() {
     assert_eq!(first.restored_rows(&first.url(), &old).unwrap(), "1,2,3");
     assert_eq!(second.restored_rows(&second.url(), &new).unwrap(), "1,2,3,4");
     assert!(second.restored_rows(&second.url(), &old).is_err());
+
+    // Regression: a forgotten prefix uploaded everything in plain.
+    let third = Site::new();
+    let config = |words: &[&str]| with_keys("", &[&["config"], words, &["--http-addr", &address]].concat());
+    let set_plain = || config(&["set", "archive", third.path().to_str().unwrap()]);
+    assert!(set_plain().unwrap_err().contains("`quire config unset archive`"));
+    assert!(!third.path().exists());
+    config(&["unset", "archive"]).unwrap();
+    set_plain().unwrap();
 }
 
 for_each_release!(but the first: a_released_node_is_no_member_of_a_cluster_with_an_encrypted_archive);

@@ -24,8 +24,8 @@ pub enum KeyError {
     Missing,
     /// The variable's entry with this number, counted from 1, can't be parsed.
     #[error(
-        "key {0} of {KEY_VARIABLE} is not valid: copy all of it, from AGE-SECRET-KEY-PQ-1 on and without quotes, and \
-         separate keys by commas. `quire archive-key` makes one for a new archive"
+        "key {0} of {KEY_VARIABLE} is not valid: it must be a whole post-quantum key, from AGE-SECRET-KEY-PQ-1 on and \
+         without quotes. Separate keys by commas. `quire archive-key` makes one for a new archive"
     )]
     Malformed(usize),
     /// The archive needs the key with this fingerprint.

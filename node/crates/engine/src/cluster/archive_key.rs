@@ -27,20 +27,19 @@ pub(super) fn is_needed(node: &Node) -> bool {
     logged_url(node).into_iter().chain(node.archive().url()).any(|url| is_encrypted(&url))
 }
 
-/// Whether a switch to this URL begins an encrypted archive. Fails if it only adds or removes the prefix: all uploads
-/// would then fail, and the archive would be marked as out of date.
+/// Whether a switch to this URL begins an encrypted archive. Fails if the prefix seems to be a mistake.
 pub(super) fn begins_encryption(node: &Node, url: &str) -> Result<bool, PeerResponse> {
+    let Some(current) = logged_url(node) else { return Ok(is_encrypted(url)) };
     let location = |url: &str| store_url(url).trim_end_matches('/').to_owned();
-    match logged_url(node) {
-        Some(current) if current == url => Ok(false),
-        Some(current)
-            if location(&current) == location(url) && is_encrypted(&current) != is_encrypted(url) =>
-        {
-            let why = "an archive stays as plain or as encrypted as it began: give the new one another path";
-            Err(PeerResponse::Refused(why.into()))
+    let why = match (is_encrypted(&current), is_encrypted(url)) {
+        (true, false) => "the nodes would upload all data in plain: put age+ before the URL",
+        // All uploads would fail, and the archive would be marked as out of date.
+        (false, true) if location(&current) == location(url) => {
+            "a plain archive can't become encrypted: give the new one another path"
         }
-        _ => Ok(is_encrypted(url)),
-    }
+        _ => return Ok(is_encrypted(url) && current != url),
+    };
+    Err(PeerResponse::Refused(format!("{why}. If this URL is right, run `quire config unset archive` first")))
 }
 
 /// Fails unless all members have the same first key.
