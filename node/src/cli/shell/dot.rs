@@ -31,7 +31,7 @@ const UNSUPPORTED: [(&str, &str); 4] = [
     ("open", "the shell opens only the cluster's databases: .db NAME switches to another one"),
     ("save", "use .backup FILE"),
     ("once", "use .output FILE, which applies until the next .output"),
-    ("load", "the node loads no extensions"),
+    ("load", "start the nodes with --load-extension"),
 ];
 
 /// Commands of `sqlite3` without which a script writes the same.

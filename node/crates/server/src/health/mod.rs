@@ -489,7 +489,8 @@ fn check_profiles(members: &[Member], findings: &mut Vec<Finding>) {
                 "lacks SQLite extensions that other members load ({})",
                 Vec::from_iter(missing).join(", ")
             );
-            let advice = "SQL that needs them fails there: restart it with --load-extension";
+            let advice = "Queries that need them fail there, and such writes fail on all nodes while it leads: \
+                          restart it with --load-extension";
             findings.push(Finding::on(member, FaultCause::ExtensionMissing, &what).advise(advice));
         }
     }
