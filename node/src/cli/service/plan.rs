@@ -218,7 +218,8 @@ impl ServicePlan {
     /// The paths of `--db` and `--dir` that don't exist, unless the cluster will provide them.
     pub(super) fn missing_databases(&self) -> impl Iterator<Item = PathBuf> {
         let paths = self.databases.iter().map(|path| Path::new(&self.directory).join(path));
-        paths.filter(|path| self.join.is_none() && path.symlink_metadata().is_err())
+        let is_restore = self.settings.iter().any(|it| it.name == "QUIRE_ARCHIVE_TAKEOVER");
+        paths.filter(move |path| self.join.is_none() && !is_restore && path.symlink_metadata().is_err())
     }
 
     /// [`ServicePlan::next_node_flags`] without the value of `--notify`.

@@ -164,6 +164,13 @@ fn the_next_machine_gets_nothing_that_identifies_this_one() {
 }
 
 #[test]
+fn a_restore_expects_no_database_on_the_machine() {
+    let missing = |flags| plan(flags, &["./shop"]).unwrap().missing_databases().count();
+    assert_eq!(missing("--app shop --db none.db --archive /archive"), 1);
+    assert_eq!(missing("--app shop --db none.db --archive /archive --archive-takeover"), 0);
+}
+
+#[test]
 fn the_text_of_a_file_stays_text_in_its_units() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let text = r#"app = "shop"
