@@ -190,7 +190,7 @@ pub(super) fn describe(response: &Value) -> String {
             }
         }
         let more = (counts.inserted + counts.updated + counts.deleted).saturating_sub(rows.len() as u64);
-        if more > 0 {
+        if more > 0 && !rows.is_empty() {
             out += &format!("      … and {}\n", count(more, "more row"));
         }
     }
