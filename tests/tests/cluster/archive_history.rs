@@ -250,7 +250,7 @@ fn points_in_time_that_a_restore_may_have_lost_are_refused() {
     site.wait_recorded(&test, write(&test, "main", 3));
     let out = site.0.path().join("lost.db");
     for at in [lost.to_string(), time] {
-        let printed = quire_fails(&["restore", "--from", &archive, "--at", &at, out.to_str().unwrap()]);
+        let printed = quire_fails(&["restore", "--from", &site.url(), "--at", &at, out.to_str().unwrap()]);
         assert!(printed.contains("may be lost") && printed.contains(&format!("entry {last}")), "{printed}");
     }
     assert_eq!(site.rows(&["--at", &last.to_string()]), "1,2");
@@ -297,7 +297,7 @@ fn a_time_made_ambiguous_by_a_clock_step_is_refused() {
 #[test]
 fn a_leader_that_cannot_reach_the_archive_hands_over() {
     let site = Site::new();
-    let mut test = TestCluster::prepare(3, &["--archive /proc/self/cwd/archive"]);
+    let mut test = TestCluster::prepare(3, &["--archive", &location("/proc/self/cwd/archive")]);
     // Each node resolves the URL in its own working directory, as it would a mount point.
     let mount = |id: u64| site.0.path().join(format!("mount{id}"));
     for id in 1..=3 {
@@ -751,7 +751,11 @@ fn a_recovered_copy_takes_the_archive_only_once_its_writer_is_silent() {
 #[test]
 fn a_recovered_copy_waits_for_a_manifest_that_names_no_writer() {
     rehearse_recovery(|record| {
-        (record["version"], record["epochs"], record["writer"]) = (1.into(), json!([]), Value::Null);
+        (record["epochs"], record["writer"]) = (json!([]), Value::Null);
+        // Version 1 named no writer, and was never encrypted.
+        if !is_encrypted() {
+            record["version"] = 1.into();
+        }
     });
 }
 

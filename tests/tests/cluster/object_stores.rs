@@ -884,7 +884,7 @@ fn a_copied_archive_is_restored() {
     }
     store.control("/load", &json!({ "bucket": "own", "directory": own }));
     store.control("/save", &json!({ "bucket": "again", "directory": copy }));
-    for url in [&from, "s3://again/site/one", "s3://own"] {
+    for url in &[&from, "s3://again/site/one", "s3://own"].map(location) {
         let (done, printed) = store.quire(&["restore", "--from", url, "--force", "copy.db"]);
         assert!(done, "{url}: {printed}");
         assert_rows(&[store.dir.path().join("copy.db")], 2);

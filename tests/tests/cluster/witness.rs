@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_tests::admin::{quire, quire_fails, quire_json};
+use quire_tests::archive::location;
 use quire_tests::chaos::disk::{self, Disk};
 use quire_tests::chaos::links::Link;
 use quire_tests::chaos::net::Network;
@@ -469,7 +470,8 @@ fn a_former_winner_stops_after_a_restore_and_can_be_kept() {
 
     drop(new);
     std::fs::remove_file(old.test.node(2).dir.join("raft/diverged")).unwrap();
-    old.test.node_mut(2).set_flags(&[CALM, "--node-name m2 --witness --archive s3://bucket/kept"]);
+    let kept = location("s3://bucket/kept");
+    old.test.node_mut(2).set_flags(&[CALM, "--node-name m2 --witness --archive", &kept]);
     old.test.start_node(2);
     old.write(2);
     old.wait_summary(2, &[ONE_COPY]);
@@ -549,7 +551,7 @@ fn the_witness_moves_with_the_archive() {
     let mut pair = Pair::start(&[CALM]);
     let witness = |id| pair.test.node(id).store()["witness"].take();
     let before = witness(1);
-    pair.command(1, "config set archive s3://bucket/new");
+    pair.command(1, &format!("config set archive {}", location("s3://bucket/new")));
     pair.test.wait("another membership", || {
         let now = witness(1);
         now["state"] == "ready" && now != before && now == witness(2)
