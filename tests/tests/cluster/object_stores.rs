@@ -590,7 +590,8 @@ fn a_database_whose_uploads_fail_does_not_stop_the_others() {
         store.write("INSERT INTO t(x) VALUES (1)");
         others += 1;
         wait("the other database", || restored_rows("main") == Some(others.to_string())).unwrap();
-        assert!(store.status("store.archive.error").to_string().contains("AccessDenied"));
+        wait("the error", || store.status("store.archive.error").to_string().contains("AccessDenied"))
+            .unwrap();
         store.control("/faults", &json!({}));
         store.await_archive();
         denied += transactions * size;
