@@ -180,6 +180,21 @@ fn a_member_with_a_wrong_key_serves_and_reports_it_before_a_failover() {
     assert_eq!(site.restored_rows(&site.url(), &key).unwrap(), "1,2,3");
 }
 
+/// Regression: the flag took effect although the cluster had refused it.
+#[test]
+fn a_changed_flag_starts_no_plain_uploads() {
+    let (site, plain, key) = (Site::new(), Site::new(), new_key());
+    let mut test = start(1, &key, &["--archive", &site.url()]);
+    site.wait_recorded(&test, write(&test, "main", 1));
+    test.node_mut(1).set_flags(&["--archive", plain.path().to_str().unwrap()]);
+    restart(&mut test, 1, &key);
+    site.wait_recorded(&test, write(&test, "main", 2));
+    test.wait("the warning", || verdict(&test).to_string().contains("is ignored, as the cluster has age+"));
+    with_keys("", &["config", "unset", "archive", "--http-addr", &test.node(1).http]).unwrap();
+    test.wait("the warning", || verdict(&test).to_string().contains("the cluster has unset it"));
+    assert!(!plain.path().join("main").exists());
+}
+
 #[test]
 fn encryption_is_turned_on_and_rotated_once_all_members_have_the_key() {
     let (plain, first, second) = (Site::new(), Site::new(), Site::new());

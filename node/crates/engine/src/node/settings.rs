@@ -6,10 +6,13 @@
 //! | is unchanged or new, and the cluster has no value | the flag's, which becomes the cluster's |
 //! | is unchanged or new, and the cluster has a value, or has unset it | the cluster's; a difference is reported |
 //!
+//! A plain `--archive` never counts as changed while the cluster's archive is encrypted, as it would upload all data in plain.
+//!
 //! `DIR/flags` has each flag's last value, as a JSON object. It is written once the changed flags are in the log.
 //! If it is unreadable, the node warns, counts all flags as new, and writes it again.
 
 use crate::config::shared::{SettingValues, SharedSettings, ZERO_RETENTION};
+use quire_node_archive::url::is_encrypted;
 use quire_node_core::settings::{APP_KEY_PREFIX, ClusterSettings, SettingChange};
 use quire_node_core::voters::VOTERS;
 use quire_node_util::files::replace_file;
@@ -112,6 +115,10 @@ impl NodeSettings {
     /// Recomputes the values in effect, after the cluster's settings have changed. [`NodeSettings::ignored`] reports
     /// those that can't be parsed.
     pub(crate) fn refresh(&self) {
+        let archive = self.cluster.borrow().values.get("archive").cloned().flatten();
+        if archive.is_some_and(|url| is_encrypted(&url)) {
+            lock(&self.changed).retain(|key, value| key != "archive" || is_encrypted(value));
+        }
         let (now, _) = SharedSettings::of(&self.values());
         let keeps_nothing = |shared: &SharedSettings| shared.archive_keep.is_some_and(|keep| keep.is_zero());
         if keeps_nothing(&now) && !self.get(keeps_nothing) {
