@@ -93,6 +93,10 @@ pub(crate) enum RevertError {
          fork the database"
     )]
     VirtualTable(String),
+    #[error(
+        "the virtual table {0} was dropped or renamed, which can't be undone; revert or fork the database"
+    )]
+    VirtualTableDropped(String),
     #[error("the virtual table {0} has changed since, and can't be rebuilt; revert or fork the database")]
     VirtualTableChanged(String),
     #[error(

@@ -260,7 +260,7 @@ impl Undo<'_> {
             table.is_virtual && catalog::relation(&self.until, &table.name) != Some(table)
         };
         if let Some(table) = self.earlier.iter().find(is_redefined).filter(|_| !self.selection.is_partial()) {
-            return Err(RevertError::VirtualTable(table.name.clone()));
+            return Err(RevertError::VirtualTableDropped(table.name.clone()));
         }
         let dropped = dropped.iter().map(|name| tables::find(db, name)).collect::<Result<_, _>>()?;
         Ok(ChangedTables { changed, dropped })
