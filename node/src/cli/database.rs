@@ -221,6 +221,23 @@ pub(super) fn tables(
     Ok(tables)
 }
 
+/// No commit changes a virtual table itself, so a search for one finds nothing.
+pub(super) fn warn_of_virtual_tables(client: &Client, name: &str, tables: &[String]) {
+    const IS_VIRTUAL: &str =
+        "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND rootpage = 0 AND name = ? COLLATE NOCASE";
+    for table in tables {
+        // The history of a database can be read even if its present state can't.
+        let response =
+            client.post_json(&format!("/db/query?db={name}&level=none"), &json!([[IS_VIRTUAL, table]]));
+        if response.is_ok_and(|response| response["results"][0]["values"][0][0] == 1) {
+            eprintln!(
+                "quire: warning: {} is a virtual table, so its changes are listed under its shadow tables: leave out --table",
+                super::display::line(table)
+            );
+        }
+    }
+}
+
 /// Describes what overwriting or dropping a database would lose; `None` if it is known to be missing or empty.
 pub(super) fn describe_content(client: &Client, name: &str) -> Option<String> {
     let Ok(all) = databases(client) else { return Some(format!("the content of database {name}")) };

@@ -23,13 +23,16 @@ pub(super) fn run(args: &DiffArgs) -> anyhow::Result<ExitCode> {
     let (from, to) = (time::resolve("--from", &args.from)?, time::resolve("--to", &args.to)?);
     let client = Client::with(&args.client)?;
     let name = database::choose(&client, args.database.given(), database::Intent::Read)?;
-    let tables = database::tables(&client, &name, &args.tables, Some(&from))?;
-    let mut response = request(&client, &name, (&from, &to), &format!("&limit={}", args.limit))?;
+    let mut selected = database::tables(&client, &name, &args.tables, Some(&from))?;
+    let parameters = format!("&limit={}{}", args.limit, tables(&selected));
+    let mut response = request(&client, &name, (&from, &to), &parameters)?;
+    selected.extend(list(&response["shadow_tables"]).map(|name| text(name).to_owned()));
     let differences = response["differences"].as_array_mut().context("malformed response from the node")?;
     let is_selected =
         |difference: &Value, table: &String| text(&difference["table"]).eq_ignore_ascii_case(table);
-    differences
-        .retain(|difference| tables.is_empty() || tables.iter().any(|table| is_selected(difference, table)));
+    differences.retain(|difference| {
+        selected.is_empty() || selected.iter().any(|table| is_selected(difference, table))
+    });
     let differs = !differences.is_empty();
     if args.client.json {
         println!("{response}");

@@ -80,6 +80,7 @@ impl History {
         let name = database::choose(&client, args.rows.db.as_deref(), database::Intent::Read)?;
         let before = args.index.map(|index| (index - 1).to_string()).or_else(|| from.clone());
         args.rows.tables = database::tables(&client, &name, &args.rows.tables, before.as_deref())?;
+        database::warn_of_virtual_tables(&client, &name, &args.rows.tables);
         Ok(History { args, client, name, from, to })
     }
 

@@ -139,6 +139,24 @@ fn every_transaction_is_restorable_across_leader_crashes() {
     assert!(early.contains("no state of main at entry 1"), "{early}");
 }
 
+/// Regression: both commands said that such a table was unchanged.
+#[test]
+fn a_virtual_table_is_compared_by_its_shadow_tables() {
+    let archived = Archived::start(&[]);
+    archived.write("CREATE VIRTUAL TABLE notes USING fts5(body)");
+    let at = archived.write("CREATE TABLE notes_other(n)").to_string();
+    archived.write("INSERT INTO notes_other VALUES (1)");
+    archived.write("INSERT INTO notes VALUES ('milk')");
+    let flags =
+        ["--table", "notes", "--from", &at, "--http-addr", archived.address(archived.fixture.leader())];
+    let diff = quire(&[&["db", "diff"], &flags[..]].concat());
+    let printed = String::from_utf8(diff.stdout).unwrap();
+    assert_eq!(diff.status.code(), Some(1));
+    assert!(printed.contains("'milk'") && !printed.contains("notes_other"), "{printed}");
+    let history = quire(&[&["history"], &flags[..]].concat());
+    assert!(String::from_utf8(history.stderr).unwrap().contains("notes is a virtual table"));
+}
+
 #[test]
 fn a_database_is_diffed_forked_and_reverted() {
     let archived = Archived::start(&[]);

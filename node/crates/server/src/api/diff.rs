@@ -1,8 +1,8 @@
 //! `GET /db/diff`: what differs between two points in time of a database, from the archive.
 //!
 //! `limit=1000` limits the rows per table; one extra row signals that there are more. `paired` returns each
-//! changed row once, with its values before and after ([`Diff::paired`]). `tables` and `key` apply only with
-//! `paired`.
+//! changed row once, with its values before and after ([`Diff::paired`]). `tables` and `key` select rows only with
+//! `paired`. Without it, the response names the `shadow_tables` of the virtual tables among `tables`.
 //!
 //! The response is `{"differences": [{"table": NAME, "rows": [["-", VALUE…], ["+", VALUE…]]}, {KIND: NAME,
 //! "was": SQL, "is": SQL}]}`: rows with their values as SQL writes them, and each table, index, view and
@@ -12,12 +12,17 @@
 use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::{Params, body};
+use crate::backup::load;
+use crate::backup::revert::shadow_tables;
 use crate::backup::stop::{RowBudget, RowUse, Stop};
 use axum::extract::State;
 use quire_node_archive::history::diff::Diff;
 use quire_node_archive::history::point_in_time::rfc3339;
 use quire_node_archive::history::view::HistoricalView;
+use quire_node_util::extensions;
 use serde_json::json;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use tokio::task::spawn_blocking;
 
 /// The default and the maximum limit for the rows returned per table.
@@ -38,10 +43,17 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
     let stop = Stop::after(timeout);
     let _cancel = stop.cancel_on_drop();
     let filter = params.flag("paired").then(|| common::change_filter(&params));
-    let mut response = json!({});
+    let (mut response, selected) = (json!({}), common::change_filter(&params).tables);
     if filter.is_some() {
         let describe = |view: &HistoricalView| json!({ "index": view.index, "time": rfc3339(view.time) });
         response = json!({ "from": describe(diff.from()), "to": describe(diff.to()) });
+    } else if !selected.is_empty() {
+        let states = [diff.from().clone(), diff.to().clone()];
+        let found = spawn_blocking(move || shadow_tables_in(&states, &selected)).await?;
+        let found = found.map_err(load::sqlite("reading the archive"))?;
+        if !found.is_empty() {
+            response["shadow_tables"] = json!(found);
+        }
     }
     let compared = spawn_blocking(move || {
         let (_permit, limit) = (permit, limit.min(MAX_LIMIT));
@@ -53,7 +65,8 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
             None => diff.differences(limit, &budget),
             Some(filter) => {
                 if let Some(table) = diff.missing_table(&filter.tables, &budget).map_err(failed)? {
-                    return Err(format!("there is no table {table} in either state of {name}").into());
+                    let why = format!("there is no table {table} in either state of {name}");
+                    return Err(format!("{why}, or it is a virtual table").into());
                 }
                 diff.paired(&filter, limit, &budget)
             }
@@ -63,4 +76,14 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
     let (differences, _reservation) = compared.await??;
     response["differences"] = differences.into();
     Ok(body(&response, params.flag("pretty")))
+}
+
+fn shadow_tables_in(states: &[Arc<HistoricalView>], tables: &[String]) -> rusqlite::Result<BTreeSet<String>> {
+    let mut found = BTreeSet::new();
+    for state in states {
+        let connection = state.connect()?;
+        extensions::load(&connection)?;
+        found.extend(shadow_tables(&connection, tables)?);
+    }
+    Ok(found)
 }
