@@ -17,14 +17,17 @@ use crate::{ArchiveError, corrupt};
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use quire_node_util::lock::lock;
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinHandle, spawn_blocking};
 
 /// An upload collects this much before it encrypts on another thread: the calling one may also run Raft.
 const ENCRYPT_BATCH_BYTES: usize = 256 << 10;
-/// A download decrypts at most this many chunks at once.
-const MAX_DECRYPT_CHUNKS: u64 = 16;
+/// A download decrypts this much at once on another thread, while its reader decodes the previous batch.
+const DECRYPT_BATCH_BYTES: usize = 4 * STORED_CHUNK_BYTES as usize;
+/// The batch that the reader waits for, and the next one.
+const MAX_RUNNING_BATCHES: usize = 2;
 
 /// A file that is being written to the archive.
 pub struct Upload {
@@ -110,35 +113,54 @@ struct Decryption {
     folder: Folder,
     file: File,
     /// `None` until the header has arrived.
-    decryptor: Option<FileDecryptor>,
-    /// What has arrived and isn't decrypted yet, and its position in the file.
+    decryptor: Option<Arc<FileDecryptor>>,
+    /// What has arrived and is in no batch yet, and its position in the file.
     buffer: BytesMut,
     offset: u64,
+    batches: VecDeque<JoinHandle<Result<Vec<u8>, DecryptionError>>>,
 }
 
 impl Decryption {
-    /// Decrypts the next chunks of a file of `size` bytes; `None` if none has arrived completely.
-    async fn next(&mut self, size: u64) -> Result<Option<Bytes>, ArchiveError> {
-        let is_complete = self.offset + self.buffer.len() as u64 >= size;
-        let decryptor = match &self.decryptor {
-            Some(decryptor) => decryptor,
-            None if !is_complete && self.buffer.len() < MAX_HEADER_BYTES => return Ok(None),
-            None => {
-                let decryptor = self.folder.decryptor(&self.file, &self.buffer, size)?;
-                self.buffer.advance(decryptor.header().len());
-                self.offset = decryptor.header().len() as u64;
-                &*self.decryptor.insert(decryptor)
+    /// Returns the next plaintext, or `None` at the end of the file.
+    async fn next(&mut self, download: &mut Download) -> Result<Option<Bytes>, ArchiveError> {
+        let decryptor = self.read_header(download).await?;
+        while self.batches.len() < MAX_RUNNING_BATCHES {
+            self.fill(download, DECRYPT_BATCH_BYTES).await?;
+            let chunks = self.buffer.split_to(self.buffer.len().min(DECRYPT_BATCH_BYTES));
+            if chunks.is_empty() {
+                break;
             }
-        };
-        let buffered = (self.buffer.len() as u64).min(MAX_DECRYPT_CHUNKS * STORED_CHUNK_BYTES);
-        let length = if is_complete { buffered } else { buffered - buffered % STORED_CHUNK_BYTES };
-        if length == 0 {
-            return Ok(None);
+            let (decryptor, offset) = (decryptor.clone(), self.offset);
+            self.offset += chunks.len() as u64;
+            self.batches.push_back(spawn_blocking(move || decryptor.decrypt(offset, &chunks)));
         }
-        let chunks = self.buffer.split_to(length as usize);
-        let plain = self.folder.decrypt(&self.file, decryptor, self.offset, &chunks).await?;
-        self.offset += length;
-        Ok(Some(plain))
+        let Some(batch) = self.batches.front_mut() else { return Ok(None) };
+        let decrypted = batch.await;
+        self.batches.pop_front();
+        match decrypted? {
+            Ok(plain) => Ok(Some(plain.into())),
+            Err(why) => Err(self.folder.classify(&self.file, &decryptor, why).await),
+        }
+    }
+
+    async fn read_header(&mut self, download: &mut Download) -> Result<Arc<FileDecryptor>, ArchiveError> {
+        if let Some(decryptor) = &self.decryptor {
+            return Ok(decryptor.clone());
+        }
+        self.fill(download, MAX_HEADER_BYTES).await?;
+        let decryptor = self.folder.decryptor(&self.file, &self.buffer, download.size())?;
+        self.buffer.advance(decryptor.header().len());
+        self.offset = decryptor.header().len() as u64;
+        Ok(self.decryptor.insert(Arc::new(decryptor)).clone())
+    }
+
+    /// Downloads until the buffer has this many bytes, or the rest of the file.
+    async fn fill(&mut self, download: &mut Download, length: usize) -> Result<(), ArchiveError> {
+        while self.buffer.len() < length {
+            let Some(bytes) = download.next().await? else { break };
+            self.buffer.extend_from_slice(&bytes);
+        }
+        Ok(())
     }
 }
 
@@ -146,8 +168,8 @@ impl ContentStream {
     pub(crate) async fn open(folder: &Folder, file: &File) -> Result<ContentStream, ArchiveError> {
         let download = folder.download(file).await?;
         let decryption = file.is_encrypted.then(|| {
-            let (folder, buffer) = (folder.clone(), BytesMut::new());
-            Box::new(Decryption { folder, file: *file, decryptor: None, buffer, offset: 0 })
+            let (folder, buffer, batches) = (folder.clone(), BytesMut::new(), VecDeque::new());
+            Box::new(Decryption { folder, file: *file, decryptor: None, buffer, offset: 0, batches })
         });
         Ok(ContentStream { download, decryption })
     }
@@ -159,17 +181,9 @@ impl ContentStream {
 
     /// The next bytes. The future is boxed, as the futures that await it are already large.
     pub(super) fn next(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, ArchiveError>> {
-        Box::pin(self.fetch())
-    }
-
-    async fn fetch(&mut self) -> Result<Option<Bytes>, ArchiveError> {
-        let Some(decryption) = &mut self.decryption else { return self.download.next().await };
-        loop {
-            if let Some(plain) = decryption.next(self.download.size()).await? {
-                return Ok(Some(plain));
-            }
-            let Some(bytes) = self.download.next().await? else { return Ok(None) };
-            decryption.buffer.extend_from_slice(&bytes);
+        match &mut self.decryption {
+            None => Box::pin(self.download.next()),
+            Some(decryption) => Box::pin(decryption.next(&mut self.download)),
         }
     }
 }
@@ -233,7 +247,10 @@ impl RangeReader {
             true => self.prefix.slice(stored.start as usize..stored.end as usize),
             false => self.folder.range(&self.file, stored.clone()).await?,
         };
-        let mut plain = self.folder.decrypt(&self.file, decryptor, stored.start, &chunks).await?;
+        let mut plain = match decryptor.decrypt(stored.start, &chunks) {
+            Ok(plain) => Bytes::from(plain),
+            Err(why) => return Err(self.folder.classify(&self.file, decryptor, why).await),
+        };
         plain.advance(plain.len().min((range.start % CHUNK_BYTES) as usize));
         plain.truncate((range.end - range.start) as usize);
         Ok(plain)
@@ -250,23 +267,16 @@ impl Folder {
         })
     }
 
-    async fn decrypt(
-        &self,
-        file: &File,
-        decryptor: &FileDecryptor,
-        offset: u64,
-        chunks: &[u8],
-    ) -> Result<Bytes, ArchiveError> {
-        let why = match decryptor.decrypt(offset, chunks) {
-            Ok(plain) => return Ok(plain.into()),
-            Err(why) => why,
-        };
-        let (header, _) = Box::pin(self.prefix(file, decryptor.header().len() as u64)).await?;
-        if header == decryptor.header() {
-            return Err(corrupt(&self.name(file), why));
+    /// Tells a corrupt file from one that was replaced, after its content has failed authentication.
+    async fn classify(&self, file: &File, decryptor: &FileDecryptor, why: DecryptionError) -> ArchiveError {
+        match Box::pin(self.prefix(file, decryptor.header().len() as u64)).await {
+            Ok((header, _)) if header == decryptor.header() => corrupt(&self.name(file), why),
+            Ok(_) => {
+                let source = "it was replaced while it was being read".into();
+                object_store::Error::NotFound { path: self.name(file), source }.into()
+            }
+            Err(error) => error,
         }
-        let source = "it was replaced while it was being read".into();
-        Err(object_store::Error::NotFound { path: self.name(file), source }.into())
     }
 }
 
