@@ -68,14 +68,15 @@ def measure(quire: str, work: pathlib.Path, prefix: str) -> tuple[float, float]:
 
     def is_archived() -> bool:
         archive = status().get("archive") or {}
-        return archive.get("url") == url and (archive.get("index") or 0) >= last
+        # Once the log is purged, the index is reached at once, and the data follows in a snapshot.
+        is_complete = archive.get("complete_until") is not None
+        return archive.get("url") == url and (archive.get("index") or 0) >= last and is_complete
 
     os.sync()
     began = time.monotonic()
     call(quire, "config", "set", "archive", url)
     wait(is_archived)
     upload_s = time.monotonic() - began
-    wait(lambda: status()["archive"]["complete_until"] is not None)
     call(quire, "config", "unset", "archive")
     os.sync()
     began = time.monotonic()
@@ -99,7 +100,7 @@ def main() -> None:
             try:
                 wait(lambda: bool(status().get("ready") and status()["raft"]["state"] == "Leader"))
                 fill(args.quire, root / "source.db", args.mib, args.random)
-                # The first turn may find the log not yet purged, and isn't counted.
+                # The first turn warms the caches, and isn't counted.
                 for turn in range(args.turns + 1):
                     seconds = {}
                     for prefix in ("", "age+") if turn % 2 else ("age+", ""):
