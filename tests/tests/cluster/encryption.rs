@@ -195,6 +195,19 @@ fn a_changed_flag_starts_no_plain_uploads() {
     assert!(!plain.path().join("main").exists());
 }
 
+/// Regression: only the node's log said that the cluster still uploaded in plain.
+#[test]
+fn the_status_names_a_flag_that_the_cluster_refuses() {
+    let (plain, site) = (Site::new(), Site::new());
+    let mut test = start(2, "", &["--archive", plain.path().to_str().unwrap()]);
+    write(&test, "main", 1);
+    test.wait_setting("archive", &format!("file://{}", plain.path().display()));
+    test.node_mut(2).set_flags(&["--archive", &site.url()]);
+    restart(&mut test, 2, &new_key());
+    wait_finding(&test, "refused-flag", "has none");
+    test.wait("a healthy status, which a rolling restart waits for", || verdict(&test)["level"] == "ok");
+}
+
 #[test]
 fn encryption_is_turned_on_and_rotated_once_all_members_have_the_key() {
     let (plain, first, second) = (Site::new(), Site::new(), Site::new());

@@ -139,6 +139,8 @@ causes! {
     DiskUnmeasured: Node, Ok;
     /// The cluster's settings override a flag.
     IgnoredFlag: Node, Warning;
+    /// The cluster refuses a node's flag as its setting. That may end with the rolling restart which changes the flags.
+    RefusedFlag: Node, Ok;
     /// The receiver of `--notify` doesn't accept a message.
     NotifyFailing: Node, Ok;
 

@@ -14,6 +14,7 @@ use crate::node::Node;
 use crate::node::confirmed;
 use futures_util::future::join_all;
 use quire_node_core::command::Command;
+use quire_node_core::faults::FaultCause;
 use quire_node_core::settings::SettingChange;
 use quire_node_core::voters::VOTERS;
 use quire_node_util::text::hex;
@@ -192,6 +193,7 @@ pub async fn propose_flags(node: Arc<Node>) {
             warn!("can't store the flags, so the next start may not detect changes to them: {error}");
         }
         if next_change(&node).is_none() {
+            node.set_fault(FaultCause::RefusedFlag, None);
             tokio::select! {
                 changed = cluster.changed() => if changed.is_err() { return },
                 _ = wanted.changed() => {}
@@ -200,6 +202,7 @@ pub async fn propose_flags(node: Arc<Node>) {
             let message = format!("can't store this node's flags as cluster settings yet: {why}");
             if matches!(why, LeaderError::Refused(_)) && message != last_refusal {
                 warn!("{message}");
+                node.set_fault(FaultCause::RefusedFlag, Some(message.clone()));
                 last_refusal = message;
             } else {
                 debug!("{message}");

@@ -531,6 +531,7 @@ fn advice_follows_below_a_healthy_first_line() {
         "reload-failed",
         "long-read",
         "archive-key-unused",
+        "refused-flag",
     ] {
         assert_hint(with_node_fault(cause), cause);
     }
