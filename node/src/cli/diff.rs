@@ -26,6 +26,9 @@ pub(super) fn run(args: &DiffArgs) -> anyhow::Result<ExitCode> {
     let mut selected = database::tables(&client, &name, &args.tables, Some(&from))?;
     let parameters = format!("&limit={}{}", args.limit, tables(&selected));
     let mut response = request(&client, &name, (&from, &to), &parameters)?;
+    for table in list(&response["missing_tables"]) {
+        eprintln!("quire: warning: there is no table {} in either state", line(text(table)));
+    }
     selected.extend(list(&response["shadow_tables"]).map(|name| text(name).to_owned()));
     let differences = response["differences"].as_array_mut().context("malformed response from the node")?;
     let is_selected =

@@ -155,6 +155,9 @@ fn a_virtual_table_is_compared_by_its_shadow_tables() {
     assert!(printed.contains("'milk'") && !printed.contains("notes_other"), "{printed}");
     let history = quire(&[&["history"], &flags[..]].concat());
     assert!(String::from_utf8(history.stderr).unwrap().contains("notes is a virtual table"));
+    let typo = quire(&[&["db", "diff", "--table", "ntoes"], &flags[..]].concat());
+    let warnings = String::from_utf8(typo.stderr).unwrap();
+    assert_eq!(warnings, "quire: warning: there is no table ntoes in either state\n");
 }
 
 #[test]

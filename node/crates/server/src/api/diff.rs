@@ -2,7 +2,8 @@
 //!
 //! `limit=1000` limits the rows per table; one extra row signals that there are more. `paired` returns each
 //! changed row once, with its values before and after ([`Diff::paired`]). `tables` and `key` select rows only with
-//! `paired`. Without it, the response names the `shadow_tables` of the virtual tables among `tables`.
+//! `paired`. Without it, the response names the `shadow_tables` of the virtual tables among `tables`, and the
+//! `missing_tables` that neither state has.
 //!
 //! The response is `{"differences": [{"table": NAME, "rows": [["-", VALUE…], ["+", VALUE…]]}, {KIND: NAME,
 //! "was": SQL, "is": SQL}]}`: rows with their values as SQL writes them, and each table, index, view and
@@ -20,7 +21,7 @@ use quire_node_archive::history::diff::Diff;
 use quire_node_archive::history::point_in_time::rfc3339;
 use quire_node_archive::history::view::HistoricalView;
 use quire_node_util::extensions;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::task::spawn_blocking;
@@ -49,11 +50,8 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
         response = json!({ "from": describe(diff.from()), "to": describe(diff.to()) });
     } else if !selected.is_empty() {
         let states = [diff.from().clone(), diff.to().clone()];
-        let found = spawn_blocking(move || shadow_tables_in(&states, &selected)).await?;
-        let found = found.map_err(load::sqlite("reading the archive"))?;
-        if !found.is_empty() {
-            response["shadow_tables"] = json!(found);
-        }
+        let found = spawn_blocking(move || describe_tables(&states, &selected)).await?;
+        response = found.map_err(load::sqlite("reading the archive"))?;
     }
     let compared = spawn_blocking(move || {
         let (_permit, limit) = (permit, limit.min(MAX_LIMIT));
@@ -78,12 +76,19 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
     Ok(body(&response, params.flag("pretty")))
 }
 
-fn shadow_tables_in(states: &[Arc<HistoricalView>], tables: &[String]) -> rusqlite::Result<BTreeSet<String>> {
-    let mut found = BTreeSet::new();
+fn describe_tables(states: &[Arc<HistoricalView>], tables: &[String]) -> rusqlite::Result<Value> {
+    let (mut shadows, mut missing) = (BTreeSet::new(), BTreeSet::from_iter(tables));
     for state in states {
         let connection = state.connect()?;
         extensions::load(&connection)?;
-        found.extend(shadow_tables(&connection, tables)?);
+        shadows.extend(shadow_tables(&connection, tables)?);
+        let mut select = connection
+            .prepare("SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = ? COLLATE NOCASE")?;
+        for table in tables {
+            if select.exists([table])? {
+                missing.remove(table);
+            }
+        }
     }
-    Ok(found)
+    Ok(json!({ "shadow_tables": shadows, "missing_tables": missing }))
 }
