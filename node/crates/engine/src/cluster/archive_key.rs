@@ -28,7 +28,7 @@ pub(super) fn is_needed(node: &Node) -> bool {
 }
 
 /// Whether a switch to this URL begins an encrypted archive. Fails if the prefix seems to be a mistake.
-pub(super) fn begins_encryption(node: &Node, url: &str) -> Result<bool, PeerResponse> {
+pub(super) fn begins_encryption(node: &Node, url: &str) -> Result<bool, String> {
     let Some(current) = logged_url(node) else { return Ok(is_encrypted(url)) };
     let location = |url: &str| store_url(url).trim_end_matches('/').to_owned();
     let why = match (is_encrypted(&current), is_encrypted(url)) {
@@ -39,7 +39,7 @@ pub(super) fn begins_encryption(node: &Node, url: &str) -> Result<bool, PeerResp
         }
         _ => return Ok(is_encrypted(url) && current != url),
     };
-    Err(PeerResponse::Refused(format!("{why}. If this URL is right, run `quire config unset archive` first")))
+    Err(format!("{why}. If this URL is right, run `quire config unset archive` first"))
 }
 
 /// Fails unless all members have the same first key.

@@ -81,7 +81,7 @@ pub(super) async fn serve(node: &Arc<Node>, change: SettingChange) -> Result<Pee
         _ => is_first.then_some((PeerRequest::KnowsSettings, "the first cluster setting")),
     };
     let begins_encryption = match change.archive() {
-        Some(url) => archive_key::begins_encryption(node, url)?,
+        Some(url) => archive_key::begins_encryption(node, url).map_err(PeerResponse::Refused)?,
         None => false,
     };
     let mut join_guard = None;
