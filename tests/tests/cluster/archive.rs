@@ -161,6 +161,23 @@ fn a_virtual_table_is_compared_by_its_shadow_tables() {
 }
 
 #[test]
+fn a_table_is_compared_beside_a_view_that_the_nodes_sqlite_cannot_parse() {
+    let archived = Archived::start(&[]);
+    let at = archived.write("CREATE TABLE t(body)").to_string();
+    let node = archived.fixture.leader();
+    let mut app = archived.fixture.app(node);
+    let uri = uri(&archived.fixture.test.node(node).database("main"));
+    app.rows(&format!("ATTACH '{uri}' AS now")).unwrap();
+    app.rows("INSERT INTO now.t VALUES ('milk')").unwrap();
+    app.rows("PRAGMA writable_schema = ON").unwrap();
+    app.rows("INSERT INTO now.sqlite_schema VALUES ('view', 'v', 'v', 0, 'CREATE VIEW v AS LATER SYNTAX')")
+        .unwrap();
+    let flags = ["--db", "main", "--table", "t", "--from", &at, "--http-addr", archived.address(node)];
+    let diff = quire(&[&["db", "diff"], &flags[..]].concat());
+    assert!(String::from_utf8_lossy(&diff.stdout).contains("'milk'"), "{diff:?}");
+}
+
+#[test]
 fn a_database_is_diffed_forked_and_reverted() {
     let archived = Archived::start(&[]);
     archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY, body TEXT)");

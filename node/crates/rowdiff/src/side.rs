@@ -37,6 +37,13 @@ pub struct Object {
     pub(crate) encoding: &'static str,
 }
 
+impl Object {
+    /// Whether the object is a virtual table, which stores no rows itself.
+    pub fn is_virtual_table(&self) -> bool {
+        self.kind == "table" && self.root == 0
+    }
+}
+
 impl<'s> Side<'s> {
     /// Opens a state by reading the database header on page 1.
     pub fn new(pages: &'s dyn Pages) -> Result<Side<'s>, RowsError> {

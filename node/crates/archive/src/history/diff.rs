@@ -80,6 +80,15 @@ pub struct Diff {
     is_backwards: bool,
 }
 
+/// The result of [`Diff::look_up`].
+#[derive(Debug, Default)]
+pub struct TableLookup {
+    /// The names that are no ordinary table in either state.
+    pub without_rows: Vec<String>,
+    /// The names that are a virtual table in one state or both.
+    pub virtual_tables: Vec<String>,
+}
+
 /// Receives a table whose SQL differs, or one of its changed rows.
 pub(crate) type DifferenceVisitor<'a> =
     &'a mut dyn FnMut(&Pair, Option<&Change>) -> Result<ScanControl, rowdiff::RowsError>;
@@ -173,21 +182,32 @@ impl Diff {
         })
     }
 
-    /// Returns the first of `names` that isn't a table in either state. Blocks.
-    pub fn missing_table(
+    /// Finds those of `names` whose rows can't be compared. Blocks.
+    pub fn look_up(
         &self,
         names: &[String],
         check_cancelled: CancelCheck<'_>,
-    ) -> Result<Option<String>, rowdiff::RowsError> {
-        let mut missing = names.to_vec();
+    ) -> Result<TableLookup, rowdiff::RowsError> {
+        if names.is_empty() {
+            return Ok(TableLookup::default());
+        }
+        let (mut ordinary, mut virtual_tables) = (Vec::new(), Vec::new());
         for view in &self.states {
-            if !missing.is_empty() {
-                let tables =
-                    schema::tables(&Side::new(&CancellableView { view, check_cancelled })?.schema()?)?;
-                missing.retain(|name| !tables.iter().any(|table| table.name.eq_ignore_ascii_case(name)));
+            let objects = Side::new(&CancellableView { view, check_cancelled })?.schema()?;
+            ordinary.extend(schema::tables(&objects)?.iter().map(|table| table.name.clone()));
+            virtual_tables.extend(objects.into_iter().filter(Object::is_virtual_table).map(|it| it.name));
+        }
+        let mut lookup = TableLookup::default();
+        for name in names {
+            let is_in = |tables: &[String]| tables.iter().any(|table| table.eq_ignore_ascii_case(name));
+            if !is_in(&ordinary) {
+                lookup.without_rows.push(name.clone());
+            }
+            if is_in(&virtual_tables) {
+                lookup.virtual_tables.push(name.clone());
             }
         }
-        Ok(missing.into_iter().next())
+        Ok(lookup)
     }
 
     /// Describes a schema object if its SQL differs.

@@ -17,13 +17,12 @@ use crate::backup::load;
 use crate::backup::revert::shadow_tables;
 use crate::backup::stop::{RowBudget, RowUse, Stop};
 use axum::extract::State;
-use quire_node_archive::history::diff::Diff;
+use quire_node_archive::history::diff::{Diff, TableLookup};
 use quire_node_archive::history::point_in_time::rfc3339;
 use quire_node_archive::history::view::HistoricalView;
 use quire_node_util::extensions;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use tokio::task::spawn_blocking;
 
 /// The default and the maximum limit for the rows returned per table.
@@ -43,52 +42,53 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
         Diff::new(api.historical_view(&name, from).await?, api.historical_view(&name, to).await?).await?;
     let stop = Stop::after(timeout);
     let _cancel = stop.cancel_on_drop();
-    let filter = params.flag("paired").then(|| common::change_filter(&params));
-    let (mut response, selected) = (json!({}), common::change_filter(&params).tables);
-    if filter.is_some() {
-        let describe = |view: &HistoricalView| json!({ "index": view.index, "time": rfc3339(view.time) });
-        response = json!({ "from": describe(diff.from()), "to": describe(diff.to()) });
-    } else if !selected.is_empty() {
-        let states = [diff.from().clone(), diff.to().clone()];
-        let found = spawn_blocking(move || describe_tables(&states, &selected)).await?;
-        response = found.map_err(load::sqlite("reading the archive"))?;
-    }
+    let (is_paired, filter) = (params.flag("paired"), common::change_filter(&params));
     let compared = spawn_blocking(move || {
         let (_permit, limit) = (permit, limit.min(MAX_LIMIT));
         // A paired diff accounts for the rows that it renders.
-        let row_use = if filter.is_some() { RowUse::Compare } else { RowUse::Render };
+        let row_use = if is_paired { RowUse::Compare } else { RowUse::Render };
         let budget = RowBudget::new(row_use, || stop.check_cancelled());
         let failed = |why| Refused::unavailable(format!("{name} can't be compared: {why}"));
-        let differences = match filter {
-            None => diff.differences(limit, &budget),
-            Some(filter) => {
-                if let Some(table) = diff.missing_table(&filter.tables, &budget).map_err(failed)? {
-                    let why = format!("there is no table {table} in either state of {name}");
-                    return Err(format!("{why}, or it is a virtual table").into());
-                }
-                diff.paired(&filter, limit, &budget)
+        let lookup = diff.look_up(&filter.tables, &budget).map_err(failed)?;
+        let mut response = json!({});
+        if is_paired {
+            check_tables(&lookup, &name)?;
+            let describe = |view: &HistoricalView| json!({ "index": view.index, "time": rfc3339(view.time) });
+            response = json!({ "from": describe(diff.from()), "to": describe(diff.to()) });
+            response["differences"] = diff.paired(&filter, limit, &budget).map_err(failed)?.into();
+        } else {
+            if !filter.tables.is_empty() {
+                response = describe_tables(&diff, &lookup).map_err(load::sqlite("reading the archive"))?;
             }
-        };
-        Ok::<_, Refused>((differences.map_err(failed)?, budget.into_reservation()))
+            response["differences"] = diff.differences(limit, &budget).map_err(failed)?.into();
+        }
+        Ok::<_, Refused>((response, budget.into_reservation()))
     });
-    let (differences, _reservation) = compared.await??;
-    response["differences"] = differences.into();
+    let (response, _reservation) = compared.await??;
     Ok(body(&response, params.flag("pretty")))
 }
 
-fn describe_tables(states: &[Arc<HistoricalView>], tables: &[String]) -> rusqlite::Result<Value> {
-    let (mut shadows, mut missing) = (BTreeSet::new(), BTreeSet::from_iter(tables));
-    for state in states {
-        let connection = state.connect()?;
-        extensions::load(&connection)?;
-        shadows.extend(shadow_tables(&connection, tables)?);
-        let mut select = connection
-            .prepare("SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = ? COLLATE NOCASE")?;
-        for table in tables {
-            if select.exists([table])? {
-                missing.remove(table);
-            }
+/// Fails unless each selected table has rows to pair.
+fn check_tables(lookup: &TableLookup, database: &str) -> Result<(), String> {
+    match lookup.without_rows.first() {
+        Some(table) if lookup.virtual_tables.contains(table) => Err(format!(
+            "{table} is a virtual table, so its changes are listed under its shadow tables: select no table"
+        )),
+        Some(table) => Err(format!("there is no table {table} in either state of {database}")),
+        None => Ok(()),
+    }
+}
+
+fn describe_tables(diff: &Diff, lookup: &TableLookup) -> rusqlite::Result<Value> {
+    let mut shadows = BTreeSet::new();
+    // Ordinary tables are compared by their pages, even if SQLite can't parse the rest of the schema.
+    if !lookup.virtual_tables.is_empty() {
+        for state in [diff.from(), diff.to()] {
+            let connection = state.connect()?;
+            extensions::load(&connection)?;
+            shadows.extend(shadow_tables(&connection, &lookup.virtual_tables)?);
         }
     }
-    Ok(json!({ "shadow_tables": shadows, "missing_tables": missing }))
+    let missing = lookup.without_rows.iter().filter(|table| !lookup.virtual_tables.contains(table));
+    Ok(json!({ "shadow_tables": shadows, "missing_tables": Vec::from_iter(missing) }))
 }
