@@ -308,6 +308,13 @@ fn the_tables_of_an_unknown_module_are_undone_together_or_not_at_all() {
 }
 
 #[test]
+fn a_dropped_virtual_table_is_not_undone() {
+    let mut history = History::new("CREATE VIRTUAL TABLE f USING fts5(a); INSERT INTO f VALUES ('milk')");
+    let dropped = history.commit("DROP TABLE f");
+    assert!(matches!(history.undo(dropped, &[]), Err(RevertError::VirtualTableDropped(name)) if name == "f"));
+}
+
+#[test]
 fn half_of_a_move_is_not_undone() {
     const SETUP: &str = "CREATE TABLE inbox(id INTEGER PRIMARY KEY, job); CREATE TABLE done(job); INSERT INTO inbox VALUES (1, 'a')";
     for (commit, later) in [
