@@ -194,6 +194,7 @@ pub async fn propose_flags(node: Arc<Node>) {
         }
         if next_change(&node).is_none() {
             node.set_fault(FaultCause::RefusedFlag, None);
+            last_refusal.clear();
             tokio::select! {
                 changed = cluster.changed() => if changed.is_err() { return },
                 _ = wanted.changed() => {}
