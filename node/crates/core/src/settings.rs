@@ -134,6 +134,11 @@ impl ClusterSettings {
         Incarnation::decode(u64::from_str_radix(id.get(..16).unwrap_or(id), 16).ok()?)
     }
 
+    /// The URL of the archive, if the log has one.
+    pub fn archive_url(&self) -> Option<&str> {
+        self.values.get("archive")?.as_deref()
+    }
+
     /// Whether the setting `witness` is on.
     pub fn has_witness(&self) -> bool {
         self.values.get(WITNESS).is_some_and(|value| value.as_deref() == Some("on"))

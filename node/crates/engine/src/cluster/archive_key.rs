@@ -19,7 +19,7 @@ pub(super) fn serve() -> PeerResponse {
 }
 
 fn logged_url(node: &Node) -> Option<String> {
-    node.settings().cluster().borrow().values.get("archive").cloned().flatten()
+    node.settings().cluster().borrow().archive_url().map(str::to_owned)
 }
 
 /// Whether the archive in the log, or the one in effect on this node, is encrypted.

@@ -115,8 +115,7 @@ impl NodeSettings {
     /// Recomputes the values in effect, after the cluster's settings have changed. [`NodeSettings::ignored`] reports
     /// those that can't be parsed.
     pub(crate) fn refresh(&self) {
-        let archive = self.cluster.borrow().values.get("archive").cloned().flatten();
-        if archive.is_some_and(|url| is_encrypted(&url)) {
+        if self.cluster.borrow().archive_url().is_some_and(is_encrypted) {
             lock(&self.changed).retain(|key, value| key != "archive" || is_encrypted(value));
         }
         let (now, _) = SharedSettings::of(&self.values());

@@ -44,7 +44,7 @@ impl Location {
     fn of(node: &Node) -> Location {
         let cluster = node.settings().cluster();
         let cluster = cluster.borrow();
-        Location { url: cluster.values.get("archive").cloned().flatten(), incarnation: cluster.incarnation() }
+        Location { url: cluster.archive_url().map(str::to_owned), incarnation: cluster.incarnation() }
     }
 
     async fn open(&self, node: &Node) -> Result<WitnessStore, WitnessError> {
