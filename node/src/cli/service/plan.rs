@@ -218,7 +218,10 @@ impl ServicePlan {
     /// The paths of `--db` and `--dir` that don't exist, unless the cluster will provide them.
     pub(super) fn missing_databases(&self) -> impl Iterator<Item = PathBuf> {
         let paths = self.databases.iter().map(|path| Path::new(&self.directory).join(path));
-        let is_restore = self.settings.iter().any(|it| it.name == "QUIRE_ARCHIVE_TAKEOVER");
+        let is_restore = self.settings.iter().any(|it| match it.name.as_str() {
+            "QUIRE_ARCHIVE_TAKEOVER" => it.value == "true",
+            name => name == "QUIRE_RESTORE_FROM",
+        });
         paths.filter(move |path| self.join.is_none() && !is_restore && path.symlink_metadata().is_err())
     }
 

@@ -168,6 +168,7 @@ fn a_restore_expects_no_database_on_the_machine() {
     let missing = |flags| plan(flags, &["./shop"]).unwrap().missing_databases().count();
     assert_eq!(missing("--app shop --db none.db --archive /archive"), 1);
     assert_eq!(missing("--app shop --db none.db --archive /archive --archive-takeover"), 0);
+    assert_eq!(missing("--app shop --db none.db --restore-from /archive"), 0);
 }
 
 #[test]
