@@ -46,8 +46,9 @@ pub struct AppHeartbeat {
 pub struct PrimaryState {
     /// What it is doing.
     pub phase: Option<AppPhase>,
-    /// Whether it has `--health`, and the app hasn't passed that yet.
-    pub has_health: bool,
+    /// Whether the app has only just started, or hasn't passed its `--health` yet.
+    #[serde(rename = "has_health")]
+    pub is_unproven: bool,
     /// How often its app has exited. A restart may keep the claim, and fall between two heartbeats.
     pub exits: u64,
     /// `None` if they don't fit into a message, or aren't UTF-8.
@@ -112,11 +113,12 @@ impl AppHeartbeat {
         self.claim.filter(|_| is_met)
     }
 
-    /// The claim under which this primary lets a sidecar start. A worker waits for the health check, so that a broken
-    /// release takes no work. A job doesn't, as it may be the migration that the app lacks.
+    /// The claim under which this primary lets a sidecar start. A worker waits for the start to pass, so that a broken
+    /// release takes no work, and no task delays the failover after a failed start. A job doesn't wait, as it may be the
+    /// migration that the app lacks.
     pub fn admits(&self, is_worker: bool) -> Option<u64> {
         self.claim_if(|phase, primary| {
-            phase == AppPhase::Healthy || phase == AppPhase::Starting && !(is_worker && primary.has_health)
+            phase == AppPhase::Healthy || phase == AppPhase::Starting && !(is_worker && primary.is_unproven)
         })
     }
 

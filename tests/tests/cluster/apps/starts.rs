@@ -454,6 +454,28 @@ fn a_restart_in_place_does_not_wait_for_a_worker() {
     site.wait_text(2, "data/result", "done");
 }
 
+/// Regression: without `--health`, a worker began at once. A crash was then a failed start, and the standby waited for the task.
+#[test]
+fn a_worker_begins_only_after_the_start_has_passed() {
+    const CRASHES_APP: &str =
+        "if test -e armed; then trap '' TERM; touch crash; fi; echo run >>runs; exec sleep 600";
+    let mut site = Site::new(2);
+    let flags = ["--single=shop", "--restart"];
+    let app = "echo start >>starts; until rm crash 2>&-; do sleep 0.1; done; exit 1";
+    site.start(1, &flags, &["sh", "-c", app]);
+    site.wait_text(1, "starts", "start");
+    site.start(2, &flags, IDLE);
+    site.expect("ok", "", json!({ "ready": ["2"] }));
+    let _worker =
+        site.spawn(1, &["--with", "shop", "--restart", "--stop-timeout", "600"], &["sh", "-c", CRASHES_APP]);
+    site.wait_text(1, "runs", "run");
+
+    // The next run of the worker crashes the app again, and doesn't end.
+    fs::write(site.file(1, "armed"), "").unwrap();
+    fs::write(site.file(1, "crash"), "").unwrap();
+    site.wait_text(1, "starts", "start\nstart\nstart");
+}
+
 /// Regression: it was crash-looping, and its backlog waited for a growing backoff.
 #[test]
 fn a_worker_that_exits_with_0_has_not_crashed() {

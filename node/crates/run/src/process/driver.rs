@@ -341,14 +341,14 @@ impl<'a> Driver<'a> {
         let (args, phase) = (self.app.args, self.machine.phase());
         let Some(heartbeats) = &self.app.heartbeats else { return };
         // Workers don't wait for the app's other ports, which may be their own.
-        let is_proven = self.start.responds && self.uptime() >= probe::SETTLE_TIME;
+        let is_proven = (self.start.responds || args.health.is_none()) && self.uptime() >= probe::SETTLE_TIME;
         heartbeats.update(|next| {
             let primary = next.primary.get_or_insert_default();
             (primary.phase, primary.exits) = (Some(phase), self.exits);
             // The working directory follows the deploys.
             if phase.serves() {
                 primary.paths = sidecar::paths_of(args).or(primary.paths.take());
-                primary.has_health = args.health.is_some() && !is_proven;
+                primary.is_unproven = !is_proven;
             }
             next.claim = self.start.claim;
         });
