@@ -7,6 +7,8 @@ use quire_tests::chaos::disk::{self, Disk};
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Host, Program};
 use quire_tests::http::{get, post};
+use quire_tests::programs;
+use quire_tests::standby::Standby;
 use std::io::Read as _;
 use std::os::unix::net::UnixStream;
 use std::process::Command;
@@ -72,6 +74,36 @@ fn a_follower_with_hanging_syncs_admits_no_writers() {
     assert!(app.log().contains("the disk of node 2 is stalled"), "{}", app.log());
     app.close();
     wait_recovered(&test, 2, &disk);
+}
+
+/// Regression: the follower kept renewing its claim, so the app stayed where it couldn't write.
+#[test]
+fn an_app_leaves_a_stalled_follower_once_it_has_a_standby() {
+    let (test, disk) = start(3, 2);
+    let run = |node: u64| {
+        let app = ["sh", "-c", "echo began >&2; exec sleep 600"];
+        Standby::with_flags(&programs().quire, test.node(node), &["--single=shop", "--restart"], &app)
+    };
+    let starts = |command: &Standby| command.stderr_text().matches("began").count();
+    let first = run(2);
+    test.wait("the app", || starts(&first) == 1);
+    let app = first.app();
+    disk.hang(true).unwrap();
+    write(&test, "main", 2);
+    // Without a standby, the app can at least read.
+    let stalled_seconds = || {
+        let ready = get(&test.node(2).http, "/readyz?noleader").body;
+        ready.split_once("has not finished in ")?.1.split(' ').next()?.parse::<u64>().ok()
+    };
+    test.wait("a long stall", || stalled_seconds() >= Some(12));
+    assert_eq!(first.app(), app, "{}", first.stderr_text());
+
+    let second = run(3);
+    test.wait("the failover", || starts(&second) == 1);
+    assert!(first.stderr_text().contains("its node's disk is stalled"), "{}", first.stderr_text());
+    wait_recovered(&test, 2, &disk);
+    drop(second);
+    test.wait("the app to return", || starts(&first) == 2);
 }
 
 /// Regression: the error blamed "other requests".

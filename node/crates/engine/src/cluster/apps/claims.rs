@@ -257,6 +257,9 @@ impl Claim {
         let (mut applied, mut last_holder) = (wait_applied(0), None);
         let mut is_silent = false;
         loop {
+            if self.must_give_up().await {
+                return self.lose("its node's disk is stalled");
+            }
             let sent_at = Instant::now();
             // A sole voter counts only the time for which it has seen its command silent.
             if !is_silent && is_sole_voter(&node) {
@@ -359,6 +362,14 @@ impl Claim {
         let data = declared.filter(|declared| !declared.multiple).unwrap_or_default().data;
         let mut own = self.node.app_report().runs.into_iter().filter(|run| run.single && run.app == self.app);
         own.any(|run| run.has_failed_to_start || run.obstacle(&data).is_some())
+    }
+
+    /// Whether this node holds the claim, and must leave it to a standby at once.
+    async fn must_give_up(&self) -> bool {
+        match self.number.and_then(|_| self.requester()) {
+            Some(run) => evacuation::must_give_up(&self.node, &run).await,
+            None => false,
+        }
     }
 
     /// On a node that must not take the app: finds the holder without requesting the claim.

@@ -1,5 +1,7 @@
 //! A node that is about to stop, or whose disk is full, hands its `--single` apps over. It tells their commands that a
 //! move takes them elsewhere, and stops requesting claims. So each app is drained, and ends before its claim does.
+//!
+//! A node whose disk is stalled gives up its claims instead, as an orderly stop would wait for that disk.
 
 use super::placement;
 use crate::cluster::report::{self, MemberReport};
@@ -19,7 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long the standbys get to take the claim.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same commits fill all disks. After this time, the other nodes have measured theirs again.
+/// The same commits fill all disks, and shared storage stalls them all. After this time, the other nodes have measured
+/// theirs again.
 const MEASURE_DELAY: Duration = Duration::from_secs(3);
 /// A standby with less free space may be full before the app has started.
 const MIN_STANDBY_BYTES: u64 = 16 << 20;
@@ -28,23 +31,36 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Whether this node would rather not run apps.
 pub(crate) fn is_unfit(node: &Node) -> bool {
-    node.claims.is_evacuating() || node.disk_full().is_some()
+    node.claims.is_evacuating() || has_failing_disk(node)
+}
+
+fn has_failing_disk(node: &Node) -> bool {
+    node.disk_full().is_some() || node.disk_stalled().is_some()
 }
 
 /// Whether this node leaves an app's free claim to others.
 pub(crate) fn is_due(node: &Node, placement: &Placement) -> bool {
-    node.claims.is_evacuating() || placement.has_ready_standby && node.disk_full().is_some()
+    node.claims.is_evacuating() || placement.has_ready_standby && has_failing_disk(node)
 }
 
 /// Whether a running app must leave this node. On a full disk it can still read, so it is stopped only if it can start
-/// elsewhere. That takes a standby with free space, and a quorum that can commit.
+/// elsewhere.
 pub(crate) async fn must_leave(node: &Arc<Node>, run: &RunReport, placement: &Placement) -> bool {
     if node.claims.is_evacuating() {
         return true;
     }
-    if !is_due(node, placement) || *lock(&node.full_for) < MEASURE_DELAY {
-        return false;
-    }
+    let is_full = *lock(&node.full_for) >= MEASURE_DELAY;
+    is_full && is_due(node, placement) && can_start_elsewhere(node, run).await
+}
+
+/// Whether this node gives up the claim of a command, which then kills its app.
+pub(super) async fn must_give_up(node: &Arc<Node>, run: &RunReport) -> bool {
+    let is_stalled = *lock(&node.stalled_for) >= MEASURE_DELAY;
+    is_stalled && can_start_elsewhere(node, run).await
+}
+
+/// Whether there is a standby with a writable disk, and a quorum that can commit.
+async fn can_start_elsewhere(node: &Arc<Node>, run: &RunReport) -> bool {
     let status = node.raft_status();
     let others = Vec::from_iter(status.peers.into_keys().filter(|id| *id != node.id()));
     let reports = join_all(others.iter().map(|id| fetch_report(node, *id))).await;
@@ -55,7 +71,7 @@ pub(crate) async fn must_leave(node: &Arc<Node>, run: &RunReport, placement: &Pl
         writable_voters += usize::from(status.voters.contains(id));
     }
     // The log may be on another disk, and the witness lets a pair's other node continue alone.
-    let has_writable_log = node.raft().disk_full().is_none();
+    let has_writable_log = node.raft().disk_full().is_none() && node.disk_stalled().is_none();
     let is_pair = node.settings().cluster().borrow().has_witness() && status.voters.len() == 2;
     if status.voters.contains(&node.id()) && (has_writable_log || is_pair) {
         writable_voters += 1;
