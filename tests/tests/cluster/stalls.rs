@@ -100,7 +100,7 @@ fn an_app_leaves_a_stalled_follower_once_it_has_a_standby() {
 
     let second = run(3);
     test.wait("the failover", || starts(&second) == 1);
-    assert!(first.stderr_text().contains("its node's disk is stalled"), "{}", first.stderr_text());
+    test.wait("the cause", || first.stderr_text().contains("its node's disk is stalled"));
     wait_recovered(&test, 2, &disk);
     drop(second);
     test.wait("the app to return", || starts(&first) == 2);
