@@ -229,7 +229,8 @@ fn a_commit_waits_for_a_large_file() {
     let size =
         post(&site.test.node(1).http, "/db/query?db=counter.files", r#"["SELECT sum(size) FROM extents"]"#);
     assert_eq!(size.json()["results"][0]["values"], json!([[102 << 20]]));
-    assert!(peak_kib() - before < 50 << 10, "{before} KiB, then {}", peak_kib());
+    // This includes the 16 MiB of new blocks that wait for the end of a pass.
+    assert!(peak_kib() - before < 70 << 10, "{before} KiB, then {}", peak_kib());
     site.run(1, "os.remove('large')");
     let database = site.test.node(1).database("counter.files");
     site.wait("the space", || database.metadata().unwrap().len() < 10 << 20);
