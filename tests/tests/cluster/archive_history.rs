@@ -1193,10 +1193,7 @@ fn empty_nodes_that_only_join_count_for_a_restore() {
     (1..=4).for_each(|id| test.start_node(id));
     test.wait("the manifest", || std::path::Path::new(&site.path()).join("quire.json").exists());
     test.wait("the manifest to count four", || site.record()["writer"]["voters"] == 4);
-    for id in 1..=4 {
-        test.kill(id);
-        std::fs::remove_dir_all(&test.node(id).dir).unwrap();
-    }
+    (1..=4).for_each(|id| lose_disk(&mut test, id));
     // A read replica doesn't stand for a voter.
     [5, 3, 1, 2].into_iter().for_each(|id| test.start_node(id));
     wait_status(&test, 1, "/restoring", "its cluster has 4 voters");

@@ -175,6 +175,13 @@ impl S3 {
         node.0.wait().unwrap();
     }
 
+    /// Moves the node's directory away. If it were removed, the next lock file could get the old one's inode. That proves
+    /// that the archive's writer is dead, so the node wouldn't wait for the lease.
+    fn lose_disk(&self) {
+        let lost = tempfile::tempdir_in(self.dir.path()).unwrap().keep();
+        std::fs::rename(self.dir.path().join("node"), lost.join("disk")).unwrap();
+    }
+
     fn write(&self, sql: &str) {
         let (done, printed) = self.quire(&["shell", &self.http(), sql]);
         assert!(done, "{printed}");
@@ -677,7 +684,7 @@ fn encrypted_archive(variables: &[(&'static str, &str)], key: &str) -> S3 {
 
     // A node on an empty directory reads the store's clock from a file of its own. With the flag, it restores the archive.
     store.end_node(Signal::SIGKILL);
-    std::fs::remove_dir_all(store.dir.path().join("node")).unwrap();
+    store.lose_disk();
     store.spawn_node("secret", &[]);
     wait("a deletion", || get(&store.address, "/operations").body.contains("delete")).unwrap();
     store.end_node(Signal::SIGKILL);
@@ -733,7 +740,7 @@ fn an_archive_is_encrypted_with_a_customers_key() {
     }
     // A node with another key neither starts empty, nor writes.
     store.end_node(Signal::SIGKILL);
-    std::fs::remove_dir_all(store.dir.path().join("node")).unwrap();
+    store.lose_disk();
     store.variables.push((CUSTOMER_KEY, other));
     store.spawn_node("secret", &["--archive-takeover"]);
     store.wait_restoring("is the key that the archive was written with");
@@ -749,7 +756,7 @@ fn a_store_without_conditional_writes_is_supported() {
     store.await_archive();
     assert_rows(&store.restore(), 1);
     store.end_node(Signal::SIGTERM);
-    std::fs::rename(store.dir.path().join("node"), store.dir.path().join("other")).unwrap();
+    store.lose_disk();
     store.spawn_node("secret", &[]);
     store.wait_restoring("may still be writing it");
 }
@@ -761,7 +768,7 @@ fn a_new_disk_continues_an_archive_in_a_store() {
     store.write(&rows(20));
     store.await_archive();
     store.end_node(Signal::SIGKILL);
-    std::fs::remove_dir_all(store.dir.path().join("node")).unwrap();
+    store.lose_disk();
     store.spawn_node("wrong", &["--archive-takeover"]);
     store.wait_restoring("SignatureDoesNotMatch");
     store.end_node(Signal::SIGKILL);
@@ -783,8 +790,7 @@ fn check_real_store(mut store: S3, create_bucket: &mut Command) {
         store.await_archive();
         store.end_node(Signal::SIGKILL);
     }
-    // A new lock file with the old one's inode would prove that its holder is dead, and spare the wait.
-    std::fs::rename(store.dir.path().join("node"), store.dir.path().join("lost")).unwrap();
+    store.lose_disk();
     store.spawn_node("secret", &[]);
     store.wait_restoring("may still be writing it");
     store.end_node(Signal::SIGKILL);
