@@ -413,6 +413,11 @@ impl Node {
         lock(&self.disk_stalled).clone()
     }
 
+    /// Whether a disk is full or stalled.
+    pub(crate) fn has_failing_disk(&self) -> bool {
+        self.disk_full().is_some() || self.disk_stalled().is_some()
+    }
+
     pub(crate) fn set_disk_stalled(&self, why: Option<String>) {
         *lock(&self.disk_stalled) = why;
     }

@@ -31,16 +31,12 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Whether this node would rather not run apps.
 pub(crate) fn is_unfit(node: &Node) -> bool {
-    node.claims.is_evacuating() || has_failing_disk(node)
-}
-
-fn has_failing_disk(node: &Node) -> bool {
-    node.disk_full().is_some() || node.disk_stalled().is_some()
+    node.claims.is_evacuating() || node.has_failing_disk()
 }
 
 /// Whether this node leaves an app's free claim to others.
 pub(crate) fn is_due(node: &Node, placement: &Placement) -> bool {
-    node.claims.is_evacuating() || placement.has_ready_standby && has_failing_disk(node)
+    node.claims.is_evacuating() || placement.has_ready_standby && node.has_failing_disk()
 }
 
 /// Whether a running app must leave this node. On a full disk it can still read, so it is stopped only if it can start

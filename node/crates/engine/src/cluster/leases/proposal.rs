@@ -102,9 +102,8 @@ pub(super) async fn serve_link(
         async move { propose_link_locally(&task_node, &task_database, holder, after, command).await };
     respond(node, proposal, || {
         // Only a new lease request checks the disk, so report contention to make the holder give up its lease.
-        let is_failing = node.disk_full().is_some() || node.disk_stalled().is_some();
         LeaseResponse::Linked {
-            is_contended: is_failing || database.write_path(|path| path.is_lease_contended()),
+            is_contended: node.has_failing_disk() || database.write_path(|path| path.is_lease_contended()),
         }
     })
     .await
